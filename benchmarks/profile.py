@@ -21,81 +21,97 @@ from pathlib import Path
 from benchmarks.loadgen import latency
 from benchmarks.loadgen.workloads import ROOT
 from benchmarks.loadgen.wrk import wrk
-from benchmarks.suite.three_nodes import STREAM, At, Producing, leader_of
+from benchmarks.suite.three_nodes import STREAM, ClusterNode, ProducerBenchmark, leader_system
 from tests.support.cluster_process import LocalCluster, running_cluster
 
 CACHE = ROOT / ".cache" / "profile"
-TICKS = os.sysconf("SC_CLK_TCK")
-HERTZ = 400
-LINE = re.compile(r":\d+\)")
+CLOCK_TICKS_PER_S = os.sysconf("SC_CLK_TCK")
+SAMPLE_RATE_HZ = 400
+LINE_NUMBER = re.compile(r":\d+\)")
 
 
-def used(pid: int) -> tuple[float, int]:
+def cpu_usage(pid: int) -> tuple[float, int]:
     """Return a process's CPU time in seconds and its number of context switches."""
     fields = Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()
     switches = 0
     for status in Path(f"/proc/{pid}/task").glob("*/status"):
         switches += sum(map(int, re.findall(r"ctxt_switches:\s+(\d+)", status.read_text())))
-    return (int(fields[11]) + int(fields[12])) / TICKS, switches
+    return (int(fields[11]) + int(fields[12])) / CLOCK_TICKS_PER_S, switches
 
 
-def top(stacks: Path, rows: int) -> str:
+def format_top_functions(stacks: Path, rows: int) -> str:
     """Format the functions that hold the GIL longest, with their total and self time in percent."""
-    whole: Counter[str] = Counter()
-    alone: Counter[str] = Counter()
+    total_samples: Counter[str] = Counter()
+    self_samples: Counter[str] = Counter()
     for line in stacks.read_text().splitlines():
         stack, _, samples = line.rpartition(" ")
-        frames = [LINE.sub(")", frame) for frame in stack.split(";")]
-        alone[frames[-1]] += int(samples)
+        frames = [LINE_NUMBER.sub(")", frame) for frame in stack.split(";")]
+        self_samples[frames[-1]] += int(samples)
         for frame in set(frames):
-            whole[frame] += int(samples)
-    total = max(1, alone.total())
-    found = [f"{'total':>7} {'self':>7}  function"]
-    for frame, count in whole.most_common(rows):
-        found.append(f"{100 * count / total:6.1f}% {100 * alone[frame] / total:6.1f}%  {frame}")
-    return "\n".join(found)
+            total_samples[frame] += int(samples)
+    total = max(1, self_samples.total())
+    lines = [f"{'total':>7} {'self':>7}  function"]
+    for frame, count in total_samples.most_common(rows):
+        lines.append(f"{100 * count / total:6.1f}% {100 * self_samples[frame] / total:6.1f}%  {frame}")
+    return "\n".join(lines)
 
 
-def below(data: Path, rows: int) -> str:
+def format_perf_report(data: Path, rows: int) -> str:
     """Format the top of perf's report, grouped by thread and shared library."""
     command = ["perf", "report", "-i", str(data), "--no-children", "-g", "none", "--sort", "comm,dso"]
-    said = subprocess.run(command, capture_output=True, text=True, check=False).stdout
-    return "\n".join([line for line in said.splitlines() if line.strip() and not line.startswith("#")][:rows])
+    output = subprocess.run(command, capture_output=True, text=True, check=False).stdout
+    return "\n".join([line for line in output.splitlines() if line.strip() and not line.startswith("#")][:rows])
 
 
-def watchers(pid: int, place: Path, name: str, seconds: int) -> list[subprocess.Popen[bytes]]:
+def start_profilers(pid: int, output_dir: Path, name: str, seconds: int) -> list[subprocess.Popen[bytes]]:
     """Start py-spy and, if available, perf on a process for the given duration."""
     spy = shutil.which("py-spy", path=f"{Path(sys.executable).parent}{os.pathsep}{os.environ['PATH']}")
     if spy is None:
         raise SystemExit("py-spy is not installed; run: pip install --group bench")
-    common = [spy, "record", "-p", str(pid), "-r", str(HERTZ), "-d", str(seconds), "--gil", "--nonblocking"]
+    common = [spy, "record", "-p", str(pid), "-r", str(SAMPLE_RATE_HZ), "-d", str(seconds), "--gil", "--nonblocking"]
     commands = [
-        [*common, "-f", "raw", "-o", f"{place}/{name}.txt"],
-        [*common, "-f", "flamegraph", "-o", f"{place}/{name}.svg"],
+        [*common, "-f", "raw", "-o", f"{output_dir}/{name}.txt"],
+        [*common, "-f", "flamegraph", "-o", f"{output_dir}/{name}.svg"],
     ]
     if shutil.which("perf"):
         commands.append(
-            ["perf", "record", "-F", "499", "-g", "-p", str(pid), "-o", f"{place}/{name}.perf", "sleep", str(seconds)]
+            [
+                "perf",
+                "record",
+                "-F",
+                "499",
+                "-g",
+                "-p",
+                str(pid),
+                "-o",
+                f"{output_dir}/{name}.perf",
+                "sleep",
+                str(seconds),
+            ]
         )
-    quiet = subprocess.DEVNULL
-    return [subprocess.Popen(each, stdin=quiet, stdout=quiet, stderr=quiet) for each in commands]
+    devnull = subprocess.DEVNULL
+    return [subprocess.Popen(command, stdin=devnull, stdout=devnull, stderr=devnull) for command in commands]
 
 
 @contextlib.contextmanager
-def loading(cluster: LocalCluster, kind: str, at_once: int) -> Iterator[Callable[[int], float]]:
+def load_runner(cluster: LocalCluster, kind: str, concurrency: int) -> Iterator[Callable[[int], float]]:
     """Yield a function that runs the load for a number of seconds and returns the number of rounds completed."""
-    leader = leader_of(cluster)
+    leader = leader_system(cluster)
     if kind == "producer":
-        with contextlib.closing(Producing(cluster, None)) as producing:
-            yield lambda seconds: producing.ours(at_once, seconds)["rate"] * seconds / at_once
+        with contextlib.closing(ProducerBenchmark(cluster, None)) as benchmark:
+            yield lambda seconds: benchmark.run_sdk(concurrency, seconds)["rate"] * seconds / concurrency
     elif kind == "long-poll":
         port = leader.server.ports["http"]
-        reader = next((At(url).ports["http"] for url in cluster.urls if url != leader.server.url), port)
-        yield lambda seconds: latency.woken(port, reader, STREAM, seconds)["appends"]
+        read_port = next((ClusterNode(url).ports["http"] for url in cluster.urls if url != leader.server.url), port)
+        yield lambda seconds: latency.long_poll_latency(port, read_port, STREAM, seconds)["appends"]
     else:
         leader.create(f"{STREAM}0", "text/plain")
-        words = [f"/v1/stream/{STREAM}", "1"]
-        yield lambda seconds: wrk([leader.server.url], "append.lua", words, at_once, seconds)["succeeded"] / at_once
+        script_args = [f"/v1/stream/{STREAM}", "1"]
+        yield (
+            lambda seconds: (
+                wrk([leader.server.url], "append.lua", script_args, concurrency, seconds)["succeeded"] / concurrency
+            )
+        )
 
 
 def main() -> int:
@@ -111,33 +127,37 @@ def main() -> int:
     parser.add_argument("--seconds", type=int, default=5, help="duration of the measurement (default %(default)s)")
     parser.add_argument("--rows", type=int, default=40, help="number of functions to show (default %(default)s)")
     options = parser.parse_args()
-    place = CACHE / f"{datetime.datetime.now(datetime.UTC):%Y%m%dT%H%M%SZ}"
-    place.mkdir(parents=True)
+    output_dir = CACHE / f"{datetime.datetime.now(datetime.UTC):%Y%m%dT%H%M%SZ}"
+    output_dir.mkdir(parents=True)
     with contextlib.ExitStack() as stack:
-        folder = Path(stack.enter_context(tempfile.TemporaryDirectory(dir=place)))
-        cluster = stack.enter_context(running_cluster(folder=folder / "nodes", nodes=options.nodes))
-        load = stack.enter_context(loading(cluster, options.load, options.connections))
+        data_dir = Path(stack.enter_context(tempfile.TemporaryDirectory(dir=output_dir)))
+        cluster = stack.enter_context(running_cluster(folder=data_dir / "nodes", nodes=options.nodes))
+        load = stack.enter_context(load_runner(cluster, options.load, options.connections))
         load(2)
         pids = cluster.pids | ({} if options.load == "wrk" else {"load generator": os.getpid()})
-        before = {name: used(pid) for name, pid in pids.items()}
+        before = {name: cpu_usage(pid) for name, pid in pids.items()}
         rounds = load(options.seconds)
         print(f"{rounds / options.seconds:,.0f} rounds/s")
         for name, pid in pids.items():
-            seconds, switches = (now - then for now, then in zip(used(pid), before[name], strict=True))
+            seconds, switches = (now - then for now, then in zip(cpu_usage(pid), before[name], strict=True))
             role = " (leader)" if name == cluster.leader() else " (follower)" if name in cluster.names else ""
             print(f"{name}{role}: {1000 * seconds / rounds:.2f} ms CPU, {switches / rounds:.0f} switches per round")
         follower = next((name for name in cluster.names if name != cluster.leader()), None)
-        watched = {"leader": cluster.pids[cluster.leader()]}
-        watched |= {"follower": cluster.pids[follower]} if follower is not None else {}
-        watching = [each for name, pid in watched.items() for each in watchers(pid, place, name, options.seconds)]
+        profiled_pids = {"leader": cluster.pids[cluster.leader()]}
+        profiled_pids |= {"follower": cluster.pids[follower]} if follower is not None else {}
+        profilers = [
+            profiler
+            for name, pid in profiled_pids.items()
+            for profiler in start_profilers(pid, output_dir, name, options.seconds)
+        ]
         load(options.seconds + 2)
-        for each in watching:
-            each.wait(60)
-    for name in watched:
-        print(f"\n{name}, while holding the GIL:\n{top(place / f'{name}.txt', options.rows)}")
-        if (place / f"{name}.perf").exists():
-            print(f"\n{name}, by thread and library:\n{below(place / f'{name}.perf', 12)}")
-    print(f"\nflame graphs are in {place.relative_to(ROOT)}")
+        for profiler in profilers:
+            profiler.wait(60)
+    for name in profiled_pids:
+        print(f"\n{name}, while holding the GIL:\n{format_top_functions(output_dir / f'{name}.txt', options.rows)}")
+        if (output_dir / f"{name}.perf").exists():
+            print(f"\n{name}, by thread and library:\n{format_perf_report(output_dir / f'{name}.perf', 12)}")
+    print(f"\nflame graphs are in {output_dir.relative_to(ROOT)}")
     return 0
 
 

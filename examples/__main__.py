@@ -21,18 +21,18 @@ def build(example: Path) -> None:
     npm = shutil.which("npm")
     if npm is None:
         sys.exit("building the pages requires Node.js 20 or newer with npm: https://nodejs.org")
-    for words in (["install", "--no-package-lock", "--no-audit", "--no-fund"], ["run", "build"]):
-        subprocess.run([npm, *words], cwd=example, check=True)  # noqa: S603
+    for arguments in (["install", "--no-package-lock", "--no-audit", "--no-fund"], ["run", "build"]):
+        subprocess.run([npm, *arguments], cwd=example, check=True)  # noqa: S603
 
 
 def main() -> None:
     """Serve the example until Ctrl-C is pressed."""
-    names = sorted(each.parent.name for each in HERE.glob("*/package.json"))
+    names = sorted(path.parent.name for path in HERE.glob("*/package.json"))
     if sys.argv[1:] not in ([name] for name in names):
         sys.exit(f"usage: python examples {'|'.join(names)}")
     example = HERE / sys.argv[1]
     build(example)
-    (module,) = (each.stem for each in example.glob("*.py"))
+    (module,) = (path.stem for path in example.glob("*.py"))
     with contextlib.ExitStack() as stack:
         if os.environ.keys().isdisjoint(("DURABLE_STREAMS_TARGET", "DURABLE_STREAMS_URL")):
             node = stack.enter_context(running_node("./data"))

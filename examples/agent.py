@@ -12,40 +12,40 @@ import uvicorn
 from fastapi import FastAPI, Request, Response
 
 from durable_streams_client import Client
-from durable_streams_client.subscriptions.webhooks import RejectedWebhook, WebhookReceiver
+from durable_streams_client.subscriptions.webhooks import WebhookReceiver, WebhookVerificationError
 
 app = FastAPI()
 
 
 @app.post("/hooks")
-async def hook(request: Request) -> Response:
+async def handle_webhook(request: Request) -> Response:
     """Answer each new question. If this process dies before acknowledging, the webhook is delivered again."""
     client: Client = request.app.state.client
     receiver: WebhookReceiver = request.app.state.receiver
     try:
-        wake = await receiver.wake(request.headers, await request.body())
-    except RejectedWebhook:
+        wake = await receiver.verify(request.headers, await request.body())
+    except WebhookVerificationError:
         return Response(status_code=401)
-    claim, done = wake.claim(client), dict[str, str]()
+    claim, offsets = wake.claim(client), dict[str, str]()
     for chat in claim.streams:
         offset = chat.offset
         while offset < chat.tail:
             page = await client.stream(chat.path).read(offset)
             for question in page.json():
                 await client.stream(chat.path.replace("/questions", "/answers")).append(question["text"].upper())
-            offset = done[chat.path] = page.next_offset
-    await claim.ack(done, done=True)
+            offset = offsets[chat.path] = page.next_offset
+    await claim.ack(offsets, done=True)
     return Response(status_code=204)
 
 
 async def main(target: str) -> None:
-    server, listening = uvicorn.Server(uvicorn.Config(app, log_level="warning")), socket.create_server(("127.0.0.1", 0))
-    serving = asyncio.create_task(server.serve([listening]))
-    port = listening.getsockname()[1]
+    server, listener = uvicorn.Server(uvicorn.Config(app, log_level="warning")), socket.create_server(("127.0.0.1", 0))
+    server_task = asyncio.create_task(server.serve([listener]))
+    port = listener.getsockname()[1]
     async with Client(target) as client:
-        agent = client.subscription("examples-agent")
-        await agent.create("examples/chats/*/questions", webhook=f"http://127.0.0.1:{port}/hooks")
-        app.state.client, app.state.receiver = client, WebhookReceiver(client, agent.id)
+        subscription = client.subscription("examples-agent")
+        await subscription.create("examples/chats/*/questions", webhook=f"http://127.0.0.1:{port}/hooks")
+        app.state.client, app.state.receiver = client, WebhookReceiver(client, subscription.id)
         streams = [
             client.stream(f"examples/chats/1/{name}", content_type="application/json")
             for name in ("answers", "questions")
@@ -53,13 +53,13 @@ async def main(target: str) -> None:
         answers, questions = streams
         for stream in streams:
             await stream.create()
-        async with answers.follow() as follower:
-            for ask in ("what is up?", "really?"):
-                await questions.append({"text": ask})
-                print(ask, "->", (await anext(follower)).json()[0])
+        async with answers.consume() as consumer:
+            for question in ("what is up?", "really?"):
+                await questions.append({"text": question})
+                print(question, "->", (await anext(consumer)).json()[0])
         server.should_exit = True
-        await serving  # Let the handler in flight send its acknowledgement.
-        await agent.delete()
+        await server_task  # Let the handler in flight send its acknowledgement.
+        await subscription.delete()
         for stream in streams:
             await stream.delete()
 

@@ -14,18 +14,18 @@ async def main(target: str) -> None:
         chat = client.stream("examples/chat")
         await chat.create(content_type="application/json", ttl_s=3600)
 
-        begin = (await chat.head()).offset  # Read only the messages that are appended from now on.
+        tail = (await chat.head()).offset  # Read only the messages that are appended from now on.
 
-        async def listen() -> None:
-            async for message in chat.follow(begin).iter_json():
+        async def print_messages() -> None:
+            async for message in chat.consume(tail).iter_json():
                 print(f"{message['user']}: {message['text']}")
                 if message["text"] == "bye":
                     return
 
-        listening = asyncio.create_task(listen())
+        reader = asyncio.create_task(print_messages())
         for user, text in [("ada", "hello"), ("bob", "hi!"), ("ada", "bye")]:
             await chat.append({"user": user, "text": text})
-        await listening
+        await reader
         await chat.delete()
 
 

@@ -20,7 +20,7 @@ async def main(target: str) -> None:
                 await producer.append(f"{number}\n")  # Waits for buffer space, but not for the commit.
         # All records are committed when the block ends. To wait for one: `ack = await producer.append(...); await ack`.
         await log.close()
-        text = "".join([part async for part in log.follow().iter_text()])
+        text = "".join([part async for part in log.consume().iter_text()])
         assert text == "".join(f"{number}\n" for number in range(RECORDS))
         print(f"{RECORDS} records, each once and in order")
         await log.delete()

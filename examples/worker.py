@@ -11,28 +11,28 @@ from durable_streams_client import FileOffsetStore
 from durable_streams_client.sync import Client, Stream
 
 
-def work(jobs: Stream, place: Path, most: int) -> list[int]:
-    """Process up to ``most`` jobs, committing the offset after each one."""
+def process_jobs(jobs: Stream, offsets_file: Path, max_jobs: int) -> list[int]:
+    """Process up to ``max_jobs`` jobs, committing the offset after each one."""
     done: list[int] = []
-    with jobs.follow(store=FileOffsetStore(place), name="worker-1", max_bytes=1) as pages:
-        for page in pages:
+    with jobs.consume(store=FileOffsetStore(offsets_file), name="worker-1", max_bytes=1) as consumer:
+        for page in consumer:
             done += [job["number"] for job in page.json()]
-            pages.commit()
-            if len(done) >= most:
+            consumer.commit()
+            if len(done) >= max_jobs:
                 break
     return done
 
 
 def main(target: str) -> None:
-    with Client(target) as client, tempfile.TemporaryDirectory() as folder:
+    with Client(target) as client, tempfile.TemporaryDirectory() as directory:
         jobs = client.stream("examples/jobs")
         jobs.create(content_type="application/json")
         for number in range(5):
             jobs.append({"number": number})
         jobs.close()
-        place = Path(folder) / "offsets.json"
-        print("first run:", work(jobs, place, most=2))
-        print("second run:", work(jobs, place, most=99))
+        offsets_file = Path(directory) / "offsets.json"
+        print("first run:", process_jobs(jobs, offsets_file, max_jobs=2))
+        print("second run:", process_jobs(jobs, offsets_file, max_jobs=99))
         jobs.delete()
 
 

@@ -13,20 +13,20 @@ import sys
 from durable_streams_client import Client, Stream
 from durable_streams_client.errors import OffsetMismatchError
 
-NAME = "examples-workflow"
+SUBSCRIPTION_ID = "examples-workflow"
 STEPS = ("plan", "research", "draft", "review", "publish")
 
 
-async def work(target: str, dies_at: str) -> None:
+async def run_worker(target: str, kill_after: str) -> None:
     """Run one worker: `python examples/workflow.py TARGET STEP`. It dies after STEP, before acknowledging it."""
-    async with Client(target) as client, client.subscription(NAME).worker(idle_s=10) as worker:
-        async for each in worker:
-            state = client.stream(each.path)
-            if await step(state) == dies_at:
+    async with Client(target) as client, client.subscription(SUBSCRIPTION_ID).worker(idle_s=10) as worker:
+        async for item in worker:
+            state = client.stream(item.path)
+            if await run_next_step(state) == kill_after:
                 os.kill(os.getpid(), signal.SIGKILL)
 
 
-async def step(state: Stream) -> str:
+async def run_next_step(state: Stream) -> str:
     """Run the next step and return its name. Return "" if none is left or another worker completed it first."""
     page = await state.read()
     done = [event["done"] for event in page.json() if "done" in event]
@@ -43,20 +43,20 @@ async def step(state: Stream) -> str:
 
 async def main(target: str) -> None:
     async with Client(target) as client:
-        await client.subscription(NAME).create("examples/workflows/*", lease_s=1)
+        await client.subscription(SUBSCRIPTION_ID).create("examples/workflows/*", lease_s=1)
         state = client.stream("examples/workflows/1", content_type="application/json")
         await state.create()
         await state.append({"write": "a report"})
-        for dies_at in STEPS:
-            worker = await asyncio.create_subprocess_exec(sys.executable, __file__, target, dies_at)
+        for kill_after in STEPS:
+            worker = await asyncio.create_subprocess_exec(sys.executable, __file__, target, kill_after)
             assert await worker.wait() == -signal.SIGKILL
-        done = [event async for event in state.follow().iter_json() if "done" in event]
+        done = [event async for event in state.consume().iter_json() if "done" in event]
         print(", ".join(event["done"] for event in done), f"by {len({event['by'] for event in done})} workers")
-        await client.subscription(NAME).delete()
+        await client.subscription(SUBSCRIPTION_ID).delete()
         await state.delete()
-        await client.stream(f"wakes/{NAME}").delete()
+        await client.stream(f"wakes/{SUBSCRIPTION_ID}").delete()
 
 
 if __name__ == "__main__":
-    where = sys.argv[1] if len(sys.argv) > 1 else "127.0.0.1:4438"
-    asyncio.run(work(where, sys.argv[2]) if sys.argv[2:] else main(where))
+    cluster_target = sys.argv[1] if len(sys.argv) > 1 else "127.0.0.1:4438"
+    asyncio.run(run_worker(cluster_target, sys.argv[2]) if sys.argv[2:] else main(cluster_target))

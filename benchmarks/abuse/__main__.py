@@ -20,38 +20,38 @@ from pathlib import Path
 from typing import Any
 
 from benchmarks.abuse import scenarios as s
-from benchmarks.abuse.monitor import Memory, refusals
-from benchmarks.abuse.wire import Client, get, post
+from benchmarks.abuse.monitor import MemorySampler, scrape_rejections
+from benchmarks.abuse.wire import Client, encode_get, encode_write
 from tests.support.server_process import ROOT, Server, running
 
-SETTLED = 1.5
+RECOVERY_FACTOR = 1.5
 """The node has recovered when its append p99 is at most this multiple of the baseline p99."""
 
 
-class Child:
+class HelperProcess:
     """A helper process that reads lines on standard input and responds with lines of JSON."""
 
-    def __init__(self, module: str, *words: str) -> None:
-        command = [sys.executable, "-m", f"benchmarks.abuse.{module}", *words]
+    def __init__(self, module: str, *args: str) -> None:
+        command = [sys.executable, "-m", f"benchmarks.abuse.{module}", *args]
         self.process = subprocess.Popen(command, cwd=ROOT, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True)
 
-    def say(self, line: str) -> None:
+    def send(self, line: str) -> None:
         assert self.process.stdin is not None
         self.process.stdin.write(line + "\n")
         self.process.stdin.flush()
 
-    def hear(self) -> Any:
+    def receive(self) -> Any:
         assert self.process.stdout is not None
         line = self.process.stdout.readline()
         if not line:
             raise RuntimeError(f"{self.process.args!r} exited with status {self.process.wait(20)}")
         return json.loads(line)
 
-    def ask(self) -> Any:
-        self.say("report")
-        return self.hear()
+    def request_report(self) -> Any:
+        self.send("report")
+        return self.receive()
 
-    def end(self) -> Any:
+    def finish(self) -> Any:
         """Close the process's input, wait for it to exit, and return its final report."""
         assert self.process.stdin is not None
         assert self.process.stdout is not None
@@ -67,29 +67,29 @@ class Child:
             self.process.wait(10)
 
 
-class Writer(threading.Thread):
+class HotStreamWriter(threading.Thread):
     """A thread that appends to the hot stream at a constant rate before, during and after the attack."""
 
     def __init__(self, port: int, size: int, rate: float) -> None:
         super().__init__(daemon=True)
         self.client, self.body, self.rate = Client(port), b"w" * size, rate
-        self.done = threading.Event()
+        self.stop_event = threading.Event()
         self.failed = 0
 
     def run(self) -> None:
-        while not self.done.wait(1 / self.rate):
+        while not self.stop_event.wait(1 / self.rate):
             try:
-                self.failed += self.client.ask(post(s.HOT, self.body))[0] != 204
+                self.failed += self.client.request(encode_write(s.HOT, self.body))[0] != 204
             except OSError:
                 self.failed += 1
 
     def stop(self) -> None:
-        self.done.set()
+        self.stop_event.set()
         self.join()
         self.client.close()
 
 
-def arguments() -> argparse.Namespace:
+def parse_args() -> argparse.Namespace:
     parser = argparse.ArgumentParser(prog="python -m benchmarks.abuse", description=__doc__)
     parser.add_argument(
         "--readers", type=int, default=500, help="number of hostile readers; there are twice as many half-open requests"
@@ -104,49 +104,49 @@ def arguments() -> argparse.Namespace:
     return parser.parse_args()
 
 
-def make(port: int, *paths: str) -> None:
+def create_streams(port: int, *paths: str) -> None:
     """Create empty streams."""
     client = Client(port)
     for path in paths:
-        kind = "application/octet-stream" if path == s.LARGE else "text/plain"
-        assert client.ask(post(path, b"", "PUT", kind))[0] == 201
+        content_type = "application/octet-stream" if path == s.LARGE else "text/plain"
+        assert client.request(encode_write(path, b"", "PUT", content_type))[0] == 201
     client.close()
 
 
-def fill(port: int) -> str:
+def fill_streams(port: int) -> str:
     """Create and fill the streams. Return the generation prefix of their offsets."""
-    make(port, s.PAGES, s.SMALL, s.LARGE, s.HOT, s.CALM)
+    create_streams(port, s.PAGES, s.SMALL, s.LARGE, s.HOT, s.CONTROL)
     client = Client(port)
     for path, appends, size in ((s.PAGES, s.PAGE_APPENDS, s.PAGE_BYTES), (s.SMALL, s.SMALL_APPENDS, s.SMALL_BYTES)):
-        request = post(path, b"." * size)
+        request = encode_write(path, b"." * size)
         for _ in range(0, appends, 25):
             client.open().sendall(request * 25)
             for _ in range(25):
-                assert client._answer()[0] == 204
+                assert client._read_response()[0] == 204
     for _ in range(s.LARGE_APPENDS):
         body = b"." * s.LARGE_BYTES
-        status, headers, _ = client.ask(post(s.LARGE, body, kind="application/octet-stream"))
+        status, headers, _ = client.request(encode_write(s.LARGE, body, content_type="application/octet-stream"))
         assert status == 204, status
     client.close()
     return headers["stream-next-offset"].partition("_")[0]
 
 
-def warm(port: int) -> None:
+def warm_caches(port: int) -> None:
     """Read all data once, so that the storage caches do not grow during the attack."""
     client = Client(port)
     for path in (s.PAGES, s.SMALL, s.LARGE):
-        at, done = s.START, False
+        offset, done = s.START, False
         while not done:
-            status, headers, _ = client.ask(get(path, f"offset={at}"))
+            status, headers, _ = client.request(encode_get(path, f"offset={offset}"))
             assert status == 200, status
-            at, done = headers["stream-next-offset"], "stream-up-to-date" in headers
+            offset, done = headers["stream-next-offset"], "stream-up-to-date" in headers
     client.close()
 
 
 @dataclasses.dataclass
-class Row:
+class AttackResult:
     name: str
-    quiet: dict[str, Any]
+    baseline: dict[str, Any]
     attack: dict[str, Any]
     after: dict[str, Any]
     start_mb: float
@@ -154,61 +154,61 @@ class Row:
     end_mb: float
     after_mb: float
     kernel_mb: float
-    stopped: bool
-    refused: dict[str, float]
+    aborted: bool
+    rejections: dict[str, float]
     attackers: dict[str, dict[str, int]]
     recovery_s: float
 
 
-def run(server: Server, name: str, groups: list[s.Group], options: argparse.Namespace) -> Row:
+def run_attack(server: Server, name: str, groups: list[s.Group], options: argparse.Namespace) -> AttackResult:
     port = server.ports["http"]
     assert server.process is not None
-    children: list[Child] = []
-    writer = Writer(port, *s.WRITES.get(name, (100, 1)))
-    memory = Memory(server.process.pid, 1e9)
+    children: list[HelperProcess] = []
+    writer = HotStreamWriter(port, *s.HOT_STREAM_LOAD.get(name, (100, 1)))
+    memory = MemorySampler(server.process.pid, 1e9)
     try:
         writer.start()
         memory.start()
-        bystander = Child("control_client", str(port), s.CALM, s.HOT)
-        children.append(bystander)
+        control = HelperProcess("control_client", str(port), s.CONTROL, s.HOT)
+        children.append(control)
         time.sleep(1.5)
-        bystander.ask()
+        control.request_report()
         time.sleep(options.quiet)
-        quiet = bystander.ask()
-        memory.restart()
-        start = memory.now
-        kernel = memory.kernel
-        memory.ceiling_mb = start + options.ceiling
-        before = refusals(server)
-        attackers = Child("attackers", str(port))
+        baseline = control.request_report()
+        memory.reset_peaks()
+        start_mb = memory.current_mb
+        kernel = memory.kernel_mb
+        memory.ceiling_mb = start_mb + options.ceiling
+        rejections_before = scrape_rejections(server)
+        attackers = HelperProcess("attackers", str(port))
         children.append(attackers)
-        attackers.say(json.dumps({"groups": groups, "ramp_s": 2.0}))
-        stopped = memory.burst.wait(options.seconds)
-        end = memory.now
-        seen = attackers.end()
-        left = time.monotonic()
-        attack = bystander.ask()
-        refused = {key: count - before.get(key, 0) for key, count in refusals(server).items()}
-        peak, kernel_peak = memory.peak, memory.kernel_peak
-        after, recovery = recover(bystander, quiet, left)
+        attackers.send(json.dumps({"groups": groups, "ramp_s": 2.0}))
+        aborted = memory.ceiling_exceeded.wait(options.seconds)
+        end_mb = memory.current_mb
+        attacker_counts = attackers.finish()
+        attack_end_s = time.monotonic()
+        attack = control.request_report()
+        rejections = {key: count - rejections_before.get(key, 0) for key, count in scrape_rejections(server).items()}
+        peak, kernel_peak = memory.peak_mb, memory.kernel_peak_mb
+        after, recovery = wait_for_recovery(control, baseline, attack_end_s)
         memory.sample()
-        row = Row(
+        result = AttackResult(
             name,
-            quiet,
+            baseline,
             attack,
             after,
-            start,
-            peak - start,
-            end - start,
-            memory.now - start,
+            start_mb,
+            peak - start_mb,
+            end_mb - start_mb,
+            memory.current_mb - start_mb,
             kernel_peak - kernel,
-            stopped,
-            refused,
-            seen,
+            aborted,
+            rejections,
+            attacker_counts,
             recovery,
         )
-        bystander.end()
-        return row
+        control.finish()
+        return result
     finally:
         writer.stop()
         memory.stop()
@@ -216,19 +216,21 @@ def run(server: Server, name: str, groups: list[s.Group], options: argparse.Name
             child.kill()
 
 
-def recover(bystander: Child, quiet: dict[str, Any], left: float) -> tuple[dict[str, Any], float]:
+def wait_for_recovery(
+    control: HelperProcess, baseline: dict[str, Any], attack_end_s: float
+) -> tuple[dict[str, Any], float]:
     """Poll twice a second until append latency recovers. Return the last report and the elapsed seconds."""
     while True:
         time.sleep(0.5)
-        after = bystander.ask()
-        passed = time.monotonic() - left
-        good = "append" in after and after["append"]["p99"] <= SETTLED * quiet["append"]["p99"]
-        if good or passed > 15:
-            return after, passed
+        after = control.request_report()
+        elapsed_s = time.monotonic() - attack_end_s
+        has_recovered = "append" in after and after["append"]["p99"] <= RECOVERY_FACTOR * baseline["append"]["p99"]
+        if has_recovered or elapsed_s > 15:
+            return after, elapsed_s
 
 
-def show(rows: list[Row]) -> None:
-    heads = [
+def print_results(results: list[AttackResult]) -> None:
+    headings = [
         "attack",
         "growth MB",
         "end",
@@ -243,60 +245,66 @@ def show(rows: list[Row]) -> None:
         "max ms",
         "recovery s",
     ]
-    print("\n" + " ".join(f"{head:>11}" for head in heads))
-    for row in rows:
+    print("\n" + " ".join(f"{heading:>11}" for heading in headings))
+    for result in results:
         cells = [
-            row.name,
-            f"{row.growth_mb:.0f}{'+' if row.stopped else ''}",
-            f"{row.end_mb:.0f}",
-            f"{row.after_mb:.0f}",
-            f"{row.kernel_mb:.0f}",
+            result.name,
+            f"{result.growth_mb:.0f}{'+' if result.aborted else ''}",
+            f"{result.end_mb:.0f}",
+            f"{result.after_mb:.0f}",
+            f"{result.kernel_mb:.0f}",
         ]
         for kind in ("append", "read", "delivery"):
-            for figure in ("p50", "p99"):
-                there = kind in row.attack and kind in row.quiet
-                cells.append(f"{row.attack[kind][figure] / row.quiet[kind][figure]:.2f}x" if there else "-")
-        worst = [row.attack[kind]["max"] for kind in ("append", "read", "delivery") if kind in row.attack]
+            for percentile in ("p50", "p99"):
+                has_samples = kind in result.attack and kind in result.baseline
+                cells.append(
+                    f"{result.attack[kind][percentile] / result.baseline[kind][percentile]:.2f}x"
+                    if has_samples
+                    else "-"
+                )
+        worst = [result.attack[kind]["max"] for kind in ("append", "read", "delivery") if kind in result.attack]
         cells.append(f"{max(worst, default=0):.0f}")
-        cells.append(f"{row.recovery_s:.1f}")
+        cells.append(f"{result.recovery_s:.1f}")
         print(" ".join(f"{cell:>11}" for cell in cells))
     print()
-    for row in rows:
-        q = {
-            kind: f"{row.quiet[kind]['p50']:.2f}/{row.quiet[kind]['p99']:.2f}"
+    for result in results:
+        baseline_ms = {
+            kind: f"{result.baseline[kind]['p50']:.2f}/{result.baseline[kind]['p99']:.2f}"
             for kind in ("append", "read", "delivery")
         }
-        refused = {key: int(count) for key, count in row.refused.items() if count}
-        failed = row.attack["failed"]
-        print(f"{row.name}: baseline p50/p99 ms {q}; rejected {refused}; failed {failed}; attackers {row.attackers}")
+        rejections = {key: int(count) for key, count in result.rejections.items() if count}
+        failed = result.attack["failed"]
+        print(
+            f"{result.name}: baseline p50/p99 ms {baseline_ms}; rejected {rejections}; failed {failed}; attackers {result.attackers}"
+        )
 
 
 @contextlib.contextmanager
-def prepared() -> Iterator[tuple[Path, str]]:
+def prepared_data_dir() -> Iterator[tuple[Path, str]]:
     cache = ROOT / ".cache" / "bench"
     cache.mkdir(parents=True, exist_ok=True)
-    with tempfile.TemporaryDirectory(prefix="attack-", dir=cache) as folder:
-        with running(Server(Path(folder))) as server:
-            generation = fill(server.ports["http"])
-        yield Path(folder), generation
+    with tempfile.TemporaryDirectory(prefix="attack-", dir=cache) as directory:
+        with running(Server(Path(directory))) as server:
+            generation = fill_streams(server.ports["http"])
+        yield Path(directory), generation
 
 
 def main() -> int:
-    options = arguments()
+    options = parse_args()
     _, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
     resource.setrlimit(resource.RLIMIT_NOFILE, (hard, hard))
-    rows: list[Row] = []
-    with prepared() as (folder, generation):
+    results: list[AttackResult] = []
+    with prepared_data_dir() as (directory, generation):
         for name, groups in s.all_scenarios(options.readers, generation).items():
             if options.only and name not in options.only:
                 continue
-            with running(Server(folder)) as server:
-                warm(server.ports["http"])
-                rows.append(run(server, name, groups, options))
-            print(name, f"{rows[-1].growth_mb:.0f} MB", file=sys.stderr, flush=True)
+            with running(Server(directory)) as server:
+                warm_caches(server.ports["http"])
+                results.append(run_attack(server, name, groups, options))
+            print(name, f"{results[-1].growth_mb:.0f} MB", file=sys.stderr, flush=True)
     if options.out:
-        options.out.write_text(json.dumps([dataclasses.asdict(row) for row in rows], indent=1))
-    show(rows)
+        options.out.write_text(json.dumps([dataclasses.asdict(result) for result in results], indent=1))
+    print_results(results)
     return 0
 
 

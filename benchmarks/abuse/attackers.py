@@ -3,7 +3,7 @@
 It reads a plan as one line of JSON from standard input, and attacks until that input is closed. The plan contains a
 list of groups, ``{"kind": ..., "count": ..., ...}``; see ``KINDS``. One epoll loop drives all connections at a low
 rate, because the benchmark measures the cost to the server, not the speed of a Python sender. A connection that the
-server closes is reopened after ``AGAIN``. On exit, the process prints each group's counts of disconnects and response
+server closes is reopened after ``RECONNECT_DELAY_S``. On exit, the process prints each group's counts of disconnects and response
 statuses.
 """
 
@@ -19,13 +19,13 @@ import sys
 import time
 from typing import Any
 
-from benchmarks.abuse.wire import HOST, get
+from benchmarks.abuse.wire import HOST, encode_get
 
-AGAIN = 1.0
+RECONNECT_DELAY_S = 1.0
 """Delay before a closed connection is reopened."""
-SMALL_BUFFER = 4096
+RECEIVE_BUFFER_BYTES = 4096
 POST = b"POST /v1/stream/attack/none HTTP/1.1\r\nhost: a\r\ncontent-type: text/plain\r\n"
-KIND_HEADS = {
+REQUESTS_BY_KIND = {
     "request-line": b"GET /v1/stream/hal",
     "headers": b"GET /v1/stream/x HTTP/1.1\r\nhost: a\r\n"
     + b"".join(b"x-%02d: %s\r\n" % (n, b"y" * 320) for n in range(94)),
@@ -33,74 +33,74 @@ KIND_HEADS = {
     "no-body": POST + b"content-length: 1000\r\n\r\n",
     "fat-body": POST + b"content-length: 16000000\r\n\r\n" + b"z" * 4_000_000,
     "dribble": POST + b"content-length: 16000000\r\n\r\n" + b"z" * 100_000,
-    "pipelined": get("attack/hot", "offset=now&live=sse")
+    "pipelined": encode_get("attack/hot", "offset=now&live=sse")
     + (b"GET /v1/stream/x HTTP/1.1\r\nhost: a\r\n" + b"b: c\r\n" * 90 + b"\r\n") * 31,
     "huge-head": b"GET /v1/stream/x HTTP/1.1\r\nhost: a\r\n" + (b"x: " + b"y" * 1000 + b"\r\n") * 20_000,
 }
 DRIP = {"dribble": b"z", "headers": b"", "fat-body": b"", "request-line": b"f"}
-KINDS = ("reader", *KIND_HEADS)
+KINDS = ("reader", *REQUESTS_BY_KIND)
 
 
-class Group:
+class AttackGroup:
     def __init__(self, plan: dict[str, Any]) -> None:
         self.kind: str = plan["kind"]
         self.name: str = plan.get("name", self.kind)
         self.count: int = plan["count"]
         self.targets: list[list[str]] = plan.get("targets", [])
-        self.every_s: float = plan.get("every_s", 0.0)
+        self.drip_interval_s: float = plan.get("every_s", 0.0)
         """Interval at which a connection reads or sends a single byte; 0 means never."""
         self.counts: collections.Counter[str] = collections.Counter()
 
 
-class One:
+class HostileConnection:
     """A hostile connection."""
 
-    def __init__(self, group: Group, number: int) -> None:
-        self.group, self.number = group, number
+    def __init__(self, group: AttackGroup, index: int) -> None:
+        self.group, self.index = group, index
         self.socket = socket.socket()
-        self.out = memoryview(b"")
-        self.answered = False
-        self.life = 0
+        self.unsent = memoryview(b"")
+        self.has_response = False
+        self.generation = 0
 
     def open(self, port: int) -> None:
         self.socket = socket.socket()
-        self.socket.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, SMALL_BUFFER)
+        self.socket.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, RECEIVE_BUFFER_BYTES)
         self.socket.setblocking(False)
         if self.socket.connect_ex((HOST, port)) not in (0, errno.EINPROGRESS):
             raise OSError("cannot connect")
         if self.group.kind == "reader":
-            path, query = self.group.targets[self.number % len(self.group.targets)]
-            self.out = memoryview(get(path, query))
+            path, query = self.group.targets[self.index % len(self.group.targets)]
+            self.unsent = memoryview(encode_get(path, query))
         else:
-            self.out = memoryview(KIND_HEADS[self.group.kind])
-        self.answered = False
-        self.life += 1
+            self.unsent = memoryview(REQUESTS_BY_KIND[self.group.kind])
+        self.has_response = False
+        self.generation += 1
         self.group.counts["opened"] += 1
 
     @property
-    def reads(self) -> bool:
+    def reads_responses(self) -> bool:
         return self.group.kind != "reader"
 
     def send(self) -> None:
-        while self.out:
+        while self.unsent:
             try:
-                sent = self.socket.send(self.out[: 1 << 18])
+                sent = self.socket.send(self.unsent[: 1 << 18])
             except BlockingIOError:
                 return
-            self.out = self.out[sent:]
+            self.unsent = self.unsent[sent:]
 
-    def look(self) -> bool:
+    def receive(self) -> bool:
         """Read from the socket and count the response's status. Return False if the server closed the connection."""
         data = self.socket.recv(65536)
-        if data and not self.answered:
-            self.answered = True
+        if data and not self.has_response:
+            self.has_response = True
             self.group.counts[data[9:12].decode("latin-1")] += 1
         return bool(data)
 
     def drip(self) -> None:
         """Send or read a single byte to keep the connection alive."""
-        if self.reads:
-            if not self.out:
+        if self.reads_responses:
+            if not self.unsent:
                 self.socket.send(DRIP.get(self.group.kind, b"") or b"")
         else:
             self.socket.recv(1)
@@ -109,79 +109,83 @@ class One:
 class Attack:
     def __init__(self, port: int, plans: list[dict[str, Any]], ramp_s: float) -> None:
         self.port = port
-        self.groups = [Group(plan) for plan in plans]
+        self.groups = [AttackGroup(plan) for plan in plans]
         self.poll = select.epoll()
-        self.open: dict[int, One] = {}
-        self.due: list[tuple[float, int, int, One]] = []
+        self.connections: dict[int, HostileConnection] = {}
+        self.timers: list[tuple[float, int, int, HostileConnection]] = []
         """A heap of (due time, tie-breaker, connection generation, connection). Generation 0 means "connect"."""
-        self.order = 0
-        ones = [One(group, number) for group in self.groups for number in range(group.count)]
-        random.Random(1).shuffle(ones)
+        self.timer_seq = 0
+        connections = [HostileConnection(group, index) for group in self.groups for index in range(group.count)]
+        random.Random(1).shuffle(connections)
         now = time.monotonic()
-        for place, one in enumerate(ones):
-            self.later(now + ramp_s * place / len(ones), one)
+        for position, connection in enumerate(connections):
+            self.schedule(now + ramp_s * position / len(connections), connection)
 
-    def later(self, at: float, one: One, life: int = 0) -> None:
-        self.order += 1
-        heapq.heappush(self.due, (at, self.order, life, one))
+    def schedule(self, due_s: float, connection: HostileConnection, generation: int = 0) -> None:
+        self.timer_seq += 1
+        heapq.heappush(self.timers, (due_s, self.timer_seq, generation, connection))
 
-    def start(self, one: One) -> None:
-        one.open(self.port)
-        self.open[one.socket.fileno()] = one
+    def start(self, connection: HostileConnection) -> None:
+        connection.open(self.port)
+        self.connections[connection.socket.fileno()] = connection
         self.poll.register(
-            one.socket.fileno(), select.EPOLLOUT | select.EPOLLRDHUP | (select.EPOLLIN if one.reads else 0)
+            connection.socket.fileno(),
+            select.EPOLLOUT | select.EPOLLRDHUP | (select.EPOLLIN if connection.reads_responses else 0),
         )
-        if one.group.every_s:
-            self.later(time.monotonic() + one.group.every_s, one, one.life)
+        if connection.group.drip_interval_s:
+            self.schedule(time.monotonic() + connection.group.drip_interval_s, connection, connection.generation)
 
-    def end(self, one: One, why: str) -> None:
-        one.group.counts[why] += 1
-        self.open.pop(one.socket.fileno(), None)
-        one.socket.close()
-        self.later(time.monotonic() + AGAIN, one)
+    def disconnect(self, connection: HostileConnection, reason: str) -> None:
+        connection.group.counts[reason] += 1
+        self.connections.pop(connection.socket.fileno(), None)
+        connection.socket.close()
+        self.schedule(time.monotonic() + RECONNECT_DELAY_S, connection)
 
     def run(self) -> None:
         stdin = sys.stdin.fileno()
         self.poll.register(stdin, select.EPOLLIN | select.EPOLLHUP)
         while True:
-            wait = min(0.2, max(0.0, self.due[0][0] - time.monotonic())) if self.due else 0.2
-            for number, event in self.poll.poll(wait, 256):
-                if number == stdin:
+            timeout_s = min(0.2, max(0.0, self.timers[0][0] - time.monotonic())) if self.timers else 0.2
+            for fd, event in self.poll.poll(timeout_s, 256):
+                if fd == stdin:
                     return
-                if number in self.open:
-                    self.handle(self.open[number], event)
-            while self.due and self.due[0][0] <= time.monotonic():
-                _, _, life, one = heapq.heappop(self.due)
-                self.act(one, life)
+                if fd in self.connections:
+                    self.on_event(self.connections[fd], event)
+            while self.timers and self.timers[0][0] <= time.monotonic():
+                _, _, generation, connection = heapq.heappop(self.timers)
+                self.on_timer(connection, generation)
 
-    def handle(self, one: One, event: int) -> None:
+    def on_event(self, connection: HostileConnection, event: int) -> None:
         try:
             if event & select.EPOLLOUT:
-                one.send()
-                if not one.out:
-                    self.poll.modify(one.socket.fileno(), select.EPOLLRDHUP | (select.EPOLLIN if one.reads else 0))
-            if event & select.EPOLLIN and not one.look():
-                self.end(one, "closed")
+                connection.send()
+                if not connection.unsent:
+                    self.poll.modify(
+                        connection.socket.fileno(),
+                        select.EPOLLRDHUP | (select.EPOLLIN if connection.reads_responses else 0),
+                    )
+            if event & select.EPOLLIN and not connection.receive():
+                self.disconnect(connection, "closed")
             elif event & (select.EPOLLHUP | select.EPOLLERR | select.EPOLLRDHUP):
-                self.end(one, "reset" if event & select.EPOLLERR else "closed")
+                self.disconnect(connection, "reset" if event & select.EPOLLERR else "closed")
         except OSError:
-            self.end(one, "reset")
+            self.disconnect(connection, "reset")
 
-    def act(self, one: One, life: int) -> None:
+    def on_timer(self, connection: HostileConnection, generation: int) -> None:
         try:
-            if not life:
-                self.start(one)
-            elif life == one.life and one.socket.fileno() in self.open:
-                self.later(time.monotonic() + one.group.every_s, one, life)
-                one.drip()
+            if not generation:
+                self.start(connection)
+            elif generation == connection.generation and connection.socket.fileno() in self.connections:
+                self.schedule(time.monotonic() + connection.group.drip_interval_s, connection, generation)
+                connection.drip()
         except BlockingIOError:
             pass
         except OSError:
-            if life:
-                self.end(one, "reset")
+            if generation:
+                self.disconnect(connection, "reset")
             else:
-                one.group.counts["connect_failed"] += 1
-                self.later(time.monotonic() + AGAIN, one)
+                connection.group.counts["connect_failed"] += 1
+                self.schedule(time.monotonic() + RECONNECT_DELAY_S, connection)
 
 
 def main() -> int:

@@ -5,22 +5,22 @@ import socket
 HOST = "127.0.0.1"
 
 
-def dial(port: int, rcvbuf: int = 0, limit: float = 20.0) -> socket.socket:
+def dial(port: int, rcvbuf: int = 0, timeout_s: float = 20.0) -> socket.socket:
     connection = socket.socket()
     if rcvbuf:
         connection.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, rcvbuf)
-    connection.settimeout(limit)
+    connection.settimeout(timeout_s)
     connection.connect((HOST, port))
     connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
     return connection
 
 
-def get(path: str, query: str = "") -> bytes:
+def encode_get(path: str, query: str = "") -> bytes:
     return f"GET /v1/stream/{path}{'?' * bool(query)}{query} HTTP/1.1\r\nhost: {HOST}\r\n\r\n".encode()
 
 
-def post(path: str, body: bytes, method: str = "POST", kind: str = "text/plain") -> bytes:
-    head = f"{method} /v1/stream/{path} HTTP/1.1\r\nhost: {HOST}\r\ncontent-type: {kind}\r\n"
+def encode_write(path: str, body: bytes, method: str = "POST", content_type: str = "text/plain") -> bytes:
+    head = f"{method} /v1/stream/{path} HTTP/1.1\r\nhost: {HOST}\r\ncontent-type: {content_type}\r\n"
     return f"{head}content-length: {len(body)}\r\n\r\n".encode() + body
 
 
@@ -32,16 +32,16 @@ class Client:
         self.socket: socket.socket | None = None
         self.buffer = b""
 
-    def ask(self, request: bytes) -> tuple[int, dict[str, str], bytes]:
+    def request(self, raw_request: bytes) -> tuple[int, dict[str, str], bytes]:
         """Send a request and return its status, headers and body. Retry once if a reused connection was closed."""
         for attempt in (1, 2):
-            fresh = self.socket is None
+            is_new_connection = self.socket is None
             try:
-                self.open().sendall(request)
-                return self._answer()
+                self.open().sendall(raw_request)
+                return self._read_response()
             except (ConnectionError, EOFError):
                 self.close()
-                if fresh or attempt == 2:
+                if is_new_connection or attempt == 2:
                     raise
         raise AssertionError
 
@@ -51,27 +51,27 @@ class Client:
             self.socket, self.buffer = dial(self.port), b""
         return self.socket
 
-    def _answer(self) -> tuple[int, dict[str, str], bytes]:
+    def _read_response(self) -> tuple[int, dict[str, str], bytes]:
         while (end := self.buffer.find(b"\r\n\r\n")) < 0:
-            self._more()
+            self._fill_buffer()
         lines = self.buffer[:end].decode("latin-1").split("\r\n")
         self.buffer = self.buffer[end + 4 :]
         headers = {name.lower(): value for name, _, value in (line.partition(": ") for line in lines[1:])}
         size = int(headers.get("content-length", "0"))
-        parts, have = [self.buffer], len(self.buffer)
+        parts, received = [self.buffer], len(self.buffer)
         self.buffer = b""
-        while have < size:
-            self._more()
+        while received < size:
+            self._fill_buffer()
             parts.append(self.buffer)
-            have += len(self.buffer)
+            received += len(self.buffer)
             self.buffer = b""
-        whole = b"".join(parts)
-        self.buffer = whole[size:]
+        data = b"".join(parts)
+        self.buffer = data[size:]
         if headers.get("connection") == "close":
             self.close()
-        return int(lines[0].split(" ")[1]), headers, whole[:size]
+        return int(lines[0].split(" ")[1]), headers, data[:size]
 
-    def _more(self) -> None:
+    def _fill_buffer(self) -> None:
         assert self.socket is not None
         data = self.socket.recv(1 << 20)
         if not data:

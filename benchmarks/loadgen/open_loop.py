@@ -11,11 +11,11 @@ from tests.robustness.crash.wire import Connection
 from tests.support.server_process import LOOPBACK
 
 CONNECTIONS = 64
-SETTLE_S = 300.0
-KIND = {"content-type": "application/octet-stream"}
+DRAIN_TIMEOUT_S = 300.0
+HEADERS = {"content-type": "application/octet-stream"}
 
 
-class Pace:
+class OpenLoopLoad:
     """A generator that sends appends to one node at a fixed rate, up to ``total``, while ``running()`` is active.
 
     ``make`` maps an append's index to its request target and body.
@@ -25,73 +25,75 @@ class Pace:
         self,
         port: int,
         rate: float,
-        make: Callable[[int], tuple[str, bytes]],
-        kind: Mapping[str, str] = KIND,
+        make_append: Callable[[int], tuple[str, bytes]],
+        headers: Mapping[str, str] = HEADERS,
         total: float = math.inf,
     ) -> None:
         self._port = port
         self._rate = rate
-        self._make = make
-        self._kind = kind
+        self._make_append = make_append
+        self._headers = headers
         self._total = total
-        self._due: asyncio.Queue[tuple[float, str, bytes]] = asyncio.Queue()
+        self._queue: asyncio.Queue[tuple[float, str, bytes]] = asyncio.Queue()
         self.acked = 0
-        self.begin()
+        self.reset_stats()
 
-    def begin(self) -> None:
+    def reset_stats(self) -> None:
         """Start a new measurement interval."""
-        self._begun = self.last = time.monotonic()
-        self.stall_s = 0.0
-        self.taken_ms: list[float] = []
+        self._interval_start = self.last_ack_time = time.monotonic()
+        self._max_gap_s = 0.0
+        self.latencies_ms: list[float] = []
 
-    async def settle(self) -> None:
+    async def drain(self) -> None:
         """Wait for the backlog to drain, then start a new interval, so that earlier load does not affect it.
 
         Raises:
             LoadError: The node cannot sustain the rate.
         """
-        deadline = time.monotonic() + SETTLE_S
-        while not self._due.empty():
+        deadline = time.monotonic() + DRAIN_TIMEOUT_S
+        while not self._queue.empty():
             if time.monotonic() > deadline:
-                raise LoadError(f"{self._due.qsize()} appends are still queued after {SETTLE_S:.0f} s; lower --rate")
+                raise LoadError(
+                    f"{self._queue.qsize()} appends are still queued after {DRAIN_TIMEOUT_S:.0f} s; lower --rate"
+                )
             await asyncio.sleep(0.1)
-        self.begin()
+        self.reset_stats()
 
     @property
     def acked_per_s(self) -> float:
         """Acknowledged appends per second in the current interval."""
-        return len(self.taken_ms) / (time.monotonic() - self._begun)
+        return len(self.latencies_ms) / (time.monotonic() - self._interval_start)
 
     @property
-    def stalled_s(self) -> float:
+    def max_stall_s(self) -> float:
         """The longest gap between acknowledgements in the current interval, including the ongoing gap."""
-        return max(self.stall_s, time.monotonic() - self.last)
+        return max(self._max_gap_s, time.monotonic() - self.last_ack_time)
 
-    async def _send(self) -> None:
+    async def _send_loop(self) -> None:
         connection = Connection(LOOPBACK, self._port)
         while True:
-            due, target, body = await self._due.get()
-            answer = await connection.request("POST", target, self._kind, body)
-            if answer.status != 204:
-                raise LoadError(f"append failed with HTTP {answer.status}: {answer.body[:200]!r}")
+            due, target, body = await self._queue.get()
+            response = await connection.request("POST", target, self._headers, body)
+            if response.status != 204:
+                raise LoadError(f"append failed with HTTP {response.status}: {response.body[:200]!r}")
             now = time.monotonic()
-            self.taken_ms.append((now - due) * 1000)
-            self.stall_s, self.last = max(self.stall_s, now - self.last), now
+            self.latencies_ms.append((now - due) * 1000)
+            self._max_gap_s, self.last_ack_time = max(self._max_gap_s, now - self.last_ack_time), now
             self.acked += 1
 
-    async def _ticks(self) -> None:
-        begun, sent = time.monotonic(), 0
+    async def _schedule_loop(self) -> None:
+        started, sent = time.monotonic(), 0
         while True:
             await asyncio.sleep(0.005)
-            for number in range(sent, int(min(self._total, (time.monotonic() - begun) * self._rate))):
-                self._due.put_nowait((time.monotonic(), *self._make(number)))
-                sent = number + 1
+            for index in range(sent, int(min(self._total, (time.monotonic() - started) * self._rate))):
+                self._queue.put_nowait((time.monotonic(), *self._make_append(index)))
+                sent = index + 1
 
     @asynccontextmanager
     async def running(self) -> AsyncIterator[None]:
         async with asyncio.TaskGroup() as group:
-            tasks = [group.create_task(self._send()) for _ in range(CONNECTIONS)]
-            tasks.append(group.create_task(self._ticks()))
+            tasks = [group.create_task(self._send_loop()) for _ in range(CONNECTIONS)]
+            tasks.append(group.create_task(self._schedule_loop()))
             yield
-            for each in tasks:
-                each.cancel()
+            for task in tasks:
+                task.cancel()

@@ -3,29 +3,29 @@
 import asyncio
 import time
 
-from benchmarks.loadgen.workloads import SIZE
+from benchmarks.loadgen.workloads import RECORD_BYTES
 from durable_streams_client import Producer
 
-RECORD = b"x" * SIZE
+RECORD = b"x" * RECORD_BYTES
 
 
 async def produce(producer: Producer, window: int, seconds: float) -> float:
     """Produce with ``window`` records in flight, then flush. Return the acknowledged records per second."""
-    under_way = stored = 0
-    room = asyncio.Event()
+    in_flight = acked = 0
+    has_capacity = asyncio.Event()
 
-    def acknowledged(_: object) -> None:
-        nonlocal under_way, stored
-        under_way -= 1
-        stored += 1
-        room.set()
+    def on_ack(_: object) -> None:
+        nonlocal in_flight, acked
+        in_flight -= 1
+        acked += 1
+        has_capacity.set()
 
-    begun = time.perf_counter()
-    while time.perf_counter() - begun < seconds:
-        while under_way < window:
-            (await producer.append(RECORD)).add_done_callback(acknowledged)
-            under_way += 1
-        room.clear()
-        await room.wait()
+    started = time.perf_counter()
+    while time.perf_counter() - started < seconds:
+        while in_flight < window:
+            (await producer.append(RECORD)).add_done_callback(on_ack)
+            in_flight += 1
+        has_capacity.clear()
+        await has_capacity.wait()
     await producer.flush()
-    return stored / (time.perf_counter() - begun)
+    return acked / (time.perf_counter() - started)

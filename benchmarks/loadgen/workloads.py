@@ -12,135 +12,140 @@ from typing import IO
 
 from benchmarks.loadgen import pipelined
 from benchmarks.loadgen.wrk import LoadError, wrk
-from benchmarks.suite.cases import Figures
-from benchmarks.systems.base import Contender, Tracer
+from benchmarks.suite.cases import Measurement
+from benchmarks.systems.base import FsyncTracer, SystemUnderTest
 from tests.support.server_process import LOOPBACK
 
 ROOT = Path(__file__).parents[2]
-SIZE = 100
+RECORD_BYTES = 100
 MEGABYTE = 1_000_000
-MARK = b"@"
-FILLERS = 128
+MARKER = b"@"
+FILL_CONNECTIONS = 128
 """Connections used to fill a stream. With this many, appends share log entries as they do with many writers."""
-LARGE = 10_000
+LARGE_APPEND_BYTES = 10_000
 """Appends of at least this many bytes are not pipelined."""
 
 
-def make_streams(contender: Contender, prefix: str, streams: int) -> None:
-    for number in range(streams):
-        contender.create(f"{prefix}{number}", "text/plain")
+def create_streams(system: SystemUnderTest, prefix: str, streams: int) -> None:
+    for index in range(streams):
+        system.create(f"{prefix}{index}", "text/plain")
 
 
-def appends(contender: Contender, prefix: str, streams: int, connections: int, seconds: float) -> Figures:
+def run_appends(system: SystemUnderTest, prefix: str, streams: int, connections: int, seconds: float) -> Measurement:
     """Run closed-loop appends, one in flight per connection, and verify that the acknowledged bytes were stored."""
-    begun, syncs = _stored(contender, prefix, streams), contender.syncs()
-    found = wrk([contender.server.url], "append.lua", [f"/v1/stream/{prefix}", str(streams)], connections, seconds)
+    bytes_before, syncs_before = _stored_bytes(system, prefix, streams), system.fsync_count()
+    result = wrk([system.server.url], "append.lua", [f"/v1/stream/{prefix}", str(streams)], connections, seconds)
     # The file-backed reference server fails some appends with HTTP 500 when more than 100 streams are in use. Those
     # appends are not counted.
-    if found["failed"] and contender.name == "ours":
-        raise LoadError(f"{contender.name}: {found['failed']:.0f} appends failed")
-    grown = _stored(contender, prefix, streams) - begun
-    if grown < found["succeeded"] * SIZE:
+    if result["failed"] and system.name == "ours":
+        raise LoadError(f"{system.name}: {result['failed']:.0f} appends failed")
+    stored_bytes = _stored_bytes(system, prefix, streams) - bytes_before
+    if stored_bytes < result["succeeded"] * RECORD_BYTES:
         raise LoadError(
-            f"{contender.name}: {found['succeeded']:.0f} appends were acknowledged, but only {grown} bytes stored"
+            f"{system.name}: {result['succeeded']:.0f} appends were acknowledged, but only {stored_bytes} bytes stored"
         )
-    now = contender.syncs()
-    if syncs is not None and now is not None:
-        found |= {"syncs": now - syncs, "appends_per_sync": found["succeeded"] / max(1, now - syncs)}
-    return found
+    syncs_after = system.fsync_count()
+    if syncs_before is not None and syncs_after is not None:
+        result |= {
+            "syncs": syncs_after - syncs_before,
+            "appends_per_sync": result["succeeded"] / max(1, syncs_after - syncs_before),
+        }
+    return result
 
 
-def _stored(contender: Contender, prefix: str, streams: int) -> int:
-    return sum(contender.tail(f"{prefix}{number}") for number in range(streams))
+def _stored_bytes(system: SystemUnderTest, prefix: str, streams: int) -> int:
+    return sum(system.tail_position(f"{prefix}{index}") for index in range(streams))
 
 
-def traced_syncs(contender: Contender, prefix: str, connections: int, report: Path) -> dict[str, float] | None:
+def trace_fsyncs(system: SystemUnderTest, prefix: str, connections: int, report: Path) -> dict[str, float] | None:
     """Count appends and fsync system calls with strace in a separate run. Return None if strace cannot attach."""
-    assert contender.server.process is not None
-    if not Tracer.available():
+    assert system.server.process is not None
+    if not FsyncTracer.is_available():
         return None
-    tracer = Tracer(contender.server.process.pid, report)
-    attached = tracer.attached()
+    tracer = FsyncTracer(system.server.process.pid, report)
+    attached = tracer.wait_attached()
     try:
-        begun = _stored(contender, prefix, 1)
-        result = appends(contender, prefix, 1, connections, 1) if attached else None
-        grown = _stored(contender, prefix, 1) - begun
+        bytes_before = _stored_bytes(system, prefix, 1)
+        result = run_appends(system, prefix, 1, connections, 1) if attached else None
+        stored_bytes = _stored_bytes(system, prefix, 1) - bytes_before
     finally:
-        calls = tracer.count()
+        calls = tracer.stop_and_count()
     if result is None or calls is None:
         return None
-    return {"appends": grown / SIZE, "calls": calls}
+    return {"appends": stored_bytes / RECORD_BYTES, "calls": calls}
 
 
-def fill(contender: Contender, path: str, size: int, megabytes: int) -> None:
+def fill(system: SystemUnderTest, path: str, size: int, megabytes: int) -> None:
     """Create a stream and fill it with ``megabytes`` MB of concurrent appends of ``size`` bytes each."""
-    contender.create(path, "application/octet-stream")
+    system.create(path, "application/octet-stream")
     count = megabytes * MEGABYTE // size
-    one = pipelined.request("POST", f"/v1/stream/{path}", "application/octet-stream", b"x" * size)
-    connections, at_a_time = (FILLERS, pipelined.AT_A_TIME) if size < LARGE else (2, 1)
-    requests = itertools.repeat(one, count)
-    asyncio.run(pipelined.send(contender.server.ports["http"], requests, connections, pipelined.Progress(), at_a_time))
+    request = pipelined.encode_request("POST", f"/v1/stream/{path}", "application/octet-stream", b"x" * size)
+    connections, depth = (FILL_CONNECTIONS, pipelined.PIPELINE_DEPTH) if size < LARGE_APPEND_BYTES else (2, 1)
+    requests = itertools.repeat(request, count)
+    asyncio.run(pipelined.send(system.server.ports["http"], requests, connections, pipelined.Progress(), depth))
 
 
-def catch_up(contender: Contender, path: str, megabytes: int, passes: int = 3) -> dict[str, float]:
+def catch_up(system: SystemUnderTest, path: str, megabytes: int, passes: int = 3) -> dict[str, float]:
     """Measure the MB/s of one reader that pages through the whole stream ``passes`` times."""
-    connection = contender.connect()
+    connection = system.connect()
     buffer = memoryview(bytearray(MEGABYTE))
     total = 0
-    begun = time.perf_counter()
+    started = time.perf_counter()
     try:
         for _ in range(passes):
             offset, caught_up = "-1", False
             while not caught_up:
                 connection.request("GET", f"/v1/stream/{path}?offset={offset}")
-                answer = connection.getresponse()
-                if answer.status != 200:
-                    raise LoadError(f"{contender.name}: read failed with HTTP {answer.status}")
-                while count := answer.readinto(buffer):
+                response = connection.getresponse()
+                if response.status != 200:
+                    raise LoadError(f"{system.name}: read failed with HTTP {response.status}")
+                while count := response.readinto(buffer):
                     total += count
-                offset, caught_up = answer.headers["stream-next-offset"], "stream-up-to-date" in answer.headers
+                offset, caught_up = response.headers["stream-next-offset"], "stream-up-to-date" in response.headers
     finally:
         connection.close()
-    seconds = time.perf_counter() - begun
+    seconds = time.perf_counter() - started
     if total != passes * megabytes * MEGABYTE:
-        raise LoadError(f"{contender.name}: read {total} bytes, expected {passes * megabytes} MB")
+        raise LoadError(f"{system.name}: read {total} bytes, expected {passes * megabytes} MB")
     return {"rate": total / seconds / 1e6}
 
 
-def fan_out(contender: Contender, path: str, readers: int, messages: int) -> dict[str, float]:
+def fan_out(system: SystemUnderTest, path: str, readers: int, messages: int) -> dict[str, float]:
     """Measure deliveries per second from one writer to many SSE readers, from the first append to the last delivery."""
-    contender.create(path, "text/plain")
-    words = [str(contender.server.ports["http"]), f"/v1/stream/{path}?offset=-1&live=sse", str(readers), str(messages)]
+    system.create(path, "text/plain")
+    args = [str(system.server.ports["http"]), f"/v1/stream/{path}?offset=-1&live=sse", str(readers), str(messages)]
     child = subprocess.Popen(
-        [sys.executable, "-m", "benchmarks.loadgen.sse_readers", *words],
+        [sys.executable, "-m", "benchmarks.loadgen.sse_readers", *args],
         cwd=ROOT,
         stdin=subprocess.DEVNULL,
         stdout=subprocess.PIPE,
         text=True,
     )
-    connection = contender.connect()
+    connection = system.connect()
     try:
         assert child.stdout is not None
-        _line(child.stdout, "ready")
-        begun = time.monotonic()
+        _expect_line(child.stdout, "ready")
+        started = time.monotonic()
         for _ in range(messages):
-            connection.request("POST", f"/v1/stream/{path}", MARK + b"x" * (SIZE - 1), {"content-type": "text/plain"})
-            answer = connection.getresponse()
-            answer.read()
-            if answer.status != 204:
-                raise LoadError(f"{contender.name}: append failed with HTTP {answer.status}")
-        written = time.monotonic() - begun
-        result = json.loads(_line(child.stdout, "result"))
+            connection.request(
+                "POST", f"/v1/stream/{path}", MARKER + b"x" * (RECORD_BYTES - 1), {"content-type": "text/plain"}
+            )
+            response = connection.getresponse()
+            response.read()
+            if response.status != 204:
+                raise LoadError(f"{system.name}: append failed with HTTP {response.status}")
+        append_time_s = time.monotonic() - started
+        result = json.loads(_expect_line(child.stdout, "result"))
         child.wait(30)
     finally:
         connection.close()
         child.kill()
         child.communicate()
     if result["delivered"] != readers * messages:
-        raise LoadError(f"{contender.name}: {result['delivered']} of {readers * messages} messages were delivered")
+        raise LoadError(f"{system.name}: {result['delivered']} of {readers * messages} messages were delivered")
     return {
-        "rate": result["delivered"] / (result["ended"] - begun),
-        "appends_seconds": written,
+        "rate": result["delivered"] / (result["ended"] - started),
+        "appends_seconds": append_time_s,
         "readers_cpu": result["cpu"],
     }
 
@@ -152,9 +157,9 @@ def open_slow_reader(port: int, path: str) -> socket.socket:
     return reader
 
 
-def _line(pipe: IO[str], start: str) -> str:
+def _expect_line(pipe: IO[str], prefix: str) -> str:
     """Return the reader process's next line without its prefix. That process has a timeout, so this call needs none."""
     line = pipe.readline()
-    if not line.startswith(start):
-        raise LoadError(f"expected {start!r} from the SSE reader process, got {line!r}")
-    return line.removeprefix(start).strip()
+    if not line.startswith(prefix):
+        raise LoadError(f"expected {prefix!r} from the SSE reader process, got {line!r}")
+    return line.removeprefix(prefix).strip()

@@ -6,9 +6,9 @@ import subprocess
 import threading
 from pathlib import Path
 
-from benchmarks.suite.cases import Figures
+from benchmarks.suite.cases import Measurement
 
-HERE = Path(__file__).parent / "lua"
+SCRIPT_DIR = Path(__file__).parent / "lua"
 
 
 class LoadError(RuntimeError):
@@ -16,30 +16,30 @@ class LoadError(RuntimeError):
 
 
 def wrk(
-    urls: list[str], script: str, words: list[str], connections: int, seconds: float, *, threads: int = 1
-) -> Figures:
+    urls: list[str], script: str, script_args: list[str], connections: int, seconds: float, *, threads: int = 1
+) -> Measurement:
     """Run one closed-loop wrk process per URL concurrently, with the connections divided among them."""
-    results: list[Figures] = []
+    results: list[Measurement] = []
 
     def run(url: str) -> None:
         command = ["wrk", f"-t{threads}", f"-c{connections // len(urls)}", f"-d{max(1, round(seconds))}s"]
-        command += ["--timeout", "20s", "-s", str(HERE / script), url, "--", *words]
-        done = subprocess.run(command, capture_output=True, text=True, timeout=seconds + 60, check=False)
-        lines = [line for line in done.stdout.splitlines() if line.startswith("result ")]
-        if done.returncode or not lines:
-            raise LoadError(f"{url}: wrk failed\n{done.stdout}{done.stderr}")
+        command += ["--timeout", "20s", "-s", str(SCRIPT_DIR / script), url, "--", *script_args]
+        process = subprocess.run(command, capture_output=True, text=True, timeout=seconds + 60, check=False)
+        lines = [line for line in process.stdout.splitlines() if line.startswith("result ")]
+        if process.returncode or not lines:
+            raise LoadError(f"{url}: wrk failed\n{process.stdout}{process.stderr}")
         results.append(json.loads(lines[0].removeprefix("result ")))
 
-    waiting = [threading.Thread(target=run, args=(url,)) for url in urls]
-    for thread in waiting:
+    runners = [threading.Thread(target=run, args=(url,)) for url in urls]
+    for thread in runners:
         thread.start()
-    for thread in waiting:
+    for thread in runners:
         thread.join()
     if len(results) < len(urls):
         raise LoadError(f"wrk failed for at least one of {urls}")
-    good = sum(result["requests"] - result["failed"] for result in results)
+    succeeded = sum(result["requests"] - result["failed"] for result in results)
     return {
-        "succeeded": good,
+        "succeeded": succeeded,
         "failed": sum(result["failed"] for result in results),
         "rate": sum((result["requests"] - result["failed"]) / (result["microseconds"] / 1e6) for result in results),
         "p50_ms": statistics.mean(result["p50"] for result in results) / 1e3,

@@ -8,76 +8,87 @@ import time
 from pathlib import Path
 
 from benchmarks.loadgen import pipelined
-from benchmarks.loadgen.latency import KIND
-from benchmarks.loadgen.open_loop import Pace
-from benchmarks.loadgen.workloads import MARK, ROOT, SIZE
+from benchmarks.loadgen.latency import HEADERS
+from benchmarks.loadgen.open_loop import OpenLoopLoad
+from benchmarks.loadgen.workloads import MARKER, RECORD_BYTES, ROOT
 from benchmarks.loadgen.wrk import LoadError
-from benchmarks.scale.results import Lines, line
-from benchmarks.suite.cases import Figures
+from benchmarks.scale.results import RowResults, absolute_result
+from benchmarks.suite.cases import Measurement
 from tests.support.server_process import Server, cpu_s, running_server
 
-STREAMS, EACH = 100, 100
-LASTS_S = 10.0
+STREAMS, READERS_PER_STREAM = 100, 100
+DURATION_S = 10.0
 """Duration of the append phase."""
-LIMIT_S = 300.0
+TIMEOUT_S = 300.0
 """Timeout for all deliveries. It is generous, so that an overloaded node also finishes."""
 RATES = (10, 5, 2)
 """Appends per second and stream. The target applies to the first rate."""
 
 
-async def write(port: int, prefix: str, streams: int, per_second: int, until: subprocess.Popen[str]) -> str:
+async def append_until_delivered(
+    port: int, prefix: str, streams: int, rate: int, reader_process: subprocess.Popen[str]
+) -> str:
     """Append timestamped messages to all streams at a fixed rate, and return the reader process's result line."""
 
-    def message(number: int) -> tuple[str, bytes]:
-        return f"{prefix}{number % streams}", MARK + f"{time.monotonic():.6f};".encode().ljust(SIZE - 1, b"x")
+    def message(index: int) -> tuple[str, bytes]:
+        return f"{prefix}{index % streams}", MARKER + f"{time.monotonic():.6f};".encode().ljust(RECORD_BYTES - 1, b"x")
 
-    assert until.stdout is not None
-    async with Pace(port, streams * per_second, message, KIND, streams * per_second * LASTS_S).running():
-        return await asyncio.to_thread(until.stdout.readline)
+    assert reader_process.stdout is not None
+    async with OpenLoopLoad(port, streams * rate, message, HEADERS, streams * rate * DURATION_S).running():
+        return await asyncio.to_thread(reader_process.stdout.readline)
 
 
-def talk(server: Server, streams: int, each: int, per_second: int) -> Figures:
+def run_fanout(server: Server, streams: int, readers_per_stream: int, rate: int) -> Measurement:
     """Measure the delivery latency in milliseconds and the node's CPU time per delivery in microseconds."""
     assert server.process is not None
-    port, prefix = server.ports["http"], f"/v1/stream/rooms/{per_second}/"
-    made = [pipelined.request("PUT", f"{prefix}{number}", KIND["content-type"], b"") for number in range(streams)]
-    asyncio.run(pipelined.send(port, made, 1, pipelined.Progress()))
-    words = [str(port), f"{prefix}{{}}?offset=-1&live=sse", str(streams * each), str(int(per_second * LASTS_S))]
+    port, prefix = server.ports["http"], f"/v1/stream/rooms/{rate}/"
+    creates = [
+        pipelined.encode_request("PUT", f"{prefix}{index}", HEADERS["content-type"], b"") for index in range(streams)
+    ]
+    asyncio.run(pipelined.send(port, creates, 1, pipelined.Progress()))
+    args = [
+        str(port),
+        f"{prefix}{{}}?offset=-1&live=sse",
+        str(streams * readers_per_stream),
+        str(int(rate * DURATION_S)),
+    ]
     command = [
         sys.executable,
         "-m",
         "benchmarks.loadgen.sse_readers",
-        *words,
+        *args,
         "--late",
         "--streams",
         str(streams),
         "--limit",
-        str(LIMIT_S),
+        str(TIMEOUT_S),
     ]
     with subprocess.Popen(command, cwd=ROOT, stdin=subprocess.DEVNULL, stdout=subprocess.PIPE, text=True) as child:
         assert child.stdout is not None
         if child.stdout.readline() != "ready\n":
             raise LoadError("SSE readers failed to connect")
-        before, begun = cpu_s(server.process.pid), time.monotonic()
-        result = json.loads(asyncio.run(write(port, prefix, streams, per_second, child)).removeprefix("result "))
-        taken = cpu_s(server.process.pid) - before
-    if result["delivered"] != streams * each * per_second * LASTS_S:
+        cpu_before_s, started = cpu_s(server.process.pid), time.monotonic()
+        result = json.loads(
+            asyncio.run(append_until_delivered(port, prefix, streams, rate, child)).removeprefix("result ")
+        )
+        cpu_used_s = cpu_s(server.process.pid) - cpu_before_s
+    if result["delivered"] != streams * readers_per_stream * rate * DURATION_S:
         raise LoadError(f"only {result['delivered']} messages were delivered")
     return {
         "rate": result["p99_ms"],
         "p50_ms": result["p50_ms"],
         "p99_ms": result["p99_ms"],
-        "deliveries_s": result["delivered"] / (result["ended"] - begun),
-        "readers_cpu": result["cpu"] / (result["ended"] - begun),
-        "cpu_us_per_delivery": taken * 1e6 / result["delivered"],
+        "deliveries_s": result["delivered"] / (result["ended"] - started),
+        "readers_cpu": result["cpu"] / (result["ended"] - started),
+        "cpu_us_per_delivery": cpu_used_s * 1e6 / result["delivered"],
     }
 
 
-def measure(folder: Path, _: Path, share: float) -> Lines:
+def measure(data_dir: Path, _: Path, scale: float) -> RowResults:
     """Measure at the target rate and at two lower rates."""
-    streams = max(1, int(STREAMS * share))
-    with running_server(folder=folder / "node", max_connections=str(STREAMS * EACH + 1000)) as server:
-        for per_second in RATES:
-            title = f"{streams} streams x {EACH} SSE readers, {per_second} appends/s per stream: p99"
-            found = talk(server, streams, EACH, per_second)
-            yield line(f"3, {per_second}/s", title, "ms", found, most=100 if per_second == RATES[0] else None)
+    streams = max(1, int(STREAMS * scale))
+    with running_server(folder=data_dir / "node", max_connections=str(STREAMS * READERS_PER_STREAM + 1000)) as server:
+        for rate in RATES:
+            title = f"{streams} streams x {READERS_PER_STREAM} SSE readers, {rate} appends/s per stream: p99"
+            result = run_fanout(server, streams, READERS_PER_STREAM, rate)
+            yield absolute_result(f"3, {rate}/s", title, "ms", result, max_value=100 if rate == RATES[0] else None)

@@ -3,30 +3,41 @@
 from collections.abc import Iterator, Mapping
 from typing import NamedTuple
 
-from benchmarks.suite.cases import Figures, Row
+from benchmarks.suite.cases import Measurement, Row
 
 
-class Line(NamedTuple):
+class RowResult(NamedTuple):
     """A table row and its measurements by system name. Targets apply to the system ``ours``."""
 
     row: Row
-    found: Mapping[str, Figures]
+    measurements: Mapping[str, Measurement]
 
 
-Lines = Iterator[Line]
+RowResults = Iterator[RowResult]
 
 
-def line(number: str, title: str, unit: str, figures: Figures | float, *, most: float | None = None) -> Line:
+def absolute_result(
+    number: str, title: str, unit: str, measurement: Measurement | float, *, max_value: float | None = None
+) -> RowResult:
     """Return a result with an optional upper limit. A plain number stands for the measurement's ``rate``."""
-    return Line(Row(number, title, unit, {}, most=most), {"ours": _figures(figures)})
+    return RowResult(Row(number, title, unit, {}, max_value=max_value), {"ours": _to_measurement(measurement)})
 
 
-def compared(
-    number: str, title: str, unit: str, ours: Figures | float, other: str, theirs: Figures | float, least: float
-) -> Line:
-    """Return a result whose target is at least ``least`` times the value of the baseline named ``other``."""
-    return Line(Row(number, title, unit, {}, {other: least}), {"ours": _figures(ours), other: _figures(theirs)})
+def relative_result(
+    number: str,
+    title: str,
+    unit: str,
+    ours: Measurement | float,
+    baseline_name: str,
+    baseline: Measurement | float,
+    min_ratio: float,
+) -> RowResult:
+    """Return a result whose target is at least ``min_ratio`` times the value of the baseline named ``baseline_name``."""
+    return RowResult(
+        Row(number, title, unit, {}, {baseline_name: min_ratio}),
+        {"ours": _to_measurement(ours), baseline_name: _to_measurement(baseline)},
+    )
 
 
-def _figures(value: Figures | float) -> Figures:
+def _to_measurement(value: Measurement | float) -> Measurement:
     return value if isinstance(value, dict) else {"rate": value}

@@ -15,14 +15,14 @@ from collections.abc import Callable
 from pathlib import Path
 
 from benchmarks.scale import degraded, fanout, gateway_workers, idle_readers, large_stream, many_streams, sustained
-from benchmarks.scale.results import Lines
-from benchmarks.suite.cases import Figures, Row, verdicts
-from benchmarks.suite.report import markdown
-from benchmarks.suite.run import CACHE, allow_files, calls_s, sync_ms
+from benchmarks.scale.results import RowResults
+from benchmarks.suite.cases import Measurement, Row, evaluate_targets
+from benchmarks.suite.report import render_markdown
+from benchmarks.suite.run import CACHE, calibrate_cpu_s, measure_fsync_ms, raise_file_limit
 
-Measure = Callable[[Path, Path, float], Lines]
+ScaleTest = Callable[[Path, Path, float], RowResults]
 """A scale test. Its arguments are a data directory, an output directory and a scale factor (1.0 is full size)."""
-ROWS: dict[str, Measure] = {
+ROWS: dict[str, ScaleTest] = {
     "1": many_streams.measure,
     "2": idle_readers.measure,
     "3": fanout.measure,
@@ -33,7 +33,7 @@ ROWS: dict[str, Measure] = {
 }
 
 
-def arguments() -> argparse.Namespace:
+def parse_args() -> argparse.Namespace:
     parser = argparse.ArgumentParser(
         prog="python -m benchmarks.scale", description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
     )
@@ -44,22 +44,22 @@ def arguments() -> argparse.Namespace:
 
 
 def main() -> int:
-    options = arguments()
-    allow_files()
-    place: Path = options.out or CACHE / f"{datetime.datetime.now(datetime.UTC):%Y%m%dT%H%M%SZ}-scale"
-    place.mkdir(parents=True, exist_ok=True)
-    rows, found, judged = list[Row](), dict[str, dict[str, list[Figures]]](), {}
-    begun = time.monotonic()
+    options = parse_args()
+    raise_file_limit()
+    output_dir: Path = options.out or CACHE / f"{datetime.datetime.now(datetime.UTC):%Y%m%dT%H%M%SZ}-scale"
+    output_dir.mkdir(parents=True, exist_ok=True)
+    rows, results, verdicts_by_row = list[Row](), dict[str, dict[str, list[Measurement]]](), {}
+    started = time.monotonic()
     for number in options.rows:
-        with tempfile.TemporaryDirectory(prefix="data-", dir=place) as scratch:
-            machine = f"{sync_ms(Path(scratch)):.2f} ms per fsync, {calls_s():.2f} s per million allocations and calls"
+        with tempfile.TemporaryDirectory(prefix="data-", dir=output_dir) as scratch:
+            machine = f"{measure_fsync_ms(Path(scratch)):.2f} ms per fsync, {calibrate_cpu_s():.2f} s per million allocations and calls"
             print(f"row {number}: {machine}", file=sys.stderr, flush=True)
-            for row, figures in ROWS[number](Path(scratch), place, options.share):
+            for row, measurements in ROWS[number](Path(scratch), output_dir, options.share):
                 rows.append(row)
-                found[row.number] = {name: [measurement] for name, measurement in figures.items()}
-                judged[row.number] = verdicts(row, figures)
-                print(f"  {row.number}: {row.title}: {dict(figures)} {row.unit}", file=sys.stderr, flush=True)
-    (place / "results.json").write_text(json.dumps(found, indent=1) + "\n")
-    print(markdown(rows, found, judged))
-    print(f"\n{time.monotonic() - begun:.0f} s; results and plots are in {place}")
-    return int(any(not verdict.met for row_verdicts in judged.values() for verdict in row_verdicts))
+                results[row.number] = {name: [measurement] for name, measurement in measurements.items()}
+                verdicts_by_row[row.number] = evaluate_targets(row, measurements)
+                print(f"  {row.number}: {row.title}: {dict(measurements)} {row.unit}", file=sys.stderr, flush=True)
+    (output_dir / "results.json").write_text(json.dumps(results, indent=1) + "\n")
+    print(render_markdown(rows, results, verdicts_by_row))
+    print(f"\n{time.monotonic() - started:.0f} s; results and plots are in {output_dir}")
+    return int(any(not verdict.met for row_verdicts in verdicts_by_row.values() for verdict in row_verdicts))

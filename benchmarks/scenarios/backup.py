@@ -15,36 +15,41 @@ import tempfile
 import time
 from pathlib import Path
 
-from benchmarks.loadgen.open_loop import KIND, Pace
-from benchmarks.scenarios.follower_catch_up import PREFIX, STREAMS, figures, fill, small_append
+from benchmarks.loadgen.open_loop import HEADERS, OpenLoopLoad
+from benchmarks.scenarios.follower_catch_up import PREFIX, STREAMS, fill, load_stats, small_append
 from tests.robustness.crash.wire import Connection
 from tests.support.server_process import Server, resident_mb, running_server
 
-CALM_S = 60.0
+BASELINE_S = 60.0
 """Duration of the baseline measurement."""
-SETTLE_S, SETTLED_MIB = 5.0, 1.0
+IDLE_INTERVAL_S, IDLE_WRITE_MIB = 5.0, 1.0
 """A node that writes less than this many MiB in this interval has finished its flushes and compactions."""
-SLOWER, ABOVE_MIB = 2.0, 128.0
+MAX_P99_RATIO, MAX_EXTRA_MIB = 2.0, 128.0
 """Limits relative to the baseline: the ratio of append p99, and the node's additional memory."""
-LOOK_S = 0.2
+POLL_INTERVAL_S = 0.2
 
 
-async def command(server: Server, pace: Pace, *arguments: str) -> dict[str, float]:
+async def run_backup_command(server: Server, load: OpenLoopLoad, *arguments: str) -> dict[str, float]:
     """Run a backup command and return its duration, the peak memory use and the append statistics."""
-    pace.begin()
-    begun, most, own = time.monotonic(), 0.0, 0.0
+    load.reset_stats()
+    started, node_peak_mib, command_peak_mib = time.monotonic(), 0.0, 0.0
     process = await asyncio.create_subprocess_exec(
         sys.executable, "-m", "durable_streams_client.cli", "admin", "backup", *arguments, env=server.environment()
     )
-    ended = asyncio.ensure_future(process.wait())
-    while not ended.done():
-        most = max(most, server.resident_mb())
+    exit_task = asyncio.ensure_future(process.wait())
+    while not exit_task.done():
+        node_peak_mib = max(node_peak_mib, server.resident_mb())
         with contextlib.suppress(OSError, IndexError):  # The command has just exited.
-            own = max(own, resident_mb(process.pid))
-        await asyncio.wait([ended], timeout=LOOK_S)
-    if ended.result():
-        raise RuntimeError(f"backup {arguments[0]} exited with status {ended.result()}")
-    return {"s": time.monotonic() - begun, "node_mib": most, "command_mib": own, **figures(pace)}
+            command_peak_mib = max(command_peak_mib, resident_mb(process.pid))
+        await asyncio.wait([exit_task], timeout=POLL_INTERVAL_S)
+    if exit_task.result():
+        raise RuntimeError(f"backup {arguments[0]} exited with status {exit_task.result()}")
+    return {
+        "s": time.monotonic() - started,
+        "node_mib": node_peak_mib,
+        "command_mib": command_peak_mib,
+        **load_stats(load),
+    }
 
 
 def written_mib(server: Server) -> float:
@@ -58,37 +63,37 @@ async def prepare(server: Server, mebibytes: int) -> None:
     """Fill the node unless it already has the data, and wait for its background writes to finish."""
     port = server.ports["http"]
     connection = Connection("127.0.0.1", port)
-    found = await connection.request("GET", f"{PREFIX}small/{STREAMS - 1}", {})
+    response = await connection.request("GET", f"{PREFIX}small/{STREAMS - 1}", {})
     connection.close()
-    if found.status == 404:
+    if response.status == 404:
         await fill(port, mebibytes, "stored")
         connection = Connection("127.0.0.1", port)
-        for number in range(STREAMS):
-            await connection.request("PUT", f"{PREFIX}small/{number}", KIND)
+        for index in range(STREAMS):
+            await connection.request("PUT", f"{PREFIX}small/{index}", HEADERS)
         connection.close()
     before = 0.0
-    while (now := written_mib(server)) > before + SETTLED_MIB:
+    while (now := written_mib(server)) > before + IDLE_WRITE_MIB:
         before = now
-        await asyncio.sleep(SETTLE_S)
+        await asyncio.sleep(IDLE_INTERVAL_S)
 
 
-async def measure(server: Server, place: Path, rate: float, limit: str | None) -> dict[str, float]:
+async def measure(server: Server, repository: Path, rate: float, limit: str | None) -> dict[str, float]:
     """Measure the baseline, the backup and its verification, and return the results by name."""
-    pace = Pace(server.ports["http"], rate, small_append)
-    found: dict[str, float] = {}
-    async with pace.running():
-        await asyncio.sleep(CALM_S)
-        found["baseline_node_mib"] = server.resident_mb()
-        found |= {f"baseline_{name}": value for name, value in figures(pace).items()}
+    load = OpenLoopLoad(server.ports["http"], rate, small_append)
+    results: dict[str, float] = {}
+    async with load.running():
+        await asyncio.sleep(BASELINE_S)
+        results["baseline_node_mib"] = server.resident_mb()
+        results |= {f"baseline_{name}": value for name, value in load_stats(load).items()}
         target = ("--target", f"127.0.0.1:{server.ports['grpc']}", *(("--rate", limit) if limit else ()))
-        for name, arguments in (("create", (str(place), *target)), ("verify", (str(place),))):
-            taken = await command(server, pace, name, *arguments)
-            found |= {f"{name}_{key}": value for key, value in taken.items()}
+        for name, arguments in (("create", (str(repository), *target)), ("verify", (str(repository),))):
+            stats = await run_backup_command(server, load, name, *arguments)
+            results |= {f"{name}_{key}": value for key, value in stats.items()}
             print(
-                f"{name}: {taken['s']:.0f} s, p99 {taken['p99_ms']:.1f} ms (baseline {found['baseline_p99_ms']:.1f})",
+                f"{name}: {stats['s']:.0f} s, p99 {stats['p99_ms']:.1f} ms (baseline {results['baseline_p99_ms']:.1f})",
                 flush=True,
             )
-    return found
+    return results
 
 
 def main() -> int:
@@ -101,24 +106,26 @@ def main() -> int:
     )
     options = parser.parse_args()
     with tempfile.TemporaryDirectory(prefix="backup-") as scratch:
-        need = (1.25 if options.node and options.node.exists() else 2.5) * options.megabytes
-        free = shutil.disk_usage(scratch).free / 2**20
-        if free < need:
-            parser.error(f"{scratch} has {free:.0f} MiB free, but up to {need:.0f} MiB are needed; set TMPDIR")
-        place = Path(scratch) / "backups"
+        needed_mib = (1.25 if options.node and options.node.exists() else 2.5) * options.megabytes
+        free_mib = shutil.disk_usage(scratch).free / 2**20
+        if free_mib < needed_mib:
+            parser.error(
+                f"{scratch} has {free_mib:.0f} MiB free, but up to {needed_mib:.0f} MiB are needed; set TMPDIR"
+            )
+        repository = Path(scratch) / "backups"
         with running_server(folder=options.node or Path(scratch) / "node") as server:
             asyncio.run(prepare(server, options.megabytes))
-            found = asyncio.run(measure(server, place, options.rate, options.limit))
-        found["stored_mib"] = sum(path.stat().st_size for path in place.rglob("*") if path.is_file()) / 2**20
-    print(json.dumps({name: round(value, 1) for name, value in found.items()}))
-    broken = []
+            results = asyncio.run(measure(server, repository, options.rate, options.limit))
+        results["stored_mib"] = sum(path.stat().st_size for path in repository.rglob("*") if path.is_file()) / 2**20
+    print(json.dumps({name: round(value, 1) for name, value in results.items()}))
+    failures = []
     for name in ("create", "verify"):
-        slower = found[f"{name}_p99_ms"] / found["baseline_p99_ms"]
-        above = found[f"{name}_node_mib"] - found["baseline_node_mib"]
-        print(f"{name}: p99 is {slower:.2f} x baseline; node memory is {above:.0f} MiB above baseline")
-        broken += [name] * (slower > SLOWER or above > ABOVE_MIB)
-    print(f"FAIL: {' and '.join(broken)}" if broken else "PASS")
-    return int(bool(broken))
+        p99_ratio = results[f"{name}_p99_ms"] / results["baseline_p99_ms"]
+        extra_mib = results[f"{name}_node_mib"] - results["baseline_node_mib"]
+        print(f"{name}: p99 is {p99_ratio:.2f} x baseline; node memory is {extra_mib:.0f} MiB above baseline")
+        failures += [name] * (p99_ratio > MAX_P99_RATIO or extra_mib > MAX_EXTRA_MIB)
+    print(f"FAIL: {' and '.join(failures)}" if failures else "PASS")
+    return int(bool(failures))
 
 
 if __name__ == "__main__":

@@ -16,129 +16,129 @@ import tempfile
 import time
 from pathlib import Path
 
-from benchmarks.loadgen.open_loop import KIND, Pace
+from benchmarks.loadgen.open_loop import HEADERS, OpenLoopLoad
 from tests.robustness.chaos import members
 from tests.robustness.chaos.cluster import Cluster, Node
-from tests.robustness.chaos.environments import World
+from tests.robustness.chaos.environments import Environment
 from tests.robustness.crash.wire import Connection
-from tests.support.server_process import most_resident_mb, resident_mb
+from tests.support.server_process import peak_resident_mb, resident_mb
 
 PREFIX = "/v1/stream/catch-up/"
 LARGE_BYTES = 1 << 20
-FILLERS, STREAMS = 8, 64
-WARM_MIB = 128
-WARM_S = 10.0
-STALL_S, ABOVE_MIB = 0.5, 256.0
+FILL_CONNECTIONS, STREAMS = 8, 64
+WARMUP_MIB = 128
+BASELINE_S = 10.0
+MAX_STALL_S, MAX_EXTRA_MIB = 0.5, 256.0
 """Limits on the gap between acknowledgements, and on the follower's memory above its baseline."""
-KEPT_PACE = 0.95
+MIN_RATE_FRACTION = 0.95
 """Fraction of the offered rate that must be acknowledged. A leader can fall behind without ever stalling."""
-LOOK_S = 0.2
+POLL_INTERVAL_S = 0.2
 
 
-def small_append(number: int) -> tuple[str, bytes]:
+def small_append(index: int) -> tuple[str, bytes]:
     """Return the request target and body of one append of the constant load."""
-    return f"{PREFIX}small/{number % STREAMS}", b"x" * 100
+    return f"{PREFIX}small/{index % STREAMS}", b"x" * 100
 
 
 async def fill(port: int, mebibytes: int, name: str) -> None:
     """Append the given amount of incompressible data in 1 MiB appends, over several connections."""
-    left = iter(range(mebibytes))
+    remaining = iter(range(mebibytes))
     done = 0
 
-    async def client(number: int) -> None:
+    async def client(index: int) -> None:
         nonlocal done
         connection = Connection("127.0.0.1", port)
-        await connection.request("PUT", f"{PREFIX}{name}/{number}", KIND)
-        for which in left:
-            body, status = random.Random(which).randbytes(LARGE_BYTES), 429
+        await connection.request("PUT", f"{PREFIX}{name}/{index}", HEADERS)
+        for seed in remaining:
+            body, status = random.Random(seed).randbytes(LARGE_BYTES), 429
             while status == 429:
-                answer = await connection.request("POST", f"{PREFIX}{name}/{number}", KIND, body)
-                status = answer.status
+                response = await connection.request("POST", f"{PREFIX}{name}/{index}", HEADERS, body)
+                status = response.status
                 if status == 429:
                     await asyncio.sleep(0.05)
             if status != 204:
-                raise RuntimeError(f"large append failed with HTTP {status}: {answer.body[:200]!r}")
+                raise RuntimeError(f"large append failed with HTTP {status}: {response.body[:200]!r}")
             done += 1
             if done % 256 == 0:
                 print(f"{name}: {done} of {mebibytes} MiB", flush=True)
         connection.close()
 
-    await asyncio.gather(*(client(number) for number in range(FILLERS)))
+    await asyncio.gather(*(client(index) for index in range(FILL_CONNECTIONS)))
 
 
-async def measure(folder: Path, mebibytes: int, rate: float) -> dict[str, float]:
+async def measure(data_dir: Path, mebibytes: int, rate: float) -> dict[str, float]:
     """Run the scenario and return the results by name."""
-    world = World(folder, 3)
+    world = Environment(data_dir, 3)
     cluster = Cluster(world.nodes, time.monotonic)
     try:
         await cluster.start()
         leader = await cluster.leader()
-        away = await cluster.follower(lambda nodes: nodes[0])
-        for number in range(STREAMS):
+        follower = await cluster.follower(lambda nodes: nodes[0])
+        for index in range(STREAMS):
             connection = Connection("127.0.0.1", leader.ports["http"])
-            await connection.request("PUT", f"{PREFIX}small/{number}", KIND)
+            await connection.request("PUT", f"{PREFIX}small/{index}", HEADERS)
             connection.close()
-        pace = Pace(leader.ports["http"], rate, small_append)
-        async with pace.running():
-            await fill(leader.ports["http"], WARM_MIB, "warm")
-            await pace.settle()
-            await asyncio.sleep(WARM_S)
-            found = {f"baseline_{name}": value for name, value in figures(pace).items()}
-            found["baseline_mib"] = resident(away)
-            away.kill()
+        load = OpenLoopLoad(leader.ports["http"], rate, small_append)
+        async with load.running():
+            await fill(leader.ports["http"], WARMUP_MIB, "warm")
+            await load.drain()
+            await asyncio.sleep(BASELINE_S)
+            results = {f"baseline_{name}": value for name, value in load_stats(load).items()}
+            results["baseline_mib"] = resident_mib(follower)
+            follower.kill()
             await fill(leader.ports["http"], mebibytes, "missed")
-            found |= await catch_up(cluster, leader, away, pace)
-        found["leader_changed"] = float(await cluster.leader() is not leader)
+            results |= await catch_up(cluster, leader, follower, load)
+        results["leader_changed"] = float(await cluster.leader() is not leader)
     finally:
-        cluster.end()
-    return found
+        cluster.kill_all()
+    return results
 
 
-async def catch_up(cluster: Cluster, leader: Node, away: Node, pace: Pace) -> dict[str, float]:
+async def catch_up(cluster: Cluster, leader: Node, follower: Node, load: OpenLoopLoad) -> dict[str, float]:
     """Restart the follower and wait until it has caught up."""
-    await pace.settle()
-    begun, shown = time.monotonic(), 0.0
-    process = away.launch()
+    await load.drain()
+    started, last_printed_s = time.monotonic(), 0.0
+    process = follower.launch()
     while True:
-        await asyncio.sleep(LOOK_S)
+        await asyncio.sleep(POLL_INTERVAL_S)
         if not process.running:
-            raise RuntimeError(f"{away.name} exited: {process.errors[-2000:]}")
-        reports = await lag(cluster, away)
-        took = time.monotonic() - begun
-        if took - shown >= 1:
-            shown = took
-            memory = f"follower {resident(away):.0f} MiB, leader {resident(leader):.0f} MiB"
-            load = f"{pace.acked} appends, longest stall {pace.stalled_s * 1000:.0f} ms"
-            print(f"{took:.0f} s: {reports or 'no leader'}; {memory}; {load}", flush=True)
-        if reports == "caught up":
-            return {"caught_up_s": took, "follower_peak_mib": most_resident_mb(process.pid), **figures(pace)}
+            raise RuntimeError(f"{follower.name} exited: {process.stderr[-2000:]}")
+        lag_text = await describe_lag(cluster, follower)
+        elapsed_s = time.monotonic() - started
+        if elapsed_s - last_printed_s >= 1:
+            last_printed_s = elapsed_s
+            memory = f"follower {resident_mib(follower):.0f} MiB, leader {resident_mib(leader):.0f} MiB"
+            load_text = f"{load.acked} appends, longest stall {load.max_stall_s * 1000:.0f} ms"
+            print(f"{elapsed_s:.0f} s: {lag_text or 'no leader'}; {memory}; {load_text}", flush=True)
+        if lag_text == "caught up":
+            return {"caught_up_s": elapsed_s, "follower_peak_mib": peak_resident_mb(process.pid), **load_stats(load)}
 
 
-async def lag(cluster: Cluster, away: Node) -> str:
+async def describe_lag(cluster: Cluster, follower: Node) -> str:
     """Describe the follower's lag, or return an empty string if it is unknown."""
-    reply = await members.status(cluster)
-    if reply is None:
+    status = await members.get_status(cluster)
+    if status is None:
         return ""
-    reports = {each.member.node: each.report for each in reply.members if each.reachable}
-    if away.name not in reports or reply.leader not in reports:
+    reports = {entry.member.node: entry.report for entry in status.members if entry.reachable}
+    if follower.name not in reports or status.leader not in reports:
         return ""
-    behind = reports[reply.leader].applied_index - reports[away.name].applied_index
-    return "caught up" if behind < 100 else f"{behind} entries behind"
+    lag_entries = reports[status.leader].applied_index - reports[follower.name].applied_index
+    return "caught up" if lag_entries < 100 else f"{lag_entries} entries behind"
 
 
-def resident(node: Node) -> float:
+def resident_mib(node: Node) -> float:
     assert node.process is not None
     return resident_mb(node.process.pid)
 
 
-def figures(pace: Pace) -> dict[str, float]:
-    taken = sorted(pace.taken_ms) or [0.0]
+def load_stats(load: OpenLoopLoad) -> dict[str, float]:
+    latencies_ms = sorted(load.latencies_ms) or [0.0]
     return {
-        "per_s": pace.acked_per_s,
-        "stall_ms": pace.stalled_s * 1000,
-        "p50_ms": statistics.median(taken),
-        "p99_ms": taken[len(taken) * 99 // 100],
-        "max_ms": taken[-1],
+        "per_s": load.acked_per_s,
+        "stall_ms": load.max_stall_s * 1000,
+        "p50_ms": statistics.median(latencies_ms),
+        "p99_ms": latencies_ms[len(latencies_ms) * 99 // 100],
+        "max_ms": latencies_ms[-1],
     }
 
 
@@ -149,17 +149,21 @@ def main() -> int:
     parser.add_argument("--folder", type=Path, help="directory for the nodes, kept afterwards (default: temporary)")
     options = parser.parse_args()
     with tempfile.TemporaryDirectory(prefix="catch-up-") as scratch:
-        found = asyncio.run(measure(options.folder or Path(scratch), options.megabytes, options.rate))
-    found["extra_mib"] = found["follower_peak_mib"] - found["baseline_mib"]
-    print(json.dumps({name: round(value, 1) for name, value in found.items()}))
-    broken = [
-        f"no append was acknowledged for {found['stall_ms']:.0f} ms" if found["stall_ms"] >= STALL_S * 1000 else "",
-        f"memory is {found['extra_mib']:.0f} MiB above baseline" if found["extra_mib"] >= ABOVE_MIB else "",
-        f"only {found['per_s']:.0f} appends per second" if found["per_s"] < KEPT_PACE * options.rate else "",
-        "the leader changed" if found["leader_changed"] else "",
+        results = asyncio.run(measure(options.folder or Path(scratch), options.megabytes, options.rate))
+    results["extra_mib"] = results["follower_peak_mib"] - results["baseline_mib"]
+    print(json.dumps({name: round(value, 1) for name, value in results.items()}))
+    failures = [
+        f"no append was acknowledged for {results['stall_ms']:.0f} ms"
+        if results["stall_ms"] >= MAX_STALL_S * 1000
+        else "",
+        f"memory is {results['extra_mib']:.0f} MiB above baseline" if results["extra_mib"] >= MAX_EXTRA_MIB else "",
+        f"only {results['per_s']:.0f} appends per second"
+        if results["per_s"] < MIN_RATE_FRACTION * options.rate
+        else "",
+        "the leader changed" if results["leader_changed"] else "",
     ]
-    print("PASS" if not any(broken) else f"FAIL: {'; '.join(filter(None, broken))}")
-    return int(any(broken))
+    print("PASS" if not any(failures) else f"FAIL: {'; '.join(filter(None, failures))}")
+    return int(any(failures))
 
 
 if __name__ == "__main__":

@@ -17,8 +17,8 @@ import uvloop
 from durable_streams_cluster.common.ids import NodeId
 from durable_streams_cluster.config.schema import Address
 from durable_streams_cluster.telemetry.metrics import Metrics
-from durable_streams_cluster.transport.peers import Handlers, Identity, Kind, Peers
-from tests.cluster.transport.harness import NoQuestions
+from durable_streams_cluster.transport.peers import PayloadKind, PeerIdentity, TcpTransport, TransportHandlers
+from tests.cluster.transport.harness import RejectingRpcHandler
 from tests.support.server_process import free_ports
 
 SENDER, RECEIVER = NodeId("sender"), NodeId("receiver")
@@ -30,26 +30,26 @@ def ignore(*_: object) -> None:
     """Ignore a transport event, or accept any peer."""
 
 
-class End:
+class Endpoint:
     """The transport endpoint of one of the two processes."""
 
-    def __init__(self, name: NodeId, other: NodeId, port: int, other_port: int) -> None:
-        self.other = other
-        self.open = asyncio.Event()
-        self.answer: asyncio.Future[bytes] = asyncio.get_running_loop().create_future()
-        self.counted = 0
-        self.streams = 0
-        self.peers = Peers(
-            Identity("bench", name, 1),
+    def __init__(self, name: NodeId, peer: NodeId, port: int, peer_port: int) -> None:
+        self.peer = peer
+        self.connected = asyncio.Event()
+        self.response: asyncio.Future[bytes] = asyncio.get_running_loop().create_future()
+        self.received = 0
+        self.open_streams = 0
+        self.peers = TcpTransport(
+            PeerIdentity("bench", name, 1),
             Address("127.0.0.1", port),
-            {other: Address("127.0.0.1", other_port)},
-            Handlers(
+            {peer: Address("127.0.0.1", peer_port)},
+            TransportHandlers(
                 on_payload=self.on_payload,
                 on_lost=ignore,
                 on_connected=self.on_connected,
                 accept=ignore,
                 on_moved=ignore,
-                rpc=NoQuestions(),
+                rpc=RejectingRpcHandler(),
                 on_stale_data_dir=ignore,
                 on_removed=ignore,
             ),
@@ -57,102 +57,112 @@ class End:
         )
 
     def on_connected(self, _: NodeId) -> None:
-        self.streams += 1
-        if self.streams == 2:
-            self.open.set()
+        self.open_streams += 1
+        if self.open_streams == 2:
+            self.connected.set()
 
-    def on_payload(self, sender: NodeId, incarnation: int, payload: bytes) -> None:
-        word = payload[:1]
-        if word == COUNT:
-            self.counted += 1
-        elif word == ECHO:
-            self.peers.send(self.other, b"a" + payload[1:], Kind.RAFT)
-        elif word == REPORT:
-            self.peers.send(self.other, b"a%d" % self.counted, Kind.RAFT)
-            self.counted = 0
-        elif not self.answer.done():
-            self.answer.set_result(payload[1:])
+    def on_payload(self, sender: NodeId, instance_id: int, payload: bytes) -> None:
+        opcode = payload[:1]
+        if opcode == COUNT:
+            self.received += 1
+        elif opcode == ECHO:
+            self.peers.send(self.peer, b"a" + payload[1:], PayloadKind.RAFT)
+        elif opcode == REPORT:
+            self.peers.send(self.peer, b"a%d" % self.received, PayloadKind.RAFT)
+            self.received = 0
+        elif not self.response.done():
+            self.response.set_result(payload[1:])
 
-    async def ask(self, payload: bytes, kind: Kind = Kind.RAFT) -> bytes:
-        self.answer = asyncio.get_running_loop().create_future()
-        await self.push(payload, kind)
-        return await self.answer
+    async def request(self, payload: bytes, kind: PayloadKind = PayloadKind.RAFT) -> bytes:
+        self.response = asyncio.get_running_loop().create_future()
+        await self.send(payload, kind)
+        return await self.response
 
-    async def push(self, payload: bytes, kind: Kind) -> None:
+    async def send(self, payload: bytes, kind: PayloadKind) -> None:
         """Send a payload, waiting while the queue is full."""
         # The transport has no event for free space.
-        while not self.peers.send(self.other, payload, kind):  # noqa: ASYNC110
+        while not self.peers.send(self.peer, payload, kind):  # noqa: ASYNC110
             await asyncio.sleep(0.0005)
 
-    async def fill(self, size: int, kind: Kind, until: float) -> int:
+    async def saturate(self, size: int, kind: PayloadKind, deadline: float) -> int:
         payload, sent = COUNT + bytes(size - 1), 0
-        while time.monotonic() < until:
+        while time.monotonic() < deadline:
             for _ in range(max(1, min(256, 1_000_000 // size))):
-                await self.push(payload, kind)
+                await self.send(payload, kind)
                 sent += 1
             await asyncio.sleep(0)
         return sent
 
 
-async def throughput(end: End, size: int, kind: Kind, seconds: float) -> None:
-    began = time.monotonic()
-    sent = await end.fill(size, kind, began + seconds)
-    counted = int(await end.ask(REPORT, kind))
-    took = time.monotonic() - began
-    assert counted == sent, (counted, sent)
-    figures = {"payloads_per_s": round(sent / took), "MB_per_s": round(sent * size / took / 1e6, 1)}
-    print(json.dumps({"test": "throughput", "bytes": size, "kind": kind.value, **figures}), flush=True)
+async def measure_throughput(endpoint: Endpoint, size: int, kind: PayloadKind, seconds: float) -> None:
+    started = time.monotonic()
+    sent = await endpoint.saturate(size, kind, started + seconds)
+    received = int(await endpoint.request(REPORT, kind))
+    elapsed_s = time.monotonic() - started
+    assert received == sent, (received, sent)
+    rates = {"payloads_per_s": round(sent / elapsed_s), "MB_per_s": round(sent * size / elapsed_s / 1e6, 1)}
+    print(json.dumps({"test": "throughput", "bytes": size, "kind": kind.value, **rates}), flush=True)
 
 
-async def latency(end: End, what: str, kind: Kind) -> None:
-    times = []
+async def measure_latency(endpoint: Endpoint, label: str, kind: PayloadKind) -> None:
+    latencies_s = []
     for _ in range(ROUND_TRIPS):
-        began = time.perf_counter()
-        await end.ask(ECHO + bytes(49), kind)
-        times.append(time.perf_counter() - began)
-    times.sort()
-    marks = {f"p{share}_ms": round(times[len(times) * share // 100] * 1000, 3) for share in (50, 99)}
-    print(json.dumps({"test": what, "bytes": 50, "kind": kind.value, **marks}), flush=True)
+        started = time.perf_counter()
+        await endpoint.request(ECHO + bytes(49), kind)
+        latencies_s.append(time.perf_counter() - started)
+    latencies_s.sort()
+    percentiles = {
+        f"p{percentile}_ms": round(latencies_s[len(latencies_s) * percentile // 100] * 1000, 3)
+        for percentile in (50, 99)
+    }
+    print(json.dumps({"test": label, "bytes": 50, "kind": kind.value, **percentiles}), flush=True)
 
 
-async def send(seconds: float) -> None:
+async def run_sender(seconds: float) -> None:
     ports = free_ports(2)
     command = [sys.executable, "-m", "benchmarks.scenarios.peer_transport", "--receive", *map(str, ports)]
     receiver = subprocess.Popen(command, stdin=subprocess.PIPE)  # noqa: ASYNC220
-    end = End(SENDER, RECEIVER, ports[1], ports[0])
+    endpoint = Endpoint(SENDER, RECEIVER, ports[1], ports[0])
     try:
-        await end.peers.start()
-        await end.open.wait()
-        await latency(end, "round trip", Kind.RAFT)
-        for size, kind in ((50, Kind.RAFT), (200, Kind.RAFT), (100_000, Kind.RAFT), (100_000, Kind.BULK)):
-            await throughput(end, size, kind, seconds)
-        for busy in (Kind.BULK, Kind.RAFT):
-            filling = asyncio.create_task(end.fill(100_000, busy, time.monotonic() + 3600))
-            await latency(end, f"round trip during 100 kB {busy.value} payloads", Kind.HEARTBEAT)
-            filling.cancel()
-            await asyncio.wait({filling})
+        await endpoint.peers.start()
+        await endpoint.connected.wait()
+        await measure_latency(endpoint, "round trip", PayloadKind.RAFT)
+        for size, kind in (
+            (50, PayloadKind.RAFT),
+            (200, PayloadKind.RAFT),
+            (100_000, PayloadKind.RAFT),
+            (100_000, PayloadKind.BULK),
+        ):
+            await measure_throughput(endpoint, size, kind, seconds)
+        for background_kind in (PayloadKind.BULK, PayloadKind.RAFT):
+            saturate_task = asyncio.create_task(endpoint.saturate(100_000, background_kind, time.monotonic() + 3600))
+            await measure_latency(
+                endpoint, f"round trip during 100 kB {background_kind.value} payloads", PayloadKind.HEARTBEAT
+            )
+            saturate_task.cancel()
+            await asyncio.wait({saturate_task})
     finally:
-        await end.peers.stop()
+        await endpoint.peers.stop()
         assert receiver.stdin is not None
         receiver.stdin.close()
         receiver.wait(30)
 
 
-async def receive(own: int, other: int) -> None:
-    end, ended = End(RECEIVER, SENDER, own, other), asyncio.Event()
-    asyncio.get_running_loop().add_reader(sys.stdin, ended.set)
-    await end.peers.start()
-    await ended.wait()
-    await end.peers.stop()
+async def run_receiver(port: int, peer_port: int) -> None:
+    endpoint, stdin_closed = Endpoint(RECEIVER, SENDER, port, peer_port), asyncio.Event()
+    asyncio.get_running_loop().add_reader(sys.stdin, stdin_closed.set)
+    await endpoint.peers.start()
+    await stdin_closed.wait()
+    await endpoint.peers.stop()
 
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--seconds", type=float, default=5.0, help="duration per throughput test (default %(default)s)")
     parser.add_argument("--receive", type=int, nargs=2, metavar="PORT", help=argparse.SUPPRESS)
-    words = parser.parse_args()
+    options = parser.parse_args()
     with asyncio.Runner(loop_factory=uvloop.new_event_loop) as runner:
-        runner.run(receive(*words.receive) if words.receive else send(words.seconds))
+        runner.run(run_receiver(*options.receive) if options.receive else run_sender(options.seconds))
 
 
 if __name__ == "__main__":

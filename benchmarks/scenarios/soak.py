@@ -22,7 +22,7 @@ from tests.support.server_process import Server, resident_mb
 
 HERE = Path(__file__).parent
 PREFIXES = "ttl/ ttl=60s, size/ retain-bytes=256MiB"
-WARM_S = 120
+WARMUP_S = 120
 """One TTL plus the time to reclaim disk space. Nothing should grow after that."""
 
 
@@ -33,43 +33,43 @@ class SoakServer(Server):
         return super().environment() | {"DURABLE_STREAMS_PREFIXES": PREFIXES}
 
 
-def disk_mib(folder: Path) -> dict[str, float]:
+def disk_mib(directory: Path) -> dict[str, float]:
     """Return the MiB on disk in total, in RocksDB's info logs, and in its manifests."""
-    found = {"disk": 0, "info_log": 0, "manifest": 0}
-    for each in folder.rglob("*"):
+    sizes = {"disk": 0, "info_log": 0, "manifest": 0}
+    for path in directory.rglob("*"):
         with contextlib.suppress(FileNotFoundError):
-            size = each.stat().st_size if each.is_file() else 0
-            found["disk"] += size
-            found["info_log"] += size * each.name.startswith("LOG")
-            found["manifest"] += size * each.name.startswith("MANIFEST")
-    return {name: size / 2**20 for name, size in found.items()}
+            size = path.stat().st_size if path.is_file() else 0
+            sizes["disk"] += size
+            sizes["info_log"] += size * path.name.startswith("LOG")
+            sizes["manifest"] += size * path.name.startswith("MANIFEST")
+    return {name: size / 2**20 for name, size in sizes.items()}
 
 
-def rows(server: Server, rate: float, total_mb: float) -> Iterator[dict[str, float]]:
+def run_and_sample(server: Server, rate: float, total_mb: float) -> Iterator[dict[str, float]]:
     """Run the client and yield a sample every 10 s: MB sent, disk and memory in MiB, and append latency in ms."""
-    seconds: list[dict[str, Any]] = []
-    with npm.workspace(HERE / "soak.mjs") as folder:
-        command = [*npm.commands()[0], str(folder / "soak.mjs"), server.url, str(rate), str(total_mb)]
+    reports: list[dict[str, Any]] = []
+    with npm.workspace(HERE / "soak.mjs") as directory:
+        command = [*npm.commands()[0], str(directory / "soak.mjs"), server.url, str(rate), str(total_mb)]
         client = subprocess.Popen(command, stdout=subprocess.PIPE, env=npm.environment(), text=True)
         assert client.stdout is not None
         lines = client.stdout
-        reader = threading.Thread(target=lambda: seconds.extend(map(json.loads, lines)))
+        reader = threading.Thread(target=lambda: reports.extend(map(json.loads, lines)))
         reader.start()
-        begun = time.monotonic()
+        started = time.monotonic()
         try:
             while client.poll() is None:
                 with contextlib.suppress(subprocess.TimeoutExpired):
                     client.wait(10)
-                new, seconds[:] = seconds[:], []
-                if new:
+                new_reports, reports[:] = reports[:], []
+                if new_reports:
                     yield {
-                        "s": time.monotonic() - begun,
-                        "sent_mb": new[-1]["sent"] / 1e6,
-                        "failed": new[-1]["failed"],
+                        "s": time.monotonic() - started,
+                        "sent_mb": new_reports[-1]["sent"] / 1e6,
+                        "failed": new_reports[-1]["failed"],
                         **disk_mib(server.folder / "data"),
                         "resident": resident_mb(server.process.pid) if server.process else 0,
-                        "p50": statistics.median(each["p50"] for each in new),
-                        "p99": statistics.median(each["p99"] for each in new),
+                        "p50": statistics.median(report["p50"] for report in new_reports),
+                        "p99": statistics.median(report["p99"] for report in new_reports),
                     }
         finally:
             client.kill()
@@ -77,17 +77,17 @@ def rows(server: Server, rate: float, total_mb: float) -> Iterator[dict[str, flo
             reader.join()
 
 
-def verdict(every: list[dict[str, float]]) -> dict[str, float]:
+def summarize(samples: list[dict[str, float]]) -> dict[str, float]:
     """Return the medians of the first minute after the warm-up and of the last minute."""
-    warm = [row for row in every if row["s"] >= WARM_S]
-    parts = warm[:6], warm[-6:]
-    found: dict[str, float] = {"failed": every[-1]["failed"], "sent_mb": every[-1]["sent_mb"]}
+    after_warmup = [sample for sample in samples if sample["s"] >= WARMUP_S]
+    parts = after_warmup[:6], after_warmup[-6:]
+    summary: dict[str, float] = {"failed": samples[-1]["failed"], "sent_mb": samples[-1]["sent_mb"]}
     for name in ("disk", "info_log", "manifest", "resident", "p50", "p99"):
-        first, last = (statistics.median(row[name] for row in part) for part in parts)
-        found |= {f"{name}_first": first, f"{name}_last": last}
-    found["disk_max"] = max(row["disk"] for row in every)
-    found["p99_initial"] = statistics.median(row["p99"] for row in every[:6])
-    return found
+        first, last = (statistics.median(sample[name] for sample in part) for part in parts)
+        summary |= {f"{name}_first": first, f"{name}_last": last}
+    summary["disk_max"] = max(sample["disk"] for sample in samples)
+    summary["p99_initial"] = statistics.median(sample["p99"] for sample in samples[:6])
+    return summary
 
 
 def main() -> int:
@@ -97,15 +97,15 @@ def main() -> int:
     options = parser.parse_args()
     with tempfile.TemporaryDirectory() as scratch:
         server = SoakServer(Path(scratch))
-        every = []
+        samples = []
         server.start()
         try:
-            for row in rows(server, options.rate, options.megabytes):
-                every.append(row)
-                print(" ".join(f"{name}={value:.1f}" for name, value in row.items()), flush=True)
+            for sample in run_and_sample(server, options.rate, options.megabytes):
+                samples.append(sample)
+                print(" ".join(f"{name}={value:.1f}" for name, value in sample.items()), flush=True)
         finally:
             server.kill()
-        print(json.dumps({name: round(value, 2) for name, value in verdict(every).items()}))
+        print(json.dumps({name: round(value, 2) for name, value in summarize(samples).items()}))
     return 0
 
 

@@ -15,11 +15,11 @@ from collections.abc import Iterator, Sequence
 
 import msgspec
 
-from durable_streams_client import Client, ProducerLimits
+from durable_streams_client import Client, ProducerConfig
 from durable_streams_client.state import Collection, Message, RowChange, StateSchema, StreamDB
 from tests.support.server_process import LOOPBACK, resident_mb, running_server
 
-FASTER, SOONER_MS, ROW_BYTES = 150_000, 5.0, 1_000
+MIN_EVENTS_PER_S, MAX_LATENCY_MS, MAX_ROW_BYTES = 150_000, 5.0, 1_000
 """Limits: the preload rate, the median latency from append to subscriber, and the memory per row."""
 WRITES = 500
 
@@ -31,53 +31,53 @@ class User(msgspec.Struct, frozen=True):
     seen: int
 
 
-class Room(StateSchema):
+class ChatSchema(StateSchema):
     users = Collection("user", User, key="id")
 
 
 def events(count: int, rows: int) -> Iterator[Message]:
     """Yield upserts that cycle through all rows evenly."""
-    for number in range(count):
-        key = number % rows
-        yield Room.users.upsert(User(f"u{key}", f"username {key}", f"team {key % 7}", number))
+    for index in range(count):
+        key = index % rows
+        yield ChatSchema.users.upsert(User(f"u{key}", f"username {key}", f"team {key % 7}", index))
 
 
 async def fill(client: Client, count: int, rows: int) -> None:
     """Create the stream and append ``count`` events."""
     stream = client.stream("room", content_type="application/json")
     await stream.create()
-    async with stream.producer(limits=ProducerLimits(batch_records=1000)) as producer:
+    async with stream.producer(config=ProducerConfig(batch_records=1000)) as producer:
         for event in events(count, rows):
             await producer.append(event)
 
 
-async def read(target: str, rows: int) -> dict[str, float]:
+async def measure_reader(target: str, rows: int) -> dict[str, float]:
     """Load the stream into a new StreamDB, and measure the load time, memory and update latency."""
     async with Client(target) as client:
         stream = client.stream("room", content_type="application/json")
-        before, begun = resident_mb(), time.perf_counter()
-        async with StreamDB(stream, Room) as db:
-            found = {"preload_s": time.perf_counter() - begun, "rows": len(db[Room.users])}
-            found["row_bytes"] = (resident_mb() - before) * 2**20 / rows
-            found["median_ms"] = await sooner(db)
-    return found
+        baseline_mib, started = resident_mb(), time.perf_counter()
+        async with StreamDB(stream, ChatSchema) as db:
+            results = {"preload_s": time.perf_counter() - started, "rows": len(db[ChatSchema.users])}
+            results["row_bytes"] = (resident_mb() - baseline_mib) * 2**20 / rows
+            results["median_ms"] = await measure_update_latency_ms(db)
+    return results
 
 
-async def sooner(db: StreamDB) -> float:
+async def measure_update_latency_ms(db: StreamDB) -> float:
     """Return the median time from the start of an append to the subscriber's callback, in milliseconds."""
-    heard: asyncio.Queue[float] = asyncio.Queue()
+    notified_at: asyncio.Queue[float] = asyncio.Queue()
 
-    def told(_: Sequence[RowChange[User]]) -> None:
-        heard.put_nowait(time.perf_counter())
+    def on_change(_: Sequence[RowChange[User]]) -> None:
+        notified_at.put_nowait(time.perf_counter())
 
-    taken = []
-    with db[Room.users].subscribe(told):
-        for number in range(WRITES):
-            event = Room.users.upsert(User("one", "more", "-", number))
-            begun = time.perf_counter()
+    latencies_ms = []
+    with db[ChatSchema.users].subscribe(on_change):
+        for index in range(WRITES):
+            event = ChatSchema.users.upsert(User("one", "more", "-", index))
+            started = time.perf_counter()
             await db.stream.append(event)
-            taken.append((await heard.get() - begun) * 1000)
-    return statistics.median(taken)
+            latencies_ms.append((await notified_at.get() - started) * 1000)
+    return statistics.median(latencies_ms)
 
 
 def main() -> int:
@@ -87,29 +87,37 @@ def main() -> int:
     parser.add_argument("--read", metavar="TARGET", help=argparse.SUPPRESS)
     options = parser.parse_args()
     if options.read:
-        print(json.dumps(asyncio.run(read(options.read, options.rows))))
+        print(json.dumps(asyncio.run(measure_reader(options.read, options.rows))))
         return 0
 
-    async def play(target: str) -> dict[str, float]:
+    async def run(target: str) -> dict[str, float]:
         async with Client(target) as client:
             await fill(client, options.events, options.rows)
-        reader = [sys.executable, "-m", "benchmarks.scenarios.state", "--rows", str(options.rows), "--read", target]
-        process = await asyncio.create_subprocess_exec(*reader, stdout=asyncio.subprocess.PIPE)
-        said, _ = await process.communicate()
-        found: dict[str, float] = json.loads(said)
-        return found
+        reader_command = [
+            sys.executable,
+            "-m",
+            "benchmarks.scenarios.state",
+            "--rows",
+            str(options.rows),
+            "--read",
+            target,
+        ]
+        process = await asyncio.create_subprocess_exec(*reader_command, stdout=asyncio.subprocess.PIPE)
+        output, _ = await process.communicate()
+        results: dict[str, float] = json.loads(output)
+        return results
 
     with running_server() as server:
-        found = asyncio.run(play(f"{LOOPBACK}:{server.ports['grpc']}"))
-    found["events_per_s"] = options.events / found["preload_s"]
-    print(json.dumps({name: round(value, 1) for name, value in found.items()}))
-    broken = [
-        f"{found['events_per_s']:.0f} events/s" if found["events_per_s"] < FASTER else "",
-        f"update latency is {found['median_ms']:.1f} ms" if found["median_ms"] >= SOONER_MS else "",
-        f"{found['row_bytes']:.0f} bytes per row" if found["row_bytes"] >= ROW_BYTES else "",
+        results = asyncio.run(run(f"{LOOPBACK}:{server.ports['grpc']}"))
+    results["events_per_s"] = options.events / results["preload_s"]
+    print(json.dumps({name: round(value, 1) for name, value in results.items()}))
+    failures = [
+        f"{results['events_per_s']:.0f} events/s" if results["events_per_s"] < MIN_EVENTS_PER_S else "",
+        f"update latency is {results['median_ms']:.1f} ms" if results["median_ms"] >= MAX_LATENCY_MS else "",
+        f"{results['row_bytes']:.0f} bytes per row" if results["row_bytes"] >= MAX_ROW_BYTES else "",
     ]
-    print("PASS" if not any(broken) else f"FAIL: {'; '.join(filter(None, broken))}")
-    return int(any(broken))
+    print("PASS" if not any(failures) else f"FAIL: {'; '.join(filter(None, failures))}")
+    return int(any(failures))
 
 
 if __name__ == "__main__":

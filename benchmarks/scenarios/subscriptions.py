@@ -14,109 +14,112 @@ import time
 from collections.abc import Awaitable, Callable, Iterable
 
 from durable_streams_client import Client
-from tests.support.fake_webhook import hooks
+from tests.support.fake_webhook import running_webhook_server
 from tests.support.server_process import LOOPBACK, Server, running_server
 
-WOKEN_MS, SLOWER = 10.0, 1.2
+MAX_WAKE_MS, MAX_SLOWDOWN = 10.0, 1.2
 """Limits: the median time from an acknowledged append to its wake, and the slowdown of unrelated appends."""
 APPENDS = 500
-AT_A_TIME = 64
-APART_S = 0.01
+CONCURRENCY = 64
+PAUSE_S = 0.01
 
 
-async def all_of(work: Iterable[Callable[[], Awaitable[object]]]) -> float:
+async def run_concurrently(operations: Iterable[Callable[[], Awaitable[object]]]) -> float:
     """Run all operations with bounded concurrency and return the elapsed seconds."""
-    begun, left = time.perf_counter(), iter(work)
+    started, remaining = time.perf_counter(), iter(operations)
 
-    async def some() -> None:
-        for each in left:
-            await each()
+    async def run_remaining() -> None:
+        for operation in remaining:
+            await operation()
 
-    await asyncio.gather(*(some() for _ in range(AT_A_TIME)))
-    return time.perf_counter() - begun
+    await asyncio.gather(*(run_remaining() for _ in range(CONCURRENCY)))
+    return time.perf_counter() - started
 
 
-async def appends_ms(client: Client) -> float:
+async def measure_append_ms(client: Client) -> float:
     """Return the median latency of appends to a stream without subscriptions, in milliseconds."""
-    stream, took = client.stream("other", content_type="text/plain"), list[float]()
+    stream, latencies_ms = client.stream("other", content_type="text/plain"), list[float]()
     await stream.create()
     for _ in range(APPENDS):
-        begun = time.perf_counter()
+        started = time.perf_counter()
         await stream.append("x")
-        took.append((time.perf_counter() - begun) * 1000)
-        await asyncio.sleep(APART_S)
-    return statistics.median(took)
+        latencies_ms.append((time.perf_counter() - started) * 1000)
+        await asyncio.sleep(PAUSE_S)
+    return statistics.median(latencies_ms)
 
 
-async def webhook_ms(client: Client) -> list[float]:
+async def measure_webhook_ms(client: Client) -> list[float]:
     """Return the times from each acknowledged append to its webhook delivery, in milliseconds."""
-    took = list[float]()
-    async with hooks() as there:
-        await client.subscription("pushed").create("pushed/*", webhook=there.url)
+    latencies_ms = list[float]()
+    async with running_webhook_server() as webhook:
+        await client.subscription("pushed").create("pushed/*", webhook=webhook.url)
         stream = client.stream("pushed/1", content_type="application/json")
         await stream.create()
         for number in range(1, APPENDS + 1):
             await stream.append(number)
-            begun = time.perf_counter()
-            await there.until(number)
-            took.append((time.perf_counter() - begun) * 1000)
-            await asyncio.sleep(5 * APART_S)  # Let the wake complete before the next append.
-    return took
+            started = time.perf_counter()
+            await webhook.wait_for_delivery(number)
+            latencies_ms.append((time.perf_counter() - started) * 1000)
+            await asyncio.sleep(5 * PAUSE_S)  # Let the wake complete before the next append.
+    return latencies_ms
 
 
-async def worker_ms(client: Client) -> tuple[list[float], list[float]]:
+async def measure_worker_ms(client: Client) -> tuple[list[float], list[float]]:
     """Return the times from each acknowledged append to its wake event and to the worker's receipt, in milliseconds."""
-    took, heard = list[float](), list[float]()
+    latencies_ms, event_latencies_ms = list[float](), list[float]()
     await client.subscription("pulled").create("pulled/*")
     stream = client.stream("pulled/1", content_type="application/json")
     await stream.create()
-    async with client.subscription("pulled").worker() as worker, client.stream("wakes/pulled").follow() as wakes:
-        coming, told = asyncio.ensure_future(anext(worker)), asyncio.ensure_future(anext(wakes))
+    async with client.subscription("pulled").worker() as worker, client.stream("wakes/pulled").consume() as wakes:
+        next_work, next_wake = asyncio.ensure_future(anext(worker)), asyncio.ensure_future(anext(wakes))
         for number in range(APPENDS):
-            await asyncio.sleep(5 * APART_S)
+            await asyncio.sleep(5 * PAUSE_S)
             await stream.append(number)
-            begun = time.perf_counter()
-            await told
-            heard.append((time.perf_counter() - begun) * 1000)
-            told = asyncio.ensure_future(anext(wakes))
-            work = await coming
-            took.append((time.perf_counter() - begun) * 1000)
+            started = time.perf_counter()
+            await next_wake
+            event_latencies_ms.append((time.perf_counter() - started) * 1000)
+            next_wake = asyncio.ensure_future(anext(wakes))
+            work = await next_work
+            latencies_ms.append((time.perf_counter() - started) * 1000)
             assert work.json() == [number]
-            coming = asyncio.ensure_future(anext(worker))
-        coming.cancel()
-        told.cancel()
-        await asyncio.wait({coming, told})
-    return heard, took
+            next_work = asyncio.ensure_future(anext(worker))
+        next_work.cancel()
+        next_wake.cancel()
+        await asyncio.wait({next_work, next_wake})
+    return event_latencies_ms, latencies_ms
 
 
-async def fill(server: Server, subscriptions: int, each: int) -> dict[str, float]:
+async def measure_setup(server: Server, subscriptions: int, streams_each: int) -> dict[str, float]:
     async with Client(f"{LOOPBACK}:{server.ports['grpc']}", timeout_s=300) as client:
-        paths = [f"many/{number}/{stream}" for number in range(subscriptions) for stream in range(each)]
-        before_ms = await appends_ms(client)
+        paths = [f"many/{number}/{stream}" for number in range(subscriptions) for stream in range(streams_each)]
+        before_ms = await measure_append_ms(client)
         create = [client.stream(path, content_type="application/json").create for path in paths]
-        found = {"streams_s": await all_of(create), "before_mb": server.resident_mb()}
-        found["subscriptions_s"] = await all_of(
+        results = {"streams_s": await run_concurrently(create), "before_mb": server.resident_mb()}
+        results["subscriptions_s"] = await run_concurrently(
             [
                 lambda number=number: client.subscription(f"s{number}").create(f"many/{number}/*", wake_stream="wakes")  # type: ignore[misc]
                 for number in range(subscriptions)
             ]
         )
-        found |= {
+        results |= {
             "after_mb": server.resident_mb(),
-            "append_ms": await appends_ms(client),
+            "append_ms": await measure_append_ms(client),
             "append_before_ms": before_ms,
         }
-        return found
+        return results
 
 
-async def wake(server: Server) -> dict[str, float]:
+async def measure_wakes(server: Server) -> dict[str, float]:
     async with Client(f"{LOOPBACK}:{server.ports['grpc']}") as client:
-        told, (heard, pulled) = await webhook_ms(client), await worker_ms(client)
-    found = {"webhook": told, "event": heard, "worker": pulled}
+        webhook_latencies_ms, (event_latencies_ms, worker_latencies_ms) = (
+            await measure_webhook_ms(client),
+            await measure_worker_ms(client),
+        )
+    results = {"webhook": webhook_latencies_ms, "event": event_latencies_ms, "worker": worker_latencies_ms}
     return {
-        f"{name}_{share}_ms": sorted(took)[int(len(took) * part)]
-        for name, took in found.items()
-        for share, part in (("p50", 0.5), ("p99", 0.99))
+        f"{name}_{label}_ms": sorted(latencies_ms)[int(len(latencies_ms) * quantile)]
+        for name, latencies_ms in results.items()
+        for label, quantile in (("p50", 0.5), ("p99", 0.99))
     }
 
 
@@ -128,19 +131,21 @@ def main() -> int:
     parser.add_argument("--streams", type=int, default=10, help="streams per subscription (default %(default)s)")
     options = parser.parse_args()
     with running_server(webhooks_allow="http://127.0.0.1:*") as server:
-        found = asyncio.run(fill(server, options.subscriptions, options.streams))
+        results = asyncio.run(measure_setup(server, options.subscriptions, options.streams))
         server.stop()
-        begun = time.perf_counter()
+        started = time.perf_counter()
         server.start()
-        found["restart_s"] = time.perf_counter() - begun
-        found |= asyncio.run(wake(server))
-    print(json.dumps({name: round(value, 2) for name, value in found.items()}))
-    slower = found["append_ms"] / found["append_before_ms"]
-    broken = [f"{name} {found[name]:.1f} ms" for name in ("webhook_p50_ms", "event_p50_ms") if found[name] > WOKEN_MS]
-    broken += [f"appends take {slower:.2f} times as long"] if slower > SLOWER else []
-    for each in broken:
-        print(each, file=sys.stderr)
-    return int(bool(broken))
+        results["restart_s"] = time.perf_counter() - started
+        results |= asyncio.run(measure_wakes(server))
+    print(json.dumps({name: round(value, 2) for name, value in results.items()}))
+    slowdown = results["append_ms"] / results["append_before_ms"]
+    failures = [
+        f"{name} {results[name]:.1f} ms" for name in ("webhook_p50_ms", "event_p50_ms") if results[name] > MAX_WAKE_MS
+    ]
+    failures += [f"appends take {slowdown:.2f} times as long"] if slowdown > MAX_SLOWDOWN else []
+    for failure in failures:
+        print(failure, file=sys.stderr)
+    return int(bool(failures))
 
 
 if __name__ == "__main__":

@@ -21,24 +21,24 @@ from pathlib import Path
 
 from durable_streams_client import Client
 from durable_streams_client._internal import lib0
-from durable_streams_cluster.features.yjs.update_codec import TEXT, Piece, write
+from durable_streams_cluster.features.yjs.update_codec import TEXT, Item, encode_item
 from tests.support import npm
 from tests.support.cluster_process import running_cluster
 from tests.support.server_process import LOOPBACK, cpu_s, running_server
 
-OPEN_MS, STALL_MS, SEEN_MS, CORE = 1000, 50, 200, 0.2
+MAX_OPEN_MS, MAX_STALL_MS, MAX_CURSOR_LATENCY_MS, MAX_CORES = 1000, 50, 200, 0.2
 """Limits: load time, extra latency of unrelated appends, p99 cursor latency, and CPU cores for 1,000 users."""
-UPDATES, LINE = 100_000, 80
+UPDATES, LINE_CHARS = 100_000, 80
 SCRIPT = Path(__file__).parent / "yjs_open.mjs"
 DOC = "/v1/yjs/bench/docs/plan"
-CALM_S = 20.0
+COMPACTION_WAIT_S = 20.0
 """Time that the final compaction of the document is given to finish."""
-SAID = re.compile(rb"\[([0-9.]+)\]")
+TIMESTAMP = re.compile(rb"\[([0-9.]+)\]")
 
 
-def quantile(values: Sequence[float], share: float) -> float:
+def quantile(values: Sequence[float], fraction: float) -> float:
     """Return the value below which the given fraction of the values lies."""
-    return sorted(values)[int(len(values) * share)]
+    return sorted(values)[int(len(values) * fraction)]
 
 
 # ------------------------------------------------------------------------------------------------------------ documents
@@ -46,14 +46,14 @@ def quantile(values: Sequence[float], share: float) -> float:
 
 def updates(count: int) -> Iterator[bytes]:
     """Yield the updates of one author who adds lines to 100 sections in rotation, encoded as a browser would."""
-    ends: list[tuple[int, int] | None] = [None] * 100
+    last_ids: list[tuple[int, int] | None] = [None] * 100
     for number in range(count):
-        text, clock, at = f"{number:0{LINE}}\n", number * (LINE + 1), number // 20 % len(ends)
+        text, clock, section = f"{number:0{LINE_CHARS}}\n", number * (LINE_CHARS + 1), number // 20 % len(last_ids)
         # Each section is a separate Y.Text.
-        within = b"" if ends[at] else b"\1" + lib0.frame(f"text{at}".encode())
-        piece = Piece(1, clock, len(text), TEXT, text, ends[at], within=within)
-        ends[at] = 1, clock + LINE
-        yield b"\1\1\1" + lib0.number(clock) + write(piece) + b"\0"
+        within = b"" if last_ids[section] else b"\1" + lib0.frame(f"text{section}".encode())
+        piece = Item(1, clock, len(text), TEXT, text, last_ids[section], parent_info=within)
+        last_ids[section] = 1, clock + LINE_CHARS
+        yield b"\1\1\1" + lib0.encode_varint(clock) + encode_item(piece) + b"\0"
 
 
 def fill(port: int, count: int) -> None:
@@ -66,112 +66,120 @@ def fill(port: int, count: int) -> None:
         body += lib0.frame(update)
         if number % 100 == 0:
             connection.request("POST", DOC, body)
-            answer = connection.getresponse()
-            assert answer.status == 204, answer.read()
-            answer.read()
+            response = connection.getresponse()
+            assert response.status == 204, response.read()
+            response.read()
             body = b""
     connection.close()
 
 
-async def document(http_port: int, grpc_port: int, count: int) -> dict[str, float]:
+async def measure_document(http_port: int, grpc_port: int, count: int) -> dict[str, float]:
     """Write the document, then measure the compaction's effect on other appends and the load time."""
-    waited = list[float]()
+    latencies_ms = list[float]()
     async with Client(f"{LOOPBACK}:{grpc_port}") as client:
         stream = client.stream("other", content_type="text/plain")
         await stream.create()
 
         async def append() -> None:
             while True:
-                begun = time.perf_counter()
+                started = time.perf_counter()
                 await stream.append("x")
-                waited.append((time.perf_counter() - begun) * 1000)
+                latencies_ms.append((time.perf_counter() - started) * 1000)
                 await asyncio.sleep(0.005)
 
-        appending = asyncio.create_task(append())
-        await asyncio.sleep(CALM_S / 2)
-        before = list(waited)
+        append_task = asyncio.create_task(append())
+        await asyncio.sleep(COMPACTION_WAIT_S / 2)
+        baseline_ms = list(latencies_ms)
         await asyncio.to_thread(fill, http_port, count)
-        waited.clear()
-        await asyncio.sleep(CALM_S)  # The final compaction runs now, with no writes to the document.
-        appending.cancel()
-    opened = []
+        latencies_ms.clear()
+        await asyncio.sleep(COMPACTION_WAIT_S)  # The final compaction runs now, with no writes to the document.
+        append_task.cancel()
+    open_times_ms = []
     for _ in range(5):
-        said = await asyncio.to_thread(npm.run_script, SCRIPT, [f"http://{LOOPBACK}:{http_port}/v1/yjs/bench", "plan"])
-        found = json.loads(said)
-        assert found["size"] == count * (LINE + 1)
-        opened.append(found["ms"])
-    return {"open_ms": statistics.median(opened), "stall_ms": max(waited) - max(before), "before_ms": max(before)}
+        output = await asyncio.to_thread(
+            npm.run_script, SCRIPT, [f"http://{LOOPBACK}:{http_port}/v1/yjs/bench", "plan"]
+        )
+        result = json.loads(output)
+        assert result["size"] == count * (LINE_CHARS + 1)
+        open_times_ms.append(result["ms"])
+    return {
+        "open_ms": statistics.median(open_times_ms),
+        "stall_ms": max(latencies_ms) - max(baseline_ms),
+        "before_ms": max(baseline_ms),
+    }
 
 
 # -------------------------------------------------------------------------------------------------------------- cursors
 
 
-class Person:
+class SimulatedUser:
     """A user who receives awareness updates on one connection and sends timestamped updates on another."""
 
     def __init__(self, port: int) -> None:
         self._port = port
-        self.late = list[float]()
+        self.latencies_ms = list[float]()
 
-    async def come(self) -> None:
-        self._heard, self._ask = await asyncio.open_connection(LOOPBACK, self._port, limit=1 << 22)
-        self._ask.write(f"GET {DOC}?awareness=default&offset=now&live=sse HTTP/1.1\r\nhost: x\r\n\r\n".encode())
-        await self._heard.readuntil(b"\r\n\r\n")
-        self._answers, self._saying = await asyncio.open_connection(LOOPBACK, self._port)
+    async def connect(self) -> None:
+        self._sse_reader, self._sse_writer = await asyncio.open_connection(LOOPBACK, self._port, limit=1 << 22)
+        self._sse_writer.write(f"GET {DOC}?awareness=default&offset=now&live=sse HTTP/1.1\r\nhost: x\r\n\r\n".encode())
+        await self._sse_reader.readuntil(b"\r\n\r\n")
+        self._post_reader, self._post_writer = await asyncio.open_connection(LOOPBACK, self._port)
 
     async def listen(self) -> None:
         """Record the latency of every received update in milliseconds, until the response ends."""
-        while line := await self._heard.readline():
+        while line := await self._sse_reader.readline():
             if line.startswith(b"data:") and line[5:6] != b"{":
                 now = time.monotonic()
-                said = SAID.findall(b64decode(line[5:].strip()))
-                self.late += [(now - float(when)) * 1000 for when in said]
+                timestamps = TIMESTAMP.findall(b64decode(line[5:].strip()))
+                self.latencies_ms += [(now - float(sent_at)) * 1000 for sent_at in timestamps]
 
-    async def say(self) -> None:
+    async def send_update(self) -> None:
         """Send a timestamped awareness update of a realistic size."""
-        words = f"[{time.monotonic()}]{'x' * 150}"
-        head = f"POST {DOC}?awareness=default HTTP/1.1\r\nhost: x\r\ncontent-length: {len(words)}\r\n\r\n"
+        payload = f"[{time.monotonic()}]{'x' * 150}"
+        head = f"POST {DOC}?awareness=default HTTP/1.1\r\nhost: x\r\ncontent-length: {len(payload)}\r\n\r\n"
         while True:
             try:
-                self._saying.write((head + words).encode())
-                await self._answers.readuntil(b"\r\n\r\n")
+                self._post_writer.write((head + payload).encode())
+                await self._post_reader.readuntil(b"\r\n\r\n")
             except (OSError, asyncio.IncompleteReadError):  # The server closed the idle connection.
-                self._answers, self._saying = await asyncio.open_connection(LOOPBACK, self._port)
+                self._post_reader, self._post_writer = await asyncio.open_connection(LOOPBACK, self._port)
             else:
                 return
 
 
-async def cursors(
-    ports: Sequence[int], count: int, every_s: float, seconds: float, pid: int
+async def measure_cursors(
+    ports: Sequence[int], count: int, interval_s: float, seconds: float, pid: int
 ) -> tuple[list[float], float]:
-    """Simulate ``count`` users who each send an awareness update every ``every_s`` seconds.
+    """Simulate ``count`` users who each send an awareness update every ``interval_s`` seconds.
 
     Returns:
         The delivery latencies in milliseconds, and the CPU cores that the process ``pid`` used.
     """
-    people = [Person(ports[number % len(ports)]) for number in range(count)]
-    for person in people:
-        await person.come()
-    listening = [asyncio.create_task(person.listen()) for person in people]
+    users = [SimulatedUser(ports[number % len(ports)]) for number in range(count)]
+    for user in users:
+        await user.connect()
+    listen_tasks = [asyncio.create_task(user.listen()) for user in users]
 
-    async def speak(person: Person, first_s: float) -> None:
-        await asyncio.sleep(first_s)
+    async def send_updates(user: SimulatedUser, initial_delay_s: float) -> None:
+        await asyncio.sleep(initial_delay_s)
         while True:
-            await person.say()
-            await asyncio.sleep(every_s)
+            await user.send_update()
+            await asyncio.sleep(interval_s)
 
-    taken, begun = cpu_s(pid), time.monotonic()
-    speaking = [asyncio.create_task(speak(person, every_s * at / count)) for at, person in enumerate(people)]
+    cpu_before_s, started = cpu_s(pid), time.monotonic()
+    send_tasks = [
+        asyncio.create_task(send_updates(user, interval_s * position / count)) for position, user in enumerate(users)
+    ]
     await asyncio.sleep(seconds)
-    cores = (cpu_s(pid) - taken) / (time.monotonic() - begun)
-    for task in speaking + listening:
+    cores = (cpu_s(pid) - cpu_before_s) / (time.monotonic() - started)
+    for task in send_tasks + listen_tasks:
         task.cancel()
     with contextlib.suppress(asyncio.CancelledError):
-        await asyncio.gather(*speaking, *listening)
-    return [each for person in people for each in person.late], cores
+        await asyncio.gather(*send_tasks, *listen_tasks)
+    return [latency_ms for user in users for latency_ms in user.latencies_ms], cores
 
 
-def create(port: int) -> None:
+def create_document(port: int) -> None:
     """Create the document if it does not exist."""
     connection = http.client.HTTPConnection(LOOPBACK, port)
     connection.request("PUT", DOC)
@@ -184,30 +192,32 @@ def main() -> int:
     parser.add_argument("--updates", type=int, default=UPDATES, help=f"updates in the document (default {UPDATES})")
     options = parser.parse_args()
     with running_server() as server:
-        found = asyncio.run(document(server.ports["http"], server.ports["grpc"], options.updates))
+        results = asyncio.run(measure_document(server.ports["http"], server.ports["grpc"], options.updates))
         assert server.process is not None
         # Yjs clients renew their awareness state every 15 seconds.
-        playing = cursors([server.ports["http"]], 1000, 15.0, 20.0, server.process.pid)
-        heard, found["cores_1000_users"] = asyncio.run(playing)
-        found["p99_1000_users_ms"] = quantile(heard, 0.99)
+        simulation = measure_cursors([server.ports["http"]], 1000, 15.0, 20.0, server.process.pid)
+        latencies_ms, results["cores_1000_users"] = asyncio.run(simulation)
+        results["p99_1000_users_ms"] = quantile(latencies_ms, 0.99)
     with running_cluster() as cluster:
         ports = [int(url.rpartition(":")[2]) for url in cluster.urls]
-        create(ports[0])
-        heard, _ = asyncio.run(cursors(ports, 200, 2.0, 20.0, cluster.pids["n1"]))
-        found |= {
-            "cursor_p50_ms": quantile(heard, 0.5),
-            "cursor_p99_ms": quantile(heard, 0.99),
-            "deliveries": len(heard),
+        create_document(ports[0])
+        latencies_ms, _ = asyncio.run(measure_cursors(ports, 200, 2.0, 20.0, cluster.pids["n1"]))
+        results |= {
+            "cursor_p50_ms": quantile(latencies_ms, 0.5),
+            "cursor_p99_ms": quantile(latencies_ms, 0.99),
+            "deliveries": len(latencies_ms),
         }
-    print(json.dumps({name: round(value, 2) for name, value in found.items()}))
-    broken = [
-        f"loading the document took {found['open_ms']:.0f} ms" if found["open_ms"] >= OPEN_MS else "",
-        f"compaction delayed an append by {found['stall_ms']:.0f} ms" if found["stall_ms"] > STALL_MS else "",
-        f"p99 cursor latency is {found['cursor_p99_ms']:.0f} ms" if found["cursor_p99_ms"] > SEEN_MS else "",
-        f"1,000 users need {found['cores_1000_users']:.2f} cores" if found["cores_1000_users"] >= CORE else "",
+    print(json.dumps({name: round(value, 2) for name, value in results.items()}))
+    failures = [
+        f"loading the document took {results['open_ms']:.0f} ms" if results["open_ms"] >= MAX_OPEN_MS else "",
+        f"compaction delayed an append by {results['stall_ms']:.0f} ms" if results["stall_ms"] > MAX_STALL_MS else "",
+        f"p99 cursor latency is {results['cursor_p99_ms']:.0f} ms"
+        if results["cursor_p99_ms"] > MAX_CURSOR_LATENCY_MS
+        else "",
+        f"1,000 users need {results['cores_1000_users']:.2f} cores" if results["cores_1000_users"] >= MAX_CORES else "",
     ]
-    print("PASS" if not any(broken) else f"FAIL: {'; '.join(filter(None, broken))}")
-    return int(any(broken))
+    print("PASS" if not any(failures) else f"FAIL: {'; '.join(filter(None, failures))}")
+    return int(any(failures))
 
 
 if __name__ == "__main__":

@@ -3,9 +3,9 @@
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
 
-Figures = dict[str, float]
+Measurement = dict[str, float]
 """The values from one trial, by name. ``rate`` is the primary value, to which targets apply."""
-Take = Callable[[float], Figures]
+Trial = Callable[[float], Measurement]
 """A function that runs one trial for about the given number of seconds."""
 
 
@@ -17,15 +17,15 @@ class Row:
     """The row's number in the README, with a suffix if several rows share that number."""
     title: str
     unit: str
-    takes: Mapping[str, Take]
+    trials: Mapping[str, Trial]
     """The trial of each system, by name. Targets apply to the system ``ours``."""
-    ratios: Mapping[str, float] = field(default_factory=dict)
+    min_ratios: Mapping[str, float] = field(default_factory=dict)
     """Minimum ratio of our result to another system's, by system name."""
-    least: float | None = None
+    min_value: float | None = None
     """Minimum result, where higher is better."""
-    most: float | None = None
+    max_value: float | None = None
     """Maximum result, where lower is better."""
-    once: bool = False
+    first_round_only: bool = False
     """Whether the row is so slow that it runs only in the first round."""
 
 
@@ -34,27 +34,43 @@ class Verdict:
     """The evaluation of one target."""
 
     target: str
-    reached: float
-    wanted: float
+    actual: float
+    required: float
     met: bool
-    at_half: bool
+    within_2x: bool
     """Whether the result meets the target or misses it by at most a factor of two."""
 
 
-def verdicts(row: Row, medians: Mapping[str, Figures]) -> list[Verdict]:
+def evaluate_targets(row: Row, medians: Mapping[str, Measurement]) -> list[Verdict]:
     """Evaluate each of the row's targets for which the necessary systems were measured."""
     if "ours" not in medians:
         return []
     ours = medians["ours"]["rate"]
-    found = []
-    for name, wanted in row.ratios.items():
+    results = []
+    for name, min_ratio in row.min_ratios.items():
         if name in medians and medians[name]["rate"]:
             ratio = ours / medians[name]["rate"]
-            found.append(Verdict(f">= {wanted:g} x {name}", ratio, wanted, ratio >= wanted, ratio >= wanted / 2))
-    if row.least is not None:
-        found.append(
-            Verdict(f">= {row.least:,g} {row.unit}", ours, row.least, ours >= row.least, ours >= row.least / 2)
+            results.append(
+                Verdict(f">= {min_ratio:g} x {name}", ratio, min_ratio, ratio >= min_ratio, ratio >= min_ratio / 2)
+            )
+    if row.min_value is not None:
+        results.append(
+            Verdict(
+                f">= {row.min_value:,g} {row.unit}",
+                ours,
+                row.min_value,
+                ours >= row.min_value,
+                ours >= row.min_value / 2,
+            )
         )
-    if row.most is not None:
-        found.append(Verdict(f"<= {row.most:,g} {row.unit}", ours, row.most, ours <= row.most, ours <= row.most * 2))
-    return found
+    if row.max_value is not None:
+        results.append(
+            Verdict(
+                f"<= {row.max_value:,g} {row.unit}",
+                ours,
+                row.max_value,
+                ours <= row.max_value,
+                ours <= row.max_value * 2,
+            )
+        )
+    return results

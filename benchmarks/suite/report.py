@@ -5,9 +5,9 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
-from benchmarks.suite.cases import Figures, Row, Verdict
+from benchmarks.suite.cases import Measurement, Row, Verdict
 
-Rounds = Mapping[str, Mapping[str, Sequence[Figures]]]
+Rounds = Mapping[str, Mapping[str, Sequence[Measurement]]]
 """The measurements of all rounds, by row number and system name."""
 TITLES = {
     "ours": "ours",
@@ -22,53 +22,56 @@ TITLES = {
 }
 
 
-def medians(rounds: Mapping[str, Sequence[Figures]]) -> dict[str, Figures]:
+def medians(rounds: Mapping[str, Sequence[Measurement]]) -> dict[str, Measurement]:
     """Return the median of each value across the rounds, by system name."""
     return {
-        name: {key: statistics.median(each[key] for each in takes if key in each) for key in takes[0]}
-        for name, takes in rounds.items()
+        name: {
+            key: statistics.median(measurement[key] for measurement in measurements if key in measurement)
+            for key in measurements[0]
+        }
+        for name, measurements in rounds.items()
     }
 
 
-def shown(value: float) -> str:
+def format_number(value: float) -> str:
     return f"{value:,.0f}" if value >= 100 else f"{value:.2f}"
 
 
-def markdown(rows: Sequence[Row], found: Rounds, verdicts: Mapping[str, Sequence[Verdict]]) -> str:
+def render_markdown(rows: Sequence[Row], results: Rounds, verdicts: Mapping[str, Sequence[Verdict]]) -> str:
     """Render one line per row, with our result, the other systems' results, and the verdict on each target."""
     lines = ["| row | workload | ours | others | target: result |", "|---|---|---|---|---|"]
     for row in rows:
-        if row.number not in found:
+        if row.number not in results:
             continue
-        middle = medians(found[row.number])
-        ours = _cell(row, middle.get("ours"))
+        row_medians = medians(results[row.number])
+        ours = _format_cell(row, row_medians.get("ours"))
         others = "; ".join(
-            f"{TITLES[name]} {shown(values['rate'])}" for name, values in middle.items() if name != "ours"
+            f"{TITLES[name]} {format_number(values['rate'])}" for name, values in row_medians.items() if name != "ours"
         )
-        reached = "; ".join(_verdict(verdict) for verdict in verdicts[row.number]) or "-"
-        lines.append(f"| {row.number} | {row.title} | {ours} {row.unit} | {others or '-'} | {reached} |")
+        targets = "; ".join(_format_verdict(verdict) for verdict in verdicts[row.number]) or "-"
+        lines.append(f"| {row.number} | {row.title} | {ours} {row.unit} | {others or '-'} | {targets} |")
     return "\n".join(lines)
 
 
-def _cell(row: Row, ours: Figures | None) -> str:
+def _format_cell(row: Row, ours: Measurement | None) -> str:
     if ours is None:
         return "-"
-    more = []
+    details = []
     if "p99_ms" in ours and row.unit != "ms":
-        more.append(f"p50 {ours['p50_ms']:.1f} ms, p99 {ours['p99_ms']:.1f} ms")
+        details.append(f"p50 {ours['p50_ms']:.1f} ms, p99 {ours['p99_ms']:.1f} ms")
     if "appends_per_sync" in ours:
-        more.append(f"{ours['appends_per_sync']:.1f} per fsync")
+        details.append(f"{ours['appends_per_sync']:.1f} per fsync")
     if "growth_mib" in ours:
-        more.append(f"+{ours['growth_mib']:.0f} MiB")
-    return shown(ours["rate"]) + (f" ({', '.join(more)})" if more else "")
+        details.append(f"+{ours['growth_mib']:.0f} MiB")
+    return format_number(ours["rate"]) + (f" ({', '.join(details)})" if details else "")
 
 
-def _verdict(verdict: Verdict) -> str:
-    mark = "met" if verdict.met else ("missed" if verdict.at_half else "missed by more than 2x")
-    return f"{verdict.target}: {shown(verdict.reached)}, {mark}"
+def _format_verdict(verdict: Verdict) -> str:
+    status = "met" if verdict.met else ("missed" if verdict.within_2x else "missed by more than 2x")
+    return f"{verdict.target}: {format_number(verdict.actual)}, {status}"
 
 
-def plots(rows: Sequence[Row], found: Rounds, folder: Path) -> list[Path]:
+def write_plots(rows: Sequence[Row], results: Rounds, output_dir: Path) -> list[Path]:
     """Write one bar chart per unit and return the paths. Return no paths if matplotlib is not installed."""
     try:
         import matplotlib
@@ -77,28 +80,28 @@ def plots(rows: Sequence[Row], found: Rounds, folder: Path) -> list[Path]:
         from matplotlib import pyplot
     except ImportError:
         return []
-    made = []
+    paths = []
     for unit in dict.fromkeys(row.unit for row in rows):
-        kept = [row for row in rows if row.unit == unit and row.number in found]
-        names = list(dict.fromkeys(name for row in kept for name in found[row.number]))
-        if not kept:
+        unit_rows = [row for row in rows if row.unit == unit and row.number in results]
+        names = list(dict.fromkeys(name for row in unit_rows for name in results[row.number]))
+        if not unit_rows:
             continue
-        figure, axes = pyplot.subplots(figsize=(2 + 1.6 * len(kept), 4))
-        _bars(axes, kept, names, found)
+        figure, axes = pyplot.subplots(figsize=(2 + 1.6 * len(unit_rows), 4))
+        _draw_bars(axes, unit_rows, names, results)
         axes.set_ylabel(unit)
         figure.tight_layout()
-        made.append(folder / f"{unit.replace('/', '-').replace('%', 'percent')}.svg")
-        figure.savefig(made[-1])
+        paths.append(output_dir / f"{unit.replace('/', '-').replace('%', 'percent')}.svg")
+        figure.savefig(paths[-1])
         pyplot.close(figure)
-    return made
+    return paths
 
 
-def _bars(axes: Any, rows: Sequence[Row], names: Sequence[str], found: Rounds) -> None:
+def _draw_bars(axes: Any, rows: Sequence[Row], names: Sequence[str], results: Rounds) -> None:
     width = 0.8 / len(names)
-    for place, name in enumerate(names):
-        at = [number for number, row in enumerate(rows) if name in found[row.number]]
-        rates = [medians(found[rows[number].number])[name]["rate"] for number in at]
-        axes.bar([number + place * width for number in at], rates, width, label=TITLES[name])
-    axes.set_xticks([number + 0.4 - width / 2 for number in range(len(rows))])
+    for position, name in enumerate(names):
+        row_indexes = [index for index, row in enumerate(rows) if name in results[row.number]]
+        rates = [medians(results[rows[index].number])[name]["rate"] for index in row_indexes]
+        axes.bar([index + position * width for index in row_indexes], rates, width, label=TITLES[name])
+    axes.set_xticks([index + 0.4 - width / 2 for index in range(len(rows))])
     axes.set_xticklabels([f"{row.number}\n{row.title[:24]}" for row in rows], fontsize=7)
     axes.legend(fontsize=7)

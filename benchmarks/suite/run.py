@@ -23,9 +23,9 @@ from pathlib import Path
 from benchmarks.loadgen import workloads
 from benchmarks.loadgen.wrk import wrk
 from benchmarks.suite import single_node, three_nodes
-from benchmarks.suite.cases import Figures, Row, Verdict, verdicts
-from benchmarks.suite.report import Rounds, markdown, medians, plots
-from benchmarks.systems.base import contenders
+from benchmarks.suite.cases import Measurement, Row, Verdict, evaluate_targets
+from benchmarks.suite.report import Rounds, medians, render_markdown, write_plots
+from benchmarks.systems.base import make_systems
 from benchmarks.systems.etcd import running_etcd
 from benchmarks.systems.nats import running_nats
 from benchmarks.systems.redis import running_redis
@@ -34,13 +34,13 @@ from tests.support.server_process import LOOPBACK, ReferenceServer, free_ports, 
 
 CACHE = workloads.ROOT / ".cache" / "bench"
 PEERS = ("memory", "files", "redis", "etcd", "nats")
-NEEDS = {"redis": "redis-server", "etcd": "etcd", "nats": "nats-server"}
+PEER_PROGRAMS = {"redis": "redis-server", "etcd": "etcd", "nats": "nats-server"}
 """The executable that each peer system requires."""
-SYNCED = 200
-Part = Callable[[contextlib.ExitStack, Path, argparse.Namespace], Sequence[Row]]
+FSYNC_SAMPLES = 200
+RowGroup = Callable[[contextlib.ExitStack, Path, argparse.Namespace], Sequence[Row]]
 
 
-def arguments() -> argparse.Namespace:
+def parse_args() -> argparse.Namespace:
     parser = argparse.ArgumentParser(prog="python -m benchmarks", description=__doc__)
     parser.add_argument(
         "--peers", nargs="+", choices=[*PEERS, "all"], default=[], help="other systems to compare with (default none)"
@@ -61,67 +61,71 @@ def arguments() -> argparse.Namespace:
     return options
 
 
-def need(peers: Sequence[str]) -> None:
+def require_programs(peers: Sequence[str]) -> None:
     """Exit before any measurement if a required program is not installed."""
-    programs = ["wrk", *(NEEDS[peer] for peer in peers if peer in NEEDS)]
+    programs = ["wrk", *(PEER_PROGRAMS[peer] for peer in peers if peer in PEER_PROGRAMS)]
     path = os.environ["PATH"] + os.pathsep + "/usr/sbin"
     missing = [name for name in programs if shutil.which(name, path=path) is None]
     if missing:
         raise SystemExit(f"missing programs: {', '.join(missing)}; install them with `make bench PEERS=all`")
 
 
-def one_node(stack: contextlib.ExitStack, folder: Path, options: argparse.Namespace) -> Sequence[Row]:
+def single_node_rows(stack: contextlib.ExitStack, data_dir: Path, options: argparse.Namespace) -> Sequence[Row]:
     """Start the single-node systems and return rows 1 to 3 and 7 to 11."""
-    found = contenders(folder, {"ours", *options.peers})
-    for contender in found:
-        stack.enter_context(running(contender.server))
-    redis = stack.enter_context(running_redis(folder / "redis")) if "redis" in options.peers else None
-    return list(single_node.rows({contender.name: contender for contender in found}, redis, options.megabytes))
+    systems = make_systems(data_dir, {"ours", *options.peers})
+    for system in systems:
+        stack.enter_context(running(system.server))
+    redis = stack.enter_context(running_redis(data_dir / "redis")) if "redis" in options.peers else None
+    return list(single_node.rows({system.name: system for system in systems}, redis, options.megabytes))
 
 
-def three_node_rows(stack: contextlib.ExitStack, folder: Path, options: argparse.Namespace) -> Sequence[Row]:
+def three_node_rows(stack: contextlib.ExitStack, data_dir: Path, options: argparse.Namespace) -> Sequence[Row]:
     """Start the three-node systems and return rows 4, 5, 11 and 12."""
-    cluster = stack.enter_context(running_cluster(folder=folder / "cluster"))
-    etcd = stack.enter_context(running_etcd(folder / "etcd")) if "etcd" in options.peers else None
-    files = contenders(folder, {"files"})[0] if "files" in options.peers else None
+    cluster = stack.enter_context(running_cluster(folder=data_dir / "cluster"))
+    etcd = stack.enter_context(running_etcd(data_dir / "etcd")) if "etcd" in options.peers else None
+    files = make_systems(data_dir, {"files"})[0] if "files" in options.peers else None
     if files is not None:
         assert isinstance(stack.enter_context(running(files.server)), ReferenceServer)
     return list(three_nodes.rows(cluster, etcd, files))
 
 
-def producers(stack: contextlib.ExitStack, folder: Path, options: argparse.Namespace) -> Sequence[Row]:
+def producer_rows(stack: contextlib.ExitStack, data_dir: Path, options: argparse.Namespace) -> Sequence[Row]:
     """Start the systems for the producer comparison and return row 6."""
-    cluster = stack.enter_context(running_cluster(folder=folder / "cluster"))
-    nats = stack.enter_context(running_nats(folder / "nats")) if "nats" in options.peers else None
-    producing = three_nodes.Producing(cluster, nats)
-    stack.callback(producing.close)
-    return list(producing.rows())
+    cluster = stack.enter_context(running_cluster(folder=data_dir / "cluster"))
+    nats = stack.enter_context(running_nats(data_dir / "nats")) if "nats" in options.peers else None
+    benchmark = three_nodes.ProducerBenchmark(cluster, nats)
+    stack.callback(benchmark.close)
+    return list(benchmark.rows())
 
 
-PARTS: dict[Part, tuple[str, ...]] = {
-    one_node: ("1", "1b", "2", "3", "7", "8", "9", "10", "11, one"),
+ROW_GROUPS: dict[RowGroup, tuple[str, ...]] = {
+    single_node_rows: ("1", "1b", "2", "3", "7", "8", "9", "10", "11, one"),
     three_node_rows: ("4", "5", "11, 3", "12"),
-    producers: ("6",),
+    producer_rows: ("6",),
 }
 
 
-def wanted(number: str, rows: Sequence[str]) -> bool:
+def is_selected(number: str, rows: Sequence[str]) -> bool:
     return not rows or any(number.partition(",")[0].rstrip("b") == row for row in rows)
 
 
-def take(rows: Sequence[Row], options: argparse.Namespace, found: dict[str, dict[str, list[Figures]]]) -> None:
-    """Run all rounds of a group of rows, and add the measurements to ``found``."""
-    for number in range(options.rounds):
-        for row in rows if number == 0 else [each for each in rows if not each.once]:
-            names = list(row.takes)
-            for name in names[number % len(names) :] + names[: number % len(names)]:
-                figures = row.takes[name](options.seconds)
-                found.setdefault(row.number, {}).setdefault(name, []).append(figures)
-                print(f"  {row.number:12} {name:14} {figures['rate']:14,.2f} {row.unit}", file=sys.stderr, flush=True)
+def run_rounds(
+    rows: Sequence[Row], options: argparse.Namespace, results: dict[str, dict[str, list[Measurement]]]
+) -> None:
+    """Run all rounds of a group of rows, and add the measurements to ``results``."""
+    for round_index in range(options.rounds):
+        for row in rows if round_index == 0 else [candidate for candidate in rows if not candidate.first_round_only]:
+            names = list(row.trials)
+            for name in names[round_index % len(names) :] + names[: round_index % len(names)]:
+                measurement = row.trials[name](options.seconds)
+                results.setdefault(row.number, {}).setdefault(name, []).append(measurement)
+                print(
+                    f"  {row.number:12} {name:14} {measurement['rate']:14,.2f} {row.unit}", file=sys.stderr, flush=True
+                )
 
 
 @contextlib.contextmanager
-def noop() -> Iterator[str]:
+def noop_server() -> Iterator[str]:
     port = free_ports(1)[0]
     command = [sys.executable, "-m", "benchmarks.systems.noop", str(port)]
     with subprocess.Popen(command, cwd=workloads.ROOT, stdin=subprocess.DEVNULL, stdout=subprocess.PIPE) as child:
@@ -133,13 +137,13 @@ def noop() -> Iterator[str]:
             child.terminate()
 
 
-def ceiling(seconds: float) -> float:
+def measure_load_ceiling(seconds: float) -> float:
     """Return the load generator's maximum request rate, measured against a no-op server."""
-    with noop() as url:
+    with noop_server() as url:
         return wrk([url], "append.lua", ["/v1/stream/x", "1"], 128, seconds)["rate"]
 
 
-class _Called:
+class _CalibrationObject:
     def __init__(self, number: int) -> None:
         self.number = number
 
@@ -147,93 +151,97 @@ class _Called:
         return self.number + number
 
 
-def calls_s() -> float:
+def calibrate_cpu_s() -> float:
     """Return the seconds needed for a million object allocations and method calls (best of five runs)."""
 
-    def take() -> float:
-        total, begun = 0, time.perf_counter()
-        for number in range(100_000):
-            total += _Called(number).add(1)
-        return 10 * (time.perf_counter() - begun)
+    def time_once() -> float:
+        total, started = 0, time.perf_counter()
+        for round_index in range(100_000):
+            total += _CalibrationObject(round_index).add(1)
+        return 10 * (time.perf_counter() - started)
 
-    return min(take() for _ in range(5))
+    return min(time_once() for _ in range(5))
 
 
-def sync_ms(folder: Path) -> float:
+def measure_fsync_ms(data_dir: Path) -> float:
     """Return the median latency of fdatasync after a small write, in milliseconds."""
-    times = []
-    with (folder / "syncs").open("wb", buffering=0) as file:
-        for _ in range(SYNCED):
-            file.write(b"x" * workloads.SIZE)
-            begun = time.perf_counter()
+    latencies_s = []
+    with (data_dir / "syncs").open("wb", buffering=0) as file:
+        for _ in range(FSYNC_SAMPLES):
+            file.write(b"x" * workloads.RECORD_BYTES)
+            started = time.perf_counter()
             os.fdatasync(file.fileno())
-            times.append(time.perf_counter() - begun)
-    return sorted(times)[SYNCED // 2] * 1e3
+            latencies_s.append(time.perf_counter() - started)
+    return sorted(latencies_s)[FSYNC_SAMPLES // 2] * 1e3
 
 
-def allow_files() -> None:
+def raise_file_limit() -> None:
     """Raise the open file limit of this process and its children to 65,536, if the hard limit allows it."""
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
     resource.setrlimit(resource.RLIMIT_NOFILE, (min(hard, max(soft, 65_536)), hard))
 
 
 def main() -> int:
-    options = arguments()
-    need(options.peers)
-    allow_files()
-    when = datetime.datetime.now(datetime.UTC)
-    place = options.out or CACHE / f"{when:%Y%m%dT%H%M%SZ}"
-    place.mkdir(parents=True, exist_ok=True)
-    begun = time.monotonic()
+    options = parse_args()
+    require_programs(options.peers)
+    raise_file_limit()
+    timestamp = datetime.datetime.now(datetime.UTC)
+    output_dir = options.out or CACHE / f"{timestamp:%Y%m%dT%H%M%SZ}"
+    output_dir.mkdir(parents=True, exist_ok=True)
+    started = time.monotonic()
     rows: list[Row] = []
-    found: dict[str, dict[str, list[Figures]]] = {}
-    with tempfile.TemporaryDirectory(prefix="data-", dir=place) as scratch:
+    results: dict[str, dict[str, list[Measurement]]] = {}
+    with tempfile.TemporaryDirectory(prefix="data-", dir=output_dir) as scratch:
         machine = {
             "cpus": os.cpu_count(),
             "kernel": platform.release(),
             "python": platform.python_version(),
-            "calls_s": calls_s(),
-            "sync_ms": sync_ms(Path(scratch)),
-            "ceiling": ceiling(options.seconds),
+            "calls_s": calibrate_cpu_s(),
+            "sync_ms": measure_fsync_ms(Path(scratch)),
+            "ceiling": measure_load_ceiling(options.seconds),
         }
-    for part, numbers in PARTS.items():
-        if not any(wanted(number, options.rows) for number in numbers):
+    for group, numbers in ROW_GROUPS.items():
+        if not any(is_selected(number, options.rows) for number in numbers):
             continue
         with contextlib.ExitStack() as stack:
-            folder = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="data-", dir=place)))
-            mine = [row for row in part(stack, folder, options) if wanted(row.number, options.rows)]
-            take(mine, options, found)
-            rows += mine
-    judged = {row.number: verdicts(row, medians(found[row.number])) for row in rows}
-    save(place, when, machine, options, found, judged)
-    table = markdown(rows, found, judged)
+            data_dir = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="data-", dir=output_dir)))
+            selected = [row for row in group(stack, data_dir, options) if is_selected(row.number, options.rows)]
+            run_rounds(selected, options, results)
+            rows += selected
+    verdicts_by_row = {row.number: evaluate_targets(row, medians(results[row.number])) for row in rows}
+    save_results(output_dir, timestamp, machine, options, results, verdicts_by_row)
+    table = render_markdown(rows, results, verdicts_by_row)
     print(f"{machine['cpus']} cores; an fsync takes {machine['sync_ms']:.2f} ms.")
     print(f"Python {machine['python']}: a million object allocations and method calls take {machine['calls_s']:.2f} s.")
     print(f"The load generator reaches {machine['ceiling']:,.0f} requests/s against a no-op server.")
     print(f"Medians of {options.rounds} rounds of {options.seconds:g} s.\n")
     print(table)
-    made = plots(rows, found, place)
-    print(f"\n{time.monotonic() - begun:.0f} s; results{' and plots' if made else ''} are in {os.path.relpath(place)}")
+    plot_paths = write_plots(rows, results, output_dir)
+    print(
+        f"\n{time.monotonic() - started:.0f} s; results{' and plots' if plot_paths else ''} are in {os.path.relpath(output_dir)}"
+    )
     return 0
 
 
-def save(
-    place: Path,
-    when: datetime.datetime,
+def save_results(
+    output_dir: Path,
+    timestamp: datetime.datetime,
     machine: Mapping[str, object],
     options: argparse.Namespace,
-    found: Rounds,
-    judged: dict[str, list[Verdict]],
+    results: Rounds,
+    verdicts_by_row: dict[str, list[Verdict]],
 ) -> None:
     report = {
-        "timestamp": when.isoformat(timespec="seconds"),
+        "timestamp": timestamp.isoformat(timespec="seconds"),
         "machine": machine,
         "options": {"rounds": options.rounds, "seconds": options.seconds, "megabytes": options.megabytes},
-        "medians": {number: medians(rounds) for number, rounds in found.items()},
+        "medians": {number: medians(rounds) for number, rounds in results.items()},
         "targets": {
-            number: [{"target": each.target, "actual": each.reached, "met": each.met} for each in verdicts_]
-            for number, verdicts_ in judged.items()
+            number: [
+                {"target": verdict.target, "actual": verdict.actual, "met": verdict.met} for verdict in row_verdicts
+            ]
+            for number, row_verdicts in verdicts_by_row.items()
         },
-        "rounds": found,
+        "rounds": results,
     }
-    (place / "results.json").write_text(json.dumps(report, indent=1) + "\n")
+    (output_dir / "results.json").write_text(json.dumps(report, indent=1) + "\n")

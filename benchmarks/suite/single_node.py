@@ -6,142 +6,156 @@ from functools import partial
 
 from benchmarks.loadgen import latency, workloads
 from benchmarks.loadgen.wrk import LoadError, wrk
-from benchmarks.suite.cases import Figures, Row, Take
-from benchmarks.systems.base import Contender
+from benchmarks.suite.cases import Measurement, Row, Trial
+from benchmarks.systems.base import SystemUnderTest
 from benchmarks.systems.redis import Redis
 from tests.support.server_process import resident_mb
 
-BATCH = 100
+BATCH_MESSAGES = 100
 PRODUCERS = 16
 READERS = 1000
 MESSAGES = 100
 
 
-def rows(found: dict[str, Contender], redis: Redis | None, catch_up_mb: int) -> Iterator[Row]:
+def rows(systems: dict[str, SystemUnderTest], redis: Redis | None, catch_up_mb: int) -> Iterator[Row]:
     """Yield the single-node rows for the running systems."""
-    for contender in found.values():
+    for system in systems.values():
         for streams in (1, 128):
-            workloads.make_streams(contender, f"bench/{streams}/", streams)
+            workloads.create_streams(system, f"bench/{streams}/", streams)
 
-    def appends(streams: int, connections: int) -> dict[str, Take]:
-        takes: dict[str, Take] = {
-            name: partial(workloads.appends, contender, f"bench/{streams}/", streams, connections)
-            for name, contender in found.items()
+    def append_trials(streams: int, connections: int) -> dict[str, Trial]:
+        trials: dict[str, Trial] = {
+            name: partial(workloads.run_appends, system, f"bench/{streams}/", streams, connections)
+            for name, system in systems.items()
         }
         if redis is not None and streams == 1:
-            takes["redis"] = partial(redis.appends, connections)
-        return takes
+            trials["redis"] = partial(redis.run_appends, connections)
+        return trials
 
     unit = "appends/s"
-    yield Row("1", "1 stream, 128 connections", unit, appends(1, 128), {"files": 20, "memory": 1})
-    yield Row("1b", "1 stream, 32 connections", unit, appends(1, 32))
-    yield Row("2", "128 streams, 128 connections", unit, appends(128, 128), {"files": 8, "memory": 1})
-    yield Row("3", "1 stream, 1 connection", unit, appends(1, 1), {"files": 2})
-    ours = found.get("ours")
+    yield Row("1", "1 stream, 128 connections", unit, append_trials(1, 128), {"files": 20, "memory": 1})
+    yield Row("1b", "1 stream, 32 connections", unit, append_trials(1, 32))
+    yield Row("2", "128 streams, 128 connections", unit, append_trials(128, 128), {"files": 8, "memory": 1})
+    yield Row("3", "1 stream, 1 connection", unit, append_trials(1, 1), {"files": 2})
+    ours = systems.get("ours")
     if ours is not None:
         yield Row(
-            "7", f"JSON batches of {BATCH}, {PRODUCERS} producers", "messages/s", {"ours": batches(ours)}, least=1e5
+            "7",
+            f"JSON batches of {BATCH_MESSAGES}, {PRODUCERS} producers",
+            "messages/s",
+            {"ours": batch_trial(ours)},
+            min_value=1e5,
         )
-    yield small_reads(found)
+    yield small_reads_row(systems)
     if ours is not None:
-        for size, least in ((100, 150.0), (workloads.MEGABYTE, 500.0)):
+        for size, min_rate in ((100, 150.0), (workloads.MEGABYTE, 500.0)):
             title = f"catch-up of {catch_up_mb} MB in appends of {size:,} bytes"
-            yield Row(f"9, {size:,} bytes", title, "MB/s", {"ours": catch_up(ours, size, catch_up_mb)}, least=least)
-    yield from fan_out(found)
+            yield Row(
+                f"9, {size:,} bytes",
+                title,
+                "MB/s",
+                {"ours": catch_up_trial(ours, size, catch_up_mb)},
+                min_value=min_rate,
+            )
+    yield from fan_out_rows(systems)
     if ours is not None:
         port = ours.server.ports["http"]
-        take = partial(latency.woken, port, port, "bench/long-poll")
-        yield Row("11, one node", "append to delivery at a waiting long-poll, p50", "ms", {"ours": take}, most=2.0)
+        trial = partial(latency.long_poll_latency, port, port, "bench/long-poll")
+        yield Row(
+            "11, one node", "append to delivery at a waiting long-poll, p50", "ms", {"ours": trial}, max_value=2.0
+        )
 
 
-def traced_syncs(contender: Contender, _: float) -> Figures:
+def measure_appends_per_fsync(system: SystemUnderTest, _: float) -> Measurement:
     """Measure appends per fsync with strace, independently of the server's metrics. The result is 0 without fsyncs."""
-    found = workloads.traced_syncs(contender, "bench/1/", 128, contender.server.folder / "strace.txt")
-    if found is None:
+    counts = workloads.trace_fsyncs(system, "bench/1/", 128, system.server.folder / "strace.txt")
+    if counts is None:
         raise LoadError("strace is not installed or is not permitted to attach")
-    return {"rate": found["appends"] / found["calls"] if found["calls"] else 0.0}
+    return {"rate": counts["appends"] / counts["calls"] if counts["calls"] else 0.0}
 
 
-def batches(contender: Contender) -> Take:
+def batch_trial(system: SystemUnderTest) -> Trial:
     """Return the trial for row 7: idempotent producers that send JSON batches over HTTP."""
-    contender.create("bench/batches", "application/json")
+    system.create("bench/batches", "application/json")
 
-    def take(seconds: float) -> Figures:
-        words = ["/v1/stream/bench/batches", str(BATCH)]
-        figures = wrk([contender.server.url], "batches.lua", words, PRODUCERS, seconds, threads=PRODUCERS)
-        if figures["failed"]:
-            raise LoadError(f"{figures['failed']:.0f} batches were rejected")
-        return figures | {"rate": BATCH * figures["rate"]}
+    def trial(seconds: float) -> Measurement:
+        script_args = ["/v1/stream/bench/batches", str(BATCH_MESSAGES)]
+        measurement = wrk([system.server.url], "batches.lua", script_args, PRODUCERS, seconds, threads=PRODUCERS)
+        if measurement["failed"]:
+            raise LoadError(f"{measurement['failed']:.0f} batches were rejected")
+        return measurement | {"rate": BATCH_MESSAGES * measurement["rate"]}
 
-    return take
+    return trial
 
 
-def small_reads(found: dict[str, Contender]) -> Row:
+def small_reads_row(systems: dict[str, SystemUnderTest]) -> Row:
     """Return row 8: repeated catch-up reads of a 1 KB stream."""
-    for contender in found.values():
-        contender.create("bench/small", "text/plain")
+    for system in systems.values():
+        system.create("bench/small", "text/plain")
         for _ in range(10):
-            contender.append("bench/small", b"x" * workloads.SIZE)
+            system.append("bench/small", b"x" * workloads.RECORD_BYTES)
 
-    def take(contender: Contender, seconds: float) -> Figures:
-        return wrk([contender.server.url], "read.lua", ["/v1/stream/bench/small?offset=-1"], 32, seconds)
+    def trial(system: SystemUnderTest, seconds: float) -> Measurement:
+        return wrk([system.server.url], "read.lua", ["/v1/stream/bench/small?offset=-1"], 32, seconds)
 
-    takes: dict[str, Take] = {name: partial(take, contender) for name, contender in found.items()}
-    return Row("8", "catch-up reads of 1 KB, 32 connections", "reads/s", takes, {"memory": 1})
+    trials: dict[str, Trial] = {name: partial(trial, system) for name, system in systems.items()}
+    return Row("8", "catch-up reads of 1 KB, 32 connections", "reads/s", trials, {"memory": 1})
 
 
-def catch_up(contender: Contender, size: int, megabytes: int) -> Take:
+def catch_up_trial(system: SystemUnderTest, size: int, megabytes: int) -> Trial:
     """Return the trial for row 9: one reader's catch-up throughput, and the node's memory growth during the read."""
     path = f"bench/catch-up-{size}"
     filled: list[bool] = []
 
-    def take(_: float) -> Figures:
+    def trial(_: float) -> Measurement:
         if not filled:
-            workloads.fill(contender, path, size, megabytes)
+            workloads.fill(system, path, size, megabytes)
             filled.append(True)
-        assert contender.server.process is not None
-        pid = contender.server.process.pid
-        before = resident_mb(pid)
-        most, watching = [before], threading.Event()
+        assert system.server.process is not None
+        pid = system.server.process.pid
+        baseline_mib = resident_mb(pid)
+        samples_mib, stop = [baseline_mib], threading.Event()
 
-        def watch() -> None:
-            while not watching.wait(0.05):
-                most.append(resident_mb(pid))
+        def sample_memory() -> None:
+            while not stop.wait(0.05):
+                samples_mib.append(resident_mb(pid))
 
-        watcher = threading.Thread(target=watch)
-        watcher.start()
+        sampler = threading.Thread(target=sample_memory)
+        sampler.start()
         try:
-            figures = workloads.catch_up(contender, path, megabytes, passes=1)
+            measurement = workloads.catch_up(system, path, megabytes, passes=1)
         finally:
-            watching.set()
-            watcher.join()
-        return figures | {"growth_mib": max(most) - before}
+            stop.set()
+            sampler.join()
+        return measurement | {"growth_mib": max(samples_mib) - baseline_mib}
 
-    return take
+    return trial
 
 
-def fan_out(found: dict[str, Contender]) -> Iterator[Row]:
+def fan_out_rows(systems: dict[str, SystemUnderTest]) -> Iterator[Row]:
     """Yield the rows for SSE fan-out (10).
 
     The file-backed reference server is excluded, because it cannot deliver to 1,000 readers within a minute.
     """
-    number = iter(range(1_000_000))
+    stream_ids = iter(range(1_000_000))
     rates: list[float] = []
 
-    def take(contender: Contender, _: float) -> Figures:
-        figures = workloads.fan_out(contender, f"bench/fan-out-{next(number)}", READERS, MESSAGES)
-        if contender.name == "ours":
-            rates.append(figures["rate"])
-        return figures
+    def trial(system: SystemUnderTest, _: float) -> Measurement:
+        measurement = workloads.fan_out(system, f"bench/fan-out-{next(stream_ids)}", READERS, MESSAGES)
+        if system.name == "ours":
+            rates.append(measurement["rate"])
+        return measurement
 
-    takers = {name: contender for name, contender in found.items() if name != "files"}
-    takes: dict[str, Take] = {name: partial(take, contender) for name, contender in takers.items()}
-    yield Row("10", f"{READERS} SSE readers of one stream", "deliveries/s", takes, {"memory": 1.5})
-    if "ours" not in found:
+    participants = {name: system for name, system in systems.items() if name != "files"}
+    trials: dict[str, Trial] = {name: partial(trial, system) for name, system in participants.items()}
+    yield Row("10", f"{READERS} SSE readers of one stream", "deliveries/s", trials, {"memory": 1.5})
+    if "ours" not in systems:
         return
 
-    def paced(seconds: float) -> Figures:
+    def latency_trial(seconds: float) -> Measurement:
         """Measure the latency at half of the delivery rate that the previous trial reached."""
-        return latency.paced(found["ours"], f"bench/paced-{next(number)}", READERS, rates[-1] / 2 / READERS, seconds)
+        return latency.sse_latency(
+            systems["ours"], f"bench/paced-{next(stream_ids)}", READERS, rates[-1] / 2 / READERS, seconds
+        )
 
-    yield Row("10, delay", "delivery latency at half that rate, p99", "ms", {"ours": paced}, most=50.0)
+    yield Row("10, delay", "delivery latency at half that rate, p99", "ms", {"ours": latency_trial}, max_value=50.0)

@@ -20,7 +20,7 @@ SYNC_CALLS = "fsync,fdatasync,msync,sync_file_range"
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
-class Contender:
+class SystemUnderTest:
     name: str
     title: str
     server: Server
@@ -29,51 +29,57 @@ class Contender:
     def connect(self) -> HTTPConnection:
         return HTTPConnection(LOOPBACK, self.server.ports["http"], timeout=60)
 
-    def create(self, path: str, kind: str) -> None:
-        self._expect("PUT", path, {"content-type": kind}, b"", {200, 201})
+    def create(self, path: str, content_type: str) -> None:
+        self._request("PUT", path, {"content-type": content_type}, b"", {200, 201})
 
     def append(self, path: str, body: bytes) -> None:
-        self._expect("POST", path, {"content-type": "text/plain"}, body, {200, 204})
+        self._request("POST", path, {"content-type": "text/plain"}, body, {200, 204})
 
-    def tail(self, path: str) -> int:
+    def tail_position(self, path: str) -> int:
         """Return the byte position of the stream's tail offset, including any framing that the server adds."""
-        return int(self._expect("HEAD", path, {}, b"", {200})["stream-next-offset"].partition("_")[2])
+        return int(self._request("HEAD", path, {}, b"", {200})["stream-next-offset"].partition("_")[2])
 
-    def _expect(self, method: str, path: str, headers: dict[str, str], body: bytes, good: set[int]) -> dict[str, str]:
+    def _request(
+        self, method: str, path: str, headers: dict[str, str], body: bytes, ok_statuses: set[int]
+    ) -> dict[str, str]:
         connection = self.connect()
         try:
             connection.request(method, f"/v1/stream/{path}", body or None, headers)
-            answer = connection.getresponse()
-            answer.read()
-            if answer.status not in good:
-                raise RuntimeError(f"{self.name}: {method} {path} failed with HTTP {answer.status}")
-            return {name.lower(): value for name, value in answer.getheaders()}
+            response = connection.getresponse()
+            response.read()
+            if response.status not in ok_statuses:
+                raise RuntimeError(f"{self.name}: {method} {path} failed with HTTP {response.status}")
+            return {name.lower(): value for name, value in response.getheaders()}
         finally:
             connection.close()
 
-    def syncs(self) -> int | None:
+    def fsync_count(self) -> int | None:
         """Return the server's fsync count from /metrics, or None if it does not report one."""
         if isinstance(self.server, ReferenceServer):
             return None
         try:
-            with urllib.request.urlopen(f"{self.server.ops_url}/metrics", timeout=10) as answer:
-                text = answer.read().decode()
+            with urllib.request.urlopen(f"{self.server.ops_url}/metrics", timeout=10) as response:
+                text = response.read().decode()
         except (OSError, urllib.error.URLError):
             return None
-        found = re.findall(rf"^{SYNC_METRIC}(?:\{{[^}}]*\}})? (\S+)$", text, re.MULTILINE)
-        return int(sum(map(float, found))) if found else None
+        samples = re.findall(rf"^{SYNC_METRIC}(?:\{{[^}}]*\}})? (\S+)$", text, re.MULTILINE)
+        return int(sum(map(float, samples))) if samples else None
 
 
-def contenders(folder: Path, only: set[str]) -> list[Contender]:
-    every = [
-        Contender("ours", "this server, durable", Server(folder / "ours"), durable=True),
-        Contender("memory", "reference, in memory", ReferenceServer(folder / "memory", durable=False), durable=False),
-        Contender("files", "reference, file-backed", ReferenceServer(folder / "files", durable=True), durable=True),
+def make_systems(data_dir: Path, only: set[str]) -> list[SystemUnderTest]:
+    systems = [
+        SystemUnderTest("ours", "this server, durable", Server(data_dir / "ours"), durable=True),
+        SystemUnderTest(
+            "memory", "reference, in memory", ReferenceServer(data_dir / "memory", durable=False), durable=False
+        ),
+        SystemUnderTest(
+            "files", "reference, file-backed", ReferenceServer(data_dir / "files", durable=True), durable=True
+        ),
     ]
-    return [each for each in every if not only or each.name in only]
+    return [system for system in systems if not only or system.name in only]
 
 
-class Tracer:
+class FsyncTracer:
     """A counter of a process's fsync calls that uses strace instead of its metrics. It is too slow for timed runs."""
 
     def __init__(self, pid: int, report: Path) -> None:
@@ -84,23 +90,23 @@ class Tracer:
         )
 
     @staticmethod
-    def available() -> bool:
+    def is_available() -> bool:
         return shutil.which("strace") is not None
 
-    def attached(self, limit: float = 10.0) -> bool:
+    def wait_attached(self, timeout_s: float = 10.0) -> bool:
         """Wait for strace to attach, and return whether it did. It may lack the permission."""
         assert self._child.stderr is not None
-        said, deadline = b"", time.monotonic() + limit
+        output, deadline = b"", time.monotonic() + timeout_s
         with selectors.DefaultSelector() as selector:
             selector.register(self._child.stderr, selectors.EVENT_READ)
-            while b"attached" not in said and selector.select(max(0.0, deadline - time.monotonic())):
-                part = os.read(self._child.stderr.fileno(), 65_536)
-                if not part:
+            while b"attached" not in output and selector.select(max(0.0, deadline - time.monotonic())):
+                chunk = os.read(self._child.stderr.fileno(), 65_536)
+                if not chunk:
                     break
-                said += part
-        return b" attached" in said
+                output += chunk
+        return b" attached" in output
 
-    def count(self) -> int | None:
+    def stop_and_count(self) -> int | None:
         """Detach and return the number of calls, or None if strace does not exit."""
         self._child.send_signal(signal.SIGINT)
         try:

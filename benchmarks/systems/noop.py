@@ -9,21 +9,21 @@ from typing import cast
 
 import uvloop
 
-ANSWER = b"HTTP/1.1 204 No Content\r\n\r\n"
+RESPONSE = b"HTTP/1.1 204 No Content\r\n\r\n"
 
 
-class Nothing(asyncio.Protocol):
+class NoopProtocol(asyncio.Protocol):
     """A connection that responds to each request line with HTTP 204."""
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self._transport = cast("asyncio.Transport", transport)
 
     def data_received(self, data: bytes) -> None:
-        self._transport.write(ANSWER * data.count(b" HTTP/1.1\r\n"))
+        self._transport.write(RESPONSE * data.count(b" HTTP/1.1\r\n"))
 
 
 async def main(port: int) -> None:
-    server = await asyncio.get_running_loop().create_server(Nothing, "127.0.0.1", port)
+    server = await asyncio.get_running_loop().create_server(NoopProtocol, "127.0.0.1", port)
     print("ready", flush=True)
     await server.serve_forever()
 

@@ -32,15 +32,13 @@ from durable_streams_client.errors import (
     InvalidRowError,
     ModelError,
     NodeNotReadyError,
-    NotSeenError,
     NoWorkError,
     OffsetMismatchError,
     OutcomeUnknownError,
     OverloadedError,
     PermissionDeniedError,
-    PlaceError,
     ProducerFencedError,
-    RejectedWebhook,
+    RepositoryError,
     RetentionGoneError,
     SeqConflictError,
     SequenceGapError,
@@ -55,15 +53,17 @@ from durable_streams_client.errors import (
     SubscriptionNotFoundError,
     TooLargeError,
     TooManyProducersError,
+    TxidNotObservedError,
     UnavailableError,
+    WebhookVerificationError,
     WorkLostError,
 )
-from durable_streams_client.streams.consumer import FileOffsetStore, Follower, OffsetStore
-from durable_streams_client.streams.producer import Producer, ProducerLimits
+from durable_streams_client.streams.consumer import Consumer, FileOffsetStore, OffsetStore
+from durable_streams_client.streams.producer import Producer, ProducerConfig
 from durable_streams_client.streams.stream import Stream
 from durable_streams_client.subscriptions.claim import Claim
 from durable_streams_client.subscriptions.subscription import Subscription
-from durable_streams_client.subscriptions.worker import Work, Worker
+from durable_streams_client.subscriptions.worker import Worker, WorkItem
 from durable_streams_client.transport.tls import Tls
 from durable_streams_client.types import (
     NOW,
@@ -88,11 +88,11 @@ __all__ = [
     "ClaimedError",
     "Client",
     "ClientClosedError",
+    "Consumer",
     "ContentTypeMismatchError",
     "CreateResult",
     "DurableStreamError",
     "FileOffsetStore",
-    "Follower",
     "ForkSourceError",
     "HeadResult",
     "InvalidJsonError",
@@ -101,7 +101,6 @@ __all__ = [
     "ModelError",
     "NoWorkError",
     "NodeNotReadyError",
-    "NotSeenError",
     "Offset",
     "OffsetMismatchError",
     "OffsetStore",
@@ -109,11 +108,10 @@ __all__ = [
     "OverloadedError",
     "Page",
     "PermissionDeniedError",
-    "PlaceError",
     "Producer",
+    "ProducerConfig",
     "ProducerFencedError",
-    "ProducerLimits",
-    "RejectedWebhook",
+    "RepositoryError",
     "RetentionGoneError",
     "SeqConflictError",
     "SequenceGapError",
@@ -132,8 +130,10 @@ __all__ = [
     "Tls",
     "TooLargeError",
     "TooManyProducersError",
+    "TxidNotObservedError",
     "UnavailableError",
-    "Work",
+    "WebhookVerificationError",
+    "WorkItem",
     "WorkLostError",
     "Worker",
 ]

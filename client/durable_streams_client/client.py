@@ -14,7 +14,7 @@ from durable_streams_client.transport.session import Session
 from durable_streams_client.transport.tls import Tls
 from durable_streams_client.types import CallOptions, ListedStream, SubscriptionInfo, Token
 
-LIST_PAGE = 1000
+LIST_PAGE_SIZE = 1000
 
 
 class Client:
@@ -61,9 +61,9 @@ class Client:
             OSError: A TLS file cannot be read.
         """
         if isinstance(token, str):
-            encoding.token(token)
+            encoding.validate_token(token)
         targets = [target] if isinstance(target, str) else list(target)
-        self.session = Session(_transport(targets, token, headers, tls), timeout_s)
+        self.session = Session(_create_transport(targets, token, headers, tls), timeout_s)
         """The transport and default timeout that this client's handles share."""
 
     def stream(self, path: str, *, content_type: str | None = None) -> Stream:
@@ -157,12 +157,14 @@ class Client:
             UnavailableError: The cluster was unreachable or had no leader until the timeout expired.
         """
         while True:
-            found = await self.session.transport.list_streams(prefix, after, LIST_PAGE, self.session.timeout(timeout_s))
-            for each in found:
-                yield each
-            if len(found) < LIST_PAGE:
+            page = await self.session.transport.list_streams(
+                prefix, after, LIST_PAGE_SIZE, self.session.timeout(timeout_s)
+            )
+            for stream in page:
+                yield stream
+            if len(page) < LIST_PAGE_SIZE:
                 return
-            after = found[-1].path
+            after = page[-1].path
 
     async def aclose(self) -> None:
         """Close all connections. Calls in flight fail with ``ClientClosedError`` or ``OutcomeUnknownError``."""
@@ -172,29 +174,29 @@ class Client:
         return self
 
     async def __aexit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
+        self, exc_type: type[BaseException] | None, exc: BaseException | None, traceback: TracebackType | None
     ) -> None:
         await self.aclose()
 
 
-def _transport(
+def _create_transport(
     targets: Sequence[str],
     token: Token | None,
     headers: RequestHeaders | None,
     tls: Tls | None,
 ) -> Transport:
-    found = [each.strip() for target in targets for each in target.split(",") if each.strip()]
-    if not found:
+    addresses = [address.strip() for target in targets for address in target.split(",") if address.strip()]
+    if not addresses:
         raise ValueError("the target is empty: pass the HOST:PORT of a node's --grpc listener, or a URL")
-    urls = [each for each in found if each.startswith(("http://", "https://"))]
+    urls = [address for address in addresses if address.startswith(("http://", "https://"))]
     # Each transport is imported on demand: httpx is optional, and grpc is slow to import.
     if not urls:
         if headers is not None:
             raise ValueError("headers require an HTTP target; over gRPC, use token and tls")
         from durable_streams_client.transport.grpc.transport import GrpcTransport
 
-        return GrpcTransport(found, token, tls)
-    if len(found) > 1:
+        return GrpcTransport(addresses, token, tls)
+    if len(addresses) > 1:
         raise ValueError("a URL cannot be combined with other targets")
     try:
         from durable_streams_client.transport.http.transport import HttpTransport

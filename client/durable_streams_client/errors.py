@@ -63,7 +63,7 @@ class DurableStreamError(Exception):
     rejection: "Rejection | None" = None
     """The server's exact reason, if a subscription rejected the request."""
 
-    def after_another(self) -> Self:
+    def mark_resent(self) -> Self:
         """Record that an earlier attempt may have taken effect, and return this error."""
         self.resent = self.maybe_applied = True
         self.retryable = False
@@ -169,9 +169,9 @@ class TooManyProducersError(DurableStreamError):
 
     code = "too_many_producers"
 
-    def __init__(self, message: str, most: int = 0) -> None:
+    def __init__(self, message: str, max_producers: int = 0) -> None:
         super().__init__(message)
-        self.most = most
+        self.max_producers = max_producers
 
 
 class ProducerFencedError(DurableStreamError):
@@ -306,7 +306,7 @@ class AdminError(Exception):
     """An admin request was rejected, reached no node, or has an unknown outcome. The message says which."""
 
 
-class PlaceError(Exception):
+class RepositoryError(Exception):
     """A backup repository cannot be read or written, or does not contain a usable backup."""
 
 
@@ -314,7 +314,7 @@ class ModelError(Exception):
     """A model provider reported an error in its response stream."""
 
 
-class NotSeenError(TimeoutError):
+class TxidNotObservedError(TimeoutError):
     """A transaction was not observed locally. If the write succeeded, it is committed: do not repeat it."""
 
 
@@ -322,7 +322,7 @@ class InvalidRowError(ValueError):
     """A value does not match its collection's schema. The message gives the reason."""
 
 
-class RejectedWebhook(Exception):
+class WebhookVerificationError(Exception):
     """A webhook request is forged, stale or for another subscription. Respond with 401."""
 
 

@@ -28,9 +28,9 @@ from durable_streams_client import client
 from durable_streams_client.errors import ClientClosedError, DurableStreamError
 from durable_streams_client.streams import consumer, producer, stream
 from durable_streams_client.streams.consumer import OffsetStore
-from durable_streams_client.streams.producer import ProducerLimits
+from durable_streams_client.streams.producer import ProducerConfig
 from durable_streams_client.subscriptions import claim, subscription, worker
-from durable_streams_client.subscriptions.worker import Work
+from durable_streams_client.subscriptions.worker import WorkItem
 from durable_streams_client.transport.base import DEFAULT_TARGET
 from durable_streams_client.transport.http.codec import RequestHeaders
 from durable_streams_client.transport.session import ONE_CLIENT_PER_LOOP
@@ -47,7 +47,7 @@ from durable_streams_client.types import (
     Token,
 )
 
-__all__ = ["Claim", "Client", "DurableStreamError", "Follower", "Producer", "Stream", "Subscription", "Worker"]
+__all__ = ["Claim", "Client", "Consumer", "DurableStreamError", "Producer", "Stream", "Subscription", "Worker"]
 
 T = TypeVar("T")
 
@@ -263,9 +263,9 @@ class Client:
         Raises:
             UnavailableError: The cluster was unreachable or had no leader until the timeout expired.
         """
-        found = self._inner.list(prefix, after=after, timeout_s=timeout_s)
-        while (each := self._loop.run(_next(found))) is not None:
-            yield each
+        streams = self._inner.list(prefix, after=after, timeout_s=timeout_s)
+        while (entry := self._loop.run(_next_or_none(streams))) is not None:
+            yield entry
 
     def close(self) -> None:
         """Close all connections. Calls in flight fail with ``ClientClosedError`` or ``OutcomeUnknownError``."""
@@ -279,7 +279,7 @@ class Client:
         return self
 
     def __exit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
+        self, exc_type: type[BaseException] | None, exc: BaseException | None, traceback: TracebackType | None
     ) -> None:
         self.close()
 
@@ -494,15 +494,15 @@ class Stream:
         """
         return self.loop.run(self.inner.read(offset, max_bytes=max_bytes, timeout_s=timeout_s))
 
-    def follow(
+    def consume(
         self,
         offset: Offset | None = None,
         *,
         max_bytes: int = 0,
         store: OffsetStore | None = None,
         name: str = "",
-        patience_s: float | None = None,
-    ) -> "Follower":
+        retry_timeout_s: float | None = None,
+    ) -> "Consumer":
         """Create a consumer that reads the existing data and then waits for new appends.
 
         Args:
@@ -511,13 +511,14 @@ class Stream:
                 MiB. Ignored over HTTP.
             store: The store in which ``Consumer.commit`` saves the offset.
             name: The consumer's key in ``store``. Defaults to the stream's path.
-            patience_s: How long to retry after consecutive failures begin, in seconds. None retries indefinitely.
+            retry_timeout_s: How long to retry after consecutive failures begin, in seconds. None retries indefinitely.
 
         Returns:
             The consumer, an iterator of pages. It sends no request until iteration starts.
         """
-        return Follower(
-            self.loop, self.inner.follow(offset, max_bytes=max_bytes, store=store, name=name, patience_s=patience_s)
+        return Consumer(
+            self.loop,
+            self.inner.consume(offset, max_bytes=max_bytes, store=store, name=name, retry_timeout_s=retry_timeout_s),
         )
 
     def producer(
@@ -526,7 +527,7 @@ class Stream:
         *,
         epoch: int = 0,
         auto_claim: bool = False,
-        limits: ProducerLimits | None = None,
+        config: ProducerConfig | None = None,
     ) -> "Producer":
         """Create an idempotent producer, which appends records exactly once and in order (PROTOCOL 5.2.1).
 
@@ -534,7 +535,7 @@ class Stream:
             id: The producer ID, which the stream remembers. Defaults to a random ID.
             epoch: The producer epoch. Each run that reuses an ID needs a higher epoch, which fences earlier runs.
             auto_claim: Move to the next unused epoch if the first batch finds that ``epoch`` is taken.
-            limits: The batching and buffering settings. Defaults to ``ProducerConfig()``.
+            config: The batching and buffering settings. Defaults to ``ProducerConfig()``.
 
         Returns:
             The producer. Use it as a context manager, so that it is flushed.
@@ -542,10 +543,10 @@ class Stream:
         Raises:
             ValueError: ``epoch`` is not in the range 0 to 2**53 - 1.
         """
-        return Producer(self.loop, self.inner.producer(id, epoch=epoch, auto_claim=auto_claim, limits=limits))
+        return Producer(self.loop, self.inner.producer(id, epoch=epoch, auto_claim=auto_claim, config=config))
 
 
-class Follower:
+class Consumer:
     """A blocking iterator over the pages of one stream, in order and without gaps. Created by ``Stream.consume``.
 
     Each page contains at least one append, and only complete appends. Iteration ends after the last page of a closed
@@ -556,22 +557,22 @@ class Follower:
     ``retry_timeout_s`` seconds of failures.
     """
 
-    def __init__(self, loop: LoopThread, inner: consumer.Follower) -> None:
+    def __init__(self, loop: LoopThread, inner: consumer.Consumer) -> None:
         self._loop, self._inner = loop, inner
-        self._coming: Future[Page | None] | None = None
+        self._fetch: Future[Page | None] | None = None
         """The fetch of the next page. It survives an interrupt, so that the next iteration receives its page."""
-        self._before = inner.offset
+        self._fetch_offset = inner.offset
         """The offset at which that fetch started."""
 
     @property
     def offset(self) -> Offset | None:
         """The offset of the next page, or None until the start offset is resolved."""
-        return self._inner.offset if self._coming is None else self._before
+        return self._inner.offset if self._fetch is None else self._fetch_offset
 
     @property
     def up_to_date(self) -> bool:
         """Whether the last response reached the stream's tail."""
-        return self._coming is None and self._inner.up_to_date
+        return self._fetch is None and self._inner.up_to_date
 
     @property
     def lag_bytes(self) -> int | None:
@@ -581,27 +582,27 @@ class Follower:
     @property
     def closed(self) -> bool:
         """Whether the stream is closed and fully consumed."""
-        return self._coming is None and self._inner.closed
+        return self._fetch is None and self._inner.closed
 
     def __iter__(self) -> Iterator[Page]:
-        while (page := self._next()) is not None:
+        while (page := self._next_page()) is not None:
             yield page
 
-    def _next(self) -> Page | None:
-        is_left = self._coming is not None
-        if self._coming is None:
-            self._before = self._inner.offset
-            self._coming = self._loop.submit(_next(aiter(self._inner)))
-        coming = self._coming
+    def _next_page(self) -> Page | None:
+        was_interrupted = self._fetch is not None
+        if self._fetch is None:
+            self._fetch_offset = self._inner.offset
+            self._fetch = self._loop.submit(_next_or_none(aiter(self._inner)))
+        fetch = self._fetch
         try:
-            page = self._loop.wait(coming)
+            page = self._loop.wait(fetch)
         except BaseException:
-            if coming.cancelled() or (coming.done() and coming.exception() is not None):
-                self._coming = None
+            if fetch.cancelled() or (fetch.done() and fetch.exception() is not None):
+                self._fetch = None
             raise
-        self._coming = None
+        self._fetch = None
         # An interrupted fetch returns None if `close` ended it. Start a new one in that case.
-        return self._next() if page is None and is_left else page
+        return self._next_page() if page is None and was_interrupted else page
 
     def iter_bytes(self) -> Iterator[bytes]:
         """Iterate over the raw data.
@@ -652,7 +653,7 @@ class Follower:
         Raises:
             ValueError: The consumer has no offset store.
         """
-        self._loop.run(self._inner.save(self.offset))
+        self._loop.run(self._inner.commit_offset(self.offset))
 
     def close(self) -> None:
         """Cancel the underlying request and end any iteration in progress. Iterating again reconnects."""
@@ -662,7 +663,7 @@ class Follower:
         return self
 
     def __exit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
+        self, exc_type: type[BaseException] | None, exc: BaseException | None, traceback: TracebackType | None
     ) -> None:
         self.close()
 
@@ -712,13 +713,13 @@ class Producer:
         return acknowledged
 
     async def _append(self, record: Any, acknowledged: "Future[AppendResult]") -> None:
-        def told(ack: "asyncio.Future[AppendResult]") -> None:
+        def on_done(ack: "asyncio.Future[AppendResult]") -> None:
             if (error := ack.exception()) is not None:
                 acknowledged.set_exception(error)
             else:
                 acknowledged.set_result(ack.result())
 
-        (await self._inner.append(record)).add_done_callback(told)
+        (await self._inner.append(record)).add_done_callback(on_done)
         self._loop.track(acknowledged)
 
     def flush(self) -> None:
@@ -759,9 +760,9 @@ class Producer:
         return self
 
     def __exit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
+        self, exc_type: type[BaseException] | None, exc: BaseException | None, traceback: TracebackType | None
     ) -> None:
-        self._loop.run(self._inner.__aexit__(kind, error, trace))
+        self._loop.run(self._inner.__aexit__(exc_type, exc, traceback))
 
 
 class Subscription:
@@ -957,7 +958,7 @@ class Claim:
 
 
 class Worker:
-    """A blocking iterator of ``Work``. Requesting the next item marks the previous one as processed.
+    """A blocking iterator of ``WorkItem``. Requesting the next item marks the previous one as processed.
 
     Iterate inside a ``with`` block. An exception or ``break`` releases the current item and all later ones to another
     worker. If a worker crashes, its work is released when its lease expires. Delivery is therefore at least once.
@@ -966,9 +967,9 @@ class Worker:
     def __init__(self, loop: LoopThread, inner: worker.Worker) -> None:
         self._loop, self._inner = loop, inner
 
-    def __iter__(self) -> Iterator[Work]:
+    def __iter__(self) -> Iterator[WorkItem]:
         aiter(self._inner)
-        while (work := self._loop.run(_next(self._inner))) is not None:
+        while (work := self._loop.run(_next_or_none(self._inner))) is not None:
             yield work
 
     def close(self) -> None:
@@ -984,11 +985,11 @@ class Worker:
         return self
 
     def __exit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
+        self, exc_type: type[BaseException] | None, exc: BaseException | None, traceback: TracebackType | None
     ) -> None:
-        self._loop.run(self._inner.__aexit__(kind, error, trace))
+        self._loop.run(self._inner.__aexit__(exc_type, exc, traceback))
 
 
-async def _next(iterator: Any) -> Any:
+async def _next_or_none(iterator: Any) -> Any:
     """Return the next item of an async iterator, or None at its end."""
     return await anext(iterator, None)

@@ -21,7 +21,7 @@ from urllib.parse import quote
 
 ISSUER = "durable-streams"
 """The ``iss`` claim of tokens that are signed with a cluster's own keys."""
-MIN_KEY = 32
+MIN_KEY_LENGTH = 32
 """The minimum length of a signing key, in characters."""
 
 Paths = str | Sequence[str]
@@ -56,21 +56,21 @@ def mint(
     Raises:
         ValueError: The key is too short, ``ttl_s`` is not positive, or the scopes are empty or contain a space.
     """
-    if len(key) < MIN_KEY:
-        raise ValueError(f"the signing key must have at least {MIN_KEY} characters")
+    if len(key) < MIN_KEY_LENGTH:
+        raise ValueError(f"the signing key must have at least {MIN_KEY_LENGTH} characters")
     if ttl_s <= 0:
         raise ValueError(f"the token lifetime must be positive, got {ttl_s:g} seconds")
-    grants = [*_grants("read", read), *_grants("append", append), *_grants("create", create), *allow]
-    if not grants:
+    scopes = [*_build_scopes("read", read), *_build_scopes("append", append), *_build_scopes("create", create), *allow]
+    if not scopes:
         raise ValueError("a token requires at least one scope")
-    if any(" " in each for each in grants):
+    if any(" " in scope for scope in scopes):
         raise ValueError("a scope must not contain spaces: write %20 in its path")
     now_s = datetime.now(UTC).timestamp()
-    claims = {"iss": ISSUER, "iat": int(now_s), "exp": int(now_s + ttl_s) + 1, "scope": " ".join(grants)}
+    claims = {"iss": ISSUER, "iat": int(now_s), "exp": int(now_s + ttl_s) + 1, "scope": " ".join(scopes)}
     if subject:
         claims["sub"] = subject
-    signed = f"{_part({'alg': 'HS256', 'typ': 'JWT'})}.{_part(claims)}"
-    return f"{signed}.{_encoded(hmac.digest(key.encode(), signed.encode(), hashlib.sha256))}"
+    signing_input = f"{_encode_segment({'alg': 'HS256', 'typ': 'JWT'})}.{_encode_segment(claims)}"
+    return f"{signing_input}.{_encode_base64url(hmac.digest(key.encode(), signing_input.encode(), hashlib.sha256))}"
 
 
 def signing_key(auth_file: Path) -> str:
@@ -92,14 +92,14 @@ def signing_key(auth_file: Path) -> str:
         raise ValueError(f"{auth_file} has no signing key: [signing] keys = [...]") from None
 
 
-def _grants(operation: str, paths: Paths) -> list[str]:
-    found = [paths] if isinstance(paths, str) else paths
-    return [f"{operation}:{path if path == '*' else quote(path)}" for path in found]
+def _build_scopes(operation: str, paths: Paths) -> list[str]:
+    path_list = [paths] if isinstance(paths, str) else paths
+    return [f"{operation}:{path if path == '*' else quote(path)}" for path in path_list]
 
 
-def _part(said: object) -> str:
-    return _encoded(json.dumps(said, separators=(",", ":")).encode())
+def _encode_segment(value: object) -> str:
+    return _encode_base64url(json.dumps(value, separators=(",", ":")).encode())
 
 
-def _encoded(data: bytes) -> str:
+def _encode_base64url(data: bytes) -> str:
     return base64.urlsafe_b64encode(data).decode().rstrip("=")

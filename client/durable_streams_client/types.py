@@ -102,7 +102,7 @@ class Page:
     content_type: str
     lag_bytes: int | None = None
     """The number of bytes after this page when it was read. Over HTTP, None unless the page is up to date."""
-    stream: str = ""
+    stream_id: str = ""
     """The stream's unique ID, which changes if the path is deleted and recreated. Empty over HTTP."""
     ttl_s: int | None = None
     """The stream's TTL in seconds, if any. Always None over HTTP."""
@@ -110,11 +110,11 @@ class Page:
     """The stream's fixed expiry in Unix milliseconds, if any. Always None over HTTP."""
     after_cr: bool = False
     """Whether the page's leading LF completes a CRLF that began in the previous append. Text and gRPC only."""
-    eras: tuple[Offset, ...] = ()
+    generation_starts: tuple[Offset, ...] = ()
     """The first offset of each offset generation in this page, for gateways. JSON and gRPC only."""
     compacted_bytes: int = 0
     """The byte position before which compaction may have removed superseded changes. gRPC only."""
-    ends: tuple[int, ...] = ()
+    end_positions: tuple[int, ...] = ()
     """The byte position at which each append ends, if the page starts before ``compacted_bytes``.
 
     In the compacted prefix, positions cannot be derived from the lengths of the bodies.

@@ -36,7 +36,7 @@ single model call. Kill the leader: another node takes over, and this sentence c
 """
 
 
-async def script() -> AsyncIterator[Any]:
+async def scripted_response() -> AsyncIterator[Any]:
     """Yield the script word by word, in the format of OpenAI's client."""
     for word in SCRIPT.split():
         delta = SimpleNamespace(content=f"{word} ", tool_calls=None)
@@ -44,21 +44,23 @@ async def script() -> AsyncIterator[Any]:
         await asyncio.sleep(PAUSE_S)
 
 
-async def ask(messages: Sequence[Mapping[str, Any]]) -> AsyncIterator[Any]:
+async def call_model(messages: Sequence[Mapping[str, Any]]) -> AsyncIterator[Any]:
     """Start a streaming model response to a chat's messages."""
     app.state.model_calls += 1
     if not os.environ.get("OPENAI_API_KEY"):
-        return script()
+        return scripted_response()
     from openai import AsyncOpenAI  # Optional: needed only with an API key.
 
-    said = [{"role": each["role"], "content": text(each)} for each in messages if text(each)]
+    prompt = [
+        {"role": message["role"], "content": message_text(message)} for message in messages if message_text(message)
+    ]
     model = os.environ.get("OPENAI_MODEL", "gpt-4.1-mini")
-    asked: Any = AsyncOpenAI().chat.completions
-    answer: AsyncIterator[Any] = await asked.create(model=model, messages=said, stream=True)
-    return answer
+    completions: Any = AsyncOpenAI().chat.completions
+    response: AsyncIterator[Any] = await completions.create(model=model, messages=prompt, stream=True)
+    return response
 
 
-def text(message: Mapping[str, Any]) -> str:
+def message_text(message: Mapping[str, Any]) -> str:
     """Return the text of a Vercel AI SDK or TanStack AI message."""
     parts = (part.get("text") or part.get("content") for part in message["parts"] if part["type"] == "text")
     return "".join(filter(None, parts))
@@ -74,7 +76,7 @@ async def lifespan(_: FastAPI) -> AsyncIterator[None]:
     ):
         app.state.client, app.state.chats, app.state.sessions = client, chats, sessions
         yield
-    await streams.aclose()
+    await read_proxy.aclose()
 
 
 app = FastAPI(lifespan=lifespan)
@@ -84,83 +86,83 @@ app = FastAPI(lifespan=lifespan)
 
 
 @app.post("/vercel/chat")
-async def vercel(body: dict[str, Any]) -> Response:
+async def vercel_chat(body: dict[str, Any]) -> Response:
     """Receive all messages of a chat, and write the response to a new stream."""
     chat, messages = body["id"], body["messages"]
-    await history(chat).create()
-    await history(chat).append(messages[-1])
+    await history_stream(chat).create()
+    await history_stream(chat).append(messages[-1])
 
-    async def answer() -> AsyncIterator[Any]:
-        words: list[str] = []
-        name = uuid4().hex
+    async def generate() -> AsyncIterator[Any]:
+        deltas: list[str] = []
+        message_id = uuid4().hex
         try:
-            async for chunk in ui_message_chunks(await ask(messages), name):
+            async for chunk in ui_message_chunks(await call_model(messages), message_id):
                 yield chunk
-                words.append(chunk.get("delta", ""))
+                deltas.append(chunk.get("delta", ""))
         finally:  # Also save a response that was stopped.
-            parts = [{"type": "text", "text": "".join(words)}]
-            await history(chat).append({"id": name, "role": "assistant", "parts": parts})
+            parts = [{"type": "text", "text": "".join(deltas)}]
+            await history_stream(chat).append({"id": message_id, "role": "assistant", "parts": parts})
 
-    response: Response = await app.state.chats.ui_message_stream_response(chat, answer())
+    response: Response = await app.state.chats.ui_message_stream_response(chat, generate())
     return response
 
 
 @app.get("/vercel/chat/{chat}/stream")
-async def resume(chat: str) -> Response:
+async def vercel_resume(chat: str) -> Response:
     """Tell a reloaded page where to read the response in flight."""
     response: Response = await app.state.chats.resume_response(chat)
     return response
 
 
 @app.post("/vercel/chat/{chat}/stop")
-async def stop(chat: str) -> Response:
+async def vercel_stop(chat: str) -> Response:
     """Stop the response in all tabs."""
     response: Response = await app.state.chats.stop_response(chat)
     return response
 
 
 @app.get("/vercel/chat/{chat}")
-async def messages_of(chat: str) -> list[Any]:
+async def vercel_history(chat: str) -> list[Any]:
     """Return the chat's earlier messages."""
     try:
-        return [message async for message in _all(chat)]
+        return [message async for message in _read_history(chat)]
     except StreamNotFoundError:
         return []
 
 
-def history(chat: str) -> Any:
+def history_stream(chat: str) -> Any:
     """Return the stream that stores a chat's messages."""
     return app.state.client.stream(f"histories/{chat}", content_type="application/json")
 
 
-async def _all(chat: str) -> AsyncIterator[Any]:
-    offset, more = "-1", True
-    while more:
-        page = await history(chat).read(offset)
+async def _read_history(chat: str) -> AsyncIterator[Any]:
+    offset, has_more = "-1", True
+    while has_more:
+        page = await history_stream(chat).read(offset)
         for message in page.json():
             yield message
-        offset, more = page.next_offset, not page.up_to_date
+        offset, has_more = page.next_offset, not page.up_to_date
 
 
 # ----------------------------------------------------------------------------------------------- TanStack AI: /tanstack
 
 
 @app.post("/tanstack/chat")
-async def tanstack(id: str, body: dict[str, Any]) -> Response:  # noqa: A002
+async def tanstack_chat(id: str, body: dict[str, Any]) -> Response:  # noqa: A002
     """Append the user's message and the response to the chat's stream, which all tabs read."""
-    answer = ag_ui_events(await ask(body["messages"]), id)
-    response: Response = await app.state.sessions.durable_chat_session_response(id, body["messages"][-1:], answer)
+    events = ag_ui_events(await call_model(body["messages"]), id)
+    response: Response = await app.state.sessions.durable_chat_session_response(id, body["messages"][-1:], events)
     return response
 
 
 @app.put("/tanstack/chat")
-async def begin(id: str) -> None:  # noqa: A002
+async def tanstack_open(id: str) -> None:  # noqa: A002
     """Create the chat's stream before the page subscribes to it."""
     await app.state.sessions.open(id)
 
 
 @app.post("/tanstack/chat/stop")
-async def end(id: str) -> Response:  # noqa: A002
+async def tanstack_stop(id: str) -> Response:  # noqa: A002
     """Stop the response in all tabs."""
     response: Response = await app.state.sessions.stop_response(id)
     return response
@@ -174,12 +176,12 @@ def allow(_: Request, path: str) -> bool:
     return path.startswith(("chats/", "sessions/"))
 
 
-streams = ReadProxy(URLS, allow, headers={"authorization": f"Bearer {TOKEN}"} if TOKEN else None, tls=TLS)
-app.mount("/streams", streams)
+read_proxy = ReadProxy(URLS, allow, headers={"authorization": f"Bearer {TOKEN}"} if TOKEN else None, tls=TLS)
+app.mount("/streams", read_proxy)
 
 
 @app.get("/model-calls")
-async def asked() -> int:
+async def model_calls() -> int:
     """Return the number of model calls so far."""
     count: int = app.state.model_calls
     return count
@@ -187,7 +189,7 @@ async def asked() -> int:
 
 @app.get("/")
 @app.get("/{page}.html")
-async def page() -> FileResponse:
+async def index_page() -> FileResponse:
     """Serve the shared HTML page, which selects its script by the URL path."""
     return FileResponse(HERE / "pages" / "index.html")
 

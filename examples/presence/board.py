@@ -18,7 +18,14 @@ from fastapi.staticfiles import StaticFiles
 from durable_streams_client import Client
 from durable_streams_client.ai import ReadProxy
 from durable_streams_client.errors import DurableStreamError, OutcomeUnknownError
-from durable_streams_client.state import Collection, Malformed, NotSeenError, StateSchema, StreamDB, read
+from durable_streams_client.state import (
+    Collection,
+    Malformed,
+    StateSchema,
+    StreamDB,
+    TxidNotObservedError,
+    parse_events,
+)
 
 HERE = Path(__file__).parent
 TARGETS = os.environ.get("DURABLE_STREAMS_TARGET", "127.0.0.1:4438")
@@ -58,10 +65,10 @@ async def run_agents(db: StreamDB, *names: str) -> None:
     waited for the same election would become synchronized, and would always choose the same task.
     """
     for name in itertools.cycle(names):
-        taken = {member.task for member in db[Team.members].values()}
-        free = [task["id"] for task in TASKS if task["id"] not in taken]
+        assigned = {member.task for member in db[Team.members].values()}
+        free = [task["id"] for task in TASKS if task["id"] not in assigned]
         if free:
-            with contextlib.suppress(DurableStreamError, NotSeenError):  # The agent moves again soon.
+            with contextlib.suppress(DurableStreamError, TxidNotObservedError):  # The agent moves again soon.
                 await db.write(Team.members.upsert(Member(name, name, free[0], is_agent=True)))
         await asyncio.sleep(PAUSE_S / len(names))
 
@@ -73,33 +80,33 @@ async def lifespan(_: FastAPI) -> AsyncIterator[None]:
         await stream.create()
         async with StreamDB(stream, Team) as db:
             app.state.db = db
-            moving = asyncio.create_task(run_agents(db, "Ada", "Grace"))
+            agents_task = asyncio.create_task(run_agents(db, "Ada", "Grace"))
             yield
-            moving.cancel()
-    await streams.aclose()
+            agents_task.cancel()
+    await read_proxy.aclose()
 
 
 app = FastAPI(lifespan=lifespan)
 
 
 @app.get("/api/tasks")
-async def tasks() -> list[dict[str, str]]:
+async def list_tasks() -> list[dict[str, str]]:
     """Return the tasks, which the page joins with the members."""
     return TASKS
 
 
 @app.post("/api/members")
-async def write(request: Request) -> None:
+async def write_members(request: Request) -> None:
     """Append a page's events. The page has applied them optimistically, and waits to read them back."""
     events = await request.body()
     # Authorize the visitor here. Validate the events, because a malformed one would stop the JavaScript library in
     # every other browser.
     try:
-        wrong = [each.why for each in read(events) if isinstance(each, Malformed)]
+        errors = [event.reason for event in parse_events(events) if isinstance(event, Malformed)]
     except ValueError as error:
-        wrong = [str(error)]
-    if wrong:
-        raise HTTPException(400, wrong[0])
+        errors = [str(error)]
+    if errors:
+        raise HTTPException(400, errors[0])
     while True:
         with contextlib.suppress(OutcomeUnknownError):  # A node failed. Retrying is safe: the events are idempotent.
             await app.state.db.stream.append(events)
@@ -111,12 +118,12 @@ def allow(_: Request, path: str) -> bool:
     return path == "team"
 
 
-streams = ReadProxy(URLS, allow)
-app.mount("/streams", streams)
+read_proxy = ReadProxy(URLS, allow)
+app.mount("/streams", read_proxy)
 
 
 @app.get("/")
-async def page() -> FileResponse:
+async def index_page() -> FileResponse:
     """Serve the board."""
     return FileResponse(HERE / "pages" / "index.html")
 

@@ -7,7 +7,7 @@ from typing import Any
 
 import grpc
 
-from durable_streams_client.admin.client import OWNERS
+from durable_streams_client.admin.client import USAGE_PAGE_SIZE
 from durable_streams_proto.v1.admin_pb2 import (
     DiagnoseRequest,
     DiagnoseResponse,
@@ -27,9 +27,9 @@ N3 = Member(node="n3", instance_id=3, address="[fd00::3]:4439", auto_promote=Tru
 GIB = 2**30
 
 
-def status(*, current: bool = True) -> StatusResponse:
+def status(*, leader_confirmed: bool = True) -> StatusResponse:
     """Return the status of a cluster with a leader, an unreachable voter and a learner that is catching up."""
-    leads = NodeStatusResponse(
+    leader = NodeStatusResponse(
         node="n1",
         version="0.1.0",
         role=NodeStatusResponse.LEADER,
@@ -42,7 +42,7 @@ def status(*, current: bool = True) -> StatusResponse:
         disk_free_bytes=20 * GIB,
         disk_size_bytes=100 * GIB,
     )
-    learns = NodeStatusResponse(
+    learner = NodeStatusResponse(
         node="n3",
         version="0.1.0",
         role=NodeStatusResponse.FOLLOWER,
@@ -55,41 +55,43 @@ def status(*, current: bool = True) -> StatusResponse:
         not_ready=["leader: follower in term 7, no leader"],
     )
     rows = [
-        MemberStatus(member=N1, reachable=True, report=leads, lag=0),
+        MemberStatus(member=N1, reachable=True, report=leader, lag=0),
         MemberStatus(member=N2, error="10.0.0.2:4439: no answer within 2 s", match_index=1200, lag=4),
-        MemberStatus(member=N3, reachable=True, report=learns, match_index=900, lag=304),
+        MemberStatus(member=N3, reachable=True, report=learner, match_index=900, lag=304),
     ]
-    return StatusResponse(cluster="c-1", leader="n1", term=7, leader_confirmed=current, members=rows)
+    return StatusResponse(cluster="c-1", leader="n1", term=7, leader_confirmed=leader_confirmed, members=rows)
 
 
-class Node(AdminServicer):
+class FakeAdminNode(AdminServicer):
     """A fake node that returns ``replies`` in order and repeats the last. A status code aborts the call."""
 
-    def __init__(self, *replies: MemberChangeResponse | grpc.StatusCode, said: StatusResponse | None = None) -> None:
+    def __init__(
+        self, *replies: MemberChangeResponse | grpc.StatusCode, status_response: StatusResponse | None = None
+    ) -> None:
         self.replies = list(replies)
-        self.said = said
-        self.asked: list[MemberChangeRequest] = []
-        self.looked: list[StatusRequest] = []
+        self.status_response = status_response
+        self.change_requests: list[MemberChangeRequest] = []
+        self.status_requests: list[StatusRequest] = []
         self.target = ""
         self.owners: list[OwnerUsage] = []
         """The usage of each owner, sorted by name."""
 
     def Status(self, request: StatusRequest, context: Any) -> StatusResponse:  # noqa: N802
-        self.looked.append(request)
-        if self.said is None:
+        self.status_requests.append(request)
+        if self.status_response is None:
             context.abort(grpc.StatusCode.UNAVAILABLE, "this node has not joined a cluster yet: waits for n2")
-        assert self.said is not None
-        return self.said
+        assert self.status_response is not None
+        return self.status_response
 
     def Usage(self, request: UsageRequest, context: Any) -> UsageResponse:  # noqa: N802
-        behind = [each for each in self.owners if each.owner > request.after]
-        return UsageResponse(owners=behind[:OWNERS])
+        remaining = [usage for usage in self.owners if usage.owner > request.after]
+        return UsageResponse(owners=remaining[:USAGE_PAGE_SIZE])
 
     def Diagnose(self, request: DiagnoseRequest, context: Any) -> DiagnoseResponse:  # noqa: N802
         return DiagnoseResponse(files={"log.txt": "all is well\n", "../evil": "x"})
 
     def ChangeMembership(self, request: MemberChangeRequest, context: Any) -> MemberChangeResponse:  # noqa: N802
-        self.asked.append(request)
+        self.change_requests.append(request)
         reply = self.replies.pop(0) if len(self.replies) > 1 else self.replies[0]
         if isinstance(reply, grpc.StatusCode):
             context.abort(reply, "injected failure")
@@ -98,7 +100,7 @@ class Node(AdminServicer):
 
 
 @contextlib.contextmanager
-def listening(*nodes: Node) -> Iterator[str]:
+def serve_nodes(*nodes: FakeAdminNode) -> Iterator[str]:
     """Serve the nodes, and yield a ``--target`` value that lists them in order."""
     servers = []
     for node in nodes:

@@ -16,7 +16,7 @@ class FakeTransport:
     def __init__(self) -> None:
         self.appends: list[tuple[AppendRequest, asyncio.Future[AppendResult]]] = []
         self.timeouts: list[float] = []
-        self.followed: list[str] = []
+        self.follow_offsets: list[str] = []
         self.pages: list[list[Page | DurableStreamError | float]] = []
         """One script per ``follow`` call. After the last script, the call blocks forever.
 
@@ -35,15 +35,15 @@ class FakeTransport:
         return HeadResult(self.content_type, "o", "o", False, None, None)
 
     async def follow(self, path: str, offset: str, max_bytes: int) -> AsyncGenerator[Page, None]:
-        self.followed.append(offset)
+        self.follow_offsets.append(offset)
         script = self.pages.pop(0)
-        for each in script:
-            if isinstance(each, DurableStreamError):
-                raise each
-            if isinstance(each, float):
-                await asyncio.sleep(each)
+        for step in script:
+            if isinstance(step, DurableStreamError):
+                raise step
+            if isinstance(step, float):
+                await asyncio.sleep(step)
             else:
-                yield each
+                yield step
         if not self.pages:
             await asyncio.get_running_loop().create_future()
 
@@ -55,16 +55,16 @@ class FakeTransport:
     def seqs(self) -> list[int]:
         return [request.producer.seq for request, _ in self.appends if request.producer is not None]
 
-    def answer(self, number: int, what: AppendResult | Exception | str) -> None:
-        """Complete the append at index ``number``. A string stands for a success with that next offset."""
-        future = self.appends[number][1]
-        if isinstance(what, Exception):
-            future.set_exception(what)
+    def respond(self, index: int, outcome: AppendResult | Exception | str) -> None:
+        """Complete the append at index ``index``. A string stands for a success with that next offset."""
+        future = self.appends[index][1]
+        if isinstance(outcome, Exception):
+            future.set_exception(outcome)
         else:
-            future.set_result(AppendResult(what) if isinstance(what, str) else what)
+            future.set_result(AppendResult(outcome) if isinstance(outcome, str) else outcome)
 
 
-def client_of(fake: Any) -> Client:
+def make_client(fake: Any) -> Client:
     client = Client("nowhere:1")
     client.session = Session(fake, client.session.timeout())
     return client

@@ -8,86 +8,86 @@ import grpc
 from grpc.aio import AioRpcError, Metadata
 
 from durable_streams_client.transport.grpc.routing import Routes
-from durable_streams_client.transport.grpc.writer import BATCH_BYTES, Writer
+from durable_streams_client.transport.grpc.writer import MAX_BATCH_BYTES, Writer
 from durable_streams_client.types import AppendRequest, AppendResult, ProducerBatch
 from durable_streams_proto.v1 import streams_pb2 as pb
 from tests.client.fake_transport import settle
 from tests.support.virtual_time_node import simulate
 
 
-class Call:
+class FakeWriteStream:
     """One ``Write`` stream to a fake node."""
 
     def __init__(self, node: str) -> None:
         self.node = node
-        self.got: list[pb.WriteRequest] = []
+        self.requests: list[pb.WriteRequest] = []
         self.messages = 0
         self.connected = asyncio.Event()
         self.cancelled = False
-        self._replies: asyncio.Queue[Any] = asyncio.Queue()
+        self._responses: asyncio.Queue[Any] = asyncio.Queue()
 
     async def initial_metadata(self) -> Metadata:
         await self.connected.wait()
-        return Metadata(("ds-max-append-bytes", str(BATCH_BYTES + 1)))
+        return Metadata(("ds-max-append-bytes", str(MAX_BATCH_BYTES + 1)))
 
     async def write(self, requests: pb.WriteRequestBatch) -> None:
         self.messages += 1
-        self.got += requests.requests
+        self.requests += requests.requests
 
     async def read(self) -> Any:
-        found = await self._replies.get()
-        if isinstance(found, Exception):
-            raise found
-        return found
+        response = await self._responses.get()
+        if isinstance(response, Exception):
+            raise response
+        return response
 
     def cancel(self) -> None:
         self.cancelled = True
 
     @property
     def bodies(self) -> list[bytes]:
-        return [each.append.body for each in self.got]
+        return [request.append.body for request in self.requests]
 
-    def answer(self, body: bytes, **result: Any) -> None:
+    def respond(self, body: bytes, **result: Any) -> None:
         """Respond to the latest request with this body."""
-        number = next(each.request_id for each in reversed(self.got) if each.append.body == body)
-        self._replies.put_nowait(pb.WriteResponseBatch(responses=[pb.WriteResponse(request_id=number, **result)]))
+        request_id = next(request.request_id for request in reversed(self.requests) if request.append.body == body)
+        self._responses.put_nowait(pb.WriteResponseBatch(responses=[pb.WriteResponse(request_id=request_id, **result)]))
 
-    def store(self, body: bytes, *, duplicate: bool = False) -> None:
-        self.answer(body, append=pb.AppendResponse(next_offset=body.decode(), duplicate=duplicate))
+    def commit(self, body: bytes, *, duplicate: bool = False) -> None:
+        self.respond(body, append=pb.AppendResponse(next_offset=body.decode(), duplicate=duplicate))
 
-    def refuse(self, body: bytes, code: "pb.Error.Code.ValueType", **more: Any) -> None:
-        self.answer(body, error=pb.Error(code=code, message=pb.Error.Code.Name(code).lower(), **more))
+    def reject(self, body: bytes, code: "pb.Error.Code.ValueType", **fields: Any) -> None:
+        self.respond(body, error=pb.Error(code=code, message=pb.Error.Code.Name(code).lower(), **fields))
 
-    def leave(self) -> None:
-        self._replies.put_nowait(pb.WriteResponseBatch(draining=True))
+    def drain(self) -> None:
+        self._responses.put_nowait(pb.WriteResponseBatch(draining=True))
 
     def end(self) -> None:
-        self._replies.put_nowait(grpc.aio.EOF)
+        self._responses.put_nowait(grpc.aio.EOF)
 
-    def break_off(self) -> None:
-        self._replies.put_nowait(AioRpcError(grpc.StatusCode.UNAVAILABLE, Metadata(), Metadata(), "reset"))
+    def reset(self) -> None:
+        self._responses.put_nowait(AioRpcError(grpc.StatusCode.UNAVAILABLE, Metadata(), Metadata(), "reset"))
 
 
-class Nodes:
+class FakeCluster:
     """A writer and its fake nodes. Streams connect immediately unless ``connects`` is False."""
 
     def __init__(self, *names: str) -> None:
-        self.calls: list[Call] = []
+        self.calls: list[FakeWriteStream] = []
         self.connects = True
-        self._made: asyncio.Future[None] | None = None
+        self._call_opened: asyncio.Future[None] | None = None
         self.routes = Routes(names)
         self.writer = Writer(self.routes, self._stub, tuple)  # type: ignore[arg-type]
 
     def _stub(self, node: str) -> Any:
         class Stub:
             @staticmethod
-            def Write(metadata: object) -> Call:  # noqa: N802
-                call = Call(node)
+            def Write(metadata: object) -> FakeWriteStream:  # noqa: N802
+                call = FakeWriteStream(node)
                 if self.connects:
                     call.connected.set()
                 self.calls.append(call)
-                if self._made is not None and not self._made.done():
-                    self._made.set_result(None)
+                if self._call_opened is not None and not self._call_opened.done():
+                    self._call_opened.set_result(None)
                 return call
 
         return Stub
@@ -96,20 +96,20 @@ class Nodes:
         batch = ProducerBatch("me", 0, seq) if seq is not None else None
         return self.writer.send(AppendRequest("s", body, "text/plain", producer=batch), timeout_s)
 
-    async def next_call(self) -> Call:
+    async def next_call(self) -> FakeWriteStream:
         """Wait for the writer to open its next stream, and return it."""
-        self._made = asyncio.get_running_loop().create_future()
+        self._call_opened = asyncio.get_running_loop().create_future()
         async with asyncio.timeout(20):
-            await self._made
+            await self._call_opened
         await settle()
         return self.calls[-1]
 
 
-def play(script: Callable[[Nodes], Any], *names: str) -> Nodes:
-    async def main() -> Nodes:
-        nodes = Nodes(*(names or ("a", "b", "c")))
-        await script(nodes)
-        await nodes.writer.aclose()
-        return nodes
+def run_script(script: Callable[[FakeCluster], Any], *names: str) -> FakeCluster:
+    async def main() -> FakeCluster:
+        cluster = FakeCluster(*(names or ("a", "b", "c")))
+        await script(cluster)
+        await cluster.writer.aclose()
+        return cluster
 
     return simulate(main)

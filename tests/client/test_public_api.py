@@ -13,14 +13,14 @@ import pytest
 
 import durable_streams_client as sdk
 from durable_streams_client import admin, ai, state, sync, testing, tokens, yjs
-from durable_streams_client.admin.client import Copied
+from durable_streams_client.admin.client import Checkpoint
 from durable_streams_client.state import sync as state_sync
 from durable_streams_client.state.rows import Watch
 from durable_streams_client.subscriptions import webhooks
 
 OPTIONAL_DEPENDENCIES = ("httpx", "cryptography", "pycrdt", "pydantic", "msgspec", "starlette", "pytest")
 PUBLIC_MODULES = (sdk, sync, webhooks, admin, ai, state, state_sync, yjs)
-UNEXPORTED_RESULT_TYPES = (Copied, Watch)
+UNEXPORTED_RESULT_TYPES = (Checkpoint, Watch)
 CONSTRUCTED_BY_USERS = (
     sdk.Client,
     sync.Client,
@@ -40,7 +40,7 @@ CONSTRUCTED_BY_USERS = (
     yjs.YjsProvider,
 )
 BLOCKING_CLASSES = [name for name in sync.__all__ if getattr(sync, name).__module__ == sync.__name__]
-ASYNC_ONLY = (sdk.Worker.run, sdk.Follower.save, sdk.Stream.known_type)
+ASYNC_ONLY = (sdk.Worker.run, sdk.Consumer.commit_offset, sdk.Stream.get_content_type)
 """Methods of the asyncio API that have no blocking counterpart."""
 
 

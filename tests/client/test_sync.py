@@ -10,32 +10,32 @@ from uuid import uuid4
 
 import pytest
 
-from durable_streams_client import ProducerLimits
+from durable_streams_client import ProducerConfig
 from durable_streams_client import errors as e
-from durable_streams_client.sync import Client, _next
+from durable_streams_client.sync import Client, _next_or_none
 from tests.support.server_process import LOOPBACK, Server
 
 pytestmark = pytest.mark.integration
 
 
-def test_the_same_without_an_event_loop(server: Server) -> None:
+def test_blocking_stream_api(server: Server) -> None:
     path = uuid4().hex
     with Client(f"{LOOPBACK}:{server.ports['grpc']}") as client:
         stream = client.stream(path, content_type="application/json")
         assert not stream.create().existed
         stream.append({"n": 0})
-        with stream.producer(limits=ProducerLimits(batch_records=10)) as producer:
+        with stream.producer(config=ProducerConfig(batch_records=10)) as producer:
             acks = [producer.append({"n": number}) for number in range(1, 100)]
         assert acks[-1].result(timeout=30).next_offset == stream.head().offset
-        assert [each["n"] for each in stream.read().json()] == list(range(100))
+        assert [item["n"] for item in stream.read().json()] == list(range(100))
         fork = stream.fork(f"{path}/fork")
         assert (fork.content_type, fork.path) == ("application/json", f"{path}/fork")
-        assert [each.path for each in client.list(path)] == [path, f"{path}/fork"]
-        follower = stream.follow()
+        assert [item.path for item in client.list(path)] == [path, f"{path}/fork"]
+        consumer = stream.consume()
         assert stream.producer().close_stream().closed
-        assert [each["n"] for each in follower.iter_json()] == list(range(100))
-        assert (follower.closed, follower.up_to_date, follower.lag_bytes) == (True, True, 0)
-        with fork.follow(max_bytes=1) as pages:
+        assert [item["n"] for item in consumer.iter_json()] == list(range(100))
+        assert (consumer.closed, consumer.up_to_date, consumer.lag_bytes) == (True, True, 0)
+        with fork.consume(max_bytes=1) as pages:
             assert next(iter(pages)).json() == [{"n": 0}]
         assert next(iter(pages)).json() == [{"n": 1}], "a closed consumer must resume when iterated again"
         with pytest.raises(e.StreamClosedError):
@@ -48,37 +48,37 @@ def test_the_same_without_an_event_loop(server: Server) -> None:
     client.close()
 
 
-def test_an_interrupt_loses_no_page(server: Server) -> None:
+def test_interrupt_loses_no_page(server: Server) -> None:
     """Regression: the background thread had fetched the page and advanced the offset, so the page was skipped."""
     path = uuid4().hex
     with Client(f"{LOOPBACK}:{server.ports['grpc']}") as client:
         stream = client.stream(path, content_type="text/plain")
         stream.create()
-        follower = stream.follow()
-        wait, interrupts = follower._loop.wait, True
+        consumer = stream.consume()
+        wait, interrupts = consumer._loop.wait, True
 
         def interrupted(future: "Future[Any]") -> Any:
-            found = wait(future)
+            result = wait(future)
             if interrupts:
                 raise KeyboardInterrupt
-            return found
+            return result
 
-        follower._loop.wait = interrupted  # type: ignore[method-assign]
-        stream_offset = follower.offset
+        consumer._loop.wait = interrupted  # type: ignore[method-assign]
+        stream_offset = consumer.offset
         interrupts = False
         stream.append(b"first")
         interrupts = True
         with pytest.raises(KeyboardInterrupt):
-            next(iter(follower))
+            next(iter(consumer))
         interrupts = False
-        assert follower.offset == stream_offset, "the offset must not advance past an undelivered page"
-        page = next(iter(follower))
+        assert consumer.offset == stream_offset, "the offset must not advance past an undelivered page"
+        page = next(iter(consumer))
         assert page.data == b"first"
-        assert follower.offset == page.next_offset
-        follower._coming = follower._loop.submit(_next(aiter(follower._inner)))  # As left by an interrupt.
-        follower.close()
+        assert consumer.offset == page.next_offset
+        consumer._fetch = consumer._loop.submit(_next_or_none(aiter(consumer._inner)))  # As left by an interrupt.
+        consumer.close()
         stream.append(b"second")
-        assert next(iter(follower)).data == b"second"
+        assert next(iter(consumer)).data == b"second"
 
 
 def test_threads_share_a_client(server: Server) -> None:
@@ -92,60 +92,60 @@ def test_threads_share_a_client(server: Server) -> None:
                 stream.append("x")
 
         threads = [threading.Thread(target=write) for _ in range(8)]
-        for each in threads:
-            each.start()
-        for each in threads:
-            each.join()
+        for thread in threads:
+            thread.start()
+        for thread in threads:
+            thread.join()
         assert len(stream.read().data) == 160
 
 
-def test_a_program_that_does_not_close_it_ends(server: Server) -> None:
+def test_program_exits_without_closing_client(server: Server) -> None:
     program = (
         "from durable_streams_client.sync import Client\n"
         f"s = Client('{LOOPBACK}:{server.ports['grpc']}').stream('{uuid4().hex}', content_type='a/b')\n"
         "s.create(); s.append(b'x'); print(s.read().data)\n"
     )
-    done = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, timeout=60, check=True)
-    assert (done.stdout, done.stderr) == ("b'x'\n", "")
+    process = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, timeout=60, check=True)
+    assert (process.stdout, process.stderr) == ("b'x'\n", "")
 
 
-def test_closing_it_ends_what_other_threads_wait_for() -> None:
+def test_close_unblocks_other_threads() -> None:
     client = Client(f"{LOOPBACK}:1")
-    told: list[BaseException] = []
+    errors: list[BaseException] = []
 
-    def ask() -> None:
+    def call_head() -> None:
         try:
             client.stream("s").head()
         except e.DurableStreamError as error:
-            told.append(error)
+            errors.append(error)
 
-    asking = threading.Thread(target=ask)
-    asking.start()
+    thread = threading.Thread(target=call_head)
+    thread.start()
     while client._loop._running is None or not asyncio.all_tasks(client._loop._running[0]):
         pass
     client.close()
-    asking.join(20)
-    assert [type(error) for error in told] == [e.ClientClosedError]
+    thread.join(20)
+    assert [type(error) for error in errors] == [e.ClientClosedError]
 
 
-def test_a_callback_that_would_wait_for_itself_is_told(server: Server) -> None:
+def test_blocking_call_in_callback_raises(server: Server) -> None:
     with Client(f"{LOOPBACK}:{server.ports['grpc']}") as client:
         stream = client.stream(uuid4().hex, content_type="text/plain")
         stream.create()
-        told: list[BaseException] = []
+        errors: list[BaseException] = []
 
-        def called(_: object) -> None:
+        def callback(_: object) -> None:
             try:
                 stream.append("y")
             except RuntimeError as error:
-                told.append(error)
+                errors.append(error)
 
         with stream.producer() as producer:
-            producer.append("x").add_done_callback(called)
-        assert "must not call blocking methods" in str(told[0])
+            producer.append("x").add_done_callback(callback)
+        assert "must not call blocking methods" in str(errors[0])
 
 
-def test_another_process_is_told_to_make_its_own(server: Server) -> None:
+def test_rejects_use_after_fork(server: Server) -> None:
     # Use HTTP, because gRPC may abort a process that is forked while its threads run.
     program = (
         "import os\n"
@@ -161,5 +161,5 @@ def test_another_process_is_told_to_make_its_own(server: Server) -> None:
         "    os._exit(0)\n"
         "os.wait()\n"
     )
-    done = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, timeout=60, check=True)
-    assert "created in another process; create one client per process" in done.stdout
+    process = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, timeout=60, check=True)
+    assert "created in another process; create one client per process" in process.stdout

@@ -7,7 +7,7 @@ import tempfile
 from pathlib import Path
 
 from durable_streams_cluster.raft import FEATURE_LEVEL
-from tests.compat.content import build, described
+from tests.compat.content import build, describe_sync
 
 HERE = Path(__file__).parent
 
@@ -20,10 +20,10 @@ def main() -> int:
     with tempfile.TemporaryDirectory() as scratch:
         data = Path(scratch) / "data"
         asyncio.run(build(data))
-        for useless in [*data.rglob("LOG*"), *data.rglob("lock"), *data.rglob("LOCK")]:
-            useless.unlink()
+        for runtime_file in [*data.rglob("LOG*"), *data.rglob("lock"), *data.rglob("LOCK")]:
+            runtime_file.unlink()
         shutil.copytree(data, target / "data")
-        (target / "content.jsonl").write_text(described(data))
+        (target / "content.jsonl").write_text(describe_sync(data))
     return 0
 
 

@@ -7,16 +7,25 @@ import secrets
 from collections.abc import AsyncIterator, Iterable
 from pathlib import Path
 
-from durable_streams_cluster.api.interface import Described, From, Page
+from durable_streams_cluster.api.interface import OffsetSentinel, Page, StreamInfo
 from durable_streams_cluster.common.clock import SystemClock
 from durable_streams_cluster.common.limits import MIB
 from durable_streams_cluster.driver.driver import Driver
 from durable_streams_cluster.replica.cluster_time import Now
-from durable_streams_cluster.service.local import LocalStreams
+from durable_streams_cluster.service.local import LocalStreamService
 from durable_streams_cluster.storage.rocksdb.store import RocksKv
-from durable_streams_cluster.streams.commands import Append, Compact, Create, Delete, Fork, Kept, Producer, Trim
+from durable_streams_cluster.streams.commands import (
+    Append,
+    Compact,
+    CompactedRecord,
+    Create,
+    Delete,
+    Fork,
+    Producer,
+    Trim,
+)
 from durable_streams_cluster.streams.outcomes import Created
-from tests.cluster.replica.harness import alone
+from tests.cluster.replica.harness import make_single_replica
 from tests.support.virtual_time_node import new_driver, start_driver
 
 TEXT = "text/plain"
@@ -45,7 +54,7 @@ PATHS = (
 
 
 @contextlib.asynccontextmanager
-async def streams_in(directory: Path) -> AsyncIterator[tuple[LocalStreams, Driver]]:
+async def serve_directory(directory: Path) -> AsyncIterator[tuple[LocalStreamService, Driver]]:
     """Serve a data directory in this process, and yield its stream service and driver."""
     kv = RocksKv.open(directory, memory_budget=64 * MIB)
     clock = SystemClock()
@@ -54,7 +63,7 @@ async def streams_in(directory: Path) -> AsyncIterator[tuple[LocalStreams, Drive
         raise error
 
     # Random, as in a real node: writes that reuse the run ID stored in a fixture would be dropped as duplicates.
-    replica = alone(kv, Now(clock.steady_ms(), clock.wall_ms()), run_id=secrets.randbits(63))
+    replica = make_single_replica(kv, Now(clock.monotonic_ms(), clock.wall_ms()), run_id=secrets.randbits(63))
     driver = new_driver(replica, kv, clock, on_fatal=fatal)
     try:
         yield await start_driver(driver), driver
@@ -66,8 +75,8 @@ async def streams_in(directory: Path) -> AsyncIterator[tuple[LocalStreams, Drive
 
 def create(path: str, content_type: str | None = TEXT, body: bytes = b"", **fields: object) -> Create:
     """Return the command for a PUT request."""
-    asked = {"ttl_s": None, "expires_at_ms": None, "closed": False, "fork": None, **fields}
-    return Create(path, content_type, body=body, **asked)  # type: ignore[arg-type]
+    options = {"ttl_s": None, "expires_at_ms": None, "closed": False, "fork": None, **fields}
+    return Create(path, content_type, body=body, **options)  # type: ignore[arg-type]
 
 
 def append(path: str, body: bytes, content_type: str = TEXT, producer: Producer | None = None) -> Append:
@@ -77,7 +86,7 @@ def append(path: str, body: bytes, content_type: str = TEXT, producer: Producer 
 
 async def build(directory: Path) -> None:
     """Write at least one example of every kind of stored value."""
-    async with streams_in(directory) as (streams, driver):
+    async with serve_directory(directory) as (streams, driver):
         await streams.create(create("text", body=b"first"))
         await streams.append(append("text", b"second"))
         await streams.create(create("json", JSON, b'{"n":1},{"n":2}'))
@@ -106,20 +115,20 @@ async def build(directory: Path) -> None:
         await streams.create(create("trimmed"))
         for body in (b"forgotten", b"kept"):
             await streams.append(append("trimmed", body))
-        ref = streams.lifetimes.here("trimmed")
+        ref = streams.expiry.lookup_local("trimmed")
         assert isinstance(ref, tuple)
         await driver.group.propose(Trim("trimmed", ref[0].id, len(b"forgotten")), 0)
         await streams.create(create("compacted", JSON))
         for number in range(4):
             await streams.append(append("compacted", b"%d" % number, JSON))
-        ref = streams.lifetimes.here("compacted")
+        ref = streams.expiry.lookup_local("compacted")
         assert isinstance(ref, tuple)
-        await driver.group.propose(Compact("compacted", ref[0].id, 0, (Kept(2, b"1"),), upto=3), 0)
+        await driver.group.propose(Compact("compacted", ref[0].id, 0, (CompactedRecord(2, b"1"),), upto=3), 0)
         await streams.create(create("gapped", body=b"its fork's, "))
         await streams.create(create("gapped-fork", None, fork=Fork("gapped", None, 0)))
         for body in (b"nobody's, ", b"kept"):
             await streams.append(append("gapped", body))
-        ref = streams.lifetimes.here("gapped")
+        ref = streams.expiry.lookup_local("gapped")
         assert isinstance(ref, tuple)
         await driver.group.propose(Trim("gapped", ref[0].id, len(b"its fork's, nobody's, ")), 0)
         await streams.create(create("owned", body=b"counted", owner="ann"))
@@ -128,16 +137,16 @@ async def build(directory: Path) -> None:
 async def describe(directory: Path, paths: Iterable[str] = PATHS) -> str:
     """Return everything that a client can observe of these streams, as JSON lines."""
     lines = []
-    async with streams_in(directory) as (streams, driver):
+    async with serve_directory(directory) as (streams, driver):
         for path in paths:
             meta = await streams.head(path)
-            if not isinstance(meta, Described):
+            if not isinstance(meta, StreamInfo):
                 lines.append({"path": path, "answer": type(meta).__name__})
                 continue
-            page = await streams.read(path, From.START)
-            here = streams.lifetimes.here(path)
+            page = await streams.read(path, OffsetSentinel.START)
+            local = streams.expiry.lookup_local(path)
             assert isinstance(page, Page)
-            assert isinstance(here, tuple)
+            assert isinstance(local, tuple)
             lines.append(
                 {
                     "path": path,
@@ -146,21 +155,21 @@ async def describe(directory: Path, paths: Iterable[str] = PATHS) -> str:
                     "closed": meta.closed,
                     "ttl_s": meta.ttl_s,
                     "expires_at_ms": meta.expires_at_ms,
-                    "forks": here[1].forks,
-                    "stream": page.stream,
+                    "forks": local[1].forks,
+                    "stream": page.stream_id,
                     "bodies": [body.decode() for body in page.bodies],
                 }
             )
-        repeated = await streams.append(append("produced", b"69;", producer=Producer("p", 3, 69)))
-        lines.append({"duplicate": repr(repeated)})
+        duplicate = await streams.append(append("produced", b"69;", producer=Producer("p", 3, 69)))
+        lines.append({"duplicate": repr(duplicate)})
         confirmed = await streams.create(create("fork", None, fork=Fork("json", None, 0)))
         assert isinstance(confirmed, Created)
         lines.append({"confirmed": confirmed.existed})
-        if accounts := driver.group.view.accounts("", 10):
-            lines.append({"accounts": [[owner, kept.streams, kept.stored] for owner, kept in accounts]})
+        if accounts := driver.group.view.list_usage("", 10):
+            lines.append({"accounts": [[owner, usage.streams, usage.stored_bytes] for owner, usage in accounts]})
     return "".join(json.dumps(line) + "\n" for line in lines)
 
 
-def described(directory: Path, paths: Iterable[str] = PATHS) -> str:
+def describe_sync(directory: Path, paths: Iterable[str] = PATHS) -> str:
     """Run ``describe`` from synchronous code."""
     return asyncio.run(describe(directory, paths))

@@ -13,11 +13,11 @@ from pathlib import Path
 from tests.support import npm
 
 HERE = Path(__file__).parent
-EXPECTED = 338
+EXPECTED_TESTS = 338
 SETTINGS = {"long_poll_timeout": "500ms", "webhooks_allow": "http://127.0.0.1:*"}
 """Settings that the server under test needs. The suite's webhook receivers listen on loopback."""
-LIMIT = 900.0
-OFFICIAL = HERE / "suite.test.mjs"
+TIMEOUT_S = 900.0
+OFFICIAL_SUITE = HERE / "suite.test.mjs"
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -41,33 +41,35 @@ class Outcome:
         return f"conformance: {self.passed} passed, {self.failed} failed{skipped}"
 
 
-def run(url: str, *, suite: Path = OFFICIAL, expected: int = EXPECTED, limit: float = LIMIT) -> Outcome:
+def run(
+    url: str, *, suite: Path = OFFICIAL_SUITE, expected: int = EXPECTED_TESTS, timeout_s: float = TIMEOUT_S
+) -> Outcome:
     """Run a suite against a server. Only the harness's own tests pass a suite other than the official one."""
-    began = time.monotonic()
-    if silent := _absent(url):
-        return Outcome(expected, 0, 1, 0, (silent,), (), time.monotonic() - began)
+    started_at = time.monotonic()
+    if probe_error := _probe(url):
+        return Outcome(expected, 0, 1, 0, (probe_error,), (), time.monotonic() - started_at)
     with npm.workspace(suite, HERE / "vitest.config.mjs", HERE / "reporter.mjs") as folder:
         report = folder / "report.jsonl"
-        told = {"CONFORMANCE_URL": url, "CONFORMANCE_SUITE": suite.name, "CONFORMANCE_REPORT": str(report)}
+        variables = {"CONFORMANCE_URL": url, "CONFORMANCE_SUITE": suite.name, "CONFORMANCE_REPORT": str(report)}
         vitest = npm.packages() / "node_modules" / "vitest" / "vitest.mjs"
         command = [*npm.commands()[0], str(vitest), "run", "--root", str(folder)]
-        problems = _vitest(command, npm.environment() | told, folder, limit)
+        problems = _run_vitest(command, npm.environment() | variables, folder, timeout_s)
         records = [json.loads(line) for line in report.read_text().splitlines()] if report.exists() else []
-    return _outcome(records, problems, expected, time.monotonic() - began)
+    return _summarize(records, problems, expected, time.monotonic() - started_at)
 
 
-def _absent(url: str) -> str:
+def _probe(url: str) -> str:
     """Return an error message if the server is unreachable, or an empty string after any HTTP response."""
     try:
         urllib.request.urlopen(f"{url}/v1/stream/probe", timeout=10).close()
-    except urllib.error.HTTPError as answer:
-        answer.close()
+    except urllib.error.HTTPError as response:
+        response.close()
     except OSError as error:
         return f"no server at {url}: {error}"
     return ""
 
 
-def _vitest(command: list[str], env: dict[str, str], folder: Path, limit: float) -> list[str]:
+def _run_vitest(command: list[str], env: dict[str, str], folder: Path, timeout_s: float) -> list[str]:
     """Run Vitest and return its process-level errors. It gets its own session so that its workers can be killed."""
     child = subprocess.Popen(
         command,
@@ -80,36 +82,36 @@ def _vitest(command: list[str], env: dict[str, str], folder: Path, limit: float)
         start_new_session=True,
     )
     try:
-        said, _ = child.communicate(timeout=limit)
+        output, _ = child.communicate(timeout=timeout_s)
     except subprocess.TimeoutExpired:
         os.killpg(child.pid, signal.SIGKILL)
-        said, _ = child.communicate()
-        return [f"the suite did not finish within {limit:g} s\n{said[-2_000:]}"]
+        output, _ = child.communicate()
+        return [f"the suite did not finish within {timeout_s:g} s\n{output[-2_000:]}"]
     except BaseException:
         os.killpg(child.pid, signal.SIGKILL)
         child.communicate()
         raise
-    return [f"vitest exited with code {child.returncode}\n{said[-2_000:]}"] if child.returncode else []
+    return [f"vitest exited with code {child.returncode}\n{output[-2_000:]}"] if child.returncode else []
 
 
-def _outcome(records: list[dict], problems: list[str], expected: int, seconds: float) -> Outcome:
+def _summarize(records: list[dict], problems: list[str], expected: int, seconds: float) -> Outcome:
     tests = [record for record in records if record["kind"] == "test"]
-    broken = [f"{record['name']}\n{record['error']}" for record in records if record["kind"] == "error"]
+    errors = [f"{record['name']}\n{record['error']}" for record in records if record["kind"] == "error"]
     failed = [f"{test['name']}\n{test['error']}" for test in tests if test["state"] not in {"passed", "skipped"}]
     end = next((record for record in records if record["kind"] == "end"), None)
     # The end record counts every collected test, including those without a reported result.
     states = end["states"] if end else {}
-    ran = {state: sum(test["state"] == state for test in tests) for state in ("passed", "failed", "skipped")}
+    counts = {state: sum(test["state"] == state for test in tests) for state in ("passed", "failed", "skipped")}
     notes = []
     if end is None:
         notes.append("the runner never reported the end of the run")
-    elif states.get("passed", 0) != ran["passed"] or end["reason"] == "interrupted":
+    elif states.get("passed", 0) != counts["passed"] or end["reason"] == "interrupted":
         notes.append(f"the runner's totals do not match its test results: {states}, reason {end['reason']}")
-    if ran["passed"] != expected:
-        notes.append(f"{ran['passed']} tests passed, expected exactly {expected}")
-    skipped = max(ran["skipped"], states.get("skipped", 0) + states.get("pending", 0))
+    if counts["passed"] != expected:
+        notes.append(f"{counts['passed']} tests passed, expected exactly {expected}")
+    skipped = max(counts["skipped"], states.get("skipped", 0) + states.get("pending", 0))
     if skipped:
         notes.append(f"{skipped} tests were skipped")
     slowest = sorted(((test["ms"], test["name"]) for test in tests), reverse=True)[:5]
-    details = (*failed, *broken, *notes, *(problems if not failed and not broken else ()))
-    return Outcome(expected, ran["passed"], len(failed) + len(broken), skipped, details, tuple(slowest), seconds)
+    details = (*failed, *errors, *notes, *(problems if not failed and not errors else ()))
+    return Outcome(expected, counts["passed"], len(failed) + len(errors), skipped, details, tuple(slowest), seconds)

@@ -13,21 +13,24 @@ from tests.support.server_process import LOOPBACK, free_ports
 pytestmark = pytest.mark.nightly(part="conformance")
 
 IMPORT = 'import { afterAll, beforeAll, describe, expect, test } from "vitest"\n'
-PASSES = 'test("passes", () => { expect(1).toBe(1) })\n'
-RED = {
+PASSING_TEST = 'test("passes", () => { expect(1).toBe(1) })\n'
+FAILING_SUITES = {
     "empty suite": ("", 0),
     "file without tests": ("export const nothing = 1\n", 0),
-    "failing test": (PASSES + 'test("fails", () => { expect(1).toBe(2) })\n', 1),
-    "skipped test": (PASSES + 'test.skip("skipped", () => {})\n', 1),
-    "unimplemented test": (PASSES + 'test.todo("later")\n', 1),
-    "too few tests": (PASSES, 2),
-    "too many tests": (PASSES + PASSES.replace("passes", "passes too"), 1),
+    "failing test": (PASSING_TEST + 'test("fails", () => { expect(1).toBe(2) })\n', 1),
+    "skipped test": (PASSING_TEST + 'test.skip("skipped", () => {})\n', 1),
+    "unimplemented test": (PASSING_TEST + 'test.todo("later")\n', 1),
+    "too few tests": (PASSING_TEST, 2),
+    "too many tests": (PASSING_TEST + PASSING_TEST.replace("passes", "passes too"), 1),
     "beforeAll fails": (
-        'describe("s", () => { beforeAll(() => { throw new Error("hook") })\n' + PASSES + "})\n",
+        'describe("s", () => { beforeAll(() => { throw new Error("hook") })\n' + PASSING_TEST + "})\n",
         1,
     ),
-    "afterAll fails": ('describe("s", () => { afterAll(() => { throw new Error("hook") })\n' + PASSES + "})\n", 1),
-    "load error": ('throw new Error("load")\n' + PASSES, 0),
+    "afterAll fails": (
+        'describe("s", () => { afterAll(() => { throw new Error("hook") })\n' + PASSING_TEST + "})\n",
+        1,
+    ),
+    "load error": ('throw new Error("load")\n' + PASSING_TEST, 0),
     "unhandled rejection": (
         'test("passes", async () => { Promise.reject(new Error("lost")); await new Promise((r) => setTimeout(r)) })\n',
         1,
@@ -48,28 +51,28 @@ def url() -> Iterator[str]:
         thread.join(10)
 
 
-def suite(folder: Path, text: str) -> Path:
+def write_suite(folder: Path, text: str) -> Path:
     path = folder / "small.test.mjs"
     path.write_text(IMPORT + text)
     return path
 
 
-@pytest.mark.parametrize("name", RED)
-def test_red(name: str, tmp_path: Path, url: str) -> None:
-    text, expected = RED[name]
-    limit = 5 if name == "hanging test" else 60
-    outcome = runner.run(url, suite=suite(tmp_path, text), expected=expected, limit=limit)
+@pytest.mark.parametrize("name", FAILING_SUITES)
+def test_reports_failure(name: str, tmp_path: Path, url: str) -> None:
+    text, expected = FAILING_SUITES[name]
+    timeout_s = 5 if name == "hanging test" else 60
+    outcome = runner.run(url, suite=write_suite(tmp_path, text), expected=expected, timeout_s=timeout_s)
     assert not outcome.green
     assert outcome.problems
 
 
-def test_green_when_all_pass(tmp_path: Path, url: str) -> None:
-    outcome = runner.run(url, suite=suite(tmp_path, PASSES), expected=1, limit=60)
+def test_passes_when_all_tests_pass(tmp_path: Path, url: str) -> None:
+    outcome = runner.run(url, suite=write_suite(tmp_path, PASSING_TEST), expected=1, timeout_s=60)
     assert outcome.green, outcome.problems
     assert str(outcome) == "conformance: 1 passed, 0 failed"
 
 
-def test_red_without_a_server() -> None:
+def test_fails_without_server() -> None:
     outcome = runner.run(f"http://{LOOPBACK}:{free_ports(1)[0]}")
     assert not outcome.green
     assert (outcome.passed, outcome.failed) == (0, 1)

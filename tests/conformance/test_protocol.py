@@ -13,7 +13,7 @@ import pytest
 from tests.conformance import runner
 from tests.support.cluster_process import LocalCluster, running_cluster
 from tests.support.gateway_process import GatewayServer
-from tests.support.load_balancer import spread
+from tests.support.load_balancer import running_load_balancer
 from tests.support.server_process import Server, running
 
 
@@ -34,9 +34,9 @@ def assert_conforms(url: str) -> None:
 
 
 def assert_conforms_behind_load_balancer(urls: Sequence[str]) -> None:
-    with spread(urls) as balancer:
+    with running_load_balancer(urls) as balancer:
         assert_conforms(balancer.url)
-        assert min(balancer.requests.values()) > runner.EXPECTED, balancer.requests
+        assert min(balancer.requests.values()) > runner.EXPECTED_TESTS, balancer.requests
 
 
 @pytest.mark.integration

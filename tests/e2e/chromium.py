@@ -20,8 +20,8 @@ from tests.support.server_process import LOOPBACK
 Reports = queue.SimpleQueue[dict[str, Any]]
 
 HERE = Path(__file__).parent
-LIMIT = 120.0
-SWITCHES = [
+TIMEOUT_S = 120.0
+CHROMIUM_FLAGS = [
     "--headless",
     "--no-sandbox",
     "--disable-gpu",
@@ -32,18 +32,18 @@ SWITCHES = [
     "--disable-component-update",
     "--disable-sync",
 ]
-TYPES = {".html": "text/html; charset=utf-8", ".mjs": "text/javascript", ".js": "text/javascript"}
+CONTENT_TYPES = {".html": "text/html; charset=utf-8", ".mjs": "text/javascript", ".js": "text/javascript"}
 
 
-def chromium() -> str:
+def find_chromium() -> str:
     """Return the path of Chromium. Fail if it is missing, because a skip would hide that the tests never run."""
-    found = next(filter(None, map(shutil.which, ("chromium", "chromium-browser", "google-chrome"))), None)
-    assert found, "needs Chromium: apt-get install -y --no-install-recommends chromium"
-    return found
+    executable = next(filter(None, map(shutil.which, ("chromium", "chromium-browser", "google-chrome"))), None)
+    assert executable, "needs Chromium: apt-get install -y --no-install-recommends chromium"
+    return executable
 
 
 @contextmanager
-def pages(reports: Reports) -> Iterator[str]:
+def serve_pages(reports: Reports) -> Iterator[str]:
     """Serve the test pages and npm packages, queue the reports that pages post, and yield the origin."""
 
     class Handler(http.server.BaseHTTPRequestHandler):
@@ -55,20 +55,20 @@ def pages(reports: Reports) -> Iterator[str]:
             source = (root / path).resolve()
             if not source.suffix:  # npm packages import their own modules without an extension.
                 source = source.with_suffix(".js")
-            if source.suffix in TYPES and source.is_relative_to(root) and source.is_file():
-                self._answer(200, source.read_bytes(), TYPES[source.suffix])
+            if source.suffix in CONTENT_TYPES and source.is_relative_to(root) and source.is_file():
+                self._respond(200, source.read_bytes(), CONTENT_TYPES[source.suffix])
             else:
-                if source.suffix in TYPES:
+                if source.suffix in CONTENT_TYPES:
                     reports.put({"name": path, "error": "the page requested a file that does not exist"})
-                self._answer(404, b"", "text/plain")
+                self._respond(404, b"", "text/plain")
 
         def do_POST(self) -> None:
             reports.put(json.loads(self.rfile.read(int(self.headers["content-length"]))))
-            self._answer(200, b"", "text/plain")
+            self._respond(200, b"", "text/plain")
 
-        def _answer(self, status: int, body: bytes, kind: str) -> None:
+        def _respond(self, status: int, body: bytes, content_type: str) -> None:
             self.send_response(status)
-            self.send_header("content-type", kind)
+            self.send_header("content-type", content_type)
             self.send_header("content-length", str(len(body)))
             self.end_headers()
             self.wfile.write(body)
@@ -89,17 +89,17 @@ def pages(reports: Reports) -> Iterator[str]:
 
 
 @contextmanager
-def browser(url: str, folder: Path, *switches: str) -> Iterator[subprocess.Popen[bytes]]:
+def launch_browser(url: str, directory: Path, *flags: str) -> Iterator[subprocess.Popen[bytes]]:
     """Open ``url`` in Chromium. The browser runs in its own process group, which is killed on exit."""
     command = [
-        chromium(),
-        *SWITCHES,
-        *switches,
-        f"--user-data-dir={folder / 'profile'}",
+        find_chromium(),
+        *CHROMIUM_FLAGS,
+        *flags,
+        f"--user-data-dir={directory / 'profile'}",
         "--enable-logging=stderr",
         url,
     ]
-    with (folder / "browser.log").open("wb") as log:
+    with (directory / "browser.log").open("wb") as log:
         child = subprocess.Popen(command, stdin=subprocess.DEVNULL, stdout=log, stderr=log, start_new_session=True)
     try:
         yield child
@@ -108,23 +108,23 @@ def browser(url: str, folder: Path, *switches: str) -> Iterator[subprocess.Popen
         child.wait(30)
 
 
-def play(page: str, reports: Reports, folder: Path, *switches: str) -> tuple[dict[str, str | None], int]:
+def run_page(page: str, reports: Reports, directory: Path, *flags: str) -> tuple[dict[str, str | None], int]:
     """Open a page and wait until it reports that it has finished.
 
     Returns:
         The error (or None) of each check by name, and the number of checks that the page claims to have run.
     """
-    seen: dict[str, str | None] = {}
-    with browser(page, folder, *switches):
-        deadline = time.monotonic() + LIMIT
+    results: dict[str, str | None] = {}
+    with launch_browser(page, directory, *flags):
+        deadline = time.monotonic() + TIMEOUT_S
         while True:
             try:
                 report = reports.get(timeout=max(0.0, deadline - time.monotonic()))
             except queue.Empty:
-                log = (folder / "browser.log").read_text(errors="replace")
+                log = (directory / "browser.log").read_text(errors="replace")
                 raise AssertionError(
-                    f"timed out; the page reported only {list(seen)}; browser log:\n{log[-4_000:]}"
+                    f"timed out; the page reported only {list(results)}; browser log:\n{log[-4_000:]}"
                 ) from None
             if report.get("done"):
-                return seen, report["count"]
-            seen[report["name"]] = report["error"]
+                return results, report["count"]
+            results[report["name"]] = report["error"]

@@ -12,10 +12,10 @@ from typing import Any
 
 import aiohttp
 
-from tests.e2e.chromium import browser
-from tests.support.server_process import until
+from tests.e2e.chromium import launch_browser
+from tests.support.server_process import wait_until
 
-LIMIT_S = 30.0
+TIMEOUT_S = 30.0
 
 
 class Tab:
@@ -23,43 +23,43 @@ class Tab:
 
     def __init__(self, socket: aiohttp.ClientWebSocketResponse) -> None:
         self._socket = socket
-        self._numbers = itertools.count(1)
+        self._request_ids = itertools.count(1)
 
     async def call(self, method: str, **params: Any) -> dict[str, Any]:
         """Call a DevTools method and return its result."""
-        number = next(self._numbers)
-        await self._socket.send_json({"id": number, "method": method, "params": params})
-        async with asyncio.timeout(2 * LIMIT_S):
+        request_id = next(self._request_ids)
+        await self._socket.send_json({"id": request_id, "method": method, "params": params})
+        async with asyncio.timeout(2 * TIMEOUT_S):
             while True:
-                said = await self._socket.receive_json()
-                if said.get("id") == number:
-                    assert "error" not in said, said
-                    found: dict[str, Any] = said["result"]
-                    return found
+                message = await self._socket.receive_json()
+                if message.get("id") == request_id:
+                    assert "error" not in message, message
+                    result: dict[str, Any] = message["result"]
+                    return result
 
-    async def value(self, script: str) -> Any:
+    async def evaluate(self, script: str) -> Any:
         """Evaluate a JavaScript expression in the page and return its value. Promises are awaited."""
-        found = await self.call("Runtime.evaluate", expression=script, awaitPromise=True, returnByValue=True)
-        assert "exceptionDetails" not in found, found
-        return found["result"].get("value")
+        result = await self.call("Runtime.evaluate", expression=script, awaitPromise=True, returnByValue=True)
+        assert "exceptionDetails" not in result, result
+        return result["result"].get("value")
 
-    async def until(self, condition: str) -> None:
+    async def wait_until(self, condition: str) -> None:
         """Wait until a JavaScript expression is truthy, polling every 5 ms."""
         script = f"""new Promise((resolve, reject) => {{
-            const timer = setTimeout(() => reject(document.body.innerText), {LIMIT_S * 1000});
+            const timer = setTimeout(() => reject(document.body.innerText), {TIMEOUT_S * 1000});
             const poll = () => ({condition}) ? (clearTimeout(timer), resolve(true)) : setTimeout(poll, 5);
             poll()
         }})"""
         while True:
             try:
-                await self.value(script)
+                await self.evaluate(script)
             except AssertionError as error:
                 if "navigated" not in str(error):
                     raise  # Retry only if a navigation interrupted the script.
             else:
                 return
 
-    async def go(self, url: str) -> None:
+    async def navigate(self, url: str) -> None:
         """Load ``url`` in this tab."""
         await self.call("Page.navigate", url=url)
 
@@ -68,33 +68,33 @@ class Tab:
         return base64.b64decode((await self.call("Page.captureScreenshot"))["data"])
 
 
-class Tabs:
+class Browser:
     """A running browser in which tabs can be opened."""
 
     def __init__(self, client: aiohttp.ClientSession, address: str) -> None:
         self._client = client
         self._address = address
 
-    async def open(self, url: str = "about:blank") -> Tab:
+    async def open_tab(self, url: str = "about:blank") -> Tab:
         """Open a new tab."""
-        async with self._client.put(f"http://{self._address}/json/new?{url}") as made:
-            target = json.loads(await made.text())
+        async with self._client.put(f"http://{self._address}/json/new?{url}") as response:
+            target = json.loads(await response.text())
         tab = Tab(await self._client.ws_connect(target["webSocketDebuggerUrl"], max_msg_size=0))
         await tab.call("Emulation.setFocusEmulationEnabled", enabled=True)  # Clients pause in background tabs.
         return tab
 
 
 @contextlib.asynccontextmanager
-async def tabs(folder: Path) -> AsyncIterator[Tabs]:
+async def running_browser(directory: Path) -> AsyncIterator[Browser]:
     """Start a browser with remote debugging enabled, and kill it on exit."""
-    log = folder / "browser.log"
-    with browser("about:blank", folder, "--remote-debugging-port=0", "--window-size=760,560"):
-        found: list[str] = []
+    log = directory / "browser.log"
+    with launch_browser("about:blank", directory, "--remote-debugging-port=0", "--window-size=760,560"):
+        addresses: list[str] = []
 
-        def listens() -> bool:
-            found.extend(re.findall(r"DevTools listening on ws://([^/]+)/", log.read_text(errors="replace")))
-            return bool(found)
+        def is_listening() -> bool:
+            addresses.extend(re.findall(r"DevTools listening on ws://([^/]+)/", log.read_text(errors="replace")))
+            return bool(addresses)
 
-        await asyncio.to_thread(until, listens, "the browser did not open its DevTools port")
+        await asyncio.to_thread(wait_until, is_listening, "the browser did not open its DevTools port")
         async with aiohttp.ClientSession() as client:
-            yield Tabs(client, found[0])
+            yield Browser(client, addresses[0])

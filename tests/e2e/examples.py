@@ -8,35 +8,35 @@ from pathlib import Path
 
 from tests.support import npm
 from tests.support.cluster_process import LocalCluster
-from tests.support.server_process import LOOPBACK, ROOT, Process, clean_environment, free_ports, until
+from tests.support.server_process import LOOPBACK, ROOT, Process, clean_environment, free_ports, wait_until
 
 EXAMPLES = ROOT / "examples"
 
 
-def built(name: str, folder: Path) -> Path:
+def build_example(name: str, directory: Path) -> Path:
     """Copy an example into ``directory``, build its pages with the installed Node.js, and return the copy's path."""
-    place = folder / name
-    shutil.copytree(EXAMPLES / name, place, ignore=shutil.ignore_patterns("node_modules", "built"))
-    shutil.copy(EXAMPLES / "__main__.py", folder)
-    npm.build(place)
-    return place
+    example_dir = directory / name
+    shutil.copytree(EXAMPLES / name, example_dir, ignore=shutil.ignore_patterns("node_modules", "built"))
+    shutil.copy(EXAMPLES / "__main__.py", directory)
+    npm.build(example_dir)
+    return example_dir
 
 
 @contextlib.contextmanager
-def served(place: Path, cluster: LocalCluster, told: Mapping[str, str]) -> Iterator[str]:
+def serve_example(example_dir: Path, cluster: LocalCluster, env: Mapping[str, str]) -> Iterator[str]:
     """Run ``python examples NAME`` with additional environment variables, and yield its URL."""
     (port,) = free_ports(1)
-    told = {
+    env = {
         "DURABLE_STREAMS_TARGET": ",".join(cluster.targets),
         "DURABLE_STREAMS_URL": ",".join(cluster.urls),
         "PORT": str(port),
-        **told,
+        **env,
     }
-    command = [sys.executable, str(place.parent), place.name]
-    process = Process(command, clean_environment() | told, place, place / "stderr.log")
+    command = [sys.executable, str(example_dir.parent), example_dir.name]
+    process = Process(command, clean_environment() | env, example_dir, example_dir / "stderr.log")
     try:
-        until(lambda: "Uvicorn running" in process.errors or not process.running, "the example did not start")
+        wait_until(lambda: "Uvicorn running" in process.stderr or not process.running, "the example did not start")
         yield f"http://{LOOPBACK}:{port}"
-        assert "Traceback" not in process.errors, process.errors
+        assert "Traceback" not in process.stderr, process.stderr
     finally:
         process.terminate() if process.running else None

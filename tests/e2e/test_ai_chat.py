@@ -14,18 +14,18 @@ import pytest
 from durable_streams_client import tokens
 from durable_streams_client.cli import main
 from tests.e2e import examples
-from tests.e2e.devtools import Tab, Tabs, tabs
-from tests.e2e.examples import served
+from tests.e2e.devtools import Browser, Tab, running_browser
+from tests.e2e.examples import serve_example
 from tests.support.cluster_process import LocalCluster
 from tests.support.server_process import running
 
 pytestmark = pytest.mark.nightly(part="browser")
 
 PAGES = ("vercel", "tanstack", "query")
-ANSWER = "[...document.querySelectorAll('article.assistant')].at(-1)?.textContent ?? ''"
-WORDS = f"({ANSWER}).trim().split(/\\s+/).filter(Boolean).length"
-IDLE = "[...document.querySelectorAll('button')].some((button) => button.textContent === 'Send')"
-STOP = "[...document.querySelectorAll('button')].find((button) => button.textContent === 'Stop')"
+RESPONSE_TEXT = "[...document.querySelectorAll('article.assistant')].at(-1)?.textContent ?? ''"
+WORD_COUNT = f"({RESPONSE_TEXT}).trim().split(/\\s+/).filter(Boolean).length"
+IS_IDLE = "[...document.querySelectorAll('button')].some((button) => button.textContent === 'Send')"
+STOP_BUTTON = "[...document.querySelectorAll('button')].find((button) => button.textContent === 'Stop')"
 SCREENSHOTS = Path(os.environ["SCREENSHOTS"]) if "SCREENSHOTS" in os.environ else None
 """Optional directory in which to save screenshots, for inspection or for the example's README."""
 
@@ -33,108 +33,108 @@ SCREENSHOTS = Path(os.environ["SCREENSHOTS"]) if "SCREENSHOTS" in os.environ els
 @pytest.fixture(scope="module")
 def example_dir(tmp_path_factory: pytest.TempPathFactory) -> Path:
     """Build the example and return its directory."""
-    return examples.built("ai-chat", tmp_path_factory.mktemp("examples"))
+    return examples.build_example("ai-chat", tmp_path_factory.mktemp("examples"))
 
 
-def application(
-    place: Path, cluster: LocalCluster, secure: Path | None, pause_s: float
+def serve_chat(
+    example_dir: Path, cluster: LocalCluster, secure_dir: Path | None, pause_s: float
 ) -> contextlib.AbstractContextManager[str]:
     """Serve the example against a running cluster. See ``world`` for the arguments."""
-    told = {"CHAT_PAUSE": str(pause_s)}
-    if secure is not None:
-        key = tomllib.loads((secure / "auth.toml").read_text())["signing"]["keys"][0]
-        told["DURABLE_STREAMS_URL"] = ",".join(cluster.urls).replace("http:", "https:")
-        told["DURABLE_STREAMS_TOKEN"] = tokens.mint(key, allow=["all:*"], ttl_s=600)
-        told["DURABLE_STREAMS_CA"] = str(secure / "ca.crt")
-    return served(place, cluster, told)
+    env = {"CHAT_PAUSE": str(pause_s)}
+    if secure_dir is not None:
+        key = tomllib.loads((secure_dir / "auth.toml").read_text())["signing"]["keys"][0]
+        env["DURABLE_STREAMS_URL"] = ",".join(cluster.urls).replace("http:", "https:")
+        env["DURABLE_STREAMS_TOKEN"] = tokens.mint(key, allow=["all:*"], ttl_s=600)
+        env["DURABLE_STREAMS_CA"] = str(secure_dir / "ca.crt")
+    return serve_example(example_dir, cluster, env)
 
 
-async def asked(client: aiohttp.ClientSession, url: str) -> int:
-    async with client.get(f"{url}/model-calls") as answer:
-        return int(await answer.text())
+async def count_model_requests(client: aiohttp.ClientSession, url: str) -> int:
+    async with client.get(f"{url}/model-calls") as response:
+        return int(await response.text())
 
 
-async def say(tab: Tab, text: str) -> None:
+async def send_message(tab: Tab, text: str) -> None:
     """Type a message and click Send."""
-    await tab.until(f"document.querySelector('input') && {IDLE}")
-    await tab.value("document.querySelector('input').focus()")
+    await tab.wait_until(f"document.querySelector('input') && {IS_IDLE}")
+    await tab.evaluate("document.querySelector('input').focus()")
     await tab.call("Input.insertText", text=text)
-    await tab.value("[...document.querySelectorAll('button')].at(-1).click()")
+    await tab.evaluate("[...document.querySelectorAll('button')].at(-1).click()")
 
 
-async def both(first: Tab, second: Tab) -> str:
+async def wait_for_response(first: Tab, second: Tab) -> str:
     """Wait until the response is complete, assert that both tabs show the same text, and return it."""
     for tab in (first, second):
-        await tab.until(f"{IDLE} && {WORDS} > 0")
-    texts = {str(await tab.value(ANSWER)).strip() for tab in (first, second)}
+        await tab.wait_until(f"{IS_IDLE} && {WORD_COUNT} > 0")
+    texts = {str(await tab.evaluate(RESPONSE_TEXT)).strip() for tab in (first, second)}
     assert len(texts) == 1, texts
     return texts.pop()
 
 
 @contextlib.asynccontextmanager
 async def world(
-    folder: Path, place: Path, secure: Path | None = None, pause_s: float = 0.05
-) -> AsyncIterator[tuple[Tabs, LocalCluster, str, aiohttp.ClientSession]]:
+    directory: Path, example_dir: Path, secure_dir: Path | None = None, pause_s: float = 0.05
+) -> AsyncIterator[tuple[Browser, LocalCluster, str, aiohttp.ClientSession]]:
     """Start a cluster, the example and a browser.
 
     Args:
-        folder: A scratch directory.
-        place: The directory of the built example.
-        secure: A directory created by ``durable-streams secure``. Enables TLS and authentication.
+        directory: A scratch directory.
+        example_dir: The directory of the built example.
+        secure_dir: A directory created by ``durable-streams secure``. Enables TLS and authentication.
         pause_s: The delay between the words of the 70-word response.
     """
-    cluster = LocalCluster(folder / "cluster", **({"config": str(secure / "node.toml")} if secure is not None else {}))
+    cluster = LocalCluster(
+        directory / "cluster", **({"config": str(secure_dir / "node.toml")} if secure_dir is not None else {})
+    )
     with contextlib.ExitStack() as stack:
         await asyncio.to_thread(stack.enter_context, running(cluster))
-        url = await asyncio.to_thread(stack.enter_context, application(place, cluster, secure, pause_s))
-        async with tabs(folder) as browser, aiohttp.ClientSession() as client:
+        url = await asyncio.to_thread(stack.enter_context, serve_chat(example_dir, cluster, secure_dir, pause_s))
+        async with running_browser(directory) as browser, aiohttp.ClientSession() as client:
             yield browser, cluster, url, client
 
 
-async def _survives(page: str, folder: Path, place: Path) -> None:
-    sys.path.insert(0, str(place))
-    script = " ".join((place / "app.py").read_text().partition('SCRIPT = """')[2].partition('"""')[0].split())
-    async with world(folder, place) as (browser, cluster, url, client):
-        first = await browser.open()
-        await first.go(f"{url}/{page}.html")
-        await say(first, "Will this survive?")
-        await first.until(f"{WORDS} >= 10")
-        address = await first.value("location.href")
-        await first.value("location.reload()")
-        await first.until(f"{WORDS} >= 20")
+async def _reload_and_kill_leader(page: str, directory: Path, example_dir: Path) -> None:
+    sys.path.insert(0, str(example_dir))
+    script = " ".join((example_dir / "app.py").read_text().partition('SCRIPT = """')[2].partition('"""')[0].split())
+    async with world(directory, example_dir) as (browser, cluster, url, client):
+        first = await browser.open_tab()
+        await first.navigate(f"{url}/{page}.html")
+        await send_message(first, "Will this survive?")
+        await first.wait_until(f"{WORD_COUNT} >= 10")
+        address = await first.evaluate("location.href")
+        await first.evaluate("location.reload()")
+        await first.wait_until(f"{WORD_COUNT} >= 20")
         os.kill(cluster.pids[cluster.leader()], 9)
-        second = await browser.open()
-        await second.go(str(address))
-        assert await both(first, second) == script
-        assert await asked(client, url) == 1
+        second = await browser.open_tab()
+        await second.navigate(str(address))
+        assert await wait_for_response(first, second) == script
+        assert await count_model_requests(client, url) == 1
         if SCREENSHOTS is not None:
             await asyncio.to_thread((SCREENSHOTS / f"{page}.png").write_bytes, await first.screenshot())
 
 
 @pytest.mark.parametrize("page", PAGES)
-def test_an_answer_survives(page: str, tmp_path: Path, example_dir: Path) -> None:
-    asyncio.run(_survives(page, tmp_path, example_dir))
+def test_response_survives_reload_and_leader_failure(page: str, tmp_path: Path, example_dir: Path) -> None:
+    asyncio.run(_reload_and_kill_leader(page, tmp_path, example_dir))
 
 
-async def _stops(page: str, folder: Path, place: Path) -> None:
-    assert main.main(["secure", str(folder / "secure")]) == 0
+async def _stop_from_second_tab(page: str, directory: Path, example_dir: Path) -> None:
+    assert main.main(["secure", str(directory / "secure")]) == 0
     # About 30 seconds of the response remain when Stop is clicked, so it cannot finish first even in a slow browser.
-    async with world(folder, place, folder / "secure", pause_s=0.5) as (browser, _, url, client):
-        first = await browser.open()
-        await first.go(f"{url}/{page}.html")
-        await say(first, "Enough")
-        await first.until(f"{WORDS} >= 10")
-        second = await browser.open()
-        await second.go(str(await first.value("location.href")))
-        await second.until(f"{WORDS} >= 10 && {STOP}")
-        await second.value(f"{STOP}.click()")
-        words = (await both(first, second)).split()
+    async with world(directory, example_dir, directory / "secure", pause_s=0.5) as (browser, _, url, client):
+        first = await browser.open_tab()
+        await first.navigate(f"{url}/{page}.html")
+        await send_message(first, "Enough")
+        await first.wait_until(f"{WORD_COUNT} >= 10")
+        second = await browser.open_tab()
+        await second.navigate(str(await first.evaluate("location.href")))
+        await second.wait_until(f"{WORD_COUNT} >= 10 && {STOP_BUTTON}")
+        await second.evaluate(f"{STOP_BUTTON}.click()")
+        words = (await wait_for_response(first, second)).split()
         assert 10 <= len(words) < 50
-        assert await asked(client, url) == 1
+        assert await count_model_requests(client, url) == 1
 
 
 @pytest.mark.parametrize("page", PAGES)
-def test_who_presses_stop_stops_it_for_all_also_where_nodes_ask_who_it_is(
-    page: str, tmp_path: Path, example_dir: Path
-) -> None:
-    asyncio.run(_stops(page, tmp_path, example_dir))
+def test_stop_cancels_response_in_all_tabs_with_auth(page: str, tmp_path: Path, example_dir: Path) -> None:
+    asyncio.run(_stop_from_second_tab(page, tmp_path, example_dir))

@@ -10,9 +10,18 @@ from pathlib import Path
 import httpx
 import pytest
 
-from tests.e2e.readme_runner import Shell, fill, shell_in
-from tests.support.fake_llm import model
-from tests.support.server_process import LOOPBACK, ROOT, Process, Server, clean_environment, free_ports, running, until
+from tests.e2e.readme_runner import Shell, fill_in_output, open_shell
+from tests.support.fake_llm import running_llm
+from tests.support.server_process import (
+    LOOPBACK,
+    ROOT,
+    Process,
+    Server,
+    clean_environment,
+    free_ports,
+    running,
+    wait_until,
+)
 
 pytestmark = pytest.mark.nightly(part="docs")
 
@@ -24,65 +33,65 @@ class ProxyNode(Server):
     """A node whose proxy may reach upstreams on the loopback address."""
 
     def environment(self) -> dict[str, str]:
-        told = {"DURABLE_STREAMS_PROXY_SECRET": SECRET, "DURABLE_STREAMS_PROXY_ALLOW": f"http://{LOOPBACK}:*"}
-        return super().environment() | told
+        env = {"DURABLE_STREAMS_PROXY_SECRET": SECRET, "DURABLE_STREAMS_PROXY_ALLOW": f"http://{LOOPBACK}:*"}
+        return super().environment() | env
 
 
 @contextlib.contextmanager
-def application(program: str, node: Server, folder: Path, told: Mapping[str, str] | None = None) -> Iterator[int]:
+def running_app(program: str, node: Server, directory: Path, env: Mapping[str, str] | None = None) -> Iterator[int]:
     """Run a documented program under uvicorn with additional environment variables, and yield its port."""
     (port,) = free_ports(1)
     for listener, number in (("http", 4437), ("grpc", 4438)):
         program = program.replace(f":{number}", f":{node.ports[listener]}")
-    (folder / "app.py").write_text(program)
+    (directory / "app.py").write_text(program)
     command = [sys.executable, "-m", "uvicorn", "--port", str(port), "app:app"]
-    process = Process(command, clean_environment() | (told or {}), folder, folder / "uvicorn.log")
+    process = Process(command, clean_environment() | (env or {}), directory, directory / "uvicorn.log")
     try:
-        until(lambda: "Uvicorn running" in process.errors or not process.running, "the application did not start")
+        wait_until(lambda: "Uvicorn running" in process.stderr or not process.running, "the application did not start")
         yield port
-        assert "Traceback" not in process.errors, process.errors
+        assert "Traceback" not in process.stderr, process.stderr
     finally:
         if process.running:
             process.terminate()
 
 
-def typed(page: str, names: Mapping[str, str], shell: Shell) -> str:
-    return fill(page, shell, names, lambda _: "")
+def run_commands(page: str, substitutions: Mapping[str, str], shell: Shell) -> str:
+    return fill_in_output(page, shell, substitutions, lambda _: "")
 
 
 @pytest.fixture
 def node(tmp_path: Path) -> Iterator[Server]:
-    with running(ProxyNode(tmp_path / "node", ["--in-memory"])) as one:
-        yield one
+    with running(ProxyNode(tmp_path / "node", ["--in-memory"])) as server:
+        yield server
 
 
-def test_an_answer_through_the_proxy(node: Server, tmp_path: Path) -> None:
+def test_proxy_guide_output_is_current(node: Server, tmp_path: Path) -> None:
     page = (ROOT / "docs" / "proxy.md").read_text()
-    with shell_in(tmp_path) as shell:
+    with open_shell(tmp_path) as shell:
         shell.run(f"export DURABLE_STREAMS_PROXY_SECRET={SECRET}")
-        names = {"4437": str(node.ports["http"]), "9000": str(free_ports(1)[0])}
-        assert typed(page, names, shell) == page
+        substitutions = {"4437": str(node.ports["http"]), "9000": str(free_ports(1)[0])}
+        assert run_commands(page, substitutions, shell) == page
 
 
-def test_resumable_streams_in_fastapi(node: Server, tmp_path: Path) -> None:
+def test_fastapi_guide_output_is_current(node: Server, tmp_path: Path) -> None:
     page = (ROOT / "docs" / "ai-in-fastapi.md").read_text()
-    with application(PYTHON.findall(page)[0], node, tmp_path) as port, shell_in(tmp_path) as shell:
-        assert typed(page, {"8000": str(port)}, shell) == page
+    with running_app(PYTHON.findall(page)[0], node, tmp_path) as port, open_shell(tmp_path) as shell:
+        assert run_commands(page, {"8000": str(port)}, shell) == page
 
 
-def test_a_model_answers_in_fastapi(node: Server, tmp_path: Path) -> None:
+def test_fastapi_guide_streams_model_response(node: Server, tmp_path: Path) -> None:
     first, second = PYTHON.findall((ROOT / "docs" / "ai-in-fastapi.md").read_text())
 
     async def main() -> None:
-        async with model() as asked, httpx.AsyncClient() as client:
-            told = {"OPENAI_API_KEY": "sk-none", "OPENAI_BASE_URL": f"{asked.url}/3/v1"}
-            with application(f"{first}\n\n{second}", node, tmp_path, told) as port:
-                said = {"id": "m", "role": "user", "parts": [{"type": "text", "text": "hello"}]}
-                question = {"id": "c1", "messages": [said]}
-                begun = (await client.post(f"http://{LOOPBACK}:{port}/api/chat", json=question)).json()
-                url = begun["streamUrl"].replace("4437", str(node.ports["http"]))
+        async with running_llm() as upstream, httpx.AsyncClient() as client:
+            env = {"OPENAI_API_KEY": "sk-none", "OPENAI_BASE_URL": f"{upstream.url}/3/v1"}
+            with running_app(f"{first}\n\n{second}", node, tmp_path, env) as port:
+                message = {"id": "m", "role": "user", "parts": [{"type": "text", "text": "hello"}]}
+                question = {"id": "c1", "messages": [message]}
+                chat = (await client.post(f"http://{LOOPBACK}:{port}/api/chat", json=question)).json()
+                url = chat["streamUrl"].replace("4437", str(node.ports["http"]))
                 events = (await client.get(url, params={"offset": "-1", "live": "sse"})).text
                 assert re.findall(r'"delta":"([^"]*)"', events) == ["t0 ", "t1 ", "t2 "]
-                assert asked.asked == 1
+                assert upstream.request_count == 1
 
     asyncio.run(main())

@@ -13,11 +13,11 @@ import httpx
 import pytest
 
 from tests.simulation.loop import VirtualLoop
-from tests.support.server_process import LOOPBACK, ROOT, Process, Server, clean_environment, running_server, until
+from tests.support.server_process import LOOPBACK, ROOT, Process, Server, clean_environment, running_server, wait_until
 
 pytestmark = pytest.mark.nightly(part="docs")
 
-SAYS = {
+EXPECTED_OUTPUT = {
     "agent": "what is up? -> WHAT IS UP?\nreally? -> REALLY?\n",
     "chat": "ada: hello\nbob: hi!\nada: bye\n",
     "exactly_once": "100000 records, each once and in order\n",
@@ -29,53 +29,53 @@ SAYS = {
 
 @pytest.fixture(scope="module")
 def server() -> Iterator[Server]:
-    with running_server("--in-memory", webhooks_allow="http://127.0.0.1:*") as one:
-        yield one
+    with running_server("--in-memory", webhooks_allow="http://127.0.0.1:*") as node:
+        yield node
 
 
-@pytest.mark.parametrize("name", SAYS)
-def test_an_example(server: Server, name: str) -> None:
+@pytest.mark.parametrize("name", EXPECTED_OUTPUT)
+def test_example_prints_expected_output(server: Server, name: str) -> None:
     command = [sys.executable, str(ROOT / "examples" / f"{name}.py"), f"{LOOPBACK}:{server.ports['grpc']}"]
-    done = subprocess.run(command, capture_output=True, text=True, timeout=100, check=False)
-    assert (done.returncode, done.stdout, done.stderr) == (0, SAYS[name], "")
+    result = subprocess.run(command, capture_output=True, text=True, timeout=100, check=False)
+    assert (result.returncode, result.stdout, result.stderr) == (0, EXPECTED_OUTPUT[name], "")
 
 
-def test_an_application_with_a_node_in_it(tmp_path: Path) -> None:
+def test_embedded_example_serves_streams(tmp_path: Path) -> None:
     command = [sys.executable, "-m", "uvicorn", "--app-dir", str(ROOT / "examples"), "--port", "0", "embedded:app"]
     process = Process(command, clean_environment(), tmp_path, tmp_path / "stderr.log")
     try:
-        until(lambda: "running on" in process.errors or not process.running, "uvicorn did not start")
-        found = re.search(r"running on (http://[0-9.:]+)", process.errors)
-        assert found, process.errors
+        wait_until(lambda: "running on" in process.stderr or not process.running, "uvicorn did not start")
+        match = re.search(r"running on (http://[0-9.:]+)", process.stderr)
+        assert match, process.stderr
         with httpx.Client(trust_env=False) as http:
-            stream = f"{found[1]}/streams/v1/stream/hello"
+            stream = f"{match[1]}/streams/v1/stream/hello"
             assert http.put(stream, content=b"hello world").status_code == 201
             assert http.get(stream).content == b"hello world"
         process.terminate()
-        assert "Application shutdown complete" in process.errors
+        assert "Application shutdown complete" in process.stderr
         assert (tmp_path / "data" / "identity").exists()
     finally:
         if process.running:
             process.kill()
 
 
-def test_agents_whose_writes_waited_for_one_election_do_not_go_together() -> None:
+def test_presence_agents_pick_different_tasks_after_election_delay() -> None:
     board = runpy.run_path(str(ROOT / "examples" / "presence" / "board.py"))
-    member, elected_s = board["Member"], 3 * board["PAUSE_S"]
+    member, election_s = board["Member"], 3 * board["PAUSE_S"]
     rows = {name: member(name, name, task) for name, task in (("Sam", "3"), ("Kyle", "4"))}
 
-    class Electing:
+    class DelayedDatabase:
         def __getitem__(self, _: object) -> dict[str, Any]:
             return rows
 
         async def write(self, event: dict[str, Any]) -> None:
-            await asyncio.sleep(max(0.005, elected_s - asyncio.get_running_loop().time()))
+            await asyncio.sleep(max(0.005, election_s - asyncio.get_running_loop().time()))
             rows[event["key"]] = member(**event["value"])
 
     with asyncio.Runner(loop_factory=VirtualLoop) as runner, pytest.raises(TimeoutError):
-        runner.run(asyncio.wait_for(board["run_agents"](Electing(), "Ada", "Grace"), 10 * elected_s))
-    assert sorted(each.task for each in rows.values()) == ["1", "2", "3", "4"]
+        runner.run(asyncio.wait_for(board["run_agents"](DelayedDatabase(), "Ada", "Grace"), 10 * election_s))
+    assert sorted(row.task for row in rows.values()) == ["1", "2", "3", "4"]
 
 
-def test_all_examples_are_tried() -> None:
-    assert {path.stem for path in (ROOT / "examples").glob("[a-z]*.py")} == {*SAYS, "embedded"}
+def test_every_example_is_covered() -> None:
+    assert {path.stem for path in (ROOT / "examples").glob("[a-z]*.py")} == {*EXPECTED_OUTPUT, "embedded"}

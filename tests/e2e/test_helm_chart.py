@@ -13,11 +13,11 @@ from pathlib import Path
 import pytest
 
 from durable_streams_client.cli import main
-from tests.e2e.kubernetes.cluster import Kubernetes
-from tests.e2e.kubernetes.image import NAME, Container
+from tests.e2e.kubernetes.cluster import FakeKubernetes
+from tests.e2e.kubernetes.image import IMAGE_NAME, Container
 from tests.e2e.kubernetes.pods import Object
-from tests.helm.rendering import CHART, one, render
-from tests.robustness.chaos.network import missing
+from tests.helm.rendering import CHART, find_one, render
+from tests.robustness.chaos.network import unavailable_reason
 from tests.support.server_process import ROOT, clean_environment
 
 pytestmark = pytest.mark.nightly(part="containers")
@@ -25,14 +25,14 @@ pytestmark = pytest.mark.nightly(part="containers")
 RELEASE = "durable-streams"
 """With this release name, the Service links that Kubernetes injects look like ``DURABLE_STREAMS_*`` settings."""
 SETTINGS = {
-    "image.repository": NAME.rpartition(":")[0],
-    "image.tag": NAME.rpartition(":")[2],
+    "image.repository": IMAGE_NAME.rpartition(":")[0],
+    "image.tag": IMAGE_NAME.rpartition(":")[2],
     "auth.allowUnauthenticated": "true",
     "nodes.minReadySeconds": "3",
 }
 
 
-def rendered(**nodes: str) -> list[Object]:
+def render_chart(**nodes: str) -> list[Object]:
     """Render the chart. Keyword arguments set values under ``nodes``."""
     return list(render(settings=SETTINGS | {f"nodes.{key}": value for key, value in nodes.items()}, release=RELEASE))
 
@@ -40,7 +40,7 @@ def rendered(**nodes: str) -> list[Object]:
 @pytest.fixture(scope="module")
 def root() -> Iterator[Path]:
     """Yield the image's root file system."""
-    assert not missing(), missing()
+    assert not unavailable_reason(), unavailable_reason()
     container = Container()
     try:
         yield container.root
@@ -49,11 +49,11 @@ def root() -> Iterator[Path]:
 
 
 @contextlib.asynccontextmanager
-async def loaded(kubernetes: Kubernetes, name: str) -> AsyncIterator[dict[str, object]]:
+async def under_load(kubernetes: FakeKubernetes, name: str) -> AsyncIterator[dict[str, object]]:
     """Run the load generator on streams under ``name``. The yielded dict receives its report on exit."""
-    services = kubernetes.services
+    services = kubernetes.cluster_ips
     child = await asyncio.create_subprocess_exec(
-        *await kubernetes.outside(),
+        *await kubernetes.add_client_namespace(),
         *(sys.executable, "-m", "tests.e2e.kubernetes.load", name),
         f"http://{services[f'{RELEASE}-gateway']}",
         *(f"{services[RELEASE]}:4438", f"http://{services[RELEASE]}:4437"),
@@ -63,63 +63,63 @@ async def loaded(kubernetes: Kubernetes, name: str) -> AsyncIterator[dict[str, o
         env=clean_environment() | {"PYTHONPATH": f"{ROOT}:{clean_environment()['PYTHONPATH']}"},
     )
     assert child.stdout is not None
-    told: dict[str, object] = {}
+    report: dict[str, object] = {}
     try:
         line = await child.stdout.readline()
         assert line == b"ready\n", f"the load generator exited early with code {await child.wait()}"
-        yield told
-        said, _ = await child.communicate(b"")
+        yield report
+        output, _ = await child.communicate(b"")
         assert child.returncode == 0, f"the load generator exited with code {child.returncode}"
-        told |= json.loads(said)
+        report |= json.loads(output)
     finally:
         if child.returncode is None:
             child.kill()
             await child.wait()
 
 
-def status(text: str) -> dict[str, Mapping[str, str]]:
+def parse_members(text: str) -> dict[str, Mapping[str, str]]:
     """Parse ``admin status -o json`` into members by node name."""
-    return {each["node"]: each for each in json.loads(text)["members"]}
+    return {member["node"]: member for member in json.loads(text)["members"]}
 
 
-def test_it_boots_restarts_scales_and_survives(root: Path, tmp_path: Path) -> None:
-    asyncio.run(play(root, tmp_path))
+def test_chart_survives_rollout_scaling_and_failures(root: Path, tmp_path: Path) -> None:
+    asyncio.run(run_lifecycle(root, tmp_path))
 
 
-async def play(root: Path, folder: Path) -> None:
-    async with Kubernetes(root, folder) as kubernetes:
-        kubernetes.objects = rendered()
-        nodes, gateways = kubernetes.names("node"), kubernetes.names("gateway")
+async def run_lifecycle(root: Path, directory: Path) -> None:
+    async with FakeKubernetes(root, directory) as kubernetes:
+        kubernetes.objects = render_chart()
+        nodes, gateways = kubernetes.pod_names("node"), kubernetes.pod_names("gateway")
         await kubernetes.start("node", *nodes)
         await kubernetes.start("gateway", *gateways)
-        await kubernetes.ready(*nodes, *gateways)
+        await kubernetes.wait_ready(*nodes, *gateways)
         for name in (*nodes, *gateways):
-            assert "ignored unknown environment" not in kubernetes.log(name)
+            assert "ignored unknown environment" not in kubernetes.read_log(name)
 
-        code, said = await kubernetes.run_test(one(kubernetes.objects, "Pod"))
-        assert (code, said.splitlines()[-1]) == (0, "read: through the gateway, and to the nodes"), said
+        code, output = await kubernetes.run_test(find_one(kubernetes.objects, "Pod"))
+        assert (code, output.splitlines()[-1]) == (0, "read: through the gateway, and to the nodes"), output
 
-        async with loaded(kubernetes, "planned") as told:
-            await restart(kubernetes)
-            await scale(kubernetes)
-        print(json.dumps(told))
-        assert (told["mismatches"], told["failed"]) == ([], {})
-        assert int(str(told["acknowledged"])) > 1_000
+        async with under_load(kubernetes, "planned") as report:
+            await roll_pods(kubernetes)
+            await scale_up_and_down(kubernetes)
+        print(json.dumps(report))
+        assert (report["mismatches"], report["failed"]) == ([], {})
+        assert int(str(report["acknowledged"])) > 1_000
 
-        async with loaded(kubernetes, "lost") as told:
-            await lose_a_volume(kubernetes)
-        print(json.dumps(told))
-        assert told["mismatches"] == []  # Failed requests are expected, because connections to the killed node break.
+        async with under_load(kubernetes, "lost") as report:
+            await lose_volume(kubernetes)
+        print(json.dumps(report))
+        assert report["mismatches"] == []  # Failed requests are expected, because connections to the killed node break.
 
-        await without_a_majority(kubernetes)
+        await lose_quorum(kubernetes)
         assert kubernetes.restarts == []
 
 
-def test_it_boots_with_all_that_its_readme_makes_to_keep_others_out(root: Path, tmp_path: Path) -> None:
-    asyncio.run(secured(root, tmp_path))
+def test_chart_starts_with_tls_and_auth_from_readme(root: Path, tmp_path: Path) -> None:
+    asyncio.run(run_secured(root, tmp_path))
 
 
-async def secured(root: Path, folder: Path) -> None:
+async def run_secured(root: Path, directory: Path) -> None:
     settings = {
         **SETTINGS,
         "auth.allowUnauthenticated": "false",
@@ -127,96 +127,96 @@ async def secured(root: Path, folder: Path) -> None:
         "tls.existingSecret": "streams-tls",
         "gateway.tls": "true",
     }
-    async with Kubernetes(root, folder) as kubernetes:
-        kubernetes.objects = [*render(settings=settings, release=RELEASE), *secrets(folder)]
-        nodes, gateways = kubernetes.names("node"), kubernetes.names("gateway")
+    async with FakeKubernetes(root, directory) as kubernetes:
+        kubernetes.objects = [*render(settings=settings, release=RELEASE), *readme_secrets(directory)]
+        nodes, gateways = kubernetes.pod_names("node"), kubernetes.pod_names("gateway")
         await kubernetes.start("node", *nodes)
         await kubernetes.start("gateway", *gateways)
-        await kubernetes.ready(*nodes, *gateways)
-        code, said = await kubernetes.run_test(one(kubernetes.objects, "Pod"))
-        assert (code, said.splitlines()[-1]) == (0, "read: through the gateway, and to the nodes"), said
-        assert set(status(await kubernetes.execute(nodes[1], "durable-streams", "admin", "status", "-o", "json"))) == {
-            *nodes
-        }
-        ask = "import sys, httpx; print(httpx.get(sys.argv[1], verify=False).text)"
+        await kubernetes.wait_ready(*nodes, *gateways)
+        code, output = await kubernetes.run_test(find_one(kubernetes.objects, "Pod"))
+        assert (code, output.splitlines()[-1]) == (0, "read: through the gateway, and to the nodes"), output
+        assert set(
+            parse_members(await kubernetes.execute(nodes[1], "durable-streams", "admin", "status", "-o", "json"))
+        ) == {*nodes}
+        script = "import sys, httpx; print(httpx.get(sys.argv[1], verify=False).text)"
         for name, port in ((nodes[0], 4437), (gateways[0], 4537)):
-            said = await kubernetes.execute(name, "python", "-c", ask, f"https://127.0.0.1:{port}/v1/stream/a")
-            assert "authentication required" in said
+            output = await kubernetes.execute(name, "python", "-c", script, f"https://127.0.0.1:{port}/v1/stream/a")
+            assert "authentication required" in output
         assert kubernetes.restarts == []
 
 
-def secrets(folder: Path) -> Iterator[Object]:
+def readme_secrets(directory: Path) -> Iterator[Object]:
     """Yield the Secrets that the commands in the chart's README create, adapted to this release's names."""
     _, _, text = (CHART / "README.md").read_text().partition("## Who may do what")
     commands = text.partition("```sh\n")[2].partition("```")[0].replace("\\\n", " ")
     commands = commands.replace("streams-durable-streams", RELEASE).replace(".streams.svc", ".ns.svc")
     secure, *creates, _ = map(shlex.split, commands.splitlines())
     assert secure[:3] == ["durable-streams", "secure", "keys"]
-    assert main.main(["secure", str(folder / "keys"), *secure[3:]]) == 0
+    assert main.main(["secure", str(directory / "keys"), *secure[3:]]) == 0
     for create in creates:
         assert create[:7] == ["kubectl", "-n", "streams", "create", "secret", "generic", create[6]]
-        files = [word.removeprefix("--from-file=").rpartition("=") for word in create[7:]]
-        data = {name or Path(file).name: (folder / file).read_text() for name, _, file in files}
+        files = [argument.removeprefix("--from-file=").rpartition("=") for argument in create[7:]]
+        data = {name or Path(file).name: (directory / file).read_text() for name, _, file in files}
         yield {"kind": "Secret", "metadata": {"name": create[6]}, "stringData": data}
 
 
-async def restart(kubernetes: Kubernetes) -> None:
+async def roll_pods(kubernetes: FakeKubernetes) -> None:
     """Change a value and roll all pods."""
-    kubernetes.objects = rendered(drainSeconds="9")
+    kubernetes.objects = render_chart(drainSeconds="9")
     await kubernetes.rolling_restart("node")
     await kubernetes.rolling_restart("gateway")
 
 
-async def scale(kubernetes: Kubernetes) -> None:
+async def scale_up_and_down(kubernetes: FakeKubernetes) -> None:
     """Scale from three nodes to five and back, following the chart's NOTES."""
-    before = set(kubernetes.places)
-    kubernetes.objects = rendered(replicas="5", drainSeconds="9")
-    names = kubernetes.names("node")
-    new = [name for name in names if name not in before]
-    assert len(new) == 2
-    await kubernetes.start("node", *new)
-    await kubernetes.ready(*new)
-    await voters(kubernetes, names)
-    for name in reversed(new):
+    before = set(kubernetes.pods)
+    kubernetes.objects = render_chart(replicas="5", drainSeconds="9")
+    names = kubernetes.pod_names("node")
+    new_nodes = [name for name in names if name not in before]
+    assert len(new_nodes) == 2
+    await kubernetes.start("node", *new_nodes)
+    await kubernetes.wait_ready(*new_nodes)
+    await wait_for_voters(kubernetes, names)
+    for name in reversed(new_nodes):
         await kubernetes.execute(names[0], "durable-streams", "admin", "remove", name)
-    await voters(kubernetes, names[:3])
-    kubernetes.objects = rendered(drainSeconds="9")
-    for name in reversed(new):
+    await wait_for_voters(kubernetes, names[:3])
+    kubernetes.objects = render_chart(drainSeconds="9")
+    for name in reversed(new_nodes):
         await kubernetes.stop(name)
 
 
-async def lose_a_volume(kubernetes: Kubernetes) -> None:
+async def lose_volume(kubernetes: FakeKubernetes) -> None:
     """Kill a node, delete its volume, and wait until its replacement is a voter."""
-    names = kubernetes.names("node")
+    names = kubernetes.pod_names("node")
     await kubernetes.kill(names[1])
-    shutil.rmtree(kubernetes.claim(names[1]))
+    shutil.rmtree(kubernetes.volume_path(names[1]))
     await kubernetes.start("node", names[1])
-    await kubernetes.ready(names[1])
-    await voters(kubernetes, names)
+    await kubernetes.wait_ready(names[1])
+    await wait_for_voters(kubernetes, names)
 
 
-async def voters(kubernetes: Kubernetes, names: list[str]) -> None:
+async def wait_for_voters(kubernetes: FakeKubernetes, names: list[str]) -> None:
     """Wait until the members are exactly ``names`` and all of them are voters."""
     for _ in range(200):
-        said = await kubernetes.execute(names[0], "durable-streams", "admin", "status", "-o", "json")
-        rows = status(said)
+        output = await kubernetes.execute(names[0], "durable-streams", "admin", "status", "-o", "json")
+        rows = parse_members(output)
         if set(rows) == set(names) and all(row["voter"] for row in rows.values()):
             return
         await asyncio.sleep(0.3)
-    raise AssertionError(f"expected the voters {names}: {said}")
+    raise AssertionError(f"expected the voters {names}: {output}")
 
 
-async def without_a_majority(kubernetes: Kubernetes) -> None:
+async def lose_quorum(kubernetes: FakeKubernetes) -> None:
     """Kill two nodes. The remaining pods must fail readiness but not liveness, so that none is restarted."""
-    names, gateways = kubernetes.names("node"), kubernetes.names("gateway")
+    names, gateways = kubernetes.pod_names("node"), kubernetes.pod_names("gateway")
     for name in names[:2]:
         await kubernetes.kill(name)
-    everyone = (names[2], *gateways)
-    await kubernetes.until(lambda: not any(kubernetes.places[name].ready for name in everyone), "no pod ready")
-    for name in everyone:
+    survivors = (names[2], *gateways)
+    await kubernetes.wait_until(lambda: not any(kubernetes.pods[name].is_ready for name in survivors), "no pod ready")
+    for name in survivors:
         code, text = await kubernetes.probe(name, "/readyz?verbose")
         assert code == 503
         assert re.search(r"^\[-\](leader|cluster): .", text, re.MULTILINE), text
         assert (await kubernetes.probe(name, "/livez"))[0] == 200
     await kubernetes.start("node", *names[:2])
-    await kubernetes.ready(*names, *gateways)
+    await kubernetes.wait_ready(*names, *gateways)

@@ -6,7 +6,7 @@ from collections.abc import Iterator
 
 import pytest
 
-from tests.e2e.kubernetes.image import NAME, Container, build, run
+from tests.e2e.kubernetes.image import IMAGE_NAME, Container, build, run
 from tests.support.server_process import ROOT
 
 pytestmark = pytest.mark.nightly(part="containers")
@@ -14,14 +14,14 @@ pytestmark = pytest.mark.nightly(part="containers")
 
 @pytest.fixture(scope="module")
 def container() -> Iterator[Container]:
-    made = Container()
+    mounted = Container()
     try:
-        yield made
+        yield mounted
     finally:
-        made.remove()
+        mounted.remove()
 
 
-def test_it_says_what_it_is_and_runs_as_nobody() -> None:
+def test_image_has_labels_and_non_root_user() -> None:
     config = json.loads(run("buildah", "inspect", "--type", "image", build()))["OCIv1"]["config"]
     assert config["User"] == "10001:10001"
     assert config["Entrypoint"] == ["durable-streams"]
@@ -34,21 +34,25 @@ def test_it_says_what_it_is_and_runs_as_nobody() -> None:
     assert f'appVersion: "{labels["org.opencontainers.image.version"]}"' in chart
 
 
-def test_it_has_the_versions_that_are_pinned_and_no_other_packages(container: Container) -> None:
+def test_image_contains_exactly_the_pinned_packages(container: Container) -> None:
     (packages,) = container.root.glob("opt/durable-streams/lib/python3.*/site-packages")
-    named = (each.name.removesuffix(".dist-info").rpartition("-") for each in packages.glob("*.dist-info"))
-    found = {f"{_plain(name)}=={version}" for name, _, version in named}
+    distributions = (entry.name.removesuffix(".dist-info").rpartition("-") for entry in packages.glob("*.dist-info"))
+    installed = {f"{_normalize_name(name)}=={version}" for name, _, version in distributions}
     pinned = (ROOT / "cluster" / "constraints.txt").read_text().splitlines()
-    wanted = {f"{_plain(name)}=={version}" for name, _, version in (line.partition("==") for line in pinned) if version}
-    (own,) = (each for each in found if each.startswith("durable-streams-cluster=="))
-    assert found - {own} == wanted
+    expected = {
+        f"{_normalize_name(name)}=={version}"
+        for name, _, version in (line.partition("==") for line in pinned)
+        if version
+    }
+    (server_package,) = (entry for entry in installed if entry.startswith("durable-streams-cluster=="))
+    assert installed - {server_package} == expected
 
 
-def _plain(name: str) -> str:
+def _normalize_name(name: str) -> str:
     return re.sub(r"[-_.]+", "-", name).lower()
 
 
-def test_nothing_of_the_build_stays(container: Container) -> None:
+def test_image_has_no_build_leftovers(container: Container) -> None:
     root = container.root
     assert not (root / "src").exists()
     assert not (root / "etc" / "pip.conf").exists()
@@ -58,18 +62,20 @@ def test_nothing_of_the_build_stays(container: Container) -> None:
     assert (data.st_uid, data.st_gid) == (10001, 10001)
 
 
-def test_the_command_in_it_answers() -> None:
+def test_cli_runs_as_non_root_user() -> None:
     container = run("buildah", "from", "--pull=never", build())
     try:
-        said = run("buildah", "run", container, "--", "durable-streams", "serve", "--help")
-        assert "--initial-cluster" in said
-        who = run("buildah", "run", container, "--", "python3", "-c", "import os; print(os.getuid(), os.getgid())")
-        assert who == "10001 10001"
+        output = run("buildah", "run", container, "--", "durable-streams", "serve", "--help")
+        assert "--initial-cluster" in output
+        uid_and_gid = run(
+            "buildah", "run", container, "--", "python3", "-c", "import os; print(os.getuid(), os.getgid())"
+        )
+        assert uid_and_gid == "10001 10001"
     finally:
         run("buildah", "rm", container)
 
 
-def test_it_is_no_larger_than_it_was(container: Container) -> None:
+def test_image_stays_within_size_budget(container: Container) -> None:
     """About 122 MiB on top of the base image and Debian's Python, including 16 for cryptography and 11 for S3."""
     size = int(run("du", "-sb", str(container.root / "opt")).split()[0])
-    assert size < 125 * 2**20, f"/opt in {NAME} is {size >> 20} MiB"
+    assert size < 125 * 2**20, f"/opt in {IMAGE_NAME} is {size >> 20} MiB"

@@ -4,20 +4,22 @@ from collections.abc import Callable
 
 import pytest
 
-from tests.e2e.readme_runner import README, TOURS, commands, masked, section
+from tests.e2e.readme_runner import README, TUTORIALS, get_section, normalize_output, parse_commands
 
 pytestmark = pytest.mark.nightly(part="docs")
 
 
-@pytest.mark.parametrize(("heading", "tutorial"), TOURS.items(), ids=["one node", "a shell", "three nodes", "secure"])
-def test_the_tour_prints_what_readme_shows(heading: str, tutorial: Callable[[str], str]) -> None:
+@pytest.mark.parametrize(
+    ("heading", "tutorial"), TUTORIALS.items(), ids=["one node", "a shell", "three nodes", "secure"]
+)
+def test_tutorial_output_matches_readme(heading: str, tutorial: Callable[[str], str]) -> None:
     readme = README.read_text()
-    assert masked(tutorial(readme)) == masked(section(readme, heading))
+    assert normalize_output(tutorial(readme)) == normalize_output(get_section(readme, heading))
 
 
-def test_a_command_begins_with_a_dollar() -> None:
-    assert commands("$ one\noutput\n$ two\n") == ["one", "two"]
+def test_commands_start_with_dollar_prompt() -> None:
+    assert parse_commands("$ one\noutput\n$ two\n") == ["one", "two"]
 
 
-def test_appends_that_were_read_together_are_shown_as_if_they_were_not() -> None:
-    assert masked("data:one,\ndata:two,\n") == masked("data:one,two,\n")
+def test_normalization_ignores_sse_batching() -> None:
+    assert normalize_output("data:one,\ndata:two,\n") == normalize_output("data:one,two,\n")

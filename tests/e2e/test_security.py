@@ -23,9 +23,9 @@ from durable_streams_client.cli import main as cli
 from durable_streams_client.errors import PermissionDeniedError
 from tests.cluster.auth.factories import AUDIENCE, ISSUER, jwks
 from tests.conformance import runner
-from tests.e2e.three_nodes import three
+from tests.e2e.three_nodes import three_node_cluster
 from tests.support.gateway_process import GatewayServer
-from tests.support.load_balancer import spread
+from tests.support.load_balancer import running_load_balancer
 from tests.support.server_process import LOOPBACK, Server, clean_environment, running, running_server
 
 pytestmark = pytest.mark.nightly(part="e2e")
@@ -38,77 +38,77 @@ algorithms = ["RS256"]
 jwks = "keys.json"
 allow = ["all:log"]
 """
-CHANGES = 3
+ROTATIONS = 3
 LOAD_S = 2.0
 """Duration of the load after each change. It exceeds the interval at which the files are reloaded."""
-PATIENCE_S = 30.0
+TIMEOUT_S = 30.0
 
 
-class Office:
+class SecuritySetup:
     """The directory created by ``durable-streams secure``, plus an external token issuer."""
 
-    def __init__(self, folder: Path) -> None:
-        self.folder = folder / "secure"
-        assert cli.main(["secure", str(self.folder)]) == 0
-        self.rules = self.folder / "auth.toml"
-        self.rules.write_text(self.rules.read_text() + ISSUERS)
-        self.tls = Tls(str(self.folder / "ca.crt"))
+    def __init__(self, directory: Path) -> None:
+        self.directory = directory / "secure"
+        assert cli.main(["secure", str(self.directory)]) == 0
+        self.auth_file = self.directory / "auth.toml"
+        self.auth_file.write_text(self.auth_file.read_text() + ISSUERS)
+        self.tls = Tls(str(self.directory / "ca.crt"))
         self.urls: list[str] = []
         """The URLs of all servers that must pick up a change."""
-        self._login: tuple[str, Any] = ("first", rsa.generate_private_key(65537, 2048))
-        (self.folder / "keys.json").write_text(jwks(**dict([self._login])))
-        settings = tomllib.loads((self.folder / "node.toml").read_text())
+        self._issuer_key: tuple[str, Any] = ("first", rsa.generate_private_key(65537, 2048))
+        (self.directory / "keys.json").write_text(jwks(**dict([self._issuer_key])))
+        settings = tomllib.loads((self.directory / "node.toml").read_text())
         gateway = {name: settings["tls"][name] for name in ("cert", "key")}
-        told = {"auth-file": str(self.rules), "target-ca": str(self.folder / "ca.crt")}
-        lines = [f"{name} = {json.dumps(text)}" for name, text in told.items()]
+        options = {"auth-file": str(self.auth_file), "target-ca": str(self.directory / "ca.crt")}
+        lines = [f"{name} = {json.dumps(text)}" for name, text in options.items()]
         lines += ["[tls]", *(f"{name} = {json.dumps(text)}" for name, text in gateway.items())]
-        (self.folder / "gateway.toml").write_text("\n".join(lines))
+        (self.directory / "gateway.toml").write_text("\n".join(lines))
 
     @property
     def signing_keys(self) -> list[str]:
-        found: list[str] = tomllib.loads(self.rules.read_text())["signing"]["keys"]
-        return found
+        keys: list[str] = tomllib.loads(self.auth_file.read_text())["signing"]["keys"]
+        return keys
 
-    def own_token(self) -> str:
+    def mint_token(self) -> str:
         return tokens.mint(self.signing_keys[0], allow=["all:*"], ttl_s=60)
 
-    def login_token(self) -> str:
-        return self._signed(*self._login)
+    def mint_issuer_token(self) -> str:
+        return self._sign(*self._issuer_key)
 
     def rotate_certificate(self) -> None:
-        assert cli.main(["secure", str(self.folder), "--renew"]) == 0
+        assert cli.main(["secure", str(self.directory), "--renew"]) == 0
 
     def rotate_signing_key(self) -> None:
         """Add a new signing key last in the list, and move it to the front once every server accepts it."""
         before, new = self.signing_keys, secrets.token_hex(32)
-        text = self.rules.read_text()
-        self._write_rules(text.replace(json.dumps(before), json.dumps([*before, new])))
-        self._until_all_believe(tokens.mint(new, allow=["read:log"]))
-        self._write_rules(text.replace(json.dumps(before), json.dumps([new, *before[:1]])))
+        text = self.auth_file.read_text()
+        self._write_auth_file(text.replace(json.dumps(before), json.dumps([*before, new])))
+        self._wait_until_accepted(tokens.mint(new, allow=["read:log"]))
+        self._write_auth_file(text.replace(json.dumps(before), json.dumps([new, *before[:1]])))
 
-    def _write_rules(self, text: str) -> None:
+    def _write_auth_file(self, text: str) -> None:
         """Replace the auth file atomically, because the test's clients may read the key from it at any time."""
-        new = self.rules.with_suffix(".new")
+        new = self.auth_file.with_suffix(".new")
         new.write_text(text)
-        new.replace(self.rules)
+        new.replace(self.auth_file)
 
     def rotate_issuer_key(self) -> None:
         """Publish a new issuer key, and sign with it once every server accepts it."""
-        old, new = self._login, (secrets.token_hex(4), rsa.generate_private_key(65537, 2048))
-        (self.folder / "keys.json").write_text(jwks(**dict([old, new])))
-        self._until_all_believe(self._signed(*new))
-        self._login = new
+        old, new = self._issuer_key, (secrets.token_hex(4), rsa.generate_private_key(65537, 2048))
+        (self.directory / "keys.json").write_text(jwks(**dict([old, new])))
+        self._wait_until_accepted(self._sign(*new))
+        self._issuer_key = new
 
-    def _signed(self, kid: str, key: Any) -> str:
+    def _sign(self, kid: str, key: Any) -> str:
         claims = {"iss": ISSUER, "aud": AUDIENCE, "sub": "ann", "exp": 1 << 33}
         return jwt.encode(claims, key, "RS256", {"kid": kid})
 
-    def _until_all_believe(self, token: str) -> None:
-        believes = ssl.create_default_context(cafile=self.tls.ca)
-        end = time.monotonic() + PATIENCE_S
+    def _wait_until_accepted(self, token: str) -> None:
+        ssl_context = ssl.create_default_context(cafile=self.tls.ca)
+        deadline = time.monotonic() + TIMEOUT_S
         for url in self.urls:
-            while httpx.head(f"{url}/v1/stream/log", headers=bearer(token), verify=believes).status_code == 401:
-                assert time.monotonic() < end, f"{url} did not reload the changed file"
+            while httpx.head(f"{url}/v1/stream/log", headers=bearer(token), verify=ssl_context).status_code == 401:
+                assert time.monotonic() < deadline, f"{url} did not reload the changed file"
 
 
 def bearer(token: str) -> dict[str, str]:
@@ -118,116 +118,114 @@ def bearer(token: str) -> dict[str, str]:
 class Load:
     """Load from four kinds of client: gRPC and HTTP, each with both kinds of token. Any error fails the test."""
 
-    def __init__(self, office: Office, targets: list[str], urls: list[str]) -> None:
-        self._office, self._targets, self._urls = office, targets, urls
-        self._over = False
-        self.done = 0
+    def __init__(self, setup: SecuritySetup, targets: list[str], urls: list[str]) -> None:
+        self._setup, self._targets, self._urls = setup, targets, urls
+        self._stopped = False
+        self.completed = 0
 
     async def run(self, change: Callable[[], None]) -> None:
-        owner = Client(self._targets, token=self._office.own_token, tls=self._office.tls)
-        async with owner, asyncio.TaskGroup() as all_of_them:
+        owner = Client(self._targets, token=self._setup.mint_token, tls=self._setup.tls)
+        async with owner, asyncio.TaskGroup() as tasks:
             await owner.stream("log", content_type="text/plain").create()
-            for token in (self._office.own_token, self._office.login_token):
-                all_of_them.create_task(self._by_grpc(token))
+            for token in (self._setup.mint_token, self._setup.mint_issuer_token):
+                tasks.create_task(self._run_grpc_client(token))
                 for url in self._urls:
-                    all_of_them.create_task(self._by_http(url, token))
-            for _ in range(CHANGES):
+                    tasks.create_task(self._run_http_client(url, token))
+            for _ in range(ROTATIONS):
                 await asyncio.to_thread(change)
                 await asyncio.sleep(LOAD_S)
-            self._over = True
-        assert self.done > 100
+            self._stopped = True
+        assert self.completed > 100
 
-    async def _by_grpc(self, token: Callable[[], str]) -> None:
-        async with Client(self._targets, token=token, tls=self._office.tls) as client:
+    async def _run_grpc_client(self, token: Callable[[], str]) -> None:
+        async with Client(self._targets, token=token, tls=self._setup.tls) as client:
             stream = client.stream("log", content_type="text/plain")
-            while not self._over:
+            while not self._stopped:
                 await stream.append(b"x")
                 await stream.read("now")
-                self.done += 1
+                self.completed += 1
 
-    async def _by_http(self, url: str, token: Callable[[], str]) -> None:
+    async def _run_http_client(self, url: str, token: Callable[[], str]) -> None:
         """Append over a new connection each time, without retries."""
-        believes = ssl.create_default_context(cafile=self._office.tls.ca)
-        while not self._over:
-            async with httpx.AsyncClient(verify=believes, timeout=30) as client:
-                answer = await client.post(f"{url}/v1/stream/log", content=b"x", headers=bearer(token()))
-                assert answer.status_code == 204, answer.text
-                self.done += 1
+        ssl_context = ssl.create_default_context(cafile=self._setup.tls.ca)
+        while not self._stopped:
+            async with httpx.AsyncClient(verify=ssl_context, timeout=30) as client:
+                response = await client.post(f"{url}/v1/stream/log", content=b"x", headers=bearer(token()))
+                assert response.status_code == 204, response.text
+                self.completed += 1
 
 
-Deployment = tuple[Office, dict[str, Server], Server, list[str]]
+Deployment = tuple[SecuritySetup, dict[str, Server], Server, list[str]]
 """The security setup, the nodes by name, the gateway, and the nodes' gRPC targets."""
 
 
 @pytest.fixture(scope="module")
 def deployment(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Deployment]:
-    folder = tmp_path_factory.mktemp("secure")
-    office = Office(folder)
-    with three(folder, more=["--config", str(office.folder / "node.toml")]) as servers:
-        targets = [f"localhost:{each.ports['grpc']}" for each in servers.values()]
-        told = ["--config", str(office.folder / "gateway.toml")]
-        with running(GatewayServer(folder / "gateway", targets, told)) as gateway:
-            office.urls = urls_of(gateway, *servers.values())
-            yield office, servers, gateway, targets
+    directory = tmp_path_factory.mktemp("secure")
+    setup = SecuritySetup(directory)
+    with three_node_cluster(directory, extra_args=["--config", str(setup.directory / "node.toml")]) as servers:
+        targets = [f"localhost:{server.ports['grpc']}" for server in servers.values()]
+        arguments = ["--config", str(setup.directory / "gateway.toml")]
+        with running(GatewayServer(directory / "gateway", targets, arguments)) as gateway:
+            setup.urls = https_urls(gateway, *servers.values())
+            yield setup, servers, gateway, targets
 
 
-def urls_of(*servers: Server) -> list[str]:
-    return [f"https://{LOOPBACK}:{each.ports['http']}" for each in servers]
+def https_urls(*servers: Server) -> list[str]:
+    return [f"https://{LOOPBACK}:{server.ports['http']}" for server in servers]
 
 
 @pytest.mark.parametrize("change", ["rotate_certificate", "rotate_signing_key", "rotate_issuer_key"])
-def test_what_is_replaced_under_load_fails_no_request(deployment: Deployment, change: str) -> None:
-    office, servers, gateway, targets = deployment
-    load = Load(office, targets, urls_of(servers["n1"], gateway))
-    asyncio.run(load.run(getattr(office, change)))
+def test_rotation_under_load_fails_no_request(deployment: Deployment, change: str) -> None:
+    setup, servers, gateway, targets = deployment
+    load = Load(setup, targets, https_urls(servers["n1"], gateway))
+    asyncio.run(load.run(getattr(setup, change)))
 
 
-def test_a_changed_rule_holds_at_every_node_and_gateway(deployment: Deployment) -> None:
-    office, _, _, targets = deployment
-    before = office.rules.read_text()
+def test_rule_change_applies_on_every_node_and_gateway(deployment: Deployment) -> None:
+    setup, _, _, targets = deployment
+    before = setup.auth_file.read_text()
 
-    async def refused(target: str) -> None:
+    async def append_until_denied(target: str) -> None:
         """Append until permission is denied. Even without a producer, no append may have an unknown outcome."""
-        async with Client(target, token=office.login_token, tls=office.tls) as client:
+        async with Client(target, token=setup.mint_issuer_token, tls=setup.tls) as client:
             stream = client.stream("log", content_type="text/plain")
             await stream.append(b"x")
             allowed.release()
             await changed.wait()
-            async with asyncio.timeout(PATIENCE_S):
+            async with asyncio.timeout(TIMEOUT_S):
                 with contextlib.suppress(PermissionDeniedError):
                     while True:
                         await stream.append(b"x")
 
     async def main() -> None:
-        everywhere = [*targets, *office.urls]
-        async with asyncio.TaskGroup() as all_of_them:
-            for each in everywhere:
-                all_of_them.create_task(refused(each))
-            for _ in everywhere:
+        endpoints = [*targets, *setup.urls]
+        async with asyncio.TaskGroup() as tasks:
+            for target in endpoints:
+                tasks.create_task(append_until_denied(target))
+            for _ in endpoints:
                 await allowed.acquire()
-            office.rules.write_text(before.replace('"all:log"', '"read:log"'))
+            setup.auth_file.write_text(before.replace('"all:log"', '"read:log"'))
             changed.set()
 
     changed, allowed = asyncio.Event(), asyncio.Semaphore(0)
     try:
         asyncio.run(main())
     finally:
-        office.rules.write_text(before)
+        setup.auth_file.write_text(before)
 
 
-def test_the_command(deployment: Deployment) -> None:
-    office, _, _, targets = deployment
-    told = {
+def test_cli_works_with_tls_and_token(deployment: Deployment) -> None:
+    setup, _, _, targets = deployment
+    env = {
         "DURABLE_STREAMS_TARGET": ",".join(targets),
-        "DURABLE_STREAMS_CA": office.tls.ca,
-        "DURABLE_STREAMS_TOKEN": tokens.mint(office.signing_keys[0], allow=["all:*", "admin"]),
+        "DURABLE_STREAMS_CA": setup.tls.ca,
+        "DURABLE_STREAMS_TOKEN": tokens.mint(setup.signing_keys[0], allow=["all:*", "admin"]),
     }
 
-    def run(*words: str) -> str:
-        command = [sys.executable, "-m", "durable_streams_client.cli", *words]
-        return subprocess.run(
-            command, env=clean_environment() | told, capture_output=True, text=True, check=True
-        ).stdout
+    def run(*arguments: str) -> str:
+        command = [sys.executable, "-m", "durable_streams_client.cli", *arguments]
+        return subprocess.run(command, env=clean_environment() | env, capture_output=True, text=True, check=True).stdout
 
     assert "3 of 3 members reachable" in run("admin", "status")
     run("append", "typed", "--create", "hello")
@@ -235,11 +233,11 @@ def test_the_command(deployment: Deployment) -> None:
     assert "n1" in run("admin", "transfer", "n1")
 
 
-def test_the_official_suite_with_a_token_that_allows_all(tmp_path: Path) -> None:
-    office = Office(tmp_path)
-    token = tokens.mint(office.signing_keys[0], allow=["all:*"])
-    guarded = running_server("--auth-file", str(office.rules), **runner.SETTINGS)
-    with guarded as server, spread([server.url], f"authorization: Bearer {token}") as proxy:
+def test_conformance_suite_passes_with_auth(tmp_path: Path) -> None:
+    setup = SecuritySetup(tmp_path)
+    token = tokens.mint(setup.signing_keys[0], allow=["all:*"])
+    secured_server = running_server("--auth-file", str(setup.auth_file), **runner.SETTINGS)
+    with secured_server as server, running_load_balancer([server.url], f"authorization: Bearer {token}") as proxy:
         outcome = runner.run(proxy.url)
     print(outcome)
     assert outcome.green, outcome.problems

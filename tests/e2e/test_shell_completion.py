@@ -12,24 +12,24 @@ from durable_streams_client.cli.completion import generate_script
 pytestmark = pytest.mark.nightly(part="docs")
 
 
-def written(folder: Path, shell: str) -> str:
+def write_script(directory: Path, shell: str) -> str:
     """Write the completion script and return its path.
 
     Fail if the shell is missing, because a skip would hide that the test never runs.
     """
     assert shutil.which(shell), f"needs {shell}: apt-get install -y {shell}"
-    file = folder / f"completion.{shell}"
+    file = directory / f"completion.{shell}"
     file.write_text(generate_script(main.build_parser(), shell), encoding="utf-8")
     return str(file)
 
 
 def test_zsh_registers_both_program_names(tmp_path: Path) -> None:
-    file = Path(written(tmp_path, "zsh"))
+    file = Path(write_script(tmp_path, "zsh"))
     subprocess.run(["zsh", "-f", "-n", file], check=True)
     file.rename(tmp_path / "_durable-streams")
     commands = f"fpath=({tmp_path} $fpath); autoload compinit; compinit -u -D; print -l ${{(k)_comps[(I)durable-*]}}"
-    done = subprocess.run(["zsh", "-f", "-c", commands], capture_output=True, text=True, check=True)
-    assert sorted(done.stdout.split()) == ["durable-streams", "durable-streams-cluster"]
+    result = subprocess.run(["zsh", "-f", "-c", commands], capture_output=True, text=True, check=True)
+    assert sorted(result.stdout.split()) == ["durable-streams", "durable-streams-cluster"]
 
 
 @pytest.mark.parametrize(
@@ -43,8 +43,8 @@ def test_zsh_registers_both_program_names(tmp_path: Path) -> None:
         ("durable-streams gateway --wor", ["--workers"]),
     ],
 )
-def test_fish_offers(tmp_path: Path, line: str, expected: list[str]) -> None:
-    command = ["fish", "--no-config", "-c", f"source {written(tmp_path, 'fish')}; complete -C '{line}'"]
-    done = subprocess.run(command, capture_output=True, text=True, check=True)
-    assert done.stderr == ""
-    assert sorted(row.partition("\t")[0] for row in done.stdout.splitlines()) == expected
+def test_fish_completions(tmp_path: Path, line: str, expected: list[str]) -> None:
+    command = ["fish", "--no-config", "-c", f"source {write_script(tmp_path, 'fish')}; complete -C '{line}'"]
+    result = subprocess.run(command, capture_output=True, text=True, check=True)
+    assert result.stderr == ""
+    assert sorted(row.partition("\t")[0] for row in result.stdout.splitlines()) == expected

@@ -26,10 +26,10 @@ from pycrdt import Array, Doc, Map, Text
 
 from durable_streams_client._internal.lib0 import frame, split
 from durable_streams_client.yjs import YjsDocument, YjsProvider
-from tests.client.yjs.writers import Writer, seen
-from tests.cluster.features.yjs.harness import Merging
+from tests.client.yjs.writers import Writer, contents
+from tests.cluster.features.yjs.harness import CompactingServer
 from tests.e2e import chromium
-from tests.e2e.three_nodes import NAMES, start, three
+from tests.e2e.three_nodes import NODE_NAMES, start_servers, three_node_cluster
 from tests.support import npm
 from tests.support.gateway_process import GatewayServer
 from tests.support.server_process import LOOPBACK, Server, running
@@ -38,16 +38,16 @@ pytestmark = pytest.mark.nightly(part="browser")
 
 SEEDS = range(1, 1 + int(os.environ.get("YJS_SEEDS", "1")))
 SECONDS = float(os.environ.get("YJS_SECONDS", "15"))
-MERGES = int(os.environ.get("YJS_MERGES", "50"))
-PEOPLE = 10
-WRITERS, LONG = 8, 5_000
+COMPACTIONS = int(os.environ.get("YJS_MERGES", "50"))
+EDITORS = 10
+WRITERS, DOCUMENT_LENGTH = 8, 5_000
 """The number of concurrent writers in the crash test, and the length in characters that each document reaches."""
-CALM_S = 3.0
+KILL_INTERVAL_S = 3.0
 """Delay between restarting one node and killing the next."""
 SCRIPT = Path(__file__).parent / "yjs_editors.mjs"
-LIMIT_S = 300.0
+TIMEOUT_S = 300.0
 """Time allowed for convergence after the editing period."""
-People = Callable[[dict[str, Any]], dict[str, Any]]
+RunEditors = Callable[[dict[str, Any]], dict[str, Any]]
 """A function that runs ``yjs_editors.mjs`` with the given options and returns its result."""
 
 
@@ -58,41 +58,41 @@ class Agent:
         self.name, self.url = name, gateway.url
         self.written = list[str]()
 
-    async def work(self, doc: str) -> None:
-        random, mine = Random(self.name), Doc[Any]()
-        words = mine.get("words", type=Array)
-        async with YjsProvider(mine, f"{self.url}/v1/yjs/test", doc) as provider:
-            end = asyncio.get_running_loop().time() + SECONDS
-            while asyncio.get_running_loop().time() < end:
+    async def edit(self, doc: str) -> None:
+        random, ydoc = Random(self.name), Doc[Any]()
+        words = ydoc.get("words", type=Array)
+        async with YjsProvider(ydoc, f"{self.url}/v1/yjs/test", doc) as provider:
+            deadline = asyncio.get_running_loop().time() + SECONDS
+            while asyncio.get_running_loop().time() < deadline:
                 self.written.append(f"{self.name}.{len(self.written)}")
                 words.append(self.written[-1])
                 await asyncio.sleep(random.uniform(0.01, 0.1))
-            mine.get("finished", type=Map)[self.name] = True
-            await provider.synced()
+            ydoc.get("finished", type=Map)[self.name] = True
+            await provider.wait_synced()
 
 
 @contextlib.contextmanager
-def dying(servers: dict[str, Server], seed: int) -> Iterator[list[str]]:
+def killing_nodes(servers: dict[str, Server], seed: int) -> Iterator[list[str]]:
     """Keep killing and restarting random nodes, and yield the list of killed nodes."""
-    random, over, killed = Random(seed), threading.Event(), list[str]()
+    random, stopped, killed = Random(seed), threading.Event(), list[str]()
 
     def run() -> None:
-        while not over.wait(CALM_S):
-            name = random.choice(NAMES)
+        while not stopped.wait(KILL_INTERVAL_S):
+            name = random.choice(NODE_NAMES)
             killed.append(name)
             servers[name].kill()
-            start(servers[name])
+            start_servers(servers[name])
 
     thread = threading.Thread(target=run)
     thread.start()
     try:
         yield killed
     finally:
-        over.set()
+        stopped.set()
         thread.join()
 
 
-async def away(gateway: Server) -> None:
+async def interrupt_gateway(gateway: Server) -> None:
     """Stop the gateway for the middle third of the run."""
     await asyncio.sleep(SECONDS / 3)
     await asyncio.to_thread(gateway.stop)
@@ -100,102 +100,111 @@ async def away(gateway: Server) -> None:
     await asyncio.to_thread(gateway.start)
 
 
-async def play(people: People, gateways: list[GatewayServer], seed: int, doc: str) -> int:
+async def run_scenario(run_editors: RunEditors, gateways: list[GatewayServer], seed: int, doc: str) -> int:
     """Run the editors and agents concurrently, assert that they converge, and return the number of words."""
     agents = [Agent(name, gateway) for name, gateway in zip(("Ada", "Grace"), gateways, strict=True)]
-    told = {"doc": doc, "editorCount": PEOPLE, "agentCount": len(agents), "seconds": SECONDS, "seed": seed}
+    options = {"doc": doc, "editorCount": EDITORS, "agentCount": len(agents), "seconds": SECONDS, "seed": seed}
     result, *_ = await asyncio.gather(
-        asyncio.to_thread(people, told), *(agent.work(doc) for agent in agents), away(gateways[1])
+        asyncio.to_thread(run_editors, options), *(agent.edit(doc) for agent in agents), interrupt_gateway(gateways[1])
     )
-    lacking = [sorted(set(result["written"]) - set(json.loads(view)[1]))[:9] for view in result["views"]]
-    assert len(result["views"]) == 1, f"views diverged; first missing words: {lacking}; {result['errors'][:9]}"
+    missing = [sorted(set(result["written"]) - set(json.loads(view)[1]))[:9] for view in result["views"]]
+    assert len(result["views"]) == 1, f"views diverged; first missing words: {missing}; {result['errors'][:9]}"
     text, words, last = json.loads(result["views"][0])
     written = [*result["written"], *(word for agent in agents for word in agent.written)]
     assert sorted(words) == sorted(written), result["errors"][:9]
     async with YjsDocument(f"{gateways[0].url}/v1/yjs/test", doc) as document:
-        found = await document.read()
-    assert (str(found.get("text", type=Text)), list(found.get("words", type=Array))) == (text, words)
-    assert found.get("last", type=Map).to_py() == dict(last)
+        stored_doc = await document.read()
+    assert (str(stored_doc.get("text", type=Text)), list(stored_doc.get("words", type=Array))) == (text, words)
+    assert stored_doc.get("last", type=Map).to_py() == dict(last)
     return len(words)
 
 
 @contextlib.contextmanager
-def cluster(folder: Path, *more: str) -> Iterator[tuple[dict[str, Server], list[GatewayServer]]]:
+def yjs_cluster(directory: Path, *gateway_args: str) -> Iterator[tuple[dict[str, Server], list[GatewayServer]]]:
     """Start three nodes with a low compaction threshold, and two gateways.
 
     The gateways are needed because the official client fails permanently if a killed node truncates a response.
     """
-    with three(folder, {name: Merging(folder / name) for name in NAMES}) as servers, contextlib.ExitStack() as stack:
-        targets = [f"{LOOPBACK}:{each.ports['grpc']}" for each in servers.values()]
-        gateways = [GatewayServer(folder / name, targets, more) for name in ("gateway", "other gateway")]
+    with (
+        three_node_cluster(directory, {name: CompactingServer(directory / name) for name in NODE_NAMES}) as servers,
+        contextlib.ExitStack() as stack,
+    ):
+        targets = [f"{LOOPBACK}:{server.ports['grpc']}" for server in servers.values()]
+        gateways = [GatewayServer(directory / name, targets, gateway_args) for name in ("gateway", "other gateway")]
         for gateway in gateways:
             stack.enter_context(running(gateway))
         yield servers, gateways
 
 
-def play_all(people: People, servers: dict[str, Server], gateways: list[GatewayServer], where: str) -> None:
+def run_all_seeds(
+    run_editors: RunEditors, servers: dict[str, Server], gateways: list[GatewayServer], runtime: str
+) -> None:
     """Run each seed on its own document."""
     for seed in SEEDS:
-        with dying(servers, seed) as killed:
-            words = asyncio.run(play(people, gateways, seed, f"{where}-{seed}"))
-        merges = sum(each.process.errors.count("compacted document") for each in servers.values() if each.process)
-        print(f"{where}, seed {seed}: {words} words from 12 clients; killed: {' '.join(killed)}; compactions: {merges}")
+        with killing_nodes(servers, seed) as killed:
+            words = asyncio.run(run_scenario(run_editors, gateways, seed, f"{runtime}-{seed}"))
+        compactions = sum(
+            server.process.stderr.count("compacted document") for server in servers.values() if server.process
+        )
+        print(
+            f"{runtime}, seed {seed}: {words} words from 12 clients; killed: {' '.join(killed)}; compactions: {compactions}"
+        )
 
 
-def test_in_node(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
-    with cluster(tmp_path) as (servers, gateways), capsys.disabled():
+def test_editors_converge_in_nodejs(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+    with yjs_cluster(tmp_path) as (servers, gateways), capsys.disabled():
         urls = [f"{gateways[0].url}/v1/yjs/test"]
 
-        def people(told: dict[str, Any]) -> dict[str, Any]:
-            said = npm.run_script(SCRIPT, [json.dumps(told | {"urls": urls})], SECONDS + LIMIT_S)
-            result: dict[str, Any] = json.loads(said.splitlines()[-1])
+        def run_editors(options: dict[str, Any]) -> dict[str, Any]:
+            output = npm.run_script(SCRIPT, [json.dumps(options | {"urls": urls})], SECONDS + TIMEOUT_S)
+            result: dict[str, Any] = json.loads(output.splitlines()[-1])
             return result
 
-        play_all(people, servers, gateways, "node")
+        run_all_seeds(run_editors, servers, gateways, "node")
 
 
-def test_in_a_browser(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_editors_converge_in_browser(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     reports: chromium.Reports = queue.SimpleQueue()
     # A browser opens at most six connections per host, and each editor uses two. On disconnect, the official client may
     # leak another one, which blocks further requests until the server closes it.
-    brief = cluster(tmp_path, "--sse-lifetime", "5s")
-    with brief as (servers, gateways), chromium.pages(reports) as pages, capsys.disabled():
+    short_sse_cluster = yjs_cluster(tmp_path, "--sse-lifetime", "5s")
+    with short_sse_cluster as (servers, gateways), chromium.serve_pages(reports) as origin, capsys.disabled():
         urls = [f"http://*.editors.test:{gateways[0].ports['http']}/v1/yjs/test"]
 
-        def people(told: dict[str, Any]) -> dict[str, Any]:
-            page = f"{pages}/yjs.html#{quote(json.dumps(told | {'urls': urls}))}"
-            with chromium.browser(page, tmp_path, f"--host-resolver-rules=MAP *.editors.test {LOOPBACK}"):
-                return reports.get(timeout=SECONDS + LIMIT_S)
+        def run_editors(options: dict[str, Any]) -> dict[str, Any]:
+            page = f"{origin}/yjs.html#{quote(json.dumps(options | {'urls': urls}))}"
+            with chromium.launch_browser(page, tmp_path, f"--host-resolver-rules=MAP *.editors.test {LOOPBACK}"):
+                return reports.get(timeout=SECONDS + TIMEOUT_S)
 
-        play_all(people, servers, gateways, "browser")
+        run_all_seeds(run_editors, servers, gateways, "browser")
 
 
-def test_killed_while_it_merges(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_crash_during_compaction_loses_no_updates(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     """Acknowledged updates survive when the node is killed repeatedly during compactions.
 
     The documents are short because the amount of new data that triggers a compaction grows with the document's size.
     """
-    random, over, server = Random(1), threading.Event(), Merging(tmp_path)
+    random, stopped, server = Random(1), threading.Event(), CompactingServer(tmp_path)
     written: dict[str, Writer] = {}
 
     def write(number: int) -> None:
-        while not over.is_set():
-            write_one(str(number))
+        while not stopped.is_set():
+            write_document(str(number))
             number += WRITERS
 
-    def write_one(name: str) -> None:
-        updates, mine, url = list[bytes](), Random(name), f"{server.url}/v1/yjs/test/docs/{name}"
+    def write_document(name: str) -> None:
+        updates, rng, url = list[bytes](), Random(name), f"{server.url}/v1/yjs/test/docs/{name}"
         writer = written[name] = Writer(int(name), updates)
         with httpx.Client(timeout=5) as client:
-            while not over.is_set() and len(str(writer.text)) < LONG:
-                writer.text.insert(mine.randrange(len(str(writer.text)) + 1), "".join(mine.choices("abcdef", k=100)))
-                if mine.random() < 0.3 and len(str(writer.text)) > 150:
+            while not stopped.is_set() and len(str(writer.text)) < DOCUMENT_LENGTH:
+                writer.text.insert(rng.randrange(len(str(writer.text)) + 1), "".join(rng.choices("abcdef", k=100)))
+                if rng.random() < 0.3 and len(str(writer.text)) > 150:
                     del writer.text[50:150]
                 body, updates[:] = b"".join(map(frame, updates)), []
-                while not stored(client, url, body):
+                while not try_append(client, url, body):
                     time.sleep(0.02)  # Back off while the server is down or starting.
 
-    def merges() -> int:
+    def count_compactions() -> int:
         return (tmp_path / "stderr.log").read_text(errors="replace").count("compacted document")
 
     server.start()
@@ -204,30 +213,30 @@ def test_killed_while_it_merges(tmp_path: Path, capsys: pytest.CaptureFixture[st
     try:
         for thread in threads:
             thread.start()
-        while merges() < MERGES and all(thread.is_alive() for thread in threads):
+        while count_compactions() < COMPACTIONS and all(thread.is_alive() for thread in threads):
             time.sleep(random.uniform(0.2, 3.0))  # Kill the server at a random time.
             server.kill()
             server.start()
             killed += 1
     finally:
-        over.set()
+        stopped.set()
         for thread in threads:
             thread.join()
     for name, writer in written.items():
         reader = Writer(0, [])
-        reader.hear(split(httpx.get(f"{server.url}/v1/yjs/test/docs/{name}?offset=-1").content))
-        assert seen(reader.doc) == seen(writer.doc)
+        reader.apply(split(httpx.get(f"{server.url}/v1/yjs/test/docs/{name}?offset=-1").content))
+        assert contents(reader.doc) == contents(writer.doc)
     assert server.stop() == 0
     with capsys.disabled():
-        print(f"\n{merges()} compactions, killed {killed} times")
+        print(f"\n{count_compactions()} compactions, killed {killed} times")
 
 
-def stored(client: httpx.Client, url: str, body: bytes) -> bool:
+def try_append(client: httpx.Client, url: str, body: bytes) -> bool:
     """Send an update and return whether it was acknowledged. Create the document if it does not exist."""
     try:
-        answer = client.post(url, content=body)
-        if answer.status_code == 404:
+        response = client.post(url, content=body)
+        if response.status_code == 404:
             client.put(url)
     except httpx.TransportError:
         return False
-    return answer.status_code == 204
+    return response.status_code == 204

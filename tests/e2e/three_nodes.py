@@ -8,26 +8,26 @@ import httpx
 
 from tests.support.server_process import LOOPBACK, Server
 
-NAMES = ("n1", "n2", "n3")
+NODE_NAMES = ("n1", "n2", "n3")
 
 
 @contextlib.contextmanager
-def three(
-    folder: Path, special: Mapping[str, Server] | None = None, more: Sequence[str] = ()
+def three_node_cluster(
+    directory: Path, overrides: Mapping[str, Server] | None = None, extra_args: Sequence[str] = ()
 ) -> Iterator[dict[str, Server]]:
     """Start three nodes, yield them by name once they are ready, and kill them on exit.
 
     Args:
-        folder: The parent of the nodes' directories.
-        special: Servers to use instead of the default ones, by name.
-        more: Additional command-line arguments for every node.
+        directory: The parent of the nodes' directories.
+        overrides: Servers to use instead of the default ones, by name.
+        extra_args: Additional command-line arguments for every node.
     """
-    servers = {name: (special or {}).get(name) or Server(folder / name) for name in NAMES}
+    servers = {name: (overrides or {}).get(name) or Server(directory / name) for name in NODE_NAMES}
     members = ",".join(f"{name}={LOOPBACK}:{server.ports['peer']}" for name, server in servers.items())
     for name, server in servers.items():
-        server.arguments = ["--node", name, "--initial-cluster", members, *more]
+        server.arguments = ["--node", name, "--initial-cluster", members, *extra_args]
     try:
-        start(*servers.values())
+        start_servers(*servers.values())
         yield servers
     finally:
         for server in servers.values():
@@ -35,7 +35,7 @@ def three(
                 server.kill()
 
 
-def start(*servers: Server) -> None:
+def start_servers(*servers: Server) -> None:
     for server in servers:
         server.launch()
     for server in servers:
@@ -43,7 +43,7 @@ def start(*servers: Server) -> None:
         server.process.wait_ready()
 
 
-def readiness(server: Server) -> str:
+def get_readiness(server: Server) -> str:
     with contextlib.suppress(httpx.TransportError):
         return httpx.get(f"{server.ops_url}/readyz?verbose").text
     return ""

@@ -8,21 +8,21 @@ T = TypeVar("T")
 _BOUNDARIES = (0, 1, 2, 2**7, 2**8 - 1, 2**16, 2**31, 2**32 - 1, 2**53 - 1, 2**63 - 1, 2**63, 2**64 - 1)
 
 
-class Draw:
+class DataProvider:
     """A sequential reader of fuzzer input. Once the input is exhausted, it returns zeros and empty values."""
 
     def __init__(self, data: bytes) -> None:
         self.data = data
-        self.at = 0
+        self.position = 0
 
     def byte(self) -> int:
-        self.at += 1
-        return self.data[self.at - 1] if self.at <= len(self.data) else 0
+        self.position += 1
+        return self.data[self.position - 1] if self.position <= len(self.data) else 0
 
-    def flag(self) -> bool:
+    def boolean(self) -> bool:
         return bool(self.byte() & 1)
 
-    def pick(self, options: Sequence[T]) -> T:
+    def choice(self, options: Sequence[T]) -> T:
         return options[self.byte() % len(options)]
 
     def integer(self, maximum: int = 2**64 - 1) -> int:
@@ -39,9 +39,9 @@ class Draw:
         return max(number, 0) % (maximum + 1)
 
     def take(self, size: int) -> bytes:
-        piece = self.data[self.at : self.at + size]
-        self.at += size
-        return piece
+        chunk = self.data[self.position : self.position + size]
+        self.position += size
+        return chunk
 
     def chunk(self) -> bytes:
         """Return a length-prefixed byte string of at most 255 bytes."""
@@ -50,11 +50,11 @@ class Draw:
     def text(self) -> str:
         return self.chunk().decode(errors="replace")
 
-    def rest(self) -> bytes:
-        return self.take(max(0, len(self.data) - self.at))
+    def remaining(self) -> bytes:
+        return self.take(max(0, len(self.data) - self.position))
 
-    def maybe(self, draw: Callable[[], T]) -> T | None:
-        return draw() if self.flag() else None
+    def optional(self, draw: Callable[[], T]) -> T | None:
+        return draw() if self.boolean() else None
 
-    def several(self, draw: Callable[[], T], most: int = 4) -> list[T]:
-        return [draw() for _ in range(self.byte() % (most + 1))]
+    def list_of(self, draw: Callable[[], T], max_size: int = 4) -> list[T]:
+        return [draw() for _ in range(self.byte() % (max_size + 1))]

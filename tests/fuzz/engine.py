@@ -20,7 +20,7 @@ class Target:
         tokens: Dictionary entries, which random mutation is unlikely to produce.
         max_len: The maximum input size in bytes.
         weight: The target's share of a campaign, relative to the weights of the other targets.
-        quick: The number of mutated inputs that ``test_targets`` runs.
+        test_inputs: The number of mutated inputs that ``test_targets`` runs.
     """
 
     name: str
@@ -29,21 +29,21 @@ class Target:
     tokens: tuple[bytes, ...] = ()
     max_len: int = 1024
     weight: int = 10
-    quick: int = 3000
+    test_inputs: int = 3000
 
     def corpus(self) -> list[bytes]:
         """Return the seeds and the inputs that earlier campaigns saved."""
         path = CORPUS / f"{self.name}.txt"
         lines = path.read_text("ascii").splitlines() if path.exists() else []
-        return [*self.seeds, *map(unescaped, lines)]
+        return [*self.seeds, *map(unescape, lines)]
 
 
-def escaped(data: bytes) -> str:
+def escape(data: bytes) -> str:
     """Encode bytes as one line of ASCII, with the escapes of a bytes literal."""
     return repr(data)[2:-1]
 
 
-def unescaped(line: str) -> bytes:
+def unescape(line: str) -> bytes:
     return line.encode("ascii").decode("unicode_escape").encode("latin-1")
 
 
@@ -56,39 +56,39 @@ def mutations(target: Target, seed: int) -> Iterator[bytes]:
     while True:
         data = bytearray(rng.choice(corpus))
         for _ in range(rng.choice((1, 1, 2, 2, 3, 5, 8))):
-            data = _mutated(data, rng, corpus, target.tokens)
+            data = _mutate(data, rng, corpus, target.tokens)
         yield bytes(data[: target.max_len])
 
 
-def _mutated(data: bytearray, rng: random.Random, corpus: list[bytes], tokens: tuple[bytes, ...]) -> bytearray:
-    at = rng.randrange(len(data) + 1)
-    end = min(len(data), at + rng.choice((1, 1, 2, 4, 8, 32)))
+def _mutate(data: bytearray, rng: random.Random, corpus: list[bytes], tokens: tuple[bytes, ...]) -> bytearray:
+    start = rng.randrange(len(data) + 1)
+    end = min(len(data), start + rng.choice((1, 1, 2, 4, 8, 32)))
     match rng.randrange(10):
-        case 0 if at < len(data):
-            data[at] ^= 1 << rng.randrange(8)
-        case 1 if at < len(data):
-            data[at] = rng.choice((0, 1, 0x7F, 0x80, 0xFF, rng.randrange(256)))
+        case 0 if start < len(data):
+            data[start] ^= 1 << rng.randrange(8)
+        case 1 if start < len(data):
+            data[start] = rng.choice((0, 1, 0x7F, 0x80, 0xFF, rng.randrange(256)))
         case 2:
-            data[at:at] = bytes(rng.choices(range(256), k=rng.choice((1, 2, 4))))
+            data[start:start] = bytes(rng.choices(range(256), k=rng.choice((1, 2, 4))))
         case 3:
-            del data[at:end]
+            del data[start:end]
         case 4:
-            data[at:at] = data[at:end] * rng.choice((1, 2, 40))
+            data[start:start] = data[start:end] * rng.choice((1, 2, 40))
         case 5:
             other = rng.choice(corpus)
             cut = rng.randrange(len(other) + 1)
-            data[at:] = other[cut:]
+            data[start:] = other[cut:]
         case 6:
-            del data[at:]
+            del data[start:]
         case 7:
-            data[at:end] = rng.choice(tokens or (b"0",))
+            data[start:end] = rng.choice(tokens or (b"0",))
         case _:
-            data[at:at] = rng.choice(tokens or (b"\xff",))
+            data[start:start] = rng.choice(tokens or (b"\xff",))
     return data
 
 
-def regression_test(target: Target, data: bytes, error: str) -> str:
+def format_regression_test(target: Target, data: bytes, error: str) -> str:
     """Return the source of a test that reproduces a failing input."""
     name = hashlib.sha256(data).hexdigest()[:8]
-    shown = "".join(f"    # {line}\n" for line in error.strip().splitlines()[-3:])
-    return f"def test_{target.name}_{name}() -> None:\n{shown}    TARGETS[{target.name!r}].check({data!r})\n"
+    comment = "".join(f"    # {line}\n" for line in error.strip().splitlines()[-3:])
+    return f"def test_{target.name}_{name}() -> None:\n{comment}    TARGETS[{target.name!r}].check({data!r})\n"

@@ -10,40 +10,40 @@ from typing import Any, cast
 from zlib import crc32
 
 from durable_streams_cluster.common.errors import CorruptData, StorageError
-from durable_streams_cluster.storage.data_dir import FORMATS, DataDir
+from durable_streams_cluster.storage.data_dir import SUPPORTED_FORMATS, DataDir
 from durable_streams_cluster.storage.identity import IdentityFile
 from durable_streams_cluster.storage.rocksdb import wal_recovery
 from durable_streams_cluster.storage.rocksdb.wal_recovery import (
     SEQ_WINDOW,
-    DurableTurn,
-    check_turns,
-    find_pitfall,
-    turn_key,
+    SyncedBatchFile,
+    check_seq_keys,
+    find_unsafe_record,
+    seq_key,
 )
-from tests.fuzz.assertions import told
-from tests.fuzz.data_provider import Draw
+from tests.fuzz.assertions import assert_error_message
+from tests.fuzz.data_provider import DataProvider
 
-SLOT = 4096
-BLOCK = 32 * 1024
+SLOT_BYTES = 4096
+BLOCK_BYTES = 32 * 1024
 
 
 @cache
-def folder() -> Path:
+def temp_dir() -> Path:
     """Return a temporary directory that all inputs share. It is removed when the process exits."""
-    made = tempfile.mkdtemp(prefix="fuzz-")
-    atexit.register(shutil.rmtree, made, ignore_errors=True)
-    return Path(made)
+    path = tempfile.mkdtemp(prefix="fuzz-")
+    atexit.register(shutil.rmtree, path, ignore_errors=True)
+    return Path(path)
 
 
-def put(name: str, content: bytes) -> Path:
+def write_file(name: str, content: bytes) -> Path:
     """Write a new file. Replace it instead of truncating it, because some file systems fsync after a truncation."""
-    path = folder() / name
+    path = temp_dir() / name
     path.unlink(missing_ok=True)
     path.write_bytes(content)
     return path
 
 
-class InMemory:
+class FakePath:
     """A fake ``Path`` that supports only opening for reading."""
 
     def __init__(self, content: bytes) -> None:
@@ -56,44 +56,44 @@ class InMemory:
 
 def check_wal(data: bytes) -> None:
     """Check that the scanner finds the first unsupported record type, or the first zeros that precede a record."""
-    content = log_file(Draw(data))
-    for each in (content, data):
-        found = find_pitfall(cast("Any", InMemory(each)))
-        headers = list(walk(each))
-        endless = [at for at, kind in headers if kind in {5, 6, 7, 8, 11, 131}]
-        last = max((at for at, kind in headers if kind is not None), default=0)
-        holes = [at for at, kind in headers if kind is None and at < last]
-        assert found == min(endless + holes, default=None)
+    content = draw_wal(DataProvider(data))
+    for wal in (content, data):
+        actual = find_unsafe_record(cast("Any", FakePath(wal)))
+        headers = list(iter_headers(wal))
+        unsupported = [offset for offset, kind in headers if kind in {5, 6, 7, 8, 11, 131}]
+        last = max((offset for offset, kind in headers if kind is not None), default=0)
+        holes = [offset for offset, kind in headers if kind is None and offset < last]
+        assert actual == min(unsupported + holes, default=None)
 
 
-def log_file(draw: Draw) -> bytes:
+def draw_wal(provider: DataProvider) -> bytes:
     """Build a write-ahead log of up to about four blocks, with arbitrary record types and lengths."""
-    made = bytearray()
-    while draw.at < len(draw.data) and len(made) < 4 * BLOCK:
-        checksum, length, kind = draw.take(4), draw.integer(BLOCK), draw.byte()
-        made += checksum.ljust(4, b"\0") + length.to_bytes(2, "little") + bytes([kind % 16 if kind < 250 else 131])
-        made += draw.chunk().ljust(min(length, BLOCK), b"\0")[:length]
-        if draw.flag():
-            made += bytes(draw.integer(BLOCK))
-    return bytes(made)
+    content = bytearray()
+    while provider.position < len(provider.data) and len(content) < 4 * BLOCK_BYTES:
+        checksum, length, kind = provider.take(4), provider.integer(BLOCK_BYTES), provider.byte()
+        content += checksum.ljust(4, b"\0") + length.to_bytes(2, "little") + bytes([kind % 16 if kind < 250 else 131])
+        content += provider.chunk().ljust(min(length, BLOCK_BYTES), b"\0")[:length]
+        if provider.boolean():
+            content += bytes(provider.integer(BLOCK_BYTES))
+    return bytes(content)
 
 
-def walk(content: bytes) -> Any:
+def iter_headers(content: bytes) -> Any:
     """Yield the offset and type of every record header.
 
     A zero header (type ``None``) ends its block. The last 6 bytes of a block are too short to hold a header.
     """
-    for start in range(0, len(content), BLOCK):
-        rest = content[start : start + BLOCK]
-        at = start
+    for start in range(0, len(content), BLOCK_BYTES):
+        rest = content[start : start + BLOCK_BYTES]
+        offset = start
         while len(rest) >= 7:
             length, kind = int.from_bytes(rest[4:6], "little"), rest[6]
             if (length, kind) == (0, 0):
-                yield at, None
+                yield offset, None
                 break
-            yield at, kind
+            yield offset, kind
             rest = rest[7 + length :]
-            at += 7 + length
+            offset += 7 + length
 
 
 def check_synced_batch(data: bytes) -> None:
@@ -101,65 +101,67 @@ def check_synced_batch(data: bytes) -> None:
 
     A single bit flip must invalidate only one of the two records.
     """
-    draw = Draw(data)
-    one, two, bit = draw.integer(), draw.integer(), draw.integer(2 * 20 * 8 - 1)
-    records = [wal_recovery._pack(one), wal_recovery._pack(two)]
-    assert opened(b"".join(record.ljust(SLOT, b"\0") for record in records)) == max(one, two)
-    damaged = bytearray(b"".join(records))
-    damaged[bit // 8] ^= 1 << bit % 8
-    assert opened(bytes(damaged[:20]).ljust(SLOT, b"\0") + damaged[20:]) == (two if bit < 160 else one)
-    noise = draw.rest()
-    turn = opened(noise)
-    assert turn is None or wal_recovery._pack(turn) in (noise[:20], noise[SLOT : SLOT + 20])
+    provider = DataProvider(data)
+    first, second, bit = provider.integer(), provider.integer(), provider.integer(2 * 20 * 8 - 1)
+    records = [wal_recovery._pack(first), wal_recovery._pack(second)]
+    assert read_synced_batch(b"".join(record.ljust(SLOT_BYTES, b"\0") for record in records)) == max(first, second)
+    corrupted = bytearray(b"".join(records))
+    corrupted[bit // 8] ^= 1 << bit % 8
+    assert read_synced_batch(bytes(corrupted[:20]).ljust(SLOT_BYTES, b"\0") + corrupted[20:]) == (
+        second if bit < 160 else first
+    )
+    noise = provider.remaining()
+    seq = read_synced_batch(noise)
+    assert seq is None or wal_recovery._pack(seq) in (noise[:20], noise[SLOT_BYTES : SLOT_BYTES + 20])
 
 
-def opened(content: bytes) -> int | None:
-    path = put("synced-batch", content)
+def read_synced_batch(content: bytes) -> int | None:
+    path = write_file("synced-batch", content)
     try:
-        record = DurableTurn.open(path, folder() / "db")
+        record = SyncedBatchFile.open(path, temp_dir() / "db")
     except CorruptData as error:
-        told(error, "Next step")
+        assert_error_message(error, "Next step")
         return None
     record.close()
-    return record.turn
+    return record.persisted_seq
 
 
 def check_sequence_keys(data: bytes) -> None:
     """Check that the keys are accepted only if they are exactly the last ``SEQ_WINDOW`` sequence numbers."""
-    draw = Draw(data)
-    if draw.flag():
-        newest = draw.integer(2**63)
-        turns = list(range(newest - SEQ_WINDOW + 1, newest + 1))
-        for _ in range(draw.byte() % 3):
-            turns[draw.byte() % len(turns)] += draw.byte() % 3
-        found = [turn_key(turn) for turn in sorted(turns)]
+    provider = DataProvider(data)
+    if provider.boolean():
+        newest = provider.integer(2**63)
+        seqs = list(range(newest - SEQ_WINDOW + 1, newest + 1))
+        for _ in range(provider.byte() % 3):
+            seqs[provider.byte() % len(seqs)] += provider.byte() % 3
+        seq_keys = [seq_key(seq) for seq in sorted(seqs)]
     else:
-        rest = draw.rest()
-        found = [rest[at : at + 8] for at in range(0, len(rest), 8)]
-    numbers = [int.from_bytes(key, "big") - SEQ_WINDOW for key in found]
-    lawful = bool(numbers) and numbers == list(range(numbers[-1] - SEQ_WINDOW + 1, numbers[-1] + 1))
+        rest = provider.remaining()
+        seq_keys = [rest[offset : offset + 8] for offset in range(0, len(rest), 8)]
+    numbers = [int.from_bytes(key, "big") - SEQ_WINDOW for key in seq_keys]
+    is_valid = bool(numbers) and numbers == list(range(numbers[-1] - SEQ_WINDOW + 1, numbers[-1] + 1))
     try:
-        turn = check_turns(found, Path("db"))
+        seq = check_seq_keys(seq_keys, Path("db"))
     except CorruptData as error:
-        told(error, "Next step")
-        assert not lawful
+        assert_error_message(error, "Next step")
+        assert not is_valid
     else:
-        assert lawful
-        assert turn == numbers[-1]
+        assert is_valid
+        assert seq == numbers[-1]
 
 
 def check_format(data: bytes) -> None:
     """Check that the ``format`` file is either supported or rejected with recovery advice, and is never modified."""
-    path = folder() / "data"
+    path = temp_dir() / "data"
     (path / "db").mkdir(parents=True, exist_ok=True)
-    put("data/format", data)
+    write_file("data/format", data)
     try:
         DataDir.open(path).close()
     except StorageError as error:
-        told(error, "Next step", most=2_000)
+        assert_error_message(error, "Next step", max_length=2_000)
     else:
         assert b"format" in data.replace(b"\0", b"") or b"\\u" in data
-        assert any(str(each).encode() in data for each in FORMATS)
+        assert any(str(version).encode() in data for version in SUPPORTED_FORMATS)
     assert (path / "format").read_bytes() == data
 
 
@@ -167,15 +169,18 @@ def check_identity(data: bytes) -> None:
     """Check that the ``identity`` file either round-trips, or is rejected and left unmodified."""
     text, _, rest = data.partition(b"\n")
     data = text + b"\n%08x\n" % crc32(text) if rest else data  # The fuzzer would never guess the checksum.
-    place = put("identity", data)
-    file = IdentityFile(place.parent)
+    path = write_file("identity", data)
+    file = IdentityFile(path.parent)
     try:
-        found = file.read()
+        identity = file.read()
     except StorageError as error:
-        told(error, "Next step", most=2_000)
-        assert place.read_bytes() == data
+        assert_error_message(error, "Next step", max_length=2_000)
+        assert path.read_bytes() == data
         return
-    assert found is not None
-    assert all(0 < each < 2**63 for each in (found.incarnation, *(member.incarnation for member in found.record)))
-    file.write(found)
-    assert file.read() == found
+    assert identity is not None
+    assert all(
+        0 < instance_id < 2**63
+        for instance_id in (identity.instance_id, *(member.instance_id for member in identity.founding_members))
+    )
+    file.write(identity)
+    assert file.read() == identity

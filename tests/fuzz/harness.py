@@ -13,7 +13,7 @@ from durable_streams_cluster.common.limits import Limits
 from durable_streams_cluster.http_server.connection import Connection
 from durable_streams_cluster.streams.commands import Append, Create, Fork
 from tests.support.http_stack import http_server
-from tests.support.virtual_time_node import JumpingLoop, StallingKv, _Jumping, started
+from tests.support.virtual_time_node import StallingKv, VirtualTimeLoop, _VirtualTimeSelector, start_node
 
 LIMITS = replace(
     Limits(),
@@ -33,7 +33,7 @@ LIMITS = replace(
 )
 
 
-class Wire(asyncio.Transport):
+class FakeTransport(asyncio.Transport):
     """The server's end of a fake socket, which records all writes.
 
     With ``stalls``, each write applies backpressure until the client reads.
@@ -43,7 +43,7 @@ class Wire(asyncio.Transport):
         super().__init__({"peername": ("10.0.0.1", 1234), "sockname": ("10.0.0.2", 80)})
         self.protocol = protocol
         self.sent = bytearray()
-        self.closing = self.ended = self.lost = False
+        self.closing = self.eof_written = self.lost = False
         self.paused = False
         self.stalls = stalls
         self.unsent = 0
@@ -52,7 +52,7 @@ class Wire(asyncio.Transport):
         """Ignore the limits: only ``stalls`` triggers backpressure."""
 
     def write(self, data: Any) -> None:
-        assert not self.ended, "write() after write_eof() raises on a real transport"
+        assert not self.eof_written, "write() after write_eof() raises on a real transport"
         if self.closing:
             return
         self.sent += data
@@ -60,14 +60,14 @@ class Wire(asyncio.Transport):
             self.unsent += len(data)
             self.protocol.pause_writing()
 
-    def take(self) -> None:
+    def client_read(self) -> None:
         """Simulate a read by the client, which empties the write buffer."""
         if self.unsent and not self.lost:
             self.unsent = 0
             self.protocol.resume_writing()
 
     def write_eof(self) -> None:
-        self.ended = True
+        self.eof_written = True
 
     def can_write_eof(self) -> bool:
         return True
@@ -88,30 +88,30 @@ class Wire(asyncio.Transport):
         # Like a real transport, report the lost connection on a later iteration of the event loop.
         if not self.closing:
             self.closing = True
-            asyncio.get_running_loop().call_soon(self.lose, None)
+            asyncio.get_running_loop().call_soon(self.disconnect, None)
 
     def abort(self) -> None:
         self.close()
 
-    def lose(self, error: Exception | None) -> None:
+    def disconnect(self, error: Exception | None) -> None:
         self.closing = True
         if not self.lost:
             self.lost = True
             self.protocol.connection_lost(error)
 
 
-class Errors(logging.Handler):
+class ErrorCollector(logging.Handler):
     """A log handler that collects errors. Any error that the server logs fails the input."""
 
     def __init__(self) -> None:
         super().__init__(logging.ERROR)
-        self.found: list[str] = []
+        self.messages: list[str] = []
 
     def emit(self, record: logging.LogRecord) -> None:
-        self.found.append(logging.Formatter().format(record))
+        self.messages.append(logging.Formatter().format(record))
 
 
-class _NoSelector(_Jumping):
+class _NullSelector(_VirtualTimeSelector):
     """A selector that only advances virtual time, because the fake socket has no file descriptor."""
 
     def select(self, timeout: float | None = None) -> list[tuple[selectors.SelectorKey, int]]:
@@ -120,12 +120,12 @@ class _NoSelector(_Jumping):
         return []
 
 
-class Loop(JumpingLoop):
+class NoIoLoop(VirtualTimeLoop):
     """A virtual-time event loop that makes no system calls."""
 
     def __init__(self) -> None:
-        self.jumping = _NoSelector()
-        asyncio.SelectorEventLoop.__init__(self, self.jumping)
+        self.virtual_selector = _NullSelector()
+        asyncio.SelectorEventLoop.__init__(self, self.virtual_selector)
 
 
 async def settle() -> None:
@@ -133,69 +133,73 @@ async def settle() -> None:
     await asyncio.sleep(1e-6)
 
 
-class Server:
+class Harness:
     """The state that all inputs share: the event loop, uvicorn's configuration, the error log and a template store."""
 
     def __init__(self) -> None:
-        self.loop = Loop()
+        self.loop = NoIoLoop()
         atexit.register(self.loop.close)
         self.app: Any = None
-        self.errors = Errors()
+        self.errors = ErrorCollector()
         for name in ("durable_streams_cluster", "uvicorn", "asyncio"):
             logging.getLogger(name).addHandler(self.errors)
         self.config = http_server(self._serve, "127.0.0.1", 0, LIMITS)._config
-        self.loop.set_exception_handler(lambda _, context: self.errors.found.append(str(context)))
-        self.kv = self.run(prepared)
+        self.loop.set_exception_handler(lambda _, context: self.errors.messages.append(str(context)))
+        self.kv = self.run(create_template_store)
 
     async def _serve(self, scope: Any, receive: Any, send: Any) -> None:
         await self.app(scope, receive, send)
 
     def run(self, main: Callable[[], Coroutine[Any, Any, Any]]) -> Any:
         """Run ``main`` from virtual time 0, and assert that it leaks no task or timer and logs no error."""
-        self.loop.jumping.now_s = 0.0
-        self.errors.found.clear()
+        self.loop.virtual_selector.now_s = 0.0
+        self.errors.messages.clear()
         asyncio.set_event_loop(self.loop)
         result = self.loop.run_until_complete(main())
-        left = asyncio.all_tasks(self.loop)
-        assert not left, f"leaked tasks: {left}"
+        leaked = asyncio.all_tasks(self.loop)
+        assert not leaked, f"leaked tasks: {leaked}"
         timers = [timer for timer in self.loop._scheduled if not timer.cancelled()]  # type: ignore[attr-defined]
         assert not timers, f"leaked timers: {timers}"
-        assert not self.errors.found, self.errors.found[0]
+        assert not self.errors.messages, self.errors.messages[0]
         return result
 
 
-async def prepared() -> StallingKv:
+async def create_template_store() -> StallingKv:
     """Return a store with one stream of each kind.
 
     ``t`` is text, ``j`` is JSON, ``b`` is binary, ``c`` is closed, ``f`` is a fork, and ``e`` is empty and has a TTL.
     """
-    world = await started(limits=LIMITS)
-    kinds = {"t": "text/plain", "j": "application/json", "b": "application/octet-stream", "c": "text/plain"}
-    for path, kind in kinds.items():
-        await world.streams.create(Create(path, kind, None, None, False, b"", None))
-        await world.streams.append(Append(path, kind, b'"a","b"', path == "c", None, None))
-        await world.streams.append(Append(path, kind, b"1", False, None, None))
+    world = await start_node(limits=LIMITS)
+    content_types = {"t": "text/plain", "j": "application/json", "b": "application/octet-stream", "c": "text/plain"}
+    for path, content_type in content_types.items():
+        await world.streams.create(Create(path, content_type, None, None, False, b"", None))
+        await world.streams.append(Append(path, content_type, b'"a","b"', path == "c", None, None))
+        await world.streams.append(Append(path, content_type, b"1", False, None, None))
     await world.streams.create(Create("f", None, None, None, False, b"", Fork("j", None, 0)))
     await world.streams.create(Create("e", "text/plain", 3600, None, False, b"", None))
     return world.kv
 
 
-def copied(kv: StallingKv) -> StallingKv:
+def clone_store(kv: StallingKv) -> StallingKv:
     """Return a copy-on-write clone of the store. Incrementing a table's age makes its existing blocks immutable."""
     copy = StallingKv()
-    for table, mine in zip(kv._tables, copy._tables, strict=True):
-        table.age += 1
-        mine.age, mine.blocks, mine.lasts = table.age, list(table.blocks), list(table.lasts)
-    copy._writes = kv._writes
+    for table, cloned_table in zip(kv._tables, copy._tables, strict=True):
+        table.version += 1
+        cloned_table.version, cloned_table.blocks, cloned_table.last_keys = (
+            table.version,
+            list(table.blocks),
+            list(table.last_keys),
+        )
+    copy._last_seq = kv._last_seq
     return copy
 
 
 @cache
-def server() -> Server:
-    return Server()
+def get_harness() -> Harness:
+    return Harness()
 
 
-class Asked:
+class RequestRecorder:
     """ASGI middleware that records each request as [method, path, query, body, whether the body is complete]."""
 
     def __init__(self, app: Any) -> None:
@@ -203,14 +207,14 @@ class Asked:
         self.requests: list[list[Any]] = []
 
     async def __call__(self, scope: Any, receive: Any, send: Any) -> None:
-        seen: list[Any] = [scope["method"], scope["raw_path"], scope["query_string"], b"", False]
-        self.requests.append(seen)
+        request: list[Any] = [scope["method"], scope["raw_path"], scope["query_string"], b"", False]
+        self.requests.append(request)
 
-        async def noted() -> Any:
+        async def recording_receive() -> Any:
             message = await receive()
             if message["type"] == "http.request":
-                seen[3] += message["body"]
-                seen[4] |= not message["more_body"]
+                request[3] += message["body"]
+                request[4] |= not message["more_body"]
             return message
 
-        await self.app(scope, noted, send)
+        await self.app(scope, recording_receive, send)

@@ -6,65 +6,65 @@ from types import FrameType
 from typing import Any
 
 import durable_streams_cluster
-from tests.fuzz.engine import CORPUS, Target, escaped
+from tests.fuzz.engine import CORPUS, Target, escape
 
 PACKAGE = str(Path(durable_streams_cluster.__file__).parent)
-MOST = 80
+MAX_INPUTS = 80
 """The maximum number of inputs saved per target."""
-MOST_BYTES = 300
+MAX_INPUT_BYTES = 300
 """The maximum size of a saved input, so that the corpus stays readable."""
 
-Step = tuple[str, int, int]
+Edge = tuple[str, int, int]
 
 
-def steps(target: Target, data: bytes) -> set[Step]:
+def trace_edges(target: Target, data: bytes) -> set[Edge]:
     """Return the line-to-line transitions that an input executes in the server package, or an empty set if it fails."""
-    taken: set[Step] = set()
-    last: dict[FrameType, int] = {}
+    edges: set[Edge] = set()
+    last_line: dict[FrameType, int] = {}
 
-    def local(frame: FrameType, event: str, _: Any) -> Any:
+    def trace_lines(frame: FrameType, event: str, _: Any) -> Any:
         if event == "line":
-            taken.add((frame.f_code.co_filename, last.get(frame, 0), frame.f_lineno))
-            last[frame] = frame.f_lineno
+            edges.add((frame.f_code.co_filename, last_line.get(frame, 0), frame.f_lineno))
+            last_line[frame] = frame.f_lineno
         elif event == "return":
-            last.pop(frame, None)
-        return local
+            last_line.pop(frame, None)
+        return trace_lines
 
     def trace(frame: FrameType, _event: str, _arg: Any) -> Any:
-        return local if frame.f_code.co_filename.startswith(PACKAGE) else None
+        return trace_lines if frame.f_code.co_filename.startswith(PACKAGE) else None
 
-    kept = sys.gettrace()
+    previous_trace = sys.gettrace()
     sys.settrace(trace)
     try:
         target.check(data)
     except Exception:  # The campaign reports failures.
         return set()
     finally:
-        sys.settrace(kept)
-    return taken
+        sys.settrace(previous_trace)
+    return edges
 
 
-def keep(target: Target, found: Path) -> int:
-    """Rewrite the target's corpus file from the inputs in ``found``, and return their number, excluding the seeds."""
+def update_corpus(target: Target, input_dir: Path) -> int:
+    """Rewrite the target's corpus file from the inputs in ``input_dir``, and return their number, excluding the seeds."""
     target.check(b"")  # Run one-time initialization before measuring coverage.
-    reached: set[Step] = set()
+    covered: set[Edge] = set()
     for seed in target.seeds:
-        reached |= steps(target, seed)
+        covered |= trace_edges(target, seed)
     inputs = sorted(
-        {path.read_bytes() for path in found.iterdir()} | set(target.corpus()), key=lambda data: (len(data), data)
+        {path.read_bytes() for path in input_dir.iterdir()} | set(target.corpus()), key=lambda data: (len(data), data)
     )
-    kept: list[bytes] = []
+    selected: list[bytes] = []
     for data in sorted(inputs, key=lambda data: (len(data), data)):
-        if len(data) > MOST_BYTES or len(kept) >= MOST or data in target.seeds:
+        if len(data) > MAX_INPUT_BYTES or len(selected) >= MAX_INPUTS or data in target.seeds:
             continue
-        more = steps(target, data) - reached
-        if more:
-            reached |= more
-            kept.append(data)
+        new_edges = trace_edges(target, data) - covered
+        if new_edges:
+            covered |= new_edges
+            selected.append(data)
     CORPUS.mkdir(exist_ok=True)
     path = CORPUS / f"{target.name}.txt"
-    if kept:
-        path.write_text("".join(f"{escaped(data)}\n" for data in kept), "ascii")
+    if selected:
+        path.write_text("".join(f"{escape(data)}\n" for data in selected), "ascii")
     else:
         path.unlink(missing_ok=True)
-    return len(kept)
+    return len(selected)

@@ -10,13 +10,13 @@ from datetime import date
 from random import Random
 from urllib.parse import quote, unquote_to_bytes
 
-from durable_streams_cluster.api.interface import From, Page
+from durable_streams_cluster.api.interface import OffsetSentinel, Page
 from durable_streams_cluster.api.validation import BadRequest
 from durable_streams_cluster.common.limits import MAX_SAFE_INTEGER, MAX_TTL_S, Limits
 from durable_streams_cluster.http_api import caching, paths, requests, responses
 from durable_streams_cluster.http_api import headers as h
 from durable_streams_cluster.http_api.headers import Headers, RawHeaders
-from durable_streams_cluster.http_api.requests import Live
+from durable_streams_cluster.http_api.requests import ReadMode
 from durable_streams_cluster.http_api.responses import Response
 from durable_streams_cluster.storage import codecs, keys
 from durable_streams_cluster.storage.codecs import Origin, Proposal
@@ -32,8 +32,8 @@ from durable_streams_cluster.streams.outcomes import (
     StreamClosed,
     TypeMismatch,
 )
-from tests.fuzz.data_provider import Draw
-from tests.support.records import alone
+from tests.fuzz.data_provider import DataProvider
+from tests.support.records import separate_records
 
 LIMITS = replace(
     Limits(), max_path_bytes=64, max_content_type_bytes=40, max_producer_id_bytes=16, max_stream_seq_bytes=16
@@ -42,7 +42,7 @@ YEAR_10000_MS = 253_402_300_800_000
 ROOT = b"/mounted"
 
 
-def parts(data: bytes) -> tuple[bytes, RawHeaders, bytes]:
+def split_input(data: bytes) -> tuple[bytes, RawHeaders, bytes]:
     """Split an input into its first line, its headers and its body."""
     head, _, body = data.partition(b"\n\n")
     first, *lines = head.split(b"\n")
@@ -50,51 +50,51 @@ def parts(data: bytes) -> tuple[bytes, RawHeaders, bytes]:
     return first, [(name.lower(), value) for name, _, value in pairs], body
 
 
-def sendable(response: Response) -> None:
+def assert_valid_headers(response: Response) -> None:
     """Assert that the response headers are valid. The HTTP server turns a control character in one into a 500."""
     for name, value in response.headers:
         assert re.fullmatch(rb"[a-z0-9-]+", name), name
         assert re.fullmatch(rb"[\t\x20-\x7e\x80-\xff]*", value), value
 
 
-def refused(error: BadRequest) -> None:
+def assert_client_error(error: BadRequest) -> None:
     """Assert that the error becomes a valid 4xx response with a code, a field and a message."""
     response = responses.bad_request(error)
-    sendable(response)
+    assert_valid_headers(response)
     assert response.status in (400, 404, 414), response.status
-    told = json.loads(response.body)["error"]
-    assert told["code"]
-    assert told["field"]
-    assert told["message"]
+    details = json.loads(response.body)["error"]
+    assert details["code"]
+    assert details["field"]
+    assert details["message"]
 
 
-def indexed(raw: RawHeaders) -> Headers:
+def index_headers(raw: RawHeaders) -> Headers:
     """Index the headers by name, and assert that no single-valued header was accepted twice."""
     headers = h.index(raw)
     names = [name for name, _ in raw]
-    assert all(names.count(name) < 2 for name in h.ONCE)
+    assert all(names.count(name) < 2 for name in h.SINGLE_VALUED)
     return headers
 
 
-def stored(command: Command) -> None:
+def assert_storable(command: Command) -> None:
     """Assert that an accepted command round-trips through the log encoding."""
     proposal = Proposal(Origin(), command)
     assert codecs.decode_proposals(codecs.encode_proposals([proposal])) == [proposal]
 
 
 def check_append(data: bytes) -> None:
-    path, raw, body = parts(data)
+    path, raw, body = split_input(data)
     try:
-        headers = indexed(raw)
+        headers = index_headers(raw)
         name = paths.stream_path(path, LIMITS.max_path_bytes)
         command = requests.decode_append(name, headers, body, LIMITS)
     except BadRequest as error:
-        refused(error)
+        assert_client_error(error)
         return
-    stored(command)
+    assert_storable(command)
     assert command.body or command.close, "accepted an empty append"
     assert bool(command.body) == bool(body)
-    check_type(command.content_type, command.body, body)
+    check_content_type(command.content_type, command.body, body)
     assert command.stream_seq is None or 0 < len(command.stream_seq) <= LIMITS.max_stream_seq_bytes
     if command.producer is not None:
         assert 0 < len(command.producer.id) <= LIMITS.max_producer_id_bytes
@@ -109,68 +109,68 @@ def check_append(data: bytes) -> None:
         TypeMismatch(command.content_type or "a/b"),
         SeqRegression(command.stream_seq or b"\0"),
     ):
-        sendable(responses.of(outcome, append=command))
+        assert_valid_headers(responses.from_outcome(outcome, append=command))
 
 
-def check_type(content_type: str | None, body: bytes, sent: bytes) -> None:
+def check_content_type(content_type: str | None, body: bytes, request_body: bytes) -> None:
     if content_type is None:
         return
     assert len(content_type) <= LIMITS.max_content_type_bytes
     assert content_type.isascii()
     assert "/" in content_type
     if media_type(content_type) == "application/json":
-        assert body == (json_mode.record(sent) if sent else b"")
+        assert body == (json_mode.to_record(request_body) if request_body else b"")
     else:
-        assert body == sent
+        assert body == request_body
 
 
 def check_create(data: bytes) -> None:
-    path, raw, body = parts(data)
+    path, raw, body = split_input(data)
     root = ROOT if path[:1] == b"." else b""
     try:
-        headers = indexed(raw)
+        headers = index_headers(raw)
         name = paths.stream_path(path[len(root[:1]) :], LIMITS.max_path_bytes)
         fork = requests.decode_fork(headers, [root], LIMITS)
         command = requests.decode_create(name, headers, body, fork, "application/json" if fork else None, None, LIMITS)
     except BadRequest as error:
-        refused(error)
+        assert_client_error(error)
         return
-    stored(command)
-    check_lifetime(command)
+    assert_storable(command)
+    check_expiry(command)
     if command.body:
-        check_type(command.content_type, command.body, body)
+        check_content_type(command.content_type, command.body, body)
     if command.fork is not None:
         check_path(command.fork.source)
         assert 0 <= command.fork.sub_offset <= MAX_SAFE_INTEGER
         if command.fork.offset is not None:
             assert offsets.parse(str(command.fork.offset)) == command.fork.offset
-    kind = command.content_type or "application/octet-stream"
-    outcome = Created(False, kind, START, command.closed, command.ttl_s, command.expires_at_ms)
-    sendable(responses.of(outcome, b"/v1/stream/" + quote(name).encode()))
+    content_type = command.content_type or "application/octet-stream"
+    outcome = Created(False, content_type, START, command.closed, command.ttl_s, command.expires_at_ms)
+    assert_valid_headers(responses.from_outcome(outcome, b"/v1/stream/" + quote(name).encode()))
 
 
-def check_lifetime(command: Create) -> None:
+def check_expiry(command: Create) -> None:
     assert command.ttl_s is None or command.expires_at_ms is None
     assert command.ttl_s is None or 0 <= command.ttl_s <= MAX_TTL_S
     if command.expires_at_ms is not None:
         assert 0 <= command.expires_at_ms < YEAR_10000_MS
-        shown = h.format_time(command.expires_at_ms).encode()
-        assert h.expires_at({b"stream-expires-at": shown}) == command.expires_at_ms
+        formatted = h.format_time(command.expires_at_ms).encode()
+        assert h.expires_at({b"stream-expires-at": formatted}) == command.expires_at_ms
 
 
 def check_read(data: bytes) -> None:
-    query, raw, _ = parts(data)
+    query, raw, _ = split_input(data)
     try:
-        request = requests.decode_read(query, indexed(raw))
+        request = requests.decode_read(query, index_headers(raw))
     except BadRequest as error:
-        refused(error)
+        assert_client_error(error)
         return
-    assert request.live is Live.NO or b"offset" in unquote_to_bytes(query)
+    assert request.live is ReadMode.CATCH_UP or b"offset" in unquote_to_bytes(query)
     if isinstance(request.at, Offset):
         assert offsets.parse(str(request.at)) == request.at
         assert str(request.at).encode() in unquote_to_bytes(query)
     else:
-        assert request.at in From
+        assert request.at in OffsetSentinel
     cursor = caching.cursor(request.cursor, 1_750_000_000_000, 0.5)
     assert cursor.isascii()
     assert cursor.isdigit()
@@ -181,9 +181,9 @@ def check_list(data: bytes) -> None:
     try:
         request = requests.decode_list(data)
     except BadRequest as error:
-        refused(error)
+        assert_client_error(error)
         return
-    assert 1 <= request.limit <= requests.LIST_MOST
+    assert 1 <= request.limit <= requests.MAX_LIST_LIMIT
     low, high = keys.listing_range(request.prefix, request.after)
     for path in {
         request.prefix or "b",
@@ -191,13 +191,13 @@ def check_list(data: bytes) -> None:
         request.prefix + "a",
         request.after + "a",
         request.after + "0",
-        *SOME,
+        *SAMPLE_PATHS,
     }:
-        named = low <= keys.listing(path, 0) < high
-        assert named == (path.startswith(request.prefix) and path.encode() > request.after.encode()), path
+        is_listed = low <= keys.listing(path, 0) < high
+        assert is_listed == (path.startswith(request.prefix) and path.encode() > request.after.encode()), path
 
 
-SOME = ("a", "a/b", "a0", "b", "\u00e9", "\U0001f600", "~")
+SAMPLE_PATHS = ("a", "a/b", "a0", "b", "\u00e9", "\U0001f600", "~")
 
 
 def check_path(path: str) -> None:
@@ -208,25 +208,25 @@ def check_path(path: str) -> None:
     assert not {"", ".", ".."} & set(path.split("/"))
     assert path != "__ds"
     assert not path.startswith("__ds/")
-    every = "".join(f"%{byte:02x}" for byte in encoded)
-    for again in (quote(path), quote(path, safe=""), every, every.upper()):
-        assert paths.stream_path(again.encode(), LIMITS.max_path_bytes) == path
-        assert paths.source_path(paths.PREFIX + again.encode(), [b""], LIMITS.max_path_bytes) == path
-        assert paths.source_path(ROOT + paths.PREFIX + again.encode(), [ROOT], LIMITS.max_path_bytes) == path
+    fully_escaped = "".join(f"%{byte:02x}" for byte in encoded)
+    for spelling in (quote(path), quote(path, safe=""), fully_escaped, fully_escaped.upper()):
+        assert paths.stream_path(spelling.encode(), LIMITS.max_path_bytes) == path
+        assert paths.source_path(paths.PREFIX + spelling.encode(), [b""], LIMITS.max_path_bytes) == path
+        assert paths.source_path(ROOT + paths.PREFIX + spelling.encode(), [ROOT], LIMITS.max_path_bytes) == path
 
 
 def check_paths(data: bytes) -> None:
     try:
         path = paths.stream_path(data, LIMITS.max_path_bytes)
     except BadRequest as error:
-        refused(error)
+        assert_client_error(error)
     else:
         check_path(path)
         assert b"%" not in re.sub(rb"%[0-9A-Fa-f]{2}", b"", data)
     try:
         source = paths.source_path(data, [ROOT], LIMITS.max_path_bytes)
     except BadRequest as error:
-        refused(error)
+        assert_client_error(error)
     else:
         check_path(source)
         assert paths.PREFIX in data
@@ -234,16 +234,18 @@ def check_paths(data: bytes) -> None:
 
 def check_headers(data: bytes) -> None:
     """Check one header parser. The first byte selects the parser, and the rest is the header value."""
-    which, value = data[:1], data[1:]
+    selector, value = data[:1], data[1:]
     try:
-        match which[0] % 8 if which else 0:
+        match selector[0] % 8 if selector else 0:
             case 0:
                 check_integer(value)
             case 1:
                 check_expires_at(value)
             case 2:
-                kind = h.content_type({b"content-type": value}, LIMITS)
-                assert kind is None or (kind.isascii() and kind == kind.strip() and "/" in kind)
+                content_type = h.content_type({b"content-type": value}, LIMITS)
+                assert content_type is None or (
+                    content_type.isascii() and content_type == content_type.strip() and "/" in content_type
+                )
             case 3:
                 check_offset(value)
             case 4:
@@ -255,42 +257,42 @@ def check_headers(data: bytes) -> None:
                 seq = h.stream_seq({b"stream-seq": value}, LIMITS)
                 assert seq == value
             case _:
-                found = h.producer(
+                producer = h.producer(
                     {b"producer-id": value, b"producer-epoch": value[:3], b"producer-seq": value[-3:]}, LIMITS
                 )
-                assert found is not None
-                assert found.id.encode("latin-1") == value
+                assert producer is not None
+                assert producer.id.encode("latin-1") == value
     except BadRequest as error:
-        refused(error)
+        assert_client_error(error)
 
 
 def check_integer(value: bytes) -> None:
-    plain = value.isdigit() and (value == b"0" or value[:1] != b"0") and len(value) < 20
+    is_canonical = value.isdigit() and (value == b"0" or value[:1] != b"0") and len(value) < 20
     try:
-        found = h.integer({b"n": value}, b"n", "N", 1_000)
+        actual = h.integer({b"n": value}, b"n", "N", 1_000)
     except BadRequest:
-        assert not plain or int(value) > 1_000
+        assert not is_canonical or int(value) > 1_000
         raise
-    assert plain
-    assert found == int(value)
+    assert is_canonical
+    assert actual == int(value)
 
 
 def check_expires_at(value: bytes) -> None:
-    shape = re.fullmatch(
+    match = re.fullmatch(
         rb"(\d{4})-(\d\d)-(\d\d)[Tt](\d\d):(\d\d):(\d\d)(?:\.(\d{1,9}))?(?:[Zz]|([+-])(\d\d):(\d\d))", value
     )
-    expected = unix_ms(*shape.groups()) if shape is not None else None
+    expected = unix_ms(*match.groups()) if match is not None else None
     try:
-        found = h.expires_at({b"stream-expires-at": value})
+        actual = h.expires_at({b"stream-expires-at": value})
     except BadRequest:
         assert expected is None, value
         raise
-    assert found == expected, value
+    assert actual == expected, value
 
 
 def unix_ms(*groups: bytes | None) -> int | None:
     """Convert the regex groups of an RFC 3339 timestamp to Unix milliseconds, or return ``None`` if it is invalid."""
-    year, month, day, hour, minute, second = (int(each or b"") for each in groups[:6])
+    year, month, day, hour, minute, second = (int(group or b"") for group in groups[:6])
     fraction, sign, zone_hour, zone_minute = groups[6:]
     try:
         days = date(year, month, day).toordinal() - date(1970, 1, 1).toordinal()
@@ -306,64 +308,75 @@ def unix_ms(*groups: bytes | None) -> int | None:
 
 
 def check_offset(value: bytes) -> None:
-    found = h.fork_offset({b"stream-fork-offset": value})
+    actual = h.fork_offset({b"stream-fork-offset": value})
     if value == b"now":
-        assert found is None
+        assert actual is None
     elif value == b"-1":
-        assert found == START
+        assert actual == START
     else:
-        assert str(found).encode() == value
+        assert str(actual).encode() == value
 
 
 def check_if_match(value: bytes) -> None:
-    found = h.if_match({b"if-match": value})
-    assert value == b"*" if found is None else str(found).encode() in (value, value[1:-1])
+    actual = h.if_match({b"if-match": value})
+    assert value == b"*" if actual is None else str(actual).encode() in (value, value[1:-1])
 
 
 def check_caching(data: bytes) -> None:
     """Check that cursors advance, that an ETag matches only its own page, and that ``max-age`` respects expiry."""
-    draw = Draw(data)
-    wall_ms, jitter = draw.integer(2**48), Random(draw.byte()).random()
-    asked = draw.text()
+    provider = DataProvider(data)
+    wall_ms, jitter = provider.integer(2**48), Random(provider.byte()).random()
+    client_cursor = provider.text()
     current = int(caching.cursor(None, wall_ms, jitter))
-    found = caching.cursor(asked, wall_ms, jitter)
-    assert found.isascii()
-    assert found.isdigit()
-    assert int(found) >= current
-    if re.fullmatch("[0-9]{1,100}", asked):
-        assert int(found) > int(asked) or int(asked) < current == int(found)
-    assert int(caching.moved_on(found, draw.integer(2**48))) >= int(found)
-    page = drawn_page(draw)
+    cursor = caching.cursor(client_cursor, wall_ms, jitter)
+    assert cursor.isascii()
+    assert cursor.isdigit()
+    assert int(cursor) >= current
+    if re.fullmatch("[0-9]{1,100}", client_cursor):
+        assert int(cursor) > int(client_cursor) or int(client_cursor) < current == int(cursor)
+    assert int(caching.advance_cursor(cursor, provider.integer(2**48))) >= int(cursor)
+    page = draw_page(provider)
     tag = caching.etag(page)
-    sent = draw.chunk()
+    if_none_match = provider.chunk()
     assert caching.matches(tag, tag)
     assert caching.matches(b'"x", W/' + tag + b" ,", tag)
     assert not caching.matches(None, tag)
-    assert caching.matches(sent, tag) == (sent.strip() == b"*" or tag in [*split_tags(sent)])
-    other = drawn_page(draw)
-    said, other_said = (
-        (each.stream, each.start, each.next, each.closed, each.closed or each.up_to_date) for each in (page, other)
+    assert caching.matches(if_none_match, tag) == (if_none_match.strip() == b"*" or tag in [*split_tags(if_none_match)])
+    other = draw_page(provider)
+    page_key, other_key = (
+        (
+            candidate.stream_id,
+            candidate.start,
+            candidate.next,
+            candidate.closed,
+            candidate.closed or candidate.up_to_date,
+        )
+        for candidate in (page, other)
     )
-    same = said == other_said
+    same = page_key == other_key
     assert caching.matches(tag, caching.etag(other)) == same
-    shared = draw.flag()
-    control = caching.cache_control(page, wall_ms, shared=shared)
-    assert shared or b"public" not in control
-    age = re.search(rb"max-age=([0-9]+)", control)
+    shared = provider.boolean()
+    cache_control = caching.cache_control(page, wall_ms, shared=shared)
+    assert shared or b"public" not in cache_control
+    age = re.search(rb"max-age=([0-9]+)", cache_control)
     if age is not None:
         assert page.bodies
         assert page.ttl_s is None or page.ttl_s >= 360 or int(age[1]) <= page.ttl_s
         assert page.expires_at_ms is None or int(age[1]) <= max(0, page.expires_at_ms - wall_ms) // 1000
 
 
-def split_tags(sent: bytes) -> list[bytes]:
-    return [each.strip().removeprefix(b"W/") for each in sent.split(b",")]
+def split_tags(header: bytes) -> list[bytes]:
+    return [tag.strip().removeprefix(b"W/") for tag in header.split(b",")]
 
 
-def drawn_page(draw: Draw) -> Page:
-    ttl_s = draw.maybe(lambda: draw.integer(MAX_TTL_S))
-    expires_at_ms = draw.maybe(lambda: draw.integer(YEAR_10000_MS - 1)) if ttl_s is None else None
-    start, end = (Offset(draw.integer(offsets.MAX_PART), draw.integer(offsets.MAX_PART)) for _ in range(2))
-    name = f"{draw.byte() % 3}-{draw.byte() % 3}"
-    records = alone(b"x") if draw.flag() else []
-    return Page(name, "text/plain", False, start, end, records, draw.flag(), draw.flag(), ttl_s, expires_at_ms, {})
+def draw_page(provider: DataProvider) -> Page:
+    ttl_s = provider.optional(lambda: provider.integer(MAX_TTL_S))
+    expires_at_ms = provider.optional(lambda: provider.integer(YEAR_10000_MS - 1)) if ttl_s is None else None
+    start, end = (
+        Offset(provider.integer(offsets.MAX_OFFSET_PART), provider.integer(offsets.MAX_OFFSET_PART)) for _ in range(2)
+    )
+    name = f"{provider.byte() % 3}-{provider.byte() % 3}"
+    records = separate_records(b"x") if provider.boolean() else []
+    return Page(
+        name, "text/plain", False, start, end, records, provider.boolean(), provider.boolean(), ttl_s, expires_at_ms, {}
+    )

@@ -3,7 +3,7 @@
 import re
 from dataclasses import dataclass, field
 
-NAMES = frozenset(
+KNOWN_HEADERS = frozenset(
     b"access-control-allow-headers access-control-allow-methods access-control-allow-origin access-control-max-age "
     b"access-control-expose-headers allow cache-control connection content-length content-security-policy content-type "
     b"cross-origin-resource-policy date etag location producer-epoch producer-expected-seq producer-received-seq "
@@ -24,27 +24,29 @@ class Response:
     body: bytes = b""
     complete: bool = True
     until_close: bool = False
-    bodiless: bool = False
+    is_head_response: bool = False
     interim: list[int] = field(default_factory=list)
 
 
-def read(sent: bytes, methods: list[str]) -> list[Response]:
+def parse_responses(sent: bytes, methods: list[str]) -> list[Response]:
     """Parse the responses in ``sent``. The last one may be truncated.
 
     ``methods`` holds the method of each request that reached the application, one per response. One extra response may
     follow, which rejects the next request. It has no body if that request was a HEAD.
     """
-    found: list[Response] = []
+    responses: list[Response] = []
     rest = sent
     while rest:
-        method = methods[len(found)] if len(found) < len(methods) else "HEAD" if rest.endswith(b"\r\n\r\n") else ""
-        response, rest = _one(rest, method)
-        found.append(response)
-        assert len(found) <= len(methods) + 1, "more responses than requests"
-    return found
+        method = (
+            methods[len(responses)] if len(responses) < len(methods) else "HEAD" if rest.endswith(b"\r\n\r\n") else ""
+        )
+        response, rest = _parse_response(rest, method)
+        responses.append(response)
+        assert len(responses) <= len(methods) + 1, "more responses than requests"
+    return responses
 
 
-def _one(data: bytes, method: str) -> tuple[Response, bytes]:
+def _parse_response(data: bytes, method: str) -> tuple[Response, bytes]:
     interim: list[int] = []
     while True:
         head, end, rest = data.partition(b"\r\n\r\n")
@@ -60,23 +62,23 @@ def _one(data: bytes, method: str) -> tuple[Response, bytes]:
         data = rest
         if not data:
             return Response(100, {}, complete=False, interim=interim), b""
-    response = Response(status, _headers(lines), interim=interim)
-    return response, _body(response, rest, method)
+    response = Response(status, _parse_headers(lines), interim=interim)
+    return response, _parse_body(response, rest, method)
 
 
-def _headers(lines: list[bytes]) -> dict[bytes, bytes]:
-    found: dict[bytes, bytes] = {}
+def _parse_headers(lines: list[bytes]) -> dict[bytes, bytes]:
+    headers: dict[bytes, bytes] = {}
     for line in lines:
         name, colon, value = line.partition(b": ")
         assert colon
-        assert name in NAMES, f"unexpected header: {line!r}"
-        assert name not in found, f"duplicate header: {line!r}"
+        assert name in KNOWN_HEADERS, f"unexpected header: {line!r}"
+        assert name not in headers, f"duplicate header: {line!r}"
         assert _VALUE.fullmatch(value), line
-        found[name] = value
-    return found
+        headers[name] = value
+    return headers
 
 
-def _body(response: Response, rest: bytes, method: str) -> bytes:
+def _parse_body(response: Response, rest: bytes, method: str) -> bytes:
     """Consume the body from ``rest`` (RFC 9112 6.3) and return the remaining bytes."""
     headers = response.headers
     length, coding = headers.get(b"content-length"), headers.get(b"transfer-encoding")
@@ -86,7 +88,7 @@ def _body(response: Response, rest: bytes, method: str) -> bytes:
         assert length is None, "a 204 or 304 response must not have Content-Length"
         return rest
     if method == "HEAD":
-        response.bodiless = True
+        response.is_head_response = True
         return rest
     if length is not None:
         size = int(length)
@@ -96,10 +98,10 @@ def _body(response: Response, rest: bytes, method: str) -> bytes:
         response.body, response.until_close = rest, True
         return b""
     assert coding == b"chunked"
-    return _chunks(response, rest)
+    return _parse_chunks(response, rest)
 
 
-def _chunks(response: Response, rest: bytes) -> bytes:
+def _parse_chunks(response: Response, rest: bytes) -> bytes:
     while True:
         line, end, after = rest.partition(b"\r\n")
         if not end:

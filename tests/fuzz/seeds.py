@@ -15,7 +15,7 @@ HEADERS = (
     *(b"stream-fork-offset:0000000000000001_0000000000000004", b"stream-fork-sub-offset:1", b"if-none-match:*"),
     *(b"if-match:0000000000000001_0000000000000004", b"if-match:*"),
 )
-LINES = tuple(b"\n" + header for header in HEADERS)
+HEADER_LINES = tuple(b"\n" + header for header in HEADERS)
 NUMBERS = (b"9007199254740991", b"9007199254740992", b"315360000", b"-1", b"+1", b"0", b"00", b"1_0", b"\xb2", b"1e3")
 OFFSET = b"0000000000000001_0000000000000004"
 PATH = (
@@ -73,19 +73,37 @@ REQUESTS = (
 )
 
 
-def _batch(epoch: int, seq: int, more: bytes = b"") -> bytes:
-    numbers = b"Producer-Id: p\r\nProducer-Epoch: %d\r\nProducer-Seq: %d\r\n" % (epoch, seq)
-    return POST + numbers + more + b"Content-Length: 1\r\n\r\na"
+def _producer_append(epoch: int, seq: int, extra_headers: bytes = b"") -> bytes:
+    producer_headers = b"Producer-Id: p\r\nProducer-Epoch: %d\r\nProducer-Seq: %d\r\n" % (epoch, seq)
+    return POST + producer_headers + extra_headers + b"Content-Length: 1\r\n\r\na"
 
 
-CLOSED = b"GET /v1/stream/c?offset=now&live=long-poll" + HOST + b"\r\n"
-SOFT = b"/v1/stream/j" + HOST + b"\r\n"
+POLL_CLOSED_STREAM = b"GET /v1/stream/c?offset=now&live=long-poll" + HOST + b"\r\n"
+FORK_SOURCE = b"/v1/stream/j" + HOST + b"\r\n"
 """The target and headers of a request for a stream that has a fork, so that deleting it is a soft delete."""
-STORIES = (
-    _batch(0, 0) + _batch(0, 1) + _batch(0, 0) + _batch(0, 5) + _batch(1, 1) + _batch(1, 0) + _batch(0, 2),
-    _batch(0, 0) + _batch(0, 1, b"Stream-Closed: true\r\n") * 2 + _batch(0, 2) + _batch(0, 1),
-    POST.replace(b"/t", b"/c") + b"Content-Length: 1\r\n\r\na" + CLOSED * 6,
-    b"DELETE " + SOFT + b"GET " + SOFT + b"PUT " + SOFT + b"DELETE /v1/stream/f" + HOST + b"\r\nGET " + SOFT,
+SCENARIOS = (
+    _producer_append(0, 0)
+    + _producer_append(0, 1)
+    + _producer_append(0, 0)
+    + _producer_append(0, 5)
+    + _producer_append(1, 1)
+    + _producer_append(1, 0)
+    + _producer_append(0, 2),
+    _producer_append(0, 0)
+    + _producer_append(0, 1, b"Stream-Closed: true\r\n") * 2
+    + _producer_append(0, 2)
+    + _producer_append(0, 1),
+    POST.replace(b"/t", b"/c") + b"Content-Length: 1\r\n\r\na" + POLL_CLOSED_STREAM * 6,
+    b"DELETE "
+    + FORK_SOURCE
+    + b"GET "
+    + FORK_SOURCE
+    + b"PUT "
+    + FORK_SOURCE
+    + b"DELETE /v1/stream/f"
+    + HOST
+    + b"\r\nGET "
+    + FORK_SOURCE,
     b"GET /v1/stream/b?offset=-1&live=sse HTTP/1.0\r\n\r\n",
     b"GET /v1/stream/t HTTP/1.0\r\nConnection: keep-alive\r\n\r\n" * 2,
     POST + b"Stream-Seq: b\r\nContent-Length: 1\r\n\r\na" + POST + b"Stream-Seq: a\r\nContent-Length: 1\r\n\r\na",
@@ -105,12 +123,12 @@ STORIES = (
     b"PUT /v1/stream/n" + HOST + b"Stream-TTL: 1\r\n\r\nGET /v1/stream/n?offset=-1&live=sse" + HOST + b"\r\n",
     b"OPTIONS *" + HOST + b"\r\nGET /x" + HOST + b"\r\nOPTIONS /x" + HOST + b"\r\n",
 )
-WAYS = (
+OPTION_PREFIXES = (
     *(b"\0\0", b"\0\1", b"\1\2", b"\x11\3", b"\2\4", b"\4\5", b"\x0c\6", b"\x13\7", b"\x20\1", b"\x40\0", b"\x42\1"),
 )
 SESSIONS = (
-    *(WAYS[index % len(WAYS)] + request for index, request in enumerate(REQUESTS)),
-    *(b"\0\1" + scenario for scenario in STORIES),
+    *(OPTION_PREFIXES[index % len(OPTION_PREFIXES)] + request for index, request in enumerate(REQUESTS)),
+    *(b"\0\1" + scenario for scenario in SCENARIOS),
     b"\0\1" + b"".join(REQUESTS[:6]),
     b"\x11\0" + b"".join(REQUESTS[9:17]),
     b"\0\0" + REQUESTS[0] * 40,
@@ -264,10 +282,10 @@ WAL = (
     b"\x11\x22\x33\x44\xc0\0\0\0\0\0\0\x7f\xf9\2\0\1\xc0\0\0\0\0\0\0\0\5" * 3,
     b"\1\2\3\4\x05\x00\x01abcde\1\2\3\4\x00\x00\x83",
 )
-TURNS = (
+BATCH_SEQS = (
     b"\x80\5\x80\6\x80\x10",
     wal_recovery._pack(7).ljust(4096, b"\0") + wal_recovery._pack(8),
-    b"".join(wal_recovery.turn_key(seq) for seq in range(1, 65)),
+    b"".join(wal_recovery.seq_key(seq) for seq in range(1, 65)),
     b"\1\x80\7",
 )
 FORMATS = (
@@ -293,7 +311,7 @@ IDENTITIES = (
     b'{"node":"n1","incarnation":' + b"9" * 3000 + b"}",
 )
 _MEMBER = pb.Member(node="n2", instance_id=8, address="[::1]:4439", voter=True, auto_promote=True)
-_SAID = pb.BootstrapStatus(
+_BOOTSTRAP_STATUS = pb.BootstrapStatus(
     node="n1",
     instance_id=7,
     cluster="c-1",
@@ -301,8 +319,8 @@ _SAID = pb.BootstrapStatus(
     bootstrapped=True,
     initial_members=[pb.Member(node="n3", address="h:1")],
 )
-INTRODUCTIONS = (
-    b"\0" + _SAID.SerializeToString(),
+PEER_MESSAGES = (
+    b"\0" + _BOOTSTRAP_STATUS.SerializeToString(),
     *(
         b"\1" + request.SerializeToString()
         for request in (
@@ -317,7 +335,7 @@ INTRODUCTIONS = (
     ),
 )
 
-CALLS = tuple(
+WRITE_BATCHES = tuple(
     streams.WriteRequestBatch(requests=[streams.WriteRequest(request_id=number, **{kind: request})]).SerializeToString()
     for number, (kind, request) in enumerate(
         (
@@ -347,12 +365,12 @@ POLICIES = (
     b"",
 )
 
-_TOP = b"\1\1a"
+_ROOT_PARENT = b"\1\1a"
 UPDATES = (
-    b"\1\3\5\0\4" + _TOP + "\7a😀bc".encode() + b"\x84\5\2\1d\x81\5\5\3\1\5\1\1\2",
-    b"\2\2\7\3\x0a\4\x87\5\1\3\1p\1\5\0\x28" + _TOP + b"\1k\2\x7d\x41\x76\1\1b\x77\1c\0",
-    b"\1\4\5\0\7" + _TOP + b"\0\7\0\5\0\2\xc8\5\0\5\1\1\x7e\0\2\2\5\2\0\1\3\1\6\1\0\1",
-    b"\1\5\1\0\5" + _TOP + b"\2{}\x86\1\0\1b\4true\x83\1\1\2ab\x82\1\2\1\x09undefined\x89\1\3\1g\x76\0\0",
+    b"\1\3\5\0\4" + _ROOT_PARENT + "\7a😀bc".encode() + b"\x84\5\2\1d\x81\5\5\3\1\5\1\1\2",
+    b"\2\2\7\3\x0a\4\x87\5\1\3\1p\1\5\0\x28" + _ROOT_PARENT + b"\1k\2\x7d\x41\x76\1\1b\x77\1c\0",
+    b"\1\4\5\0\7" + _ROOT_PARENT + b"\0\7\0\5\0\2\xc8\5\0\5\1\1\x7e\0\2\2\5\2\0\1\3\1\6\1\0\1",
+    b"\1\5\1\0\5" + _ROOT_PARENT + b"\2{}\x86\1\0\1b\4true\x83\1\1\2ab\x82\1\2\1\x09undefined\x89\1\3\1g\x76\0\0",
 )
 UPDATE_TOKENS = (
     *(b"\x0a", b"\x84", b"\x81", b"\xc4", b"\x28", b"\xf0\x9f\x98\x80", b"\xff\xff\xff\x0f"),

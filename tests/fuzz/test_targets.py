@@ -18,7 +18,7 @@ from durable_streams_cluster.auth import jwt_verifier, policy, scopes
 from durable_streams_cluster.config import node, prefix_policies, sources
 from durable_streams_cluster.features.yjs import merge
 from durable_streams_cluster.http_api import caching, headers, paths, sse
-from durable_streams_cluster.http_api.app import GatewayApp
+from durable_streams_cluster.http_api.app import HttpApp
 from durable_streams_cluster.http_server import connection
 from durable_streams_cluster.http_server.connection import Connection
 from durable_streams_cluster.storage import codecs, data_dir, identity, keys
@@ -26,41 +26,41 @@ from durable_streams_cluster.storage.rocksdb import wal_recovery
 from durable_streams_cluster.streams import json_mode
 from durable_streams_cluster.transport import rpc_codec
 from tests.fuzz import engine, minimize
-from tests.fuzz.engine import Target, escaped, mutations, regression_test, unescaped
+from tests.fuzz.engine import Target, escape, format_regression_test, mutations, unescape
 from tests.fuzz.targets import TARGETS
 
 
-def finding(target: Target, rounds: int = 1) -> str | None:
+def first_failure(target: Target, rounds: int = 1) -> str | None:
     """Return a test that reproduces the first failing input, or ``None``. ``rounds`` multiplies the input count."""
-    for data in islice(mutations(target, seed=1), 1 + len(target.corpus()) + target.quick * rounds):
+    for data in islice(mutations(target, seed=1), 1 + len(target.corpus()) + target.test_inputs * rounds):
         try:
             target.check(data)
         except Exception as error:  # Any exception is a failure to report.
-            return regression_test(target, data, f"{type(error).__name__}: {error}")
+            return format_regression_test(target, data, f"{type(error).__name__}: {error}")
     return None
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("name", TARGETS)
-def test_a_target_holds(name: str) -> None:
-    found = finding(TARGETS[name])
-    if found is not None:
-        pytest.fail(found, pytrace=False)
+def test_target_passes(name: str) -> None:
+    failure = first_failure(TARGETS[name])
+    if failure is not None:
+        pytest.fail(failure, pytrace=False)
 
 
-def one_too_many(cut: Callable[..., object]) -> Callable[..., object]:
-    return lambda stored, count, steps: cut(stored, count + (count == 2), steps)
+def off_by_one(find_end: Callable[..., object]) -> Callable[..., object]:
+    return lambda stored, count, steps: find_end(stored, count + (count == 2), steps)
 
 
-def leaking(hold: Callable[..., None]) -> Callable[..., None]:
-    return lambda self, size: hold(self, size + 1)
+def leaky(reserve: Callable[..., None]) -> Callable[..., None]:
+    return lambda self, size: reserve(self, size + 1)
 
 
 # Bugs that the targets must detect, as (target name, object to patch, attribute name, faulty replacement).
-PLANTED: list[tuple[str, object, str, object]] = [
+PLANTED_BUGS: list[tuple[str, object, str, object]] = [
     ("json", json_mode, "_SURROGATE", re.compile(rb"\\u[dD][89ab][0-9a-fA-F]{2}")),
     ("json", json_mode, "_check_utf8", lambda body: None),
-    ("json_pieces", json_mode, "find_message_end", one_too_many(json_mode.find_message_end)),
+    ("json_pieces", json_mode, "find_message_end", off_by_one(json_mode.find_message_end)),
     ("json_pieces", json_mode, "_NEXT_TOP_LEVEL", re.compile(rb"[^\[\]{},]*(?:(,)|([\[{])|([\]}])|\Z)")),
     ("updates", merge, "_fill_gaps", iter),
     ("paths", validation, "has_control_char", lambda text: "\0" in text),
@@ -110,48 +110,52 @@ PLANTED: list[tuple[str, object, str, object]] = [
         "is_busy",
         property(lambda self: self.active_exchange is not None and not self.active_exchange.more_body),
     ),
-    ("wire", GatewayApp, "_reserve_bytes", leaking(GatewayApp._hold)),
+    ("wire", HttpApp, "_reserve_bytes", leaky(HttpApp._reserve_bytes)),
     ("ops", Connection, "_check_host", lambda self, version: self.transport.write(b"\r\n")),
 ]
 
 
 @pytest.mark.parametrize(
-    ("name", "owner", "attribute", "bug"), PLANTED, ids=[f"{name}-{attribute}" for name, _, attribute, _ in PLANTED]
+    ("name", "owner", "attribute", "bug"),
+    PLANTED_BUGS,
+    ids=[f"{name}-{attribute}" for name, _, attribute, _ in PLANTED_BUGS],
 )
-def test_a_target_sees(monkeypatch: pytest.MonkeyPatch, name: str, owner: object, attribute: str, bug: object) -> None:
+def test_target_detects_planted_bug(
+    monkeypatch: pytest.MonkeyPatch, name: str, owner: object, attribute: str, bug: object
+) -> None:
     monkeypatch.setattr(owner, attribute, bug)
-    assert finding(TARGETS[name], rounds=5) is not None
+    assert first_failure(TARGETS[name], rounds=5) is not None
 
 
-def test_a_line_of_a_corpus_is_the_input_again() -> None:
+def test_corpus_escaping_round_trips() -> None:
     for data in (bytes(range(256)), b"'\"\\", b'"', b"'", b"\\x00\r\n ", b""):
-        line = escaped(data)
+        line = escape(data)
         assert line.isascii()
         assert line.isprintable()
-        assert unescaped(line) == data
+        assert unescape(line) == data
 
 
-def test_the_same_seed_makes_the_same_inputs() -> None:
+def test_mutations_are_deterministic() -> None:
     target = TARGETS["paths"]
-    one, two, other = (list(islice(mutations(target, seed), 200)) for seed in (1, 1, 2))
-    assert one == two != other
-    assert all(len(data) <= target.max_len for data in one)
+    first, second, other = (list(islice(mutations(target, seed), 200)) for seed in (1, 1, 2))
+    assert first == second != other
+    assert all(len(data) <= target.max_len for data in first)
 
 
-def test_distilling_keeps_what_reaches_further(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_minimization_keeps_inputs_that_add_coverage(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(engine, "CORPUS", tmp_path)
     monkeypatch.setattr(minimize, "CORPUS", tmp_path)
     target = replace(TARGETS["paths"], seeds=(b"a",))
-    found = tmp_path / "inputs"
-    found.mkdir()
+    input_dir = tmp_path / "inputs"
+    input_dir.mkdir()
     for number, data in enumerate((b"%zz", b"%zy", b"a" * 400, b"b")):
-        (found / str(number)).write_bytes(data)
-    assert minimize.keep(target, found) == 1
+        (input_dir / str(number)).write_bytes(data)
+    assert minimize.update_corpus(target, input_dir) == 1
     assert target.corpus() == [b"a", b"%zy"]
 
 
 @pytest.mark.slow
-def test_a_campaign_reports_what_it_tried() -> None:
+def test_campaign_prints_summary() -> None:
     command = [
         sys.executable,
         "-W",
@@ -165,8 +169,8 @@ def test_a_campaign_reports_what_it_tried() -> None:
         "300",
         "paths",
     ]
-    done = subprocess.run(command, capture_output=True, text=True, check=True)
-    first, _, row, total = done.stdout.splitlines()
+    result = subprocess.run(command, capture_output=True, text=True, check=True)
+    first, _, row, total = result.stdout.splitlines()
     assert first == "seed 1; seeded mutations, no coverage"
     assert re.fullmatch(r"paths +300 .* 0", row)
     assert re.fullmatch(r"total +300 +\d+", total)

@@ -1,6 +1,6 @@
 """Fuzz targets for raw socket input, which run the HTTP server, the application and a node in virtual time.
 
-An input consists of one byte of ``Ways`` flags, one byte that seeds how the rest is split into reads, and the bytes
+An input consists of one byte of ``Behavior`` flags, one byte that seeds how the rest is split into reads, and the bytes
 that the client sends. The client then waits. For any input, the server must respond or reject the request, close the
 connection in bounded time, and leak nothing.
 """
@@ -14,148 +14,151 @@ from typing import Any
 import h11
 
 from durable_streams_cluster.api.backpressure import ResponseBudget
-from durable_streams_cluster.http_api.app import GatewayApp
+from durable_streams_cluster.http_api.app import HttpApp
 from durable_streams_cluster.http_server.connection import (
     LINGER_BYTES,
     MAX_PIPELINED,
-    REFUSALS,
+    REJECTIONS,
     Connection,
     SharedState,
 )
 from durable_streams_cluster.telemetry.health import HealthApp
 from durable_streams_cluster.telemetry.metrics import Metrics
 from tests.fuzz import responses
-from tests.fuzz.harness import LIMITS, Asked, Wire, copied, server, settle
+from tests.fuzz.harness import LIMITS, FakeTransport, RequestRecorder, clone_store, get_harness, settle
 from tests.fuzz.responses import Response
-from tests.support.virtual_time_node import World, started
+from tests.support.virtual_time_node import World, start_node
 
-STEP_S = 2.0
+SWEEP_INTERVAL_S = 2.0
 """The virtual time between two timeout sweeps."""
-STEPS = 120
+MAX_SWEEPS = 120
 """The number of sweeps within which the connection must close. It allows for 32 consecutive live reads."""
-OTHERS: frozenset[Any] = frozenset(range(LIMITS.max_connections))
+PLACEHOLDER_CONNECTIONS: frozenset[Any] = frozenset(range(LIMITS.max_connections))
 """Placeholders that fill all of the server's connection slots."""
-MAX_STATE = LIMITS.max_header_bytes + 64 * 1024
+MAX_BUFFERED_BYTES = LIMITS.max_header_bytes + 64 * 1024
 
 
-class Ways(IntFlag):
+class Behavior(IntFlag):
     """The behaviour of the client and the node."""
 
     STALLS = 1
     """The client does not read."""
     DRAINS = 2
     """The server starts draining halfway through the input."""
-    LEAVES = 4
+    DISCONNECTS = 4
     """The client disconnects after the last byte."""
     RESETS = 8
     """The disconnect is a connection reset."""
     READS_LATE = 16
     """A stalled client reads the buffered data every two seconds."""
-    FULL = 32
+    AT_CONNECTION_LIMIT = 32
     """The server is at its connection limit."""
-    BUSY = 64
+    STORE_BUSY = 64
     """The store rejects the first three writes."""
 
 
-class Play:
+class Session:
     """The execution of one input, from opening the connection to closing it."""
 
     def __init__(self, data: bytes, app: Any, clock: Any) -> None:
-        ways, seed = [*data[:2], 0, 0][:2]
-        self.ways = Ways(ways & 127)
+        flags, seed = [*data[:2], 0, 0][:2]
+        self.behavior = Behavior(flags & 127)
         self.rng = Random(seed)
-        self.pieces = list(self.cut(data[2:])) if seed else [data[2:]]
-        self.asked = server().app = Asked(app)
+        self.chunks = list(self.split(data[2:])) if seed else [data[2:]]
+        self.recorder = get_harness().app = RequestRecorder(app)
         self.state = SharedState(LIMITS, clock, budget=ResponseBudget(LIMITS), origins=None)
-        self.connection = Connection(server().config, self.state)
-        self.wire = Wire(self.connection, stalls=Ways.STALLS in self.ways)
+        self.connection = Connection(get_harness().config, self.state)
+        self.transport = FakeTransport(self.connection, stalls=Behavior.STALLS in self.behavior)
 
-    def cut(self, data: bytes) -> Any:
+    def split(self, data: bytes) -> Any:
         while data:
             size = self.rng.choice((1, 2, 7, 30, 200, len(data)))
             yield data[:size]
             data = data[size:]
 
-    async def play(self) -> list[Response]:
-        state, wire = self.state, self.wire
+    async def run(self) -> list[Response]:
+        state, transport = self.state, self.transport
         self.sweep()
-        if Ways.FULL in self.ways:
-            state.connections.update(OTHERS)
-        self.connection.connection_made(wire)
+        if Behavior.AT_CONNECTION_LIMIT in self.behavior:
+            state.connections.update(PLACEHOLDER_CONNECTIONS)
+        self.connection.connection_made(transport)
         state.connections.intersection_update({self.connection})
-        if Ways.DRAINS in self.ways:
-            self.pieces[len(self.pieces) // 2 : len(self.pieces) // 2] = [b""]  # An empty chunk starts the drain.
+        if Behavior.DRAINS in self.behavior:
+            self.chunks[len(self.chunks) // 2 : len(self.chunks) // 2] = [b""]  # An empty chunk starts the drain.
         await self.send()
-        if Ways.LEAVES in self.ways and not wire.lost:
-            wire.lose(ConnectionResetError() if Ways.RESETS in self.ways else None)
-        for _ in range(STEPS):
-            if wire.lost and not state.tasks:
+        if Behavior.DISCONNECTS in self.behavior and not transport.lost:
+            transport.disconnect(ConnectionResetError() if Behavior.RESETS in self.behavior else None)
+        for _ in range(MAX_SWEEPS):
+            if transport.lost and not state.tasks:
                 break
             await self.send()
-            await asyncio.sleep(STEP_S)
+            await asyncio.sleep(SWEEP_INTERVAL_S)
             self.sweep()
-            if Ways.READS_LATE in self.ways:
-                wire.take()
-        assert wire.lost, "the connection never closed"
+            if Behavior.READS_LATE in self.behavior:
+                transport.client_read()
+        assert transport.lost, "the connection never closed"
         await settle()
         assert not state.tasks, "a request never finished"
         assert not state.connections
         assert not state.lingering
-        return self.answers()
+        return self.checked_responses()
 
     async def send(self) -> None:
         """Deliver the remaining chunks until the server stops reading, and let other tasks run between them."""
-        while self.pieces and not self.wire.paused and not self.wire.closing:
-            piece = self.pieces.pop(0)
-            if piece:
-                self.connection.data_received(piece)
+        while self.chunks and not self.transport.paused and not self.transport.closing:
+            chunk = self.chunks.pop(0)
+            if chunk:
+                self.connection.data_received(chunk)
             else:
                 self.drain()
-            self.bounded()
+            self.check_memory_bounds()
             for _ in range(self.rng.choice((0, 1, 3, 20))):
                 await asyncio.sleep(0)
-            self.bounded()
+            self.check_memory_bounds()
         await settle()
 
     def drain(self) -> None:
         """Start draining, as a node does on shutdown."""
         self.state.draining = True
         self.connection.shutdown()
-        if isinstance(self.asked.app, GatewayApp):
-            self.asked.app.drain()
+        if isinstance(self.recorder.app, HttpApp):
+            self.recorder.app.drain()
 
-    def bounded(self) -> None:
+    def check_memory_bounds(self) -> None:
         """Assert that the connection's memory use is bounded."""
         connection = self.connection
         assert len(connection.pipeline) <= MAX_PIPELINED
-        assert connection.unparsed <= max(LINGER_BYTES, 2 * LIMITS.max_append_bytes) + MAX_STATE
-        assert sum(len(name) + len(value) for name, value in connection.headers or ()) <= MAX_STATE
+        assert connection.unparsed_bytes <= max(LINGER_BYTES, 2 * LIMITS.max_append_bytes) + MAX_BUFFERED_BYTES
+        assert sum(len(name) + len(value) for name, value in connection.headers or ()) <= MAX_BUFFERED_BYTES
         waiting = [exchange for exchange, _ in connection.pipeline]
-        held = sum(len(each.body) for each in [*waiting, *((connection.answering,) if connection.answering else ())])
-        assert held <= MAX_STATE
+        body_bytes = sum(
+            len(exchange_in_flight.body)
+            for exchange_in_flight in [*waiting, *((connection.active_exchange,) if connection.active_exchange else ())]
+        )
+        assert body_bytes <= MAX_BUFFERED_BYTES
 
     def sweep(self) -> None:
         state = self.state
-        state.now_ms = state.clock.steady_ms()
+        state.now_ms = state.clock.monotonic_ms()
         state.date_line = b"date: Sun, 15 Jun 2025 15:06:40 GMT\r\n"
         for connection in [*state.connections, *state.lingering]:
             connection.check_timeouts(state.now_ms)  # type: ignore[union-attr]
 
-    def answers(self) -> list[Response]:
+    def checked_responses(self) -> list[Response]:
         """Return the responses, after checking that each is well-formed and has an allowed status."""
-        methods = [request[0] for request in self.asked.requests]
-        found = responses.read(bytes(self.wire.sent), methods)
-        for response in found:
-            assert response.complete or response is found[-1], "a response follows an incomplete one"
+        methods = [request[0] for request in self.recorder.requests]
+        received = responses.parse_responses(bytes(self.transport.sent), methods)
+        for response in received:
+            assert response.complete or response is received[-1], "a response follows an incomplete one"
             if response.until_close:
-                assert response is found[-1]
+                assert response is received[-1]
             assert response.status < 500 or response.status in (501, 503), response
-            if response.status >= 400 and response.complete and not response.bodiless:
-                self.reasoned(response)
-        return found
+            if response.status >= 400 and response.complete and not response.is_head_response:
+                self.check_error_body(response)
+        return received
 
-    def reasoned(self, response: Response) -> None:
-        if isinstance(self.asked.app, HealthApp) and b"json" not in response.headers[b"content-type"]:
+    def check_error_body(self, response: Response) -> None:
+        if isinstance(self.recorder.app, HealthApp) and b"json" not in response.headers[b"content-type"]:
             return
         assert response.headers[b"content-type"] == b"application/json"
         error = json.loads(response.body)["error"]
@@ -165,26 +168,26 @@ class Play:
             assert b"retry-after" in response.headers
 
 
-def played(data: bytes) -> tuple[Play, list[Response]]:
+def run_session(data: bytes) -> tuple[Session, list[Response]]:
     """Run one input against the HTTP application, and check that the node leaks nothing."""
-    one = server()
+    harness = get_harness()
 
-    async def main() -> tuple[Play, list[Response]]:
-        world = await started(copied(one.kv), LIMITS)
-        play = Play(data, world.app, world.clock)
-        world.kv.stalls = 3 if Ways.BUSY in play.ways else 0
-        found = await play.play()
-        check_world(world)
-        return play, found
+    async def main() -> tuple[Session, list[Response]]:
+        world = await start_node(clone_store(harness.kv), LIMITS)
+        session = Session(data, world.app, world.clock)
+        world.kv.stalls = 3 if Behavior.STORE_BUSY in session.behavior else 0
+        received = await session.run()
+        check_no_leaks(world)
+        return session, received
 
-    result: tuple[Play, list[Response]] = one.run(main)
+    result: tuple[Session, list[Response]] = harness.run(main)
     return result
 
 
 def check_wire(data: bytes) -> None:
     """Check the HTTP API, and compare the parsed requests with those of h11."""
-    play, _ = played(data)
-    check_other_parser(play, data[2:])
+    session, _ = run_session(data)
+    compare_with_h11(session, data[2:])
 
 
 def check_splits(data: bytes) -> None:
@@ -194,82 +197,82 @@ def check_splits(data: bytes) -> None:
     before it has answered the earlier ones. It then sends the rejection instead of their responses, or not at all.
     """
     sent = data[2 : 2 + LIMITS.max_header_bytes // 2]
-    whole, cut = (played(bytes((0, seed)) + sent)[1] for seed in (0, data[1] | 1 if data[1:] else 1))
-    for one, other in zip(whole, cut, strict=False):
-        if is_refusal(one) or is_refusal(other):
+    unsplit, split = (run_session(bytes((0, seed)) + sent)[1] for seed in (0, data[1] | 1 if data[1:] else 1))
+    for first, second in zip(unsplit, split, strict=False):
+        if is_server_rejection(first) or is_server_rejection(second):
             return
-        assert one.status == other.status
-        assert one.body == other.body
-        same = [{**each.headers, b"connection": b""} for each in (one, other)]
-        assert same[0] == same[1]
+        assert first.status == second.status
+        assert first.body == second.body
+        headers = [{**response.headers, b"connection": b""} for response in (first, second)]
+        assert headers[0] == headers[1]
 
 
-def is_refusal(response: Response) -> bool:
+def is_server_rejection(response: Response) -> bool:
     """Return whether the HTTP server generated this response itself, without the application."""
-    if response.bodiless:
-        return response.status in REFUSALS and b"connection" in response.headers
-    return REFUSALS.get(response.status, b"").endswith(b"\r\n\r\n" + response.body)
+    if response.is_head_response:
+        return response.status in REJECTIONS and b"connection" in response.headers
+    return REJECTIONS.get(response.status, b"").endswith(b"\r\n\r\n" + response.body)
 
 
 def check_ops(data: bytes) -> None:
     """Check the operations listener, which serves health probes and metrics."""
-    one = server()
+    harness = get_harness()
 
     async def main() -> None:
-        world = await started(limits=LIMITS)
+        world = await start_node(limits=LIMITS)
         checks = {"disk": lambda: (True, "fine"), "leader": lambda: (not data[:1] > b"\x7f", "text \u00fc\nok")}
-        play = Play(data, HealthApp(checks, Metrics()), world.clock)
-        await play.play()
+        session = Session(data, HealthApp(checks, Metrics()), world.clock)
+        await session.run()
 
-    one.run(main)
+    harness.run(main)
 
 
-def check_world(world: World) -> None:
+def check_no_leaks(world: World) -> None:
     """Assert that the node is healthy and holds no resources for the closed connection."""
     assert not world.fatal
-    assert world.app._buffered == 0
-    assert not world.app.live._open
+    assert world.app._buffered_bytes == 0
+    assert not world.app.live._open_reads
     assert not any(world.metrics.live_readers.values())
-    assert (world.driver.admission.waiting, world.driver.admission.inflight_bytes) == (0, 0)
+    assert (world.driver.admission.pending_writes, world.driver.admission.inflight_bytes) == (0, 0)
     for meta in world.driver.replica.store.committed._metas.values():
         meta.check()
 
 
-def check_other_parser(play: Play, data: bytes) -> None:
+def compare_with_h11(session: Session, data: bytes) -> None:
     """Check for request smuggling: h11 must find the same requests, up to the first one that it rejects."""
-    theirs = requests_of(data)
-    for place, (method, path, query, body, whole) in enumerate(play.asked.requests):
-        if place >= len(theirs):
+    h11_requests = parse_with_h11(data)
+    for index, (method, path, query, body, is_complete) in enumerate(session.recorder.requests):
+        if index >= len(h11_requests):
             return
-        their_method, their_target, their_body, their_end = theirs[place]
-        assert their_method == method
-        if their_target.startswith(b"/") and b"#" not in their_target:
-            assert their_target.partition(b"?")[::2] == (path, query)
-        if whole and their_end:
-            assert their_body == body, (their_body, body)
+        h11_method, h11_target, h11_body, h11_complete = h11_requests[index]
+        assert h11_method == method
+        if h11_target.startswith(b"/") and b"#" not in h11_target:
+            assert h11_target.partition(b"?")[::2] == (path, query)
+        if is_complete and h11_complete:
+            assert h11_body == body, (h11_body, body)
 
 
-def requests_of(data: bytes) -> list[tuple[str, bytes, bytes, bool]]:
+def parse_with_h11(data: bytes) -> list[tuple[str, bytes, bytes, bool]]:
     """Return (method, target, body, is complete) for each request that h11 parses before its first error."""
     parser = h11.Connection(h11.SERVER)
     parser.receive_data(data)
-    found: list[tuple[str, bytes, bytes, bool]] = []
+    requests: list[tuple[str, bytes, bytes, bool]] = []
     try:
         while True:
             event = parser.next_event()
             if isinstance(event, h11.Request):
-                found.append((event.method.decode(), event.target, b"", False))
+                requests.append((event.method.decode(), event.target, b"", False))
             elif isinstance(event, h11.Data):
-                method, target, body, _ = found[-1]
-                found[-1] = (method, target, body + bytes(event.data), False)
+                method, target, body, _ = requests[-1]
+                requests[-1] = (method, target, body + bytes(event.data), False)
             elif isinstance(event, h11.EndOfMessage):
-                found[-1] = (*found[-1][:3], True)
-                if parser.their_state is not h11.DONE or found[-1][0] == "CONNECT":
-                    return found
+                requests[-1] = (*requests[-1][:3], True)
+                if parser.their_state is not h11.DONE or requests[-1][0] == "CONNECT":
+                    return requests
                 parser.send(h11.Response(status_code=200, headers=[("content-length", "0")]))
                 parser.send(h11.EndOfMessage())
                 parser.start_next_cycle()
             else:
-                return found
+                return requests
     except h11.ProtocolError:
-        return found
+        return requests

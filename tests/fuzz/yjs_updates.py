@@ -3,30 +3,32 @@
 from collections import defaultdict
 from collections.abc import Iterable
 
-from durable_streams_cluster.features.yjs.merge import _united, merge
-from durable_streams_cluster.features.yjs.update_codec import Piece, check, read
+from durable_streams_cluster.features.yjs.merge import _merge_ranges, merge
+from durable_streams_cluster.features.yjs.update_codec import Item, decode_update, validate_update
 
-Places = dict[tuple[int, bool], list[tuple[int, int]]]
+ClockRanges = dict[tuple[int, bool], list[tuple[int, int]]]
 
 
-def places(updates: Iterable[bytes]) -> Places:
+def clock_ranges(updates: Iterable[bytes]) -> ClockRanges:
     """Return the clock ranges that the updates cover, per client, with insertions and deletions kept separate."""
-    found: defaultdict[tuple[int, bool], list[tuple[int, int]]] = defaultdict(list)
+    ranges_by_key: defaultdict[tuple[int, bool], list[tuple[int, int]]] = defaultdict(list)
     for update in updates:
-        for each in read(update):
-            found[each.client, isinstance(each, Piece)].append((each.clock, each.clock + each.size))
-    return {whose: _united(ranges) for whose, ranges in found.items()}
+        for element in decode_update(update):
+            ranges_by_key[element.client, isinstance(element, Item)].append(
+                (element.clock, element.clock + element.length)
+            )
+    return {key: _merge_ranges(ranges) for key, ranges in ranges_by_key.items()}
 
 
 def check_updates(data: bytes) -> None:
     """Check that merging a valid update loses nothing and yields valid updates, whatever the size limit."""
     try:
-        check(data)
+        validate_update(data)
     except ValueError:
         return
-    whole = merge([data], 1 << 20)
-    for merged in (whole, merge([data], 8), merge([data, data], 1 << 20)):
-        assert places(merged) == places([data])
-        for each in merged:
-            check(each)
-        assert merge(merged, 1 << 20) == whole
+    baseline = merge([data], 1 << 20)
+    for merged in (baseline, merge([data], 8), merge([data, data], 1 << 20)):
+        assert clock_ranges(merged) == clock_ranges([data])
+        for update in merged:
+            validate_update(update)
+        assert merge(merged, 1 << 20) == baseline

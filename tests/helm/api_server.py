@@ -24,7 +24,7 @@ def _plural(kind: str) -> str:
     return kind.lower().removesuffix("y") + "ies" if kind.endswith("y") else kind.lower() + "s"
 
 
-def _kinds(version: str) -> dict[str, Any]:
+def _resource_list(version: str) -> dict[str, Any]:
     resources = [
         {"name": _plural(kind), "singularName": "", "namespaced": True, "kind": kind, "verbs": ["get"]}
         for kind in KINDS[version]
@@ -32,32 +32,32 @@ def _kinds(version: str) -> dict[str, Any]:
     return {"kind": "APIResourceList", "apiVersion": "v1", "groupVersion": version, "resources": resources}
 
 
-def _groups() -> dict[str, Any]:
+def _group_list() -> dict[str, Any]:
     groups = []
     for version in KINDS:
         group, slash, number = version.partition("/")
         if slash:
-            spoken = {"groupVersion": version, "version": number}
-            groups.append({"name": group, "versions": [spoken], "preferredVersion": spoken})
+            group_version = {"groupVersion": version, "version": number}
+            groups.append({"name": group, "versions": [group_version], "preferredVersion": group_version})
     return {"kind": "APIGroupList", "apiVersion": "v1", "groups": groups}
 
 
 @contextlib.contextmanager
-def serving(objects: Mapping[str, Any], folder: Path) -> Iterator[Path]:
+def fake_api_server(objects: Mapping[str, Any], folder: Path) -> Iterator[Path]:
     """Serve ``objects``, keyed by API path, and yield the path of a kubeconfig for the server."""
-    answers = {
+    responses = {
         "/version": VERSION,
         "/api": {"kind": "APIVersions", "versions": ["v1"]},
-        "/apis": _groups(),
-        **{f"/{'apis' if '/' in version else 'api'}/{version}": _kinds(version) for version in KINDS},
+        "/apis": _group_list(),
+        **{f"/{'apis' if '/' in version else 'api'}/{version}": _resource_list(version) for version in KINDS},
         **objects,
     }
 
     class Handler(BaseHTTPRequestHandler):
         def do_GET(self) -> None:
-            found = answers.get(self.path.partition("?")[0])
-            body = json.dumps(NOT_FOUND if found is None else found).encode()
-            self.send_response(404 if found is None else 200)
+            response = responses.get(self.path.partition("?")[0])
+            body = json.dumps(NOT_FOUND if response is None else response).encode()
+            self.send_response(404 if response is None else 200)
             self.send_header("content-type", "application/json")
             self.send_header("content-length", str(len(body)))
             self.end_headers()

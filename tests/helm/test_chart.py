@@ -19,7 +19,7 @@ from durable_streams_cluster.config.gateway import GatewayConfig
 from durable_streams_cluster.config.node import Config
 from durable_streams_cluster.config.schema import GATEWAY_SETTINGS, SETTINGS
 from tests.helm import tools
-from tests.helm.rendering import CHART, GOOD, Object, RefusedError, golden, helm, one, render
+from tests.helm.rendering import CHART, MINIMAL_VALUES, HelmError, Object, find_one, helm, render, to_golden
 
 pytestmark = pytest.mark.integration
 
@@ -28,7 +28,7 @@ KUBERNETES = ("1.27.0", "1.32.0", "1.37.0")
 """The oldest supported version, one in the middle, and the newest one that has schemas."""
 GOLDEN = Path(__file__).parent / "golden"
 # Custom resources have no bundled schema, so only the fields that their operators require are checked.
-CUSTOM: dict[str, dict[str, Any]] = {
+CUSTOM_RESOURCES: dict[str, dict[str, Any]] = {
     "ServiceMonitor": {"required": ["selector", "endpoints"]},
     "PrometheusRule": {"required": ["groups"]},
     "HTTPRoute": {"required": ["parentRefs", "rules"]},
@@ -36,168 +36,186 @@ CUSTOM: dict[str, dict[str, Any]] = {
 }
 RELEASES = ("n", "on", "1234", "a" * 53, "x-durable-streams", "v1.2")
 
-majors = pytest.mark.parametrize(
+all_helm_majors = pytest.mark.parametrize(
     "major",
     [
         pytest.param(
-            major, marks=() if tools.find(major) or tools.can_fetch() else pytest.mark.skip(tools.why_not(major))
+            major, marks=() if tools.find(major) or tools.can_fetch() else pytest.mark.skip(tools.missing_reason(major))
         )
         for major in tools.MAJORS
     ],
 )
-each_values = pytest.mark.parametrize("values", VALUES, ids=lambda path: path.name.removesuffix("-values.yaml"))
+all_values_files = pytest.mark.parametrize("values", VALUES, ids=lambda path: path.name.removesuffix("-values.yaml"))
 
 
-@majors
-@each_values
-def test_helm_finds_nothing_wrong(major: int, values: Path) -> None:
+@all_helm_majors
+@all_values_files
+def test_passes_helm_lint(major: int, values: Path) -> None:
     assert "0 chart(s) failed" in helm(major, "lint", "--strict", str(CHART), "--values", str(values))
 
 
-@majors
-@each_values
-def test_what_is_rendered_is_what_was_looked_at(major: int, values: Path, rewrite: bool) -> None:
+@all_helm_majors
+@all_values_files
+def test_matches_golden_files(major: int, values: Path, rewrite: bool) -> None:
     """After changing the chart, run with ``--rewrite`` and review the diff."""
-    kept = GOLDEN / values.name.replace("-values", "")
-    text = golden(render(major, values))
+    golden_path = GOLDEN / values.name.replace("-values", "")
+    text = to_golden(render(major, values))
     if rewrite:
-        kept.write_text(text)
-    assert text == kept.read_text()
+        golden_path.write_text(text)
+    assert text == golden_path.read_text()
 
 
-@each_values
+@all_values_files
 @pytest.mark.parametrize("version", KUBERNETES)
-def test_kubernetes_takes_it(version: str, values: Path) -> None:
-    for each in render(values=values, kubernetes=version):
-        if each["kind"] in CUSTOM:
-            jsonschema.validate(each["spec"], CUSTOM[each["kind"]])
+def test_validates_against_kubernetes_schemas(version: str, values: Path) -> None:
+    for manifest in render(values=values, kubernetes=version):
+        if manifest["kind"] in CUSTOM_RESOURCES:
+            jsonschema.validate(manifest["spec"], CUSTOM_RESOURCES[manifest["kind"]])
         else:
-            kubernetes_validate.validate(each, version, strict=True)
+            kubernetes_validate.validate(manifest, version, strict=True)
 
 
 @pytest.mark.parametrize("release", RELEASES)
-def test_any_name_of_a_release_will_do(release: str) -> None:
+def test_unusual_release_names_render_valid_objects(release: str) -> None:
     """Unquoted, ``on`` and ``n`` are YAML booleans and ``1234`` is a number."""
     for values in VALUES:
-        for each in render(values=values, release=release, namespace="on"):
-            if each["kind"] not in CUSTOM:
-                kubernetes_validate.validate(each, KUBERNETES[-1], strict=True)
-            name = each["metadata"]["name"]
+        for manifest in render(values=values, release=release, namespace="on"):
+            if manifest["kind"] not in CUSTOM_RESOURCES:
+                kubernetes_validate.validate(manifest, KUBERNETES[-1], strict=True)
+            name = manifest["metadata"]["name"]
             assert re.fullmatch(r"[a-z]([-a-z0-9]{0,61}[a-z0-9])?", name), name
-            for label, value in each["metadata"].get("labels", {}).items():
+            for label, value in manifest["metadata"].get("labels", {}).items():
                 assert isinstance(value, str), label
                 assert re.fullmatch(r"([A-Za-z0-9]([-A-Za-z0-9_.]{0,61}[A-Za-z0-9])?)?", value), label
-            if each["kind"] == "StatefulSet":
+            if manifest["kind"] == "StatefulSet":
                 assert len(name) <= 52, "the pods' revision label adds a ten-character hash to the name"
 
 
-def test_no_two_objects_have_the_same_name() -> None:
+def test_object_names_are_unique() -> None:
     for values in VALUES:
-        names = [(each["kind"], each["metadata"]["name"]) for each in render(values=values)]
+        names = [(manifest["kind"], manifest["metadata"]["name"]) for manifest in render(values=values)]
         assert len(set(names)) == len(names)
 
 
-def test_what_selects_selects_its_pods_and_no_others() -> None:
+def test_selectors_match_only_their_own_pods() -> None:
     objects = render(values=CHART / "ci" / "ha-values.yaml")
     pods = {
-        each["metadata"]["labels"]["app.kubernetes.io/component"]: each["spec"]["template"]["metadata"]["labels"]
-        for each in objects
-        if each["kind"] in ("StatefulSet", "Deployment")
+        manifest["metadata"]["labels"]["app.kubernetes.io/component"]: manifest["spec"]["template"]["metadata"][
+            "labels"
+        ]
+        for manifest in objects
+        if manifest["kind"] in ("StatefulSet", "Deployment")
     }
-    pods["test"] = one(objects, "Pod")["metadata"]["labels"]
+    pods["test"] = find_one(objects, "Pod")["metadata"]["labels"]
 
     def selected(selector: dict[str, str]) -> set[str]:
         return {name for name, labels in pods.items() if selector.items() <= labels.items()}
 
-    for each in objects:
-        component = each["metadata"].get("labels", {}).get("app.kubernetes.io/component", "")
-        match each["kind"], each["metadata"]["name"]:
+    for manifest in objects:
+        component = manifest["metadata"].get("labels", {}).get("app.kubernetes.io/component", "")
+        match manifest["kind"], manifest["metadata"]["name"]:
             case "Service", str(name) if name.endswith("-ops"):
-                assert selected(each["spec"]["selector"]) == {"node", "gateway"}
+                assert selected(manifest["spec"]["selector"]) == {"node", "gateway"}
             case "Service", _:
-                assert selected(each["spec"]["selector"]) == {component}
+                assert selected(manifest["spec"]["selector"]) == {component}
             case "StatefulSet" | "Deployment" | "PodDisruptionBudget", _:
-                assert selected(each["spec"]["selector"]["matchLabels"]) == {component}
+                assert selected(manifest["spec"]["selector"]["matchLabels"]) == {component}
             case "NetworkPolicy", _:
-                assert selected(each["spec"]["podSelector"]["matchLabels"]) == {component}
+                assert selected(manifest["spec"]["podSelector"]["matchLabels"]) == {component}
             case _:
                 pass
 
 
-def test_a_port_that_is_named_is_there() -> None:
+def test_named_ports_exist() -> None:
     objects = render(values=CHART / "ci" / "ha-values.yaml")
     containers = {
-        each["metadata"]["labels"]["app.kubernetes.io/component"]: each["spec"]["template"]["spec"]["containers"][0]
-        for each in objects
-        if each["kind"] in ("StatefulSet", "Deployment")
+        manifest["metadata"]["labels"]["app.kubernetes.io/component"]: manifest["spec"]["template"]["spec"][
+            "containers"
+        ][0]
+        for manifest in objects
+        if manifest["kind"] in ("StatefulSet", "Deployment")
     }
     ports = {name: {port["name"] for port in container["ports"]} for name, container in containers.items()}
     for name, container in containers.items():
         for probe in ("startupProbe", "livenessProbe", "readinessProbe"):
             assert container[probe]["httpGet"]["port"] in ports[name]
-    for each in objects:
-        if each["kind"] == "Service":
-            component = each["metadata"]["labels"]["app.kubernetes.io/component"]
-            of = ports["node"] & ports["gateway"] if component == "ops" else ports[component]
-            assert {port["targetPort"] for port in each["spec"]["ports"]} <= of
+    for manifest in objects:
+        if manifest["kind"] == "Service":
+            component = manifest["metadata"]["labels"]["app.kubernetes.io/component"]
+            declared = ports["node"] & ports["gateway"] if component == "ops" else ports[component]
+            assert {port["targetPort"] for port in manifest["spec"]["ports"]} <= declared
 
 
-def test_programs_accept_the_settings_that_they_are_given() -> None:
+def test_rendered_configs_load() -> None:
     for values in VALUES:
         objects = render(values=values)
-        full = one(objects, "StatefulSet")["metadata"]["name"]
-        node = one(objects, "ConfigMap", f"{full}-nodes")["data"]["durable-streams.toml"]
-        members = one(objects, "ConfigMap", f"{full}-members")["data"]["initial-cluster"]
+        fullname = find_one(objects, "StatefulSet")["metadata"]["name"]
+        node = find_one(objects, "ConfigMap", f"{fullname}-nodes")["data"]["durable-streams.toml"]
+        members = find_one(objects, "ConfigMap", f"{fullname}-members")["data"]["initial-cluster"]
         environment = {
-            "DURABLE_STREAMS_NODE": f"{full}-0",
-            "DURABLE_STREAMS_ADVERTISE": f"{full}-0.{full}-nodes.ns.svc.cluster.local",
+            "DURABLE_STREAMS_NODE": f"{fullname}-0",
+            "DURABLE_STREAMS_ADVERTISE": f"{fullname}-0.{fullname}-nodes.ns.svc.cluster.local",
             "DURABLE_STREAMS_INITIAL_CLUSTER": members,
         }
         config = Config.load({}, environment | secret_environment(objects), node)
         assert all(warning.startswith("cors-origins: ") for warning in config.warnings)
-        assert len(config.initial_cluster) == one(objects, "StatefulSet")["spec"]["replicas"]
-        gateways = [each for each in objects if each["kind"] == "ConfigMap" and "gateway" in each["metadata"]["name"]]
-        for each in gateways:
-            gateway = GatewayConfig.load({}, secret_environment(objects), each["data"]["durable-streams.toml"])
+        assert len(config.initial_cluster) == find_one(objects, "StatefulSet")["spec"]["replicas"]
+        gateways = [
+            manifest
+            for manifest in objects
+            if manifest["kind"] == "ConfigMap" and "gateway" in manifest["metadata"]["name"]
+        ]
+        for manifest in gateways:
+            gateway = GatewayConfig.load({}, secret_environment(objects), manifest["data"]["durable-streams.toml"])
             assert all(warning.startswith("cors-origins: ") for warning in gateway.warnings)
 
 
 def secret_environment(objects: list[Object]) -> dict[str, str]:
     """Return the node container's variables that point into Secrets, and check that those paths are mounted."""
-    (container,) = one(objects, "StatefulSet")["spec"]["template"]["spec"]["containers"]
-    found = {env["name"]: env["value"] for env in container["env"] if env["name"].endswith(("_AUTH_FILE", "_CA"))}
+    (container,) = find_one(objects, "StatefulSet")["spec"]["template"]["spec"]["containers"]
+    variables = {env["name"]: env["value"] for env in container["env"] if env["name"].endswith(("_AUTH_FILE", "_CA"))}
     folders = [mount["mountPath"] for mount in container["volumeMounts"]]
-    assert all(any(value.startswith(f"{folder}/") for folder in folders) for value in found.values())
-    return found
+    assert all(any(value.startswith(f"{folder}/") for folder in folders) for value in variables.values())
+    return variables
 
 
-def test_every_setting_of_a_program_can_be_set_but_those_that_are_the_charts_own() -> None:
+def test_schema_exposes_all_settings_except_chart_managed_ones() -> None:
     schema = json.loads((CHART / "values.schema.json").read_text())["properties"]
-    own = {"data-dir", "in-memory", "http", "grpc", "peer", "ops", "advertise", "allow-unauthenticated", "node"}
-    own |= {"initial-cluster", "join", "drain-timeout", "auth-file", "tls"}
+    chart_managed = {
+        "data-dir",
+        "in-memory",
+        "http",
+        "grpc",
+        "peer",
+        "ops",
+        "advertise",
+        "allow-unauthenticated",
+        "node",
+    }
+    chart_managed |= {"initial-cluster", "join", "drain-timeout", "auth-file", "tls"}
     settings = {setting.key.partition(".")[0] for setting in SETTINGS}
-    assert set(schema["nodes"]["properties"]["config"]["properties"]) == settings - own
-    of_gateways = {setting.key.partition(".")[0] for setting in GATEWAY_SETTINGS}
-    own |= {"target", "target-ca", "workers", "public-url", "token"}
-    assert set(schema["gateway"]["properties"]["config"]["properties"]) == of_gateways - own
+    assert set(schema["nodes"]["properties"]["config"]["properties"]) == settings - chart_managed
+    gateway_settings = {setting.key.partition(".")[0] for setting in GATEWAY_SETTINGS}
+    chart_managed |= {"target", "target-ca", "workers", "public-url", "token"}
+    assert set(schema["gateway"]["properties"]["config"]["properties"]) == gateway_settings - chart_managed
 
 
-def test_the_schema_has_each_value_and_no_other() -> None:
+def test_schema_matches_values_yaml() -> None:
     values = yaml.safe_load((CHART / "values.yaml").read_text())
     schema = json.loads((CHART / "values.schema.json").read_text())
 
-    def compare(given: dict[str, Any], rule: dict[str, Any], where: str) -> None:
-        assert rule["additionalProperties"] is False, where
-        assert set(given) == set(rule["properties"]) - {"global"}, where
-        for key, value in given.items():
+    def compare(values_by_key: dict[str, Any], rule: dict[str, Any], path: str) -> None:
+        assert rule["additionalProperties"] is False, path
+        assert set(values_by_key) == set(rule["properties"]) - {"global"}, path
+        for key, value in values_by_key.items():
             inner = rule["properties"][key]
             if isinstance(value, dict) and "properties" in inner and value:
-                compare(value, inner, f"{where}.{key}")
+                compare(value, inner, f"{path}.{key}")
 
     compare(values, schema, "values")
 
 
-REFUSED = {
+INVALID_VALUES = {
     "image.repository=": ("make image", "helm upgrade --install"),
     "auth.allowUnauthenticated=false": ("auth.existingSecret", "auth.allowUnauthenticated=true"),
     "auth.existingSecret=tokens": ("mutually exclusive",),
@@ -225,14 +243,14 @@ REFUSED = {
 }
 
 
-@majors
-@pytest.mark.parametrize(("setting", "fragments"), REFUSED.items(), ids=REFUSED)
-def test_what_cannot_work_is_refused_with_what_to_do(major: int, setting: str, fragments: tuple[str, ...]) -> None:
-    given = dict(pair.split("=", 1) for pair in setting.split(","))
-    with pytest.raises(RefusedError) as refused:
-        render(major, settings=GOOD | given)
+@all_helm_majors
+@pytest.mark.parametrize(("setting", "fragments"), INVALID_VALUES.items(), ids=INVALID_VALUES)
+def test_rejects_invalid_values_with_advice(major: int, setting: str, fragments: tuple[str, ...]) -> None:
+    values_by_key = dict(pair.split("=", 1) for pair in setting.split(","))
+    with pytest.raises(HelmError) as raised:
+        render(major, settings=MINIMAL_VALUES | values_by_key)
     for fragment in fragments:
-        assert fragment in str(refused.value)
+        assert fragment in str(raised.value)
 
 
 IMMUTABLE = {
@@ -251,40 +269,40 @@ CHANGES = (
 
 
 @pytest.mark.parametrize("change", CHANGES, ids=",".join)
-def test_an_upgrade_changes_nothing_that_cannot_be_changed(change: dict[str, str]) -> None:
-    def fixed(objects: list[Object]) -> Iterator[tuple[str, str, str, object]]:
-        for each in objects:
-            for key in IMMUTABLE.get(each["kind"], ()):
-                yield each["kind"], each["metadata"]["name"], key, each["spec"].get(key)
+def test_upgrade_preserves_immutable_fields(change: dict[str, str]) -> None:
+    def immutable_fields(objects: list[Object]) -> Iterator[tuple[str, str, str, object]]:
+        for manifest in objects:
+            for key in IMMUTABLE.get(manifest["kind"], ()):
+                yield manifest["kind"], manifest["metadata"]["name"], key, manifest["spec"].get(key)
 
-    before, after = list(fixed(render())), list(fixed(render(settings=change)))
+    before, after = list(immutable_fields(render())), list(immutable_fields(render(settings=change)))
     assert [field for field in before if field not in after] == []
 
 
-def test_a_new_version_of_the_chart_changes_nothing_that_cannot_be_changed(tmp_path: Path) -> None:
+def test_immutable_fields_omit_chart_version(tmp_path: Path) -> None:
     """The version appears in labels, but selectors and claim template labels are immutable."""
-    for each in (one(render(), "StatefulSet"), one(render(), "Deployment")):
-        text = json.dumps({key: each["spec"].get(key) for key in IMMUTABLE[each["kind"]]})
+    for manifest in (find_one(render(), "StatefulSet"), find_one(render(), "Deployment")):
+        text = json.dumps({key: manifest["spec"].get(key) for key in IMMUTABLE[manifest["kind"]]})
         assert __version__ not in text
         assert "helm.sh/chart" not in text
 
 
-def test_more_nodes_do_not_start_those_that_run_again() -> None:
+def test_scale_up_does_not_restart_existing_pods() -> None:
     def pods(objects: list[Object]) -> object:
-        return one(objects, "StatefulSet")["spec"]["template"]
+        return find_one(objects, "StatefulSet")["spec"]["template"]
 
     assert pods(render()) == pods(render(settings={"nodes.replicas": "5"}))
     assert pods(render()) != pods(render(settings={"nodes.config.sse-lifetime": "30s"}))
 
 
-def test_pods_may_do_nothing_that_they_need_not() -> None:
+def test_pods_run_with_least_privilege() -> None:
     """Pods meet the "restricted" Pod Security Standard and have no service account token."""
     for values in VALUES:
-        for each in render(values=values):
-            if each["kind"] not in ("StatefulSet", "Deployment", "Pod", "CronJob"):
+        for manifest in render(values=values):
+            if manifest["kind"] not in ("StatefulSet", "Deployment", "Pod", "CronJob"):
                 continue
-            of = each["spec"]["jobTemplate"] if each["kind"] == "CronJob" else each
-            pod = of["spec"] if each["kind"] == "Pod" else of["spec"]["template"]["spec"]
+            workload = manifest["spec"]["jobTemplate"] if manifest["kind"] == "CronJob" else manifest
+            pod = workload["spec"] if manifest["kind"] == "Pod" else workload["spec"]["template"]["spec"]
             assert pod["automountServiceAccountToken"] is False
             assert pod["enableServiceLinks"] is False
             assert pod["securityContext"]["runAsNonRoot"]
@@ -298,27 +316,27 @@ def test_pods_may_do_nothing_that_they_need_not() -> None:
                 }
 
 
-def test_an_end_fits_into_the_time_that_kubernetes_gives() -> None:
+def test_shutdown_fits_termination_grace_period() -> None:
     for seconds in ("10", "300"):
         objects = render(settings={"nodes.drainSeconds": seconds, "gateway.drainSeconds": seconds})
         for kind in ("StatefulSet", "Deployment"):
-            pod = one(objects, kind)["spec"]["template"]["spec"]
+            pod = find_one(objects, kind)["spec"]["template"]["spec"]
             _, pre_stop = pod["containers"][0]["lifecycle"]["preStop"]["exec"]["command"]
             assert pod["terminationGracePeriodSeconds"] >= int(seconds) + int(pre_stop) + 15
 
 
-def test_nodes_can_find_each_other_before_any_is_ready() -> None:
+def test_nodes_are_discoverable_before_ready() -> None:
     """Otherwise bootstrap would deadlock, because each node would wait for the others to be ready."""
     objects = render()
-    nodes = one(objects, "StatefulSet")["spec"]
+    nodes = find_one(objects, "StatefulSet")["spec"]
     assert nodes["podManagementPolicy"] == "Parallel"
-    headless = one(objects, "Service", nodes["serviceName"])["spec"]
+    headless = find_one(objects, "Service", nodes["serviceName"])["spec"]
     assert (headless["clusterIP"], headless["publishNotReadyAddresses"]) == ("None", True)
 
 
-def test_only_liveness_looks_at_nothing_but_the_process() -> None:
+def test_startup_and_liveness_probes_use_livez() -> None:
     for kind in ("StatefulSet", "Deployment"):
-        (container,) = one(render(), kind)["spec"]["template"]["spec"]["containers"]
+        (container,) = find_one(render(), kind)["spec"]["template"]["spec"]["containers"]
         paths = [container[f"{probe}Probe"]["httpGet"]["path"] for probe in ("startup", "liveness", "readiness")]
         assert paths == ["/livez", "/livez", "/readyz"]
 
@@ -338,15 +356,17 @@ def test_files_are_short_and_well_formed() -> None:
         assert len(path.read_text().splitlines()) < 80, path
 
 
-def test_it_is_of_this_version() -> None:
+def test_app_version_matches_package() -> None:
     chart = yaml.safe_load((CHART / "Chart.yaml").read_text())
     assert chart["appVersion"] == __version__
 
 
-def test_notes_say_what_is_next_and_what_is_dangerous() -> None:
+def test_notes_show_next_steps_and_warnings() -> None:
     def notes(*settings: str) -> str:
         arguments = [
-            word for item in (*itertools.starmap("{}={}".format, GOOD.items()), *settings) for word in ("--set", item)
+            word
+            for item in (*itertools.starmap("{}={}".format, MINIMAL_VALUES.items()), *settings)
+            for word in ("--set", item)
         ]
         return helm(tools.MAJORS[0], "install", "rel", str(CHART), "--dry-run=client", "--namespace", "ns", *arguments)
 
@@ -362,19 +382,21 @@ def test_notes_say_what_is_next_and_what_is_dangerous() -> None:
     assert "every pod in this Kubernetes cluster" in notes("networkPolicy.enabled=false")
 
 
-def test_who_pods_run_as_may_be_left_to_the_cluster() -> None:
+def test_pod_user_and_group_can_be_unset() -> None:
     """OpenShift assigns the IDs itself, and rejects pods that set them."""
     fields = ("runAsUser", "runAsGroup", "fsGroup")
     objects = render(settings={f"podSecurityContext.{name}": "null" for name in fields})
     for kind in ("StatefulSet", "Deployment"):
-        context = one(objects, kind)["spec"]["template"]["spec"]["securityContext"]
+        context = find_one(objects, kind)["spec"]["template"]["spec"]["securityContext"]
         assert context["runAsNonRoot"]
         assert not set(fields) & set(context)
 
 
-def test_a_shell_beside_each_volume() -> None:
+def test_debug_pod_mounts_each_volume() -> None:
     pods = [
-        each for each in render(settings={"nodes.debugPod.enabled": "true"}) if "-debug-" in each["metadata"]["name"]
+        manifest
+        for manifest in render(settings={"nodes.debugPod.enabled": "true"})
+        if "-debug-" in manifest["metadata"]["name"]
     ]
     for ordinal, pod in enumerate(pods):
         kubernetes_validate.validate(pod, KUBERNETES[-1], strict=True)
@@ -383,7 +405,7 @@ def test_a_shell_beside_each_volume() -> None:
     assert len(pods) == 3
 
 
-def test_the_certificate_of_the_ingress_takes_the_place_of_no_other() -> None:
+def test_ingress_certificate_cannot_overwrite_node_secret() -> None:
     settings = {
         "certificate.enabled": "true",
         "certificate.secretName": "streams-tls",
@@ -391,5 +413,5 @@ def test_the_certificate_of_the_ingress_takes_the_place_of_no_other() -> None:
         "certificate.issuerRef.name": "letsencrypt",
         "tls.existingSecret": "streams-tls",
     }
-    with pytest.raises(RefusedError, match=r"must differ from tls\.existingSecret"):
+    with pytest.raises(HelmError, match=r"must differ from tls\.existingSecret"):
         render(settings=settings)

@@ -8,12 +8,12 @@ from tests.helm.values_table import BEGIN, END, table
 pytestmark = pytest.mark.integration
 
 
-def test_the_table_of_values_is_that_of_values_yaml(rewrite: bool) -> None:
+def test_values_table_is_up_to_date(rewrite: bool) -> None:
     """After changing values.yaml, run with ``--rewrite``."""
     readme = CHART / "README.md"
     before, _, rest = readme.read_text().partition(BEGIN)
     _, _, after = rest.partition(END)
-    wanted = f"{before}{BEGIN}\n{table()}\n{END}{after}"
+    expected = f"{before}{BEGIN}\n{table()}\n{END}{after}"
     if rewrite:
-        readme.write_text(wanted)
-    assert readme.read_text() == wanted
+        readme.write_text(expected)
+    assert readme.read_text() == expected

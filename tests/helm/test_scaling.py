@@ -6,14 +6,14 @@ from typing import Any
 
 import pytest
 
-from tests.helm.api_server import serving
-from tests.helm.rendering import CHART, GOOD, RefusedError, helm, one, render
-from tests.helm.test_chart import majors
+from tests.helm.api_server import fake_api_server
+from tests.helm.rendering import CHART, MINIMAL_VALUES, HelmError, find_one, helm, render
+from tests.helm.test_chart import all_helm_majors
 
 pytestmark = pytest.mark.integration
 
 NAME = "rel-durable-streams"
-PLACE = "/api/v1/namespaces/ns"
+NAMESPACE_PATH = "/api/v1/namespaces/ns"
 
 
 def upgrade(
@@ -23,15 +23,15 @@ def upgrade(
 
     ``ready`` has one character per pod: ``+`` for ready and ``-`` for not ready.
     """
-    there = copy.deepcopy(one(render(), "StatefulSet"))
+    stateful_set = copy.deepcopy(find_one(render(), "StatefulSet"))
     owner = {"meta.helm.sh/release-name": "rel", "meta.helm.sh/release-namespace": "ns"}
-    there["metadata"] |= {"namespace": "ns", "annotations": owner}
-    there["spec"]["replicas"] = running
-    path = f"/apis/apps/v1/namespaces/ns/statefulsets/{there['metadata']['name']}"
-    objects: dict[str, Any] = {} if running is None else {path: there}
+    stateful_set["metadata"] |= {"namespace": "ns", "annotations": owner}
+    stateful_set["spec"]["replicas"] = running
+    path = f"/apis/apps/v1/namespaces/ns/statefulsets/{stateful_set['metadata']['name']}"
+    objects: dict[str, Any] = {} if running is None else {path: stateful_set}
     for ordinal, sign in enumerate(ready):
         conditions = [{"type": "PodScheduled", "status": "True"}, {"type": "Ready", "status": str(sign == "+")}]
-        objects[f"{PLACE}/pods/{NAME}-{ordinal}"] = {
+        objects[f"{NAMESPACE_PATH}/pods/{NAME}-{ordinal}"] = {
             "apiVersion": "v1",
             "kind": "Pod",
             "metadata": {"name": f"{NAME}-{ordinal}"},
@@ -40,18 +40,18 @@ def upgrade(
     for ordinal in claims:
         name = f"data-{NAME}-{ordinal}"
         claim = {"apiVersion": "v1", "kind": "PersistentVolumeClaim", "metadata": {"name": name}}
-        objects[f"{PLACE}/persistentvolumeclaims/{name}"] = claim
-    words = [word for item in (*map("=".join, GOOD.items()), *settings) for word in ("--set", item)]
-    words += ["--namespace", "ns", "--dry-run=server", "--disable-openapi-validation"]
-    with serving(objects, folder) as config:
-        return helm(major, "template", "rel", str(CHART), *words, env={"KUBECONFIG": str(config)})
+        objects[f"{NAMESPACE_PATH}/persistentvolumeclaims/{name}"] = claim
+    arguments = [word for item in (*map("=".join, MINIMAL_VALUES.items()), *settings) for word in ("--set", item)]
+    arguments += ["--namespace", "ns", "--dry-run=server", "--disable-openapi-validation"]
+    with fake_api_server(objects, folder) as config:
+        return helm(major, "template", "rel", str(CHART), *arguments, env={"KUBECONFIG": str(config)})
 
 
-@majors
-def test_fewer_are_refused_with_the_commands_that_come_first(major: int, tmp_path: Path) -> None:
-    with pytest.raises(RefusedError) as refused:
+@all_helm_majors
+def test_unconfirmed_scale_down_lists_remove_commands(major: int, tmp_path: Path) -> None:
+    with pytest.raises(HelmError) as raised:
         upgrade(major, tmp_path, 5, "nodes.replicas=3")
-    text = str(refused.value)
+    text = str(raised.value)
     first, second = (
         f"exec -n ns rel-durable-streams-0 -- durable-streams admin remove rel-durable-streams-{n}" for n in "43"
     )
@@ -60,21 +60,21 @@ def test_fewer_are_refused_with_the_commands_that_come_first(major: int, tmp_pat
     assert "--set nodes.confirmScaleDownTo=3" in text
 
 
-@majors
-def test_that_some_were_removed_once_is_no_leave_for_later(major: int, tmp_path: Path) -> None:
+@all_helm_majors
+def test_old_confirmation_does_not_allow_further_scale_down(major: int, tmp_path: Path) -> None:
     """``--reuse-values`` keeps the confirmation, but it applies only to the replica count that it names."""
-    with pytest.raises(RefusedError):
+    with pytest.raises(HelmError):
         upgrade(major, tmp_path, 3, "nodes.replicas=1", "nodes.confirmScaleDownTo=3")
 
 
-@majors
-def test_what_was_said_when_some_were_removed_is_taken_back_before_there_are_more(major: int, tmp_path: Path) -> None:
+@all_helm_majors
+def test_scale_up_requires_clearing_confirmation(major: int, tmp_path: Path) -> None:
     """A leftover confirmation would silently approve the next scale-down."""
-    with pytest.raises(RefusedError, match=r"set nodes.confirmScaleDownTo=0"):
+    with pytest.raises(HelmError, match=r"set nodes.confirmScaleDownTo=0"):
         upgrade(major, tmp_path, 1, "nodes.replicas=3", "nodes.confirmScaleDownTo=1")
 
 
-@majors
+@all_helm_majors
 @pytest.mark.parametrize(
     ("running", "settings"),
     [
@@ -84,31 +84,31 @@ def test_what_was_said_when_some_were_removed_is_taken_back_before_there_are_mor
         pytest.param(5, ("nodes.confirmScaleDownTo=3",), id="confirmed scale down"),
     ],
 )
-def test_whatever_else_is_not(major: int, tmp_path: Path, running: int | None, settings: tuple[str, ...]) -> None:
+def test_allows_safe_replica_changes(
+    major: int, tmp_path: Path, running: int | None, settings: tuple[str, ...]
+) -> None:
     assert "kind: StatefulSet" in upgrade(major, tmp_path, running, *settings)
 
 
-@majors
+@all_helm_majors
 @pytest.mark.parametrize("ready", ["-++", "+-+", "--+++", "-+-++"])
-def test_an_upgrade_that_takes_the_majority_is_refused(major: int, tmp_path: Path, ready: str) -> None:
+def test_rejects_upgrade_that_would_lose_quorum(major: int, tmp_path: Path, ready: str) -> None:
     """Kubernetes restarts pods from the highest ordinal down, regardless of the state of lower ones."""
     settings = (f"nodes.replicas={len(ready)}",)
-    with pytest.raises(RefusedError, match=r"-\d is not ready, so restarting .* nodes.allowUnsafeUpgrade=true"):
+    with pytest.raises(HelmError, match=r"-\d is not ready, so restarting .* nodes.allowUnsafeUpgrade=true"):
         upgrade(major, tmp_path, len(ready), *settings, ready=ready)
     upgrade(major, tmp_path, len(ready), *settings, "nodes.allowUnsafeUpgrade=true", ready=ready)
 
 
-@majors
+@all_helm_majors
 @pytest.mark.parametrize("ready", ["+++", "++-", "---", "-++++", "+", "-"])
-def test_one_that_leaves_a_majority_or_mends_it_is_not(major: int, tmp_path: Path, ready: str) -> None:
+def test_allows_upgrade_that_keeps_or_restores_quorum(major: int, tmp_path: Path, ready: str) -> None:
     upgrade(major, tmp_path, len(ready), f"nodes.replicas={len(ready)}", ready=ready)
 
 
-@majors
-def test_volumes_of_more_nodes_than_there_are_to_be(major: int, tmp_path: Path) -> None:
+@all_helm_majors
+def test_leftover_claims_of_larger_cluster_require_confirmation(major: int, tmp_path: Path) -> None:
     upgrade(major, tmp_path, None, claims=(0, 1, 2))
-    with pytest.raises(
-        RefusedError, match=r"data-rel-durable-streams-1 exists: an earlier installation had more nodes"
-    ):
+    with pytest.raises(HelmError, match=r"data-rel-durable-streams-1 exists: an earlier installation had more nodes"):
         upgrade(major, tmp_path, None, "nodes.replicas=1", claims=(0, 1, 2))
     upgrade(major, tmp_path, None, "nodes.replicas=1", "nodes.confirmScaleDownTo=1", claims=(0, 1, 2))

@@ -15,18 +15,21 @@ def table() -> str:
     text = (CHART / "values.yaml").read_text()
     document = yaml.compose(text)
     assert isinstance(document, yaml.MappingNode)
-    rows = [f"| `{key}` | {default} | {words} |" for key, default, words in _rows(document, text.splitlines(), "")]
+    rows = [
+        f"| `{key}` | {default} | {description} |"
+        for key, default, description in _rows(document, text.splitlines(), "")
+    ]
     return "\n".join(["| Value | Default | Description |", "|---|---|---|", *rows, ""])
 
 
 def _rows(node: yaml.MappingNode, lines: list[str], prefix: str) -> Iterator[tuple[str, str, str]]:
     for key, value in node.value:
         name = f"{prefix}{key.value}"
-        words = _comment(lines, key.start_mark.line)
-        if words:
+        description = _comment(lines, key.start_mark.line)
+        if description:
             plain = yaml.safe_load(yaml.serialize(value))
             default = json.dumps(plain) if plain not in ("", [], {}) else ""
-            yield name, f"`{default}`" if default else "", words.replace("|", "\\|")
+            yield name, f"`{default}`" if default else "", description.replace("|", "\\|")
         elif isinstance(value, yaml.MappingNode):
             yield from _rows(value, lines, f"{name}.")
         else:
@@ -34,9 +37,9 @@ def _rows(node: yaml.MappingNode, lines: list[str], prefix: str) -> Iterator[tup
 
 
 def _comment(lines: list[str], line: int) -> str:
-    words: list[str] = []
+    comment_lines: list[str] = []
     while line and lines[line - 1].lstrip().startswith("#"):
         line -= 1
-        words.insert(0, lines[line].strip().removeprefix("#").strip())
-    text = " ".join(words)
+        comment_lines.insert(0, lines[line].strip().removeprefix("#").strip())
+    text = " ".join(comment_lines)
     return text.removeprefix("-- ") if text.startswith("-- ") else ""

@@ -6,7 +6,7 @@ from collections.abc import Iterator
 import pytest
 
 from tests.support.cluster_process import running_cluster
-from tests.support.load_balancer import spread
+from tests.support.load_balancer import running_load_balancer
 from tests.support.server_process import running_server
 
 
@@ -17,4 +17,4 @@ def base_url(request: pytest.FixtureRequest) -> Iterator[str]:
             yield stack.enter_context(running_server("--long-poll-timeout", "500ms")).url
         else:
             cluster = stack.enter_context(running_cluster(long_poll_timeout="500ms"))
-            yield stack.enter_context(spread(cluster.urls)).url
+            yield stack.enter_context(running_load_balancer(cluster.urls)).url

@@ -18,6 +18,6 @@ HERE = Path(__file__).parent
 )
 def test_script(base_url: str, command: list[str]) -> None:
     script, *arguments = command
-    said = npm.run_script(HERE / script, [base_url, *arguments])
-    print(said)
-    assert said.splitlines()[-1] == "ok"
+    output = npm.run_script(HERE / script, [base_url, *arguments])
+    print(output)
+    assert output.splitlines()[-1] == "ok"

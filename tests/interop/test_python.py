@@ -17,8 +17,8 @@ import pytest
 
 pytestmark = pytest.mark.integration
 
-LIMIT = 30.0
-PACING_WINDOW = 1.0
+TIMEOUT_S = 30.0
+PACING_WINDOW_S = 1.0
 JSON, TEXT, BYTES = "application/json", "text/plain", "application/octet-stream"
 
 
@@ -58,11 +58,11 @@ class Tail:
         with self._changed:
             self._changed.notify_all()
 
-    def wait(self, enough: Callable[[list[Any]], bool]) -> None:
+    def wait(self, predicate: Callable[[list[Any]], bool]) -> None:
         with self._changed:
-            if not self._changed.wait_for(lambda: enough(self.items) or self.ended.done(), LIMIT) or not enough(
-                self.items
-            ):
+            if not self._changed.wait_for(
+                lambda: predicate(self.items) or self.ended.done(), TIMEOUT_S
+            ) or not predicate(self.items):
                 raise AssertionError(f"expected more items; received {self.items!r}, reader state {self.ended!r}")
 
 
@@ -95,20 +95,20 @@ def test_append_and_read_text(create: Callable[..., official.DurableStream]) -> 
 
 def test_append_and_read_bytes(create: Callable[..., official.DurableStream]) -> None:
     handle = create(BYTES)
-    every = bytes(range(256)) * 1_000
-    handle.append(every)
-    handle.append(every)
+    all_bytes = bytes(range(256)) * 1_000
+    handle.append(all_bytes)
+    handle.append(all_bytes)
     with handle.stream(live=False) as read:
-        assert read.read_bytes() == every * 2
+        assert read.read_bytes() == all_bytes * 2
 
 
-def test_batches_of_threads(create: Callable[..., official.DurableStream]) -> None:
+def test_concurrent_appends_from_threads(create: Callable[..., official.DurableStream]) -> None:
     handle = create(JSON)
     threads = [threading.Thread(target=handle.append, args=([n],)) for n in range(50)]
     for thread in threads:
         thread.start()
     for thread in threads:
-        thread.join(LIMIT)
+        thread.join(TIMEOUT_S)
     with handle.stream(live=False) as read:
         assert sorted(read.read_json()) == [[n] for n in range(50)]
 
@@ -144,12 +144,12 @@ def test_tail_by_long_poll(create: Callable[..., official.DurableStream], url: s
     handle.append(sent[0])
     with official.stream(url, offset="-1", live=live) as read:
         items = {JSON: read.iter_json, TEXT: read.iter_text, BYTES: read.__iter__}[kind]()
-        tail = Tail(_ended_by(items, sent[-1]))
+        tail = Tail(_take_through(items, sent[-1]))
         for position, item in enumerate(sent[1:], 1):
-            tail.wait(lambda received, position=position: _same(received, sent[:position]))
+            tail.wait(lambda received, position=position: _has_same_content(received, sent[:position]))
             handle.append(item)
-        tail.wait(lambda received: _same(received, sent))
-        tail.ended.result(LIMIT)
+        tail.wait(lambda received: _has_same_content(received, sent))
+        tail.ended.result(TIMEOUT_S)
 
 
 @pytest.mark.parametrize("kind", [JSON, TEXT])
@@ -160,13 +160,13 @@ def test_tail_by_sse(create: Callable[..., official.DurableStream], url: str, ki
     with official.stream(url, offset="-1", live="sse") as read:
         tail = Tail(read.iter_json() if kind == JSON else read.iter_text())
         for position, item in enumerate(sent[1:], 1):
-            tail.wait(lambda received, position=position: _same(received, sent[:position]))
+            tail.wait(lambda received, position=position: _has_same_content(received, sent[:position]))
             handle.append(item)
-        tail.wait(lambda received: _same(received, sent))
+        tail.wait(lambda received: _has_same_content(received, sent))
         # The server ends the response when the stream is closed, which ends the client's iterator.
         close(url, b'"end"' if kind == JSON else b"end", kind)
-        tail.wait(lambda received: _same(received, [*sent, "end"]))
-        tail.ended.result(LIMIT)
+        tail.wait(lambda received: _has_same_content(received, [*sent, "end"]))
+        tail.ended.result(TIMEOUT_S)
         assert read.offset == handle.head().offset
 
 
@@ -174,38 +174,36 @@ class StopPollingError(Exception):
     """An exception that interrupts a client that would poll forever."""
 
 
-def test_a_closed_stream_paces_a_client_that_asks_again(
-    create: Callable[..., official.DurableStream], url: str
-) -> None:
+def test_server_throttles_polling_of_closed_stream(create: Callable[..., official.DurableStream], url: str) -> None:
     create(JSON, body=b"[1,2]")
     close(url)
-    answers: list[tuple[float, int]] = []
+    responses: list[tuple[float, int]] = []
 
     def count(response: httpx.Response) -> None:
-        answers.append((time.monotonic(), response.status_code))
-        if answers[-1][0] - answers[0][0] > PACING_WINDOW:
+        responses.append((time.monotonic(), response.status_code))
+        if responses[-1][0] - responses[0][0] > PACING_WINDOW_S:
             raise StopPollingError
 
-    with httpx.Client(timeout=LIMIT, event_hooks={"response": [count]}) as client:
+    with httpx.Client(timeout=TIMEOUT_S, event_hooks={"response": [count]}) as client:
         read = official.stream(url, offset="-1", live="long-poll", client=client)
         items = read.iter_json()
         assert [next(items), next(items)] == [1, 2]
         with pytest.raises(StopPollingError):
             next(items)
-    closed = [status for _, status in answers if status == 204]
-    print(f"{len(closed)} responses from a closed stream in {answers[-1][0] - answers[0][0]:.1f} s")
+    closed = [status for _, status in responses if status == 204]
+    print(f"{len(closed)} responses from a closed stream in {responses[-1][0] - responses[0][0]:.1f} s")
     assert 0 < len(closed) < 50
 
 
-def _ended_by(items: Iterable[Any], last: Any) -> Iterator[Any]:
+def _take_through(items: Iterable[Any], last: Any) -> Iterator[Any]:
     for item in items:
         yield item
         if item == last or (isinstance(item, str | bytes) and item.endswith(last)):
             return
 
 
-def _same(got: list[Any], sent: list[Any]) -> bool:
+def _has_same_content(received: list[Any], sent: list[Any]) -> bool:
     """Compare received and sent data. Text and bytes may be chunked differently."""
     if sent and isinstance(sent[0], str | bytes):
-        return sent[0][:0].join(got) == sent[0][:0].join(sent)
-    return got == sent
+        return sent[0][:0].join(received) == sent[0][:0].join(sent)
+    return received == sent

@@ -1,6 +1,6 @@
 """Determinism and repository hygiene rules that neither ruff nor import-linter can express.
 
-A rule is a function that yields the violations in one file; its docstring says how to fix them. ``test_rules.py`` runs
+A rule is a function that yields the violations in one file; its docstring says how to fix them. ``test_rejects_invalid_settings.py`` runs
 every rule over every tracked file. The import contracts are in ``pyproject.toml``.
 """
 
@@ -24,7 +24,7 @@ IMPURE_LIBRARY = re.compile(
 IMPURE_CALL = re.compile(r"open|input|hash|breakpoint|(.*\.)?(datetime|date)\.(now|utcnow|today)")
 
 # Spelled so that this file does not match its own patterns.
-MARKS = re.compile(r"\b(TO[D]O|FIX[M]E|X[X]X|HA[C]K)\b")
+WORK_MARKERS = re.compile(r"\b(TO[D]O|FIX[M]E|X[X]X|HA[C]K)\b")
 MACHINE_PATH = re.compile(r"(?<![\w.])/(work|root|home)/")
 REGISTRY = re.compile(
     r"pypi\.(?:org|python)|pythonhosted\.(?:org)|npmjs\.(?:org|com)|yarnpkg\.(?:com)|(?:deb|security)\.debian\.(?:org)"
@@ -57,13 +57,13 @@ class Source:
     @cached_property
     def definitions(self) -> dict[str, ast.stmt]:
         """The top-level classes, functions and variables, by name."""
-        found: dict[str, ast.stmt] = {}
+        definitions: dict[str, ast.stmt] = {}
         for node in self.statements:
             if isinstance(node, ast.ClassDef | ast.FunctionDef | ast.AsyncFunctionDef):
-                found[node.name] = node
+                definitions[node.name] = node
             elif isinstance(node, ast.Assign | ast.AnnAssign):
-                found[last_name(node.targets[0] if isinstance(node, ast.Assign) else node.target)] = node
-        return found
+                definitions[last_name(node.targets[0] if isinstance(node, ast.Assign) else node.target)] = node
+        return definitions
 
     @cached_property
     def pure_statements(self) -> list[ast.stmt]:
@@ -72,20 +72,20 @@ class Source:
             return self.statements
         if self.module not in PURE_DEFINITIONS:
             return []
-        found: list[ast.stmt] = []
+        statements: list[ast.stmt] = []
         used = PURE_DEFINITIONS[self.module].split()
         for name in used:  # The list grows during the loop.
-            if (node := self.definitions.get(name)) is not None and node not in found:
-                found.append(node)
-                names = [each for each in ast.walk(node) if isinstance(each, ast.Name)]
-                local = {each.id for each in names if isinstance(each.ctx, ast.Store)}
-                used += [each.id for each in names if each.id not in local]
+            if (node := self.definitions.get(name)) is not None and node not in statements:
+                statements.append(node)
+                names = [item for item in ast.walk(node) if isinstance(item, ast.Name)]
+                local = {item.id for item in names if isinstance(item.ctx, ast.Store)}
+                used += [item.id for item in names if item.id not in local]
         for node in self.statements:
             if isinstance(node, ast.Import | ast.ImportFrom):
                 narrowed = copy.copy(node)
-                narrowed.names = [each for each in node.names if (each.asname or each.name.partition(".")[0]) in used]
-                found.append(narrowed)
-        return found
+                narrowed.names = [item for item in node.names if (item.asname or item.name.partition(".")[0]) in used]
+                statements.append(narrowed)
+        return statements
 
     @cached_property
     def pure_nodes(self) -> list[ast.AST]:
@@ -152,19 +152,19 @@ def is_mutable(value: ast.expr) -> bool:
 
 def pure_code_does_not_iterate_sets(source: Source) -> Iterator[Finding]:
     """A set's order differs from process to process, and replicas must agree: use a dict, a tuple, or sorted()."""
-    here, elsewhere = known_names(source.pure_nodes), set_attributes()
-    names = frozenset(name for name in here.keys() | elsewhere if here.get(name, True))
+    local_names, attribute_names = classify_names(source.pure_nodes), set_attributes()
+    names = frozenset(name for name in local_names.keys() | attribute_names if local_names.get(name, True))
     for node in source.pure_nodes:
-        looped: list[ast.expr] = []
+        iterables: list[ast.expr] = []
         if isinstance(node, ast.For | ast.AsyncFor):
-            looped = [node.iter]
+            iterables = [node.iter]
         elif isinstance(node, ast.ListComp | ast.DictComp | ast.GeneratorExp):
-            looped = [part.iter for part in node.generators]
+            iterables = [part.iter for part in node.generators]
         elif isinstance(node, ast.Starred | ast.YieldFrom):
-            looped = [node.value]
+            iterables = [node.value]
         elif isinstance(node, ast.Call) and ORDERED.fullmatch(last_name(node.func)):
-            looped = node.args
-        yield from ((each.lineno, ast.unparse(each)[:100]) for each in looped if is_set(each, names))
+            iterables = node.args
+        yield from ((iterable.lineno, ast.unparse(iterable)[:100]) for iterable in iterables if is_set(iterable, names))
 
 
 ORDERED = re.compile("list|tuple|iter|enumerate|zip|map|filter|join|extend|dict|fromkeys|chain|deque")
@@ -183,9 +183,9 @@ def is_set(node: ast.expr, names: frozenset[str] = frozenset()) -> bool:
     return isinstance(node, ast.Set | ast.SetComp) or last_name(node) in names
 
 
-def known_names(nodes: Iterable[ast.AST]) -> dict[str, bool]:
+def classify_names(nodes: Iterable[ast.AST]) -> dict[str, bool]:
     """Map each annotated or assigned name to whether all of its bindings are sets."""
-    known: dict[str, bool] = {}
+    is_set_by_name: dict[str, bool] = {}
     for node in nodes:
         pairs: list[tuple[str, bool]] = []
         if isinstance(node, ast.AnnAssign):
@@ -196,10 +196,10 @@ def known_names(nodes: Iterable[ast.AST]) -> dict[str, bool]:
             pairs = [(node.name, is_set_annotation(node.returns))]
         elif isinstance(node, ast.Assign):
             pairs = [(last_name(target), is_set(node.value)) for target in node.targets]
-        for name, kind in pairs:
-            known[name] = kind and known.get(name, True)
-    known.pop("", None)
-    return known
+        for name, holds_set in pairs:
+            is_set_by_name[name] = holds_set and is_set_by_name.get(name, True)
+    is_set_by_name.pop("", None)
+    return is_set_by_name
 
 
 def is_set_annotation(annotation: ast.expr | None) -> bool:
@@ -212,8 +212,8 @@ def is_set_annotation(annotation: ast.expr | None) -> bool:
 def set_attributes() -> frozenset[str]:
     """Return the attributes and methods of pure classes that are declared as sets."""
     classes = [node for source in sources() for node in source.pure_nodes if isinstance(node, ast.ClassDef)]
-    known = known_names(statement for each in classes for statement in each.body)
-    return frozenset(name for name, kind in known.items() if kind)
+    is_set_by_name = classify_names(statement for cls in classes for statement in cls.body)
+    return frozenset(name for name, holds_set in is_set_by_name.items() if holds_set)
 
 
 def matching_lines(source: Source, pattern: re.Pattern[str]) -> Iterator[Finding]:
@@ -224,7 +224,7 @@ def matching_lines(source: Source, pattern: re.Pattern[str]) -> Iterator[Finding
 
 def no_unfinished_work_markers(source: Source) -> Iterator[Finding]:
     """Finish the work, or record it in an issue or in the README's list of limitations."""
-    yield from matching_lines(source, MARKS)
+    yield from matching_lines(source, WORK_MARKERS)
 
 
 def no_machine_specific_paths(source: Source) -> Iterator[Finding]:
@@ -255,9 +255,9 @@ def sources() -> list[Source]:
         cwd=ROOT, capture_output=True, text=True, check=True,
     )  # fmt: skip
     paths = frozenset(path for path in listed.stdout.split("\0") if (ROOT / path).is_file())
-    found = []
+    files = []
     for path in sorted(paths):
         data = (ROOT / path).read_bytes()
         if b"\0" not in data:
-            found.append(Source(path, data.decode(errors="replace")))
-    return found
+            files.append(Source(path, data.decode(errors="replace")))
+    return files

@@ -9,9 +9,9 @@ from tests.lint.rules import RULES, Rule, Source, sources
 
 @pytest.mark.parametrize("rule", RULES, ids=lambda rule: rule.__name__)
 def test_repository_has_no_violations(rule: Rule) -> None:
-    found = [f"{source.path}:{line}: {what}" for source in sources() for line, what in rule(source)]
-    if found:
-        pytest.fail("\n".join([rule.__doc__ or "", *found]), pytrace=False)
+    violations = [f"{source.path}:{line}: {message}" for source in sources() for line, message in rule(source)]
+    if violations:
+        pytest.fail("\n".join([rule.__doc__ or "", *violations]), pytrace=False)
 
 
 def test_all_names_listed_as_pure_exist() -> None:
@@ -78,4 +78,4 @@ VALID = [
 
 @pytest.mark.parametrize(("path", "text"), VALID)
 def test_valid_code_passes(path: str, text: str) -> None:
-    assert [found for rule in RULES for found in rule(Source(path, text))] == []
+    assert [violation for rule in RULES for violation in rule(Source(path, text))] == []

@@ -12,7 +12,7 @@ from pathlib import Path
 from typing import Final, NamedTuple
 
 from tests.mutation.bugs import PATCHES, POWER_LOSS, SOURCE_ROOTS, Detector, plant
-from tests.robustness.power_loss.runner import attack
+from tests.robustness.power_loss.runner import run_power_loss
 from tests.support.server_process import ROOT
 
 SEARCHED_TESTS: Final = {
@@ -105,8 +105,8 @@ def _first_failure(sources: Path, folder: str, *selection: str) -> Catch | None:
 
 def _cut_power(sources: Path, rounds: int) -> Catch | None:
     """Cut the power of a real node repeatedly. The outcome depends on timing, so there is no seed to record."""
-    figures = attack(rounds, secrets.token_hex(4), sources.parent, sources=sources, say=lambda _: None)
-    return Catch(POWER_LOSS, figures.wrong[0]) if figures.wrong else None
+    figures = run_power_loss(rounds, secrets.token_hex(4), sources.parent, sources=sources, log=lambda _: None)
+    return Catch(POWER_LOSS, figures.violations[0]) if figures.violations else None
 
 
 def _run_module(sources: Path, *arguments: str) -> subprocess.CompletedProcess[str]:

@@ -29,7 +29,7 @@ PACKAGES = (
     "cluster/durable_streams_cluster/",
     "proto/durable_streams_proto/",
 )
-MINORS = ("3.11", "3.12", "3.13", "3.14")
+PYTHON_VERSIONS = ("3.11", "3.12", "3.13", "3.14")
 
 
 class Installer(NamedTuple):
@@ -37,44 +37,44 @@ class Installer(NamedTuple):
 
     name: str
 
-    def environment(self, python: Path, place: Path) -> None:
+    def create_venv(self, python: Path, venv: Path) -> None:
         if self.name == "uv":
-            run(uv(), "venv", "--quiet", "--python", python, place)
+            run(find_uv(), "venv", "--quiet", "--python", python, venv)
         else:
-            run(python, "-m", "venv", place)
+            run(python, "-m", "venv", venv)
 
-    def install(self, place: Path, requirement: str) -> None:
-        tool = (uv(), "pip") if self.name == "uv" else (place / "bin" / "python", "-m", "pip")
-        target = ("--python", place / "bin" / "python") if self.name == "uv" else ("--disable-pip-version-check",)
+    def install(self, venv: Path, requirement: str) -> None:
+        tool = (find_uv(), "pip") if self.name == "uv" else (venv / "bin" / "python", "-m", "pip")
+        target = ("--python", venv / "bin" / "python") if self.name == "uv" else ("--disable-pip-version-check",)
         run(*tool, "install", "--quiet", *target, requirement)
 
 
-class Installed(Server):
+class InstalledServer(Server):
     """A server that runs from a virtual environment instead of this repository."""
 
-    def __init__(self, folder: Path, place: Path) -> None:
+    def __init__(self, folder: Path, venv: Path) -> None:
         super().__init__(folder)
-        self.place = place
+        self.venv = venv
 
     def command(self) -> list[str]:
-        words = super().command()
-        return [str(self.place / "bin" / "durable-streams"), *words[words.index("serve") :]]
+        args = super().command()
+        return [str(self.venv / "bin" / "durable-streams"), *args[args.index("serve") :]]
 
     def environment(self) -> dict[str, str]:
-        return outside()
+        return isolated_environment()
 
 
-def outside() -> dict[str, str]:
+def isolated_environment() -> dict[str, str]:
     """Return the environment variables without those that point to this repository."""
     return {name: value for name, value in clean_environment().items() if name not in {"PYTHONPATH", "VIRTUAL_ENV"}}
 
 
 def run(*command: str | Path, code: int = 0) -> str:
     """Run a command outside the repository, check its exit code, and return its combined output."""
-    done = subprocess.run(
-        [str(word) for word in command],
+    result = subprocess.run(
+        [str(arg) for arg in command],
         cwd="/",
-        env=outside(),
+        env=isolated_environment(),
         stdin=subprocess.DEVNULL,
         stdout=subprocess.PIPE,
         stderr=subprocess.STDOUT,
@@ -82,128 +82,132 @@ def run(*command: str | Path, code: int = 0) -> str:
         timeout=300,
         check=False,
     )
-    assert done.returncode == code, f"{' '.join(map(str, command))}\nexited with code {done.returncode}:\n{done.stdout}"
-    return done.stdout
+    assert result.returncode == code, (
+        f"{' '.join(map(str, command))}\nexited with code {result.returncode}:\n{result.stdout}"
+    )
+    return result.stdout
 
 
-def uv() -> Path:
-    found = shutil.which("uv", path=f"{Path(sys.executable).parent}{os.pathsep}{os.environ.get('PATH', '')}")
-    assert found, "uv not found: `make dev` installs it"
-    return Path(found)
+def find_uv() -> Path:
+    executable = shutil.which("uv", path=f"{Path(sys.executable).parent}{os.pathsep}{os.environ.get('PATH', '')}")
+    assert executable, "uv not found: `make dev` installs it"
+    return Path(executable)
 
 
-def pythons() -> Iterator[tuple[str, Path]]:
+def find_interpreters() -> Iterator[tuple[str, Path]]:
     """Yield one interpreter per minor version, searching PATH first and then version managers' directories."""
     managed = ((".pyenv", "versions"), (".local", "share", "uv", "python"), (".asdf", "installs", "python"))
     folders = [Path(folder) for folder in os.environ.get("PATH", "").split(os.pathsep) if folder]
-    for place in managed:
-        folders += sorted(Path.home().joinpath(*place).glob("*/bin"))
-    ask = "import ensurepip, platform, venv; print(platform.python_implementation(), platform.python_version())"
-    for minor in MINORS:
+    for parts in managed:
+        folders += sorted(Path.home().joinpath(*parts).glob("*/bin"))
+    probe = "import ensurepip, platform, venv; print(platform.python_implementation(), platform.python_version())"
+    for minor in PYTHON_VERSIONS:
         for candidate in (folder / f"python{minor}" for folder in folders):
             if not os.access(candidate, os.X_OK):
                 continue
-            said = subprocess.run([candidate, "-c", ask], capture_output=True, text=True, timeout=60, check=False)
-            if re.match(rf"CPython {re.escape(minor)}\.", said.stdout):
+            result = subprocess.run([candidate, "-c", probe], capture_output=True, text=True, timeout=60, check=False)
+            if re.match(rf"CPython {re.escape(minor)}\.", result.stdout):
                 yield minor, candidate
                 break
 
 
-def combinations() -> Iterator[object]:
+def install_matrix() -> Iterator[object]:
     """Yield the test parameters: interpreter, archive and installer."""
-    this = Path(sys.executable).resolve()
+    current = Path(sys.executable).resolve()
     for archive, tool in (("wheel", "pip"), ("sdist", "uv")):
-        yield pytest.param(this, archive, tool, id=f"this-{archive}-{tool}")
+        yield pytest.param(current, archive, tool, id=f"this-{archive}-{tool}")
     nightly = pytest.mark.nightly(part="packaging")
-    for (minor, python), archive, tool in itertools.product(pythons(), ("wheel", "sdist"), ("pip", "uv")):
+    for (minor, python), archive, tool in itertools.product(find_interpreters(), ("wheel", "sdist"), ("pip", "uv")):
         yield pytest.param(python, archive, tool, id=f"{minor}-{archive}-{tool}", marks=nightly)
 
 
 @pytest.fixture(scope="module")
 def archives(tmp_path_factory: pytest.TempPathFactory) -> dict[str, Path]:
     """Build the sdist, and the wheel from the sdist."""
-    place = tmp_path_factory.mktemp("dist")
-    run(uv(), "build", "--quiet", "--out-dir", place, ROOT)
-    (wheel,), (sdist,) = place.glob("*.whl"), place.glob("*.tar.gz")
+    out_dir = tmp_path_factory.mktemp("dist")
+    run(find_uv(), "build", "--quiet", "--out-dir", out_dir, ROOT)
+    (wheel,), (sdist,) = out_dir.glob("*.whl"), out_dir.glob("*.tar.gz")
     return {"wheel": wheel, "sdist": sdist}
 
 
-def shipped() -> set[str]:
+def packaged_files() -> set[str]:
     """Return the repository files that belong to a distributed package."""
-    listed = subprocess.run(
+    result = subprocess.run(
         ["git", "ls-files", "--cached", "--others", "--exclude-standard", *PACKAGES],
         cwd=ROOT,
         capture_output=True,
         text=True,
         check=True,
     )
-    return {path for path in listed.stdout.splitlines() if (ROOT / path).is_file()}
+    return {path for path in result.stdout.splitlines() if (ROOT / path).is_file()}
 
 
-def test_the_wheel_holds_the_packages_and_nothing_else(archives: dict[str, Path]) -> None:
-    expected = {path.partition("/")[2] for path in shipped()}
+def test_wheel_contains_only_package_files(archives: dict[str, Path]) -> None:
+    expected = {path.partition("/")[2] for path in packaged_files()}
     with zipfile.ZipFile(archives["wheel"]) as wheel:
         names = {name for name in wheel.namelist() if ".dist-info/" not in name}
-        facts = [name for name in wheel.namelist() if name.endswith(("/METADATA", "/entry_points.txt", "/LICENSE"))]
+        metadata_files = [
+            name for name in wheel.namelist() if name.endswith(("/METADATA", "/entry_points.txt", "/LICENSE"))
+        ]
     assert names == expected
-    assert len(facts) == 3
+    assert len(metadata_files) == 3
     assert {f"{package.split('/')[1]}/py.typed" for package in PACKAGES} <= names
 
 
-def test_the_sdist_holds_what_a_build_needs(archives: dict[str, Path]) -> None:
+def test_sdist_contains_only_build_inputs(archives: dict[str, Path]) -> None:
     with tarfile.open(archives["sdist"]) as sdist:
         names = {name.partition("/")[2] for name in sdist.getnames()}
-    assert shipped() | {"pyproject.toml", "README.md", "LICENSE"} <= names
+    assert packaged_files() | {"pyproject.toml", "README.md", "LICENSE"} <= names
     assert {name.partition("/")[0] for name in names} <= {
         "cluster", "client", "proto", "pyproject.toml", "README.md", "LICENSE", "PKG-INFO", ".gitignore"
     }  # fmt: skip
 
 
-@pytest.mark.parametrize(("python", "archive", "tool"), list(combinations()))
+@pytest.mark.parametrize(("python", "archive", "tool"), list(install_matrix()))
 def test_install_and_serve(python: Path, archive: str, tool: str, archives: dict[str, Path], tmp_path: Path) -> None:
-    installer, place, url = Installer(tool), tmp_path / "venv", archives[archive].as_uri()
-    installer.environment(python, place)
-    installer.install(place, f"{DISTRIBUTION} @ {url}")
-    check_base(place)
-    installer.install(place, f"{DISTRIBUTION}[cluster] @ {url}")
-    check_serves(Installed(tmp_path / "server", place))
-    installer.install(place, "pytest")
-    check_fixtures(place, tmp_path / "test_mine.py")
+    installer, venv, url = Installer(tool), tmp_path / "venv", archives[archive].as_uri()
+    installer.create_venv(python, venv)
+    installer.install(venv, f"{DISTRIBUTION} @ {url}")
+    check_base_install(venv)
+    installer.install(venv, f"{DISTRIBUTION}[cluster] @ {url}")
+    check_serves(InstalledServer(tmp_path / "server", venv))
+    installer.install(venv, "pytest")
+    check_fixtures(venv, tmp_path / "test_mine.py")
 
 
-def check_base(place: Path) -> None:
+def check_base_install(venv: Path) -> None:
     """Check the install without the extra: the SDK and CLI work, and ``serve`` names the missing extra."""
-    version = re.escape(version_of(place))
+    version = re.escape(installed_version(venv))
     for command in ("durable-streams", "durable-streams-cluster"):
-        assert re.search(rf"\b{version}\b", run(place / "bin" / command, "--version"))
-        said = run(place / "bin" / command, "serve", code=2)
-        assert f"pip install '{DISTRIBUTION}[cluster]'" in said
-        assert "Traceback" not in said
+        assert re.search(rf"\b{version}\b", run(venv / "bin" / command, "--version"))
+        output = run(venv / "bin" / command, "serve", code=2)
+        assert f"pip install '{DISTRIBUTION}[cluster]'" in output
+        assert "Traceback" not in output
     probe = "import sys, durable_streams_client; print([name for name in sys.modules if 'cluster' in name])"
-    assert run(place / "bin" / "python", "-W", "error", "-c", probe).strip() == "[]"
+    assert run(venv / "bin" / "python", "-W", "error", "-c", probe).strip() == "[]"
     # The testing module gives the same hint and does not import pytest.
     probe = "from durable_streams_client import testing; testing.running_node().__enter__()"
-    assert f"pip install '{DISTRIBUTION}[cluster]'" in run(place / "bin" / "python", "-c", probe, code=1)
+    assert f"pip install '{DISTRIBUTION}[cluster]'" in run(venv / "bin" / "python", "-c", probe, code=1)
     # Generated code rejects runtimes older than its generator, so the SDK's minimum versions must suffice.
-    run(place / "bin" / "python", "-W", "error", "-c", "import durable_streams_proto.v1.streams_pb2_grpc")
+    run(venv / "bin" / "python", "-W", "error", "-c", "import durable_streams_proto.v1.streams_pb2_grpc")
     probe = "import importlib.metadata as m; print(sorted(d.name.lower() for d in m.distributions()))"
-    names = run(place / "bin" / "python", "-c", probe)
+    names = run(venv / "bin" / "python", "-c", probe)
     assert not re.search("rocksdict|msgspec|uvicorn|httptools|uvloop|prometheus|'rich'|grpcio-", names), names
 
 
-def check_fixtures(place: Path, tests: Path) -> None:
+def check_fixtures(venv: Path, test_file: Path) -> None:
     """Check that pytest discovers the plugin's fixtures and that they work."""
     body = (
         "    assert durable_streams_node.url.startswith('http://') and durable_streams_prefix.startswith('test_it-')\n"
     )
-    tests.write_text(f"def test_it(durable_streams_node, durable_streams_prefix):\n{body}")
-    words = ("-m", "pytest", "-W", "error", "-p", "no:cacheprovider", "--rootdir", tests.parent)
-    assert "1 passed" in run(place / "bin" / "python", *words, tests)
+    test_file.write_text(f"def test_it(durable_streams_node, durable_streams_prefix):\n{body}")
+    args = ("-m", "pytest", "-W", "error", "-p", "no:cacheprovider", "--rootdir", test_file.parent)
+    assert "1 passed" in run(venv / "bin" / "python", *args, test_file)
 
 
-def version_of(place: Path) -> str:
+def installed_version(venv: Path) -> str:
     probe = f"import importlib.metadata as m; print(m.version({DISTRIBUTION!r}))"
-    return run(place / "bin" / "python", "-c", probe).strip()
+    return run(venv / "bin" / "python", "-c", probe).strip()
 
 
 def check_serves(server: Server) -> None:
@@ -212,10 +216,12 @@ def check_serves(server: Server) -> None:
     text = {"Content-Type": "text/plain"}
     with running(server):
         stream = server.stream("hello")
-        with open_url(urllib.request.Request(stream, method="PUT", headers=text), timeout=30) as answer:
-            assert answer.status == 201
-        with open_url(urllib.request.Request(stream, data=b"first", method="POST", headers=text), timeout=30) as answer:
-            assert answer.status in {200, 204}
-        with open_url(f"{stream}?offset=-1", timeout=30) as answer:
-            assert (answer.status, answer.read()) == (200, b"first")
+        with open_url(urllib.request.Request(stream, method="PUT", headers=text), timeout=30) as response:
+            assert response.status == 201
+        with open_url(
+            urllib.request.Request(stream, data=b"first", method="POST", headers=text), timeout=30
+        ) as response:
+            assert response.status in {200, 204}
+        with open_url(f"{stream}?offset=-1", timeout=30) as response:
+            assert (response.status, response.read()) == (200, b"first")
         assert server.stop() == 0

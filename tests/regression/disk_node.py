@@ -10,9 +10,9 @@ from durable_streams_cluster.common.clock import SystemClock
 from durable_streams_cluster.common.limits import Limits
 from durable_streams_cluster.config.prefix_policies import Policies
 from durable_streams_cluster.replica.cluster_time import Now
-from durable_streams_cluster.service.local import LocalStreams
+from durable_streams_cluster.service.local import LocalStreamService
 from durable_streams_cluster.telemetry.metrics import Metrics
-from tests.cluster.replica.harness import alone
+from tests.cluster.replica.harness import make_single_replica
 from tests.cluster.storage.crashes import reopen
 from tests.support.http_stack import http_app
 from tests.support.virtual_time_node import new_driver
@@ -25,18 +25,20 @@ class DiskNode:
         self.kv = reopen(path)
         self.fatal: list[BaseException] = []
         clock, limits, metrics = SystemClock(), Limits(), Metrics()
-        replica = alone(self.kv, Now(clock.steady_ms(), clock.wall_ms()))
+        replica = make_single_replica(self.kv, Now(clock.monotonic_ms(), clock.wall_ms()))
         self.driver = new_driver(replica, self.kv, clock, metrics=metrics, on_fatal=self.fatal.append)
-        self.streams = LocalStreams(self.driver.group, limits, policies=Policies({}), guard=None, validators=())
+        self.streams = LocalStreamService(
+            self.driver.group, limits, policies=Policies({}), authenticator=None, validators=()
+        )
         self.app = http_app(self.streams, limits, clock, metrics)
 
 
 @contextlib.asynccontextmanager
-async def serving_from(path: Path) -> AsyncIterator[Any]:
+async def run_disk_node(path: Path) -> AsyncIterator[Any]:
     """Run a node on ``path``, and drain and close it on exit."""
     node = DiskNode(path)
     try:
-        await node.driver.start(node.streams.lifetimes)
+        await node.driver.start(node.streams.expiry)
         yield node
         await node.driver.drain()
     finally:

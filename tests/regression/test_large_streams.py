@@ -8,20 +8,32 @@ import pytest
 from msgspec.structs import replace
 
 from durable_streams_cluster.storage import codecs, keys
-from durable_streams_cluster.storage.kv import Family, Kv, WriteBatch
+from durable_streams_cluster.storage.kv import ColumnFamily, Kv, WriteBatch
 from durable_streams_cluster.storage.stream_reader import StreamReader
 from durable_streams_cluster.streams.view import Record
 from tests.cluster.storage.crashes import reopen
-from tests.regression.disk_node import serving_from
-from tests.regression.http_helpers import control, data, delete, get, head, long_poll, offset, post, put, said, sse
-from tests.regression.test_forks import fork_of, kinds
-from tests.support.virtual_time_node import settle, simulate, started
+from tests.regression.disk_node import run_disk_node
+from tests.regression.http_helpers import (
+    delete,
+    get,
+    head,
+    last_control_event,
+    long_poll,
+    post,
+    put,
+    response_offset,
+    sse,
+    sse_data,
+    summarize,
+)
+from tests.regression.test_forks import forked_from_header, key_prefixes
+from tests.support.virtual_time_node import settle, simulate, start_node
 
 TAILS = [2**31 - 1, 2**31, 2**32 - 1, 2**32, 3 * 2**30, 2**53 + 1]
 PRODUCER = ("producer-id: p", "producer-epoch: 0")
 
 
-def plant(kv: Kv, path: str, tail: int) -> None:
+def extend_with_gap(kv: Kv, path: str, tail: int) -> None:
     """Modify a stopped node's store so that the stream ends at byte ``tail`` with the record "end"."""
     view = StreamReader(kv)
     ref = view.find(path)
@@ -30,92 +42,98 @@ def plant(kv: Kv, path: str, tail: int) -> None:
     assert meta is not None
     batch = WriteBatch()
     batch.put(
-        Family.DATA, keys.record(ref.slot, 0, ref.id, tail), codecs.encode_record(meta.touched_at, Record(tail, b"end"))
+        ColumnFamily.DATA,
+        keys.record(ref.slot, 0, ref.id, tail),
+        codecs.encode_record(meta.touched_at, Record(tail, b"end")),
     )
-    batch.put(Family.DATA, keys.meta(ref.slot, 0, ref.id), codecs.encode_meta(replace(meta, tail=tail)))
+    batch.put(ColumnFamily.DATA, keys.meta(ref.slot, 0, ref.id), codecs.encode_meta(replace(meta, tail=tail)))
     kv.write(batch)
 
 
-def at(position: int) -> str:
+def offset_at(position: int) -> str:
     return f"{1:016d}_{position:016d}"
 
 
-async def use(node: Any, tail: int) -> None:
+async def exercise_stream(node: Any, tail: int) -> None:
     """Append, read, wait and fork at positions after the gap."""
-    assert offset(await head(node, "s")) == at(tail)
-    assert said(await get(node, "s", f"offset={at(tail)}")) == (200, b"", False)
-    poll, stream = await long_poll(node, "s", at(tail)), await sse(node, "s", at(tail))
-    answer = await post(node, "s", "two", *PRODUCER, "producer-seq: 0")
-    assert (answer.status, offset(answer)) == (200, at(tail + 3))
+    assert response_offset(await head(node, "s")) == offset_at(tail)
+    assert summarize(await get(node, "s", f"offset={offset_at(tail)}")) == (200, b"", False)
+    poll, stream = await long_poll(node, "s", offset_at(tail)), await sse(node, "s", offset_at(tail))
+    response = await post(node, "s", "two", *PRODUCER, "producer-seq: 0")
+    assert (response.status, response_offset(response)) == (200, offset_at(tail + 3))
     await poll.finish()
     await settle()
-    assert (poll.body, offset(poll)) == (b"two", at(tail + 3))
-    assert (data(stream), control(stream)["streamNextOffset"]) == ("two", at(tail + 3))
-    stream.leave()
+    assert (poll.body, response_offset(poll)) == (b"two", offset_at(tail + 3))
+    assert (sse_data(stream), last_control_event(stream)["streamNextOffset"]) == ("two", offset_at(tail + 3))
+    stream.disconnect()
     await stream.finish()
-    assert (await put(node, "f", " own", fork_of("s"), f"stream-fork-offset: {at(tail)}")).status == 201
-    cut = (f"stream-fork-offset: {at(tail)}", "stream-fork-sub-offset: 2")
-    assert (await put(node, "g", "", fork_of("s"), *cut)).status == 201
-    assert (await get(node, "s", f"offset={at(tail + 9)}")).header(b"stream-next-offset") == at(tail + 9).encode()
-    assert (await get(node, "s", f"offset={at(tail + 1)}")).status == 400
+    assert (
+        await put(node, "f", " own", forked_from_header("s"), f"stream-fork-offset: {offset_at(tail)}")
+    ).status == 201
+    fork_headers = (f"stream-fork-offset: {offset_at(tail)}", "stream-fork-sub-offset: 2")
+    assert (await put(node, "g", "", forked_from_header("s"), *fork_headers)).status == 201
+    assert (await get(node, "s", f"offset={offset_at(tail + 9)}")).header(b"stream-next-offset") == offset_at(
+        tail + 9
+    ).encode()
+    assert (await get(node, "s", f"offset={offset_at(tail + 1)}")).status == 400
 
 
-async def check(node: Any, tail: int) -> None:
-    """Check the state that ``use`` left. The check must also pass after a restart."""
-    assert offset(await head(node, "s")) == at(tail + 3)
+async def verify_stream(node: Any, tail: int) -> None:
+    """Check the state that ``exercise_stream`` left. The check must also pass after a restart."""
+    assert response_offset(await head(node, "s")) == offset_at(tail + 3)
     assert (await get(node, "s")).body == b"oneendtwo"
-    assert (await get(node, "s", f"offset={at(3)}")).body == b"endtwo"
-    assert (await get(node, "s", f"offset={at(tail)}")).body == b"two"
+    assert (await get(node, "s", f"offset={offset_at(3)}")).body == b"endtwo"
+    assert (await get(node, "s", f"offset={offset_at(tail)}")).body == b"two"
     assert (await get(node, "f")).body == b"oneend own"
-    assert offset(await head(node, "f")).endswith(f"_{tail + 4:016d}")
-    assert (await get(node, "g", f"offset={at(tail)}")).body == b"tw"
-    again = await post(node, "s", "two", *PRODUCER, "producer-seq: 0")
-    assert (again.status, offset(again)) == (204, at(tail + 3))
+    assert response_offset(await head(node, "f")).endswith(f"_{tail + 4:016d}")
+    assert (await get(node, "g", f"offset={offset_at(tail)}")).body == b"tw"
+    retry = await post(node, "s", "two", *PRODUCER, "producer-seq: 0")
+    assert (retry.status, response_offset(retry)) == (204, offset_at(tail + 3))
 
 
 @pytest.mark.parametrize("tail", TAILS)
-def test_a_stream_goes_on_beyond_two_gibibytes(tail: int) -> None:
+def test_stream_works_beyond_2_gib(tail: int) -> None:
     """The reference server used 31-bit positions, so a restart reset the tail to 0 and reads returned nothing."""
 
     async def main() -> None:
-        world = await started()
+        world = await start_node()
         await put(world, "s", "one")
-        plant(world.kv, "s", tail)
-        world = await started(world.kv)
-        await use(world, tail)
-        await check(world, tail)
-        again = await started(world.kv)
-        await check(again, tail)
+        extend_with_gap(world.kv, "s", tail)
+        world = await start_node(world.kv)
+        await exercise_stream(world, tail)
+        await verify_stream(world, tail)
+        restarted = await start_node(world.kv)
+        await verify_stream(restarted, tail)
         for path in "sfg":
-            await delete(again, path)
-        assert kinds(again) == [b"G"]
+            await delete(restarted, path)
+        assert key_prefixes(restarted) == [b"G"]
 
     simulate(main)
 
 
-def test_a_stream_goes_on_beyond_two_gibibytes_on_disk(tmp_path: Path) -> None:
+def test_stream_works_beyond_2_gib_on_disk(tmp_path: Path) -> None:
     """RocksDB keys contain the position, so repeat the test on disk."""
     tail = 2**53 + 1
 
     async def main() -> None:
-        async with serving_from(tmp_path / "node") as node:
+        async with run_disk_node(tmp_path / "node") as node:
             await put(node, "s", "one")
         kv = reopen(tmp_path / "node")
-        plant(kv, "s", tail)
+        extend_with_gap(kv, "s", tail)
         kv.close()
-        async with serving_from(tmp_path / "node") as node:
-            await use(node, tail)
-        async with serving_from(tmp_path / "node") as node:
-            await check(node, tail)
+        async with run_disk_node(tmp_path / "node") as node:
+            await exercise_stream(node, tail)
+        async with run_disk_node(tmp_path / "node") as node:
+            await verify_stream(node, tail)
 
     asyncio.run(main())
 
 
-def test_a_body_beyond_two_gibibytes_is_refused_by_its_length() -> None:
+def test_rejects_content_length_beyond_2_gib() -> None:
     """If the length overflows, a large body is mistaken for a small one."""
 
     async def main() -> None:
-        world = await started()
+        world = await start_node()
         await put(world, "s", "one")
         for length in (2**31, 2**32 + 1, 2**63, 2**64 + 1):
             assert (await post(world, "s", "x", f"content-length: {length}")).status == 413

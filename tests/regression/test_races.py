@@ -10,18 +10,30 @@ from itertools import permutations
 
 import pytest
 
-from tests.regression.http_helpers import TEXT, control, data, get, head, long_poll, offset, put, said, sse, target
+from tests.regression.http_helpers import (
+    TEXT,
+    get,
+    head,
+    last_control_event,
+    long_poll,
+    put,
+    response_offset,
+    sse,
+    sse_data,
+    stream_url,
+    summarize,
+)
 from tests.support import asgi
 from tests.support.asgi import Exchange
-from tests.support.virtual_time_node import World, settle, simulate, started
+from tests.support.virtual_time_node import World, settle, simulate, start_node
 
 OPERATIONS = {
-    "append": f"POST {target('s')}\n{TEXT}\n\na",
-    "append more": f"POST {target('s')}\n{TEXT}\n\nbb",
-    "append and close": f"POST {target('s')}\n{TEXT}\nstream-closed: true\n\nlast",
-    "close": f"POST {target('s')}\nstream-closed: true\n\n",
-    "delete": f"DELETE {target('s')}",
-    "create": f"PUT {target('s')}\n{TEXT}\n\n",
+    "append": f"POST {stream_url('s')}\n{TEXT}\n\na",
+    "append more": f"POST {stream_url('s')}\n{TEXT}\n\nbb",
+    "append and close": f"POST {stream_url('s')}\n{TEXT}\nstream-closed: true\n\nlast",
+    "close": f"POST {stream_url('s')}\nstream-closed: true\n\n",
+    "delete": f"DELETE {stream_url('s')}",
+    "create": f"PUT {stream_url('s')}\n{TEXT}\n\n",
 }
 RACES = {
     ("append", "append more", "append and close", "close"): "0",
@@ -38,48 +50,50 @@ Readers of an empty stream wait at the start offset, which is also valid in a re
 class Model:
     """A reference model of one stream path, as the protocol specifies it."""
 
-    def __init__(self, first: str) -> None:
-        self.lives = [first]
+    def __init__(self, initial_content: str) -> None:
+        self.contents = [initial_content]
         """The content of each stream that has existed at this path, oldest first."""
-        self.there, self.closed = True, False
-        self.first_moved = self.first_ended = False
+        self.exists, self.closed = True, False
+        self.original_changed = self.original_ended = False
         """Whether the original stream has changed in any way, and whether it has been closed or deleted."""
 
-    def answer(self, name: str) -> int:
+    def apply(self, name: str) -> int:
         """Apply one operation and return its expected HTTP status."""
         if name == "create":
-            if self.there:
+            if self.exists:
                 return 409 if self.closed else 200
-            self.lives.append("")
-            self.there, self.closed = True, False
+            self.contents.append("")
+            self.exists, self.closed = True, False
             return 201
-        if not self.there:
+        if not self.exists:
             return 404
         if self.closed and name != "delete":
             return 204 if name == "close" else 409
-        self.lives[-1] += OPERATIONS[name].partition("\n\n")[2]
+        self.contents[-1] += OPERATIONS[name].partition("\n\n")[2]
         self.closed = self.closed or "close" in name
-        self.there = name != "delete"
-        if len(self.lives) == 1:
-            self.first_moved, self.first_ended = True, self.closed or not self.there
+        self.exists = name != "delete"
+        if len(self.contents) == 1:
+            self.original_changed, self.original_ended = True, self.closed or not self.exists
         return 204
 
 
-def divisions(count: int) -> Iterator[tuple[int, ...]]:
+def batchings(count: int) -> Iterator[tuple[int, ...]]:
     """Yield every way to split ``count`` operations into consecutive batches, as tuples of batch sizes."""
     yield (count,)
     for first in range(1, count):
-        yield from ((first, *rest) for rest in divisions(count - first))
+        yield from ((first, *rest) for rest in batchings(count - first))
 
 
-async def carry_out(world: World, order: tuple[str, ...], sizes: tuple[int, ...], *, pipelined: bool) -> list[Exchange]:
+async def run_batches(
+    world: World, order: tuple[str, ...], sizes: tuple[int, ...], *, pipelined: bool
+) -> list[Exchange]:
     """Run each batch in its own replica step. If ``pipelined``, a batch arrives during the previous one's fsync."""
     exchanges: list[Exchange] = []
     world.disk.hold = pipelined
     for size in sizes:
         for name in order[len(exchanges) : len(exchanges) + size]:
             exchanges.append(asgi.parse(OPERATIONS[name]))
-            exchanges[-1].begin(world.app)
+            exchanges[-1].start(world.app)
         await settle()
         if pipelined and len(exchanges) > size:
             world.disk.release()
@@ -90,33 +104,33 @@ async def carry_out(world: World, order: tuple[str, ...], sizes: tuple[int, ...]
     return exchanges
 
 
-async def race(first: str, order: tuple[str, ...], sizes: tuple[int, ...], *, pipelined: bool) -> None:
-    world, model = await started(), Model(first)
-    begin = offset(await put(world, "s", first))
-    polls = [await long_poll(world, "s", "now"), await long_poll(world, "s", begin)]
+async def run_race(initial_content: str, order: tuple[str, ...], sizes: tuple[int, ...], *, pipelined: bool) -> None:
+    world, model = await start_node(), Model(initial_content)
+    initial_tail = response_offset(await put(world, "s", initial_content))
+    polls = [await long_poll(world, "s", "now"), await long_poll(world, "s", initial_tail)]
     streams = [await sse(world, "s", "-1"), await sse(world, "s", "now")]
-    exchanges = await carry_out(world, order, sizes, pipelined=pipelined)
+    exchanges = await run_batches(world, order, sizes, pipelined=pipelined)
     assert all(exchange.done for exchange in exchanges), "a request hangs"
-    assert [exchange.status for exchange in exchanges] == [model.answer(name) for name in order]
-    for node in (world, await started(world.kv)):
-        assert (await head(node, "s")).status == (200 if model.there else 404)
-        if model.there:
-            assert said(await get(node, "s")) == (200, model.lives[-1].encode(), model.closed)
-    appended = model.lives[0][len(first) :]
+    assert [exchange.status for exchange in exchanges] == [model.apply(name) for name in order]
+    for node in (world, await start_node(world.kv)):
+        assert (await head(node, "s")).status == (200 if model.exists else 404)
+        if model.exists:
+            assert summarize(await get(node, "s")) == (200, model.contents[-1].encode(), model.closed)
+    appended = model.contents[0][len(initial_content) :]
     for poll in polls:
         check_long_poll(poll, model, appended.encode())
-    for stream, whole in zip(streams, (model.lives[0], appended), strict=True):
-        check_sse(stream, model, whole)
+    for stream, expected in zip(streams, (model.contents[0], appended), strict=True):
+        check_sse(stream, model, expected)
     for exchange in (*polls, *streams):
-        exchange.leave()
+        exchange.disconnect()
         await exchange.finish()
     assert not world.driver.group.notifier._waiting, "a waiter was leaked"
-    assert (world.driver.admission.waiting, world.driver.admission.inflight_bytes) == (0, 0)
+    assert (world.driver.admission.pending_writes, world.driver.admission.inflight_bytes) == (0, 0)
 
 
 def check_long_poll(poll: Exchange, model: Model, appended: bytes) -> None:
-    assert poll.done == model.first_moved, "a long-poll must return if and only if the stream changed"
-    match said(poll):
+    assert poll.done == model.original_changed, "a long-poll must return if and only if the stream changed"
+    match summarize(poll):
         case (200, body, closed):
             assert appended.startswith(body)
             assert body
@@ -125,29 +139,29 @@ def check_long_poll(poll: Exchange, model: Model, appended: bytes) -> None:
             assert closed
             assert not appended, "the closure was reported without the preceding data"
         case (404 | 410, _, _):
-            assert not model.there or len(model.lives) > 1
+            assert not model.exists or len(model.contents) > 1
         case (status, _, _):
             assert status is None
 
 
-def check_sse(stream: Exchange, model: Model, whole: str) -> None:
-    assert stream.done == model.first_ended, "an SSE read must end if and only if its stream ended"
-    text = data(stream)
-    assert whole.startswith(text), "received data from another stream at the same path"
-    if not model.first_ended or control(stream).get("streamClosed"):
-        assert text == whole
+def check_sse(stream: Exchange, model: Model, expected: str) -> None:
+    assert stream.done == model.original_ended, "an SSE read must end if and only if its stream ended"
+    text = sse_data(stream)
+    assert expected.startswith(text), "received data from another stream at the same path"
+    if not model.original_ended or last_control_event(stream).get("streamClosed"):
+        assert text == expected
 
 
 @pytest.mark.parametrize("pipelined", [False, True], ids=["sequential", "pipelined"])
 @pytest.mark.parametrize("operations", RACES, ids=", ".join)
-def test_racing_operations_answer_as_if_one_came_after_the_other(operations: tuple[str, ...], pipelined: bool) -> None:
+def test_racing_operations_are_serialized(operations: tuple[str, ...], pipelined: bool) -> None:
     """With separate locks, other servers lost closes, resurrected deleted streams, and hung appends and readers."""
 
     async def main() -> None:
         for order in permutations(operations):
-            for sizes in divisions(len(order)):
+            for sizes in batchings(len(order)):
                 try:
-                    await race(RACES[operations], order, sizes, pipelined=pipelined)
+                    await run_race(RACES[operations], order, sizes, pipelined=pipelined)
                 except AssertionError as error:
                     error.add_note(f"order {order}, batch sizes {sizes}")
                     raise

@@ -6,157 +6,174 @@ from dataclasses import replace
 import pytest
 
 from durable_streams_cluster.common.limits import Limits
-from tests.cluster.http_server.harness import run, serving, until
-from tests.regression.http_helpers import ask, data, get, head, offset, post, put, said, sse, target
-from tests.support.virtual_time_node import settle, simulate, started
+from tests.cluster.http_server.harness import async_test, serving, wait_until
+from tests.regression.http_helpers import (
+    get,
+    head,
+    post,
+    put,
+    response_offset,
+    send_request,
+    sse,
+    sse_data,
+    stream_url,
+    summarize,
+)
+from tests.support.virtual_time_node import settle, simulate, start_node
 
 
-def framed(*chunks: bytes) -> bytes:
+def chunked_body(*chunks: bytes) -> bytes:
     return b"".join(b"%x\r\n%s\r\n" % (len(chunk), chunk) for chunk in (*chunks, b""))
 
 
-@run
-async def test_the_chunks_of_a_body_are_its_content() -> None:
+@async_test
+async def test_chunked_body_is_stored() -> None:
     """A plugin treated a PUT with a chunked body as empty, and returned 201."""
-    world = await started()
+    world = await start_node()
     async with serving(world.app, Limits()) as server:
         client = await server.connect()
         for method, path, status in (b"PUT", b"s", 201), (b"POST", b"s", 204):
             client.send(b"%s /v1/stream/%s HTTP/1.1\r\nhost: h\r\ncontent-type: text/plain\r\n" % (method, path))
-            client.send(b"transfer-encoding: chunked\r\n\r\n" + framed(b"one\r", b"\ntwo", b" "))
+            client.send(b"transfer-encoding: chunked\r\n\r\n" + chunked_body(b"one\r", b"\ntwo", b" "))
             assert await client.status() == status
-        assert said(await get(world, "s")) == (200, b"one\r\ntwo " * 2, False)
+        assert summarize(await get(world, "s")) == (200, b"one\r\ntwo " * 2, False)
 
 
-@run
-async def test_a_body_that_ends_before_its_time_leaves_nothing() -> None:
+@async_test
+async def test_truncated_body_stores_nothing() -> None:
     """A plugin kept the bytes of a partial write, which shifted every later offset."""
-    world = await started()
-    tail = offset(await put(world, "s", "one"))
+    world = await start_node()
+    tail = response_offset(await put(world, "s", "one"))
     async with serving(world.app, Limits()) as server:
-        head_ = b"POST /v1/stream/s HTTP/1.1\r\nhost: h\r\ncontent-type: text/plain\r\n"
-        for begun in (
-            head_ + b"content-length: 10\r\n\r\nhalf",
-            head_ + b"transfer-encoding: chunked\r\n\r\n4\r\nhalf\r\n",
-            head_ + b"transfer-encoding: chunked\r\n\r\n8\r\nhalf",
-            head_ + b"stream-closed: true\r\ncontent-length: 10\r\n\r\nhalf",
+        request_head = b"POST /v1/stream/s HTTP/1.1\r\nhost: h\r\ncontent-type: text/plain\r\n"
+        for partial_request in (
+            request_head + b"content-length: 10\r\n\r\nhalf",
+            request_head + b"transfer-encoding: chunked\r\n\r\n4\r\nhalf\r\n",
+            request_head + b"transfer-encoding: chunked\r\n\r\n8\r\nhalf",
+            request_head + b"stream-closed: true\r\ncontent-length: 10\r\n\r\nhalf",
         ):
-            client = await server.accepted()
-            client.send(begun)
-            await until(lambda: world.app._buffered > 0 or not server.server.connections)
+            client = await server.connect_and_wait()
+            client.send(partial_request)
+            await wait_until(lambda: world.app._buffered_bytes > 0 or not server.server.connections)
             client.writer.close()
-            await until(lambda: not server.server.connections)
-        await until(lambda: world.app._buffered == 0)
-    assert offset(await head(world, "s")) == tail
-    assert offset(await post(world, "s", "two")) == tail[:-1] + "6"
-    assert said(await get(world, "s")) == (200, b"onetwo", False)
+            await wait_until(lambda: not server.server.connections)
+        await wait_until(lambda: world.app._buffered_bytes == 0)
+    assert response_offset(await head(world, "s")) == tail
+    assert response_offset(await post(world, "s", "two")) == tail[:-1] + "6"
+    assert summarize(await get(world, "s")) == (200, b"onetwo", False)
 
 
 @pytest.mark.parametrize("body", ['[1,2,{"a":}]', "[1,2", '{"a":1}{"b":2}', "[1,2]x", '["\\ud83d"'])
-def test_a_batch_with_a_bad_message_leaves_none_of_it(body: str) -> None:
+def test_batch_with_invalid_message_stores_nothing(body: str) -> None:
     """A plugin stored the messages that preceded the invalid one."""
 
     async def main() -> None:
-        world = await started()
+        world = await start_node()
         json = "content-type: application/json"
-        tail = offset(await ask(world, f"PUT {target('j')}\n{json}\n\n[0]"))
-        assert (await ask(world, f"POST {target('j')}\n{json}\nstream-closed: true\n\n{body}")).status == 400
-        answer = await get(world, "j")
-        assert (offset(answer), said(answer)) == (tail, (200, b"[0]", False))
+        tail = response_offset(await send_request(world, f"PUT {stream_url('j')}\n{json}\n\n[0]"))
+        assert (
+            await send_request(world, f"POST {stream_url('j')}\n{json}\nstream-closed: true\n\n{body}")
+        ).status == 400
+        response = await get(world, "j")
+        assert (response_offset(response), summarize(response)) == (tail, (200, b"[0]", False))
 
     simulate(main)
 
 
 # --- Line endings
 
-LINES = ["a\r\nb", "a\rb", "a\n\rb\r\n", "\r\n\r\n", "\r\r\n\n", " \r\n a\r\n", "\n\n", "a\r\n"]
+LINE_ENDING_CASES = ["a\r\nb", "a\rb", "a\n\rb\r\n", "\r\n\r\n", "\r\r\n\n", " \r\n a\r\n", "\n\n", "a\r\n"]
 
 
-def shown(text: str) -> str:
+def normalize_newlines(text: str) -> str:
     """Return ``text`` as an SSE client receives it, with every line ending converted to LF (WHATWG HTML 9.2.5)."""
     return text.replace("\r\n", "\n").replace("\r", "\n")
 
 
 @pytest.mark.parametrize("page_bytes", [1, 1000], ids=["one page per append", "one page"])
 @pytest.mark.parametrize("write_time", ["before read", "during read"])
-@pytest.mark.parametrize("text", LINES, ids=repr)
-def test_a_line_end_split_over_two_appends_is_one_line_end(text: str, write_time: str, page_bytes: int) -> None:
+@pytest.mark.parametrize("text", LINE_ENDING_CASES, ids=repr)
+def test_crlf_split_across_appends_is_one_line_ending(text: str, write_time: str, page_bytes: int) -> None:
     """A server with a sharded log encoded each chunk separately, so a split CRLF produced an empty line."""
 
     async def main() -> None:
-        world = await started(limits=replace(Limits(), max_read_bytes=page_bytes))
-        offsets = [offset(await put(world, "s", ""))]
+        world = await start_node(limits=replace(Limits(), max_read_bytes=page_bytes))
+        offsets = [response_offset(await put(world, "s", ""))]
         streams = [await sse(world, "s")] if write_time == "during read" else []
         for character in text:
-            answer = await ask(world, f"POST {target('s')}\ncontent-type: text/plain\n\n{escaped(character)}")
-            offsets.append(offset(answer))
+            response = await send_request(
+                world, f"POST {stream_url('s')}\ncontent-type: text/plain\n\n{escape_newlines(character)}"
+            )
+            offsets.append(response_offset(response))
             await settle()
         if write_time == "before read":
-            streams = [await sse(world, "s", at) for at in offsets]
+            streams = [await sse(world, "s", position) for position in offsets]
         for number, stream in enumerate(streams):
-            assert data(stream) == shown(text)[len(shown(text[:number])) :], f"reading from position {number}"
-            stream.leave()
+            assert sse_data(stream) == normalize_newlines(text)[len(normalize_newlines(text[:number])) :], (
+                f"reading from position {number}"
+            )
+            stream.disconnect()
             await stream.finish()
 
     simulate(main)
 
 
-def test_a_line_end_at_a_fork_point_is_one_line_end() -> None:
+def test_crlf_split_at_fork_point_is_one_line_ending() -> None:
     """The CR is inherited from the middle of an append to the source, and the LF is appended to the fork."""
 
     async def main() -> None:
-        world = await started(limits=replace(Limits(), max_read_bytes=1))
+        world = await start_node(limits=replace(Limits(), max_read_bytes=1))
         await put(world, "s", "a\\r\\n")
         fork = ("stream-forked-from: /v1/stream/s", "stream-fork-offset: -1", "stream-fork-sub-offset: 2")
-        branch = offset(await put(world, "f", "", *fork))
-        await ask(world, f"POST {target('f')}\ncontent-type: text/plain\n\n\\nb")
-        for at, text in (("-1", "a\nb"), (branch, "b")):
-            stream = await sse(world, "f", at)
-            assert data(stream) == text
-            stream.leave()
+        fork_offset = response_offset(await put(world, "f", "", *fork))
+        await send_request(world, f"POST {stream_url('f')}\ncontent-type: text/plain\n\n\\nb")
+        for position, text in (("-1", "a\nb"), (fork_offset, "b")):
+            stream = await sse(world, "f", position)
+            assert sse_data(stream) == text
+            stream.disconnect()
             await stream.finish()
 
     simulate(main)
 
 
-def escaped(text: str) -> str:
+def escape_newlines(text: str) -> str:
     return text.replace("\r", "\\r").replace("\n", "\\n")
 
 
 # --- Response size, logs and routing
 
 
-def test_a_response_is_bounded_whatever_is_stored() -> None:
+def test_response_size_is_bounded() -> None:
     """A server with a sharded log sent all remaining data in one response, so four readers used 3 GiB of memory."""
 
     async def main() -> None:
         limits = Limits()
-        world = await started(limits=limits)
+        world = await start_node(limits=limits)
         await put(world, "s", "")
         for number in range(100):
             await post(world, "s", f"{number:08d}" * 8000)
-        at, bodies = "-1", list[bytes]()
-        while at != offset(await head(world, "s")):
-            answer = await get(world, "s", f"offset={at}")
-            bodies.append(answer.body)
-            at = offset(answer)
+        position, bodies = "-1", list[bytes]()
+        while position != response_offset(await head(world, "s")):
+            response = await get(world, "s", f"offset={position}")
+            bodies.append(response.body)
+            position = response_offset(response)
         assert max(map(len, bodies)) <= limits.max_read_bytes
         assert b"".join(bodies) == b"".join(b"%08d" % number * 8000 for number in range(100))
 
     simulate(main)
 
 
-def test_what_a_query_holds_is_in_no_log(caplog: pytest.LogCaptureFixture) -> None:
+def test_query_string_is_not_logged(caplog: pytest.LogCaptureFixture) -> None:
     """Another server's telemetry recorded full query strings, including any tokens in them."""
     caplog.set_level(logging.DEBUG)
 
-    async def broken(scope: object, receive: object, send: object) -> None:
+    async def failing_app(scope: object, receive: object, send: object) -> None:
         raise RuntimeError("injected failure")
 
-    @run
+    @async_test
     async def main() -> None:
-        world = await started()
-        for app, statuses in (world.app, {404, 400}), (broken, {500}):
+        world = await start_node()
+        for app, statuses in (world.app, {404, 400}), (failing_app, {500}):
             async with serving(app, Limits()) as server:
                 for query in (b"offset=-1&token=hidden", b"offset=hidden"):
                     client = await server.connect()
@@ -170,11 +187,11 @@ def test_what_a_query_holds_is_in_no_log(caplog: pytest.LogCaptureFixture) -> No
 
 @pytest.mark.parametrize("path", ["/v1/streams/s", "/stream/s", "/v1/streamx", "/s", "/_test/inject", "/v1/proxy"])
 @pytest.mark.parametrize("method", ["GET", "PUT", "POST", "DELETE", "HEAD"])
-def test_a_path_that_is_nobodys_is_not_found(method: str, path: str) -> None:
+def test_unknown_path_returns_404(method: str, path: str) -> None:
     """With a plugin, unmatched routes returned an empty 200. A reference server exposed a test-only path."""
 
     async def main() -> None:
-        world = await started()
-        assert (await ask(world, f"{method} {path}\ncontent-type: text/plain\n\n")).status == 404
+        world = await start_node()
+        assert (await send_request(world, f"{method} {path}\ncontent-type: text/plain\n\n")).status == 404
 
     simulate(main)

@@ -1,6 +1,6 @@
 """Deterministic simulation of a cluster in one process, with virtual time and seeded fault injection.
 
-The nodes run production code: ``Replica``, ``Driver``, ``Lifetimes``, ``LocalStreams``, ``Jobs``, ``GatewayApp``,
+The nodes run production code: ``Replica``, ``Driver``, ``ExpiryManager``, ``LocalStreamService``, ``BackgroundTasks``, ``HttpApp``,
 ``PeerEndpoint`` and ``MembershipManager``. Only their environment is simulated:
 
 * ``loop``: processes that can be killed or paused, and whose clocks drift.

@@ -16,51 +16,54 @@ def main() -> int:
     parser.add_argument("--from", dest="first", default="0", help="first seed, or 'commit' to derive it from HEAD")
     parser.add_argument("--processes", type=int, help="number of worker processes (default: one per core)")
     parser.add_argument("--first-failure", action="store_true", help="stop at the first seed with a violation")
-    asked = parser.parse_args()
-    if asked.seed is not None:
-        return replay(asked.seed)
-    first = from_commit() if asked.first == "commit" else int(asked.first)
-    print(f"seeds {first} to {first + asked.seeds - 1}", flush=True)
-    summary, begun, last = runner.Summary(), time.monotonic(), time.monotonic()
-    for result in runner.many(range(first, first + asked.seeds), asked.processes):
+    args = parser.parse_args()
+    if args.seed is not None:
+        return replay(args.seed)
+    first = seed_from_commit() if args.first == "commit" else int(args.first)
+    print(f"seeds {first} to {first + args.seeds - 1}", flush=True)
+    summary, started_at, last_report_at = runner.Summary(), time.monotonic(), time.monotonic()
+    for result in runner.run_seeds(range(first, first + args.seeds), args.processes):
         summary.add(result)
-        if result.wrong:
-            print(failure(result), flush=True)
-            if asked.first_failure:
+        if result.violations:
+            print(format_failure(result), flush=True)
+            if args.first_failure:
                 break
-        if time.monotonic() - last > 60:
-            last = time.monotonic()
-            print(f"{summary.seeds} seeds, {last - begun:.0f} s, {len(summary.wrong)} with violations", flush=True)
+        if time.monotonic() - last_report_at > 60:
+            last_report_at = time.monotonic()
+            print(
+                f"{summary.seeds} seeds, {last_report_at - started_at:.0f} s, {len(summary.failures)} with violations",
+                flush=True,
+            )
     print(summary.table())
-    print(f"{time.monotonic() - begun:.0f} s")
+    print(f"{time.monotonic() - started_at:.0f} s")
     missing = summary.missing() if summary.seeds >= 100 else []
-    return 1 if summary.wrong or missing else 0
+    return 1 if summary.failures or missing else 0
 
 
-def from_commit() -> int:
+def seed_from_commit() -> int:
     """Derive the first seed from the commit hash, so that successive commits cover different seeds."""
     head = subprocess.run(["git", "rev-parse", "HEAD"], capture_output=True, text=True, check=True).stdout
     return int(head[:8], 16) % 10**8
 
 
-def failure(result: Result) -> str:
-    lines = "\n  ".join(result.wrong[:5])
-    replay = f"python -m tests.simulation --seed {result.seed}"
-    return f"seed {result.seed}: {len(result.wrong)} violations; {replay}\n  {lines}"
+def format_failure(result: Result) -> str:
+    lines = "\n  ".join(result.violations[:5])
+    replay_command = f"python -m tests.simulation --seed {result.seed}"
+    return f"seed {result.seed}: {len(result.violations)} violations; {replay_command}\n  {lines}"
 
 
 def replay(seed: int) -> int:
     runner.prepare()
     result = run(seed, traces=True)
     print("\n".join(result.trace))
-    for mark, count in sorted(result.marks.items()):
-        print(f"{count:6}  {mark}")
+    for label, count in sorted(result.coverage.items()):
+        print(f"{count:6}  {label}")
     print(
         f"seed {seed}: {result.nodes} nodes, {result.acked} acknowledged writes, {result.faults} faults, "
         f"{result.simulated_s:.1f} simulated seconds, digest {result.digest:08x}"
     )
-    print(failure(result) if result.wrong else "no violations")
-    return 1 if result.wrong else 0
+    print(format_failure(result) if result.violations else "no violations")
+    return 1 if result.violations else 0
 
 
 if __name__ == "__main__":

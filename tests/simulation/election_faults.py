@@ -5,49 +5,49 @@ import contextlib
 from collections.abc import Callable
 from functools import wraps
 
-from tests.simulation.faults import KINDS, Fault, Faults, fault
+from tests.simulation.faults import FAULTS, Fault, FaultInjector, fault
 from tests.simulation.node import BrokenConnection, Node
 
-__all__ = ["KINDS"]
+__all__ = ["FAULTS"]
 
 
-def election(weight: int) -> Callable[[Fault], Fault]:
+def election_fault(weight: int) -> Callable[[Fault], Fault]:
     """Register a fault that waits for elections.
 
     Only one such fault runs at a time. It may change the election timeout jitter, which is restored afterwards.
     """
 
-    def keep(play: Fault) -> Fault:
-        @wraps(play)
-        async def alone(faults: Faults) -> None:
-            if faults.elections:
+    def register(inject: Fault) -> Fault:
+        @wraps(inject)
+        async def exclusive(faults: FaultInjector) -> None:
+            if faults.in_election_fault:
                 return
-            spread, faults.elections = faults.world.spread, True
+            jitter_ticks, faults.in_election_fault = faults.world.election_jitter_ticks, True
             try:
-                await play(faults)
+                await inject(faults)
             finally:
-                faults.world.spread, faults.elections = spread, False
+                faults.world.election_jitter_ticks, faults.in_election_fault = jitter_ticks, False
 
-        return fault(weight)(alone)
+        return fault(weight)(exclusive)
 
-    return keep
+    return register
 
 
-@election(3)
-async def unstable_leaders(faults: Faults) -> None:
+@election_fault(3)
+async def unstable_leaders(faults: FaultInjector) -> None:
     """Crash or isolate several successive leaders while they replicate their logs. Each returns later."""
     random, world = faults.random, faults.world
     for number in range(random.randint(3, 6)):
         if number:
             with contextlib.suppress(TimeoutError):
                 await asyncio.wait_for(world.observer.next_leader(), 5)
-            await _moment(faults)
+            await _wait_for_critical_moment(faults)
         node = world.leader
         if node is not None:
-            _strike(faults, node)
+            _crash_or_isolate(faults, node)
 
 
-async def _moment(faults: Faults) -> None:
+async def _wait_for_critical_moment(faults: FaultInjector) -> None:
     node = faults.world.leader
     if node is None or faults.random.random() < 0.5:
         await asyncio.sleep(faults.random.choice((0.001, 0.01, 0.1)) * faults.random.random())
@@ -55,118 +55,120 @@ async def _moment(faults: Faults) -> None:
         await faults.world.observer.next_apply(node.name)
 
 
-def _strike(faults: Faults, node: Node) -> None:
+def _crash_or_isolate(faults: FaultInjector, node: Node) -> None:
     random, world = faults.random, faults.world
-    away_s = random.uniform(2.0, 4.5)
+    outage_s = random.uniform(2.0, 4.5)
     match random.randrange(4):
         case 0:
-            world.end(node, power=random.random() < 0.5)
-            faults.later(random.choice((0.1, 1.0, away_s)), lambda: world.start(node))
+            world.crash(node, power_loss=random.random() < 0.5)
+            faults.schedule_undo(random.choice((0.1, 1.0, outage_s)), lambda: world.start(node))
         case 1:
-            spared = random.choice(faults.others(node))
-            faults.cut_off(node, [other for other in faults.others(node) if other is not spared], away_s)
+            reachable = random.choice(faults.others(node))
+            faults.disconnect(node, [other for other in faults.others(node) if other is not reachable], outage_s)
         case _:
-            faults.cut_off(node, faults.others(node), away_s)
+            faults.disconnect(node, faults.others(node), outage_s)
 
 
-@election(2)
-async def unstable_voters(faults: Faults) -> None:
+@election_fault(2)
+async def unstable_voters(faults: FaultInjector) -> None:
     """Force a split election and cut the power of nodes that have just voted. They must not vote twice in a term."""
     random, world = faults.random, faults.world
-    world.spread = 1
+    world.election_jitter_ticks = 1
     # A slow disk delays a candidate's own vote, and therefore its vote requests.
     for node in random.sample(world.nodes, random.randint(0, 2)):
-        faults.slow(node, random.choice(((0.02, 0.06), (0.1, 0.4))), 4.0)
+        faults.slow_disk_for(node, random.choice(((0.02, 0.06), (0.1, 0.4))), 4.0)
     leader = world.leader
     if leader is not None:
-        world.end(leader)
-        faults.later(random.uniform(0.5, 3), lambda: world.start(leader))
+        world.crash(leader)
+        faults.schedule_undo(random.uniform(0.5, 3), lambda: world.start(leader))
     for _ in range(random.randint(2, 6)):
         with contextlib.suppress(TimeoutError):
-            voted = world.observer.next_vote if random.random() < 0.7 else world.observer.next_told
-            node = await asyncio.wait_for(voted(), 5)
+            next_voter = world.observer.next_vote_written if random.random() < 0.7 else world.observer.next_vote_sent
+            node = await asyncio.wait_for(next_voter(), 5)
             await asyncio.sleep(random.choice((0.0, 0.001, 0.02)) * random.random())
-            world.end(node, power=True)
-            faults.later(random.choice((0.005, 0.05, 0.5)), lambda node=node: world.start(node))  # type: ignore[misc]
+            world.crash(node, power_loss=True)
+            faults.schedule_undo(random.choice((0.005, 0.05, 0.5)), lambda node=node: world.start(node))  # type: ignore[misc]
 
 
-@election(5)
-async def voter_crash_in_split_vote(faults: Faults) -> None:
+@election_fault(5)
+async def voter_crash_in_split_vote(faults: FaultInjector) -> None:
     """Make two partitioned groups compete for the former leader's vote, and cut its power once it has voted."""
     random, world = faults.random, faults.world
     voter = world.leader
     if voter is None:
         return
-    world.spread = 1
+    world.election_jitter_ticks = 1
     others = random.sample(faults.others(voter), len(world.nodes) - 1)
     early, late = others[: len(others) // 2], others[len(others) // 2 :]
-    faults.later_block([link for a in early for b in late for link in ((a.name, b.name), (b.name, a.name))], 4.0)
+    faults.block_for([link for a in early for b in late for link in ((a.name, b.name), (b.name, a.name))], 4.0)
     for node in late:  # These nodes campaign first, but request votes only once their own vote is durable.
-        faults.slow(node, (0.3, 0.5), 3.0)
+        faults.slow_disk_for(node, (0.3, 0.5), 3.0)
     for node in (*early, voter):
-        node.hesitates = 10 if node is voter else 2
-    stand_at_will = faults.until_called(lambda: [setattr(node, "hesitates", 0) for node in world.nodes] and None)
-    world.end(voter)
+        node.election_delay_ticks = 10 if node is voter else 2
+    restore_timeouts = faults.register_undo(
+        lambda: [setattr(node, "election_delay_ticks", 0) for node in world.nodes] and None
+    )
+    world.crash(voter)
     await asyncio.sleep(0.02)
     world.start(voter)
     if random.random() < 0.5:
-        faults.slow(voter, (0.02, 0.06), 3.0)
+        faults.slow_disk_for(voter, (0.02, 0.06), 3.0)
     with contextlib.suppress(TimeoutError):
-        while await asyncio.wait_for(world.observer.next_told(), 5) is not voter:
+        while await asyncio.wait_for(world.observer.next_vote_sent(), 5) is not voter:
             pass
         await asyncio.sleep(random.choice((0.0, 0.005)))
-        world.end(voter, power=True)
-        faults.later_block([(node.name, voter.name) for node in early], 1.0)
+        world.crash(voter, power_loss=True)
+        faults.block_for([(node.name, voter.name) for node in early], 1.0)
         await asyncio.sleep(0.005)
         world.start(voter)
         await asyncio.sleep(1.0)
-    stand_at_will()
+    restore_timeouts()
 
 
 @fault(4)
-async def graceful_leadership_transfers(faults: Faults) -> None:
+async def graceful_leadership_transfers(faults: FaultInjector) -> None:
     """Transfer leadership several times while many producer batches are in flight."""
     for _ in range(faults.random.randint(2, 5)):
         leader = faults.world.leader
         if leader is not None:
-            await _hand_over(faults, leader)
+            await _transfer_leadership(faults, leader)
             await asyncio.sleep(faults.random.uniform(0.0, 0.5))
 
 
-async def _hand_over(faults: Faults, leader: Node) -> None:
+async def _transfer_leadership(faults: FaultInjector, leader: Node) -> None:
     """Transfer leadership over slow links, so that rejections from the old leader arrive after the new one is known."""
-    random, world, life = faults.random, faults.world, leader.life
-    if life is None or life.paused or life.stopping or not life.serves:
+    random, world, process = faults.random, faults.world, leader.process
+    if process is None or process.paused or process.stopping or not process.is_serving:
         return
-    slow = world.network.slow
+    slow = world.network.extra_latency_s
     links = [(other.name, leader.name) for other in faults.others(leader) if random.random() < 0.5]
     slow.update({link: random.choice((0.03, 0.1)) for link in links})
-    mend = faults.until_called(lambda: [slow.pop(link, None) for link in links] and None)
-    world.rush_until_s = world.loop.now_s + 0.5
+    restore_links = faults.register_undo(lambda: [slow.pop(link, None) for link in links] and None)
+    world.pipeline_until_s = world.loop.now_s + 0.5
     await asyncio.sleep(random.uniform(0.05, 0.2))
     with contextlib.suppress(BrokenConnection, TimeoutError):
-        await asyncio.wait_for(life.ask(life.driver.transfer_leadership, 0.0, 0.0), timeout=5)
-    mend()
+        await asyncio.wait_for(process.request(process.driver.transfer_leadership, 0.0, 0.0), timeout=5)
+    restore_links()
 
 
-@election(2)
-async def contested_elections(faults: Faults) -> None:
+@election_fault(2)
+async def contested_elections(faults: FaultInjector) -> None:
     """Isolate leaders repeatedly, with several candidates per term and duplicated messages."""
     random, world = faults.random, faults.world
-    weather, doubles = world.network.weather, world.network.weather.doubles
-    world.spread, weather.doubles = random.choice((1, 2, 4)), 0.5
-    calm = faults.until_called(lambda: setattr(weather, "doubles", doubles))
+    conditions, duplication_rate = world.network.conditions, world.network.conditions.duplication_rate
+    world.election_jitter_ticks, conditions.duplication_rate = random.choice((1, 2, 4)), 0.5
+    restore_duplication_rate = faults.register_undo(lambda: setattr(conditions, "duplication_rate", duplication_rate))
     for _ in range(random.randint(2, 4)):
         leader = world.leader
         if leader is not None:
-            faults.cut_off(leader, faults.others(leader), random.uniform(1.0, 2.5))
-        if await faults.elected() is None:
+            faults.disconnect(leader, faults.others(leader), random.uniform(1.0, 2.5))
+        if await faults.wait_for_leader() is None:
             break
-    calm()
+    restore_duplication_rate()
 
 
-@election(3)
-async def figure_eight(faults: Faults) -> None:
+@election_fault(3)
+async def figure_eight(faults: FaultInjector) -> None:
     """Isolate two leaders alternately, each with entries that no other node has (Raft paper, figure 8).
 
     The first leader returns and replicates its old entries. The second, isolated right after its election, has an entry
@@ -176,32 +178,34 @@ async def figure_eight(faults: Faults) -> None:
     first = world.leader
     if first is None:
         return
-    alone = faults.isolate([first])
-    second = await faults.elected()
+    reconnect_leader = faults.isolate([first])
+    second = await faults.wait_for_leader()
     if second is not None and second is not first:
-        spare = random.sample([node for node in world.nodes if node not in (first, second)], len(world.nodes) // 2 - 1)
-        away = faults.isolate([second, *spare])
-        alone()
-        third = await faults.elected()
-        if third is not None and third not in (second, *spare):
+        bystanders = random.sample(
+            [node for node in world.nodes if node not in (first, second)], len(world.nodes) // 2 - 1
+        )
+        reconnect_second = faults.isolate([second, *bystanders])
+        reconnect_leader()
+        third = await faults.wait_for_leader()
+        if third is not None and third not in (second, *bystanders):
             await world.observer.next_apply(third.name)
-            alone = faults.isolate([third])
-        away()
-        await faults.elected()
-    alone()
+            reconnect_leader = faults.isolate([third])
+        reconnect_second()
+        await faults.wait_for_leader()
+    reconnect_leader()
 
 
 @fault(3)
-async def forced_majority_restart(faults: Faults) -> None:
+async def forced_majority_restart(faults: FaultInjector) -> None:
     """Slow down the disks of a bare majority and cut its power, while the other nodes stay isolated for seconds."""
     random, world = faults.random, faults.world
     nodes = random.sample(world.nodes, len(world.nodes))
-    hit, rest = nodes[: len(nodes) // 2 + 1], nodes[len(nodes) // 2 + 1 :]
-    for node in random.sample(hit, random.randint(0, len(hit))):
-        faults.slow(node, random.choice(((0.03, 0.1), (0.1, 0.4))), 1.0)
+    majority, minority = nodes[: len(nodes) // 2 + 1], nodes[len(nodes) // 2 + 1 :]
+    for node in random.sample(majority, random.randint(0, len(majority))):
+        faults.slow_disk_for(node, random.choice(((0.03, 0.1), (0.1, 0.4))), 1.0)
     await asyncio.sleep(random.uniform(0.1, 0.8))
-    for node in rest:
-        faults.cut_off(node, faults.others(node), random.uniform(3.0, 5.0))
-    for node in hit:
-        world.end(node, power=True)
-        faults.later(random.uniform(0.05, 0.5), lambda node=node: world.start(node))  # type: ignore[misc]
+    for node in minority:
+        faults.disconnect(node, faults.others(node), random.uniform(3.0, 5.0))
+    for node in majority:
+        world.crash(node, power_loss=True)
+        faults.schedule_undo(random.uniform(0.05, 0.5), lambda node=node: world.start(node))  # type: ignore[misc]

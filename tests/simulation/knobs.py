@@ -14,26 +14,26 @@ from durable_streams_cluster.service import prefix_rewriter
 from durable_streams_cluster.streams import compaction as stream_compaction
 from durable_streams_cluster.transport import codec
 
-ROWS = "rows"
+STATE_STREAM = "rows"
 """Path of the State Protocol stream."""
-POLICIES = Policies({ROWS: Policy(compact_state=600)})
-MERGED_AFTER = 300
+POLICIES = Policies({STATE_STREAM: Policy(compact_state=600)})
+YJS_COMPACTION_BYTES = 300
 """Size of a Yjs document's updates, in bytes, that triggers compaction."""
-LONE_BYTES = 1_300
+LARGE_ENTRY_BYTES = 1_300
 """Size above which an entry is sent on its own. With its overhead, an append of a few hundred bytes exceeds it."""
-FULL_BYTES = 6_000
+LOW_INFLIGHT_BYTES = 6_000
 """An in-flight limit that is low enough to make the leader reject proposals."""
-BOUNDS: tuple[tuple[Any, str, tuple[int, ...]], ...] = (
-    (proposer, "MAX_INFLIGHT_BYTES", (FULL_BYTES, 1 << 26, 1 << 26)),
+KNOBS: tuple[tuple[Any, str, tuple[int, ...]], ...] = (
+    (proposer, "MAX_INFLIGHT_BYTES", (LOW_INFLIGHT_BYTES, 1 << 26, 1 << 26)),
     (log_compaction, "RETAINED_LOG_BYTES", (1_500, 6_000, 30_000, 1 << 24)),
     (log_compaction, "MAX_PINNED_LOG_BYTES", (10_000, 1 << 24)),
     (snapshots, "CHUNK_PAIRS", (3, 30, 250)),
     (snapshots, "SEND_TIMEOUT_TICKS", (20, 200)),
     (snapshots, "RESEND_TICKS", (7, 200)),
     (snapshots, "WINDOW_BYTES", (300, 1 << 20)),
-    (forwarding, "MAX_ENTRY_BYTES", (LONE_BYTES, 1 << 20)),
-    (codec, "BULK_THRESHOLD_BYTES", (codec.LARGE_BYTES,)),
-    (progress, "LARGE_MESSAGE_BYTES", (progress.LONE_BYTES,)),
+    (forwarding, "MAX_ENTRY_BYTES", (LARGE_ENTRY_BYTES, 1 << 20)),
+    (codec, "BULK_THRESHOLD_BYTES", (codec.BULK_THRESHOLD_BYTES,)),
+    (progress, "LARGE_MESSAGE_BYTES", (progress.LARGE_MESSAGE_BYTES,)),
     (snapshots, "SWEEP_KEYS", (5, 64)),
     (conf_change, "CATCH_UP_TICKS", (10, 30, 100)),
     (conf_change, "REPLACE_TIMEOUT_TICKS", (100, 400)),
@@ -50,9 +50,9 @@ BOUNDS: tuple[tuple[Any, str, tuple[int, ...]], ...] = (
 """Module, name and candidate values of each production constant that a seed may override."""
 
 
-def set_bounds(draw: Random) -> None:
-    """Override the production constants with random values. ``world.simulated`` restores them."""
-    for module, name, values in BOUNDS:
-        setattr(module, name, draw.choice(values))
-    if forwarding.MAX_ENTRY_BYTES == LONE_BYTES:
-        codec.LARGE_BYTES, progress.LONE_BYTES = LONE_BYTES + 200, 300
+def randomize_knobs(random: Random) -> None:
+    """Override the production constants with random values. ``world.simulated_environment`` restores them."""
+    for module, name, values in KNOBS:
+        setattr(module, name, random.choice(values))
+    if forwarding.MAX_ENTRY_BYTES == LARGE_ENTRY_BYTES:
+        codec.BULK_THRESHOLD_BYTES, progress.LARGE_MESSAGE_BYTES = LARGE_ENTRY_BYTES + 200, 300

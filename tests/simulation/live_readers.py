@@ -7,10 +7,10 @@ from collections.abc import MutableMapping
 from random import Random
 from typing import TYPE_CHECKING, Any
 
-from durable_streams_cluster.api.interface import From, Page
+from durable_streams_cluster.api.interface import OffsetSentinel, Page
 from durable_streams_cluster.common.errors import ClusterError
 from durable_streams_cluster.streams.offsets import parse
-from tests.simulation.node import BrokenConnection, Life
+from tests.simulation.node import BrokenConnection, NodeProcess
 from tests.support.history.records import START, Op
 
 if TYPE_CHECKING:
@@ -18,77 +18,77 @@ if TYPE_CHECKING:
 
 EVENT = re.compile(rb"event: (data|control)\n((?:data:.*\n)+)\n")
 CONNECTION_S = 8.0
-SOON_S = 0.02
+RECHECK_S = 0.02
 
 
-class Tail:
+class LiveReader:
     """A live reader that resumes from its offset on a random node whenever its connection ends."""
 
     def __init__(self, world: "World", number: int, random: Random, path: str) -> None:
         self.sse = random.random() < 0.5
         self.world, self.name, self.random, self.path = world, f"r{number}", random, path
-        self.at = START
+        self.offset = START
         self.done = False
 
     async def run(self) -> None:
         while not self.done:
-            life = self.random.choice(self.world.nodes).serving
-            if life is None:
+            process = self.random.choice(self.world.nodes).serving
+            if process is None:
                 await asyncio.sleep(0.05)
                 continue
             try:
-                follow = self.follow_events if self.sse else self.follow
-                await life.ask(lambda: follow(life), 0.0003, 0.0003)  # noqa: B023
+                follow = self.follow_sse if self.sse else self.follow
+                await process.request(lambda: follow(process), 0.0003, 0.0003)  # noqa: B023
                 await asyncio.sleep(0.01)
             except (BrokenConnection, ClusterError):
-                self.world.marks["live read reconnected"] += 1
+                self.world.coverage["live read reconnected"] += 1
                 await asyncio.sleep(self.random.uniform(0.01, 0.2))
 
-    async def follow(self, life: Life) -> None:
+    async def follow(self, process: NodeProcess) -> None:
         """Follow the stream in the node's process as the live read handler does: watch, read, wait."""
-        streams = life.streams
-        ends_s = self.world.loop.now_s + CONNECTION_S
+        streams = process.streams
+        deadline_s = self.world.loop.now_s + CONNECTION_S
         moved, woken = True, False
         with streams.watch(self.path) as watch:
-            while not self.done and self.world.loop.now_s < ends_s and not life.draining:
-                at = parse(self.at) if self.at != START else From.START
-                page = await streams.read(self.path, at, fresh=not woken)
+            while not self.done and self.world.loop.now_s < deadline_s and not process.draining:
+                start = parse(self.offset) if self.offset != START else OffsetSentinel.START
+                page = await streams.read(self.path, start, linearizable=not woken)
                 if not isinstance(page, Page):
                     moved = woken = await watch.wait(0.5)
                     continue
-                if page.bodies and not moved and not watch.moved:
-                    self.world.wrong.append(f"{self.path} grew on {life.node.name} without waking {self.name}")
+                if page.bodies and not moved and not watch.has_changed:
+                    self.world.violations.append(f"{self.path} grew on {process.node.name} without waking {self.name}")
                 if page.bodies or page.closed:
                     self.deliver(b"".join(page.bodies), str(page.next), closed=page.closed)
                 if page.up_to_date:
                     # After a wakeup without data, read again soon: the data may have become visible only since.
-                    moved = woken = await watch.wait(SOON_S if woken and not page.bodies else 1.0)
+                    moved = woken = await watch.wait(RECHECK_S if woken and not page.bodies else 1.0)
 
-    async def follow_events(self, life: Life) -> None:
+    async def follow_sse(self, process: NodeProcess) -> None:
         """Follow the stream with one SSE request. The response arrives without network delay."""
-        got = bytearray()
-        left: asyncio.Future[None] = self.world.loop.create_future()
-        self.world.loop.call_later(CONNECTION_S, lambda: left.done() or left.set_result(None))
-        query = f"offset={self.at if self.at != START else -1}&live=sse".encode()
+        buffer = bytearray()
+        disconnected: asyncio.Future[None] = self.world.loop.create_future()
+        self.world.loop.call_later(CONNECTION_S, lambda: disconnected.done() or disconnected.set_result(None))
+        query = f"offset={self.offset if self.offset != START else -1}&live=sse".encode()
         path = f"/v1/stream/{self.path}"
         scope = {"type": "http", "method": "GET", "path": path, "raw_path": path.encode(), "query_string": query}
 
         async def receive() -> MutableMapping[str, Any]:
-            await left
+            await disconnected
             return {"type": "http.disconnect"}
 
         async def send(message: MutableMapping[str, Any]) -> None:
             if message["type"] == "http.response.start":
-                self.world.marks["live read by SSE"] += message["status"] == 200
+                self.world.coverage["live read by SSE"] += message["status"] == 200
             elif not self.done:
-                got.extend(message["body"])
-                self._events(got)
+                buffer.extend(message["body"])
+                self._parse_events(buffer)
 
-        await life.app({**scope, "headers": [], "client": (self.name, 1)}, receive, send)
+        await process.app({**scope, "headers": [], "client": (self.name, 1)}, receive, send)
 
-    def _events(self, got: bytearray) -> None:
+    def _parse_events(self, buffer: bytearray) -> None:
         data = b""
-        for kind, lines in EVENT.findall(got):
+        for kind, lines in EVENT.findall(buffer):
             text = b"\n".join(line[5:].removeprefix(b" ") for line in lines.split(b"\n")[:-1])
             if kind == b"data":
                 data += text
@@ -97,13 +97,13 @@ class Tail:
             if data or control.get("streamClosed"):
                 self.deliver(data, control["streamNextOffset"], closed=control.get("streamClosed", False))
             data = b""
-        got.clear()
+        buffer.clear()
 
-    def deliver(self, body: bytes, to: str, *, closed: bool) -> None:
+    def deliver(self, body: bytes, next_offset: str, *, closed: bool) -> None:
         now = self.world.now()
         op = Op(kind="live", path=self.path, client=self.name, sent=now, answered=now, outcome="acked")
-        op.body, op.start, op.next, op.closed = body.decode(), self.at, to, closed
-        self.at = op.next
+        op.body, op.start, op.next, op.closed = body.decode(), self.offset, next_offset, closed
+        self.offset = op.next
         self.done = closed
         self.world.history.add(op)
 
@@ -114,5 +114,5 @@ class Tail:
         self.done = True
         now = self.world.now()
         op = Op(kind="live", path=self.path, client=self.name, sent=now, answered=now, outcome="acked", last=True)
-        op.start = op.next = self.at
+        op.start = op.next = self.offset
         self.world.history.add(op)

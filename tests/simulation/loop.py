@@ -18,10 +18,10 @@ class Process(Protocol):
     paused: bool
     rate: float
     """Clock rate: seconds on the process's clock per second of virtual time."""
-    kept: list[asyncio.Handle]
+    deferred: list[asyncio.Handle]
 
 
-LIFE: ContextVar[Process | None] = ContextVar("process", default=None)
+CURRENT_PROCESS: ContextVar[Process | None] = ContextVar("process", default=None)
 
 
 class VirtualLoop(asyncio.BaseEventLoop):
@@ -32,9 +32,9 @@ class VirtualLoop(asyncio.BaseEventLoop):
         self.now_s = 0.0
         self._timers: list[tuple[float, int, asyncio.TimerHandle]] = []
         """Heap of timers. Timers with the same deadline fire in the order in which they were scheduled."""
-        self._asked = 0
-        self.set_exception_handler(self._failed)
-        self.set_task_factory(_task)
+        self._timer_seq = 0
+        self.set_exception_handler(self._record_failure)
+        self.set_task_factory(_create_task)
         self.failures: list[BaseException] = []
         """Unhandled exceptions that were reported to the loop."""
 
@@ -44,18 +44,18 @@ class VirtualLoop(asyncio.BaseEventLoop):
     def call_later(
         self, delay: float, callback: Any, *args: Any, context: Context | None = None
     ) -> asyncio.TimerHandle:
-        life = LIFE.get() if context is None else context.get(LIFE)
+        process = CURRENT_PROCESS.get() if context is None else context.get(CURRENT_PROCESS)
         return self.call_at(
-            self.now_s + (delay if life is None else delay / life.rate), callback, *args, context=context
+            self.now_s + (delay if process is None else delay / process.rate), callback, *args, context=context
         )
 
     def call_at(self, when: float, callback: Any, *args: Any, context: Context | None = None) -> asyncio.TimerHandle:
         timer = asyncio.TimerHandle(when, callback, args, self, context)
-        self._asked += 1
-        heapq.heappush(self._timers, (when, self._asked, timer))
+        self._timer_seq += 1
+        heapq.heappush(self._timers, (when, self._timer_seq, timer))
         return timer
 
-    def _failed(self, _: asyncio.AbstractEventLoop, context: dict[str, Any]) -> None:
+    def _record_failure(self, _: asyncio.AbstractEventLoop, context: dict[str, Any]) -> None:
         if "never retrieved" in context["message"]:
             return  # The task's owner was killed. The report comes from garbage collection, at an arbitrary time.
         error = context.get("exception")
@@ -83,35 +83,35 @@ class VirtualLoop(asyncio.BaseEventLoop):
             handle = ready.popleft()
             if handle._cancelled:
                 continue
-            life = handle._context.get(LIFE)
-            if life is None or not (life.ended or life.paused):
+            process = handle._context.get(CURRENT_PROCESS)
+            if process is None or not (process.ended or process.paused):
                 handle._run()
-            elif not life.ended:
-                life.kept.append(handle)
+            elif not process.ended:
+                process.deferred.append(handle)
 
-    def drop(self) -> None:
+    def discard_pending(self) -> None:
         """Discard all pending callbacks and timers."""
         self._ready.clear()
         self._timers.clear()
 
-    def go_on(self, life: Process) -> None:
+    def resume(self, process: Process) -> None:
         """Resume a paused process and schedule its deferred callbacks."""
-        life.paused = False
-        kept, life.kept = life.kept, []
-        self._ready.extend(kept)
+        process.paused = False
+        deferred, process.deferred = process.deferred, []
+        self._ready.extend(deferred)
 
     def _timer_handle_cancelled(self, handle: asyncio.TimerHandle) -> None:
         pass
 
 
-def _task(loop: asyncio.AbstractEventLoop, coroutine: Any, **more: Any) -> asyncio.Task[Any]:
-    task: asyncio.Task[Any] = asyncio.Task(coroutine, loop=loop, **more)
+def _create_task(loop: asyncio.AbstractEventLoop, coroutine: Any, **options: Any) -> asyncio.Task[Any]:
+    task: asyncio.Task[Any] = asyncio.Task(coroutine, loop=loop, **options)
     task._log_destroy_pending = False  # type: ignore[attr-defined]  # A process may be killed at any time.
     return task
 
 
-def context_of(life: Process | None) -> Context:
-    """Return a context whose tasks and callbacks belong to ``life``, or to no process if it is None."""
+def context_of(process: Process | None) -> Context:
+    """Return a context whose tasks and callbacks belong to ``process``, or to no process if it is None."""
     context = copy_context()
-    context.run(LIFE.set, life)
+    context.run(CURRENT_PROCESS.set, process)
     return context

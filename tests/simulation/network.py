@@ -10,52 +10,54 @@ from durable_streams_cluster.common.ids import NodeId
 from durable_streams_cluster.common.limits import PeerLimits
 from durable_streams_cluster.config.schema import Address, parse_address
 from durable_streams_cluster.raft import Message
-from durable_streams_cluster.replica.messages import Addressed
+from durable_streams_cluster.replica.messages import Envelope
 from durable_streams_cluster.transport import codec
-from durable_streams_cluster.transport.handshake import Reason
-from durable_streams_cluster.transport.peers import Handlers, Identity
-from durable_streams_cluster.transport.send_queue import Kind, Lane, Outbox
+from durable_streams_cluster.transport.handshake import RejectionReason
+from durable_streams_cluster.transport.peers import PeerIdentity, TransportHandlers
+from durable_streams_cluster.transport.send_queue import Lane, PayloadKind, SendQueue
 from tests.simulation.loop import VirtualLoop, context_of
 
 if TYPE_CHECKING:
-    from tests.simulation.node import Life
+    from tests.simulation.node import NodeProcess
 
 Link = tuple[NodeId, NodeId]
-RAFT = typing.get_args(Message)
-BOUNDS = {lane: Outbox(lane, PeerLimits()) for lane in Lane}
+RAFT_MESSAGES = typing.get_args(Message)
+SEND_QUEUES = {lane: SendQueue(lane, PeerLimits()) for lane in Lane}
 """Production send queues, used only to validate payloads. Nothing is added to them."""
-NOTICED_S = (1.0, 2.5)
+FAILURE_DETECTION_S = (1.0, 2.5)
 """Range of the time after which both ends detect that a connection is dead."""
 
 
-class Weather:
+class LinkConditions:
     """Latency and fault rates of all links, selected by the seed."""
 
-    def __init__(self, random: Random, *, wild: bool) -> None:
-        self.least_s = random.choice((0.0001, 0.0005, 0.002))
-        self.spread_s = random.choice((0.0003, 0.002, 0.02, 0.06))
-        self.loses = random.choice((0.0, 0.02, 0.05, 0.2)) if wild else 0.0
-        self.doubles = random.choice((0.0, 0.05, 0.3)) if wild else 0.0
-        self.reorders = random.choice((0.0, 0.1, 1.0)) if wild else 0.0
+    def __init__(self, random: Random, *, lossy: bool) -> None:
+        self.min_latency_s = random.choice((0.0001, 0.0005, 0.002))
+        self.jitter_s = random.choice((0.0003, 0.002, 0.02, 0.06))
+        self.loss_rate = random.choice((0.0, 0.02, 0.05, 0.2)) if lossy else 0.0
+        self.duplication_rate = random.choice((0.0, 0.05, 0.3)) if lossy else 0.0
+        self.reorder_rate = random.choice((0.0, 0.1, 1.0)) if lossy else 0.0
 
 
-class Stream:
+class Connection:
     """A one-way connection from a dialer to a listener."""
 
-    def __init__(self, dialer: "Port", listener: "Port") -> None:
+    def __init__(self, dialer: "SimTransport", listener: "SimTransport") -> None:
         self.dialer, self.listener = dialer, listener
         self.sender = dialer.identity
-        self.arrives = True
+        self.delivers = True
         """Whether the messages in flight on this connection are still delivered."""
 
 
-class Port:
-    """One process's network endpoint. Replaces ``transport.peers.Peers``."""
+class SimTransport:
+    """One process's network endpoint. Replaces ``transport.peers.TcpTransport``."""
 
-    def __init__(self, life: "Life", address: Address, identity: Identity, handlers: Handlers) -> None:
-        self.life, self.address, self.identity, self.handlers = life, address, identity, handlers
-        self.network = life.node.world.network
-        self.open = False
+    def __init__(
+        self, process: "NodeProcess", address: Address, identity: PeerIdentity, handlers: TransportHandlers
+    ) -> None:
+        self.process, self.address, self.identity, self.handlers = process, address, identity, handlers
+        self.network = process.node.world.network
+        self.is_open = False
         self.addresses: Mapping[NodeId, Address] = {}
 
     @property
@@ -67,21 +69,21 @@ class Port:
         return self.address.port
 
     async def start(self) -> None:
-        self.open = True
-        self.network.ports[self.node] = self
+        self.is_open = True
+        self.network.transports[self.node] = self
 
     async def stop(self) -> None:
         raise AssertionError("the simulator kills processes instead of stopping their transport")
 
-    def belong(self, identity: Identity, addresses: Mapping[NodeId, Address]) -> None:
+    def join_cluster(self, identity: PeerIdentity, addresses: Mapping[NodeId, Address]) -> None:
         self.identity = identity
         self.set_members(addresses)
 
     def set_members(self, addresses: Mapping[NodeId, Address]) -> None:
-        self.network.judge_again(self)
-        self._dial({**addresses, **self.places})
+        self.network.revalidate_connections(self)
+        self._dial({**addresses, **self.advertised_addresses})
 
-    def found(self, peer: Identity) -> None:
+    def add_discovered_peer(self, peer: PeerIdentity) -> None:
         address = parse_address(peer.address)
         if self.addresses.get(peer.node) != address:
             self._dial({**self.addresses, peer.node: address})
@@ -92,185 +94,200 @@ class Port:
         for node in before | self.addresses:
             if before.get(node) == self.addresses.get(node):
                 continue
-            self.network.hang_up((self.node, node))
+            self.network.close((self.node, node))
             if node in self.addresses:
                 self.network.dial(self, node)
 
     @property
-    def places(self) -> Mapping[NodeId, Address]:
-        streams = self.network.streams.items()
-        return {node: parse_address(each.sender.address) for (node, _), each in streams if each.listener is self}
+    def advertised_addresses(self) -> Mapping[NodeId, Address]:
+        connections = self.network.connections.items()
+        return {
+            node: parse_address(connection.sender.address)
+            for (node, _), connection in connections
+            if connection.listener is self
+        }
 
     @property
-    def clients(self) -> Mapping[NodeId, str]:
+    def client_addresses(self) -> Mapping[NodeId, str]:
         return {}
 
     def is_connected(self, node: NodeId) -> bool:
-        return (self.node, node) in self.network.streams
+        return (self.node, node) in self.network.connections
 
-    def send(self, to: NodeId, payload: bytes, kind: Kind) -> bool:
+    def send(self, to: NodeId, payload: bytes, kind: PayloadKind) -> bool:
         return self.network.send(self, to, payload, kind)
 
 
 class Network:
     """The links between all nodes."""
 
-    def __init__(self, loop: VirtualLoop, random: Random, weather: Weather) -> None:
-        self._loop, self._random, self.weather = loop, random, weather
+    def __init__(self, loop: VirtualLoop, random: Random, conditions: LinkConditions) -> None:
+        self._loop, self._random, self.conditions = loop, random, conditions
         self._outside = context_of(None)
-        self.ports: dict[NodeId, Port] = {}
-        self.streams: dict[Link, Stream] = {}
+        self.transports: dict[NodeId, SimTransport] = {}
+        self.connections: dict[Link, Connection] = {}
         """Open connections. A blocked link keeps its connection until the failure is detected."""
-        self.cut: dict[Link, int] = {}
+        self.blocked: dict[Link, int] = {}
         """Blocked links, each with the number of faults that block it."""
-        self.slow: dict[Link, float] = {}
+        self.extra_latency_s: dict[Link, float] = {}
         """Extra latency per link, in seconds."""
-        self._last: dict[tuple[NodeId, NodeId, Kind], float] = {}
+        self._last_arrival_s: dict[tuple[NodeId, NodeId, PayloadKind], float] = {}
         self.digest = 0
         self.counts = {"delivered": 0, "lost": 0, "duplicated": 0, "reordered": 0, "rejected": 0}
 
     # ------------------------------------------------------------------------------------------------------ processes
 
-    def leave(self, node: NodeId) -> None:
+    def detach(self, node: NodeId) -> None:
         """Close the connections of a dead process. The last messages that it sent may still arrive."""
-        port = self.ports.pop(node, None)
-        if port is None:
+        transport = self.transports.pop(node, None)
+        if transport is None:
             return
-        port.open = False
-        for link in list(self.streams):
+        transport.is_open = False
+        for link in list(self.connections):
             if link[1] == node:
-                self.break_off(link)
+                self.reset(link)
             elif link[0] == node:
-                self.streams.pop(link).arrives = self._random.random() < 0.5
+                self.connections.pop(link).delivers = self._random.random() < 0.5
 
-    def dial(self, port: Port, to: NodeId) -> None:
+    def dial(self, transport: SimTransport, to: NodeId) -> None:
         """Open a connection after a delay, retrying until it succeeds."""
-        self._loop.call_later(self._random.uniform(0.02, 0.5), self._dialed, port, to, context=self._outside)
+        self._loop.call_later(self._random.uniform(0.02, 0.5), self._connect, transport, to, context=self._outside)
 
-    def _dialed(self, port: Port, to: NodeId) -> None:
-        link = (port.node, to)
-        if not port.open or to not in port.addresses or link in self.streams:
+    def _connect(self, transport: SimTransport, to: NodeId) -> None:
+        link = (transport.node, to)
+        if not transport.is_open or to not in transport.addresses or link in self.connections:
             return
-        there = self.at(port.addresses[to], port.node)
-        if there is None or port.life.paused or there.life.paused or self._objections(port, there):
-            self.dial(port, to)
+        listener = self.find_listener(transport.addresses[to], transport.node)
+        if (
+            listener is None
+            or transport.process.paused
+            or listener.process.paused
+            or self._is_handshake_rejected(transport, listener)
+        ):
+            self.dial(transport, to)
             return
-        self.streams[link] = Stream(port, there)
-        there.life.context.run(there.found, port.identity)
-        self._tell(port, port.handlers.on_connected, to, 0.0)
+        self.connections[link] = Connection(transport, listener)
+        listener.process.context.run(listener.add_discovered_peer, transport.identity)
+        self._notify(transport, transport.handlers.on_connected, to, 0.0)
 
-    def _objections(self, port: Port, there: Port) -> bool:
+    def _is_handshake_rejected(self, transport: SimTransport, listener: SimTransport) -> bool:
         """Return whether either side rejects the handshake, as ``transport.handshake`` would."""
-        one, other = port.identity, there.identity
-        if one.cluster_id != other.cluster_id or not one.cluster_id:
+        dialer_identity, listener_identity = transport.identity, listener.identity
+        if dialer_identity.cluster_id != listener_identity.cluster_id or not dialer_identity.cluster_id:
             return True
-        refusal = there.handlers.accept(one)
-        if refusal is not None and refusal.reason is Reason.IMAGE:
-            self._tell(port, lambda node: port.handlers.on_stale_data_dir(node, str(refusal)), there.node, 0.0)
-        objects = refusal is not None or port.handlers.accept(other) is not None
-        self.counts["rejected"] += objects
-        return objects
+        rejection = listener.handlers.accept(dialer_identity)
+        if rejection is not None and rejection.reason is RejectionReason.STALE_DATA_DIR:
+            self._notify(
+                transport, lambda node: transport.handlers.on_stale_data_dir(node, str(rejection)), listener.node, 0.0
+            )
+        is_rejected = rejection is not None or transport.handlers.accept(listener_identity) is not None
+        self.counts["rejected"] += is_rejected
+        return is_rejected
 
-    def at(self, address: Address, asker: NodeId) -> Port | None:
-        """Return the transport that listens on ``address``, or None if there is none that ``asker`` can reach."""
-        there = self.ports.get(NodeId(address.host))
-        if there is None or there.address != address:
+    def find_listener(self, address: Address, source: NodeId) -> SimTransport | None:
+        """Return the transport that listens on ``address``, or None if there is none that ``source`` can reach."""
+        listener = self.transports.get(NodeId(address.host))
+        if listener is None or listener.address != address:
             return None
-        link = (asker, there.node)
-        return None if link in self.cut or (link[1], link[0]) in self.cut else there
+        link = (source, listener.node)
+        return None if link in self.blocked or (link[1], link[0]) in self.blocked else listener
 
     # ---------------------------------------------------------------------------------------------------------- faults
 
-    def break_off(self, link: Link, after_s: float = 0.001) -> None:
+    def reset(self, link: Link, delay_s: float = 0.001) -> None:
         """Reset a connection: drop its messages in flight, notify the sender, and redial."""
-        stream = self.hang_up(link)
-        if stream is not None:
-            self._tell(stream.dialer, stream.dialer.handlers.on_lost, link[1], after_s)
-            self.dial(stream.dialer, link[1])
+        connection = self.close(link)
+        if connection is not None:
+            self._notify(connection.dialer, connection.dialer.handlers.on_lost, link[1], delay_s)
+            self.dial(connection.dialer, link[1])
 
-    def hang_up(self, link: Link) -> Stream | None:
+    def close(self, link: Link) -> Connection | None:
         """Close and return the link's connection, if any, without notifying the dialer."""
-        stream = self.streams.pop(link, None)
-        if stream is not None:
-            stream.arrives = False
-        return stream
+        connection = self.connections.pop(link, None)
+        if connection is not None:
+            connection.delivers = False
+        return connection
 
-    def judge_again(self, port: Port) -> None:
+    def revalidate_connections(self, transport: SimTransport) -> None:
         """Reset the inbound connections whose handshake this process would now reject."""
-        for link, stream in list(self.streams.items()):
-            if stream.listener is port and port.handlers.accept(stream.sender) is not None:
-                self.break_off(link)
+        for link, connection in list(self.connections.items()):
+            if connection.listener is transport and transport.handlers.accept(connection.sender) is not None:
+                self.reset(link)
 
-    def _tell(self, port: Port, what: Callable[[NodeId], None], node: NodeId, after_s: float) -> None:
-        def tell() -> None:
-            if port.open:
-                what(node)
+    def _notify(
+        self, transport: SimTransport, callback: Callable[[NodeId], None], node: NodeId, delay_s: float
+    ) -> None:
+        def notify() -> None:
+            if transport.is_open:
+                callback(node)
 
-        self._loop.call_later(after_s, tell, context=port.life.context)
+        self._loop.call_later(delay_s, notify, context=transport.process.context)
 
     def block(self, link: Link, *, silent: bool) -> None:
         """Drop all messages on ``link``. Unless ``silent``, its connections are reset after a delay."""
-        self.cut[link] = self.cut.get(link, 0) + 1
+        self.blocked[link] = self.blocked.get(link, 0) + 1
         if not silent:
-            self._loop.call_later(self._random.uniform(*NOTICED_S), self._notice, link, context=self._outside)
+            self._loop.call_later(
+                self._random.uniform(*FAILURE_DETECTION_S), self._detect_failure, link, context=self._outside
+            )
 
-    def _notice(self, link: Link) -> None:
-        if link in self.cut:
-            self.break_off(link)
-            self.break_off((link[1], link[0]))
+    def _detect_failure(self, link: Link) -> None:
+        if link in self.blocked:
+            self.reset(link)
+            self.reset((link[1], link[0]))
 
     def unblock(self, link: Link, *, silent: bool) -> None:
         """Remove one block from ``link``. Messages were lost, so the connection is reset unless ``silent``."""
-        left = self.cut.pop(link) - 1
-        if left:
-            self.cut[link] = left
+        remaining = self.blocked.pop(link) - 1
+        if remaining:
+            self.blocked[link] = remaining
         elif not silent:
-            self.break_off(link)
+            self.reset(link)
 
     # ------------------------------------------------------------------------------------------------------- messages
 
-    def send(self, port: Port, to: NodeId, payload: bytes, kind: Kind) -> bool:
+    def send(self, transport: SimTransport, to: NodeId, payload: bytes, kind: PayloadKind) -> bool:
         """Queue a payload. Return False if there is no connection."""
-        BOUNDS[kind.lane].check(payload, kind)
-        link = (port.node, to)
-        stream = self.streams.get(link)
-        if stream is None:
+        SEND_QUEUES[kind.lane].check_size(payload, kind)
+        link = (transport.node, to)
+        connection = self.connections.get(link)
+        if connection is None:
             return False
-        random, weather = self._random, self.weather
-        if link in self.cut or (weather.loses and random.random() < weather.loses):
+        random, conditions = self._random, self.conditions
+        if link in self.blocked or (conditions.loss_rate and random.random() < conditions.loss_rate):
             self.counts["lost"] += 1
             return True
-        self._carry(link, stream, payload, kind)
-        if weather.doubles and random.random() < weather.doubles:
-            self._double(link, stream, payload)
+        self._schedule_delivery(link, connection, payload, kind)
+        if conditions.duplication_rate and random.random() < conditions.duplication_rate:
+            self._duplicate(link, connection, payload)
         return True
 
-    def _double(self, link: Link, stream: Stream, payload: bytes) -> None:
+    def _duplicate(self, link: Link, connection: Connection, payload: bytes) -> None:
         """Duplicate the Raft messages in a payload. All other messages rely on at-most-once delivery."""
-        raft = [message for message in codec.unpack(payload).messages if isinstance(message, RAFT)]
-        for to, kind, again in codec.pack(Addressed(link[1], message) for message in raft):
+        raft_messages = [message for message in codec.unpack(payload).messages if isinstance(message, RAFT_MESSAGES)]
+        for to, kind, duplicate in codec.pack(Envelope(link[1], message) for message in raft_messages):
             assert to == link[1]
             self.counts["duplicated"] += 1
-            self._carry(link, stream, again, kind)
+            self._schedule_delivery(link, connection, duplicate, kind)
 
-    def _carry(self, link: Link, stream: Stream, payload: bytes, kind: Kind) -> None:
-        weather = self.weather
-        when = self._loop.now_s + weather.least_s + self._random.random() * weather.spread_s
-        when += self.slow.get(link, 0.0)
-        if weather.reorders and self._random.random() < weather.reorders:
-            when += self._random.random() * 4 * weather.spread_s
+    def _schedule_delivery(self, link: Link, connection: Connection, payload: bytes, kind: PayloadKind) -> None:
+        conditions = self.conditions
+        when = self._loop.now_s + conditions.min_latency_s + self._random.random() * conditions.jitter_s
+        when += self.extra_latency_s.get(link, 0.0)
+        if conditions.reorder_rate and self._random.random() < conditions.reorder_rate:
+            when += self._random.random() * 4 * conditions.jitter_s
             self.counts["reordered"] += 1
         else:
             lane = (*link, kind)
-            when = self._last[lane] = max(when, self._last.get(lane, 0.0) + 1e-7)
-        self._loop.call_at(when, self._arrive, link, stream, payload, context=stream.listener.life.context)
+            when = self._last_arrival_s[lane] = max(when, self._last_arrival_s.get(lane, 0.0) + 1e-7)
+        self._loop.call_at(when, self._deliver, link, connection, payload, context=connection.listener.process.context)
 
-    def _arrive(self, link: Link, stream: Stream, payload: bytes) -> None:
-        if not stream.arrives or not stream.listener.open or link in self.cut:
+    def _deliver(self, link: Link, connection: Connection, payload: bytes) -> None:
+        if not connection.delivers or not connection.listener.is_open or link in self.blocked:
             self.counts["lost"] += 1
             return
         self.counts["delivered"] += 1
         self.digest = crc32(
             payload, crc32(b"%r %s %s" % (self._loop.now_s, link[0].encode(), link[1].encode()), self.digest)
         )
-        stream.listener.handlers.on_payload(link[0], stream.sender.incarnation, payload)
+        connection.listener.handlers.on_payload(link[0], connection.sender.instance_id, payload)

@@ -4,37 +4,37 @@ import asyncio
 import json
 from typing import TYPE_CHECKING
 
-from durable_streams_cluster.features.subscriptions.dispatcher import Answered
+from durable_streams_cluster.features.subscriptions.dispatcher import WebhookResponse
 
 if TYPE_CHECKING:
-    from tests.simulation.node import Life
+    from tests.simulation.node import NodeProcess
 
 
-class Hooks:
+class SimWebhookClient:
     """Webhook client that delivers every request to the subscription workload."""
 
-    def __init__(self, life: "Life") -> None:
-        self._world = life.node.world
+    def __init__(self, process: "NodeProcess") -> None:
+        self._world = process.node.world
 
-    def may_ask(self, url: str) -> bool:
+    def is_allowed(self, url: str) -> bool:
         return True
 
-    def host_of(self, url: str) -> str:
+    def normalized_host(self, url: str) -> str:
         return url
 
-    async def ask(self, url: str, headers: dict[str, str], body: bytes) -> Answered:
-        loop, workshop = self._world.loop, self._world.workshop
-        answer: asyncio.Future[Answered] = loop.create_future()
+    async def post(self, url: str, headers: dict[str, str], body: bytes) -> WebhookResponse:
+        loop, workload = self._world.loop, self._world.subscription_workload
+        response: asyncio.Future[WebhookResponse] = loop.create_future()
 
-        def told(done: "asyncio.Task[Answered]") -> None:
-            if answer.done() or done.cancelled():
+        def on_done(done: "asyncio.Task[WebhookResponse]") -> None:
+            if response.done() or done.cancelled():
                 return
             if (error := done.exception()) is not None:
-                answer.set_exception(error)
+                response.set_exception(error)
             else:
-                answer.set_result(done.result())
+                response.set_result(done.result())
 
         # The receiver runs outside the node's context, so it continues if the node crashes.
-        begin = lambda: loop.create_task(workshop.receive(json.loads(body))).add_done_callback(told)  # noqa: E731
-        loop.call_soon(begin, context=self._world.outside)
-        return await answer
+        deliver = lambda: loop.create_task(workload.receive(json.loads(body))).add_done_callback(on_done)  # noqa: E731
+        loop.call_soon(deliver, context=self._world.external_context)
+        return await response

@@ -8,92 +8,92 @@ from typing import Any
 from pycrdt import Doc, Text, TransactionEvent
 
 from durable_streams_client._internal import lib0 as frames
-from durable_streams_client.yjs.updates import Placing
-from durable_streams_cluster.api.interface import From, Page
+from durable_streams_client.yjs.updates import UpdateApplier
+from durable_streams_cluster.api.interface import OffsetSentinel, Page
 from durable_streams_cluster.common.errors import ClusterError
-from durable_streams_cluster.features.yjs.paths import BINARY, LOGS
+from durable_streams_cluster.features.yjs.paths import BINARY, LOG_PREFIX
 from durable_streams_cluster.streams.commands import Append, Create
 from durable_streams_cluster.streams.offsets import START, Offset
 from durable_streams_cluster.streams.outcomes import Appended, Created
-from tests.simulation.clients import BrokenConnection, Client, What
+from tests.simulation.clients import BrokenConnection, Client, StreamCall
 
-PATH = f"{LOGS}sim/notes"
-Known = tuple[bytes, Offset]
+PATH = f"{LOG_PREFIX}sim/notes"
+ReaderState = tuple[bytes, Offset]
 """A reader's document state, encoded as an update, and the offset that it has reached."""
 
 
-class Editor(Client):
+class YjsWorkload(Client):
     """The document's only writer. Its updates may be reordered or duplicated."""
 
     async def run(self) -> None:
         self.doc: Doc[Any] = Doc(client_id=1)
         self._updates = list[bytes]()
-        watching = self.doc.observe(self._changed)
+        subscription = self.doc.observe(self._on_update)
         text = self.doc.get("text", type=Text)
-        late = list[bytes]()
-        self._known: list[Known] = [(self.doc.get_update(), START)]
+        unsent = list[bytes]()
+        self._reader_states: list[ReaderState] = [(self.doc.get_update(), START)]
         create = Create(PATH, BINARY, None, None, False, b"", None)
-        assert isinstance(await self.until_done(lambda streams: streams.create(create)), Created)
-        while not self.world.resting:
-            await asyncio.sleep(self.random.expovariate(8) * self.world.ahead())
-            await self.world.goes_on.wait()
+        assert isinstance(await self.retry_until_response(lambda streams: streams.create(create)), Created)
+        while not self.world.clients_stopped:
+            await asyncio.sleep(self.random.expovariate(8) * self.world.throttle_factor())
+            await self.world.clients_enabled.wait()
             if self.random.random() < 0.2:
-                await self._read(self.random.choice(self._known), self.until_done)
+                await self._read(self.random.choice(self._reader_states), self.retry_until_response)
                 continue
             size = len(str(text))
             if size > 10 and self.random.random() < 0.3:
-                at = self.random.randrange(size - 5)
-                del text[at : at + 5]
+                index = self.random.randrange(size - 5)
+                del text[index : index + 5]
             else:
                 text.insert(self.random.randrange(size + 1), f"{self.count} ")
                 self.count += 1
-            late += self._updates
+            unsent += self._updates
             self._updates.clear()
-            self.random.shuffle(late)
-            while late and self.random.random() < 0.7:
-                await self._write(late.pop())
+            self.random.shuffle(unsent)
+            while unsent and self.random.random() < 0.7:
+                await self._write(unsent.pop())
         # The collector cannot see this reference cycle through Rust, which would leak the whole world.
-        self.doc.unobserve(watching)
-        for each in late:
-            await self._write(each)
+        self.doc.unobserve(subscription)
+        for update in unsent:
+            await self._write(update)
 
-    def _changed(self, event: TransactionEvent) -> None:
+    def _on_update(self, event: TransactionEvent) -> None:
         self._updates.append(event.update)
 
     async def _write(self, update: bytes) -> None:
         command = Append(PATH, BINARY, frames.frame(update), False, None, None)
-        assert isinstance(await self.until_done(lambda streams: streams.append(command)), Appended)
+        assert isinstance(await self.retry_until_response(lambda streams: streams.append(command)), Appended)
 
-    async def _read(self, known: Known, ask: Callable[[What], Awaitable[Any]]) -> str:
+    async def _read(self, state: ReaderState, send: Callable[[StreamCall], Awaitable[Any]]) -> str:
         """Read from a saved reader state to the tail, and return the resulting text."""
-        (update, at), doc = known, Doc[Any]()
-        placing, more = Placing(doc), True
-        placing.place([update])
-        while more:
-            place = at if at != START else From.START
-            page = await ask(lambda streams: streams.read(PATH, place, 300))  # noqa: B023
+        (update, offset), doc = state, Doc[Any]()
+        applier, has_more = UpdateApplier(doc), True
+        applier.apply([update])
+        while has_more:
+            start = offset if offset != START else OffsetSentinel.START
+            page = await send(lambda streams: streams.read(PATH, start, 300))  # noqa: B023
             assert isinstance(page, Page), page
             if page.content:
-                placing.place(frames.split(page.content))
-            at, more = page.next, not page.up_to_date
-        if not placing._left:  # With pending updates, the offset would cover more than the document contains.
-            self._known.append((doc.get_update(), at))
+                applier.apply(frames.split(page.content))
+            offset, has_more = page.next, not page.up_to_date
+        if not applier._pending:  # With pending updates, the offset would cover more than the document contains.
+            self._reader_states.append((doc.get_update(), offset))
         return str(doc.get("text", type=Text))
 
     async def finish(self) -> None:
         """Check that every node serves the complete document to both a new and a resuming reader."""
-        wanted = str(self.doc.get("text", type=Text))
+        expected = str(self.doc.get("text", type=Text))
         for node in self.world.nodes:
-            for known in (self._known[0], self.random.choice(self._known)):
+            for state in (self._reader_states[0], self.random.choice(self._reader_states)):
                 try:
-                    found = await self._read(known, partial(self.once, None, life=node.serving))  # type: ignore[arg-type]
+                    actual = await self._read(state, partial(self.send_once, None, process=node.serving))  # type: ignore[arg-type]
                 except (BrokenConnection, ConnectionRefusedError, ClusterError) as error:
-                    self.world.wrong.append(f"{node.name} cannot serve the Yjs document after healing: {error!r}")
+                    self.world.violations.append(f"{node.name} cannot serve the Yjs document after healing: {error!r}")
                     return
-                if found != wanted:
-                    self.world.wrong.append(f"{node.name}: read {found!r} from {known[1]}, expected {wanted!r}")
+                if actual != expected:
+                    self.world.violations.append(f"{node.name}: read {actual!r} from {state[1]}, expected {expected!r}")
         leader = self.world.leader
-        if leader is not None and leader.life is not None:
-            stream = leader.life.streams.lifetimes.here(PATH)
+        if leader is not None and leader.process is not None:
+            stream = leader.process.streams.expiry.lookup_local(PATH)
             assert isinstance(stream, tuple)
-            self.world.marks["Yjs document compacted"] += stream[1].base is not None
+            self.world.coverage["Yjs document compacted"] += stream[1].compacted_prefix is not None

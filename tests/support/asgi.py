@@ -7,10 +7,10 @@ from typing import Any
 from urllib.parse import unquote
 
 from durable_streams_cluster.http_api import headers as h
-from durable_streams_cluster.http_api.fanout import offering
+from durable_streams_cluster.http_api.fanout import push_extension
 
 CLIENT = ("10.0.0.1", 1234)
-ON_EVERY_RESPONSE = frozenset(h.COMMON)
+COMMON_HEADERS = frozenset(h.COMMON)
 
 
 class Exchange:
@@ -22,20 +22,20 @@ class Exchange:
         self.headers = headers
         self._chunks = body
         self.status: int | None = None
-        self.answered: list[tuple[bytes, bytes]] = []
-        self.pieces: list[bytes] = []
+        self.response_headers: list[tuple[bytes, bytes]] = []
+        self.response_chunks: list[bytes] = []
         self.ended = False
-        self.offers = True
+        self.supports_push = True
         """Whether the scope offers the server's push extension."""
         self.pushed = 0
         """Number of chunks that arrived through the push extension instead of ``send``."""
-        self.full = self.fills = False
-        """Whether the client stops reading now, or after the next pushed chunk. ``send`` blocks until ``take``."""
-        self.stays_open = False
+        self.paused = self.pause_after_push = False
+        """Whether the client stops reading now, or after the next pushed chunk. ``send`` blocks until ``resume_reading``."""
+        self.more_body = False
         """Whether the request body continues after the queued chunks."""
-        self._moved = asyncio.Event()
-        self._taken = asyncio.Event()
-        self._left = False
+        self._request_changed = asyncio.Event()
+        self._resumed = asyncio.Event()
+        self._disconnected = False
         self._task: asyncio.Task[None] | None = None
 
     def scope(self, root_path: str = "") -> dict[str, Any]:
@@ -49,10 +49,10 @@ class Exchange:
             "query_string": self.query,
             "headers": self.headers,
             "client": CLIENT,
-            "extensions": offering(self._push) if self.offers else {},
+            "extensions": push_extension(self._push) if self.supports_push else {},
         }
 
-    def begin(self, app: Any, root_path: str = "") -> None:
+    def start(self, app: Any, root_path: str = "") -> None:
         self._task = asyncio.ensure_future(app(self.scope(root_path), self._receive, self._send))
 
     async def finish(self) -> None:
@@ -63,67 +63,67 @@ class Exchange:
     def done(self) -> bool:
         return self._task is not None and self._task.done()
 
-    def leave(self) -> None:
+    def disconnect(self) -> None:
         """Close the client's connection."""
-        self._left = True
-        self._moved.set()
+        self._disconnected = True
+        self._request_changed.set()
 
-    def come(self, chunk: bytes) -> None:
+    def send_chunk(self, chunk: bytes) -> None:
         """Deliver another chunk of the request body."""
         self._chunks.append(chunk)
-        self._moved.set()
+        self._request_changed.set()
 
-    def cut(self) -> None:
+    def cancel(self) -> None:
         """Simulate a server crash by cancelling the request in flight."""
         if self._task is not None:
             self._task.cancel()
 
     async def _receive(self) -> dict[str, Any]:
-        while not self._chunks and not self._left:
-            self._moved.clear()
-            await self._moved.wait()
+        while not self._chunks and not self._disconnected:
+            self._request_changed.clear()
+            await self._request_changed.wait()
         if self._chunks:
             chunk = self._chunks.pop(0)
-            return {"type": "http.request", "body": chunk, "more_body": bool(self._chunks) or self.stays_open}
+            return {"type": "http.request", "body": chunk, "more_body": bool(self._chunks) or self.more_body}
         return {"type": "http.disconnect"}
 
     def _push(self, body: bytes, chunk: bytes) -> bool:
-        assert self.pieces, "push before the first body chunk was sent"
+        assert self.response_chunks, "push before the first body chunk was sent"
         assert not self.ended, "data after the end of the response"
         assert chunk == b"%x\r\n%b\r\n" % (len(body), body)
-        if self.full or self._left:
+        if self.paused or self._disconnected:
             return False
-        self.pieces.append(body)
+        self.response_chunks.append(body)
         self.pushed += 1
-        self.full = self.fills
+        self.paused = self.pause_after_push
         return True
 
-    def take(self) -> None:
+    def resume_reading(self) -> None:
         """Resume reading the response."""
-        self.full = False
-        self._taken.set()
+        self.paused = False
+        self._resumed.set()
 
     async def _send(self, message: dict[str, Any]) -> None:
-        while self.full:
-            self._taken.clear()
-            await self._taken.wait()
+        while self.paused:
+            self._resumed.clear()
+            await self._resumed.wait()
         if message["type"] == "http.response.start":
             assert self.status is None, "response started twice"
-            self.status, self.answered = message["status"], list(message["headers"])
-            assert all(name == name.lower() for name, _ in self.answered)
-            assert set(self.answered) >= ON_EVERY_RESPONSE, "response lacks CORS or security headers"
+            self.status, self.response_headers = message["status"], list(message["headers"])
+            assert all(name == name.lower() for name, _ in self.response_headers)
+            assert set(self.response_headers) >= COMMON_HEADERS, "response lacks CORS or security headers"
         else:
             assert self.status is not None, "body before the start of the response"
             assert not self.ended, "data after the end of the response"
-            self.pieces.append(message.get("body", b""))
+            self.response_chunks.append(message.get("body", b""))
             self.ended = not message.get("more_body", False)
 
     def header(self, name: bytes) -> bytes | None:
-        return dict(self.answered).get(name)
+        return dict(self.response_headers).get(name)
 
     @property
     def body(self) -> bytes:
-        return b"".join(self.pieces)
+        return b"".join(self.response_chunks)
 
 
 def parse(text: str) -> Exchange:
@@ -141,38 +141,40 @@ def parse(text: str) -> Exchange:
 
 
 def raw(text: str) -> bytes:
-    return re.sub(rb"\\(x[0-9a-f]{2}|[rn0])", _byte, text.encode())
+    return re.sub(rb"\\(x[0-9a-f]{2}|[rn0])", _unescape, text.encode())
 
 
-def _byte(match: re.Match[bytes]) -> bytes:
+def _unescape(match: re.Match[bytes]) -> bytes:
     code = match[1]
     return {b"r": b"\r", b"n": b"\n", b"0": b"\0"}.get(code) or bytes([int(code[1:], 16)])
 
 
-def shown(exchange: Exchange) -> str:
+def format_response(exchange: Exchange) -> str:
     """Format the response as its status, headers, and body lines prefixed with ``> ``. Errors take one line.
 
     Headers that every response or every error must have are asserted and omitted.
     """
     length = exchange.header(b"content-length")
-    taken = {*ON_EVERY_RESPONSE}
+    omitted = {*COMMON_HEADERS}
     if length is not None and exchange.method != "HEAD":
         assert int(length) == len(exchange.body), "Content-Length does not match the body"
-        taken.add((b"content-length", length))
-    first, lines = str(exchange.status), _lines(exchange.body)
+        omitted.add((b"content-length", length))
+    first, lines = str(exchange.status), _body_lines(exchange.body)
     if exchange.status is not None and exchange.status >= 400:
-        assert {(b"content-type", b"application/json"), (b"cache-control", b"no-store")} <= set(exchange.answered)
-        taken |= {(b"content-type", b"application/json"), (b"cache-control", b"no-store")}
+        assert {(b"content-type", b"application/json"), (b"cache-control", b"no-store")} <= set(
+            exchange.response_headers
+        )
+        omitted |= {(b"content-type", b"application/json"), (b"cache-control", b"no-store")}
         if exchange.body:
             error = json.loads(exchange.body)["error"]
             assert exchange.status not in {400, 413, 414} or "field" in error, "error does not name the invalid field"
-            about = "".join(f" {key}={value}" for key, value in error.items() if key not in {"code", "message"})
-            first, lines = f"{first} {error['code']}{about}: {error['message']}", []
-    headers = [header for header in exchange.answered if header not in taken]
+            details = "".join(f" {key}={value}" for key, value in error.items() if key not in {"code", "message"})
+            first, lines = f"{first} {error['code']}{details}: {error['message']}", []
+    headers = [header for header in exchange.response_headers if header not in omitted]
     return "\n".join([first, *(f"{name.decode()}: {value.decode('latin-1')}" for name, value in headers), *lines])
 
 
-def _lines(body: bytes) -> list[str]:
+def _body_lines(body: bytes) -> list[str]:
     if len(body) > 2_000:
         return [f"> ({len(body)} bytes)"]
     text = body.decode(errors="backslashreplace")

@@ -10,9 +10,9 @@ import urllib.request
 from collections.abc import Iterator
 from pathlib import Path
 
-from tests.support.server_process import LOOPBACK, Process, Server, free_ports, running, take_port, until
+from tests.support.server_process import LOOPBACK, Process, Server, free_ports, reserve_port, running, wait_until
 
-PORTS_APART, PORTS_EACH = 10, 4
+PORT_STRIDE, PORTS_PER_NODE = 10, 4
 
 
 class LocalCluster(Server):
@@ -31,7 +31,7 @@ class LocalCluster(Server):
     @property
     def urls(self) -> list[str]:
         """The HTTP base URL of each node."""
-        return [f"http://{LOOPBACK}:{self.base_port + PORTS_APART * number}" for number in range(self.nodes)]
+        return [f"http://{LOOPBACK}:{self.base_port + PORT_STRIDE * number}" for number in range(self.nodes)]
 
     @property
     def url(self) -> str:
@@ -40,51 +40,51 @@ class LocalCluster(Server):
     @property
     def targets(self) -> list[str]:
         """The gRPC address of each node."""
-        return [f"{LOOPBACK}:{self.base_port + PORTS_APART * number + 1}" for number in range(self.nodes)]
+        return [f"{LOOPBACK}:{self.base_port + PORT_STRIDE * number + 1}" for number in range(self.nodes)]
 
     def command(self) -> list[str]:
-        place = ["--data-dir", str(self.folder / "data"), "--base-port", str(self.base_port)]
+        options = ["--data-dir", str(self.folder / "data"), "--base-port", str(self.base_port)]
         command = [sys.executable, "-m", "durable_streams_client.cli", "cluster", "up"]
-        return [*command, "--nodes", str(self.nodes), *place]
+        return [*command, "--nodes", str(self.nodes), *options]
 
     @property
     def pids(self) -> dict[str, int]:
         """The process ID of each node when the cluster started."""
         assert self.process is not None
-        found = re.search(r" pids=(\S+) ", self.process.ready_line)
-        assert found, self.process.ready_line
-        return dict(zip(self.names, map(int, found[1].split(",")), strict=True))
+        match = re.search(r" pids=(\S+) ", self.process.ready_line)
+        assert match, self.process.ready_line
+        return dict(zip(self.names, map(int, match[1].split(",")), strict=True))
 
     def leader(self) -> str:
         """Wait for a leader and return its name. A stalled machine can leave a ready cluster briefly without one."""
         leaders: list[str] = []
 
-        def found() -> bool:
+        def has_leader() -> bool:
             leaders.extend(self._leaders())
             return bool(leaders)
 
-        until(found, "no leader was elected")
+        wait_until(has_leader, "no leader was elected")
         return leaders[0]
 
     def _leaders(self) -> list[str]:
-        found = []
+        leaders = []
         for number, name in enumerate(self.names):
-            port = self.base_port + PORTS_APART * number + 3
+            port = self.base_port + PORT_STRIDE * number + 3
             with (
                 contextlib.suppress(OSError),
-                urllib.request.urlopen(f"http://{LOOPBACK}:{port}/readyz?verbose", timeout=10) as answer,
+                urllib.request.urlopen(f"http://{LOOPBACK}:{port}/readyz?verbose", timeout=10) as response,
             ):
-                if b"leader: leader in term" in answer.read():
-                    found.append(name)
-        return found
+                if b"leader: leader in term" in response.read():
+                    leaders.append(name)
+        return leaders
 
 
 def free_base_port(nodes: int) -> int:
     """Reserve the ports of ``nodes`` nodes and return the first."""
     for _ in range(200):
         base = free_ports(1)[0]
-        wanted = [base + PORTS_APART * node + each for node in range(nodes) for each in range(PORTS_EACH)]
-        if all(map(take_port, wanted[1:])):
+        ports = [base + PORT_STRIDE * node + index for node in range(nodes) for index in range(PORTS_PER_NODE)]
+        if all(map(reserve_port, ports[1:])):
             return base
     raise AssertionError("no free block of loopback ports")
 
@@ -93,9 +93,9 @@ def kill(pid: int) -> None:
     os.kill(pid, signal.SIGKILL)
 
 
-def until_gone(pids: list[int]) -> None:
+def wait_for_exit(pids: list[int]) -> None:
     """Wait until all these processes have exited. This polls because conda-forge's Python lacks ``os.pidfd_open``."""
-    until(lambda: not any(map(is_running, pids)), lambda: f"still running: {list(filter(is_running, pids))}")
+    wait_until(lambda: not any(map(is_running, pids)), lambda: f"still running: {list(filter(is_running, pids))}")
 
 
 def is_running(pid: int) -> bool:
@@ -111,16 +111,16 @@ def is_running(pid: int) -> bool:
 def running_cluster(nodes: int = 3, folder: Path | None = None, **settings: str) -> Iterator[LocalCluster]:
     """Run a cluster for the duration of the block, and leave no process running."""
     with contextlib.ExitStack() as stack:
-        place = folder or Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="durable-streams-")))
-        cluster = stack.enter_context(running(LocalCluster(place, nodes, **settings)))
+        directory = folder or Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="durable-streams-")))
+        cluster = stack.enter_context(running(LocalCluster(directory, nodes, **settings)))
         assert isinstance(cluster, LocalCluster)
         yield cluster
 
 
 @contextlib.contextmanager
-def typed_to(cluster: LocalCluster) -> Iterator[Process]:
-    """Run the cluster with a standard input pipe for ``Process.type``, and leave no process running."""
-    process = cluster.launch(typed_to=True)
+def running_interactively(cluster: LocalCluster) -> Iterator[Process]:
+    """Run the cluster with a standard input pipe for ``Process.write_stdin``, and leave no process running."""
+    process = cluster.launch(interactive=True)
     try:
         process.wait_ready()
         yield process
@@ -128,4 +128,4 @@ def typed_to(cluster: LocalCluster) -> Iterator[Process]:
         pids = list(cluster.pids.values()) if process.ready_line else []
         if process.running:
             process.kill()
-        until_gone(pids)
+        wait_for_exit(pids)

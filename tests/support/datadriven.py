@@ -40,8 +40,8 @@ class ScriptError(AssertionError):
 class Command:
     """One command of a script, with its name, words, arguments and input."""
 
-    def __init__(self, line: str, where: str = "script:1", input_text: str = "") -> None:
-        self.line, self.where, self.input = line, where, input_text
+    def __init__(self, line: str, location: str = "script:1", input_text: str = "") -> None:
+        self.line, self.location, self.input = line, location, input_text
         self.name, _, rest = line.partition(" ")
         self._words: list[str] = []
         self._args: dict[str, str | tuple[str, ...]] = {}
@@ -51,21 +51,21 @@ class Command:
             token = _TOKEN.match(rest)
             if token is None:
                 raise self.error(f"cannot parse {rest!r}")
-            self._take(token)
+            self._add_token(token)
             rest = rest[token.end() :]
 
-    def _take(self, token: re.Match[str]) -> None:
+    def _add_token(self, token: re.Match[str]) -> None:
         key, quoted, group, plain, phrase, word = token.groups()
         if key is None:
-            self._words.append(word if phrase is None else self._unquoted(phrase))
+            self._words.append(word if phrase is None else self._unquote(phrase))
         elif key in self._args:
             raise self.error(f"duplicate argument: {key}")
         elif group is not None:
             self._args[key] = tuple(item.strip() for item in group.split(",")) if group.strip() else ()
         else:
-            self._args[key] = plain if quoted is None else self._unquoted(quoted)
+            self._args[key] = plain if quoted is None else self._unquote(quoted)
 
-    def _unquoted(self, text: str) -> str:
+    def _unquote(self, text: str) -> str:
         try:
             return str(json.loads(text, strict=False))
         except ValueError as error:
@@ -73,7 +73,7 @@ class Command:
 
     def error(self, message: str) -> ScriptError:
         """Return an error that cites this command's line. Handlers may use it too."""
-        return ScriptError(f"{self.where}: {self.line}\n{message}")
+        return ScriptError(f"{self.location}: {self.line}\n{message}")
 
     def word(self, default: str | None = None) -> str:
         """Consume and return the next positional word."""
@@ -85,8 +85,8 @@ class Command:
 
     def words(self) -> tuple[str, ...]:
         """Consume and return all remaining words."""
-        taken, self._words = tuple(self._words), []
-        return taken
+        remaining, self._words = tuple(self._words), []
+        return remaining
 
     def flag(self, name: str) -> bool:
         """Consume the word ``name`` if it is present, and return whether it was. Call this before ``word``."""
@@ -132,30 +132,30 @@ def run_script(path: Path, handler: Handler, rewrite: bool = False) -> None:
     """Pass each command of the script to the handler, and raise at the first unexpected output."""
     __tracebackhide__ = True
     text = path.read_bytes().decode()
-    lines, result, at, ran = text.removesuffix("\n").split("\n"), [], 0, 0
-    while at < len(lines):
-        if not lines[at].strip() or lines[at].startswith("#"):
-            result.append(lines[at])
-            at += 1
+    lines, result, index, command_count = text.removesuffix("\n").split("\n"), [], 0, 0
+    while index < len(lines):
+        if not lines[index].strip() or lines[index].startswith("#"):
+            result.append(lines[index])
+            index += 1
             continue
-        where = f"{path.name}:{at + 1}"
-        fence = lines.index(FENCE, at) if FENCE in lines[at:] else None
+        location = f"{path.name}:{index + 1}"
+        fence = lines.index(FENCE, index) if FENCE in lines[index:] else None
         if fence is None:
-            raise ScriptError(f"{where}: {lines[at]}\nno {FENCE} follows this command")
-        command = Command(lines[at], where, "\n".join(lines[at + 1 : fence]))
-        expected, end = _expected(lines, fence, where)
+            raise ScriptError(f"{location}: {lines[index]}\nno {FENCE} follows this command")
+        command = Command(lines[index], location, "\n".join(lines[index + 1 : fence]))
+        expected, end = _parse_expected(lines, fence, location)
         actual = _run(command, handler)
         if actual != expected and not rewrite:
-            raise ScriptError(_difference(command, expected, actual))
-        result += [*lines[at : fence + 1], *_block(actual, command)]
+            raise ScriptError(_format_diff(command, expected, actual))
+        result += [*lines[index : fence + 1], *_format_output(actual, command)]
         if any(line.strip() for line in lines[end : end + 1]):
             result.append("")
-        at, ran = end, ran + 1
-    if not ran:
+        index, command_count = end, command_count + 1
+    if not command_count:
         raise ScriptError(f"{path.name}: script has no commands")
-    accepted = "\n".join(result).rstrip("\n") + "\n"
-    if rewrite and accepted != text:
-        path.write_bytes(accepted.encode())
+    rewritten = "\n".join(result).rstrip("\n") + "\n"
+    if rewrite and rewritten != text:
+        path.write_bytes(rewritten.encode())
 
 
 def _run(command: Command, handler: Handler) -> list[str]:
@@ -165,12 +165,12 @@ def _run(command: Command, handler: Handler) -> list[str]:
     except ScriptError:
         raise
     except Exception as error:
-        error.add_note(f"{command.where}: {command.line}")
+        error.add_note(f"{command.location}: {command.line}")
         raise
     return output.rstrip("\n").split("\n") if output.strip("\n") else []
 
 
-def _expected(lines: list[str], fence: int, where: str) -> tuple[list[str], int]:
+def _parse_expected(lines: list[str], fence: int, location: str) -> tuple[list[str], int]:
     """Return the expected output of the block whose first fence is at ``fence``, and the index of the next line."""
     start = fence + 1
     if lines[start : start + 1] != [FENCE]:
@@ -179,10 +179,10 @@ def _expected(lines: list[str], fence: int, where: str) -> tuple[list[str], int]
     for end in range(start + 1, len(lines) - 1):
         if lines[end] == lines[end + 1] == FENCE:
             return lines[start + 1 : end], end + 2
-    raise ScriptError(f"{where}: output opened with a double {FENCE} is not closed")
+    raise ScriptError(f"{location}: output opened with a double {FENCE} is not closed")
 
 
-def _block(actual: list[str], command: Command) -> list[str]:
+def _format_output(actual: list[str], command: Command) -> list[str]:
     """Return the lines that follow the first fence, with double fences if the output needs them."""
     if all(line.strip() and line != FENCE for line in actual):
         return actual
@@ -191,14 +191,16 @@ def _block(actual: list[str], command: Command) -> list[str]:
     return [FENCE, *actual, FENCE, FENCE]
 
 
-def _difference(command: Command, expected: list[str], actual: list[str]) -> str:
+def _format_diff(command: Command, expected: list[str], actual: list[str]) -> str:
     diff = difflib.unified_diff(expected, actual, "expected", "actual", lineterm="", n=5)
-    return "\n".join([f"{command.where}: {command.line}", *diff, "(run pytest --rewrite to accept the actual output)"])
+    return "\n".join(
+        [f"{command.location}: {command.line}", *diff, "(run pytest --rewrite to accept the actual output)"]
+    )
 
 
 def scripts(test_file: str, pattern: str = "*.txt") -> list[Path]:
     """Return the scripts in the ``testdata`` directory next to a test file. Raise if there are none."""
-    found = sorted((Path(test_file).parent / "testdata").glob(pattern))
-    if not found:
+    paths = sorted((Path(test_file).parent / "testdata").glob(pattern))
+    if not paths:
         raise ScriptError(f"no {pattern} in the testdata directory next to {test_file}")
-    return found
+    return paths

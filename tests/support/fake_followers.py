@@ -6,7 +6,7 @@ from unittest.mock import patch
 from durable_streams_cluster.common.ids import Index, NodeId, Term
 from durable_streams_cluster.driver import driver as driver_module
 from durable_streams_cluster.driver.driver import Driver
-from durable_streams_cluster.raft import Membership, Room
+from durable_streams_cluster.raft import DiskPressure, Membership
 from durable_streams_cluster.raft.messages import (
     AppendEntries,
     AppendReply,
@@ -19,78 +19,78 @@ from durable_streams_cluster.raft.messages import (
 )
 from durable_streams_cluster.replica.cluster_time import Now
 from durable_streams_cluster.replica.identity import ReplicaIdentity
-from durable_streams_cluster.replica.messages import Addressed, PeerMessage
+from durable_streams_cluster.replica.messages import Envelope, PeerMessage
 from durable_streams_cluster.replica.replica import Replica
 from durable_streams_cluster.transport import codec
-from durable_streams_cluster.transport.send_queue import Kind
+from durable_streams_cluster.transport.send_queue import PayloadKind
 from tests.support.virtual_time_node import SimulatedClock, SimulatedDisk, StallingKv, new_driver, start_driver
 
-HERE, NEXT, OTHER = NodeId("n1"), NodeId("n2"), NodeId("n3")
+LOCAL_NODE, FIRST_PEER, SECOND_PEER = NodeId("n1"), NodeId("n2"), NodeId("n3")
 
 
-class Followers:
+class FakeFollowers:
     """A fake transport with two followers that grant every vote and acknowledge every append."""
 
     def __init__(self) -> None:
         self.driver: Driver | None = None
-        self.told: list[NodeId] = []
-        self.gone: set[NodeId] = set()
-        self.rooms: dict[NodeId, Room] = {}
-        self.incarnations: dict[NodeId, int] = {}
+        self.transferees: list[NodeId] = []
+        self.disconnected: set[NodeId] = set()
+        self.disk_pressure: dict[NodeId, DiskPressure] = {}
+        self.instance_ids: dict[NodeId, int] = {}
         """Instance IDs of the followers' data directories. The default is 0."""
-        self.heard: list[tuple[NodeId, PeerMessage]] = []
+        self.received: list[tuple[NodeId, PeerMessage]] = []
         """Recipient and message of everything that the leader sent."""
 
-    def leave(self, node: NodeId) -> None:
+    def disconnect(self, node: NodeId) -> None:
         """Simulate the exit of a follower and the loss of its connection."""
         assert self.driver is not None
-        self.gone.add(node)
-        self.driver.lost(node)
+        self.disconnected.add(node)
+        self.driver.report_unreachable(node)
 
-    def send(self, to: NodeId, payload: bytes, kind: Kind) -> bool:
-        if to in self.gone:
+    def send(self, to: NodeId, payload: bytes, kind: PayloadKind) -> bool:
+        if to in self.disconnected:
             return False
         for message in codec.unpack(payload).messages:
-            self.heard.append((to, message))
-            answer = self._answer(to, message)
-            if answer is not None:
-                self.deliver(to, answer)
+            self.received.append((to, message))
+            reply = self._reply_to(to, message)
+            if reply is not None:
+                self.deliver(to, reply)
         return True
 
     def deliver(self, sender: NodeId, message: Message) -> None:
         assert self.driver is not None
-        incarnation = self.incarnations.get(sender, 0)
-        for _, _, payload in codec.pack([Addressed(HERE, message)]):
-            asyncio.get_running_loop().call_soon(self.driver.deliver, sender, incarnation, payload)
+        instance_id = self.instance_ids.get(sender, 0)
+        for _, _, payload in codec.pack([Envelope(LOCAL_NODE, message)]):
+            asyncio.get_running_loop().call_soon(self.driver.deliver, sender, instance_id, payload)
 
-    def _answer(self, to: NodeId, message: PeerMessage) -> Message | None:
+    def _reply_to(self, to: NodeId, message: PeerMessage) -> Message | None:
         match message:
             case RequestVote(term, _, pre):
-                return VoteReply(Term(term - 1) if pre else term, term, granted=True, pre=pre)
+                return VoteReply(Term(term - 1) if pre else term, term, granted=True, pre_vote=pre)
             case AppendEntries(term, previous, entries):
                 return AppendReply(term, Index(previous.index + len(entries)))
             case Heartbeat(term, _, number):
-                return HeartbeatReply(term, number, self.rooms.get(to, Room.PLENTY))
+                return HeartbeatReply(term, number, self.disk_pressure.get(to, DiskPressure.NORMAL))
             case TimeoutNow():
-                self.told.append(to)
+                self.transferees.append(to)
         return None
 
 
-def one_of(membership: Membership, kv: StallingKv | None = None) -> tuple[Driver, Followers]:
-    """Return an unstarted driver for the node ``HERE``, and its fake followers."""
-    clock, kv, followers = SimulatedClock(), kv or StallingKv(), Followers()
-    member = membership.member(HERE)
+def new_member(membership: Membership, kv: StallingKv | None = None) -> tuple[Driver, FakeFollowers]:
+    """Return an unstarted driver for the node ``LOCAL_NODE``, and its fake followers."""
+    clock, kv, followers = SimulatedClock(), kv or StallingKv(), FakeFollowers()
+    member = membership.member(LOCAL_NODE)
     assert member is not None
-    identity = ReplicaIdentity(node=HERE, initial_membership=membership, run_id=1, instance_id=member.incarnation)
-    replica = Replica(identity, kv, Now(clock.steady_ms(), clock.wall_ms()), random=lambda _: 0)
+    identity = ReplicaIdentity(node=LOCAL_NODE, initial_membership=membership, run_id=1, instance_id=member.instance_id)
+    replica = Replica(identity, kv, Now(clock.monotonic_ms(), clock.wall_ms()), random=lambda _: 0)
     with patch.object(driver_module, "Disk", SimulatedDisk):
         driver = new_driver(replica, kv, clock, transport=followers)
     followers.driver = driver
     return driver, followers
 
 
-async def leading() -> tuple[Driver, Followers]:
-    driver, followers = one_of(Membership.of(HERE, NEXT, OTHER))
+async def start_leader() -> tuple[Driver, FakeFollowers]:
+    driver, followers = new_member(Membership.of(LOCAL_NODE, FIRST_PEER, SECOND_PEER))
     replica = driver.replica
     await start_driver(driver)
     while not replica.is_active_leader:  # noqa: ASYNC110  # time is simulated

@@ -22,12 +22,12 @@ def event(number: int) -> bytes:
     return f"data: {json.dumps(chunk)}\n\n".encode()
 
 
-def answer(tokens: int) -> bytes:
+def expected_body(tokens: int) -> bytes:
     """Return the complete response body for a request to ``/TOKENS/...``."""
     return b"".join(event(number) for number in range(tokens)) + END
 
 
-class Model:
+class FakeLlm:
     """A server that responds to ``POST /TOKENS/...`` with that many tokens, ``pause_s`` apart.
 
     For ``/TOKENS/broken``, it closes the connection without the final HTTP chunk.
@@ -36,64 +36,64 @@ class Model:
     def __init__(self) -> None:
         self.url = ""
         self.pause_s = 0.02
-        self.asked = 0
+        self.request_count = 0
         self.headers: Mapping[bytes, bytes] = {}
         """Headers of the last request."""
-        self.serving: set[asyncio.Task[None]] = set()
-        self.cut_off = asyncio.Event()
+        self.tasks: set[asyncio.Task[None]] = set()
+        self.client_disconnected = asyncio.Event()
         """Set when a client disconnects before the end of a response."""
 
     async def serve(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         """Serve one connection."""
         task = asyncio.current_task()
         assert task is not None
-        self.serving.add(task)
+        self.tasks.add(task)
         try:
-            await self._answer(reader, writer)
+            await self._handle_requests(reader, writer)
         finally:
-            self.serving.discard(task)
+            self.tasks.discard(task)
             writer.close()
 
-    async def _answer(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+    async def _handle_requests(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         with contextlib.suppress(EOFError, OSError):
             while head := await reader.readuntil(b"\r\n\r\n"):
                 first, *lines = head.split(b"\r\n")
                 fields = (line.partition(b":") for line in lines)
                 self.headers = {name.lower(): value.strip() for name, _, value in fields}
                 await reader.readexactly(int(self.headers.get(b"content-length", b"0")))
-                self.asked += 1
+                self.request_count += 1
                 _, tokens, *rest = first.split(b" ")[1].split(b"/")
                 if not tokens.isdigit():
                     writer.write(b"HTTP/1.1 404 Not Found\r\ncontent-length: 13\r\n\r\nno such model")
                     continue
-                await self._say(int(tokens), reader, writer)
+                await self._stream_tokens(int(tokens), reader, writer)
                 if rest == [b"broken"]:
                     break
                 writer.write(b"0\r\n\r\n")
 
-    async def _say(self, tokens: int, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        kind = b"content-type: text/event-stream\r\ntransfer-encoding: chunked"
-        writer.write(b"HTTP/1.1 200 OK\r\n%b\r\n\r\n" % kind)
-        for piece in (*map(event, range(tokens)), END):
+    async def _stream_tokens(self, tokens: int, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        headers = b"content-type: text/event-stream\r\ntransfer-encoding: chunked"
+        writer.write(b"HTTP/1.1 200 OK\r\n%b\r\n\r\n" % headers)
+        for chunk in (*map(event, range(tokens)), END):
             if reader.at_eof():
-                self.cut_off.set()
+                self.client_disconnected.set()
                 raise EOFError
-            writer.write(b"%x\r\n%b\r\n" % (len(piece), piece))
+            writer.write(b"%x\r\n%b\r\n" % (len(chunk), chunk))
             await writer.drain()
             await asyncio.sleep(self.pause_s)
 
 
 @contextlib.asynccontextmanager
-async def model() -> AsyncIterator[Model]:
+async def running_llm() -> AsyncIterator[FakeLlm]:
     """Run the server on loopback for the duration of the block."""
-    made = Model()
-    listener = await asyncio.start_server(made.serve, LOOPBACK, 0)
-    made.url = f"http://{LOOPBACK}:{listener.sockets[0].getsockname()[1]}"
+    llm = FakeLlm()
+    listener = await asyncio.start_server(llm.serve, LOOPBACK, 0)
+    llm.url = f"http://{LOOPBACK}:{listener.sockets[0].getsockname()[1]}"
     try:
-        yield made
+        yield llm
     finally:
         listener.close()
-        serving = tuple(made.serving)
-        for task in serving:
+        tasks = tuple(llm.tasks)
+        for task in tasks:
             task.cancel()
-        await asyncio.gather(*serving, return_exceptions=True)
+        await asyncio.gather(*tasks, return_exceptions=True)

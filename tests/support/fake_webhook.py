@@ -9,7 +9,7 @@ from typing import Any, NamedTuple
 from tests.support.server_process import LOOPBACK
 
 
-class Told(NamedTuple):
+class Delivery(NamedTuple):
     """One received webhook request."""
 
     headers: dict[str, str]
@@ -20,65 +20,65 @@ class Told(NamedTuple):
         return json.loads(self.body)
 
 
-Answer = Callable[[Told], Awaitable[bytes]]
+Responder = Callable[[Delivery], Awaitable[bytes]]
 """A function that returns the raw HTTP response, or empty bytes to close the connection."""
 
 
-def response(status: int = 200, body: bytes = b'{"done": true}', more: str = "") -> bytes:
-    head = f"HTTP/1.1 {status} Whatever\r\ncontent-length: {len(body)}\r\n{more}\r\n"
+def response(status: int = 200, body: bytes = b'{"done": true}', extra_headers: str = "") -> bytes:
+    head = f"HTTP/1.1 {status} Whatever\r\ncontent-length: {len(body)}\r\n{extra_headers}\r\n"
     return head.encode() + body
 
 
-class Hooks:
-    """A server that records webhook requests and responds with ``answer``."""
+class FakeWebhookServer:
+    """A server that records webhook requests and responds with ``responder``."""
 
     def __init__(self) -> None:
-        self.told: list[Told] = []
-        self.answer: Answer = done
-        self.news = asyncio.Condition()
+        self.deliveries: list[Delivery] = []
+        self.responder: Responder = respond_done
+        self.delivered = asyncio.Condition()
         self.url = ""
-        self._open = set[asyncio.StreamWriter]()
+        self._connections = set[asyncio.StreamWriter]()
 
     async def serve(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        self._open.add(writer)
+        self._connections.add(writer)
         with contextlib.suppress(OSError, asyncio.IncompleteReadError), contextlib.closing(writer):
             while True:
                 head = (await reader.readuntil(b"\r\n\r\n")).decode("latin-1")
                 lines = (line.partition(": ") for line in head.split("\r\n")[1:] if line)
                 headers = {name.lower(): value for name, _, value in lines}
-                told = Told(headers, await reader.readexactly(int(headers.get("content-length", 0))))
-                async with self.news:
-                    self.told.append(told)
-                    self.news.notify_all()
-                answer = await self.answer(told)
-                if not answer:
+                delivery = Delivery(headers, await reader.readexactly(int(headers.get("content-length", 0))))
+                async with self.delivered:
+                    self.deliveries.append(delivery)
+                    self.delivered.notify_all()
+                reply = await self.responder(delivery)
+                if not reply:
                     return
-                writer.write(answer)
+                writer.write(reply)
                 await writer.drain()
 
-    def end(self) -> None:
+    def close_connections(self) -> None:
         """Close all connections."""
-        for writer in self._open:
+        for writer in self._connections:
             writer.close()
 
-    async def until(self, count: int) -> Told:
+    async def wait_for_delivery(self, count: int) -> Delivery:
         """Wait until ``count`` requests have arrived, and return the last of them."""
-        async with asyncio.timeout(30), self.news:
-            await self.news.wait_for(lambda: len(self.told) >= count)
-        return self.told[count - 1]
+        async with asyncio.timeout(30), self.delivered:
+            await self.delivered.wait_for(lambda: len(self.deliveries) >= count)
+        return self.deliveries[count - 1]
 
 
-async def done(_: Told) -> bytes:
+async def respond_done(_: Delivery) -> bytes:
     return response()
 
 
 @contextlib.asynccontextmanager
-async def hooks() -> AsyncIterator[Hooks]:
-    found = Hooks()
-    server = await asyncio.start_server(found.serve, LOOPBACK, 0, limit=1 << 24)
-    found.url = f"http://{LOOPBACK}:{server.sockets[0].getsockname()[1]}/hook"
+async def running_webhook_server() -> AsyncIterator[FakeWebhookServer]:
+    receiver = FakeWebhookServer()
+    server = await asyncio.start_server(receiver.serve, LOOPBACK, 0, limit=1 << 24)
+    receiver.url = f"http://{LOOPBACK}:{server.sockets[0].getsockname()[1]}/hook"
     try:
-        yield found
+        yield receiver
     finally:
         server.close()
-        found.end()
+        receiver.close_connections()

@@ -5,28 +5,28 @@ from random import Random
 from typing import Any
 
 from durable_streams_cluster.api.backpressure import ResponseBudget
-from durable_streams_cluster.api.interface import Streams
-from durable_streams_cluster.auth.authenticator import Guard
+from durable_streams_cluster.api.interface import StreamService
+from durable_streams_cluster.auth.authenticator import Authenticator
 from durable_streams_cluster.common.clock import Clock
 from durable_streams_cluster.common.limits import Limits
-from durable_streams_cluster.http_api.app import GatewayApp
+from durable_streams_cluster.http_api.app import HttpApp
 from durable_streams_cluster.http_api.extensions import HttpExtension
 from durable_streams_cluster.http_server.server import App, HttpServer
 from durable_streams_cluster.telemetry.metrics import Metrics
 
 
 def http_app(
-    streams: Streams,
+    streams: StreamService,
     limits: Limits,
     clock: Clock,
     metrics: Metrics,
     *,
-    authenticator: Guard | None = None,
+    authenticator: Authenticator | None = None,
     rng: Random | None = None,
     public_url: str | None = None,
     extensions: Sequence[HttpExtension] = (),
-) -> GatewayApp:
-    return GatewayApp(
+) -> HttpApp:
+    return HttpApp(
         streams=streams,
         authenticator=authenticator,
         budget=ResponseBudget(limits),
@@ -42,5 +42,5 @@ def http_app(
 def http_server(
     app: App, host: str, port: int, limits: Limits, *, origins: frozenset[bytes] | None = None, **options: Any
 ) -> HttpServer:
-    budget = app.budget if isinstance(app, GatewayApp) else ResponseBudget(limits)
+    budget = app.budget if isinstance(app, HttpApp) else ResponseBudget(limits)
     return HttpServer(app, host, port, limits, budget=budget, origins=origins, **options)

@@ -22,12 +22,12 @@ from typing import IO
 from tests.support import npm
 
 ROOT = Path(__file__).parents[2]
-READY_LIMIT = 120.0
+READY_TIMEOUT_S = 120.0
 """Generous, because a shared machine can be many times slower than usual and can stall for seconds."""
-STOP_LIMIT = 30.0
+STOP_TIMEOUT_S = 30.0
 LOOPBACK = "127.0.0.1"
 LISTENERS = ("http", "grpc", "peer", "ops")
-_taken: set[int] = set()
+_reserved_ports: set[int] = set()
 
 
 class NotReadyError(AssertionError):
@@ -44,7 +44,7 @@ def free_ports(count: int) -> list[int]:
     ports: list[int] = []
     for _ in range(100_000):
         port = random.SystemRandom().choice(candidates)
-        if take_port(port):
+        if reserve_port(port):
             ports.append(port)
         if len(ports) == count:
             return ports
@@ -52,21 +52,21 @@ def free_ports(count: int) -> list[int]:
 
 
 @functools.cache
-def _drawn() -> IO[bytes]:
+def _port_lock_file() -> IO[bytes]:
     """Return this user's port lock file, which is never closed. A lock on byte N reserves port N."""
     return (Path(tempfile.gettempdir()) / f"durable-streams-ports-{os.getuid()}").open("wb")
 
 
-def take_port(port: int) -> bool:
+def reserve_port(port: int) -> bool:
     """Reserve a port and return True, or return False if it is in use or already reserved.
 
     Checking with ``bind`` is not enough, because a server may not have started yet when this or another test process
     picks ports for the next one. Each process therefore locks the port's byte in a shared file until it exits.
     """
-    if port in _taken:
+    if port in _reserved_ports:
         return False
     try:
-        fcntl.lockf(_drawn(), fcntl.LOCK_EX | fcntl.LOCK_NB, 1, port)
+        fcntl.lockf(_port_lock_file(), fcntl.LOCK_EX | fcntl.LOCK_NB, 1, port)
     except OSError:
         return False
     with socket.socket() as probe:
@@ -74,18 +74,18 @@ def take_port(port: int) -> bool:
             probe.bind((LOOPBACK, port))
         except (OSError, OverflowError):
             return False
-    _taken.add(port)
+    _reserved_ports.add(port)
     return True
 
 
-def until(holds: Callable[[], bool], what: str | Callable[[], str]) -> None:
+def wait_until(condition: Callable[[], bool], message: str | Callable[[], str]) -> None:
     """Poll until a condition holds. The timeout only guards against hangs.
 
-    ``what`` is the failure message, or a function that builds it when the timeout expires.
+    ``message`` is the failure message, or a function that builds it when the timeout expires.
     """
-    deadline = time.monotonic() + READY_LIMIT
-    while not holds():
-        assert time.monotonic() < deadline, what if isinstance(what, str) else what()
+    deadline = time.monotonic() + READY_TIMEOUT_S
+    while not condition():
+        assert time.monotonic() < deadline, message if isinstance(message, str) else message()
         time.sleep(0.01)
 
 
@@ -94,7 +94,7 @@ def resident_mb(pid: int | str = "self") -> float:
     return _status_mb(pid, "VmRSS")
 
 
-def most_resident_mb(pid: int) -> float:
+def peak_resident_mb(pid: int) -> float:
     """Return the peak resident set size of a process since its start, in MiB."""
     return _status_mb(pid, "VmHWM")
 
@@ -121,18 +121,18 @@ class Process:
     """A child process that prints a line starting with ``ready`` when it is ready."""
 
     def __init__(
-        self, command: Sequence[str], env: Mapping[str, str], cwd: Path, log: Path, *, typed_to: bool = False
+        self, command: Sequence[str], env: Mapping[str, str], cwd: Path, log: Path, *, interactive: bool = False
     ) -> None:
-        """Start the process. With ``typed_to``, its standard input is a pipe for ``type``; otherwise it is empty."""
+        """Start the process. With ``interactive``, its standard input is a pipe for ``write_stdin``; otherwise it is empty."""
         self.command = list(command)
         self.log = log
         self.ready_line = ""
-        self.said: list[str] = []
+        self.stdout_lines: list[str] = []
         self._lines: queue.SimpleQueue[str | None] = queue.SimpleQueue()
         with log.open("ab") as errors:
             self._child = subprocess.Popen(
                 self.command,
-                stdin=subprocess.PIPE if typed_to else subprocess.DEVNULL,
+                stdin=subprocess.PIPE if interactive else subprocess.DEVNULL,
                 stdout=subprocess.PIPE,
                 stderr=errors,
                 env=env,
@@ -157,60 +157,60 @@ class Process:
         return self._child.poll() is None
 
     @property
-    def errors(self) -> str:
+    def stderr(self) -> str:
         """The contents of the standard error log, including earlier runs that used the same file."""
         return self.log.read_text(errors="replace")
 
-    def wait_ready(self, limit: float = READY_LIMIT) -> None:
-        self.ready_line = self.wait_line(r"ready ", limit)
+    def wait_ready(self, timeout_s: float = READY_TIMEOUT_S) -> None:
+        self.ready_line = self.wait_line(r"ready ", timeout_s)
 
-    def wait_line(self, pattern: str, limit: float = READY_LIMIT) -> str:
-        """Return the next output line that starts with a match of ``pattern``. All lines read are added to ``said``."""
-        deadline = time.monotonic() + limit
+    def wait_line(self, pattern: str, timeout_s: float = READY_TIMEOUT_S) -> str:
+        """Return the next output line that starts with a match of ``pattern``. All lines read are added to ``stdout_lines``."""
+        deadline = time.monotonic() + timeout_s
         while True:
             try:
                 line = self._lines.get(timeout=max(0.0, deadline - time.monotonic()))
             except queue.Empty:
-                raise NotReadyError(self._report(f"did not print {pattern!r} within {limit:g} s")) from None
+                raise NotReadyError(self._report(f"did not print {pattern!r} within {timeout_s:g} s")) from None
             if line is None:
                 raise NotReadyError(
-                    self._report(f"exited with code {self._child.wait(STOP_LIMIT)} before printing {pattern!r}")
+                    self._report(f"exited with code {self._child.wait(STOP_TIMEOUT_S)} before printing {pattern!r}")
                 )
-            self.said.append(line)
+            self.stdout_lines.append(line)
             if re.match(pattern, line):
                 return line
 
-    def said_after(self, beginning: str) -> list[str]:
-        """Return the output lines after the first one that starts with ``beginning``."""
-        first = next(number for number, line in enumerate(self.said) if line.startswith(beginning))
-        return self.said[first + 1 :]
+    def lines_after(self, prefix: str) -> list[str]:
+        """Return the output lines after the first one that starts with ``prefix``."""
+        first = next(number for number, line in enumerate(self.stdout_lines) if line.startswith(prefix))
+        return self.stdout_lines[first + 1 :]
 
-    def type(self, text: str) -> None:
+    def write_stdin(self, text: str) -> None:
         """Write to the process's standard input."""
         assert self._child.stdin is not None
         self._child.stdin.write(text.encode())
         self._child.stdin.flush()
 
-    def wait(self, limit: float = STOP_LIMIT) -> int:
+    def wait(self, timeout_s: float = STOP_TIMEOUT_S) -> int:
         """Wait for the process to exit and return its exit code."""
-        code = self._child.wait(limit)
-        self._reader.join(limit)
+        code = self._child.wait(timeout_s)
+        self._reader.join(timeout_s)
         while not self._lines.empty():
             line = self._lines.get()
-            self.said += [] if line is None else [line]
+            self.stdout_lines += [] if line is None else [line]
         if self._child.stdin is not None:
             self._child.stdin.close()
         return code
 
-    def terminate(self, limit: float = STOP_LIMIT) -> int:
+    def terminate(self, timeout_s: float = STOP_TIMEOUT_S) -> int:
         """Send SIGTERM, wait for the process to exit, and return its exit code."""
         if self.running:
             self._child.send_signal(signal.SIGTERM)
         try:
-            return self.wait(limit)
+            return self.wait(timeout_s)
         except subprocess.TimeoutExpired:
             self.kill()
-            raise AssertionError(self._report(f"did not stop within {limit:g} s of SIGTERM")) from None
+            raise AssertionError(self._report(f"did not stop within {timeout_s:g} s of SIGTERM")) from None
 
     def kill(self) -> None:
         """Send SIGKILL and reap the process."""
@@ -223,8 +223,8 @@ class Process:
             self._child.wait(seconds)
         self.kill()
 
-    def _report(self, what: str) -> str:
-        return f"{' '.join(self.command)}\n{what}; end of its standard error:\n{self.errors[-4_000:]}"
+    def _report(self, message: str) -> str:
+        return f"{' '.join(self.command)}\n{message}; end of its standard error:\n{self.stderr[-4_000:]}"
 
 
 class Server:
@@ -256,23 +256,31 @@ class Server:
 
     def command(self) -> list[str]:
         addresses = [word for name in LISTENERS for word in (f"--{name}", f"{LOOPBACK}:{self.ports[name]}")]
-        place = ["--data-dir", str(self.folder / "data")]
-        return [sys.executable, "-m", "durable_streams_client.cli", "serve", *place, *addresses, *self.arguments]
+        data_dir_args = ["--data-dir", str(self.folder / "data")]
+        return [
+            sys.executable,
+            "-m",
+            "durable_streams_client.cli",
+            "serve",
+            *data_dir_args,
+            *addresses,
+            *self.arguments,
+        ]
 
     def environment(self) -> dict[str, str]:
         return clean_environment() | {f"DURABLE_STREAMS_{name.upper()}": text for name, text in self.settings.items()}
 
-    def launch(self, *, typed_to: bool = False) -> Process:
+    def launch(self, *, interactive: bool = False) -> Process:
         """Start the process without waiting for it to be ready."""
         assert self.process is None or not self.process.running, "already running"
         log = self.folder / "stderr.log"
-        self.process = Process(self.command(), self.environment(), self.folder, log, typed_to=typed_to)
+        self.process = Process(self.command(), self.environment(), self.folder, log, interactive=interactive)
         return self.process
 
-    def start(self, limit: float = READY_LIMIT) -> Process:
+    def start(self, timeout_s: float = READY_TIMEOUT_S) -> Process:
         self.process = self.launch()
         try:
-            self.process.wait_ready(limit)
+            self.process.wait_ready(timeout_s)
         except BaseException:
             self.process.kill()
             raise
@@ -298,8 +306,8 @@ class ReferenceServer(Server):
         source, script = npm.HERE / "reference.mjs", npm.packages() / "reference.mjs"
         if not script.exists() or script.read_bytes() != source.read_bytes():
             shutil.copy(source, script)
-        place = [str(self.folder / "data")] if self.durable else []
-        return [*npm.commands()[0], str(script), str(self.ports["http"]), *place]
+        data_dir_args = [str(self.folder / "data")] if self.durable else []
+        return [*npm.commands()[0], str(script), str(self.ports["http"]), *data_dir_args]
 
     def environment(self) -> dict[str, str]:
         return npm.environment()
@@ -313,7 +321,7 @@ def running(server: Server) -> Iterator[Server]:
         yield server
         if server.process is not None and server.process.running:
             code = server.stop()
-            assert code == 0, f"the server exited with code {code}:\n{server.process.errors[-4_000:]}"
+            assert code == 0, f"the server exited with code {code}:\n{server.process.stderr[-4_000:]}"
     finally:
         if server.process is not None and server.process.running:
             server.kill()
@@ -323,5 +331,5 @@ def running(server: Server) -> Iterator[Server]:
 def running_server(*arguments: str, folder: Path | None = None, **settings: str) -> Iterator[Server]:
     """Run a server on free loopback ports, in ``folder`` or in a temporary directory."""
     with contextlib.ExitStack() as stack:
-        place = folder or Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="durable-streams-")))
-        yield stack.enter_context(running(Server(place, arguments, **settings)))
+        directory = folder or Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="durable-streams-")))
+        yield stack.enter_context(running(Server(directory, arguments, **settings)))

@@ -11,7 +11,7 @@ from opentelemetry.sdk.trace.sampling import Sampler
 from durable_streams_cluster.telemetry.otel import Traces
 
 
-class Kept:
+class SpanRecorder:
     """A recorder of the finished spans that were created through ``traces``."""
 
     def __init__(self, sampler: Sampler | None = None) -> None:
@@ -30,13 +30,13 @@ class Kept:
         return [span.name for span in self.all]
 
     def one(self, name: str) -> ReadableSpan:
-        (found,) = (span for span in self.all if span.name == name)
-        return found
+        (match,) = (span for span in self.all if span.name == name)
+        return match
 
-    def below(self, span: ReadableSpan) -> list[str]:
+    def child_names(self, span: ReadableSpan) -> list[str]:
         """Return the names of a span's children, ordered by start time."""
-        children = [each for each in self.all if each.parent is not None and each.parent.span_id == id_of(span)]
-        return [each.name for each in sorted(children, key=lambda child: child.start_time or 0)]
+        children = [child for child in self.all if child.parent is not None and child.parent.span_id == id_of(span)]
+        return [child.name for child in sorted(children, key=lambda child: child.start_time or 0)]
 
 
 def id_of(span: ReadableSpan) -> int:

@@ -45,7 +45,7 @@ def script(tmp_path: Path) -> Path:
     return tmp_path / "a.txt"
 
 
-def test_a_line_is_a_name_words_and_arguments() -> None:
+def test_parses_name_words_and_arguments() -> None:
     command = Command('append s close offset=-1 path=/v1/a?b=c note="a \\"b\\" \\u00e9" seqs=(0, 1,2) none=() empty=')
     assert command.name == "append"
     assert command.flag("close")
@@ -63,7 +63,7 @@ def test_a_line_is_a_name_words_and_arguments() -> None:
     command.check_used()
 
 
-def test_words_may_be_quoted_or_look_like_addresses() -> None:
+def test_parses_quoted_and_url_like_words() -> None:
     assert Command('get /v1/s?offset=-1 "two words" W/"x"').words() == ("/v1/s?offset=-1", "two words", 'W/"x"')
 
 
@@ -77,27 +77,27 @@ def test_words_may_be_quoted_or_look_like_addresses() -> None:
         (r'do a="\q"', "not a valid JSON string"),
     ],
 )
-def test_malformed_lines(line: str, message: str) -> None:
+def test_rejects_malformed_line(line: str, message: str) -> None:
     with pytest.raises(ScriptError, match=message) as caught:
         Command(line, "a.txt:7")
     assert str(caught.value).startswith("a.txt:7: " + line)
 
 
-def test_what_a_handler_asks_for_must_be_there() -> None:
+def test_rejects_missing_or_mistyped_argument() -> None:
     command = Command("do a=x b=(1,2)")
-    for ask in (command.word, lambda: command.text("b"), lambda: command.number("a"), lambda: command.text("c")):
+    for accessor in (command.word, lambda: command.text("b"), lambda: command.number("a"), lambda: command.text("c")):
         with pytest.raises(ScriptError):
-            ask()
+            accessor()
 
 
-def test_a_script_that_is_right_passes_and_is_not_touched(script: Path) -> None:
+def test_passing_script_is_not_modified(script: Path) -> None:
     script.write_text(SCRIPT)
     run_script(script, echo)
     run_script(script, echo, rewrite=True)
     assert script.read_text() == SCRIPT
 
 
-def test_a_difference_names_the_line_and_shows_both_sides(script: Path) -> None:
+def test_mismatch_reports_line_and_diff(script: Path) -> None:
     script.write_text(SCRIPT)
     with pytest.raises(ScriptError) as caught:
         run_script(script, constant("one\nand more"))
@@ -116,7 +116,7 @@ def test_a_difference_names_the_line_and_shows_both_sides(script: Path) -> None:
 @pytest.mark.parametrize(
     "output", ["", "x", "x\ny", "a\n\nb", "\nleading", "----\nx", "tail  \r\n  x", "# not a comment", "\u2028\x0c"]
 )
-def test_what_rewrite_accepts_passes_afterwards(script: Path, output: str) -> None:
+def test_rewritten_script_passes(script: Path, output: str) -> None:
     script.write_text("# first\ndo\n----\nold\n\ndo\ninput\n----\n----\nold\n\n----\n----\n# last\n")
     run_script(script, constant(output), rewrite=True)
     accepted = script.read_bytes()
@@ -128,13 +128,13 @@ def test_what_rewrite_accepts_passes_afterwards(script: Path, output: str) -> No
     assert b"old" not in accepted
 
 
-def test_an_argument_nobody_asked_for_fails(script: Path) -> None:
+def test_rejects_unused_argument(script: Path) -> None:
     script.write_text("do tpyo=1\n----\n")
     with pytest.raises(ScriptError, match="unused arguments: tpyo="):
         run_script(script, constant(""))
 
 
-def test_an_error_in_a_handler_says_where(script: Path) -> None:
+def test_handler_error_includes_script_location(script: Path) -> None:
     def handler(command: Command) -> str:
         raise ZeroDivisionError
 
@@ -153,20 +153,20 @@ def test_an_error_in_a_handler_says_where(script: Path) -> None:
         ("do\n----\n----\nx\n\n----\n", "is not closed"),
     ],
 )
-def test_malformed_scripts(script: Path, text: str, message: str) -> None:
+def test_rejects_malformed_script(script: Path, text: str, message: str) -> None:
     script.write_text(text)
     with pytest.raises(ScriptError, match=message):
         run_script(script, constant(""))
 
 
-def test_output_that_would_end_its_own_fence_is_refused(script: Path) -> None:
+def test_rejects_output_that_would_close_its_fence(script: Path) -> None:
     script.write_text("do\n----\n")
     for output in ("a\n\n----\n----\nb", "a\n\n----"):
         with pytest.raises(ScriptError, match="its own fence"):
             run_script(script, constant(output), rewrite=True)
 
 
-def test_a_folder_without_scripts_is_an_error(tmp_path: Path) -> None:
+def test_rejects_directory_without_scripts(tmp_path: Path) -> None:
     (tmp_path / "testdata").mkdir()
     with pytest.raises(ScriptError, match=r"no \*\.txt"):
         scripts(str(tmp_path / "test_x.py"))

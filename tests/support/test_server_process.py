@@ -1,17 +1,17 @@
 import subprocess
 import sys
 
-from tests.support.server_process import ROOT, free_ports, take_port
+from tests.support.server_process import ROOT, free_ports, reserve_port
 
 
-def test_a_port_is_given_once() -> None:
+def test_port_is_reserved_only_once() -> None:
     """A port stays reserved while unbound, since tests pick ports for several servers before starting any."""
-    given = [port for _ in range(500) for port in free_ports(2)]
-    assert len(set(given)) == len(given)
-    assert not any(map(take_port, given))
+    ports = [port for _ in range(500) for port in free_ports(2)]
+    assert len(set(ports)) == len(ports)
+    assert not any(map(reserve_port, ports))
 
 
-def test_a_port_is_given_to_one_process_only() -> None:
+def test_port_reservation_excludes_other_processes() -> None:
     ports = free_ports(3)
-    asks = f"from tests.support.server_process import take_port; print(sum(map(take_port, {ports})))"
-    assert subprocess.check_output([sys.executable, "-c", asks], cwd=ROOT, text=True) == "0\n"
+    script = f"from tests.support.server_process import take_port; print(sum(map(take_port, {ports})))"
+    assert subprocess.check_output([sys.executable, "-c", script], cwd=ROOT, text=True) == "0\n"

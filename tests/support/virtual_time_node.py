@@ -6,7 +6,7 @@ from collections.abc import Callable, Coroutine
 from typing import Any, TypeVar
 from unittest.mock import patch
 
-from durable_streams_cluster.api.interface import Described, From, Page
+from durable_streams_cluster.api.interface import OffsetSentinel, Page, StreamInfo
 from durable_streams_cluster.common.clock import Clock
 from durable_streams_cluster.common.errors import StorageError
 from durable_streams_cluster.common.limits import Limits
@@ -15,23 +15,23 @@ from durable_streams_cluster.driver import driver as driver_module
 from durable_streams_cluster.driver.admission import NodeReplica
 from durable_streams_cluster.driver.driver import Driver
 from durable_streams_cluster.replica.cluster_time import Now
-from durable_streams_cluster.service.background import Jobs
-from durable_streams_cluster.service.local import LocalStreams
-from durable_streams_cluster.storage.kv import Kv, Space, WriteBatch, WriteStalled
+from durable_streams_cluster.service.background import BackgroundTasks
+from durable_streams_cluster.service.local import LocalStreamService
+from durable_streams_cluster.storage.kv import Kv, SpaceReport, WriteBatch, WriteStalled
 from durable_streams_cluster.storage.memory import MemoryKv
 from durable_streams_cluster.streams.commands import Append, Create, Fork
 from durable_streams_cluster.telemetry.metrics import Metrics
-from durable_streams_cluster.transport.interface import Nowhere
-from tests.cluster.replica.harness import alone
+from durable_streams_cluster.transport.interface import NullTransport
+from tests.cluster.replica.harness import make_single_replica
 from tests.support.http_stack import http_app
 
 T = TypeVar("T")
 WALL_START_MS = 1_750_000_000_000
 """2025-06-15T15:06:40Z."""
-Done = Callable[[BaseException | None], None]
+DoneCallback = Callable[[BaseException | None], None]
 
 
-class _Jumping(selectors.SelectSelector):
+class _VirtualTimeSelector(selectors.SelectSelector):
     """A selector that advances virtual time by the timeout instead of blocking."""
 
     def __init__(self) -> None:
@@ -39,46 +39,46 @@ class _Jumping(selectors.SelectSelector):
         self.now_s = 0.0
 
     def select(self, timeout: float | None = None) -> list[tuple[selectors.SelectorKey, int]]:
-        found = super().select(0)
-        if not found:
+        events = super().select(0)
+        if not events:
             assert timeout is not None, "deadlock: all tasks are blocked and no timer is pending"
             self.now_s += max(0.0, timeout)
-        return found
+        return events
 
 
-class JumpingLoop(asyncio.SelectorEventLoop):
+class VirtualTimeLoop(asyncio.SelectorEventLoop):
     """An event loop with virtual time."""
 
     def __init__(self) -> None:
-        self.jumping = _Jumping()
-        super().__init__(self.jumping)
+        self.virtual_selector = _VirtualTimeSelector()
+        super().__init__(self.virtual_selector)
 
     def time(self) -> float:
-        return self.jumping.now_s
+        return self.virtual_selector.now_s
 
 
 def simulate(main: Callable[[], Coroutine[Any, Any, T]]) -> T:
     """Run a coroutine function in virtual time."""
-    with asyncio.Runner(loop_factory=JumpingLoop) as runner:
+    with asyncio.Runner(loop_factory=VirtualTimeLoop) as runner:
         return runner.run(main())
 
 
 class SimulatedClock:
     """A clock that follows the loop's time. ``wall_offset_ms`` shifts only the wall clock."""
 
-    def __init__(self, begun_ms: int = 5_000) -> None:
+    def __init__(self, origin_ms: int = 5_000) -> None:
         self._loop = asyncio.get_running_loop()
-        self._begun_ms = begun_ms
+        self._origin_ms = origin_ms
         self.wall_offset_ms = 0
 
-    def steady_ns(self) -> int:
-        return round(self._loop.time() * 1e9) + self._begun_ms * 1_000_000
+    def monotonic_ns(self) -> int:
+        return round(self._loop.time() * 1e9) + self._origin_ms * 1_000_000
 
-    def steady_ms(self) -> int:
-        return (self.steady_ns() + 1_000) // 1_000_000
+    def monotonic_ms(self) -> int:
+        return (self.monotonic_ns() + 1_000) // 1_000_000
 
     def wall_ms(self) -> int:
-        return WALL_START_MS + self.steady_ms() - self._begun_ms + self.wall_offset_ms
+        return WALL_START_MS + self.monotonic_ms() - self._origin_ms + self.wall_offset_ms
 
 
 class SimulatedDisk:
@@ -91,25 +91,25 @@ class SimulatedDisk:
         self.syncs = self.flushes = 0
         self._held: list[Callable[[], None]] = []
 
-    def sync(self, done: Done, *, then_flush: bool = False, then: Callable[[], None] | None = None) -> None:
+    def sync(self, done: DoneCallback, *, then_flush: bool = False, after: Callable[[], None] | None = None) -> None:
         if self.hold:
-            self._held.append(lambda: self.sync(done, then_flush=then_flush, then=then))
+            self._held.append(lambda: self.sync(done, then_flush=then_flush, after=after))
             return
         self.syncs += 1
         self._kv.sync()
         self.flushes += then_flush
-        if then is not None:
-            then()
+        if after is not None:
+            after()
         self._loop.call_soon(done, self.failure)
 
-    def tend(self, done: Callable[[Space | None, BaseException | None], None]) -> None:
+    def check_health(self, done: Callable[[SpaceReport | None, BaseException | None], None]) -> None:
         self._loop.call_soon(lambda: done(self._kv.space, self.failure))
 
     def release(self) -> None:
         """Complete the held fsyncs and stop holding new ones."""
         self.hold, held, self._held = False, self._held, []
-        for each in held:
-            each()
+        for sync in held:
+            sync()
 
     @property
     def waiting(self) -> int:
@@ -127,7 +127,7 @@ class StallingKv(MemoryKv):
         self.stalls = 0
         self.broken = False
         self.flushable = False
-        self.space: Space | None = None
+        self.space: SpaceReport | None = None
         """The disk space report that a health check returns."""
 
     def flush_due(self) -> bool:
@@ -147,7 +147,7 @@ def new_driver(replica: NodeReplica, kv: Kv, clock: Clock, **overrides: Any) -> 
     defaults: dict[str, Any] = {
         "limits": Limits(),
         "metrics": Metrics(),
-        "transport": Nowhere(),
+        "transport": NullTransport(),
         "traces": None,
         "data_dir": "/somewhere",
         "on_fatal": lambda _: None,
@@ -155,10 +155,10 @@ def new_driver(replica: NodeReplica, kv: Kv, clock: Clock, **overrides: Any) -> 
     return Driver(replica=replica, kv=kv, clock=clock, **defaults | overrides)
 
 
-async def start_driver(driver: Driver) -> LocalStreams:
+async def start_driver(driver: Driver) -> LocalStreamService:
     """Start a driver with the default limits and no policies, and return its stream service."""
-    streams = LocalStreams(driver.group, Limits(), policies=Policies({}), guard=None, validators=())
-    await driver.start(streams.lifetimes)
+    streams = LocalStreamService(driver.group, Limits(), policies=Policies({}), authenticator=None, validators=())
+    await driver.start(streams.expiry)
     return streams
 
 
@@ -169,33 +169,35 @@ class World:
         self.kv, self.limits, self.clock = kv, limits, clock
         self.metrics = Metrics()
         self.fatal: list[BaseException] = []
-        replica = alone(kv, Now(clock.steady_ms(), clock.wall_ms()))
+        replica = make_single_replica(kv, Now(clock.monotonic_ms(), clock.wall_ms()))
         with patch.object(driver_module, "Disk", SimulatedDisk):
             self.driver = new_driver(
                 replica, kv, clock, limits=limits, metrics=self.metrics, on_fatal=self.fatal.append, **overrides
             )
         self.disk: SimulatedDisk = self.driver._disk  # type: ignore[assignment]
-        self.streams = LocalStreams(self.driver.group, limits, policies=Policies({}), guard=None, validators=())
+        self.streams = LocalStreamService(
+            self.driver.group, limits, policies=Policies({}), authenticator=None, validators=()
+        )
         self.app = http_app(self.streams, limits, clock, self.metrics)
 
-    def replace_streams(self, streams: LocalStreams) -> None:
+    def replace_streams(self, streams: LocalStreamService) -> None:
         """Switch the running node to a differently configured stream service."""
         self.streams = streams
-        self.driver._ready_loop.start(streams.lifetimes)
+        self.driver._ready_loop.start(streams.expiry)
 
 
-async def started(
-    kv: StallingKv | None = None, limits: Limits | None = None, begun_ms: int = 5_000, **overrides: Any
+async def start_node(
+    kv: StallingKv | None = None, limits: Limits | None = None, origin_ms: int = 5_000, **overrides: Any
 ) -> World:
     """Return a serving node; ``overrides`` are arguments of its driver."""
-    world = World(kv or StallingKv(), limits or Limits(), SimulatedClock(begun_ms), **overrides)
-    await world.driver.start(world.streams.lifetimes)
+    world = World(kv or StallingKv(), limits or Limits(), SimulatedClock(origin_ms), **overrides)
+    await world.driver.start(world.streams.expiry)
     return world
 
 
-def background_tasks(world: World) -> Jobs:
+def background_tasks(world: World) -> BackgroundTasks:
     """Return the node's background task runner, without feature tasks."""
-    return Jobs(
+    return BackgroundTasks(
         world.driver.group, world.streams, end_live_reads=world.app.live.end, tasks=[world.driver.run_maintenance]
     )
 
@@ -214,11 +216,11 @@ def append(path: str, body: bytes = b"x") -> Append:
     return Append(path, "text/plain", body, False, None, None)
 
 
-async def alive(world: World, path: str) -> bool:
-    return isinstance(await world.streams.head(path), Described)
+async def stream_exists(world: World, path: str) -> bool:
+    return isinstance(await world.streams.head(path), StreamInfo)
 
 
 async def content(world: World, path: str) -> bytes:
-    page = await world.streams.read(path, From.START)
+    page = await world.streams.read(path, OffsetSentinel.START)
     assert isinstance(page, Page)
     return b"".join(page.bodies)

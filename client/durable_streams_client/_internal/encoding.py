@@ -8,8 +8,8 @@ from durable_streams_client.errors import UnavailableError
 from durable_streams_client.types import Page, Token, is_json
 
 _DECODER = json.JSONDecoder()
-_SPACE = re.compile(r"[ \t\r\n,]*")
-_TOKEN = re.compile(r'("[^"\\]*(?:\\.[^"\\]*)*")|[ \t\r\n]+')
+_SEPARATORS = re.compile(r"[ \t\r\n,]*")
+_STRING_OR_WHITESPACE = re.compile(r'("[^"\\]*(?:\\.[^"\\]*)*")|[ \t\r\n]+')
 """A JSON string (group 1), or whitespace outside strings."""
 
 
@@ -22,18 +22,18 @@ def encode(data: Any, content_type: str) -> bytes:
     if isinstance(data, bytes | bytearray | memoryview):
         return bytes(data)
     if is_json(content_type):
-        return b"[" + message(data) + b"]"  # Wrap it, so that a list is stored as one message.
+        return b"[" + encode_json(data) + b"]"  # Wrap it, so that a list is stored as one message.
     if isinstance(data, str):
         return data.encode()
     raise TypeError(f"a {content_type} stream accepts bytes or str, not {type(data).__name__}")
 
 
-def message(data: Any) -> bytes:
+def encode_json(data: Any) -> bytes:
     """Serialize one message as compact JSON."""
     return json.dumps(data, ensure_ascii=False, separators=(",", ":"), allow_nan=False).encode()
 
 
-def dumped(value: Any, separators: tuple[str, str] | None = None, *, strict: bool = False) -> bytes:
+def dump_json(value: Any, separators: tuple[str, str] | None = None, *, strict: bool = False) -> bytes:
     """Serialize a JSON value as UTF-8, falling back to ASCII escapes if it contains lone surrogates.
 
     With ``strict``, NaN and infinity raise ValueError. They can come from valid JSON: ``1e999`` parses as infinity.
@@ -44,26 +44,26 @@ def dumped(value: Any, separators: tuple[str, str] | None = None, *, strict: boo
         return json.dumps(value, separators=separators, allow_nan=not strict).encode()
 
 
-def token(text: str) -> str:
+def validate_token(text: str) -> str:
     """Return a bearer token unchanged, or raise ValueError if it cannot be sent in a header."""
     if not re.fullmatch("[!-~]+", text):
         raise ValueError("invalid token: must be non-empty printable ASCII without whitespace; check for a newline")
     return text
 
 
-def asked(given: Token) -> str:
+def resolve_token(token: Token) -> str:
     """Return the current token, calling the provider if it is a function.
 
     Raises:
         UnavailableError: The provider failed or returned an invalid token. A later call may succeed.
     """
-    if not callable(given):
-        return given
+    if not callable(token):
+        return token
     try:
-        return token(given())
+        return validate_token(token())
     except Exception as error:
-        why = f"{type(error).__name__}: {error}"
-        raise UnavailableError(f"the token provider failed: {why}; nothing was sent") from error
+        reason = f"{type(error).__name__}: {error}"
+        raise UnavailableError(f"the token provider failed: {reason}; nothing was sent") from error
 
 
 def encode_record(record: Any, content_type: str) -> bytes:
@@ -75,7 +75,7 @@ def encode_record(record: Any, content_type: str) -> bytes:
     if type(record) is bytes:
         data = record
     elif is_json(content_type) and not isinstance(record, bytes | bytearray | memoryview):
-        return message(record)
+        return encode_json(record)
     else:
         data = encode(record, content_type)
     if not data:
@@ -83,15 +83,15 @@ def encode_record(record: Any, content_type: str) -> bytes:
     return data
 
 
-def messages_of(page: Page) -> list[bytes]:
+def split_messages(page: Page) -> list[bytes]:
     """Split a JSON page into its messages, byte for byte, except that multi-line messages are minified."""
     text = page.data.decode()
-    found: list[bytes] = []
-    at = 1
-    while (at := _SPACE.match(text, at).end()) < len(text) - 1:  # type: ignore[union-attr]
-        _, end = _DECODER.raw_decode(text, at)
-        each = text[at:end]
+    messages: list[bytes] = []
+    position = 1
+    while (position := _SEPARATORS.match(text, position).end()) < len(text) - 1:  # type: ignore[union-attr]
+        _, end = _DECODER.raw_decode(text, position)
+        raw = text[position:end]
         # Slice the text rather than re-encode it, to preserve number formatting and duplicate keys.
-        found.append((_TOKEN.sub(r"\1", each) if "\n" in each or "\r" in each else each).encode())
-        at = end
-    return found
+        messages.append((_STRING_OR_WHITESPACE.sub(r"\1", raw) if "\n" in raw or "\r" in raw else raw).encode())
+        position = end
+    return messages

@@ -16,17 +16,17 @@ if TYPE_CHECKING:
 else:
     _Transport = object  # Each library rejects the other's objects, so neither can be the base class at run time.
 
-REQUEST_NAME = "durable-request"
-SILENCE_S = 90.0
+REQUEST_NAME_HEADER = "durable-request"
+READ_TIMEOUT_S = 90.0
 """The timeout for reading a recorded response. It exceeds the server's long-poll timeout."""
-ANSWER_S = 630.0
+RESPONSE_TIMEOUT_S = 630.0
 """The default wait for response headers. It slightly exceeds the proxy's own upstream timeout."""
-WAIT_S = 0.5
+RETRY_DELAY_S = 0.5
 """The delay before a failed read is retried."""
-TOO_MANY = 429
-GONE = (401, 403, 404, 410)
+TOO_MANY_REQUESTS = 429
+GONE_STATUSES = (401, 403, 404, 410)
 """Statuses that mean that a response's signed URL is no longer valid, or that the response was deleted."""
-PATIENCE = 60
+MAX_READ_FAILURES = 60
 """The number of consecutive failed reads after which the response is abandoned."""
 
 
@@ -57,13 +57,13 @@ class ResumeStore(Protocol):
 class FileResumeStore:
     """A ``ResumeStore`` that keeps one file per request, so that it survives restarts."""
 
-    def __init__(self, folder: str | Path) -> None:
+    def __init__(self, directory: str | Path) -> None:
         """Create a store without accessing the file system.
 
         Args:
-            folder: An existing directory for the files. They are never deleted automatically.
+            directory: An existing directory for the files. They are never deleted automatically.
         """
-        self._folder = Path(folder)
+        self._directory = Path(directory)
 
     async def load(self, name: str) -> str | None:
         """Look up the response URL of an earlier request.
@@ -78,7 +78,7 @@ class FileResumeStore:
             OSError: The file exists but cannot be read.
         """
         try:
-            return await asyncio.to_thread(self._file(name).read_text)
+            return await asyncio.to_thread(self._path_for(name).read_text)
         except FileNotFoundError:
             return None
 
@@ -92,10 +92,10 @@ class FileResumeStore:
         Raises:
             OSError: The file cannot be written.
         """
-        await asyncio.to_thread(self._file(name).write_text, url)
+        await asyncio.to_thread(self._path_for(name).write_text, url)
 
-    def _file(self, name: str) -> Path:
-        return self._folder / f"{name.encode().hex()}.url"
+    def _path_for(self, name: str) -> Path:
+        return self._directory / f"{name.encode().hex()}.url"
 
 
 class MemoryResumeStore:
@@ -131,7 +131,7 @@ class DurableTransport(_Transport):
 
     def __init__(
         self,
-        proxy: str,
+        proxy_url: str,
         secret: str,
         *,
         store: ResumeStore | None = None,
@@ -140,13 +140,13 @@ class DurableTransport(_Transport):
         """Configure the transport. Connections are opened on first use.
 
         Args:
-            proxy: The URL of the proxy, ``http://HOST:PORT/v1/proxy``.
-            secret: One of the values of the server's ``proxy.secret`` setting.
+            proxy_url: The URL of the proxy, ``http://HOST:PORT/v1/proxy``.
+            secret: One of the values of the server's ``proxy_url.secret`` setting.
             store: The storage for the response URLs of named requests. Defaults to an in-memory store.
             transport: The transport for connections to the proxy, from the same library as the client that uses this
                 transport. Defaults to that library's standard transport.
         """
-        self._proxy = proxy
+        self._proxy_url = proxy_url
         self._secret = secret
         self._store = store or MemoryResumeStore()
         self._transport = transport
@@ -178,13 +178,13 @@ class DurableTransport(_Transport):
         if self._client is None:
             self._client = http.AsyncClient(
                 transport=self._transport,
-                timeout=http.Timeout(10.0, read=SILENCE_S),
+                timeout=http.Timeout(10.0, read=READ_TIMEOUT_S),
                 limits=http.Limits(max_connections=None, max_keepalive_connections=100),
             )
-        name = request.headers.pop(REQUEST_NAME, "")
+        name = request.headers.pop(REQUEST_NAME_HEADER, "")
         url = await self._store.load(name) if name else None
-        if url is not None and (kind := await self._kept(http, url)) is not None:
-            return self._response(http, url, kind, request)
+        if url is not None and (content_type := await self._find_recording(http, url)) is not None:
+            return self._build_response(http, url, content_type, request)
         headers = [(key, value) for key, value in request.headers.raw if key.lower() not in (b"host", b"authorization")]
         if (authorization := request.headers.get("authorization")) is not None:
             headers.append((b"upstream-authorization", authorization.encode()))
@@ -193,26 +193,33 @@ class DurableTransport(_Transport):
             (b"upstream-url", str(request.url).encode()),
             (b"upstream-method", request.method.encode()),
         ]
-        read_s = request.extensions.get("timeout", {}).get("read", ANSWER_S)
-        made = await self._client.post(
-            self._proxy, headers=headers, content=await request.aread(), timeout=http.Timeout(10.0, read=read_s)
+        read_timeout_s = request.extensions.get("timeout", {}).get("read", RESPONSE_TIMEOUT_S)
+        response = await self._client.post(
+            self._proxy_url,
+            headers=headers,
+            content=await request.aread(),
+            timeout=http.Timeout(10.0, read=read_timeout_s),
         )
-        if made.status_code != 201:
+        if response.status_code != 201:
             # Return the upstream server's error, or the proxy's own if there was no upstream response.
-            status = int(made.headers.get("upstream-status", made.status_code))
-            kind = made.headers.get("upstream-content-type", made.headers.get("content-type", "text/plain"))
-            return http.Response(status, headers={"content-type": kind}, content=made.content, request=request)
-        url = str(made.url.join(made.headers["location"]))
+            status = int(response.headers.get("upstream-status", response.status_code))
+            content_type = response.headers.get(
+                "upstream-content-type", response.headers.get("content-type", "text/plain")
+            )
+            return http.Response(
+                status, headers={"content-type": content_type}, content=response.content, request=request
+            )
+        url = str(response.url.join(response.headers["location"]))
         if name:
             await self._store.save(name, url)
-        return self._response(http, url, made.headers["upstream-content-type"], request)
+        return self._build_response(http, url, response.headers["upstream-content-type"], request)
 
     async def aclose(self) -> None:
         """Close all connections to the proxy."""
         if self._client is not None:
             await self._client.aclose()
 
-    async def _kept(self, http: Any, url: str) -> str | None:
+    async def _find_recording(self, http: Any, url: str) -> str | None:
         """Return the content type of a recorded response, or None if it is gone or ended prematurely.
 
         Raises:
@@ -221,40 +228,43 @@ class DurableTransport(_Transport):
         """
         head = await self._client.get(http.URL(url).copy_merge_params({"offset": "now"}))
         if head.status_code == 200:
-            is_whole = "stream-closed" not in head.headers or head.headers.get("upstream-outcome") in (None, "complete")
-            return head.headers["upstream-content-type"] if is_whole else None
-        if head.status_code in GONE:
+            is_usable = "stream-closed" not in head.headers or head.headers.get("upstream-outcome") in (
+                None,
+                "complete",
+            )
+            return head.headers["upstream-content-type"] if is_usable else None
+        if head.status_code in GONE_STATUSES:
             return None
         raise http.ReadError(f"cannot check for a recorded response: the proxy returned HTTP {head.status_code}")
 
-    def _response(self, http: Any, url: str, content_type: str, request: Any) -> Any:
+    def _build_response(self, http: Any, url: str, content_type: str, request: Any) -> Any:
         headers = {"content-type": content_type, "durable-location": url}
-        return http.Response(200, headers=headers, content=self._body(http, url), request=request)
+        return http.Response(200, headers=headers, content=self._stream_body(http, url), request=request)
 
-    async def _body(self, http: Any, url: str) -> AsyncIterator[bytes]:
+    async def _stream_body(self, http: Any, url: str) -> AsyncIterator[bytes]:
         """Yield a recorded response body from its start, resuming after failed reads."""
         offset, failures = "-1", 0
-        more: dict[str, str] = {}
+        live_params: dict[str, str] = {}
         while True:
             try:
-                read = await self._client.get(http.URL(url).copy_merge_params({"offset": offset, **more}))
-                if read.status_code not in (200, 204):
-                    read.raise_for_status()
+                response = await self._client.get(http.URL(url).copy_merge_params({"offset": offset, **live_params}))
+                if response.status_code not in (200, 204):
+                    response.raise_for_status()
             except http.HTTPError as error:
                 failures += 1
                 status = error.response.status_code if isinstance(error, http.HTTPStatusError) else 500
-                given_up = status < 500 and status != TOO_MANY
-                if given_up or failures == PATIENCE:
+                is_permanent = status < 500 and status != TOO_MANY_REQUESTS
+                if is_permanent or failures == MAX_READ_FAILURES:
                     raise http.ReadError(f"failed to resume the response: {error}") from error
-                await asyncio.sleep(WAIT_S)
+                await asyncio.sleep(RETRY_DELAY_S)
                 continue
-            failures, offset = 0, read.headers["stream-next-offset"]
-            if read.content:
-                yield read.content
-            if "stream-closed" in read.headers:
-                outcome = read.headers.get("upstream-outcome", "complete")
+            failures, offset = 0, response.headers["stream-next-offset"]
+            if response.content:
+                yield response.content
+            if "stream-closed" in response.headers:
+                outcome = response.headers.get("upstream-outcome", "complete")
                 if outcome != "complete":
                     raise http.RemoteProtocolError(f"upstream response is incomplete: {outcome}")
                 return
-            if "stream-up-to-date" in read.headers:
-                more = {"live": "long-poll"}
+            if "stream-up-to-date" in response.headers:
+                live_params = {"live": "long-poll"}

@@ -13,9 +13,9 @@ from uuid import uuid4
 from durable_streams_client.ai.chunks import Chunk
 from durable_streams_client.errors import ModelError
 
-Kind = Literal["text", "reasoning", "tool"]
+BlockKind = Literal["text", "reasoning", "tool"]
 
-_REASONS: Mapping[str, str] = {
+_FINISH_REASONS: Mapping[str, str] = {
     "stop": "stop",
     "end_turn": "stop",
     "stop_sequence": "stop",
@@ -31,124 +31,124 @@ _REASONS: Mapping[str, str] = {
 }
 
 
-class _Piece(NamedTuple):
+class _Delta(NamedTuple):
     """A fragment of a content block. A change of ``block`` starts a new block."""
 
-    kind: Kind
+    kind: BlockKind
     block: str
     text: str
     tool: str = ""
     """The name of the tool, for a tool call."""
 
 
-class _Block(NamedTuple):
+class _BlockEvent(NamedTuple):
     """The start of a content block (``text`` is None), a fragment of its text, or its end with the full text."""
 
-    kind: Kind
-    name: str
+    kind: BlockKind
+    block_id: str
     text: str | None
     tool: str
-    is_over: bool = False
+    is_end: bool = False
 
 
-class _Events:
+class _EventParser:
     """A stateful parser for the provider events of one response."""
 
     def __init__(self) -> None:
-        self._tools: dict[object, tuple[str, str]] = {}
+        self._tool_calls: dict[object, tuple[str, str]] = {}
         """The ID and tool name of each tool call, keyed by the index or item ID that later events refer to."""
-        self.reason = "other"
+        self.finish_reason = "other"
 
-    def read(self, event: Any) -> Iterator[_Piece]:
+    def parse(self, event: Any) -> Iterator[_Delta]:
         """Yield the deltas of one provider event."""
         if hasattr(event, "choices"):
             for choice in event.choices[:1]:
-                self.reason = _REASONS.get(choice.finish_reason, self.reason)
-                yield from self._completion(choice.delta)
+                self.finish_reason = _FINISH_REASONS.get(choice.finish_reason, self.finish_reason)
+                yield from self._parse_completion(choice.delta)
             return
-        kind = getattr(event, "type", "")
-        if kind.startswith("response."):
-            yield from self._response(kind, event)
-        elif kind == "error":
+        event_type = getattr(event, "type", "")
+        if event_type.startswith("response."):
+            yield from self._parse_response(event_type, event)
+        elif event_type == "error":
             raise ModelError(str(getattr(event, "message", None) or getattr(event, "error", event)))
         else:
-            yield from self._message(kind, event)
+            yield from self._parse_message(event_type, event)
 
-    def _completion(self, delta: Any) -> Iterator[_Piece]:
+    def _parse_completion(self, delta: Any) -> Iterator[_Delta]:
         """Parse a delta of OpenAI's Chat Completions API or a compatible API."""
-        if thought := getattr(delta, "reasoning_content", None):
-            yield _Piece("reasoning", "reasoning", thought)
+        if reasoning := getattr(delta, "reasoning_content", None):
+            yield _Delta("reasoning", "reasoning", reasoning)
         if delta.content:
-            yield _Piece("text", "text", delta.content)
+            yield _Delta("text", "text", delta.content)
         for call in delta.tool_calls or ():
-            known = self._tools.get(call.index)
+            existing = self._tool_calls.get(call.index)
             # Some servers repeat the call ID in each delta, and others send a different one each time. Only the first
             # delta of a call has the tool name.
-            if known is None or (call.function.name and call.id not in (None, "", known[0])):
-                self._tools[call.index] = call.id or f"call-{call.index}", call.function.name or ""
-            name, tool = self._tools[call.index]
-            yield _Piece("tool", name, call.function.arguments or "", tool)
+            if existing is None or (call.function.name and call.id not in (None, "", existing[0])):
+                self._tool_calls[call.index] = call.id or f"call-{call.index}", call.function.name or ""
+            call_id, tool = self._tool_calls[call.index]
+            yield _Delta("tool", call_id, call.function.arguments or "", tool)
 
-    def _response(self, kind: str, event: Any) -> Iterator[_Piece]:
+    def _parse_response(self, event_type: str, event: Any) -> Iterator[_Delta]:
         """Parse an event of OpenAI's Responses API."""
-        match kind:
+        match event_type:
             case "response.output_text.delta" | "response.refusal.delta":
-                yield _Piece("text", event.item_id, event.delta)
+                yield _Delta("text", event.item_id, event.delta)
             case "response.reasoning_summary_text.delta" | "response.reasoning_text.delta":
-                yield _Piece("reasoning", event.item_id, event.delta)
+                yield _Delta("reasoning", event.item_id, event.delta)
             case "response.output_item.added" if event.item.type == "function_call":
-                self._tools[event.item.id] = event.item.call_id, event.item.name
-                yield _Piece("tool", event.item.call_id, "", event.item.name)
+                self._tool_calls[event.item.id] = event.item.call_id, event.item.name
+                yield _Delta("tool", event.item.call_id, "", event.item.name)
             case "response.function_call_arguments.delta":
-                name, tool = self._tools[event.item_id]
-                yield _Piece("tool", name, event.delta, tool)
+                call_id, tool = self._tool_calls[event.item_id]
+                yield _Delta("tool", call_id, event.delta, tool)
             case "response.completed" | "response.incomplete":
-                self.reason = "tool-calls" if self._tools else _REASONS[event.response.status]
+                self.finish_reason = "tool-calls" if self._tool_calls else _FINISH_REASONS[event.response.status]
             case "response.failed":
                 raise ModelError(str(event.response.error))
             case _:
                 pass
 
-    def _message(self, kind: str, event: Any) -> Iterator[_Piece]:
+    def _parse_message(self, event_type: str, event: Any) -> Iterator[_Delta]:
         """Parse an event of Anthropic's Messages API."""
-        match kind:
+        match event_type:
             case "content_block_start" if event.content_block.type in ("tool_use", "server_tool_use"):
                 block = event.content_block
-                self._tools[event.index] = block.id, block.name
-                yield _Piece("tool", block.id, "", block.name)
+                self._tool_calls[event.index] = block.id, block.name
+                yield _Delta("tool", block.id, "", block.name)
             case "content_block_delta":
                 match event.delta.type:
                     case "text_delta":
-                        yield _Piece("text", f"text-{event.index}", event.delta.text)
+                        yield _Delta("text", f"text-{event.index}", event.delta.text)
                     case "thinking_delta":
-                        yield _Piece("reasoning", f"reasoning-{event.index}", event.delta.thinking)
+                        yield _Delta("reasoning", f"reasoning-{event.index}", event.delta.thinking)
                     case "input_json_delta":
-                        name, tool = self._tools[event.index]
-                        yield _Piece("tool", name, event.delta.partial_json, tool)
+                        call_id, tool = self._tool_calls[event.index]
+                        yield _Delta("tool", call_id, event.delta.partial_json, tool)
                     case _:
                         pass
             case "message_delta":
-                self.reason = _REASONS.get(event.delta.stop_reason, self.reason)
+                self.finish_reason = _FINISH_REASONS.get(event.delta.stop_reason, self.finish_reason)
             case _:
                 pass
 
 
-async def _blocks(source: AsyncIterable[Any], events: _Events) -> AsyncIterator[_Block]:
+async def _iter_block_events(source: AsyncIterable[Any], parser: _EventParser) -> AsyncIterator[_BlockEvent]:
     """Group deltas into consecutive blocks, and yield the start, fragments and end of each block."""
-    last: _Piece | None = None
+    last: _Delta | None = None
     text = ""
     async for event in source:
-        for piece in events.read(event):
-            if last is None or piece.block != last.block:
+        for delta in parser.parse(event):
+            if last is None or delta.block != last.block:
                 if last is not None:
-                    yield _Block(last.kind, last.block, text, last.tool, is_over=True)
-                yield _Block(piece.kind, piece.block, None, piece.tool)
+                    yield _BlockEvent(last.kind, last.block, text, last.tool, is_end=True)
+                yield _BlockEvent(delta.kind, delta.block, None, delta.tool)
                 text = ""
-            if piece.text:
-                yield _Block(piece.kind, piece.block, piece.text, piece.tool)
-            last, text = piece, text + piece.text
+            if delta.text:
+                yield _BlockEvent(delta.kind, delta.block, delta.text, delta.tool)
+            last, text = delta, text + delta.text
     if last is not None:
-        yield _Block(last.kind, last.block, text, last.tool, is_over=True)
+        yield _BlockEvent(last.kind, last.block, text, last.tool, is_end=True)
 
 
 async def ui_message_chunks(source: AsyncIterable[Any], message_id: str | None = None) -> AsyncIterator[Chunk]:
@@ -164,28 +164,28 @@ async def ui_message_chunks(source: AsyncIterable[Any], message_id: str | None =
     Raises:
         ModelError: The provider reported an error in its response stream.
     """
-    events = _Events()
+    parser = _EventParser()
     yield {"type": "start", "messageId": message_id or uuid4().hex}
     yield {"type": "start-step"}
-    async for block in _blocks(source, events):
+    async for block in _iter_block_events(source, parser):
         if block.kind == "tool":
-            yield _tool_input(block)
+            yield _tool_input_chunk(block)
         elif block.text is None:
-            yield {"type": f"{block.kind}-start", "id": block.name}
-        elif block.is_over:
-            yield {"type": f"{block.kind}-end", "id": block.name}
+            yield {"type": f"{block.kind}-start", "id": block.block_id}
+        elif block.is_end:
+            yield {"type": f"{block.kind}-end", "id": block.block_id}
         else:
-            yield {"type": f"{block.kind}-delta", "id": block.name, "delta": block.text}
+            yield {"type": f"{block.kind}-delta", "id": block.block_id, "delta": block.text}
     yield {"type": "finish-step"}
-    yield {"type": "finish", "finishReason": events.reason}
+    yield {"type": "finish", "finishReason": parser.finish_reason}
 
 
-def _tool_input(block: _Block) -> Chunk:
-    call = {"toolCallId": block.name, "toolName": block.tool}
+def _tool_input_chunk(block: _BlockEvent) -> Chunk:
+    call = {"toolCallId": block.block_id, "toolName": block.tool}
     if block.text is None:
         return {"type": "tool-input-start", **call}
-    if not block.is_over:
-        return {"type": "tool-input-delta", "toolCallId": block.name, "inputTextDelta": block.text}
+    if not block.is_end:
+        return {"type": "tool-input-delta", "toolCallId": block.block_id, "inputTextDelta": block.text}
     try:
         return {"type": "tool-input-available", **call, "input": json.loads(block.text or "{}")}
     except ValueError as error:
@@ -207,30 +207,30 @@ async def ag_ui_events(source: AsyncIterable[Any], thread_id: str, run_id: str |
         ModelError: The provider reported an error in its response stream.
     """
     run = {"threadId": thread_id, "runId": run_id or uuid4().hex}
-    message = uuid4().hex
-    events = _Events()
+    id_prefix = uuid4().hex
+    parser = _EventParser()
     yield {"type": "RUN_STARTED", **run}
-    async for block in _blocks(source, events):
-        of_message = {"messageId": f"{message}-{block.name}"}
-        match block.kind, block.text, block.is_over:
+    async for block in _iter_block_events(source, parser):
+        message_fields = {"messageId": f"{id_prefix}-{block.block_id}"}
+        match block.kind, block.text, block.is_end:
             case "tool", None, _:
-                yield {"type": "TOOL_CALL_START", "toolCallId": block.name, "toolCallName": block.tool}
+                yield {"type": "TOOL_CALL_START", "toolCallId": block.block_id, "toolCallName": block.tool}
             case "tool", _, True:
-                yield {"type": "TOOL_CALL_END", "toolCallId": block.name}
+                yield {"type": "TOOL_CALL_END", "toolCallId": block.block_id}
             case "tool", _, _:
-                yield {"type": "TOOL_CALL_ARGS", "toolCallId": block.name, "delta": block.text}
+                yield {"type": "TOOL_CALL_ARGS", "toolCallId": block.block_id, "delta": block.text}
             case "text", None, _:
-                yield {"type": "TEXT_MESSAGE_START", **of_message, "role": "assistant"}
+                yield {"type": "TEXT_MESSAGE_START", **message_fields, "role": "assistant"}
             case "text", _, True:
-                yield {"type": "TEXT_MESSAGE_END", **of_message}
+                yield {"type": "TEXT_MESSAGE_END", **message_fields}
             case "text", _, _:
-                yield {"type": "TEXT_MESSAGE_CONTENT", **of_message, "delta": block.text}
+                yield {"type": "TEXT_MESSAGE_CONTENT", **message_fields, "delta": block.text}
             case _, None, _:
-                yield {"type": "REASONING_START", **of_message}
-                yield {"type": "REASONING_MESSAGE_START", **of_message, "role": "reasoning"}
+                yield {"type": "REASONING_START", **message_fields}
+                yield {"type": "REASONING_MESSAGE_START", **message_fields, "role": "reasoning"}
             case _, _, True:
-                yield {"type": "REASONING_MESSAGE_END", **of_message}
-                yield {"type": "REASONING_END", **of_message}
+                yield {"type": "REASONING_MESSAGE_END", **message_fields}
+                yield {"type": "REASONING_END", **message_fields}
             case _:
-                yield {"type": "REASONING_MESSAGE_CONTENT", **of_message, "delta": block.text}
-    yield {"type": "RUN_FINISHED", **run, "finishReason": events.reason.replace("-", "_")}
+                yield {"type": "REASONING_MESSAGE_CONTENT", **message_fields, "delta": block.text}
+    yield {"type": "RUN_FINISHED", **run, "finishReason": parser.finish_reason.replace("-", "_")}

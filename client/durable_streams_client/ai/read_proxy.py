@@ -12,12 +12,14 @@ from starlette.types import Receive, Scope, Send
 
 from durable_streams_client.transport.tls import Tls
 
-Allow = Callable[[Request, str], bool | Awaitable[bool]]
+Authorizer = Callable[[Request, str], bool | Awaitable[bool]]
 
-PASSED = ("offset", "live", "cursor")
-KEPT_HERE = frozenset(("connection", "content-encoding", "content-length", "date", "keep-alive", "transfer-encoding"))
-END, DATA = b"\n\n", b"event: data\n"
-SILENCE_S = 90.0
+FORWARDED_PARAMS = ("offset", "live", "cursor")
+DROPPED_HEADERS = frozenset(
+    ("connection", "content-encoding", "content-length", "date", "keep-alive", "transfer-encoding")
+)
+EVENT_TERMINATOR, DATA_EVENT_PREFIX = b"\n\n", b"event: data\n"
+READ_TIMEOUT_S = 90.0
 """The read timeout. It exceeds the longest time that a live read can be idle."""
 
 
@@ -38,7 +40,7 @@ class ReadProxy:
     def __init__(
         self,
         urls: str | Sequence[str],
-        allow: Allow,
+        allow: Authorizer,
         *,
         headers: Mapping[str, str] | None = None,
         tls: Tls | None = None,
@@ -55,7 +57,7 @@ class ReadProxy:
         Raises:
             OSError: A TLS file cannot be read.
         """
-        self._urls = [each.rstrip("/") for each in ([urls] if isinstance(urls, str) else urls)]
+        self._urls = [url.rstrip("/") for url in ([urls] if isinstance(urls, str) else urls)]
         self._allow = allow
         self._headers = dict(headers or {})
         self._verify = tls.for_http() if tls is not None else True
@@ -65,7 +67,7 @@ class ReadProxy:
         """Serve one request (ASGI 3)."""
         if scope["type"] != "http":
             return
-        await (await self._answer(Request(scope, receive)))(scope, receive, send)
+        await (await self._handle(Request(scope, receive)))(scope, receive, send)
 
     async def aclose(self) -> None:
         """Close all connections to the cluster."""
@@ -73,7 +75,7 @@ class ReadProxy:
             await self._client.aclose()
             self._client = None
 
-    async def _answer(self, request: Request) -> Response:
+    async def _handle(self, request: Request) -> Response:
         if request.method not in ("GET", "HEAD"):
             return PlainTextResponse("this endpoint is read-only: use GET or HEAD", 405, {"Allow": "GET, HEAD"})
         root: str = request.scope.get("root_path", "")
@@ -86,25 +88,27 @@ class ReadProxy:
         if self._client is None:
             self._client = httpx.AsyncClient(
                 verify=self._verify,
-                timeout=httpx.Timeout(10.0, read=SILENCE_S),
+                timeout=httpx.Timeout(10.0, read=READ_TIMEOUT_S),
                 limits=httpx.Limits(max_connections=None, max_keepalive_connections=100),
             )
         headers = {**self._headers, "accept-encoding": "identity"}
-        if (tag := request.headers.get("if-none-match")) is not None:
-            headers["if-none-match"] = tag
-        params = {name: value for name, value in request.query_params.items() if name in PASSED}
+        if (etag := request.headers.get("if-none-match")) is not None:
+            headers["if-none-match"] = etag
+        params = {name: value for name, value in request.query_params.items() if name in FORWARDED_PARAMS}
         try:
-            found = await self._ask(self._client, request.method, f"/v1/stream/{quote(path)}", params, headers)
+            response = await self._send_with_failover(
+                self._client, request.method, f"/v1/stream/{quote(path)}", params, headers
+            )
         except httpx.TransportError as error:
             return PlainTextResponse(f"the cluster is unreachable: {error}", 503, {"Retry-After": "1"})
         # Every read must be authorized here, so intermediaries must not cache the response.
-        passed = {name: value for name, value in found.headers.items() if name not in KEPT_HERE}
-        passed |= {"cache-control": "no-store", "x-accel-buffering": "no"}
-        if found.is_closed:
-            return Response(found.content, found.status_code, passed)
-        return StreamingResponse(_events(found), found.status_code, passed)
+        response_headers = {name: value for name, value in response.headers.items() if name not in DROPPED_HEADERS}
+        response_headers |= {"cache-control": "no-store", "x-accel-buffering": "no"}
+        if response.is_closed:
+            return Response(response.content, response.status_code, response_headers)
+        return StreamingResponse(_forward_events(response), response.status_code, response_headers)
 
-    async def _ask(
+    async def _send_with_failover(
         self, client: httpx.AsyncClient, method: str, path: str, params: Mapping[str, str], headers: Mapping[str, str]
     ) -> httpx.Response:
         """Try each node in order, starting with the one that responded last.
@@ -118,12 +122,12 @@ class ReadProxy:
         *others, last = self._urls  # Take a snapshot, because concurrent requests reorder the list.
         for url in others:
             with contextlib.suppress(httpx.TransportError):
-                return await self._ask_one(url, client, method, path, params, headers)
+                return await self._send(url, client, method, path, params, headers)
             if self._urls[0] == url:
                 self._urls.append(self._urls.pop(0))
-        return await self._ask_one(last, client, method, path, params, headers)
+        return await self._send(last, client, method, path, params, headers)
 
-    async def _ask_one(
+    async def _send(
         self,
         url: str,
         client: httpx.AsyncClient,
@@ -132,38 +136,38 @@ class ReadProxy:
         params: Mapping[str, str],
         headers: Mapping[str, str],
     ) -> httpx.Response:
-        asked = client.build_request(method, f"{url}{path}", params=params, headers=headers)
-        found = await client.send(asked, stream=True)
-        if found.headers.get("content-type") != "text/event-stream":
-            await found.aread()
-        return found
+        request = client.build_request(method, f"{url}{path}", params=params, headers=headers)
+        response = await client.send(request, stream=True)
+        if response.headers.get("content-type") != "text/event-stream":
+            await response.aread()
+        return response
 
 
-async def _events(found: httpx.Response) -> AsyncIterator[bytes]:
+async def _forward_events(response: httpx.Response) -> AsyncIterator[bytes]:
     """Forward SSE events, holding back each data event until the control event with its offset has arrived.
 
     If the node fails, the response ends normally, as if its lifetime had expired. The browser then reconnects with the
     last offset that it received, and reads the data that was held back.
     """
-    held = bytearray()
+    buffer = bytearray()
     # ``begin`` is the start of the incomplete event. Its terminator does not start before ``looked``, which avoids
     # rescanning an event that arrives in many chunks.
-    begin = looked = 0
+    event_start = scanned = 0
     try:
-        async for piece in found.aiter_raw():
-            held += piece
-            told = 0
-            while (end := held.find(END, max(begin, looked))) >= 0:
-                end += len(END)
-                if not held.startswith(DATA, begin):
-                    told = end
-                begin = end
-            if told:
-                yield bytes(held[:told])
-                del held[:told]
-                begin -= told
-            looked = len(held) - len(END) + 1
+        async for chunk in response.aiter_raw():
+            buffer += chunk
+            flush_end = 0
+            while (end := buffer.find(EVENT_TERMINATOR, max(event_start, scanned))) >= 0:
+                end += len(EVENT_TERMINATOR)
+                if not buffer.startswith(DATA_EVENT_PREFIX, event_start):
+                    flush_end = end
+                event_start = end
+            if flush_end:
+                yield bytes(buffer[:flush_end])
+                del buffer[:flush_end]
+                event_start -= flush_end
+            scanned = len(buffer) - len(EVENT_TERMINATOR) + 1
     except httpx.TransportError:
         pass
     finally:
-        await found.aclose()
+        await response.aclose()

@@ -9,9 +9,9 @@ from uuid import uuid4
 
 from starlette.responses import Response
 
-from durable_streams_client._internal.encoding import dumped
+from durable_streams_client._internal.encoding import dump_json
 from durable_streams_client.ai.chunks import JSON_TYPE, Chunk
-from durable_streams_client.ai.writer import DRAIN_S, FAILED, STOP, Writing
+from durable_streams_client.ai.writer import DEFAULT_ERROR_TEXT, DRAIN_TIMEOUT_S, STOP_EVENT, ResponseWriter
 from durable_streams_client.client import Client
 from durable_streams_client.errors import PermissionDeniedError, StreamExistsError, StreamNotFoundError
 from durable_streams_client.streams.stream import Stream
@@ -22,7 +22,7 @@ NO_STORE = {"Cache-Control": "no-store"}
 ROLES = ("user", "assistant", "system", "tool")
 
 
-class ChatSessions(Writing):
+class ChatSessions(ResponseWriter):
     """Starlette or FastAPI handlers for the requests of TanStack AI's ``useChat``.
 
     ::
@@ -44,8 +44,8 @@ class ChatSessions(Writing):
         *,
         prefix: str = "sessions",
         ttl_s: int | None = None,
-        drain_s: float = DRAIN_S,
-        describe: Callable[[Exception], str] = lambda _: FAILED,
+        drain_timeout_s: float = DRAIN_TIMEOUT_S,
+        format_error: Callable[[Exception], str] = lambda _: DEFAULT_ERROR_TEXT,
     ) -> None:
         """Configure how chats are stored.
 
@@ -53,21 +53,21 @@ class ChatSessions(Writing):
             client: The client for the cluster.
             prefix: The path prefix. A chat's stream is ``PREFIX/CHAT_ID``.
             ttl_s: The time after its last read or append at which a chat expires, in seconds. None means never.
-            drain_s: How long exiting the context waits for responses in flight, in seconds. Responses that are still
+            drain_timeout_s: How long exiting the context waits for responses in flight, in seconds. Responses that are still
                 running are then stopped and marked as finished.
-            describe: A function that converts an exception to the error text for readers. The default returns a generic
+            format_error: A function that converts an exception to the error text for readers. The default returns a generic
                 message, because exceptions can contain secrets.
         """
-        super().__init__(drain_s, describe)
+        super().__init__(drain_timeout_s, format_error)
         self._client = client
         self._prefix = prefix
         self._ttl_s = ttl_s
 
-    async def open(self, chat: str) -> Stream:
+    async def open(self, chat_id: str) -> Stream:
         """Create a chat's stream if it does not exist.
 
         Args:
-            chat: The chat ID.
+            chat_id: The chat ID.
 
         Returns:
             The chat's stream.
@@ -76,14 +76,14 @@ class ChatSessions(Writing):
             ValueError: The chat ID is empty.
             DurableStreamError: The stream could not be created.
         """
-        stream = self._stream(chat)
+        stream = self._chat_stream(chat_id)
         with contextlib.suppress(StreamExistsError):  # Another client created it with a different TTL.
             await stream.create(ttl_s=self._ttl_s)
         return stream
 
     async def durable_chat_session_response(
         self,
-        chat: str,
+        chat_id: str,
         new_messages: Iterable[Mapping[str, Any]],
         source: AsyncIterable[Any],
         *,
@@ -92,7 +92,7 @@ class ChatSessions(Writing):
         """Append the user's messages to a chat, and write the model's response after them in the background.
 
         Args:
-            chat: The chat ID.
+            chat_id: The chat ID.
             new_messages: The messages from the browser. Messages whose ID is already in the stream are skipped.
             source: The response, as AG-UI events: mappings, pydantic models or SSE text. See ``ag_ui_events``.
             mode: ``"immediate"`` returns as soon as the user's messages are committed. ``"await"`` returns after the
@@ -105,25 +105,25 @@ class ChatSessions(Writing):
             ValueError: The chat ID is empty.
             DurableStreamError: The user's messages, or in ``"await"`` mode the response, could not be stored.
         """
-        stream = await self.open(chat)
+        stream = await self.open(chat_id)
         now_ms = round(datetime.now(UTC).timestamp() * 1000)
         # To regenerate a response, the browser resends the message. Storing it again would duplicate its text.
-        new = await _unknown(stream, list(new_messages))
-        said = [chunk for message in new for chunk in message_echo_chunks(message, now_ms)]
-        since = await _appended(stream, said) if said else (await stream.head()).offset
-        written = self._begin(stream, since, source, _Endings(), closes=False)
+        unseen = await _filter_new_messages(stream, list(new_messages))
+        echo_chunks = [chunk for message in unseen for chunk in message_echo_chunks(message, now_ms)]
+        start_offset = await _append_chunks(stream, echo_chunks) if echo_chunks else (await stream.head()).offset
+        write_task = self._start_writing(stream, start_offset, source, _AgUiProtocol(), close_stream=False)
         if mode == "immediate":
             return Response(None, 202, NO_STORE)
-        await written
+        await write_task
         return Response(None, 200, NO_STORE)
 
-    async def stop_response(self, chat: str) -> Response:
+    async def stop_response(self, chat_id: str) -> Response:
         """Stop a chat's responses in flight, regardless of which process writes them.
 
         This also marks runs as finished whose writer was killed before it could do so.
 
         Args:
-            chat: The chat ID.
+            chat_id: The chat ID.
 
         Returns:
             An empty response with status 204, even if the chat does not exist.
@@ -132,20 +132,20 @@ class ChatSessions(Writing):
             ValueError: The chat ID is empty.
             DurableStreamError: The stop event could not be stored.
         """
-        stream, begun = self._stream(chat), _Begun()
+        stream, open_items = self._chat_stream(chat_id), _OpenItems()
         with contextlib.suppress(StreamNotFoundError):
             with contextlib.suppress(PermissionDeniedError):
-                async for page in _pages(stream):
+                async for page in _read_pages(stream):
                     for chunk in page.json():
-                        begun.saw(chunk)
-            await _appended(stream, [STOP, *begun.ends(), *begun.runs()])
+                        open_items.observe(chunk)
+            await _append_chunks(stream, [STOP_EVENT, *open_items.part_end_events(), *open_items.run_end_events()])
         return Response(None, 204, NO_STORE)
 
-    async def materialize_snapshot(self, chat: str, offset: Offset = START) -> tuple[list[Message], Offset]:
+    async def materialize_snapshot(self, chat_id: str, offset: Offset = START) -> tuple[list[Message], Offset]:
         """Read a chat and build its messages, for use as a browser's initial state. Creates a missing chat.
 
         Args:
-            chat: The chat ID.
+            chat_id: The chat ID.
             offset: The offset to read from. Defaults to the start of the stream.
 
         Returns:
@@ -156,17 +156,17 @@ class ChatSessions(Writing):
             DurableStreamError: The stream could not be created or read.
         """
         messages: list[Message] = []
-        async for page in _pages(await self.open(chat), offset):
-            messages, offset = fold(messages, page.json()), page.next_offset
+        async for page in _read_pages(await self.open(chat_id), offset):
+            messages, offset = apply_events(messages, page.json()), page.next_offset
         return messages, offset
 
-    def _stream(self, chat: str) -> Stream:
-        if not chat:
+    def _chat_stream(self, chat_id: str) -> Stream:
+        if not chat_id:
             raise ValueError("the chat ID must not be empty")
-        return self._client.stream(f"{self._prefix}/{quote(chat, safe='')}", content_type=JSON_TYPE)
+        return self._client.stream(f"{self._prefix}/{quote(chat_id, safe='')}", content_type=JSON_TYPE)
 
 
-async def _pages(stream: Stream, offset: Offset = START) -> AsyncIterator[Page]:
+async def _read_pages(stream: Stream, offset: Offset = START) -> AsyncIterator[Page]:
     """Yield the pages from ``offset`` up to the current tail."""
     while True:
         page = await stream.read(offset)
@@ -176,25 +176,27 @@ async def _pages(stream: Stream, offset: Offset = START) -> AsyncIterator[Page]:
         offset = page.next_offset
 
 
-async def _unknown(stream: Stream, messages: list[Mapping[str, Any]]) -> list[Mapping[str, Any]]:
+async def _filter_new_messages(stream: Stream, messages: list[Mapping[str, Any]]) -> list[Mapping[str, Any]]:
     """Return the messages that are not in the stream yet, or all of them if the client may not read it."""
-    ids = {each["id"]: dumped(each["id"]) for each in messages if isinstance(each.get("id"), str)}
-    found = set[object]()
+    ids = {message["id"]: dump_json(message["id"]) for message in messages if isinstance(message.get("id"), str)}
+    stored_ids = set[object]()
     with contextlib.suppress(PermissionDeniedError):
-        async for page in _pages(stream):
-            if any(name in page.data for name in ids.values()):
-                found |= {chunk.get("messageId") for chunk in page.json()} & ids.keys()
-    return [each for each in messages if not isinstance(each.get("id"), str) or each["id"] not in found]
+        async for page in _read_pages(stream):
+            if any(encoded_id in page.data for encoded_id in ids.values()):
+                stored_ids |= {chunk.get("messageId") for chunk in page.json()} & ids.keys()
+    return [
+        message for message in messages if not isinstance(message.get("id"), str) or message["id"] not in stored_ids
+    ]
 
 
-async def _appended(stream: Stream, chunks: Sequence[Chunk]) -> Offset:
+async def _append_chunks(stream: Stream, chunks: Sequence[Chunk]) -> Offset:
     """Append chunks exactly once, and return the offset just after them."""
     async with stream.producer() as producer:
-        told = [await producer.append(chunk) for chunk in chunks]
-    return told[-1].result().next_offset
+        acks = [await producer.append(chunk) for chunk in chunks]
+    return acks[-1].result().next_offset
 
 
-class _Begun:
+class _OpenItems:
     """The runs, messages and tool calls that have started but not ended.
 
     Unless their end events are written, browsers show them as in progress forever.
@@ -202,68 +204,76 @@ class _Begun:
 
     def __init__(self) -> None:
         self._runs: dict[object, Chunk] = {}
-        self.run: Chunk = {}
+        self.last_run: Chunk = {}
         """The IDs of the most recently started run."""
         self._parts: dict[tuple[str, object], Chunk] = {}
 
-    def saw(self, chunk: Chunk) -> None:
+    def observe(self, chunk: Chunk) -> None:
         """Update the state with an AG-UI event."""
         match chunk.get("type"):
             case "RUN_STARTED":
-                self.run = {key: chunk[key] for key in ("threadId", "runId") if key in chunk}
-                self._runs[chunk.get("runId")] = self.run
+                self.last_run = {key: chunk[key] for key in ("threadId", "runId") if key in chunk}
+                self._runs[chunk.get("runId")] = self.last_run
             case "RUN_FINISHED" | "RUN_ERROR":
                 self._runs.pop(chunk.get("runId"), None)
-            case "TEXT_MESSAGE_START" | "TOOL_CALL_START" as begun:
-                of = "messageId" if begun == "TEXT_MESSAGE_START" else "toolCallId"
-                end = begun.replace("START", "END")
-                self._parts[end, chunk.get(of)] = {"type": end, of: chunk.get(of)}
-            case "TEXT_MESSAGE_END" | "TOOL_CALL_END" as end:
-                self._parts.pop((end, chunk.get("messageId" if end == "TEXT_MESSAGE_END" else "toolCallId")), None)
+            case "TEXT_MESSAGE_START" | "TOOL_CALL_START" as start_type:
+                id_field = "messageId" if start_type == "TEXT_MESSAGE_START" else "toolCallId"
+                end_type = start_type.replace("START", "END")
+                self._parts[end_type, chunk.get(id_field)] = {"type": end_type, id_field: chunk.get(id_field)}
+            case "TEXT_MESSAGE_END" | "TOOL_CALL_END" as end_type:
+                self._parts.pop(
+                    (end_type, chunk.get("messageId" if end_type == "TEXT_MESSAGE_END" else "toolCallId")), None
+                )
             case _:
                 pass
 
-    def ends(self) -> list[Chunk]:
+    def part_end_events(self) -> list[Chunk]:
         """Return the end events for the open messages and tool calls."""
         return list(self._parts.values())
 
-    def runs(self) -> list[Chunk]:
+    def run_end_events(self) -> list[Chunk]:
         """Return the ``RUN_FINISHED`` events for the open runs."""
         return [{"type": "RUN_FINISHED", "finishReason": "stop", **run} for run in self._runs.values()]
 
 
-class _Endings:
-    """The ``writer.Endings`` for AG-UI."""
+class _AgUiProtocol:
+    """The ``writer.FrontendProtocol`` for AG-UI."""
 
     def __init__(self) -> None:
-        self._begun = _Begun()
+        self._open_items = _OpenItems()
 
-    def saw(self, chunk: Chunk) -> Chunk | None:
+    def process(self, chunk: Chunk) -> Chunk | None:
         if chunk.get("type") == "RAW":  # LangGraph's internal events, which contain prompts.
             return None
-        self._begun.saw(chunk)
+        self._open_items.observe(chunk)
         return sanitize_chunk(chunk)
 
-    def failed(self, text: str) -> Sequence[Chunk]:
-        return (*self._begun.ends(), {"type": "RUN_ERROR", "message": text, **self._begun.run})
+    def error_chunks(self, text: str) -> Sequence[Chunk]:
+        return (
+            *self._open_items.part_end_events(),
+            {"type": "RUN_ERROR", "message": text, **self._open_items.last_run},
+        )
 
-    def stopped(self) -> Sequence[Chunk]:
-        return (*self._begun.ends(), {"type": "RUN_FINISHED", "finishReason": "stop", **self._begun.run})
+    def stop_chunks(self) -> Sequence[Chunk]:
+        return (
+            *self._open_items.part_end_events(),
+            {"type": "RUN_FINISHED", "finishReason": "stop", **self._open_items.last_run},
+        )
 
 
 def message_echo_chunks(message: Mapping[str, Any], now_ms: int) -> list[Chunk]:
     """Convert a user's message to AG-UI events, so that every reader of the chat sees it. Only text is kept."""
     role = message.get("role")
     fields = {"messageId": message.get("id") or uuid4().hex, "model": "client", "timestamp": now_ms}
-    text = "".join(_text(part) for part in message.get("parts") or () if part.get("type") == "text")
-    begin = {"type": "TEXT_MESSAGE_START", "role": role if role in ROLES else "user", **fields}
+    text = "".join(_part_text(part) for part in message.get("parts") or () if part.get("type") == "text")
+    start = {"type": "TEXT_MESSAGE_START", "role": role if role in ROLES else "user", **fields}
     content = [{"type": "TEXT_MESSAGE_CONTENT", "delta": text, **fields}] if text else []
-    return [begin, *content, {"type": "TEXT_MESSAGE_END", **fields}]
+    return [start, *content, {"type": "TEXT_MESSAGE_END", **fields}]
 
 
-def _text(part: Mapping[str, Any]) -> str:
-    found = part.get("content", part.get("text"))
-    return found if isinstance(found, str) else ""
+def _part_text(part: Mapping[str, Any]) -> str:
+    text = part.get("content", part.get("text"))
+    return text if isinstance(text, str) else ""
 
 
 def sanitize_chunk(chunk: Chunk) -> Chunk:
@@ -272,28 +282,31 @@ def sanitize_chunk(chunk: Chunk) -> Chunk:
     ``rawEvent`` can contain the whole prompt, and some models repeat the entire text so far in ``content`` with each
     token.
     """
-    repeats = chunk.get("type") == "TEXT_MESSAGE_CONTENT" and "delta" in chunk
-    out = ("rawEvent", "content") if repeats else ("rawEvent",)
-    return {key: value for key, value in chunk.items() if key not in out}
+    has_delta = chunk.get("type") == "TEXT_MESSAGE_CONTENT" and "delta" in chunk
+    dropped = ("rawEvent", "content") if has_delta else ("rawEvent",)
+    return {key: value for key, value in chunk.items() if key not in dropped}
 
 
-def fold(messages: Sequence[Message], chunks: Iterable[Chunk]) -> list[Message]:
+def apply_events(messages: Sequence[Message], chunks: Iterable[Chunk]) -> list[Message]:
     """Apply AG-UI events to a chat's messages and return the result. Text and tool calls are supported."""
-    found = {message["id"]: {**message, "parts": [*message["parts"]]} for message in messages}
-    newest = next(reversed(found), "")
-    calls = _calls_of(found.values())
+    by_id = {message["id"]: {**message, "parts": [*message["parts"]]} for message in messages}
+    last_id = next(reversed(by_id), "")
+    calls = _index_tool_calls(by_id.values())
     for chunk in chunks:
-        message_id = chunk.get("messageId", newest)
+        message_id = chunk.get("messageId", last_id)
         match chunk.get("type"):
             case "MESSAGES_SNAPSHOT":
-                found = {each["id"]: _with_parts(each) for each in chunk.get("messages") or ()}
-                calls = _calls_of(found.values())
+                by_id = {
+                    snapshot_message["id"]: _with_parts(snapshot_message)
+                    for snapshot_message in chunk.get("messages") or ()
+                }
+                calls = _index_tool_calls(by_id.values())
             case "TEXT_MESSAGE_START":
                 role = "assistant" if chunk.get("role") == "tool" else chunk.get("role", "assistant")
-                found.setdefault(message_id, {"id": message_id, "role": role, "parts": []})
-                newest = message_id
+                by_id.setdefault(message_id, {"id": message_id, "role": role, "parts": []})
+                last_id = message_id
             case "TEXT_MESSAGE_CONTENT":
-                message = found.setdefault(message_id, {"id": message_id, "role": "assistant", "parts": []})
+                message = by_id.setdefault(message_id, {"id": message_id, "role": "assistant", "parts": []})
                 delta = chunk.get("delta", chunk.get("content", ""))
                 if message["parts"] and message["parts"][-1]["type"] == "text":
                     last = message["parts"][-1]
@@ -301,24 +314,24 @@ def fold(messages: Sequence[Message], chunks: Iterable[Chunk]) -> list[Message]:
                 else:
                     message["parts"].append({"type": "text", "content": delta})
             case "TOOL_CALL_START":
-                owner = chunk.get("parentMessageId") or chunk["toolCallId"]
-                message = found.setdefault(owner, {"id": owner, "role": "assistant", "parts": []})
+                parent_id = chunk.get("parentMessageId") or chunk["toolCallId"]
+                message = by_id.setdefault(parent_id, {"id": parent_id, "role": "assistant", "parts": []})
                 calls[chunk["toolCallId"]] = message["parts"], len(message["parts"])
-                message["parts"].append(_call(chunk["toolCallId"], chunk["toolCallName"]))
+                message["parts"].append(_tool_call_part(chunk["toolCallId"], chunk["toolCallName"]))
             case "TOOL_CALL_ARGS" if chunk["toolCallId"] in calls:
-                parts, place = calls[chunk["toolCallId"]]
-                parts[place] = {**parts[place], "arguments": parts[place]["arguments"] + chunk["delta"]}
+                parts, index = calls[chunk["toolCallId"]]
+                parts[index] = {**parts[index], "arguments": parts[index]["arguments"] + chunk["delta"]}
             case _:
                 pass
-    return list(found.values())
+    return list(by_id.values())
 
 
-def _calls_of(messages: Iterable[Message]) -> dict[str, tuple[list[Chunk], int]]:
+def _index_tool_calls(messages: Iterable[Message]) -> dict[str, tuple[list[Chunk], int]]:
     """Map each tool call ID to its list of parts and its index there, for appending argument fragments."""
     return {
-        part["id"]: (message["parts"], place)
+        part["id"]: (message["parts"], index)
         for message in messages
-        for place, part in enumerate(message["parts"])
+        for index, part in enumerate(message["parts"])
         if part.get("type") == "tool-call"
     }
 
@@ -330,8 +343,8 @@ def _with_parts(message: Mapping[str, Any]) -> Message:
     rest = {key: value for key, value in message.items() if key not in ("content", "toolCalls")}
     text, calls = message.get("content"), message.get("toolCalls") or ()
     parts = [{"type": "text", "content": text}] if isinstance(text, str) and text else []
-    return {**rest, "parts": [*parts, *(_call(each["id"], **each["function"]) for each in calls)]}
+    return {**rest, "parts": [*parts, *(_tool_call_part(call["id"], **call["function"]) for call in calls)]}
 
 
-def _call(id_: str, name: str, arguments: str = "") -> Chunk:
+def _tool_call_part(id_: str, name: str, arguments: str = "") -> Chunk:
     return {"type": "tool-call", "id": id_, "name": name, "arguments": arguments}

@@ -11,20 +11,20 @@ from urllib.parse import quote
 from starlette.responses import JSONResponse, Response, StreamingResponse
 
 from durable_streams_client.ai.chunks import JSON_TYPE, Chunk
-from durable_streams_client.ai.writer import DRAIN_S, FAILED, Writing
+from durable_streams_client.ai.writer import DEFAULT_ERROR_TEXT, DRAIN_TIMEOUT_S, ResponseWriter
 from durable_streams_client.client import Client
 from durable_streams_client.errors import StreamClosedError, StreamNotFoundError
 from durable_streams_client.types import START, ListedStream, Offset
 
 NO_STORE = {"Cache-Control": "no-store"}
 DAY_S = 86_400
-AT_ONCE = 100
+MAX_ACTIVE_RESPONSES = 100
 """The number of a chat's newest responses that a stop request checks. Older ones are assumed to be complete."""
 END_OF_TIME_MS = 1 << 46
 """A Unix time in the far future. Stream names count down from it."""
 
 
-class UIMessageStreams(Writing):
+class UIMessageStreams(ResponseWriter):
     """Starlette or FastAPI handlers for the three routes that the AI SDK's ``useChat`` calls.
 
     ::
@@ -54,8 +54,8 @@ class UIMessageStreams(Writing):
         *,
         prefix: str = "chats",
         ttl_s: int = DAY_S,
-        drain_s: float = DRAIN_S,
-        describe: Callable[[Exception], str] = lambda _: FAILED,
+        drain_timeout_s: float = DRAIN_TIMEOUT_S,
+        format_error: Callable[[Exception], str] = lambda _: DEFAULT_ERROR_TEXT,
     ) -> None:
         """Configure where responses are stored and read.
 
@@ -65,24 +65,24 @@ class UIMessageStreams(Writing):
                 point of a ``ReadProxy``, such as ``/streams``.
             prefix: The path prefix. A chat's streams are under ``PREFIX/CHAT_ID/``.
             ttl_s: The time after its last read or append at which a response expires, in seconds.
-            drain_s: How long exiting the context waits for responses in flight, in seconds. Responses that are still
+            drain_timeout_s: How long exiting the context waits for responses in flight, in seconds. Responses that are still
                 running then end with an ``abort`` chunk.
-            describe: A function that converts an exception to the error text for readers. The default returns a generic
+            format_error: A function that converts an exception to the error text for readers. The default returns a generic
                 message, because exceptions can contain secrets.
         """
-        super().__init__(drain_s, describe)
+        super().__init__(drain_timeout_s, format_error)
         self._client = client
         self._read_url = read_url.rstrip("/")
         self._prefix = prefix
         self._ttl_s = ttl_s
 
     async def ui_message_stream_response(
-        self, chat: str, source: AsyncIterable[Any], *, mode: Literal["immediate", "await"] = "immediate"
+        self, chat_id: str, source: AsyncIterable[Any], *, mode: Literal["immediate", "await"] = "immediate"
     ) -> Response:
         """Write a model's response to a new stream in the background, and return the stream's URL to the browser.
 
         Args:
-            chat: The chat ID that the browser sent.
+            chat_id: The chat ID that the browser sent.
             source: The response, as UI message chunks: mappings, pydantic models or SSE text. See
                 ``ui_message_chunks``.
             mode: ``"await"`` keeps the HTTP response open until the stream is complete. Use it on platforms that stop
@@ -98,20 +98,20 @@ class UIMessageStreams(Writing):
         """
         # Names decrease over time, so that a chat's newest response is listed first.
         name = f"{END_OF_TIME_MS - round(datetime.now(UTC).timestamp() * 1000):014d}-{secrets.token_hex(4)}"
-        stream = self._client.stream(f"{self._below(chat)}{name}", content_type=JSON_TYPE)
+        stream = self._client.stream(f"{self._chat_prefix(chat_id)}{name}", content_type=JSON_TYPE)
         await stream.create(ttl_s=self._ttl_s)
-        written = self._begin(stream, START, source, _Endings(), closes=True)
-        url = self._url(stream.path)
+        write_task = self._start_writing(stream, START, source, _UIMessageProtocol(), close_stream=True)
+        url = self._stream_url(stream.path)
         headers = {**NO_STORE, "Location": url, "Access-Control-Expose-Headers": "Location"}
         if mode == "immediate":
             return JSONResponse({"streamUrl": url}, 201, headers)
-        return StreamingResponse(_told_later(url, written), 200, headers, JSON_TYPE)
+        return StreamingResponse(_deferred_body(url, write_task), 200, headers, JSON_TYPE)
 
-    async def resume_response(self, chat: str) -> Response:
+    async def resume_response(self, chat_id: str) -> Response:
         """Find the response that is being written, so that a reloaded page can resume it.
 
         Args:
-            chat: The chat ID.
+            chat_id: The chat ID.
 
         Returns:
             Status 200 with the URL of the chat's newest stream, or 204 if that stream is closed or there is none.
@@ -120,19 +120,19 @@ class UIMessageStreams(Writing):
             ValueError: The chat ID is empty.
             DurableStreamError: The chat's streams could not be listed.
         """
-        newest = (await self._answers(chat, 1))[:1]
+        newest = (await self._list_responses(chat_id, 1))[:1]
         if not newest or newest[0].closed:  # Ignore older streams: one whose writer was killed stays open forever.
             return Response(None, 204, NO_STORE)
-        url = self._url(newest[0].path)
+        url = self._stream_url(newest[0].path)
         return JSONResponse({"streamUrl": url}, 200, {**NO_STORE, "Location": url})
 
-    async def stop_response(self, chat: str) -> Response:
+    async def stop_response(self, chat_id: str) -> Response:
         """Stop a chat's responses in flight for all readers, regardless of which process writes them.
 
         There can be several, because each browser tab can start one.
 
         Args:
-            chat: The chat ID.
+            chat_id: The chat ID.
 
         Returns:
             An empty response with status 204.
@@ -141,43 +141,43 @@ class UIMessageStreams(Writing):
             ValueError: The chat ID is empty.
             DurableStreamError: The chat's streams could not be listed or closed.
         """
-        for each in await self._answers(chat, AT_ONCE):
-            if each.closed:
+        for listed in await self._list_responses(chat_id, MAX_ACTIVE_RESPONSES):
+            if listed.closed:
                 continue
-            stream = self._client.stream(each.path, content_type=JSON_TYPE)
+            stream = self._client.stream(listed.path, content_type=JSON_TYPE)
             with contextlib.suppress(StreamClosedError, StreamNotFoundError):  # The response may have just finished.
                 await stream.append({"type": "abort"}, close=True)
         return Response(None, 204, NO_STORE)
 
-    async def _answers(self, chat: str, count: int) -> list[ListedStream]:
+    async def _list_responses(self, chat_id: str, count: int) -> list[ListedStream]:
         """Return a chat's ``count`` newest streams, newest first."""
         session = self._client.session
-        return await session.transport.list_streams(self._below(chat), "", count, session.timeout())
+        return await session.transport.list_streams(self._chat_prefix(chat_id), "", count, session.timeout())
 
-    def _below(self, chat: str) -> str:
-        if not chat:
+    def _chat_prefix(self, chat_id: str) -> str:
+        if not chat_id:
             raise ValueError("the chat ID must not be empty")
-        return f"{self._prefix}/{quote(chat, safe='')}/"
+        return f"{self._prefix}/{quote(chat_id, safe='')}/"
 
-    def _url(self, path: str) -> str:
+    def _stream_url(self, path: str) -> str:
         return f"{self._read_url}/{quote(path)}"
 
 
-class _Endings:
-    """The ``writer.Endings`` for UI message chunks."""
+class _UIMessageProtocol:
+    """The ``writer.FrontendProtocol`` for UI message chunks."""
 
-    def saw(self, chunk: Chunk) -> Chunk | None:
+    def process(self, chunk: Chunk) -> Chunk | None:
         # pydantic-ai emits this chunk for the SSE marker `[DONE]`. Closing the stream serves that purpose here.
         return None if chunk.get("type") == "done" else chunk
 
-    def failed(self, text: str) -> Sequence[Chunk]:
+    def error_chunks(self, text: str) -> Sequence[Chunk]:
         return ({"type": "error", "errorText": text},)
 
-    def stopped(self) -> Sequence[Chunk]:
+    def stop_chunks(self) -> Sequence[Chunk]:
         return ({"type": "abort"},)
 
 
-async def _told_later(url: str, written: "asyncio.Task[Offset]") -> AsyncIterator[bytes]:
+async def _deferred_body(url: str, write_task: "asyncio.Task[Offset]") -> AsyncIterator[bytes]:
     yield b" "  # Flush the response headers.
-    offset = await asyncio.shield(written)
+    offset = await asyncio.shield(write_task)
     yield bytes(JSONResponse({"streamUrl": url, "finalOffset": offset}).body)

@@ -8,135 +8,151 @@ from contextlib import aclosing
 from types import TracebackType
 from typing import Any, Protocol, Self, cast
 
-from durable_streams_client._internal.encoding import dumped
-from durable_streams_client.ai.chunks import Chunk, chunks_of
+from durable_streams_client._internal.encoding import dump_json
+from durable_streams_client.ai.chunks import Chunk, iter_chunks
 from durable_streams_client.errors import DurableStreamError, StreamClosedError, StreamNotFoundError
 from durable_streams_client.streams.stream import Stream
 from durable_streams_client.types import Offset
 
 log = logging.getLogger(__name__)
 
-COMPACT = (",", ":")
-AGAIN_S = 5.0
+COMPACT_SEPARATORS = (",", ":")
+RETRY_DELAY_S = 5.0
 """The delay before retrying a failed write of a response's final chunks."""
-DRAIN_S = 20.0
-FAILED = "The response was interrupted. Please try again."
+DRAIN_TIMEOUT_S = 20.0
+DEFAULT_ERROR_TEXT = "The response was interrupted. Please try again."
 """The default error text for readers. It is generic because an exception can contain secrets."""
-STOP = {"type": "CUSTOM", "name": "durable-streams.stop", "value": None}
+STOP_EVENT = {"type": "CUSTOM", "name": "durable-streams.stop", "value": None}
 """The AG-UI event with which any process can stop a response without closing its stream."""
-STOP_NAME = b'"durable-streams.stop"'
-"""The encoded name of ``STOP``. Only pages that contain these bytes are parsed."""
-GONE = (StreamClosedError, StreamNotFoundError)
+STOP_EVENT_NAME = b'"durable-streams.stop"'
+"""The encoded name of ``STOP_EVENT``. Only pages that contain these bytes are parsed."""
+STREAM_ENDED_ERRORS = (StreamClosedError, StreamNotFoundError)
 
 
-class Endings(Protocol):
+class FrontendProtocol(Protocol):
     """The parts of writing a response that depend on the frontend protocol."""
 
-    def saw(self, chunk: Chunk) -> Chunk | None:
+    def process(self, chunk: Chunk) -> Chunk | None:
         """Return the chunk in the form to store, or None if browsers must not see it."""
         ...
 
-    def failed(self, text: str) -> Sequence[Chunk]:
+    def error_chunks(self, text: str) -> Sequence[Chunk]:
         """Return the chunks that end a failed response, with ``text`` as the error message."""
         ...
 
-    def stopped(self) -> Sequence[Chunk]:
+    def stop_chunks(self) -> Sequence[Chunk]:
         """Return the chunks that end a response that was stopped."""
         ...
 
 
-class Writing:
+class ResponseWriter:
     """The owner of a process's response tasks. Use it as a context manager for the application's lifetime."""
 
-    def __init__(self, drain_s: float = DRAIN_S, describe: Callable[[Exception], str] = lambda _: FAILED) -> None:
+    def __init__(
+        self,
+        drain_timeout_s: float = DRAIN_TIMEOUT_S,
+        format_error: Callable[[Exception], str] = lambda _: DEFAULT_ERROR_TEXT,
+    ) -> None:
         """Configure shutdown and error reporting.
 
         Args:
-            drain_s: How long exiting the context waits for responses in flight, in seconds. Responses that are still
+            drain_timeout_s: How long exiting the context waits for responses in flight, in seconds. Responses that are still
                 running are then stopped, and their streams record that.
-            describe: A function that converts an exception to the error text for readers.
+            format_error: A function that converts an exception to the error text for readers.
         """
-        self._drain_s = drain_s
-        self._describe = describe
+        self._drain_timeout_s = drain_timeout_s
+        self._format_error = format_error
         self._tasks: set[asyncio.Task[Offset]] = set()
 
     async def __aenter__(self) -> Self:
         return self
 
     async def __aexit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
+        self, exc_type: type[BaseException] | None, exc: BaseException | None, traceback: TracebackType | None
     ) -> None:
         if self._tasks:
-            await asyncio.wait(self._tasks, timeout=self._drain_s)
+            await asyncio.wait(self._tasks, timeout=self._drain_timeout_s)
         for task in self._tasks:
             task.cancel()
         await asyncio.gather(*self._tasks, return_exceptions=True)
 
-    def _begin(
-        self, stream: Stream, since: Offset, source: AsyncIterable[Any], endings: Endings, *, closes: bool
+    def _start_writing(
+        self,
+        stream: Stream,
+        start_offset: Offset,
+        source: AsyncIterable[Any],
+        protocol: FrontendProtocol,
+        *,
+        close_stream: bool,
     ) -> "asyncio.Task[Offset]":
         """Start a task that appends a response to a stream.
 
-        The task stops early if another client closes the stream or appends ``STOP`` after ``since``. If ``closes`` is
+        The task stops early if another client closes the stream or appends ``STOP_EVENT`` after ``start_offset``. If ``close_stream`` is
         true, the stream holds only this response, and the task closes it. The task's result is the offset just after
         the response, or an empty string if that is unknown.
         """
-        writing = self._write(stream, since, source, endings, closes=closes)
-        task = asyncio.create_task(writing, name=f"response {stream.path}")
+        coroutine = self._write(stream, start_offset, source, protocol, close_stream=close_stream)
+        task = asyncio.create_task(coroutine, name=f"response {stream.path}")
         self._tasks.add(task)
-        task.add_done_callback(self._ended)
+        task.add_done_callback(self._on_task_done)
         return task
 
-    def _ended(self, task: "asyncio.Task[Offset]") -> None:
+    def _on_task_done(self, task: "asyncio.Task[Offset]") -> None:
         self._tasks.discard(task)
         if not task.cancelled() and (error := task.exception()) is not None:
             log.error("response task failed", exc_info=error, extra={"fields": {"task": task.get_name()}})
 
     async def _write(
-        self, stream: Stream, since: Offset, source: AsyncIterable[Any], endings: Endings, *, closes: bool
+        self,
+        stream: Stream,
+        start_offset: Offset,
+        source: AsyncIterable[Any],
+        protocol: FrontendProtocol,
+        *,
+        close_stream: bool,
     ) -> Offset:
         producer = stream.producer()
-        last: Sequence[Chunk] = ()
+        final_chunks: Sequence[Chunk] = ()
         # Watch the stream concurrently, so that a stop takes effect even while the model produces no output.
-        stopped, task = asyncio.ensure_future(_until_stopped(stream, since)), asyncio.current_task()
-        answering = True
+        stop_watcher, task = asyncio.ensure_future(_wait_for_stop(stream, start_offset)), asyncio.current_task()
+        is_streaming = True
 
-        def stop(done: "asyncio.Future[None]") -> None:
+        def on_stop(done: "asyncio.Future[None]") -> None:
             # A client that may append but not read cannot detect a stop. Its response continues.
-            if not done.cancelled() and done.exception() is None and answering and task is not None:
+            if not done.cancelled() and done.exception() is None and is_streaming and task is not None:
                 task.cancel()
 
-        stopped.add_done_callback(stop)
+        stop_watcher.add_done_callback(on_stop)
         try:
-            async with aclosing(cast("Any", self._told(source, endings))) as chunks:
+            async with aclosing(cast("Any", self._iter_source(source, protocol))) as chunks:
                 async for chunk in chunks:
-                    if (stored := endings.saw(chunk)) is not None:
-                        await producer.append(dumped(stored, COMPACT, strict=True))
+                    if (stored := protocol.process(chunk)) is not None:
+                        await producer.append(dump_json(stored, COMPACT_SEPARATORS, strict=True))
         except asyncio.CancelledError:
-            last = endings.stopped()
-        except GONE:
+            final_chunks = protocol.stop_chunks()
+        except STREAM_ENDED_ERRORS:
             return ""  # Another client closed or deleted the stream, which already ends the response for readers.
         except Exception as error:  # A chunk cannot be serialized, or the append failed.
             log.exception("failed to store model response", extra={"fields": {"stream": stream.path}})
-            answering = False
+            is_streaming = False
             with contextlib.suppress(DurableStreamError):
                 await producer.flush()
-            last, producer = endings.failed(self._describe(error)), stream.producer()
+            final_chunks, producer = protocol.error_chunks(self._format_error(error)), stream.producer()
         finally:
-            answering = False  # Only the final chunks remain, and a stop must not cancel them.
-            stopped.cancel()
+            is_streaming = False  # Only the final chunks remain, and a stop must not cancel them.
+            stop_watcher.cancel()
         while True:
             try:
-                acknowledged = [await producer.append(dumped(chunk, COMPACT)) for chunk in last]
-                if closes:
+                acks = [await producer.append(dump_json(chunk, COMPACT_SEPARATORS)) for chunk in final_chunks]
+                if close_stream:
                     return (await producer.close_stream()).next_offset
                 await producer.flush()
-                return acknowledged[-1].result().next_offset if acknowledged else ""
-            except GONE:
+                return acks[-1].result().next_offset if acks else ""
+            except STREAM_ENDED_ERRORS:
                 return ""
             except DurableStreamError as error:
                 if not (error.retryable or error.maybe_applied):
-                    if closes:  # A close without data needs no disk space or quota.
+                    if close_stream:  # A close without data needs no disk space or quota.
                         await stream.close()
                     raise
                 # Readers would wait forever without the final chunks, so retry until they are stored.
@@ -145,29 +161,32 @@ class Writing:
                     exc_info=error,
                     extra={"fields": {"stream": stream.path}},
                 )
-                await asyncio.sleep(AGAIN_S)
-                last, producer = last or endings.failed(self._describe(error)), stream.producer()
+                await asyncio.sleep(RETRY_DELAY_S)
+                final_chunks, producer = (
+                    final_chunks or protocol.error_chunks(self._format_error(error)),
+                    stream.producer(),
+                )
 
-    async def _told(self, source: AsyncIterable[Any], endings: Endings) -> AsyncIterator[Chunk]:
+    async def _iter_source(self, source: AsyncIterable[Any], protocol: FrontendProtocol) -> AsyncIterator[Chunk]:
         """Yield the chunks of ``source``, followed by the protocol's error chunks if it raises."""
         try:
-            async with aclosing(cast("Any", chunks_of(source))) as chunks:
+            async with aclosing(cast("Any", iter_chunks(source))) as chunks:
                 async for chunk in chunks:
                     yield chunk
         except Exception as error:
             log.exception("model response source failed")
-            for chunk in endings.failed(self._describe(error)):
+            for chunk in protocol.error_chunks(self._format_error(error)):
                 yield chunk
 
 
-async def _until_stopped(stream: Stream, since: Offset) -> None:
-    """Wait until the stream is closed or deleted, or contains ``STOP`` after ``since``.
+async def _wait_for_stop(stream: Stream, start_offset: Offset) -> None:
+    """Wait until the stream is closed or deleted, or contains ``STOP_EVENT`` after ``start_offset``.
 
     Raises:
         DurableStreamError: The stream cannot be read.
     """
-    with contextlib.suppress(*GONE):
-        async with stream.follow(since) as pages:
+    with contextlib.suppress(*STREAM_ENDED_ERRORS):
+        async with stream.consume(start_offset) as pages:
             async for page in pages:
-                if STOP_NAME in page.data and STOP in page.json():
+                if STOP_EVENT_NAME in page.data and STOP_EVENT in page.json():
                     return

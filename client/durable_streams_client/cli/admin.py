@@ -57,7 +57,7 @@ _DOCTOR = """\
 Write a support bundle: the cluster status and, for every reachable node, its settings, health checks, metrics, recent
 log lines, tasks and platform. This also works without a leader.
 """
-_ABOUT_FILE = """\
+_BUNDLE_NOTICE = """\
 written: {}
 The bundle contains settings, addresses and log lines, which may include stream paths. Review it before sharing it.
 """
@@ -72,24 +72,26 @@ def configure(parser: CommandParser) -> None:
     """Add the ``admin`` commands that talk to a running cluster. The server package adds the offline ones."""
     parser.define(None, "Inspect a cluster, change its members and back it up.", _EPILOG)
 
-    def action(name: str, summary: str, description: str) -> CommandParser:
+    def add_action(name: str, summary: str, description: str) -> CommandParser:
         child = parser.add_command(name, summary)
         child.define(partial(_handle, partial(_execute, name)), description, _EPILOG)
         _add_options(child)
         return child
 
-    action("status", "show the status of the cluster and its members", _STATUS)
-    action("members", "list the members", _MEMBERS)
-    action("usage", "show storage use per owner", _USAGE)
-    add = action("add", "add a member", _ADD)
-    add.add_argument("member", metavar="NODE=HOST:PEERPORT", type=_member, help="the node's name and peer address")
+    add_action("status", "show the status of the cluster and its members", _STATUS)
+    add_action("members", "list the members", _MEMBERS)
+    add_action("usage", "show storage use per owner", _USAGE)
+    add = add_action("add", "add a member", _ADD)
+    add.add_argument(
+        "member", metavar="NODE=HOST:PEERPORT", type=_parse_member, help="the node's name and peer address"
+    )
     add.add_argument("--learner", action="store_true", help="do not promote the node to voter automatically")
-    action("doctor", "write a support bundle", _DOCTOR).add_argument(
+    add_action("doctor", "write a support bundle", _DOCTOR).add_argument(
         "--file", metavar="FILE", help="a new file (default durable-streams-doctor-TIME.tar.gz), or - for stdout"
     )
-    action("promote", "promote a learner to voter", _PROMOTE).add_argument("node", metavar="NODE", help="a learner")
-    action("remove", "remove a member permanently", _REMOVE).add_argument("node", metavar="NODE", help="a member")
-    action("transfer", "transfer leadership", _TRANSFER).add_argument(
+    add_action("promote", "promote a learner to voter", _PROMOTE).add_argument("node", metavar="NODE", help="a learner")
+    add_action("remove", "remove a member permanently", _REMOVE).add_argument("node", metavar="NODE", help="a member")
+    add_action("transfer", "transfer leadership", _TRANSFER).add_argument(
         "node", metavar="NODE", nargs="?", help="a voter (default: the most up-to-date one)"
     )
     _configure_backup(parser.add_command("backup", "create, list and verify backups"))
@@ -98,26 +100,29 @@ def configure(parser: CommandParser) -> None:
 def _configure_backup(parser: CommandParser) -> None:
     parser.define(None, backup.DESCRIPTION, backup.EPILOG)
 
-    def action(name: str, summary: str, description: str) -> CommandParser:
+    def add_action(name: str, summary: str, description: str) -> CommandParser:
         child = parser.add_command(name, summary)
         child.define(partial(_handle, partial(backup.execute, name)), description, backup.EPILOG)
         child.add_argument("repository", metavar="REPOSITORY", help="a directory, or s3://BUCKET/PREFIX")
         return child
 
-    create = action("create", "create a backup", backup.CREATE)
+    create = add_action("create", "create a backup", backup.CREATE)
     create.add_argument(
-        "--keep", metavar="N", type=argtypes.count, help="then delete all but the newest N backups of this cluster"
+        "--keep",
+        metavar="N",
+        type=argtypes.positive_int,
+        help="then delete all but the newest N backups of this cluster",
     )
     _add_options(create)
-    common.add_output_option(action("list", "list the backups", "List the backups."))
-    verify = action("verify", "verify the checksums of backups", backup.VERIFY)
+    common.add_output_option(add_action("list", "list the backups", "List the backups."))
+    verify = add_action("verify", "verify the checksums of backups", backup.VERIFY)
     verify.add_argument("backup", metavar="BACKUP", nargs="?", help="the ID of one backup (default: all)")
     for child in (create, verify):
         child.add_argument(
             "--rate",
             metavar="SIZE",
             type=argtypes.size,
-            default=backup.RATE,
+            default=backup.DEFAULT_RATE,
             help="read limit per second (default 50MiB)",
         )
 
@@ -127,10 +132,10 @@ def _add_options(parser: CommandParser) -> None:
     common.add_output_option(parser)
 
 
-def _member(given: str) -> tuple[str, str]:
-    node, equals, address = given.partition("=")
+def _parse_member(text: str) -> tuple[str, str]:
+    node, equals, address = text.partition("=")
     if not (node and equals):
-        raise argparse.ArgumentTypeError(f"{given!r} is not NODE=HOST:PEERPORT, like n4=10.0.0.4:4439")
+        raise argparse.ArgumentTypeError(f"{text!r} is not NODE=HOST:PEERPORT, like n4=10.0.0.4:4439")
     return node, argtypes.address(address, "of the node's peer listener")
 
 
@@ -143,7 +148,7 @@ def _handle(action: _Action, parser: CommandParser, argv: list[str], environ: Ma
     try:
         sys.stdout.write(asyncio.run(action(options)))
     except AdminError as error:
-        return common.failed(str(error), common.EXIT_FAILED)
+        return common.report_error(str(error), common.EXIT_FAILED)
     except KeyboardInterrupt:
         sys.stderr.write("durable-streams: interrupted; a change that was already requested may still take effect\n")
         return common.EXIT_FAILED
@@ -155,11 +160,11 @@ async def _execute(action: str, options: argparse.Namespace) -> str:
     admin, as_json = Admin(options.target, options.timeout, options.token, options.tls), options.output == "json"
     match action:
         case "status":
-            reply = await admin.status()
-            return admin_output.status_json(reply) if as_json else admin_output.status_text(reply)
+            response = await admin.status()
+            return admin_output.status_json(response) if as_json else admin_output.status_text(response)
         case "members":
-            reply = await admin.status(members_only=True)
-            return admin_output.members_json(reply) if as_json else admin_output.members_text(reply)
+            response = await admin.status(members_only=True)
+            return admin_output.members_json(response) if as_json else admin_output.members_text(response)
         case "usage":
             owners = await admin.usage()
             return admin_output.usage_json(owners) if as_json else admin_output.usage_text(owners)
@@ -169,44 +174,50 @@ async def _execute(action: str, options: argparse.Namespace) -> str:
             return await _doctor(admin, options.file)
         case "add":
             node, address = options.member
-            joins = Member(node=node, address=address, auto_promote=not options.learner)
-            changed = await admin.change(MemberChangeRequest(join=joins))
+            member = Member(node=node, address=address, auto_promote=not options.learner)
+            result = await admin.change_membership(MemberChangeRequest(join=member))
         case "promote":
             node = options.node
-            changed = await admin.change(MemberChangeRequest(promote=node))
+            result = await admin.change_membership(MemberChangeRequest(promote=node))
         case "remove":
             node = options.node
-            changed = await admin.change(MemberChangeRequest(remove=node))
+            result = await admin.change_membership(MemberChangeRequest(remove=node))
         case other:
             raise AssertionError(other)
-    return admin_output.change_json(changed) if as_json else f"{printable(changed.message) or _become(node, changed)}\n"
+    return (
+        admin_output.change_json(result)
+        if as_json
+        else f"{printable(result.message) or _describe_member(node, result)}\n"
+    )
 
 
-async def _transfer(admin: Admin, to: str | None, *, as_json: bool) -> str:
-    await admin.change(MemberChangeRequest(transfer=to or ""))
-    now = await admin.leader()
-    if to not in (None, now.leader):
-        raise AdminError(f"the leader in term {now.term} is {now.leader}, not {to}. Next step: retry the transfer")
-    return admin_output.leader_json(now) if as_json else f"{now.leader} is the leader in term {now.term}\n"
+async def _transfer(admin: Admin, transferee: str | None, *, as_json: bool) -> str:
+    await admin.change_membership(MemberChangeRequest(transfer=transferee or ""))
+    status = await admin.wait_for_leader()
+    if transferee not in (None, status.leader):
+        raise AdminError(
+            f"the leader in term {status.term} is {status.leader}, not {transferee}. Next step: retry the transfer"
+        )
+    return admin_output.leader_json(status) if as_json else f"{status.leader} is the leader in term {status.term}\n"
 
 
-async def _doctor(admin: Admin, given: str | None) -> str:
-    diagnosis = await admin.diagnose()
+async def _doctor(admin: Admin, path: str | None) -> str:
+    diagnostics = await admin.diagnose()
     try:
         status = admin_output.status_json(await admin.status())
     except AdminError as error:
         status = json.dumps({"error": str(error)}) + "\n"
     now = datetime.now(UTC)
-    failures = json.dumps(diagnosis.failures, indent=1) + "\n"
+    failures = json.dumps(diagnostics.failures, indent=1) + "\n"
     files = {"status.json": status, "failures.json": failures}
-    content = archive(diagnosis.parts, files, int(now.timestamp()))
-    lines = [f"{node}: {', '.join(sorted(texts))}" for node, texts in sorted(diagnosis.parts.items())]
-    lines += [f"{target} is unreachable: {why}" for target, why in sorted(diagnosis.failures.items())]
-    file = given or f"durable-streams-doctor-{now:%Y%m%dT%H%M%SZ}.tar.gz"
-    said = "".join(f"{printable(line)}\n" for line in [*lines, *_ABOUT_FILE.format(file).splitlines()])
+    content = build_bundle(diagnostics.files, files, int(now.timestamp()))
+    lines = [f"{node}: {', '.join(sorted(texts))}" for node, texts in sorted(diagnostics.files.items())]
+    lines += [f"{target} is unreachable: {reason}" for target, reason in sorted(diagnostics.failures.items())]
+    file = path or f"durable-streams-doctor-{now:%Y%m%dT%H%M%SZ}.tar.gz"
+    summary = "".join(f"{printable(line)}\n" for line in [*lines, *_BUNDLE_NOTICE.format(file).splitlines()])
     if file == "-":
         sys.stdout.buffer.write(content)
-        sys.stderr.write(said)
+        sys.stderr.write(summary)
         return ""
     try:
         with open(file, "xb") as output:  # noqa: ASYNC230  # blocking is harmless: no other task is running
@@ -215,17 +226,19 @@ async def _doctor(admin: Admin, given: str | None) -> str:
         raise AdminError(
             f"cannot write {file}: {error.strerror}. Next step: choose another path with --file"
         ) from error
-    return said
+    return summary
 
 
-def archive(parts: Mapping[str, Mapping[str, str]], files: Mapping[str, str], now_s: int) -> bytes:
+def build_bundle(files_by_node: Mapping[str, Mapping[str, str]], files: Mapping[str, str], now_s: int) -> bytes:
     """Return a .tar.gz with a directory per node and ``files`` at the top, all with mtime ``now_s``."""
     buffer = io.BytesIO()
     with tarfile.open(fileobj=buffer, mode="w:gz") as tar:
-        of_nodes = {
-            f"{_plain(node)}/{_plain(name)}": text for node, texts in parts.items() for name, text in texts.items()
+        node_files = {
+            f"{_sanitize_name(node)}/{_sanitize_name(name)}": text
+            for node, texts in files_by_node.items()
+            for name, text in texts.items()
         }
-        for name, text in sorted([*files.items(), *of_nodes.items()]):
+        for name, text in sorted([*files.items(), *node_files.items()]):
             content = text.encode("utf-8", "backslashreplace")
             entry = tarfile.TarInfo(f"durable-streams-doctor/{name}")
             entry.size, entry.mtime = len(content), now_s
@@ -233,15 +246,15 @@ def archive(parts: Mapping[str, Mapping[str, str]], files: Mapping[str, str], no
     return buffer.getvalue()
 
 
-def _plain(name: str) -> str:
+def _sanitize_name(name: str) -> str:
     """Sanitize a name from a node so that it cannot escape its directory in the archive."""
-    plain = "".join(each if each.isalnum() or each in "-_." else "_" for each in name)
-    return plain.lstrip(".") or "_"
+    sanitized = "".join(char if char.isalnum() or char in "-_." else "_" for char in name)
+    return sanitized.lstrip(".") or "_"
 
 
-def _become(node: str, reply: MemberChangeResponse) -> str:
+def _describe_member(node: str, response: MemberChangeResponse) -> str:
     """Describe the member's state after the change."""
-    member = next((each for each in reply.members if each.node == node), None)
+    member = next((candidate for candidate in response.members if candidate.node == node), None)
     if member is None:
         return f"{node} was removed from the cluster. You can stop its process and delete its data directory"
     if member.voter:

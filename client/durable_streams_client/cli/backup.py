@@ -9,14 +9,14 @@ from datetime import UTC, datetime
 
 from durable_streams_client.admin.backup import operations
 from durable_streams_client.admin.backup.manifest import Manifest
-from durable_streams_client.admin.backup.repository import Place, place
+from durable_streams_client.admin.backup.repository import Repository, open_repository
 from durable_streams_client.admin.client import Admin
-from durable_streams_client.cli.output import Progress, printable, table
-from durable_streams_client.errors import AdminError, PlaceError
+from durable_streams_client.cli.output import ProgressBar, format_table_lines, printable
+from durable_streams_client.errors import AdminError, RepositoryError
 
-RATE = 50 * 2**20
+DEFAULT_RATE = 50 * 2**20
 """The default read limit in bytes per second. It leaves disk bandwidth for the node."""
-NICE = 10
+NICENESS = 10
 """The process's niceness. These commands may run on a node's machine, where appends take priority."""
 
 DESCRIPTION = "Back up a whole cluster to a directory or an S3-compatible bucket."
@@ -42,88 +42,111 @@ exit codes: 0 success, 1 rejected, corrupt or unreachable, 2 usage error
 
 async def execute(action: str, options: argparse.Namespace) -> str:
     """Perform the action and return the text to print. Raises AdminError."""
-    if os.getpriority(os.PRIO_PROCESS, 0) < NICE:
-        os.setpriority(os.PRIO_PROCESS, 0, NICE)
+    if os.getpriority(os.PRIO_PROCESS, 0) < NICENESS:
+        os.setpriority(os.PRIO_PROCESS, 0, NICENESS)
     try:
-        kept = await asyncio.to_thread(place, options.repository, os.environ)
+        repository = await asyncio.to_thread(open_repository, options.repository, os.environ)
         match action:
             case "create":
-                return await _create(kept, options)
+                return await _create(repository, options)
             case "list":
-                found, damaged = await asyncio.to_thread(operations.listed, kept)
-                sys.stderr.write("".join(f"durable-streams: {printable(each)}\n" for each in damaged))
-                return _as_json(found) if options.output == "json" else _as_table(found)
+                backups, corrupt = await asyncio.to_thread(operations.list_backups, repository)
+                sys.stderr.write("".join(f"durable-streams: {printable(problem)}\n" for problem in corrupt))
+                return _format_json(backups) if options.output == "json" else _format_table(backups)
             case _:
                 return await asyncio.to_thread(
-                    _verify, kept, options.backup, operations.Pace(options.rate), asyncio.get_running_loop()
+                    _verify,
+                    repository,
+                    options.backup,
+                    operations.RateLimiter(options.rate),
+                    asyncio.get_running_loop(),
                 )
-    except PlaceError as error:
+    except RepositoryError as error:
         raise AdminError(str(error)) from error
 
 
-async def _create(kept: Place, options: argparse.Namespace) -> str:
-    admin, began = Admin(options.target, options.timeout, options.token, options.tls), datetime.now(UTC)
-    with Progress(sys.stderr.isatty()) as bar:
-        async with operations.running(kept, began, _waits), admin.copy() as copy:
-            made = await operations.take(copy, kept, began, bar.moved, options.rate)
-    gone = []
+async def _create(repository: Repository, options: argparse.Namespace) -> str:
+    admin, started_at = Admin(options.target, options.timeout, options.token, options.tls), datetime.now(UTC)
+    with ProgressBar(sys.stderr.isatty()) as bar:
+        async with operations.backup_marker(repository, started_at, _report_waiting), admin.checkpoint() as checkpoint:
+            manifest = await operations.create_backup(checkpoint, repository, started_at, bar.advance, options.rate)
+    deleted = []
     if options.keep:
-        gone = await asyncio.to_thread(operations.tidy, kept, options.keep, datetime.now(UTC), made.cluster)
+        deleted = await asyncio.to_thread(
+            operations.prune, repository, options.keep, datetime.now(UTC), manifest.cluster
+        )
     if options.output == "json":
-        return _as_json([made])
-    said = f"{made.id}: {_bytes(made.size)} from {made.node} at index {made.index}; {_bytes(bar.done)} transferred\n"
-    return said + "".join(f"deleted: {each}\n" for each in gone)
+        return _format_json([manifest])
+    summary = f"{manifest.id}: {_format_size(manifest.size)} from {manifest.node} at index {manifest.index}; {_format_size(bar.transferred_bytes)} transferred\n"
+    return summary + "".join(f"deleted: {backup_id}\n" for backup_id in deleted)
 
 
-def _waits() -> None:
+def _report_waiting() -> None:
     sys.stderr.write(
         "durable-streams: waiting for another process to finish pruning the repository (up to an hour, if it was "
         "killed)\n"
     )
 
 
-def _verify(kept: Place, id_: str | None, pace: operations.Pace, loop: asyncio.AbstractEventLoop) -> str:
-    backups, damaged = ([operations.read(kept, id_)], []) if id_ is not None else operations.listed(kept)
-    if not backups and not damaged:
+def _verify(
+    repository: Repository, backup_id: str | None, limiter: operations.RateLimiter, loop: asyncio.AbstractEventLoop
+) -> str:
+    backups, corrupt = (
+        ([operations.read_manifest(repository, backup_id)], [])
+        if backup_id is not None
+        else operations.list_backups(repository)
+    )
+    if not backups and not corrupt:
         raise AdminError("no backups found. Next step: create one with durable-streams admin backup create")
-    with Progress(sys.stderr.isatty()) as bar:
+    with ProgressBar(sys.stderr.isatty()) as bar:
 
-        def moved(count: int, total: int) -> None:
-            bar.moved(count, total)
-            asyncio.run_coroutine_threadsafe(pace.keep(count), loop).result()
+        def on_progress(count: int, total: int) -> None:
+            bar.advance(count, total)
+            asyncio.run_coroutine_threadsafe(limiter.throttle(count), loop).result()
 
-        wrong = [*damaged, *operations.check(backups, kept, moved)]
-    if wrong:
-        step = "Next step: delete the corrupt files and create a new backup, which uploads missing files again"
-        raise AdminError(f"{'; '.join(wrong)}. {step}")
-    return "".join(f"{each.id}: ok\n" for each in backups)
+        problems = [*corrupt, *operations.verify_backups(backups, repository, on_progress)]
+    if problems:
+        hint = "Next step: delete the corrupt files and create a new backup, which uploads missing files again"
+        raise AdminError(f"{'; '.join(problems)}. {hint}")
+    return "".join(f"{backup.id}: ok\n" for backup in backups)
 
 
-def _bytes(size: int) -> str:
+def _format_size(size: int) -> str:
     return f"{size / 1e6:.1f} MB"
 
 
-def _as_table(found: list[Manifest]) -> str:
+def _format_table(backups: list[Manifest]) -> str:
     rows = [
-        (each.id, each.taken_at, each.cluster, each.node, str(each.index), _bytes(each.size), each.version)
-        for each in found
+        (
+            backup.id,
+            backup.taken_at,
+            backup.cluster,
+            backup.node,
+            str(backup.index),
+            _format_size(backup.size),
+            backup.version,
+        )
+        for backup in backups
     ]
-    return "\n".join(table([("BACKUP", "TAKEN AT", "CLUSTER", "NODE", "INDEX", "SIZE", "VERSION"), *rows])) + "\n"
+    return (
+        "\n".join(format_table_lines([("BACKUP", "TAKEN AT", "CLUSTER", "NODE", "INDEX", "SIZE", "VERSION"), *rows]))
+        + "\n"
+    )
 
 
-def _as_json(found: list[Manifest]) -> str:
+def _format_json(backups: list[Manifest]) -> str:
     rows = [
         {
-            "id": each.id,
-            "taken_at": each.taken_at,
-            "cluster": each.cluster,
-            "node": each.node,
-            "term": each.term,
-            "index": each.index,
-            "bytes": each.size,
-            "files": len(each.files),
-            "version": each.version,
+            "id": backup.id,
+            "taken_at": backup.taken_at,
+            "cluster": backup.cluster,
+            "node": backup.node,
+            "term": backup.term,
+            "index": backup.index,
+            "bytes": backup.size,
+            "files": len(backup.files),
+            "version": backup.version,
         }
-        for each in found
+        for backup in backups
     ]
     return json.dumps({"backups": rows}, indent=2) + "\n"

@@ -14,11 +14,11 @@ from uuid import uuid4
 from durable_streams_client import errors
 from durable_streams_client.cli import argtypes, common
 from durable_streams_client.cli.import_export import MAX_RECORD_BYTES
-from durable_streams_client.cli.output import Progress, printable, table
+from durable_streams_client.cli.output import ProgressBar, format_table_lines, printable
 from durable_streams_client.cli.parser import CommandParser
 from durable_streams_client.client import Client
-from durable_streams_client.streams.consumer import Follower
-from durable_streams_client.streams.producer import ProducerLimits
+from durable_streams_client.streams.consumer import Consumer
+from durable_streams_client.streams.producer import ProducerConfig
 from durable_streams_client.streams.stream import Stream
 from durable_streams_client.types import START
 
@@ -31,7 +31,7 @@ PHASES: Mapping[str, str] = {
     "read": "throughput of rereading what produce wrote (written first if produce is not selected)",
 }
 """The phases, in the order in which they run."""
-PHASE_MIB = 256
+MAX_PHASE_MIB = 256
 """The maximum amount of data that one phase appends, in MiB, unless a single record is larger."""
 MAX_CONCURRENCY = 10_000
 STREAM_TTL_S = 3600
@@ -39,10 +39,10 @@ STREAM_TTL_S = 3600
 DELETE_TIMEOUT_S = 10.0
 PROGRESS_INTERVAL_S = 0.2
 
-_HEAD = ("PHASE", "RECORDS", "SECONDS", "RECORDS/S", "MB/S", "P50 MS", "P99 MS", "MAX MS")
+_HEADER = ("PHASE", "RECORDS", "SECONDS", "RECORDS/S", "MB/S", "P50 MS", "P99 MS", "MAX MS")
 _DESCRIPTION = f"""\
 Run a quick benchmark. IT WRITES TO THE CLUSTER as fast as the cluster allows: each phase appends for --seconds, up to
---count records or {PHASE_MIB} MiB. It uses its own streams, PATH/bench-RANDOM/PHASE, and deletes them at the end, even
+--count records or {MAX_PHASE_MIB} MiB. It uses its own streams, PATH/bench-RANDOM/PHASE, and deletes them at the end, even
 after an interrupt or a failure. A stream that cannot be deleted is reported, and expires an hour after its last use.
 """
 _PHASES = "\n".join(f"  {name:<8} {summary}" for name, summary in PHASES.items())
@@ -70,17 +70,27 @@ def _configure(parser: CommandParser) -> None:
     parser.add_argument(
         "--phase", metavar="PHASE", choices=tuple(PHASES), action="append", help="run only this phase; repeatable"
     )
-    parser.add_argument("--seconds", metavar="N", type=argtypes.count, default=5, help="time per phase (default 5)")
     parser.add_argument(
-        "--count", metavar="N", type=argtypes.count, default=10_000_000, help="records per phase (default 10000000)"
+        "--seconds", metavar="N", type=argtypes.positive_int, default=5, help="time per phase (default 5)"
     )
     parser.add_argument(
-        "--size", metavar="BYTES", type=argtypes.up_to(MAX_RECORD_BYTES), default=100, help="record size (default 100)"
+        "--count",
+        metavar="N",
+        type=argtypes.positive_int,
+        default=10_000_000,
+        help="records per phase (default 10000000)",
+    )
+    parser.add_argument(
+        "--size",
+        metavar="BYTES",
+        type=argtypes.bounded_int(MAX_RECORD_BYTES),
+        default=100,
+        help="record size (default 100)",
     )
     parser.add_argument(
         "--concurrency",
         metavar="N",
-        type=argtypes.up_to(MAX_CONCURRENCY),
+        type=argtypes.bounded_int(MAX_CONCURRENCY),
         default=32,
         help="plain appends in flight (default 32)",
     )
@@ -92,7 +102,7 @@ def _configure(parser: CommandParser) -> None:
 
 
 @dataclass(frozen=True, slots=True)
-class Measured:
+class PhaseResult:
     """The measurements of one benchmark phase."""
 
     phase: str
@@ -115,7 +125,7 @@ class Measured:
         return self.records_per_s * self.size / 1e6
 
     @property
-    def milliseconds(self) -> tuple[float, float, float] | None:
+    def latency_summary_ms(self) -> tuple[float, float, float] | None:
         """The p50, p99 and maximum latency in milliseconds, or None if the phase does not measure latency."""
         if not self.latencies_s:
             return None
@@ -133,31 +143,32 @@ def percentile(ordered: Sequence[float], percent: int) -> float:
     return ordered[-(-percent * len(ordered) // 100) - 1]
 
 
-def as_text(measured: Sequence[Measured]) -> str:
+def format_table(results: Sequence[PhaseResult]) -> str:
     """Format the results as a table with one row per phase."""
-    return "".join(f"{line}\n" for line in table([_HEAD, *map(_row, measured)]))
+    return "".join(f"{line}\n" for line in format_table_lines([_HEADER, *map(_table_row, results)]))
 
 
-def as_json(about: Mapping[str, object], measured: Sequence[Measured]) -> str:
+def format_json(parameters: Mapping[str, object], results: Sequence[PhaseResult]) -> str:
     """Format the benchmark's parameters and results as one line of JSON."""
-    return json.dumps({**about, "phases": [*map(_fields, measured)]}, ensure_ascii=False) + "\n"
+    return json.dumps({**parameters, "phases": [*map(_json_fields, results)]}, ensure_ascii=False) + "\n"
 
 
-def _row(each: Measured) -> Sequence[str]:
-    rates = f"{each.seconds:.2f}", f"{each.records_per_s:,.0f}", f"{each.megabytes_per_s:.2f}"
-    times = [f"{time:.2f}" for time in each.milliseconds or ()] or ["-"] * 3
-    return each.phase, f"{each.records:,}", *rates, *times
+def _table_row(result: PhaseResult) -> Sequence[str]:
+    rates = f"{result.seconds:.2f}", f"{result.records_per_s:,.0f}", f"{result.megabytes_per_s:.2f}"
+    latencies = [f"{latency:.2f}" for latency in result.latency_summary_ms or ()] or ["-"] * 3
+    return result.phase, f"{result.records:,}", *rates, *latencies
 
 
-def _fields(each: Measured) -> dict[str, object]:
-    times = each.milliseconds
+def _json_fields(result: PhaseResult) -> dict[str, object]:
+    latencies = result.latency_summary_ms
     return {
-        "phase": each.phase,
-        "records": each.records,
-        "seconds": round(each.seconds, 6),
-        "recordsPerSecond": round(each.records_per_s, 3),
-        "megabytesPerSecond": round(each.megabytes_per_s, 6),
-        "latencyMs": times and dict(zip(("p50", "p99", "max"), (round(time, 3) for time in times), strict=True)),
+        "phase": result.phase,
+        "records": result.records,
+        "seconds": round(result.seconds, 6),
+        "recordsPerSecond": round(result.records_per_s, 3),
+        "megabytesPerSecond": round(result.megabytes_per_s, 6),
+        "latencyMs": latencies
+        and dict(zip(("p50", "p99", "max"), (round(latency, 3) for latency in latencies), strict=True)),
     }
 
 
@@ -165,45 +176,47 @@ def _fields(each: Measured) -> dict[str, object]:
 
 
 async def _bench(client: Client, options: argparse.Namespace) -> int:
-    streams = _Streams(client, options.path)
+    streams = _BenchStreams(client, options.path)
     try:
-        asked = [phase for phase in PHASES if phase in (options.phase or PHASES)]
-        measured = [await _Phase(options, phase).measure(streams) for phase in asked]
+        phases = [phase for phase in PHASES if phase in (options.phase or PHASES)]
+        results = [await _Phase(options, phase).measure(streams) for phase in phases]
     finally:
-        deleted = await streams.delete()
+        deleted = await streams.delete_all()
     if options.output == "json":
-        about = {"target": options.target, "sizeBytes": options.size, "concurrency": options.concurrency}
-        sys.stdout.write(as_json(about, measured))
+        parameters = {"target": options.target, "sizeBytes": options.size, "concurrency": options.concurrency}
+        sys.stdout.write(format_json(parameters, results))
     else:
-        sys.stdout.write(as_text(measured))
+        sys.stdout.write(format_table(results))
     return common.EXIT_OK if deleted else common.EXIT_FAILED
 
 
-class _Streams:
+class _BenchStreams:
     """The temporary streams of one run. They share a random prefix, so cleanup cannot delete other streams."""
 
     def __init__(self, client: Client, path: str) -> None:
         self._client = client
         self._prefix = f"{path.rstrip('/')}/bench-{uuid4().hex[:12]}".lstrip("/")
-        self._made: dict[str, Stream] = {}
+        self._streams: dict[str, Stream] = {}
 
-    async def get(self, name: str) -> tuple[Stream, bool]:
+    async def get_or_create(self, name: str) -> tuple[Stream, bool]:
         """Return the named stream, creating it if necessary, and whether this call created it."""
-        if name in self._made:
-            return self._made[name], False
+        if name in self._streams:
+            return self._streams[name], False
         # Record the stream first, because an interrupted create may still take effect.
-        made = self._made[name] = self._client.stream(f"{self._prefix}/{name}", content_type="application/octet-stream")
+        stream = self._streams[name] = self._client.stream(
+            f"{self._prefix}/{name}", content_type="application/octet-stream"
+        )
         try:
-            await made.create(ttl_s=STREAM_TTL_S)
+            await stream.create(ttl_s=STREAM_TTL_S)
         except errors.DurableStreamError as error:
             if not error.maybe_applied:
-                del self._made[name]
+                del self._streams[name]
             raise
-        return made, True
+        return stream, True
 
-    async def delete(self) -> bool:
+    async def delete_all(self) -> bool:
         """Delete all streams and return whether that succeeded. Print a warning for each failure."""
-        return all(await asyncio.gather(*map(self._delete, self._made.values())))
+        return all(await asyncio.gather(*map(self._delete, self._streams.values())))
 
     async def _delete(self, stream: Stream) -> bool:
         try:
@@ -211,8 +224,8 @@ class _Streams:
         except errors.StreamNotFoundError:
             pass  # The create did not take effect.
         except errors.DurableStreamError as error:
-            said = f"cannot delete {stream.path}, which will expire an hour after its last use: {error}"
-            sys.stderr.write(f"durable-streams: warning: {printable(said)}\n")
+            warning = f"cannot delete {stream.path}, which will expire an hour after its last use: {error}"
+            sys.stderr.write(f"durable-streams: warning: {printable(warning)}\n")
             return False
         return True
 
@@ -225,118 +238,118 @@ class _Phase:
         self._phase = phase
         self._now = asyncio.get_running_loop().time
         self._record = os.urandom(options.size)
-        self._begun_s, self._records, self._most = 0.0, 0, 1
+        self._started_s, self._records, self._max_records = 0.0, 0, 1
         self._latencies_s: list[float] = []
 
-    async def measure(self, streams: _Streams) -> Measured:
+    async def measure(self, streams: _BenchStreams) -> PhaseResult:
         """Run the phase and return its measurements. Raises DurableStreamError."""
         # The read phase reads the stream that the produce phase wrote.
-        stream, is_new = await streams.get("produce" if self._phase == "read" else self._phase)
-        works = {"produce": self._produce, "append": self._append, "deliver": self._deliver, "read": self._read}
-        room = min(self._options.count, max(1, PHASE_MIB * 2**20 // self._options.size))
-        with self._shown():
+        stream, is_new = await streams.get_or_create("produce" if self._phase == "read" else self._phase)
+        runners = {"produce": self._produce, "append": self._append, "deliver": self._deliver, "read": self._read}
+        write_limit = min(self._options.count, max(1, MAX_PHASE_MIB * 2**20 // self._options.size))
+        with self._progress_bar():
             if self._phase == "read" and is_new:
-                self._begin(room)
+                self._reset(write_limit)
                 await self._produce(stream)
             # Reads use no disk space, so PHASE_MIB does not apply to them.
-            self._begin(self._options.count if self._phase == "read" else room)
-            await works[self._phase](stream)
-            seconds = self._now() - self._begun_s
-        return Measured(self._phase, self._records, self._options.size, seconds, self._latencies_s)
+            self._reset(self._options.count if self._phase == "read" else write_limit)
+            await runners[self._phase](stream)
+            seconds = self._now() - self._started_s
+        return PhaseResult(self._phase, self._records, self._options.size, seconds, self._latencies_s)
 
-    def _begin(self, most: int) -> None:
-        self._begun_s, self._records, self._most = self._now(), 0, most
+    def _reset(self, max_records: int) -> None:
+        self._started_s, self._records, self._max_records = self._now(), 0, max_records
 
     # --- Phases
 
     async def _produce(self, stream: Stream) -> None:
-        limits = ProducerLimits(delivery_timeout_s=self._options.timeout)
-        async with stream.producer(limits=limits) as producer:
-            while self._takes_one():
+        limits = ProducerConfig(delivery_timeout_s=self._options.timeout)
+        async with stream.producer(config=limits) as producer:
+            while self._claim_record():
                 await producer.append(self._record)
 
     async def _append(self, stream: Stream) -> None:
-        async def append_on() -> None:
-            while self._takes_one():
-                begun_s = self._now()
+        async def append_loop() -> None:
+            while self._claim_record():
+                started_s = self._now()
                 await stream.append(self._record)
-                self._latencies_s.append(self._now() - begun_s)
+                self._latencies_s.append(self._now() - started_s)
 
-        await _together(*(append_on() for _ in range(min(self._options.concurrency, self._most))))
+        await _run_concurrently(*(append_loop() for _ in range(min(self._options.concurrency, self._max_records))))
 
     async def _deliver(self, stream: Stream) -> None:
-        async with stream.follow(patience_s=self._options.timeout) as pages:
-            await self._delivery_s(stream, pages)  # Warm-up, not measured: it sets up the connections.
-            self._begin(self._most)
-            while self._takes_one():
-                self._latencies_s.append(await self._delivery_s(stream, pages))
+        async with stream.consume(retry_timeout_s=self._options.timeout) as consumer:
+            await self._measure_delivery_s(stream, consumer)  # Warm-up, not measured: it sets up the connections.
+            self._reset(self._max_records)
+            while self._claim_record():
+                self._latencies_s.append(await self._measure_delivery_s(stream, consumer))
 
-    async def _delivery_s(self, stream: Stream, pages: Follower) -> float:
-        async def arrives_s() -> float:
-            left = self._options.size
-            async for page in pages:
-                left -= sum(map(len, page.bodies))
-                if left <= 0:
+    async def _measure_delivery_s(self, stream: Stream, consumer: Consumer) -> float:
+        async def receive() -> float:
+            remaining_bytes = self._options.size
+            async for page in consumer:
+                remaining_bytes -= sum(map(len, page.bodies))
+                if remaining_bytes <= 0:
                     return self._now()
             raise errors.StreamClosedError("the benchmark stream was closed by another client")
 
-        async def appended_s() -> float:
-            begun_s = self._now()
+        async def send() -> float:
+            started_s = self._now()
             await stream.append(self._record)
-            return begun_s
+            return started_s
 
         # Start the consumer first, so that it is already waiting when the record arrives.
-        came_s, begun_s = await _together(arrives_s(), appended_s())
-        return came_s - begun_s
+        received_s, started_s = await _run_concurrently(receive(), send())
+        return received_s - started_s
 
     async def _read(self, stream: Stream) -> None:
-        offset, read = START, 0
-        while self._goes_on():
+        offset, bytes_read = START, 0
+        while self._has_budget():
             page = await stream.read(offset)
-            read += sum(map(len, page.bodies))
-            self._records = read // self._options.size
+            bytes_read += sum(map(len, page.bodies))
+            self._records = bytes_read // self._options.size
             offset = START if page.up_to_date else page.next_offset
 
     # --- Progress
 
-    def _goes_on(self) -> bool:
-        lasts = self._now() - self._begun_s < float(self._options.seconds)
-        return lasts and self._records < self._most
+    def _has_budget(self) -> bool:
+        has_time_left = self._now() - self._started_s < float(self._options.seconds)
+        return has_time_left and self._records < self._max_records
 
-    def _takes_one(self) -> bool:
+    def _claim_record(self) -> bool:
         """Count one more record and return True, or return False if the phase is over."""
-        goes_on = self._goes_on()
-        self._records += goes_on
-        return goes_on
+        has_budget = self._has_budget()
+        self._records += has_budget
+        return has_budget
 
     @contextlib.contextmanager
-    def _shown(self) -> Iterator[None]:
+    def _progress_bar(self) -> Iterator[None]:
         """Show a progress bar. A separate task updates it, to keep that work out of the measured loops."""
-        shown = sys.stderr.isatty()
-        with Progress(shown) as progress:
-            moving = asyncio.create_task(self._move(progress)) if shown else None
+        is_visible = sys.stderr.isatty()
+        with ProgressBar(is_visible) as progress:
+            updater = asyncio.create_task(self._update_progress(progress)) if is_visible else None
             try:
                 yield
-                progress.show(1.0, self._so_far())
+                progress.show(1.0, self._progress_label())
             finally:
-                if moving is not None:
-                    moving.cancel()
+                if updater is not None:
+                    updater.cancel()
 
-    async def _move(self, progress: Progress) -> None:
+    async def _update_progress(self, progress: ProgressBar) -> None:
         while True:
-            lasted = (self._now() - self._begun_s) / self._options.seconds
-            progress.show(max(lasted, self._records / self._most), self._so_far())
+            elapsed_fraction = (self._now() - self._started_s) / self._options.seconds
+            progress.show(max(elapsed_fraction, self._records / self._max_records), self._progress_label())
             await asyncio.sleep(PROGRESS_INTERVAL_S)
 
-    def _so_far(self) -> str:
+    def _progress_label(self) -> str:
         return f"{self._phase}: {self._records:,} records"
 
 
-async def _together(*works: Coroutine[Any, Any, T]) -> list[T]:
+async def _run_concurrently(*coroutines: Coroutine[Any, Any, T]) -> list[T]:
     """Run the coroutines concurrently. If one fails, cancel the others and raise its exception."""
     try:
         async with asyncio.TaskGroup() as group:
-            tasks = [group.create_task(work) for work in works]
-    except ExceptionGroup as failed:
-        raise failed.exceptions[0] from None
+            tasks = [group.create_task(coroutine) for coroutine in coroutines]
+    except ExceptionGroup as failures:
+        raise failures.exceptions[0] from None
     return [task.result() for task in tasks]

@@ -27,7 +27,7 @@ CA_ENV = "DURABLE_STREAMS_CA"
 AUTH_FILE_ENV = "DURABLE_STREAMS_AUTH_FILE"
 SYSTEM_CA = "system"
 
-EXIT_OK, EXIT_FAILED, EXIT_USAGE, EXIT_MISSING, EXIT_UNKNOWN, EXIT_INTERRUPTED = 0, 1, 2, 3, 4, 130
+EXIT_OK, EXIT_FAILED, EXIT_USAGE, EXIT_NOT_FOUND, EXIT_OUTCOME_UNKNOWN, EXIT_INTERRUPTED = 0, 1, 2, 3, 4, 130
 EXIT_CODES = (
     "exit codes: 0 success, 1 rejected or unreachable, 2 usage error, 3 not found, 4 outcome unknown, 130 interrupted"
 )
@@ -161,17 +161,19 @@ def run(command: ClientCommand, options: argparse.Namespace) -> int:
         os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())
         return EXIT_OK
     except errors.DurableStreamError as error:
-        about = f"{path}: " if (path := getattr(options, "path", "")) else ""
-        return failed(f"{about}{error}", _exit_code(error))
+        prefix = f"{path}: " if (path := getattr(options, "path", "")) else ""
+        return report_error(f"{prefix}{error}", _exit_code(error))
     except OSError as error:
-        return failed(f"{error.filename or ''}{': ' if error.filename else ''}{error.strerror or error}", EXIT_FAILED)
+        return report_error(
+            f"{error.filename or ''}{': ' if error.filename else ''}{error.strerror or error}", EXIT_FAILED
+        )
     except ValueError as error:
-        return failed(str(error), EXIT_USAGE)
+        return report_error(str(error), EXIT_USAGE)
     except RecursionError:
-        return failed("the JSON is nested too deeply", EXIT_USAGE)
+        return report_error("the JSON is nested too deeply", EXIT_USAGE)
 
 
-def failed(text: str, code: int) -> int:
+def report_error(text: str, code: int) -> int:
     """Print an error message and return ``code``."""
     sys.stderr.write(f"durable-streams: error: {printable(text)}\n")
     return code
@@ -180,8 +182,8 @@ def failed(text: str, code: int) -> int:
 def _exit_code(error: errors.DurableStreamError) -> int:
     """Return the exit code for an SDK error."""
     if isinstance(error, errors.StreamNotFoundError | errors.SubscriptionNotFoundError):
-        return EXIT_MISSING
-    return EXIT_UNKNOWN if error.maybe_applied else EXIT_FAILED
+        return EXIT_NOT_FOUND
+    return EXIT_OUTCOME_UNKNOWN if error.maybe_applied else EXIT_FAILED
 
 
 async def _run(command: ClientCommand, options: argparse.Namespace) -> int:
@@ -199,9 +201,9 @@ async def _check_reachable(targets: list[str]) -> None:
                 _, writer = await asyncio.open_connection(*split_address(target))
             writer.close()
             return
-    where = targets[0] if len(targets) == 1 else f"any of {', '.join(targets)}"
+    addresses = targets[0] if len(targets) == 1 else f"any of {', '.join(targets)}"
     raise errors.UnavailableError(
-        f"cannot connect to {where}. Next step: start a node with durable-streams serve, or pass the --grpc address of "
+        f"cannot connect to {addresses}. Next step: start a node with durable-streams serve, or pass the --grpc address of "
         "a running node with --target HOST:PORT"
     )
 
@@ -209,7 +211,7 @@ async def _check_reachable(targets: list[str]) -> None:
 # --- Input
 
 
-async def blocks(descriptor: int) -> AsyncIterator[bytes]:
+async def read_blocks(descriptor: int) -> AsyncIterator[bytes]:
     """Yield blocks from a file descriptor until end of file. Raises OSError.
 
     A daemon thread does the reading. The event loop joins its own executor threads at exit, so with one of those,
@@ -220,15 +222,15 @@ async def blocks(descriptor: int) -> AsyncIterator[bytes]:
     slots = threading.Semaphore(READ_AHEAD_BLOCKS)
 
     def read() -> None:
-        found: bytes | OSError = b"?"
-        while found and not isinstance(found, OSError):
+        result: bytes | OSError = b"?"
+        while result and not isinstance(result, OSError):
             slots.acquire()
             try:
-                found = os.read(descriptor, BLOCK_BYTES)
+                result = os.read(descriptor, BLOCK_BYTES)
             except OSError as error:
-                found = error
+                result = error
             try:
-                loop.call_soon_threadsafe(queue.put_nowait, found)
+                loop.call_soon_threadsafe(queue.put_nowait, result)
             except RuntimeError:
                 return  # The event loop is closed.
 

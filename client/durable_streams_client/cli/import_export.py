@@ -11,12 +11,12 @@ import sys
 from collections.abc import AsyncIterator, Callable, Iterator
 from pathlib import Path
 
-from durable_streams_client._internal.encoding import messages_of
+from durable_streams_client._internal.encoding import split_messages
 from durable_streams_client.cli import common
-from durable_streams_client.cli.common import blocks
-from durable_streams_client.cli.output import Progress
+from durable_streams_client.cli.common import read_blocks
+from durable_streams_client.cli.output import ProgressBar
 from durable_streams_client.cli.parser import CommandParser
-from durable_streams_client.cli.streams import add_path_argument, add_type_options, type_of
+from durable_streams_client.cli.streams import add_path_argument, add_type_options, selected_content_type
 from durable_streams_client.client import Client
 from durable_streams_client.errors import StreamNotFoundError
 from durable_streams_client.types import START, Page, is_json
@@ -82,92 +82,96 @@ def default_format(*, json_stream: bool) -> str:
     return "jsonl" if json_stream else "raw"
 
 
-def exported(page: Page, format_: str) -> bytes:
+def encode_page(page: Page, format_: str) -> bytes:
     """Encode the records of a page in the given file format.
 
     Raises:
         ValueError: The format needs append boundaries, and the page has none because it was read over HTTP.
     """
     if page.is_json:
-        records = messages_of(page)
+        records = split_messages(page)
         if format_ == "delimited":
-            return b"".join(_LENGTH.pack(len(each)) + each for each in records)
-        return b"".join(each + b"\n" for each in records)
+            return b"".join(_LENGTH.pack(len(record)) + record for record in records)
+        return b"".join(record + b"\n" for record in records)
     if format_ == "raw":
         return page.data
-    if not page.stream:
+    if not page.stream_id:
         raise ValueError(
             f"format {format_} needs append boundaries, which HTTP does not preserve: use --format raw, or connect "
             "over gRPC with --target HOST:GRPC"
         )
     if format_ == "jsonl":
-        return b"".join(json.dumps(_value(each), ensure_ascii=False).encode() + b"\n" for each in page.bodies)
-    return b"".join(_LENGTH.pack(len(each)) + each for each in page.bodies)
+        return b"".join(
+            json.dumps(_to_json_value(record), ensure_ascii=False).encode() + b"\n" for record in page.bodies
+        )
+    return b"".join(_LENGTH.pack(len(record)) + record for record in page.bodies)
 
 
-def _value(body: bytes) -> object:
+def _to_json_value(body: bytes) -> object:
     try:
         return body.decode()
     except UnicodeDecodeError:
         return {"base64": base64.b64encode(body).decode()}
 
 
-class Importer:
+class RecordDecoder:
     """An incremental decoder that splits the bytes of an import file into records."""
 
     def __init__(self, format_: str, *, json_stream: bool) -> None:
         self._format = format_
-        self._json_stream = json_stream
-        self._rest = b""
-        self._line = 0
+        self._is_json_stream = json_stream
+        self._buffer = b""
+        self._line_number = 0
 
     def feed(self, block: bytes) -> Iterator[bytes]:
         """Consume ``block`` and yield the records that it completes. Raises ValueError on malformed input."""
-        if self._format == "raw" and not self._json_stream:
+        if self._format == "raw" and not self._is_json_stream:
             if block:
                 yield block
             return
-        self._rest += block
+        self._buffer += block
         if self._format == "delimited":
-            yield from self._delimited()
+            yield from self._decode_delimited()
             return
-        *lines, self._rest = self._rest.split(b"\n")
+        *lines, self._buffer = self._buffer.split(b"\n")
         for line in lines:
-            yield from self._of_line(line)
-        if len(self._rest) > MAX_RECORD_BYTES:
-            raise ValueError(f"line {self._line + 1} is longer than {MAX_RECORD_BYTES} bytes")
+            yield from self._decode_line(line)
+        if len(self._buffer) > MAX_RECORD_BYTES:
+            raise ValueError(f"line {self._line_number + 1} is longer than {MAX_RECORD_BYTES} bytes")
 
-    def end(self) -> Iterator[bytes]:
+    def finish(self) -> Iterator[bytes]:
         """Yield the last record at end of file. Raises ValueError if it is truncated or malformed."""
-        if self._rest and self._format == "delimited":
-            raise ValueError(f"truncated record: the file ends {len(self._rest)} bytes after the last complete record")
-        rest, self._rest = self._rest, b""
-        yield from self._of_line(rest)
+        if self._buffer and self._format == "delimited":
+            raise ValueError(
+                f"truncated record: the file ends {len(self._buffer)} bytes after the last complete record"
+            )
+        rest, self._buffer = self._buffer, b""
+        yield from self._decode_line(rest)
 
-    def _delimited(self) -> Iterator[bytes]:
-        at = 0
-        while at + _LENGTH.size <= len(self._rest):
-            (size,) = _LENGTH.unpack_from(self._rest, at)
+    def _decode_delimited(self) -> Iterator[bytes]:
+        position = 0
+        while position + _LENGTH.size <= len(self._buffer):
+            (size,) = _LENGTH.unpack_from(self._buffer, position)
             if size > MAX_RECORD_BYTES:
                 raise ValueError(f"record length {size} is too large; is the file in the delimited format?")
-            end = at + _LENGTH.size + size
-            if end > len(self._rest):
+            end = position + _LENGTH.size + size
+            if end > len(self._buffer):
                 break
             if size:
-                yield self._rest[at + _LENGTH.size : end]
-            at = end
-        self._rest = self._rest[at:]
+                yield self._buffer[position + _LENGTH.size : end]
+            position = end
+        self._buffer = self._buffer[position:]
 
-    def _of_line(self, line: bytes) -> Iterator[bytes]:
-        self._line += 1
+    def _decode_line(self, line: bytes) -> Iterator[bytes]:
+        self._line_number += 1
         line = line.strip()
         if not line:
             return
         try:
             value = json.loads(line)
         except ValueError as error:
-            raise ValueError(f"line {self._line} is not JSON: {error}") from None
-        if self._json_stream:
+            raise ValueError(f"line {self._line_number} is not JSON: {error}") from None
+        if self._is_json_stream:
             yield line
         elif isinstance(value, str):
             yield value.encode()
@@ -175,10 +179,10 @@ class Importer:
             try:
                 yield base64.b64decode(value["base64"], validate=True)
             except (binascii.Error, TypeError, ValueError):
-                raise ValueError(f"line {self._line}: invalid base64") from None
+                raise ValueError(f"line {self._line_number}: invalid base64") from None
         else:
             raise ValueError(
-                f'line {self._line} is neither a string nor {{"base64": ...}}; for a JSON stream, use --json'
+                f'line {self._line_number} is neither a string nor {{"base64": ...}}; for a JSON stream, use --json'
             )
 
 
@@ -187,21 +191,23 @@ class Importer:
 
 async def _export(client: Client, options: argparse.Namespace) -> int:
     stream, offset = client.stream(options.path), options.offset
-    format_ = options.format or default_format(json_stream=is_json(await stream.known_type()))
-    with _output(options.file) as write, Progress(sys.stderr.isatty() and options.file is not None) as progress:
+    format_ = options.format or default_format(json_stream=is_json(await stream.get_content_type()))
+    with _open_output(options.file) as write, ProgressBar(sys.stderr.isatty() and options.file is not None) as progress:
         while True:
             page = await stream.read(offset)
-            data = exported(page, format_) if page.bodies else b""
+            data = encode_page(page, format_) if page.bodies else b""
             await asyncio.to_thread(write, data)
-            left = page.lag_bytes
-            progress.moved(len(data), None if left is None else progress.done + len(data) + left)
+            remaining_bytes = page.lag_bytes
+            progress.advance(
+                len(data), None if remaining_bytes is None else progress.transferred_bytes + len(data) + remaining_bytes
+            )
             offset = page.next_offset
             if page.up_to_date:
                 return common.EXIT_OK
 
 
 @contextlib.contextmanager
-def _output(file: Path | None) -> Iterator[Callable[[bytes], object]]:
+def _open_output(file: Path | None) -> Iterator[Callable[[bytes], object]]:
     """Yield a function that writes to ``file`` or standard output. The file appears only when it is complete."""
     if file is None:
         yield sys.stdout.buffer.write
@@ -217,45 +223,45 @@ def _output(file: Path | None) -> Iterator[Callable[[bytes], object]]:
 
 
 async def _import(client: Client, options: argparse.Namespace) -> int:
-    stream = client.stream(options.path, content_type=type_of(options))
+    stream = client.stream(options.path, content_type=selected_content_type(options))
     if stream.content_type is not None:
         await stream.create()
     try:
-        json_stream = is_json(await stream.known_type())
+        json_stream = is_json(await stream.get_content_type())
     except StreamNotFoundError:
-        text = f"stream {options.path} does not exist: to create it, pass --json or --content-type"
-        return common.failed(text, common.EXIT_MISSING)
-    importer = Importer(options.format or default_format(json_stream=json_stream), json_stream=json_stream)
+        message = f"stream {options.path} does not exist: to create it, pass --json or --content-type"
+        return common.report_error(message, common.EXIT_NOT_FOUND)
+    decoder = RecordDecoder(options.format or default_format(json_stream=json_stream), json_stream=json_stream)
     total = options.file.stat().st_size if options.file is not None else None
-    stored, broken = 0, None
-    with Progress(sys.stderr.isatty()) as progress:
+    stored, decode_error = 0, None
+    with ProgressBar(sys.stderr.isatty()) as progress:
         async with stream.producer() as producer:
             try:
-                async for block in _blocks(options.file):
-                    for record in importer.feed(block):
+                async for block in _read_input(options.file):
+                    for record in decoder.feed(block):
                         await producer.append(record)
                         stored += 1
-                    progress.moved(len(block), total)
-                for record in importer.end():
+                    progress.advance(len(block), total)
+                for record in decoder.finish():
                     await producer.append(record)
                     stored += 1
             except ValueError as error:
-                broken = error  # Flush the preceding records, then report how many were stored.
-    if broken is not None:
+                decode_error = error  # Flush the preceding records, then report how many were stored.
+    if decode_error is not None:
         if not stored:
-            raise broken
-        text = f"{broken}. The first {stored} record(s) were stored: import only the rest"
-        return common.failed(text, common.EXIT_FAILED)
+            raise decode_error
+        message = f"{decode_error}. The first {stored} record(s) were stored: import only the rest"
+        return common.report_error(message, common.EXIT_FAILED)
     if options.close:
         await stream.close()
     return common.EXIT_OK
 
 
-async def _blocks(file: Path | None) -> AsyncIterator[bytes]:
+async def _read_input(file: Path | None) -> AsyncIterator[bytes]:
     if file is None:
-        async for block in blocks(sys.stdin.buffer.fileno()):
+        async for block in read_blocks(sys.stdin.buffer.fileno()):
             yield block
         return
     with await asyncio.to_thread(file.open, "rb") as source:
-        async for block in blocks(source.fileno()):
+        async for block in read_blocks(source.fileno()):
             yield block

@@ -83,17 +83,17 @@ def _configure_admin(parser: CommandParser) -> None:
 
 
 def _report_unknown_command(root: CommandParser, command: str) -> int:
-    near = difflib.get_close_matches(command, root.commands, n=1)
-    hint = f"; did you mean {near[0]!r}?" if near else ""
+    matches = difflib.get_close_matches(command, root.commands, n=1)
+    hint = f"; did you mean {matches[0]!r}?" if matches else ""
     sys.stderr.write(f"durable-streams: error: unknown command {command!r}{hint}\nTry: durable-streams --help\n")
     return EXIT_USAGE
 
 
 def _reopen_standard_streams() -> None:
     """Open /dev/null on any closed standard descriptor, so that output cannot go to the next file opened."""
-    for number, name in enumerate(("stdin", "stdout", "stderr")):
+    for descriptor, name in enumerate(("stdin", "stdout", "stderr")):
         try:
-            os.fstat(number)
+            os.fstat(descriptor)
         except OSError:
             os.open(os.devnull, os.O_RDWR)  # Takes the lowest free descriptor, which is this one.
-            setattr(sys, name, os.fdopen(number, "w" if number else "r", closefd=False))
+            setattr(sys, name, os.fdopen(descriptor, "w" if descriptor else "r", closefd=False))

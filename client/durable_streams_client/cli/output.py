@@ -5,55 +5,55 @@ from collections.abc import Sequence
 from typing import Self
 
 
-def printable(said: str) -> str:
+def printable(text: str) -> str:
     """Replace control characters with spaces, so that text from a server cannot manipulate the terminal."""
-    return "".join(each if each.isprintable() else " " for each in said)
+    return "".join(char if char.isprintable() else " " for char in text)
 
 
-def table(rows: Sequence[Sequence[str]]) -> list[str]:
+def format_table_lines(rows: Sequence[Sequence[str]]) -> list[str]:
     """Return the rows as lines with aligned columns."""
     rows = [[printable(cell) for cell in row] for row in rows]
     widths = [max(map(len, column)) for column in zip(*rows, strict=True)]
     return ["  ".join(cell.ljust(width) for cell, width in zip(row, widths, strict=True)).rstrip() for row in rows]
 
 
-class Progress:
+class ProgressBar:
     """A progress bar on standard error. It draws nothing unless ``shown`` is true."""
 
     WIDTH = 30
 
-    def __init__(self, shown: bool) -> None:
-        self._shown = shown
-        self.done = 0
+    def __init__(self, enabled: bool) -> None:
+        self._enabled = enabled
+        self.transferred_bytes = 0
         """The number of bytes transferred so far."""
-        self._said = ""
+        self._last_line = ""
 
-    def moved(self, count: int, total: int | None) -> None:
+    def advance(self, count: int, total: int | None) -> None:
         """Add ``count`` transferred bytes. ``total`` is None if the size is unknown."""
-        self.done += count
-        if not self._shown:
+        self.transferred_bytes += count
+        if not self._enabled:
             return
         if total:
-            self.show(self.done / total, f"{self.done / 1e6:.1f} MB of {total / 1e6:.1f} MB")
+            self.show(self.transferred_bytes / total, f"{self.transferred_bytes / 1e6:.1f} MB of {total / 1e6:.1f} MB")
         else:
-            self.show(None, f"{self.done / 1e6:.1f} MB")
+            self.show(None, f"{self.transferred_bytes / 1e6:.1f} MB")
 
-    def show(self, part: float | None, text: str) -> None:
-        """Draw the bar at fraction ``part`` (0 to 1, or None if unknown), followed by ``text``."""
-        if not self._shown:
+    def show(self, fraction: float | None, text: str) -> None:
+        """Draw the bar at fraction ``fraction`` (0 to 1, or None if unknown), followed by ``text``."""
+        if not self._enabled:
             return
-        said = text
-        if part is not None:
-            part = min(part, 1.0)
-            said = f"[{'=' * int(part * self.WIDTH):<{self.WIDTH}}] {part:4.0%}  {text}"
-        if said != self._said:
-            sys.stderr.write(f"\r{said:<{len(self._said)}}")
+        line = text
+        if fraction is not None:
+            fraction = min(fraction, 1.0)
+            line = f"[{'=' * int(fraction * self.WIDTH):<{self.WIDTH}}] {fraction:4.0%}  {text}"
+        if line != self._last_line:
+            sys.stderr.write(f"\r{line:<{len(self._last_line)}}")
             sys.stderr.flush()
-            self._said = said
+            self._last_line = line
 
     def __enter__(self) -> Self:
         return self
 
     def __exit__(self, *_: object) -> None:
-        if self._said:
+        if self._last_line:
             sys.stderr.write("\n")

@@ -7,9 +7,9 @@ import json
 import sys
 from collections.abc import AsyncIterator
 
-from durable_streams_client._internal.encoding import dumped, messages_of
+from durable_streams_client._internal.encoding import dump_json, split_messages
 from durable_streams_client.cli import argtypes, common
-from durable_streams_client.cli.common import blocks
+from durable_streams_client.cli.common import read_blocks
 from durable_streams_client.cli.output import printable
 from durable_streams_client.cli.parser import CommandParser
 from durable_streams_client.client import Client
@@ -43,11 +43,11 @@ def add_path_argument(parser: argparse.ArgumentParser) -> None:
 
 def add_type_options(parser: argparse.ArgumentParser, *, batch: bool = False) -> None:
     """Add the options that select the stream's content type."""
-    kinds = parser.add_mutually_exclusive_group()
-    kinds.add_argument("--content-type", metavar="TYPE", help="the stream's content type, such as text/plain")
-    kinds.add_argument("--json", action="store_true", help=f"use {JSON}; DATA is one message")
+    group = parser.add_mutually_exclusive_group()
+    group.add_argument("--content-type", metavar="TYPE", help="the stream's content type, such as text/plain")
+    group.add_argument("--json", action="store_true", help=f"use {JSON}; DATA is one message")
     if batch:
-        kinds.add_argument("--batch-json", action="store_true", help=f"use {JSON}; DATA is an array of messages")
+        group.add_argument("--batch-json", action="store_true", help=f"use {JSON}; DATA is an array of messages")
 
 
 def _add_expiry_options(parser: argparse.ArgumentParser) -> None:
@@ -144,7 +144,7 @@ def _configure_fork(parser: CommandParser) -> None:
     parser.add_argument("fork", metavar="FORK", help="the path of the new stream")
     parser.add_argument("--offset", metavar="OFFSET", help="the fork point (default: the tail of PATH)")
     parser.add_argument(
-        "--sub-offset", metavar="N", type=argtypes.count, default=0, help="include N more messages or bytes"
+        "--sub-offset", metavar="N", type=argtypes.positive_int, default=0, help="include N more messages or bytes"
     )
     _add_expiry_options(parser)
     _define(
@@ -159,7 +159,7 @@ def _configure_list(parser: CommandParser) -> None:
     parser.add_argument("prefix", metavar="PREFIX", nargs="?", default="", help="list only paths with this prefix")
     parser.add_argument("--after", metavar="PATH", default="", help="list only paths that sort after this one")
     parser.add_argument(
-        "--limit", metavar="N", type=argtypes.count, default=1000, help="list at most N streams (default 1000)"
+        "--limit", metavar="N", type=argtypes.positive_int, default=1000, help="list at most N streams (default 1000)"
     )
     _define(parser, _list, "List streams in path order.", "durable-streams list chat/")
 
@@ -168,17 +168,21 @@ def _configure_list(parser: CommandParser) -> None:
 
 
 async def _create(client: Client, options: argparse.Namespace) -> int:
-    stream = client.stream(options.path, content_type=type_of(options))
-    made = await stream.create(ttl_s=options.ttl, expires_at_ms=options.expires_at, closed=options.closed)
-    word = (
-        "created or already exists" if made.existed and made.resent else "already exists" if made.existed else "created"
+    stream = client.stream(options.path, content_type=selected_content_type(options))
+    result = await stream.create(ttl_s=options.ttl, expires_at_ms=options.expires_at, closed=options.closed)
+    outcome = (
+        "created or already exists"
+        if result.existed and result.resent
+        else "already exists"
+        if result.existed
+        else "created"
     )
-    return _say(
+    return _print_result(
         options,
-        f"{word}: {options.path} ({made.content_type})",
-        existed=made.existed,
-        contentType=made.content_type,
-        nextOffset=made.next_offset,
+        f"{outcome}: {options.path} ({result.content_type})",
+        existed=result.existed,
+        contentType=result.content_type,
+        nextOffset=result.next_offset,
     )
 
 
@@ -187,75 +191,75 @@ async def _append(client: Client, options: argparse.Namespace) -> int:
         raise ValueError("--lines reads standard input and cannot be combined with DATA")
     if options.lines and (options.seq is not None or options.if_match is not None):
         raise ValueError("--lines makes multiple appends and cannot be combined with --seq or --if-match")
-    stream = client.stream(options.path, content_type=type_of(options))
+    stream = client.stream(options.path, content_type=selected_content_type(options))
     if options.create:
         stream.content_type = stream.content_type or TEXT
         await stream.create()
     if options.lines:
         return await _append_lines(stream, options)
-    data = await _data(options)
+    data = await _read_data(options)
     if not data and options.close:
         if options.seq is not None or options.if_match is not None:
             raise ValueError("--seq and --if-match require data, but the input is empty; the stream was not closed")
-        return _ended(options, await stream.close())
-    type_ = await stream.known_type()
-    if is_json(type_) and not options.batch_json:
+        return _print_append_result(options, await stream.close())
+    content_type = await stream.get_content_type()
+    if is_json(content_type) and not options.batch_json:
         _check_json(data)
         data = b"[" + data + b"]"  # Wrap the value so that an array is stored as one message.
-    done = await stream.append(data, stream_seq=options.seq, if_match=options.if_match, close=options.close)
-    return _ended(options, done)
+    result = await stream.append(data, stream_seq=options.seq, if_match=options.if_match, close=options.close)
+    return _print_append_result(options, result)
 
 
 async def _append_lines(stream: Stream, options: argparse.Namespace) -> int:
-    json_lines = is_json(await stream.known_type())
+    json_lines = is_json(await stream.get_content_type())
     async with stream.producer() as producer:
-        async for line in lines(blocks(sys.stdin.buffer.fileno())):
+        async for line in split_lines(read_blocks(sys.stdin.buffer.fileno())):
             record = line.strip() if json_lines else line
             if record:
                 await producer.append(record)
-    end = (await stream.close() if options.close else None) or AppendResult((await stream.head()).offset)
-    return _ended(options, end)
+    result = (await stream.close() if options.close else None) or AppendResult((await stream.head()).offset)
+    return _print_append_result(options, result)
 
 
 async def _read(client: Client, options: argparse.Namespace) -> int:
     stream, offset = client.stream(options.path), options.offset
     if options.live:
-        return await _print_all(stream.follow(offset), options)
+        return await _print_pages(stream.consume(offset), options)
     while True:
         page = await stream.read(offset)
-        await _print(page, options)
+        await _print_page(page, options)
         if page.up_to_date:
             return common.EXIT_OK
         offset = page.next_offset
 
 
 async def _tail(client: Client, options: argparse.Namespace) -> int:
-    return await _print_all(client.stream(options.path).follow(options.offset), options)
+    return await _print_pages(client.stream(options.path).consume(options.offset), options)
 
 
-async def _print_all(pages: AsyncIterator[Page], options: argparse.Namespace) -> int:
+async def _print_pages(pages: AsyncIterator[Page], options: argparse.Namespace) -> int:
     async for page in pages:
-        await _print(page, options)
+        await _print_page(page, options)
     return common.EXIT_OK
 
 
 async def _head(client: Client, options: argparse.Namespace) -> int:
-    found = await client.stream(options.path).head()
+    info = await client.stream(options.path).head()
     rows = {
-        "contentType": found.content_type,
-        "firstOffset": found.first_offset or None,
-        "nextOffset": found.offset,
-        "closed": found.closed,
-        "ttlSeconds": found.ttl_s,
-        "expiresAtMs": found.expires_at_ms,
+        "contentType": info.content_type,
+        "firstOffset": info.first_offset or None,
+        "nextOffset": info.offset,
+        "closed": info.closed,
+        "ttlSeconds": info.ttl_s,
+        "expiresAtMs": info.expires_at_ms,
     }
     width = max(map(len, rows))
-    table = "\n".join(f"{name:<{width}}  {_plain(value)}" for name, value in rows.items() if value is not None)
-    return _say(options, table, **rows)
+    table = "\n".join(f"{name:<{width}}  {_format_value(value)}" for name, value in rows.items() if value is not None)
+    return _print_result(options, table, **rows)
 
 
 async def _close(client: Client, options: argparse.Namespace) -> int:
-    return _ended(options, await client.stream(options.path).close())
+    return _print_append_result(options, await client.stream(options.path).close())
 
 
 async def _delete(client: Client, options: argparse.Namespace) -> int:
@@ -271,26 +275,30 @@ async def _fork(client: Client, options: argparse.Namespace) -> int:
         ttl_s=options.ttl,
         expires_at_ms=options.expires_at,
     )
-    return _say(options, f"created: {fork.path} ({fork.content_type})", path=fork.path, contentType=fork.content_type)
+    return _print_result(
+        options, f"created: {fork.path} ({fork.content_type})", path=fork.path, contentType=fork.content_type
+    )
 
 
 async def _list(client: Client, options: argparse.Namespace) -> int:
-    left = options.limit
-    async for each in client.list(options.prefix, after=options.after):
+    remaining = options.limit
+    async for stream in client.list(options.prefix, after=options.after):
         if options.output == "json":
             row = {
-                "path": each.path,
-                "contentType": each.content_type,
-                "firstOffset": each.first_offset,
-                "nextOffset": each.next_offset,
-                "closed": each.closed,
+                "path": stream.path,
+                "contentType": stream.content_type,
+                "firstOffset": stream.first_offset,
+                "nextOffset": stream.next_offset,
+                "closed": stream.closed,
             }
-            _line(json.dumps(row, ensure_ascii=False))
+            _print_lines(json.dumps(row, ensure_ascii=False))
         else:
-            _line(f"{each.next_offset}  {'closed' if each.closed else '      '}  {each.content_type:<24}  {each.path}")
-        left -= 1
-        if not left:
-            sys.stderr.write(f"there may be more streams: raise --limit, or continue with --after {each.path!r}\n")
+            _print_lines(
+                f"{stream.next_offset}  {'closed' if stream.closed else '      '}  {stream.content_type:<24}  {stream.path}"
+            )
+        remaining -= 1
+        if not remaining:
+            sys.stderr.write(f"there may be more streams: raise --limit, or continue with --after {stream.path!r}\n")
             break
     return common.EXIT_OK
 
@@ -298,17 +306,17 @@ async def _list(client: Client, options: argparse.Namespace) -> int:
 # --- Input and output
 
 
-def type_of(options: argparse.Namespace) -> str | None:
+def selected_content_type(options: argparse.Namespace) -> str | None:
     """Return the content type that the options select, if any."""
     return JSON if options.json or getattr(options, "batch_json", False) else options.content_type
 
 
-async def _data(options: argparse.Namespace) -> bytes:
+async def _read_data(options: argparse.Namespace) -> bytes:
     if options.data:
-        return argtypes.unescaped(" ".join(options.data)).encode()
+        return argtypes.unescape(" ".join(options.data)).encode()
     if options.close and sys.stdin.isatty():
         return b""
-    return b"".join([block async for block in blocks(sys.stdin.buffer.fileno())])
+    return b"".join([block async for block in read_blocks(sys.stdin.buffer.fileno())])
 
 
 def _check_json(data: bytes) -> None:
@@ -320,22 +328,22 @@ def _check_json(data: bytes) -> None:
         raise ValueError(f'DATA is not JSON: {error}. Quote it for the shell, like \'{{"say": "hi"}}\'') from None
 
 
-async def lines(source: AsyncIterator[bytes]) -> AsyncIterator[bytes]:
+async def split_lines(source: AsyncIterator[bytes]) -> AsyncIterator[bytes]:
     """Split a byte stream into lines, keeping the line terminators."""
     rest = b""
     async for block in source:
-        whole, newline, rest = (rest + block).rpartition(b"\n")
+        complete, newline, rest = (rest + block).rpartition(b"\n")
         if newline:
-            for line in whole.split(b"\n"):
+            for line in complete.split(b"\n"):
                 yield line + b"\n"
     if rest:
         yield rest
 
 
-async def _print(page: Page, options: argparse.Namespace) -> None:
+async def _print_page(page: Page, options: argparse.Namespace) -> None:
     """Write a page to standard output. The write runs in a thread because a slow reader may block it."""
     if page.bodies:
-        await asyncio.to_thread(_write, _as_json(page) if options.output == "json" else _as_text(page))
+        await asyncio.to_thread(_write, _format_json(page) if options.output == "json" else _format_text(page))
 
 
 def _write(data: bytes) -> None:
@@ -343,13 +351,13 @@ def _write(data: bytes) -> None:
     sys.stdout.buffer.flush()
 
 
-def _as_text(page: Page) -> bytes:
+def _format_text(page: Page) -> bytes:
     if page.is_json:
-        return b"".join(message + b"\n" for message in messages_of(page))
+        return b"".join(message + b"\n" for message in split_messages(page))
     return page.data
 
 
-def _as_json(page: Page) -> bytes:
+def _format_json(page: Page) -> bytes:
     row: dict[str, object] = {"offset": page.offset, "nextOffset": page.next_offset, "closed": page.closed}
     if page.is_json:
         row["messages"] = page.json()
@@ -358,23 +366,23 @@ def _as_json(page: Page) -> bytes:
             row["text"] = page.text()
         except UnicodeDecodeError:
             row["base64"] = base64.b64encode(page.data).decode()
-    return dumped(row) + b"\n"
+    return dump_json(row) + b"\n"
 
 
-def _ended(options: argparse.Namespace, done: AppendResult) -> int:
-    return _say(options, done.next_offset, nextOffset=done.next_offset, closed=done.closed)
+def _print_append_result(options: argparse.Namespace, result: AppendResult) -> int:
+    return _print_result(options, result.next_offset, nextOffset=result.next_offset, closed=result.closed)
 
 
-def _say(options: argparse.Namespace, text: str, **fields: object) -> int:
-    _line(json.dumps(fields, ensure_ascii=False) if options.output == "json" else text)
+def _print_result(options: argparse.Namespace, text: str, **fields: object) -> int:
+    _print_lines(json.dumps(fields, ensure_ascii=False) if options.output == "json" else text)
     return common.EXIT_OK
 
 
-def _line(text: str) -> None:
-    for each in text.split("\n"):
-        sys.stdout.write(f"{printable(each)}\n")
+def _print_lines(text: str) -> None:
+    for line in text.split("\n"):
+        sys.stdout.write(f"{printable(line)}\n")
     sys.stdout.flush()
 
 
-def _plain(value: object) -> str:
+def _format_value(value: object) -> str:
     return str(value).lower() if isinstance(value, bool) else str(value)

@@ -10,12 +10,12 @@ import sys
 from collections.abc import Mapping, Sequence
 from functools import partial
 
-from durable_streams_client._internal.encoding import messages_of
+from durable_streams_client._internal.encoding import split_messages
 from durable_streams_client.cli import argtypes, common
-from durable_streams_client.cli.output import printable, table
+from durable_streams_client.cli.output import format_table_lines, printable
 from durable_streams_client.cli.parser import CommandParser
 from durable_streams_client.client import Client
-from durable_streams_client.subscriptions.worker import Work
+from durable_streams_client.subscriptions.worker import WorkItem
 from durable_streams_client.types import SubscriptionInfo
 
 _DESCRIPTION = """\
@@ -48,7 +48,7 @@ def register(root: CommandParser) -> None:
 def _configure(parser: CommandParser) -> None:
     parser.define(None, _DESCRIPTION, _EPILOG)
 
-    def action(name: str, summary: str, command: common.ClientCommand) -> CommandParser:
+    def add_action(name: str, summary: str, command: common.ClientCommand) -> CommandParser:
         child = parser.add_command(name, summary)
         child.define(partial(_handle, command), _WORK if name == "work" else f"{summary.capitalize()}.")
         if name != "list":
@@ -58,7 +58,7 @@ def _configure(parser: CommandParser) -> None:
             common.add_output_option(child)
         return child
 
-    create = action("create", "create a subscription, or confirm that an identical one exists", _create)
+    create = add_action("create", "create a subscription, or confirm that an identical one exists", _create)
     create.add_argument("pattern", metavar="PATTERN", nargs="?", help="path glob: * is one segment, ** is any number")
     create.add_argument("--stream", metavar="PATH", action="append", default=[], help="link this stream; repeatable")
     delivery = create.add_mutually_exclusive_group()
@@ -68,14 +68,14 @@ def _configure(parser: CommandParser) -> None:
         "--lease", metavar="TIME", type=argtypes.seconds, default=30.0, help="a worker's lease duration (default 30s)"
     )
     create.add_argument("--description", metavar="TEXT", help="free-form description")
-    action("list", "list all subscriptions", _list)
-    action("show", "show a subscription and the processed offsets of its streams", _read)
-    action("delete", "delete a subscription", _delete)
-    link = action("link", "add streams to a subscription", _link)
-    unlink = action("unlink", "remove streams from a subscription", _unlink)
+    add_action("list", "list all subscriptions", _list)
+    add_action("show", "show a subscription and the processed offsets of its streams", _read)
+    add_action("delete", "delete a subscription", _delete)
+    link = add_action("link", "add streams to a subscription", _link)
+    unlink = add_action("unlink", "remove streams from a subscription", _unlink)
     for child in (link, unlink):
         child.add_argument("paths", metavar="PATH", nargs="+", help="a stream's path")
-    work = action("work", "run a worker", _work)
+    work = add_action("work", "run a worker", _work)
     work.usage = "durable-streams sub work [OPTIONS] ID [-- COMMAND ...]"
     work.add_argument("--wake-stream", metavar="PATH", help="serve all subscriptions that use this wake stream")
     work.add_argument("--idle", metavar="TIME", type=argtypes.seconds, help="exit after this long without work")
@@ -92,7 +92,7 @@ def _handle(command: common.ClientCommand, parser: CommandParser, argv: list[str
 
 
 async def _create(client: Client, options: argparse.Namespace) -> int:
-    made = await client.subscription(options.id).create(
+    info = await client.subscription(options.id).create(
         options.pattern,
         streams=options.stream,
         webhook=options.webhook,
@@ -100,20 +100,22 @@ async def _create(client: Client, options: argparse.Namespace) -> int:
         lease_s=options.lease,
         description=options.description,
     )
-    return _show(made, options)
+    return _print_subscription(info, options)
 
 
 async def _list(client: Client, options: argparse.Namespace) -> int:
-    found = await client.subscriptions()
+    subscriptions = await client.subscriptions()
     if options.output == "json":
-        return _print(json.dumps([dataclasses.asdict(each) for each in found], indent=2))
+        return _print(json.dumps([dataclasses.asdict(info) for info in subscriptions], indent=2))
     rows = [("ID", "STATUS", "WORK", "PATTERN", "DELIVERY")]
-    rows += [(each.id, each.status, _work_of(each), each.pattern or "-", _told(each)) for each in found]
-    return _print("\n".join(table(rows)))
+    rows += [
+        (info.id, info.status, _work_state(info), info.pattern or "-", _delivery_target(info)) for info in subscriptions
+    ]
+    return _print("\n".join(format_table_lines(rows)))
 
 
 async def _read(client: Client, options: argparse.Namespace) -> int:
-    return _show(await client.subscription(options.id).read(), options)
+    return _print_subscription(await client.subscription(options.id).read(), options)
 
 
 async def _delete(client: Client, options: argparse.Namespace) -> int:
@@ -134,36 +136,36 @@ async def _unlink(client: Client, options: argparse.Namespace) -> int:
 async def _work(client: Client, options: argparse.Namespace) -> int:
     if (options.id is None) == (options.wake_stream is None):
         raise ValueError("specify either a subscription ID or --wake-stream, but not both")
-    wakes, name = options.wake_stream or "", options.id or ""
-    working = asyncio.current_task()
-    assert working is not None
+    wake_stream, subscription_id = options.wake_stream or "", options.id or ""
+    task = asyncio.current_task()
+    assert task is not None
     # Treat SIGTERM like Ctrl-C: terminate the command and release its work item. Otherwise the command would keep
     # running while another worker processes the same item.
-    asyncio.get_running_loop().add_signal_handler(signal.SIGTERM, working.cancel)
+    asyncio.get_running_loop().add_signal_handler(signal.SIGTERM, task.cancel)
     try:
-        return await _work_on(client, options, wakes, name)
+        return await _run_worker(client, options, wake_stream, subscription_id)
     except asyncio.CancelledError:
         return common.EXIT_INTERRUPTED
 
 
-async def _work_on(client: Client, options: argparse.Namespace, wakes: str, name: str) -> int:
-    async with client.worker(wakes, subscription=name, idle_s=options.idle) as worker:
+async def _run_worker(client: Client, options: argparse.Namespace, wake_stream: str, subscription_id: str) -> int:
+    async with client.worker(wake_stream, subscription=subscription_id, idle_s=options.idle) as worker:
         async for work in worker:
             if not options.command:
-                sys.stdout.buffer.write(_lines(work))
+                sys.stdout.buffer.write(_format_work_item(work))
                 sys.stdout.buffer.flush()
-            elif code := await _run(options.command, work):
+            elif code := await _run_command(options.command, work):
                 message = f"{options.command[0]} exited with code {code} while processing {work.path}"
-                return common.failed(message, common.EXIT_FAILED)
+                return common.report_error(message, common.EXIT_FAILED)
     return common.EXIT_OK
 
 
-async def _run(command: Sequence[str], work: Work) -> int:
-    about = {"PATH": work.path, "SUBSCRIPTION": work.subscription, "GENERATION": str(work.generation)}
-    environ = os.environ | {f"DURABLE_STREAMS_{name}": value for name, value in about.items()}
+async def _run_command(command: Sequence[str], work: WorkItem) -> int:
+    variables = {"PATH": work.path, "SUBSCRIPTION": work.subscription, "GENERATION": str(work.generation)}
+    environ = os.environ | {f"DURABLE_STREAMS_{name}": value for name, value in variables.items()}
     process = await asyncio.create_subprocess_exec(*command, stdin=asyncio.subprocess.PIPE, env=environ)
     try:
-        await process.communicate(_lines(work))
+        await process.communicate(_format_work_item(work))
     finally:
         if process.returncode is None:
             process.terminate()
@@ -171,36 +173,36 @@ async def _run(command: Sequence[str], work: Work) -> int:
     return process.returncode or 0
 
 
-def _lines(work: Work) -> bytes:
-    return b"".join(each + b"\n" for each in messages_of(work.page)) if work.page.is_json else work.data
+def _format_work_item(work: WorkItem) -> bytes:
+    return b"".join(message + b"\n" for message in split_messages(work.page)) if work.page.is_json else work.data
 
 
-def _show(info: SubscriptionInfo, options: argparse.Namespace) -> int:
+def _print_subscription(info: SubscriptionInfo, options: argparse.Namespace) -> int:
     if options.output == "json":
         return _print(json.dumps(dataclasses.asdict(info), indent=2))
-    about = f"{info.id}: {info.status}, {_work_of(info)}; delivery: {_told(info)}"
+    summary = f"{info.id}: {info.status}, {_work_state(info)}; delivery: {_delivery_target(info)}"
     rows = [
         ("STREAM", "ACKED OFFSET", "LINK"),
-        *((each.path, each.offset, _by(each.explicit)) for each in info.streams),
+        *((stream.path, stream.offset, _link_type(stream.explicit)) for stream in info.streams),
     ]
-    return _print("\n".join([about, *(table(rows) if info.streams else ["no linked streams"])]))
+    return _print("\n".join([summary, *(format_table_lines(rows) if info.streams else ["no linked streams"])]))
 
 
-def _by(explicit: bool) -> str:
+def _link_type(explicit: bool) -> str:
     return "explicit" if explicit else "pattern"
 
 
-def _work_of(info: SubscriptionInfo) -> str:
+def _work_state(info: SubscriptionInfo) -> str:
     if info.holder is not None:
         return f"claimed by {info.holder}"
     return "pending" if info.pending else "idle"
 
 
-def _told(info: SubscriptionInfo) -> str:
+def _delivery_target(info: SubscriptionInfo) -> str:
     return info.webhook or f"wake stream {info.wake_stream}"
 
 
 def _print(text: str) -> int:
-    for each in text.split("\n"):
-        sys.stdout.write(f"{printable(each)}\n")
+    for line in text.split("\n"):
+        sys.stdout.write(f"{printable(line)}\n")
     return common.EXIT_OK

@@ -54,7 +54,7 @@ def _run(parser: CommandParser, argv: list[str], environ: Mapping[str, str]) -> 
     try:
         token = _mint(Path(options.file or environ.get(common.AUTH_FILE_ENV) or DEFAULT_FILE), options)
     except ValueError as error:
-        return common.failed(str(error), common.EXIT_USAGE)
+        return common.report_error(str(error), common.EXIT_USAGE)
     sys.stdout.write(f"{token}\n")
     return common.EXIT_OK
 

@@ -11,9 +11,9 @@
         ...
 """
 
-from durable_streams_client.errors import InvalidRowError, NotSeenError
+from durable_streams_client.errors import InvalidRowError, TxidNotObservedError
 from durable_streams_client.state.db import StreamDB
-from durable_streams_client.state.events import RESET, Change, Control, Malformed, Message, read
+from durable_streams_client.state.events import RESET, Change, Control, Malformed, Message, parse_events
 from durable_streams_client.state.materialize import MaterializedState
 from durable_streams_client.state.rows import Index, RowChange, Rows
 from durable_streams_client.state.schema import Collection, StateSchema
@@ -28,10 +28,10 @@ __all__ = [
     "Malformed",
     "MaterializedState",
     "Message",
-    "NotSeenError",
     "RowChange",
     "Rows",
     "StateSchema",
     "StreamDB",
-    "read",
+    "TxidNotObservedError",
+    "parse_events",
 ]

@@ -9,19 +9,19 @@ from types import TracebackType
 from typing import Any, Self, TypeVar, cast
 from uuid import uuid4
 
-from durable_streams_client._internal.encoding import message
+from durable_streams_client._internal.encoding import encode_json
 from durable_streams_client._internal.retry import Backoff
 from durable_streams_client.errors import (
     ClientClosedError,
     DurableStreamError,
     InvalidRowError,
-    NotSeenError,
     OutcomeUnknownError,
     RetentionGoneError,
     StreamNotFoundError,
+    TxidNotObservedError,
 )
-from durable_streams_client.state.events import Event, Malformed, Message, read
-from durable_streams_client.state.materialize import Fold, OnProblem
+from durable_streams_client.state.events import Event, Malformed, Message, parse_events
+from durable_streams_client.state.materialize import ChangeBatch, MalformedHandler
 from durable_streams_client.state.rows import Index, Rows, Watch
 from durable_streams_client.state.schema import Collection, StateSchema
 from durable_streams_client.streams.stream import Stream
@@ -29,9 +29,9 @@ from durable_streams_client.types import START, Offset, Page
 
 T = TypeVar("T")
 
-ASKED_S = 0.001
+PREFETCH_DELAY_S = 0.001
 """A pause that lets the request for the next page go out before decoding the current one blocks the event loop."""
-SEEN = 10_000
+MAX_OBSERVED_TXIDS = 10_000
 """The number of most recently observed transaction IDs that are remembered."""
 
 
@@ -53,7 +53,7 @@ class StreamDB:
         schema: type[StateSchema],
         *,
         checkpoint: bytes | None = None,
-        on_problem: OnProblem = lambda _: None,
+        on_malformed: MalformedHandler = lambda _: None,
     ) -> None:
         """Configure the database. It reads nothing until it is entered or ``preload`` is called.
 
@@ -62,7 +62,7 @@ class StreamDB:
             schema: The collections to materialize. Events of other types are ignored.
             checkpoint: The result of an earlier ``export`` with the same stream and schema. Reading resumes from its
                 offset.
-            on_problem: A function that is called for each message that is not a valid event, or whose value does not
+            on_malformed: A function that is called for each message that is not a valid event, or whose value does not
                 match its collection's model. Such messages are skipped.
 
         Raises:
@@ -73,17 +73,19 @@ class StreamDB:
         """The exception that stopped the background reader, if any."""
         self.offset: Offset = START
         """The offset up to which events have been applied."""
-        self._identity = ""
-        self._rows: dict[str, Rows[Any]] = {each.type: Rows(self._guard) for each in schema.collections.values()}
-        self._collections = {each.type: each for each in schema.collections.values()}
-        self._on_problem = on_problem
-        self._seen: OrderedDict[str, None] = OrderedDict()
-        self._waiting: dict[str, set[asyncio.Future[None]]] = {}
-        self._expected: dict[str, Sequence[Event]] = {}
+        self._stream_id = ""
+        self._rows: dict[str, Rows[Any]] = {
+            collection.type: Rows(self._run_callback) for collection in schema.collections.values()
+        }
+        self._collections = {collection.type: collection for collection in schema.collections.values()}
+        self._on_malformed = on_malformed
+        self._observed_txids: OrderedDict[str, None] = OrderedDict()
+        self._waiters: dict[str, set[asyncio.Future[None]]] = {}
+        self._optimistic_events: dict[str, Sequence[Event]] = {}
         """The events of optimistic writes that have not been read back yet, by transaction ID, in write order."""
-        self._reading: asyncio.Task[None] | None = None
+        self._reader: asyncio.Task[None] | None = None
         self._loaded: asyncio.Future[None] | None = None
-        self._questions: list[Callable[[], None]] = []
+        self._live_queries: list[Callable[[], None]] = []
         if checkpoint is not None:
             self._import(checkpoint)
 
@@ -102,7 +104,7 @@ class StreamDB:
         return self
 
     async def __aexit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
+        self, exc_type: type[BaseException] | None, exc: BaseException | None, traceback: TracebackType | None
     ) -> None:
         await self.aclose()
 
@@ -116,29 +118,29 @@ class StreamDB:
             ClientClosedError: The database was closed before loading finished.
             DurableStreamError: A read failed; see ``Stream.read``.
         """
-        if self._loaded is None or self._reading is None or self._reading.done():
+        if self._loaded is None or self._reader is None or self._reader.done():
             self._loaded = asyncio.get_running_loop().create_future()
-            self._reading = asyncio.create_task(self._read(self._loaded), name=f"state of {self.stream.path}")
-            self._reading.add_done_callback(self._ended)
+            self._reader = asyncio.create_task(self._run_reader(self._loaded), name=f"state of {self.stream.path}")
+            self._reader.add_done_callback(self._on_reader_done)
         await asyncio.shield(self._loaded)
 
     @property
     def is_live(self) -> bool:
         """True while the background reader is running."""
-        return self._reading is not None and not self._reading.done()
+        return self._reader is not None and not self._reader.done()
 
-    def _ended(self, reading: asyncio.Task[None]) -> None:
+    def _on_reader_done(self, reader: asyncio.Task[None]) -> None:
         """Fail all waiters, because no more events will arrive."""
-        self.failure = None if reading.cancelled() else reading.exception()
+        self.failure = None if reader.cancelled() else reader.exception()
         if self._loaded is not None and not self._loaded.done():
             self._loaded.set_exception(self.failure or ClientClosedError("the StreamDB was closed while loading"))
             self._loaded.exception()  # Mark it as retrieved, in case there is no waiter.
-        for txid, waiting in self._waiting.items():
-            for each in waiting:
-                if not each.done():
-                    each.set_exception(self._unseen(txid))
+        for txid, waiters in self._waiters.items():
+            for waiter in waiters:
+                if not waiter.done():
+                    waiter.set_exception(self._not_observed_error(txid))
 
-    async def _read(self, loaded: "asyncio.Future[None]") -> None:
+    async def _run_reader(self, loaded: "asyncio.Future[None]") -> None:
         backoff = Backoff(SystemRandom().random)
         while True:
             try:
@@ -146,107 +148,107 @@ class StreamDB:
             except DurableStreamError as error:
                 if not loaded.done() or not error.retryable:
                     raise
-                await asyncio.sleep(backoff.wait_s(getattr(error, "retry_after_s", 0.0)))
+                await asyncio.sleep(backoff.next_delay_s(getattr(error, "retry_after_s", 0.0)))
                 continue
             if not loaded.done():
                 loaded.set_result(None)
             backoff.reset()
-            async with self.stream.follow(self.offset) as pages:
+            async with self.stream.consume(self.offset) as pages:
                 try:
                     async for page in pages:
-                        fold = self._fold()
-                        fold.read(page.data)
-                        self._commit(fold, page)
+                        batch = self._new_batch()
+                        batch.apply_page(page.data)
+                        self._commit(batch, page)
                 except (RetentionGoneError, StreamNotFoundError):
                     continue  # Reloading handles both a recreated stream and one whose old data was removed.
             return
 
     async def _load(self) -> None:
         """Read up to the tail, and then apply all changes atomically."""
-        fold, offset, identity = self._fold(), self.offset, self._identity
-        coming = self._ask(offset)
+        batch, offset, stream_id = self._new_batch(), self.offset, self._stream_id
+        next_page = self._prefetch(offset)
         try:
             while True:
                 try:
-                    page: Page | None = await coming
+                    page: Page | None = await next_page
                 except RetentionGoneError:
                     if offset == START:
                         raise
                     page = None
-                if page is None or (identity and page.stream and page.stream != identity):
-                    fold, offset, identity = self._fold(anew=True), START, ""
-                    coming = self._ask(offset)
+                if page is None or (stream_id and page.stream_id and page.stream_id != stream_id):
+                    batch, offset, stream_id = self._new_batch(reset=True), START, ""
+                    next_page = self._prefetch(offset)
                     continue
-                offset, identity = page.next_offset, page.stream or identity
+                offset, stream_id = page.next_offset, page.stream_id or stream_id
                 if not page.up_to_date:
-                    coming = self._ask(offset)
-                    await asyncio.sleep(ASKED_S)
+                    next_page = self._prefetch(offset)
+                    await asyncio.sleep(PREFETCH_DELAY_S)
                 if page.bodies:
-                    fold.read(page.data)
+                    batch.apply_page(page.data)
                 if page.up_to_date:
-                    self._commit(fold, page)
+                    self._commit(batch, page)
                     return
         finally:
-            coming.cancel()
+            next_page.cancel()
 
-    def _ask(self, offset: Offset) -> "asyncio.Task[Page]":
+    def _prefetch(self, offset: Offset) -> "asyncio.Task[Page]":
         """Start reading a page in the background."""
         page = asyncio.create_task(self.stream.read(offset))
         page.add_done_callback(lambda page: page.cancelled() or page.exception())  # Mark a failure as retrieved.
         return page
 
-    def _fold(self, told: OnProblem | None = None, *, anew: bool = False) -> Fold:
-        stored = {type_: rows.stored for type_, rows in self._rows.items()}
-        return Fold(self._collections, stored, told or self._problem, anew=anew)
+    def _new_batch(self, on_malformed: MalformedHandler | None = None, *, reset: bool = False) -> ChangeBatch:
+        stored = {type_: rows.committed for type_, rows in self._rows.items()}
+        return ChangeBatch(self._collections, stored, on_malformed or self._report_malformed, reset=reset)
 
-    def _problem(self, problem: Malformed) -> None:
-        self._guard(lambda: self._on_problem(problem))
+    def _report_malformed(self, malformed: Malformed) -> None:
+        self._run_callback(lambda: self._on_malformed(malformed))
 
-    def _guard(self, call: Callable[[], object]) -> None:
+    def _run_callback(self, callback: Callable[[], object]) -> None:
         """Run a user callback, and report its exception to the event loop's exception handler."""
         try:
-            call()
+            callback()
         except Exception as error:
-            what = f"StreamDB callback failed for stream {self.stream.path!r}"
-            asyncio.get_running_loop().call_exception_handler({"message": what, "exception": error})
+            description = f"StreamDB callback failed for stream {self.stream.path!r}"
+            asyncio.get_running_loop().call_exception_handler({"message": description, "exception": error})
 
     # -------------------------------------------------------------------------------------------------------- applying
 
-    def _commit(self, fold: Fold, page: Page) -> None:
+    def _commit(self, batch: ChangeBatch, page: Page) -> None:
         """Apply the changes staged up to the end of ``page``, and then wake the waiters of their transactions."""
-        self.offset, self._identity = page.next_offset, page.stream or self._identity
+        self.offset, self._stream_id = page.next_offset, page.stream_id or self._stream_id
         for type_, rows in self._rows.items():
-            rows.store(fold.changed[type_], anew=fold.anew)
-        if self._expected:
-            for txid in fold.txids:
-                self._expected.pop(txid, None)
-            self._expect()
-        self._show()
-        for txid in fold.txids:
-            self._seen[txid] = None
-            for each in self._waiting.get(txid, ()):
-                if not each.done():
-                    each.set_result(None)
-        while len(self._seen) > SEEN:
-            self._seen.popitem(last=False)
+            rows.apply_committed(batch.changed[type_], reset=batch.is_reset)
+        if self._optimistic_events:
+            for txid in batch.txids:
+                self._optimistic_events.pop(txid, None)
+            self._update_optimistic_rows()
+        self._notify()
+        for txid in batch.txids:
+            self._observed_txids[txid] = None
+            for waiter in self._waiters.get(txid, ()):
+                if not waiter.done():
+                    waiter.set_result(None)
+        while len(self._observed_txids) > MAX_OBSERVED_TXIDS:
+            self._observed_txids.popitem(last=False)
 
-    def _expect(self) -> None:
+    def _update_optimistic_rows(self) -> None:
         """Recompute the optimistic rows, which depend on the committed rows that they overlay."""
-        over = self._fold(lambda _: None)
-        for events in self._expected.values():
-            over.take(events)
+        overlay = self._new_batch(lambda _: None)
+        for events in self._optimistic_events.values():
+            overlay.apply_events(events)
         for type_, rows in self._rows.items():
-            rows.expect(over.changed[type_])
+            rows.set_optimistic(overlay.changed[type_])
 
-    def _show(self) -> None:
+    def _notify(self) -> None:
         """Notify listeners and live queries, after updating the indexes of every collection."""
-        changes = [(rows, rows.settle()) for rows in self._rows.values()]
-        for rows, each in changes:
-            rows.tell(each)
-        for look in list(self._questions):
-            self._guard(look)
+        changes = [(rows, rows.collect_changes()) for rows in self._rows.values()]
+        for rows, row_changes in changes:
+            rows.notify(row_changes)
+        for reevaluate in list(self._live_queries):
+            self._run_callback(reevaluate)
 
-    async def seen(self, txid: str, *, timeout_s: float = 5.0) -> None:
+    async def wait_for_txid(self, txid: str, *, timeout_s: float = 5.0) -> None:
         """Wait until a transaction's changes are visible in this database.
 
         Args:
@@ -255,54 +257,56 @@ class StreamDB:
             timeout_s: How long to wait, in seconds.
 
         Raises:
-            NotSeenError: The timeout expired, or the database has stopped reading the stream.
+            TxidNotObservedError: The timeout expired, or the database has stopped reading the stream.
         """
-        if txid in self._seen:
+        if txid in self._observed_txids:
             return
         if not self.is_live:
-            raise self._unseen(txid)
+            raise self._not_observed_error(txid)
         future: asyncio.Future[None] = asyncio.get_running_loop().create_future()
-        waiting = self._waiting.setdefault(txid, set())
-        waiting.add(future)
+        waiters = self._waiters.setdefault(txid, set())
+        waiters.add(future)
         try:
             async with asyncio.timeout(timeout_s):
                 await future
-        except NotSeenError:
+        except TxidNotObservedError:
             raise
         except TimeoutError:
-            raise NotSeenError(f"transaction {txid} was not observed within {timeout_s:g} s") from None
+            raise TxidNotObservedError(f"transaction {txid} was not observed within {timeout_s:g} s") from None
         finally:
-            waiting.discard(future)
-            if not waiting:
-                self._waiting.pop(txid, None)
+            waiters.discard(future)
+            if not waiters:
+                self._waiters.pop(txid, None)
 
-    def _unseen(self, txid: str) -> NotSeenError:
-        error = NotSeenError(f"transaction {txid} was not observed: the StreamDB is not reading {self.stream.path!r}")
+    def _not_observed_error(self, txid: str) -> TxidNotObservedError:
+        error = TxidNotObservedError(
+            f"transaction {txid} was not observed: the StreamDB is not reading {self.stream.path!r}"
+        )
         error.__cause__ = self.failure
         return error
 
-    def live(self, query: Callable[[], T], told: Callable[[T], None]) -> Watch:
+    def watch_query(self, query: Callable[[], T], callback: Callable[[T], None]) -> Watch:
         """Call a function with the result of a query, now and whenever the result changes.
 
         Args:
             query: A function that computes a result from the rows. It runs again after every change.
-            told: A function that receives the result. It must not block. A ``Rows`` or ``Index`` result is passed as a
+            callback: A function that receives the result. It must not block. A ``Rows`` or ``Index`` result is passed as a
                 ``dict`` snapshot.
 
         Returns:
             A handle that stops the calls when it is closed or its ``with`` block ends.
         """
-        newest = [_as_it_is(query())]
-        told(newest[0])
+        last_result = [_snapshot(query())]
+        callback(last_result[0])
 
-        def look() -> None:
-            answer = _as_it_is(query())
-            if answer != newest[0]:
-                newest[0] = answer
-                told(answer)
+        def reevaluate() -> None:
+            result = _snapshot(query())
+            if result != last_result[0]:
+                last_result[0] = result
+                callback(result)
 
-        self._questions.append(look)
-        return Watch(lambda: self._questions.remove(look))
+        self._live_queries.append(reevaluate)
+        return Watch(lambda: self._live_queries.remove(reevaluate))
 
     # --------------------------------------------------------------------------------------------------------- writing
 
@@ -319,26 +323,28 @@ class StreamDB:
 
         Raises:
             ClientClosedError: The database is not reading the stream. Nothing was written.
-            NotSeenError: The transaction was committed, but was not read back in time. Do not repeat it.
+            TxidNotObservedError: The transaction was committed, but was not read back in time. Do not repeat it.
             OutcomeUnknownError: The transaction was not read back, and may or may not have been committed.
             DurableStreamError: The append failed; see ``Stream.append``.
         """
         self._check_live()
-        txid, marked = _marked(events)
-        await self._store(txid, marked, timeout_s)
-        await self.seen(txid, timeout_s=timeout_s)
+        txid, payload = _encode_transaction(events)
+        await self._append_transaction(txid, payload, timeout_s)
+        await self.wait_for_txid(txid, timeout_s=timeout_s)
         return txid
 
-    async def _store(self, txid: str, events: bytes, timeout_s: float) -> None:
+    async def _append_transaction(self, txid: str, events: bytes, timeout_s: float) -> None:
         try:
             await self.stream.append(events)
         except OutcomeUnknownError as unknown:
             try:
-                await self.seen(txid, timeout_s=timeout_s)  # Reading the transaction back proves that it was committed.
-            except NotSeenError:
+                await self.wait_for_txid(
+                    txid, timeout_s=timeout_s
+                )  # Reading the transaction back proves that it was committed.
+            except TxidNotObservedError:
                 raise unknown from None
 
-    async def expect(
+    async def write_optimistic(
         self, *events: Message, send: Callable[[bytes], Awaitable[object]] | None = None, timeout_s: float = 5.0
     ) -> str:
         """Write a transaction like ``write``, but make its changes visible immediately.
@@ -357,30 +363,32 @@ class StreamDB:
         Raises:
             InvalidRowError: An event is malformed or does not match its collection. Nothing was applied or written.
             ClientClosedError: The database is not reading the stream. Nothing was written.
-            NotSeenError: The transaction was sent, but was not read back in time.
+            TxidNotObservedError: The transaction was sent, but was not read back in time.
             OutcomeUnknownError: The transaction was not read back, and may or may not have been committed.
             DurableStreamError: The append failed; see ``Stream.append``.
         """
         self._check_live()
-        txid, marked = _marked(events)
-        expected = read(marked)
-        self._fold(_refuse).take(expected)
-        self._expected[txid] = expected
-        self._expect()
-        self._show()
+        txid, payload = _encode_transaction(events)
+        parsed = parse_events(payload)
+        self._new_batch(_raise_invalid_row).apply_events(parsed)
+        self._optimistic_events[txid] = parsed
+        self._update_optimistic_rows()
+        self._notify()
         try:
-            await (self._store(txid, marked, timeout_s) if send is None else send(marked))
-            await self.seen(txid, timeout_s=timeout_s)
+            await (self._append_transaction(txid, payload, timeout_s) if send is None else send(payload))
+            await self.wait_for_txid(txid, timeout_s=timeout_s)
         finally:
-            if self._expected.pop(txid, None) is not None:
-                self._expect()
-                self._show()
+            if self._optimistic_events.pop(txid, None) is not None:
+                self._update_optimistic_rows()
+                self._notify()
         return txid
 
     def _check_live(self) -> None:
         if not self.is_live:
-            what = f"the StreamDB is not reading {self.stream.path!r}; nothing was written. Enter its context first"
-            raise ClientClosedError(what) from self.failure
+            description = (
+                f"the StreamDB is not reading {self.stream.path!r}; nothing was written. Enter its context first"
+            )
+            raise ClientClosedError(description) from self.failure
 
     # ----------------------------------------------------------------------------------------------------- checkpoints
 
@@ -391,41 +399,41 @@ class StreamDB:
             A checkpoint, to pass as ``checkpoint`` to a later ``StreamDB``.
         """
         rows = {
-            type_: {key: self._collections[type_].plain(row) for key, row in each.stored.items()}
-            for type_, each in self._rows.items()
+            type_: {key: self._collections[type_].dump_row(row) for key, row in collection_rows.committed.items()}
+            for type_, collection_rows in self._rows.items()
         }
-        state = {"offset": self.offset, "stream": self._identity, "rows": rows, "seen": list(self._seen)}
+        state = {"offset": self.offset, "stream": self._stream_id, "rows": rows, "seen": list(self._observed_txids)}
         return json.dumps(state, separators=(",", ":")).encode()
 
     def _import(self, checkpoint: bytes) -> None:
         try:
             state = json.loads(checkpoint)
             for type_, rows in state["rows"].items():
-                read_ = self._collections[type_].read
-                self._rows[type_].store({key: read_(value) for key, value in rows.items()})
-            self.offset, self._identity = state["offset"], state["stream"]
-            self._seen.update(dict.fromkeys(state["seen"]))
+                parse_row = self._collections[type_].parse_row
+                self._rows[type_].apply_committed({key: parse_row(value) for key, value in rows.items()})
+            self.offset, self._stream_id = state["offset"], state["stream"]
+            self._observed_txids.update(dict.fromkeys(state["seen"]))
         except (KeyError, TypeError, AttributeError, ValueError) as error:
             raise ValueError(f"invalid checkpoint for this schema: {error!r}") from None
 
     async def aclose(self) -> None:
         """Stop reading the stream. The rows remain readable, and pending waits for transactions fail."""
-        if self._reading is not None:
-            self._reading.cancel()
-            await asyncio.wait({self._reading})
+        if self._reader is not None:
+            self._reader.cancel()
+            await asyncio.wait({self._reader})
 
 
-def _marked(events: Iterable[Message]) -> tuple[str, bytes]:
+def _encode_transaction(events: Iterable[Message]) -> tuple[str, bytes]:
     """Add a new transaction ID to each event. Return the ID and the events as a JSON array."""
     txid = uuid4().hex
-    marked = [{**each, "headers": {**each["headers"], "txid": txid}} for each in events]
-    return txid, b"[" + b",".join(map(message, marked)) + b"]"
+    tagged = [{**event, "headers": {**event["headers"], "txid": txid}} for event in events]
+    return txid, b"[" + b",".join(map(encode_json, tagged)) + b"]"
 
 
-def _refuse(problem: Malformed) -> None:
-    raise InvalidRowError(problem.why)
+def _raise_invalid_row(malformed: Malformed) -> None:
+    raise InvalidRowError(malformed.reason)
 
 
-def _as_it_is(answer: Any) -> Any:
+def _snapshot(result: Any) -> Any:
     """Copy a live view to a ``dict``. A live view always equals itself, so its changes would go undetected."""
-    return dict(answer) if isinstance(answer, Rows | Index) else answer
+    return dict(result) if isinstance(result, Rows | Index) else result

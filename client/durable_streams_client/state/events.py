@@ -43,7 +43,7 @@ class Control(msgspec.Struct, frozen=True):
 class Malformed(msgspec.Struct, frozen=True):
     """A message that is not a valid event or does not match its collection, with the reason."""
 
-    why: str
+    reason: str
     message: Any
     headers: Mapping[str, Any] = {}
 
@@ -51,39 +51,39 @@ class Malformed(msgspec.Struct, frozen=True):
 Event = Change | Control | Malformed
 
 
-def txid_of(event: Event) -> str | None:
+def get_txid(event: Event) -> str | None:
     """Return an event's transaction ID, or None unless it is a non-empty string."""
     txid = event.headers.get("txid")
     return txid if type(txid) is str and txid else None
 
 
-Name = Annotated[str, msgspec.Meta(min_length=1)]
+NonEmptyStr = Annotated[str, msgspec.Meta(min_length=1)]
 
 
-class UsualHeaders(msgspec.Struct, gc=False):
+class FastHeaders(msgspec.Struct, gc=False):
     """The headers that are needed to apply a change."""
 
     operation: Operation
     txid: str = ""
 
 
-class Usual(msgspec.Struct, gc=False):
+class FastChange(msgspec.Struct, gc=False):
     """A well-formed change event, reduced to the fields that are needed to apply it."""
 
-    type: Name
-    key: Name
-    headers: UsualHeaders
+    type: NonEmptyStr
+    key: NonEmptyStr
+    headers: FastHeaders
     value: msgspec.Raw = msgspec.Raw(b"null")
 
 
-read_usual = msgspec.json.Decoder(list[Usual]).decode
-"""The fast path of ``read``, about four times as fast.
+decode_fast_changes = msgspec.json.Decoder(list[FastChange]).decode
+"""The fast path of ``parse_events``, about four times as fast.
 
 It raises msgspec.DecodeError unless all events are valid changes.
 """
 
 
-class _Read(msgspec.Struct, gc=False):
+class _RawEvent(msgspec.Struct, gc=False):
     """The unvalidated fields of an event. Decoding to a struct is about three times as fast as to a ``dict``."""
 
     type: Any = None
@@ -93,10 +93,10 @@ class _Read(msgspec.Struct, gc=False):
     headers: Any = None
 
 
-_decode = msgspec.json.Decoder(list[_Read | list[Any] | str | float | bool | None]).decode
+_decode = msgspec.json.Decoder(list[_RawEvent | list[Any] | str | float | bool | None]).decode
 
 
-def read(data: bytes) -> list[Event]:
+def parse_events(data: bytes) -> list[Event]:
     """Decode a JSON array of State events.
 
     Args:
@@ -109,51 +109,51 @@ def read(data: bytes) -> list[Event]:
         ValueError: The data is not a JSON array.
     """
     try:
-        found = _decode(data)
+        raw_events = _decode(data)
     except msgspec.DecodeError:  # For example a lone surrogate, which JavaScript writes and JSON allows.
         messages = json.loads(data)
         if not isinstance(messages, list):
             raise ValueError("events must be a JSON array") from None  # noqa: TRY004  # The argument's type is correct.
-        return [_event(_Read(**_known(each)) if isinstance(each, dict) else each) for each in messages]
-    return [_event(each) for each in found]
+        return [_validate_event(_RawEvent(**_event_fields(raw)) if isinstance(raw, dict) else raw) for raw in messages]
+    return [_validate_event(raw) for raw in raw_events]
 
 
-def _known(message: Mapping[str, Any]) -> dict[str, Any]:
-    return {name: message[name] for name in _Read.__struct_fields__ if name in message}
+def _event_fields(message: Mapping[str, Any]) -> dict[str, Any]:
+    return {name: message[name] for name in _RawEvent.__struct_fields__ if name in message}
 
 
-def _event(read: object) -> Event:
-    if type(read) is not _Read:
-        return Malformed("event is not a JSON object", read)
-    headers = read.headers
+def _validate_event(raw: object) -> Event:
+    if type(raw) is not _RawEvent:
+        return Malformed("event is not a JSON object", raw)
+    headers = raw.headers
     if type(headers) is not dict:
-        return Malformed("event has no headers object", _message(read))
+        return Malformed("event has no headers object", _to_message(raw))
     operation = headers.get("operation")
     if type(operation) is str and operation in OPERATIONS:
-        if type(read.type) is str and read.type and type(read.key) is str and read.key:
-            return Change(operation, read.type, read.key, read.value, read.old_value, headers)  # type: ignore[arg-type]
-        return Malformed("type and key must be non-empty strings", _message(read), headers)
+        if type(raw.type) is str and raw.type and type(raw.key) is str and raw.key:
+            return Change(operation, raw.type, raw.key, raw.value, raw.old_value, headers)  # type: ignore[arg-type]
+        return Malformed("type and key must be non-empty strings", _to_message(raw), headers)
     control = headers.get("control")
     if type(control) is str and control in CONTROLS:
         return Control(control, headers)  # type: ignore[arg-type]
-    return Malformed(f"unknown operation {operation!r}", _message(read), headers)
+    return Malformed(f"unknown operation {operation!r}", _to_message(raw), headers)
 
 
-def _message(read: _Read) -> Message:
-    return {name: value for name, value in msgspec.structs.asdict(read).items() if value is not None}
+def _to_message(raw: _RawEvent) -> Message:
+    return {name: value for name, value in msgspec.structs.asdict(raw).items() if value is not None}
 
 
-def change(
+def build_change(
     operation: Operation, type_: str, key: str, value: Any = None, old_value: Any = None, headers: Message | None = None
 ) -> Message:
     """Build a change event. ``headers`` are extra headers, which cannot override the operation."""
-    made: Message = {"type": type_, "key": key}
+    event: Message = {"type": type_, "key": key}
     if operation != "delete":
-        made["value"] = value
+        event["value"] = value
     if old_value is not None:
-        made["old_value"] = old_value
-    made["headers"] = {**(headers or {}), "operation": operation}
-    return made
+        event["old_value"] = old_value
+    event["headers"] = {**(headers or {}), "operation": operation}
+    return event
 
 
 RESET: Message = {"headers": {"control": "reset"}}

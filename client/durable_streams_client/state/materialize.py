@@ -1,6 +1,6 @@
 """Application of State events to rows, without I/O.
 
-``Fold`` stages the changes of a page for ``StreamDB``, validated against a schema. ``MaterializedState`` is a
+``ChangeBatch`` stages the changes of a page for ``StreamDB``, validated against a schema. ``MaterializedState`` is a
 standalone map of the latest values, without a schema or a stream.
 """
 
@@ -10,14 +10,23 @@ from typing import Any
 import msgspec
 
 from durable_streams_client.errors import InvalidRowError
-from durable_streams_client.state.events import Change, Control, Event, Malformed, Operation, read, read_usual, txid_of
-from durable_streams_client.state.rows import GONE
+from durable_streams_client.state.events import (
+    Change,
+    Control,
+    Event,
+    Malformed,
+    Operation,
+    decode_fast_changes,
+    get_txid,
+    parse_events,
+)
+from durable_streams_client.state.rows import MISSING
 from durable_streams_client.state.schema import Collection
 
-OnProblem = Callable[[Malformed], None]
+MalformedHandler = Callable[[Malformed], None]
 
 
-class Fold:
+class ChangeBatch:
     """Row changes staged on top of the committed rows. The result does not depend on page boundaries.
 
     Inserts, updates and upserts all overwrite the fields in their value and keep the others. The JavaScript library
@@ -27,83 +36,83 @@ class Fold:
     def __init__(
         self,
         collections: Mapping[str, Collection[Any]],
-        stored: Mapping[str, Mapping[str, Any]],
-        told: OnProblem,
+        committed: Mapping[str, Mapping[str, Any]],
+        on_malformed: MalformedHandler,
         *,
-        anew: bool = False,
+        reset: bool = False,
     ) -> None:
         """Create an empty batch.
 
         Args:
             collections: The schema's collections, by type.
-            stored: The committed rows, by type and key.
-            told: A function that is called for each malformed event or invalid row. These are skipped.
-            anew: Discard ``stored``, because the stream is being read again from its start.
+            committed: The committed rows, by type and key.
+            on_malformed: A function that is called for each malformed event or invalid row. These are skipped.
+            reset: Discard ``committed``, because the stream is being read again from its start.
         """
         self.changed: dict[str, dict[str, Any]] = {type_: {} for type_ in collections}
-        """The new rows, by type and key. ``GONE`` marks a deleted row."""
-        self.anew = anew
+        """The new rows, by type and key. ``MISSING`` marks a deleted row."""
+        self.is_reset = reset
         """True if all rows that are not in ``changed`` are deleted."""
         self.txids: dict[str, None] = {}
         """The transaction IDs of the applied events, as an ordered set."""
         self._collections = collections
-        self._stored = stored
-        self._told = told
-        self._repeats = False
+        self._committed = committed
+        self._on_malformed = on_malformed
+        self._in_snapshot = False
         """True between snapshot markers. A snapshot mostly repeats known rows, which are not recorded as changes."""
 
-    def read(self, page: bytes) -> None:
+    def apply_page(self, page: bytes) -> None:
         """Apply the events of a JSON array.
 
-        This is equivalent to ``take`` on the decoded events, but several times faster if all of them are valid changes.
+        This is equivalent to ``apply_events`` on the decoded events, but several times faster if all of them are valid changes.
 
         Raises:
             ValueError: The page is not a JSON array.
         """
-        done = 0
+        applied = 0
         try:
-            for event in read_usual(page):
+            for event in decode_fast_changes(page):
                 headers = event.headers
-                self._change(headers.operation, event.type, event.key, event.value)
+                self._apply_change(headers.operation, event.type, event.key, event.value)
                 if headers.txid:
                     self.txids[headers.txid] = None
-                done += 1
+                applied += 1
         except (msgspec.DecodeError, InvalidRowError):  # Continue on the slow path. The failing event had no effect.
-            self.take(read(page)[done:])
+            self.apply_events(parse_events(page)[applied:])
 
-    def take(self, events: Iterable[Event]) -> None:
+    def apply_events(self, events: Iterable[Event]) -> None:
         """Apply decoded events in order."""
         for event in events:
-            if (txid := txid_of(event)) is not None:
+            if (txid := get_txid(event)) is not None:
                 self.txids[txid] = None
             if type(event) is Change:
                 try:
-                    self._change(event.operation, event.type, event.key, event.value)
+                    self._apply_change(event.operation, event.type, event.key, event.value)
                 except InvalidRowError as error:
-                    why = f"{event.operation} of {event.type} {event.key}: {error}"
-                    self._told(Malformed(why, event.value, event.headers))
+                    reason = f"{event.operation} of {event.type} {event.key}: {error}"
+                    self._on_malformed(Malformed(reason, event.value, event.headers))
             elif type(event) is Control:
-                self._control(event)
+                self._apply_control(event)
             elif type(event) is Malformed:
-                self._told(event)
+                self._on_malformed(event)
 
-    def _change(self, operation: Operation, type_: str, key: str, value: Any) -> None:
+    def _apply_change(self, operation: Operation, type_: str, key: str, value: Any) -> None:
         rows = self.changed.get(type_)
         if rows is None:
             return  # The type is not in this schema.
-        before = rows.get(key)
-        if before is None:
-            before = GONE if self.anew else self._stored[type_].get(key, GONE)
-        row = GONE if operation == "delete" else self._collections[type_].after(before, key, value)
-        if not self._repeats or row != before:
+        previous = rows.get(key)
+        if previous is None:
+            previous = MISSING if self.is_reset else self._committed[type_].get(key, MISSING)
+        row = MISSING if operation == "delete" else self._collections[type_].merge(previous, key, value)
+        if not self._in_snapshot or row != previous:
             rows[key] = row
 
-    def _control(self, event: Control) -> None:
+    def _apply_control(self, event: Control) -> None:
         if event.control == "reset":
             self.changed = {type_: {} for type_ in self._collections}
-            self.anew = True
+            self.is_reset = True
         else:
-            self._repeats = event.control == "snapshot-start"
+            self._in_snapshot = event.control == "snapshot-start"
 
 
 class MaterializedState:
@@ -131,8 +140,8 @@ class MaterializedState:
         Args:
             changes: The change events.
         """
-        for each in changes:
-            self.apply(each)
+        for change in changes:
+            self.apply(change)
 
     def get(self, type_: str, key: str) -> Any:
         """Look up one row.

@@ -8,7 +8,7 @@ from typing import Any, cast, get_origin, get_type_hints, is_typeddict
 import msgspec
 
 
-def reader(model: Any) -> Callable[[Any], Any]:
+def make_parser(model: Any) -> Callable[[Any], Any]:
     """Return a function that converts a decoded JSON object to a row. That function may raise any exception."""
     if model is None:
         return lambda value: value
@@ -21,57 +21,57 @@ def reader(model: Any) -> Callable[[Any], Any]:
     return cast("Callable[[Any], Any]", model)
 
 
-def decoder(model: Any) -> tuple[Callable[[bytes | msgspec.Raw], Any] | None, bool]:
+def make_decoder(model: Any) -> tuple[Callable[[bytes | msgspec.Raw], Any] | None, bool]:
     """Return a function that decodes JSON text directly to a row, and whether all fields are required.
 
     The result is ``(None, False)`` if msgspec cannot decode the model directly.
     """
     if isinstance(model, type) and dataclasses.is_dataclass(model):
-        given = (dataclasses.MISSING, dataclasses.MISSING)
-        is_whole = all((each.default, each.default_factory) == given for each in dataclasses.fields(model))
+        no_default = (dataclasses.MISSING, dataclasses.MISSING)
+        all_required = all((field.default, field.default_factory) == no_default for field in dataclasses.fields(model))
     elif isinstance(model, type) and issubclass(model, msgspec.Struct) and not model.__struct_config__.array_like:
-        is_whole = all(each.required for each in msgspec.structs.fields(model))
+        all_required = all(field.required for field in msgspec.structs.fields(model))
     else:
         return None, False
-    return msgspec.json.Decoder(model).decode, is_whole
+    return msgspec.json.Decoder(model).decode, all_required
 
 
-def fields(model: Any) -> Mapping[str, str]:
+def json_field_names(model: Any) -> Mapping[str, str]:
     """Map each declared field of a model to its name in JSON."""
     if hasattr(model, "model_fields"):
-        return {name: each.serialization_alias or each.alias or name for name, each in model.model_fields.items()}
+        return {name: field.serialization_alias or field.alias or name for name, field in model.model_fields.items()}
     if isinstance(model, type) and issubclass(model, msgspec.Struct):
-        return {each.name: each.encode_name for each in msgspec.structs.fields(model)}
+        return {field.name: field.encode_name for field in msgspec.structs.fields(model)}
     if dataclasses.is_dataclass(model):
-        return {each.name: each.name for each in dataclasses.fields(model)}
+        return {field.name: field.name for field in dataclasses.fields(model)}
     return {name: name for name in get_type_hints(model)} if is_typeddict(model) else {}
 
 
-def all_fields(model: Any) -> frozenset[str] | None:
+def allowed_json_fields(model: Any) -> frozenset[str] | None:
     """Return the JSON names of all fields that a row can have, or None if it can have arbitrary fields."""
-    is_open = getattr(model, "model_config", {}).get("extra") == "allow"
-    return None if is_open else frozenset(fields(model).values()) or None
+    allows_extra = getattr(model, "model_config", {}).get("extra") == "allow"
+    return None if allows_extra else frozenset(json_field_names(model).values()) or None
 
 
-def plain(row: Any) -> Any:
+def to_json_value(row: Any) -> Any:
     """Convert a row to a JSON value. Default values are included, because readers keep omitted fields unchanged."""
     if hasattr(row, "model_dump"):
         return row.model_dump(mode="json", by_alias=True)
     if isinstance(row, msgspec.Struct):
-        found = msgspec.to_builtins(row)
+        json_value = msgspec.to_builtins(row)
         if row.__struct_config__.omit_defaults:
-            for each in msgspec.structs.fields(row):
-                value = getattr(row, each.name)
-                if each.encode_name not in found and value is not msgspec.UNSET:
-                    found[each.encode_name] = msgspec.to_builtins(value)
-        return found
+            for field in msgspec.structs.fields(row):
+                value = getattr(row, field.name)
+                if field.encode_name not in json_value and value is not msgspec.UNSET:
+                    json_value[field.encode_name] = msgspec.to_builtins(value)
+        return json_value
     return msgspec.to_builtins(row) if dataclasses.is_dataclass(row) else row
 
 
-def words(error: Exception) -> str:
+def describe_error(error: Exception) -> str:
     """Describe a validation error. The errors of pydantic are joined on one line."""
     errors = getattr(error, "errors", None)
     if callable(errors):
-        each = cast("list[dict[str, Any]]", errors())
-        return ", ".join(f"{'.'.join(map(str, one.get('loc', ())))}: {one.get('msg', '')}" for one in each)
+        details = cast("list[dict[str, Any]]", errors())
+        return ", ".join(f"{'.'.join(map(str, detail.get('loc', ())))}: {detail.get('msg', '')}" for detail in details)
     return str(error) or repr(error)

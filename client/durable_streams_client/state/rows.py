@@ -21,13 +21,13 @@ class RowChange(Generic[T]):
     """The previous row, or None for an insert."""
 
 
-class _Gone:
+class _Missing:
     """The type of the sentinel for a missing or deleted row."""
 
 
-GONE: Any = _Gone()
+MISSING: Any = _Missing()
 Listener = Callable[[Sequence[RowChange[T]]], None]
-Guard = Callable[[Callable[[], object]], None]
+CallbackRunner = Callable[[Callable[[], object]], None]
 """A function that runs a user callback and contains its exceptions."""
 
 
@@ -37,46 +37,46 @@ class Rows(Mapping[str, T]):
     Treat rows as immutable: to change one, write a new value through the ``StreamDB``.
     """
 
-    def __init__(self, guard: Guard) -> None:
-        self.stored: dict[str, T] = {}
+    def __init__(self, run_callback: CallbackRunner) -> None:
+        self.committed: dict[str, T] = {}
         """The committed rows, without optimistic changes."""
-        self._over: Mapping[str, T] = {}
+        self._optimistic: Mapping[str, T] = {}
         """Optimistic changes, which take precedence over the committed rows."""
-        self._guard = guard
+        self._run_callback = run_callback
         self._listeners: dict[int, Listener[T]] = {}
         self._indexes: WeakValueDictionary[int, Index[Any, T]] = WeakValueDictionary()
-        self._numbers = 0
-        self._before: dict[str, T] = {}
-        """The previously visible value of each row that has changed since the last ``settle``."""
-        self._compared: set[str] = set()
+        self._last_id = 0
+        self._previous: dict[str, T] = {}
+        """The previously visible value of each row that has changed since the last ``collect_changes``."""
+        self._skip_if_equal: set[str] = set()
         """The keys whose change is reported only if the new value differs from the previous one."""
 
     # --------------------------------------------------------------------------------------------------------- reading
 
-    def _shown(self, key: object) -> Any:
-        found = self._over.get(key) if self._over else None  # type: ignore[call-overload]
-        return found if found is not None else self.stored.get(key, GONE)  # type: ignore[call-overload]
+    def _get_visible(self, key: object) -> Any:
+        row = self._optimistic.get(key) if self._optimistic else None  # type: ignore[call-overload]
+        return row if row is not None else self.committed.get(key, MISSING)  # type: ignore[call-overload]
 
-    def _all(self) -> dict[str, T]:
-        if not self._over:
-            return dict(self.stored)
-        return {key: row for key, row in {**self.stored, **self._over}.items() if row is not GONE}
+    def _snapshot(self) -> dict[str, T]:
+        if not self._optimistic:
+            return dict(self.committed)
+        return {key: row for key, row in {**self.committed, **self._optimistic}.items() if row is not MISSING}
 
     def __getitem__(self, key: str) -> T:
-        row: T = self._shown(key)
-        if row is GONE:
+        row: T = self._get_visible(key)
+        if row is MISSING:
             raise KeyError(key)
         return row
 
     def __contains__(self, key: object) -> bool:
-        return self._shown(key) is not GONE
+        return self._get_visible(key) is not MISSING
 
     def __iter__(self) -> Iterator[str]:
-        return iter(self._all())
+        return iter(self._snapshot())
 
     def __len__(self) -> int:
-        added = sum((row is not GONE) - (key in self.stored) for key, row in self._over.items())
-        return len(self.stored) + added
+        added = sum((row is not MISSING) - (key in self.committed) for key, row in self._optimistic.items())
+        return len(self.committed) + added
 
     def items(self) -> Any:
         """Take a snapshot of the keys and rows.
@@ -84,7 +84,7 @@ class Rows(Mapping[str, T]):
         Returns:
             The ``(key, row)`` pairs. Later changes do not affect them.
         """
-        return self._all().items()
+        return self._snapshot().items()
 
     def values(self) -> Any:
         """Take a snapshot of the rows.
@@ -92,135 +92,135 @@ class Rows(Mapping[str, T]):
         Returns:
             The rows. Later changes do not affect them.
         """
-        return self._all().values()
+        return self._snapshot().values()
 
-    def where(self, fits: Callable[[T], bool]) -> list[T]:
+    def where(self, predicate: Callable[[T], bool]) -> list[T]:
         """Filter the current rows.
 
         Args:
-            fits: A function that returns true for the rows to include.
+            predicate: A function that returns true for the rows to include.
 
         Returns:
             The matching rows.
         """
-        return [each for each in self.values() if fits(each)]
+        return [row for row in self.values() if predicate(row)]
 
     # -------------------------------------------------------------------------------------------------------- watching
 
-    def subscribe(self, told: Listener[T], *, initial: bool = False) -> "Watch":
+    def subscribe(self, listener: Listener[T], *, initial: bool = False) -> "Watch":
         """Call a function whenever rows change, starting immediately.
 
         Args:
-            told: A function that receives the changes of one or more appends. It must not block.
+            listener: A function that receives the changes of one or more appends. It must not block.
             initial: First call it with all existing rows, as inserts.
 
         Returns:
             A handle that stops the calls when it is closed or its ``with`` block ends.
         """
-        self._numbers += 1
-        number = self._numbers
-        self._listeners[number] = told
-        if initial and (rows := self._all()):
-            told([RowChange("insert", key, value, None) for key, value in rows.items()])
-        return Watch(lambda: self._listeners.pop(number, None))
+        self._last_id += 1
+        listener_id = self._last_id
+        self._listeners[listener_id] = listener
+        if initial and (rows := self._snapshot()):
+            listener([RowChange("insert", key, value, None) for key, value in rows.items()])
+        return Watch(lambda: self._listeners.pop(listener_id, None))
 
-    def index(self, of: Callable[[T], K]) -> "Index[K, T]":
+    def index(self, key_function: Callable[[T], K]) -> "Index[K, T]":
         """Create a secondary index.
 
         Args:
-            of: A function that returns a row's index key. If it raises, the row is left out of the index.
+            key_function: A function that returns a row's index key. If it raises, the row is left out of the index.
 
         Returns:
             A live mapping from each index key to its rows. It is updated for as long as it is referenced.
         """
-        index = Index(of, self._guard)
-        for key, row in self._all().items():
+        index = Index(key_function, self._run_callback)
+        for key, row in self._snapshot().items():
             index.put(key, row)
-        self._numbers += 1
-        self._indexes[self._numbers] = index
+        self._last_id += 1
+        self._indexes[self._last_id] = index
         return index
 
     # -------------------------------------------------------------------------------------------------------- changing
 
-    def store(self, changed: Mapping[str, T], *, anew: bool = False) -> None:
+    def apply_committed(self, changed: Mapping[str, T], *, reset: bool = False) -> None:
         """Apply committed changes. For use by ``StreamDB`` only.
 
         Args:
-            changed: The new rows, by key. ``GONE`` deletes a row.
-            anew: Also delete every row that is not in ``changed``.
+            changed: The new rows, by key. ``MISSING`` deletes a row.
+            reset: Also delete every row that is not in ``changed``.
         """
-        if anew:
-            self._note(self.stored, compare=True)
-            self.stored = {}
-        self._note(changed, compare=anew)
+        if reset:
+            self._record_previous(self.committed, skip_if_equal=True)
+            self.committed = {}
+        self._record_previous(changed, skip_if_equal=reset)
         for key, row in changed.items():
-            if row is not GONE:
-                self.stored[key] = row
+            if row is not MISSING:
+                self.committed[key] = row
             else:
-                self.stored.pop(key, None)
+                self.committed.pop(key, None)
 
-    def expect(self, over: Mapping[str, T]) -> None:
+    def set_optimistic(self, overlay: Mapping[str, T]) -> None:
         """Replace the optimistic changes. For use by ``StreamDB`` only.
 
         Args:
-            over: The rows to show in place of the committed ones, by key. ``GONE`` hides a row.
+            overlay: The rows to show in place of the committed ones, by key. ``MISSING`` hides a row.
         """
-        self._note(self._over, compare=True)
-        self._note(over, compare=True)
-        self._over = over
+        self._record_previous(self._optimistic, skip_if_equal=True)
+        self._record_previous(overlay, skip_if_equal=True)
+        self._optimistic = overlay
 
-    def _note(self, keys: Iterable[str], *, compare: bool) -> None:
+    def _record_previous(self, keys: Iterable[str], *, skip_if_equal: bool) -> None:
         if self._listeners or self._indexes:
             for key in keys:
-                if key not in self._before:
-                    self._before[key] = self._shown(key)
-                if compare:
-                    self._compared.add(key)
+                if key not in self._previous:
+                    self._previous[key] = self._get_visible(key)
+                if skip_if_equal:
+                    self._skip_if_equal.add(key)
 
-    def settle(self) -> Sequence[RowChange[T]]:
+    def collect_changes(self) -> Sequence[RowChange[T]]:
         """Update the indexes and collect the changes since the last call. For use by ``StreamDB`` only.
 
         Returns:
-            The changes to pass to ``tell``. They are tracked only while there is a listener or an index.
+            The changes to pass to ``notify``. They are tracked only while there is a listener or an index.
         """
         changes = []
-        for key, old in self._before.items():
-            new = self._shown(key)
+        for key, old in self._previous.items():
+            new = self._get_visible(key)
             # Skip an equal value only if it confirms an optimistic write or comes from a reload. Report all other
             # writes, because the user may have mutated the old row in place, which makes it equal to the new one.
-            if old is new or (key in self._compared and old == new):
+            if old is new or (key in self._skip_if_equal and old == new):
                 continue
             for index in self._indexes.values():
                 index.put(key, new)
-            value, previous = (None if row is GONE else row for row in (new, old))
-            changes.append(RowChange(_kind(old, new), key, value, previous))
-        self._before, self._compared = {}, set()
+            value, previous = (None if row is MISSING else row for row in (new, old))
+            changes.append(RowChange(_change_kind(old, new), key, value, previous))
+        self._previous, self._skip_if_equal = {}, set()
         return changes
 
-    def tell(self, changes: Sequence[RowChange[T]]) -> None:
+    def notify(self, changes: Sequence[RowChange[T]]) -> None:
         """Call the listeners. For use by ``StreamDB`` only.
 
         Args:
-            changes: The result of ``settle``. If it is empty, no listener is called.
+            changes: The result of ``collect_changes``. If it is empty, no listener is called.
         """
-        for told in list(self._listeners.values()) if changes else ():
-            self._guard(lambda told=told: told(changes))  # type: ignore[misc]
+        for listener in list(self._listeners.values()) if changes else ():
+            self._run_callback(lambda listener=listener: listener(changes))  # type: ignore[misc]
 
 
-def _kind(old: object, new: object) -> Literal["insert", "update", "delete"]:
-    return "insert" if old is GONE else "delete" if new is GONE else "update"
+def _change_kind(old: object, new: object) -> Literal["insert", "update", "delete"]:
+    return "insert" if old is MISSING else "delete" if new is MISSING else "update"
 
 
 class Watch:
     """A handle for a registered callback. Closing it, or leaving its ``with`` block, unregisters the callback."""
 
-    def __init__(self, end: Callable[[], object]) -> None:
-        self._end = end
+    def __init__(self, unregister: Callable[[], object]) -> None:
+        self._unregister = unregister
 
     def close(self) -> None:
         """Unregister the callback. Further calls have no effect."""
-        end, self._end = self._end, lambda: None
-        end()
+        unregister, self._unregister = self._unregister, lambda: None
+        unregister()
 
     def __enter__(self) -> Self:
         return self
@@ -235,41 +235,41 @@ class Index(Mapping[K, list[T]]):
     An unknown index key returns an empty list.
     """
 
-    def __init__(self, of: Callable[[T], K], guard: Guard) -> None:
-        self._of = of
-        self._guard = guard
-        self._found: dict[K, dict[str, T]] = {}
-        self._names: dict[str, K] = {}
+    def __init__(self, key_function: Callable[[T], K], run_callback: CallbackRunner) -> None:
+        self._key_function = key_function
+        self._run_callback = run_callback
+        self._buckets: dict[K, dict[str, T]] = {}
+        self._index_keys: dict[str, K] = {}
 
     def put(self, key: str, row: T) -> None:
         """Update the entry of one row. For use by ``Rows`` only.
 
         Args:
             key: The row's primary key.
-            row: The new row, or ``GONE`` if it was deleted.
+            row: The new row, or ``MISSING`` if it was deleted.
         """
-        if key in self._names:
-            name = self._names.pop(key)
-            rows = self._found[name]
+        if key in self._index_keys:
+            index_key = self._index_keys.pop(key)
+            rows = self._buckets[index_key]
             del rows[key]
             if not rows:
-                del self._found[name]
-        if row is not GONE:
-            self._guard(lambda: self._add(key, row))
+                del self._buckets[index_key]
+        if row is not MISSING:
+            self._run_callback(lambda: self._add(key, row))
 
     def _add(self, key: str, row: T) -> None:
-        name = self._of(row)
-        self._found.setdefault(name, {})[key] = row
-        self._names[key] = name
+        index_key = self._key_function(row)
+        self._buckets.setdefault(index_key, {})[key] = row
+        self._index_keys[key] = index_key
 
-    def __getitem__(self, name: K) -> list[T]:
-        return list(self._found.get(name, {}).values())
+    def __getitem__(self, index_key: K) -> list[T]:
+        return list(self._buckets.get(index_key, {}).values())
 
-    def __contains__(self, name: object) -> bool:
-        return name in self._found
+    def __contains__(self, index_key: object) -> bool:
+        return index_key in self._buckets
 
     def __iter__(self) -> Iterator[K]:
-        return iter(list(self._found))
+        return iter(list(self._buckets))
 
     def __len__(self) -> int:
-        return len(self._found)
+        return len(self._buckets)

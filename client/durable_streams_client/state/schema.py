@@ -7,8 +7,8 @@ import msgspec
 
 from durable_streams_client.errors import InvalidRowError
 from durable_streams_client.state import model_adapters
-from durable_streams_client.state.events import Message, change
-from durable_streams_client.state.rows import GONE
+from durable_streams_client.state.events import Message, build_change
+from durable_streams_client.state.rows import MISSING
 
 T = TypeVar("T")
 
@@ -39,11 +39,11 @@ class Collection(Generic[T]):
         self.type = type_
         self.key = key
         self._model = model
-        self._key = model_adapters.fields(model).get(key, key)
+        self._json_key = model_adapters.json_field_names(model).get(key, key)
         """The JSON name of the primary key field."""
-        self._all = model_adapters.all_fields(model)
-        self._read = model_adapters.reader(model)
-        self._decode, self._is_whole = model_adapters.decoder(model)
+        self._json_fields = model_adapters.allowed_json_fields(model)
+        self._parse = model_adapters.make_parser(model)
+        self._decode, self._all_required = model_adapters.make_decoder(model)
 
     def __repr__(self) -> str:
         return f"Collection({self.type!r}, {self._model!r}, key={self.key!r})"
@@ -62,7 +62,7 @@ class Collection(Generic[T]):
         Raises:
             InvalidRowError: The row does not match the model, or it has no key.
         """
-        return self._written("insert", row, key, None, headers)
+        return self._build_event("insert", row, key, None, headers)
 
     def update(
         self, row: T, *, key: str | None = None, old: T | None = None, headers: Message | None = None
@@ -81,7 +81,7 @@ class Collection(Generic[T]):
         Raises:
             InvalidRowError: ``row`` or ``old`` does not match the model, or the row has no key.
         """
-        return self._written("update", row, key, old, headers)
+        return self._build_event("update", row, key, old, headers)
 
     def upsert(self, row: T, *, key: str | None = None, headers: Message | None = None) -> Message:
         """Build an event that inserts a row, or updates it if it exists.
@@ -97,7 +97,7 @@ class Collection(Generic[T]):
         Raises:
             InvalidRowError: The row does not match the model, or it has no key.
         """
-        return self._written("upsert", row, key, None, headers)
+        return self._build_event("upsert", row, key, None, headers)
 
     def delete(self, row: T | str, *, headers: Message | None = None) -> Message:
         """Build an event that deletes a row.
@@ -113,15 +113,15 @@ class Collection(Generic[T]):
             InvalidRowError: The row does not match the model, or it has no key.
         """
         if isinstance(row, str):
-            return change("delete", self.type, row, headers=headers)
-        plain = self._plain(row, "delete")
-        return change("delete", self.type, self._key_of(plain, None), None, plain, headers)
+            return build_change("delete", self.type, row, headers=headers)
+        json_value = self._dump_validated(row, "delete")
+        return build_change("delete", self.type, self._resolve_key(json_value, None), None, json_value, headers)
 
-    def after(self, before: Any, key: str, value: Any) -> T:
+    def merge(self, current: Any, key: str, value: Any) -> T:
         """Merge an event's value into a row. Fields that the value omits are kept.
 
         Args:
-            before: The current row, or ``rows.GONE`` if there is none.
+            current: The current row, or ``rows.MISSING`` if there is none.
             key: The event's key. It overrides the primary key field of ``value``.
             value: The event's value, either decoded or as ``msgspec.Raw``. A raw value is decoded directly to a
                 dataclass or struct if no field of the current row has to be kept.
@@ -133,7 +133,7 @@ class Collection(Generic[T]):
             InvalidRowError: The result does not match the model.
         """
         if type(value) is msgspec.Raw:
-            if self._decode is not None and (before is GONE or self._is_whole):
+            if self._decode is not None and (current is MISSING or self._all_required):
                 try:
                     row: T | None = self._decode(value)
                 except Exception:  # The slow path below reports the error.
@@ -143,13 +143,13 @@ class Collection(Generic[T]):
             value = msgspec.json.decode(value)
         if type(value) is not dict:
             raise InvalidRowError("value is not a JSON object")
-        if before is not GONE and (self._all is None or not self._all <= value.keys()):
-            value = {**model_adapters.plain(before), **value}
-        if str(value.get(self._key)) != key:
-            value = {**value, self._key: key}
-        return self.read(value)
+        if current is not MISSING and (self._json_fields is None or not self._json_fields <= value.keys()):
+            value = {**model_adapters.to_json_value(current), **value}
+        if str(value.get(self._json_key)) != key:
+            value = {**value, self._json_key: key}
+        return self.parse_row(value)
 
-    def read(self, value: Any) -> T:
+    def parse_row(self, value: Any) -> T:
         """Validate a JSON value and convert it to a row.
 
         Args:
@@ -162,14 +162,14 @@ class Collection(Generic[T]):
             InvalidRowError: The value does not match the model.
         """
         try:
-            row: T = self._read(value)
+            row: T = self._parse(value)
         except Exception as error:  # A user-supplied model function may raise any exception.
-            raise InvalidRowError(model_adapters.words(error)) from error
+            raise InvalidRowError(model_adapters.describe_error(error)) from error
         if row is None:
             raise InvalidRowError("the model function returned None")
         return row
 
-    def plain(self, row: T) -> Any:
+    def dump_row(self, row: T) -> Any:
         """Convert a row to its JSON form.
 
         Args:
@@ -178,26 +178,26 @@ class Collection(Generic[T]):
         Returns:
             A JSON-serializable value with all fields, including those that have their default value.
         """
-        return model_adapters.plain(row)
+        return model_adapters.to_json_value(row)
 
-    def _written(self, operation: Any, row: T, key: str | None, old: T | None, headers: Message | None) -> Message:
-        plain = self._plain(row, operation)
-        before = self._plain(old, operation) if old is not None else None
-        return change(operation, self.type, self._key_of(plain, key), plain, before, headers)
+    def _build_event(self, operation: Any, row: T, key: str | None, old: T | None, headers: Message | None) -> Message:
+        json_value = self._dump_validated(row, operation)
+        old_value = self._dump_validated(old, operation) if old is not None else None
+        return build_change(operation, self.type, self._resolve_key(json_value, key), json_value, old_value, headers)
 
-    def _plain(self, row: T, operation: str) -> Any:
-        plain = model_adapters.plain(row)
+    def _dump_validated(self, row: T, operation: str) -> Any:
+        json_value = model_adapters.to_json_value(row)
         try:
-            self.read(plain)
+            self.parse_row(json_value)
         except InvalidRowError as error:
             raise InvalidRowError(f"{operation} of {self.type}: {error}") from None
-        return plain
+        return json_value
 
-    def _key_of(self, plain: Any, key: str | None) -> str:
-        found = key if key is not None else plain.get(self._key) if isinstance(plain, dict) else None
-        if found is None or found == "":
+    def _resolve_key(self, json_value: Any, key: str | None) -> str:
+        resolved = key if key is not None else json_value.get(self._json_key) if isinstance(json_value, dict) else None
+        if resolved is None or resolved == "":
             raise InvalidRowError(f"{self.type} row has no value for its key field {self.key!r}; set it or pass key=")
-        return str(found)
+        return str(resolved)
 
 
 class StateSchema:
@@ -215,7 +215,7 @@ class StateSchema:
 
     def __init_subclass__(cls) -> None:
         collections = {
-            name: value for base in reversed(cls.__mro__) for name, value in vars(base).items() if _is_one(value)
+            name: value for base in reversed(cls.__mro__) for name, value in vars(base).items() if _is_collection(value)
         }
         types = [collection.type for collection in collections.values()]
         if duplicates := {type_ for type_ in types if types.count(type_) > 1}:
@@ -223,5 +223,5 @@ class StateSchema:
         cls.collections = collections
 
 
-def _is_one(value: object) -> bool:
+def _is_collection(value: object) -> bool:
     return isinstance(value, Collection)

@@ -18,7 +18,7 @@ from typing import Any, Generic, Self, TypeVar
 from durable_streams_client import sync
 from durable_streams_client.state import db
 from durable_streams_client.state.events import Message
-from durable_streams_client.state.materialize import OnProblem
+from durable_streams_client.state.materialize import MalformedHandler
 from durable_streams_client.state.rows import Listener, Watch
 from durable_streams_client.state.rows import Rows as InnerRows
 from durable_streams_client.state.schema import Collection, StateSchema
@@ -60,28 +60,28 @@ class Rows(Mapping[str, T], Generic[T]):
         """
         return self._loop.call(self._inner.values)
 
-    def where(self, fits: Callable[[T], bool]) -> list[T]:
+    def where(self, predicate: Callable[[T], bool]) -> list[T]:
         """Filter the current rows.
 
         Args:
-            fits: A function that returns true for the rows to include.
+            predicate: A function that returns true for the rows to include.
 
         Returns:
             The matching rows.
         """
-        return [each for each in self.values() if fits(each)]
+        return [row for row in self.values() if predicate(row)]
 
-    def subscribe(self, told: Listener[T], *, initial: bool = False) -> Watch:
+    def subscribe(self, listener: Listener[T], *, initial: bool = False) -> Watch:
         """Call a function whenever rows change, starting immediately.
 
         Args:
-            told: A function that receives the changes of one or more appends. It must not block.
+            listener: A function that receives the changes of one or more appends. It must not block.
             initial: First call it with all existing rows, as inserts.
 
         Returns:
             A handle that stops the calls when it is closed or its ``with`` block ends.
         """
-        return _there(self._loop, lambda: self._inner.subscribe(told, initial=initial))
+        return _watch_in_thread(self._loop, lambda: self._inner.subscribe(listener, initial=initial))
 
 
 class StreamDB:
@@ -96,7 +96,7 @@ class StreamDB:
         schema: type[StateSchema],
         *,
         checkpoint: bytes | None = None,
-        on_problem: OnProblem = lambda _: None,
+        on_malformed: MalformedHandler = lambda _: None,
     ) -> None:
         """Configure the database. It reads nothing until it is entered.
 
@@ -105,14 +105,14 @@ class StreamDB:
             schema: The collections to materialize. Events of other types are ignored.
             checkpoint: The result of an earlier ``export`` with the same stream and schema. Reading resumes from its
                 offset.
-            on_problem: A function that is called for each message that is not a valid event, or whose value does not
+            on_malformed: A function that is called for each message that is not a valid event, or whose value does not
                 match its collection's model. Such messages are skipped.
 
         Raises:
             ValueError: The checkpoint is invalid or does not match the schema.
         """
         self._loop = stream.loop
-        self._inner = db.StreamDB(stream.inner, schema, checkpoint=checkpoint, on_problem=on_problem)
+        self._inner = db.StreamDB(stream.inner, schema, checkpoint=checkpoint, on_malformed=on_malformed)
 
     def __getitem__(self, collection: Collection[T]) -> Rows[T]:
         return Rows(self._loop, self._inner[collection])
@@ -130,13 +130,13 @@ class StreamDB:
 
         Raises:
             ClientClosedError: The database is not reading the stream. Nothing was written.
-            NotSeenError: The transaction was committed, but was not read back in time. Do not repeat it.
+            TxidNotObservedError: The transaction was committed, but was not read back in time. Do not repeat it.
             OutcomeUnknownError: The transaction was not read back, and may or may not have been committed.
             DurableStreamError: The append failed; see ``Stream.append``.
         """
         return self._loop.run(self._inner.write(*events, timeout_s=timeout_s))
 
-    def seen(self, txid: str, *, timeout_s: float = 5.0) -> None:
+    def wait_for_txid(self, txid: str, *, timeout_s: float = 5.0) -> None:
         """Wait until a transaction's changes are visible in this database.
 
         Args:
@@ -145,22 +145,22 @@ class StreamDB:
             timeout_s: How long to wait, in seconds.
 
         Raises:
-            NotSeenError: The timeout expired, or the database has stopped reading the stream.
+            TxidNotObservedError: The timeout expired, or the database has stopped reading the stream.
         """
-        self._loop.run(self._inner.seen(txid, timeout_s=timeout_s))
+        self._loop.run(self._inner.wait_for_txid(txid, timeout_s=timeout_s))
 
-    def live(self, query: Callable[[], T], told: Callable[[T], None]) -> Watch:
+    def watch_query(self, query: Callable[[], T], callback: Callable[[T], None]) -> Watch:
         """Call a function with the result of a query, now and whenever the result changes.
 
         Args:
             query: A function that computes a result from the rows. It runs again after every change.
-            told: A function that receives the result. It must not block. A ``Rows`` or ``Index`` result is passed as a
+            callback: A function that receives the result. It must not block. A ``Rows`` or ``Index`` result is passed as a
                 ``dict`` snapshot.
 
         Returns:
             A handle that stops the calls when it is closed or its ``with`` block ends.
         """
-        return _there(self._loop, lambda: self._inner.live(query, told))
+        return _watch_in_thread(self._loop, lambda: self._inner.watch_query(query, callback))
 
     def export(self) -> bytes:
         """Serialize the committed rows and the current offset. Optimistic changes are not included.
@@ -179,12 +179,12 @@ class StreamDB:
         return self
 
     def __exit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
+        self, exc_type: type[BaseException] | None, exc: BaseException | None, traceback: TracebackType | None
     ) -> None:
         self.close()
 
 
-def _there(loop: LoopThread, begin: Callable[[], Watch]) -> Watch:
+def _watch_in_thread(loop: LoopThread, register: Callable[[], Watch]) -> Watch:
     """Register a callback in the background thread, and return a handle that also unregisters it there."""
-    watch = loop.call(begin)
+    watch = loop.call(register)
     return Watch(lambda: loop.call(watch.close))

@@ -52,13 +52,13 @@ class OffsetStore(Protocol):
 if sys.platform != "win32":
     import fcntl
 
-_WRITING = threading.Lock()
+_WRITE_LOCK = threading.Lock()
 
 
 @contextmanager
-def _alone(path: Path) -> Iterator[None]:
+def _lock_file(path: Path) -> Iterator[None]:
     """Lock a file against other threads and, except on Windows, against other processes."""
-    with _WRITING:
+    with _WRITE_LOCK:
         if sys.platform == "win32":
             yield
             return
@@ -111,21 +111,23 @@ class FileOffsetStore:
 
     def _read(self) -> dict[str, Offset]:
         try:
-            found = json.loads(self._path.read_text(encoding="utf-8"))
+            offsets = json.loads(self._path.read_text(encoding="utf-8"))
         except FileNotFoundError:
             return {}
-        if not isinstance(found, dict) or not all(isinstance(offset, str) for offset in found.values()):
+        if not isinstance(offsets, dict) or not all(isinstance(offset, str) for offset in offsets.values()):
             raise ValueError(f"{self._path} is not an offset file: expected a JSON object of strings")
-        return found
+        return offsets
 
     def _write(self, name: str, offset: Offset) -> None:
-        with _alone(self._path):  # Lock in the worker thread, which keeps running if the awaiting task is cancelled.
-            fresh = self._path.with_name(self._path.name + ".new")
-            fresh.write_text(json.dumps({**self._read(), name: offset}, indent=1), encoding="utf-8")
-            fresh.replace(self._path)
+        with _lock_file(
+            self._path
+        ):  # Lock in the worker thread, which keeps running if the awaiting task is cancelled.
+            temporary = self._path.with_name(self._path.name + ".new")
+            temporary.write_text(json.dumps({**self._read(), name: offset}, indent=1), encoding="utf-8")
+            temporary.replace(self._path)
 
 
-class Follower:
+class Consumer:
     """An iterator over the pages of one stream, in order and without gaps. Created by ``Stream.consume``.
 
     ::
@@ -151,7 +153,7 @@ class Follower:
         max_bytes: int,
         store: OffsetStore | None,
         name: str,
-        patience_s: float | None,
+        retry_timeout_s: float | None,
     ) -> None:
         self._session = session
         self._stream = stream
@@ -166,75 +168,75 @@ class Follower:
         self._max_bytes = max_bytes
         self._store = store
         self._name = name
-        self._patience_s = patience_s
-        self._identity = ""
+        self._retry_timeout_s = retry_timeout_s
+        self._stream_id = ""
         self._pages: AsyncGenerator[Page, None] | None = None
-        self._waiting: asyncio.Future[Page] | None = None
-        self._left = False
+        self._fetch: asyncio.Future[Page] | None = None
+        self._stopped = False
         """Set by ``aclose`` to end an iteration that runs in another task."""
         self._backoff = Backoff(SystemRandom().random)
 
     def __aiter__(self) -> Self:
-        self._left = False
+        self._stopped = False
         return self
 
     async def __anext__(self) -> Page:
         if self.offset is None:
-            found = await self._store.load(self._name) if self._store is not None else None
-            self.offset = found if found is not None else START
+            committed = await self._store.load(self._name) if self._store is not None else None
+            self.offset = committed if committed is not None else START
         loop = asyncio.get_running_loop()
-        failing_s: float | None = None
-        while not self.closed and not self._left:
+        failing_since_s: float | None = None
+        while not self.closed and not self._stopped:
             try:
-                page = await self._next(self.offset)
+                page = await self._fetch_page(self.offset)
             except DurableStreamError as error:
-                await self._hang_up()
+                await self._disconnect()
                 if not error.retryable:
                     raise
-                wait_s = self._backoff.wait_s(getattr(error, "retry_after_s", 0.0))
+                wait_s = self._backoff.next_delay_s(getattr(error, "retry_after_s", 0.0))
                 # Measure from the first failure: the stream may have been idle for hours before it.
-                failing_s = failing_s if failing_s is not None else loop.time()
-                if self._patience_s is not None and loop.time() + wait_s - failing_s > self._patience_s:
-                    raise UnavailableError(f"{error}; waited for {self._patience_s:g} s") from None
+                failing_since_s = failing_since_s if failing_since_s is not None else loop.time()
+                if self._retry_timeout_s is not None and loop.time() + wait_s - failing_since_s > self._retry_timeout_s:
+                    raise UnavailableError(f"{error}; waited for {self._retry_timeout_s:g} s") from None
                 await asyncio.sleep(wait_s)
                 continue
             self._backoff.reset()
-            failing_s = None
-            if page is not None and self._takes(page):
+            failing_since_s = None
+            if page is not None and self._advance(page):
                 return page
-        await self._hang_up()
+        await self._disconnect()
         raise StopAsyncIteration
 
-    async def _next(self, offset: Offset) -> Page | None:
+    async def _fetch_page(self, offset: Offset) -> Page | None:
         if self._pages is None:
             self._pages = self._session.transport.follow(self._stream.path, offset, self._max_bytes)
         pages = self._pages
-        waiting = self._waiting = asyncio.ensure_future(anext(pages))
+        fetch = self._fetch = asyncio.ensure_future(anext(pages))
         try:
-            return await waiting
+            return await fetch
         except StopAsyncIteration:  # The server ended this call normally.
             self._pages = None
             return None
         except asyncio.CancelledError:
             # A page arrived as the task was cancelled. Reconnect to fetch it again.
-            if waiting.done() and not waiting.cancelled():
-                waiting.exception()
-                await self._hang_up()
+            if fetch.done() and not fetch.cancelled():
+                fetch.exception()
+                await self._disconnect()
             task = asyncio.current_task()
-            if not self._left or (task is not None and task.cancelling()):
+            if not self._stopped or (task is not None and task.cancelling()):
                 raise
             return None
         except DurableStreamError:
             self._pages = None
             raise
         finally:
-            self._waiting = None
+            self._fetch = None
 
-    def _takes(self, page: Page) -> bool:
+    def _advance(self, page: Page) -> bool:
         """Update the position from a page, and return whether the page contains data."""
-        if self._identity and page.stream and page.stream != self._identity:
+        if self._stream_id and page.stream_id and page.stream_id != self._stream_id:
             raise StreamNotFoundError(f"stream {self._stream.path!r} was deleted and recreated")
-        self._identity = page.stream or self._identity
+        self._stream_id = page.stream_id or self._stream_id
         self._stream.content_type = page.content_type or self._stream.content_type
         self.offset, self.up_to_date, self.closed = page.next_offset, page.up_to_date, page.closed
         self.lag_bytes = page.lag_bytes
@@ -294,9 +296,9 @@ class Follower:
         Raises:
             ValueError: The consumer has no offset store.
         """
-        await self.save(self.offset)
+        await self.commit_offset(self.offset)
 
-    async def save(self, offset: Offset | None) -> None:
+    async def commit_offset(self, offset: Offset | None) -> None:
         """Save an explicit offset in the offset store.
 
         Args:
@@ -312,14 +314,14 @@ class Follower:
 
     async def aclose(self) -> None:
         """Cancel the underlying request and end any iteration in progress. Iterating again reconnects."""
-        self._left = True
-        while (waiting := self._waiting) is not None:
-            waiting.cancel()
-            await asyncio.wait({waiting})
+        self._stopped = True
+        while (fetch := self._fetch) is not None:
+            fetch.cancel()
+            await asyncio.wait({fetch})
             await asyncio.sleep(0)  # Let the iterating task observe the cancellation.
-        await self._hang_up()
+        await self._disconnect()
 
-    async def _hang_up(self) -> None:
+    async def _disconnect(self) -> None:
         pages, self._pages = self._pages, None
         if pages is not None:
             with contextlib.suppress(DurableStreamError):
@@ -329,6 +331,6 @@ class Follower:
         return self
 
     async def __aexit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
+        self, exc_type: type[BaseException] | None, exc: BaseException | None, traceback: TracebackType | None
     ) -> None:
         await self.aclose()

@@ -23,7 +23,7 @@ from durable_streams_client.types import AppendRequest, AppendResult, ProducerBa
 if TYPE_CHECKING:
     from durable_streams_client.streams.stream import Stream
 
-RECORD_COST = 128
+RECORD_OVERHEAD_BYTES = 128
 """The bookkeeping bytes charged for each unacknowledged record, in addition to its size."""
 
 Acknowledgement = asyncio.Future[AppendResult]
@@ -31,7 +31,7 @@ Acknowledgement = asyncio.Future[AppendResult]
 
 
 @dataclass(frozen=True, slots=True)
-class ProducerLimits:
+class ProducerConfig:
     """The batching, buffering and timeout settings of a producer."""
 
     batch_bytes: int = 256 * 1024
@@ -43,7 +43,7 @@ class ProducerLimits:
 
     With 0, records still accumulate while the maximum number of batches is in flight.
     """
-    in_flight: int = 8
+    max_in_flight: int = 8
     """The maximum number of batches that are sent but not yet acknowledged."""
     buffered_bytes: int = 8 * 1024 * 1024
     """The maximum size of all unacknowledged records, plus 128 bytes each. ``append`` waits when it is reached."""
@@ -62,12 +62,12 @@ class ProducerLimits:
 class Accumulator:
     """The records of the next batch, in order. Time is an argument, so it performs no I/O."""
 
-    def __init__(self, limits: ProducerLimits) -> None:
-        self._limits = limits
-        self._max_bytes, self._max_records = limits.batch_bytes, limits.batch_records
+    def __init__(self, config: ProducerConfig) -> None:
+        self._config = config
+        self._max_bytes, self._max_records = config.batch_bytes, config.batch_records
         self._records: list[bytes] = []
         self._bytes = 0
-        self._since_s = 0.0
+        self._first_record_s = 0.0
 
     def __len__(self) -> int:
         return len(self._records)
@@ -81,7 +81,7 @@ class Accumulator:
     def add(self, record: bytes, now_s: float) -> None:
         """Add a record that fits."""
         if not self._records:
-            self._since_s = now_s
+            self._first_record_s = now_s
         self._records.append(record)
         self._bytes += len(record) + 1
 
@@ -91,9 +91,9 @@ class Accumulator:
 
     def linger_left_s(self, now_s: float) -> float:
         """Return the remaining linger time in seconds."""
-        return max(0.0, self._since_s + self._limits.linger_s - now_s)
+        return max(0.0, self._first_record_s + self._config.linger_s - now_s)
 
-    def take(self) -> list[bytes]:
+    def drain(self) -> list[bytes]:
         """Remove and return all records."""
         records, self._records, self._bytes = self._records, [], 0
         return records
@@ -102,15 +102,17 @@ class Accumulator:
 class _Batch:
     """A batch of records that is sent as one append. It keeps its sequence number across retries."""
 
-    __slots__ = ("acks", "body", "closes", "cost", "is_sent", "seq", "waits")
+    __slots__ = ("acks", "body", "buffered_bytes", "closes_stream", "is_sent", "needs_resend", "seq")
 
-    def __init__(self, seq: int, body: bytes, acks: list[Acknowledgement], cost: int, *, closes: bool = False) -> None:
-        self.seq, self.body, self.acks, self.cost = seq, body, acks, cost
-        self.closes = closes
+    def __init__(
+        self, seq: int, body: bytes, acks: list[Acknowledgement], buffered_bytes: int, *, closes_stream: bool = False
+    ) -> None:
+        self.seq, self.body, self.acks, self.buffered_bytes = seq, body, acks, buffered_bytes
+        self.closes_stream = closes_stream
         """Whether this is the empty batch that closes the stream."""
         self.is_sent = False
         """Whether the batch has been sent in the current epoch."""
-        self.waits = False
+        self.needs_resend = False
         """Whether the batch was rejected for a sequence gap. It is resent once the missing batch is committed."""
 
 
@@ -137,41 +139,41 @@ class Producer:
         self,
         session: Session,
         stream: "Stream",
-        identity: str,
+        producer_id: str,
         epoch: int,
         *,
-        is_fresh: bool,
+        is_new_id: bool,
         auto_claim: bool,
-        limits: ProducerLimits,
+        config: ProducerConfig,
     ) -> None:
-        """Initialize the producer. ``is_fresh`` means that the ID was just generated and has never been used."""
+        """Initialize the producer. ``is_new_id`` means that the ID was just generated and has never been used."""
         if not 0 <= epoch < 2**53:
             raise ValueError(f"epoch must be from 0 to 2**53 - 1, got {epoch}")
         self._session = session
         self._stream = stream
-        self.id = identity
+        self.id = producer_id
         """The producer ID, under which the stream deduplicates batches."""
         self.epoch = epoch
         """The current epoch. With ``auto_claim``, it may increase until the first batch is committed."""
-        self._is_fresh = is_fresh
+        self._is_new_id = is_new_id
         self._auto_claim = auto_claim
-        self._limits = limits
-        self._accumulator = Accumulator(limits)
+        self._config = config
+        self._accumulator = Accumulator(config)
         self._acks: list[Acknowledgement] = []
         """The futures of the records in the accumulator."""
         self._unacknowledged: deque[_Batch] = deque()
         """Batches in sequence order. Unsent batches are last."""
         self._in_flight = 0
-        self._gap = False
+        self._has_gap = False
         """Whether the server is missing a batch. It rejects all later batches until that one is committed."""
         self._seq = 0
-        self._buffered = 0
-        self._has_stored = False
+        self._buffered_bytes = 0
+        self._has_committed = False
         self._timer: asyncio.TimerHandle | None = None
         self._changed = asyncio.Event()
         self._failure: DurableStreamError | None = None
         self._closed = False
-        self._end: Acknowledgement | None = None
+        self._close_ack: Acknowledgement | None = None
         """The future of the batch that closes the stream."""
 
     async def append(self, record: Any) -> Acknowledgement:
@@ -189,26 +191,28 @@ class Producer:
             ClientClosedError: The producer is closed.
             DurableStreamError: An earlier batch failed (see ``flush``), or the content type could not be fetched.
         """
-        data = encode_record(record, self._stream.content_type or await self._stream.known_type())
+        data = encode_record(record, self._stream.content_type or await self._stream.get_content_type())
         size = len(data)
-        cost = size + RECORD_COST
-        while self._buffered and self._buffered + cost > self._limits.buffered_bytes and self._failure is None:
+        cost = size + RECORD_OVERHEAD_BYTES
+        while (
+            self._buffered_bytes and self._buffered_bytes + cost > self._config.buffered_bytes and self._failure is None
+        ):
             self._changed.clear()
             await self._changed.wait()
-        self._check()
+        self._check_open()
         accumulator = self._accumulator
         if not accumulator.fits(size):
-            self._cut()
-            self._check()
+            self._seal_batch()
+            self._check_open()
         loop = asyncio.get_running_loop()
         ack: Acknowledgement = loop.create_future()
         accumulator.add(data, loop.time())
         self._acks.append(ack)
-        self._buffered += cost
+        self._buffered_bytes += cost
         if accumulator.is_full():
-            self._cut()
+            self._seal_batch()
         elif self._timer is None:
-            self._leave_soon()
+            self._schedule_batch()
         return ack
 
     async def flush(self) -> None:
@@ -220,9 +224,9 @@ class Producer:
             UnavailableError: A batch could not be delivered within ``delivery_timeout_s`` seconds.
             DurableStreamError: A batch was rejected, for example because the stream is closed or deleted.
         """
-        self._cut()
-        upto = self._seq
-        while self._unacknowledged and self._unacknowledged[0].seq < upto:  # A failure empties the queue.
+        self._seal_batch()
+        end_seq = self._seq
+        while self._unacknowledged and self._unacknowledged[0].seq < end_seq:  # A failure empties the queue.
             self._changed.clear()
             await self._changed.wait()
         if self._failure is not None:
@@ -241,20 +245,22 @@ class Producer:
             ProducerFencedError: Another instance with this ID has taken over.
             DurableStreamError: Any other failure, as for ``flush``.
         """
-        if self._end is None:
-            self._check()
+        if self._close_ack is None:
+            self._check_open()
             await self.flush()
-        if self._end is None:  # Another task may have started to close during the flush.
-            self._cut()  # Include records that other tasks appended during the flush.
+        if self._close_ack is None:  # Another task may have started to close during the flush.
+            self._seal_batch()  # Include records that other tasks appended during the flush.
             if self._failure is not None:
                 raise self._failure
             self._closed = True
-            self._end = asyncio.get_running_loop().create_future()
-            self._buffered += RECORD_COST
-            self._unacknowledged.append(_Batch(self._seq, b"", [self._end], RECORD_COST, closes=True))
+            self._close_ack = asyncio.get_running_loop().create_future()
+            self._buffered_bytes += RECORD_OVERHEAD_BYTES
+            self._unacknowledged.append(
+                _Batch(self._seq, b"", [self._close_ack], RECORD_OVERHEAD_BYTES, closes_stream=True)
+            )
             self._seq += 1
-            self._pump()
-        return await asyncio.shield(self._end)
+            self._send_queued()
+        return await asyncio.shield(self._close_ack)
 
     async def aclose(self) -> None:
         """Flush and reject further records. The stream stays open.
@@ -269,119 +275,119 @@ class Producer:
         return self
 
     async def __aexit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
+        self, exc_type: type[BaseException] | None, exc: BaseException | None, traceback: TracebackType | None
     ) -> None:
-        if error is None:
+        if exc is None:
             await self.aclose()
         else:
             self._fail(ClientClosedError("this producer was aborted; batches in flight may still be committed"))
 
     # --------------------------------------------------------------------------------------------------------- sending
 
-    def _check(self) -> None:
+    def _check_open(self) -> None:
         if self._failure is not None:
             raise self._failure
         if self._closed:
             raise ClientClosedError("this producer was closed")
 
     @property
-    def _may_send(self) -> bool:
+    def _can_send(self) -> bool:
         """Whether another batch may be sent now."""
-        return not self._gap and self._in_flight < (self._limits.in_flight if self._has_stored else 1)
+        return not self._has_gap and self._in_flight < (self._config.max_in_flight if self._has_committed else 1)
 
-    def _leave_soon(self) -> None:
+    def _schedule_batch(self) -> None:
         """Start the linger timer if records are waiting and a batch may be sent."""
-        if self._timer is None and self._accumulator and self._may_send:
+        if self._timer is None and self._accumulator and self._can_send:
             loop = asyncio.get_running_loop()
             self._timer = loop.call_later(self._accumulator.linger_left_s(loop.time()), self._on_timer)
 
     def _on_timer(self) -> None:
         self._timer = None
-        if self._may_send:
-            self._cut()
+        if self._can_send:
+            self._seal_batch()
 
-    def _cut(self) -> None:
+    def _seal_batch(self) -> None:
         """Turn the accumulated records into a numbered batch and queue it."""
         if self._timer is not None:
             self._timer.cancel()
             self._timer = None
         if not self._accumulator or self._failure is not None:
             return
-        records, acks, self._acks = self._accumulator.take(), self._acks, []
+        records, acks, self._acks = self._accumulator.drain(), self._acks, []
         assert self._stream.content_type is not None
         body = b"[" + b",".join(records) + b"]" if is_json(self._stream.content_type) else b"".join(records)
-        cost = sum(map(len, records)) + RECORD_COST * len(records)
+        cost = sum(map(len, records)) + RECORD_OVERHEAD_BYTES * len(records)
         self._unacknowledged.append(_Batch(self._seq, body, acks, cost))
         self._seq += 1
-        self._pump()
+        self._send_queued()
 
-    def _pump(self) -> None:
+    def _send_queued(self) -> None:
         """Send queued batches, up to the in-flight limit."""
         for batch in list(self._unacknowledged):
-            if self._failure is not None or not self._may_send:
+            if self._failure is not None or not self._can_send:
                 return
-            if batch.waits or not batch.is_sent:
+            if batch.needs_resend or not batch.is_sent:
                 self._send(batch)
 
     def _send(self, batch: _Batch) -> None:
-        place = ProducerBatch(self.id, self.epoch, batch.seq)
-        type_ = None if batch.closes else self._stream.content_type
-        request = AppendRequest(self._stream.path, batch.body, type_, batch.closes, producer=place)
+        producer = ProducerBatch(self.id, self.epoch, batch.seq)
+        content_type = None if batch.closes_stream else self._stream.content_type
+        request = AppendRequest(self._stream.path, batch.body, content_type, batch.closes_stream, producer=producer)
         try:
-            sent = self._session.transport.begin_append(request, self._limits.delivery_timeout_s)
+            response = self._session.transport.begin_append(request, self._config.delivery_timeout_s)
         except Exception as error:
             self._fail(_as_stream_error(error))
             return
-        batch.is_sent, batch.waits = True, False
+        batch.is_sent, batch.needs_resend = True, False
         self._in_flight += 1
-        sent.add_done_callback(lambda done: self._answered(batch, done))
+        response.add_done_callback(lambda done: self._on_response(batch, done))
 
     # -------------------------------------------------------------------------------------------------------- outcomes
 
-    def _answered(self, batch: _Batch, done: "asyncio.Future[AppendResult]") -> None:
+    def _on_response(self, batch: _Batch, done: "asyncio.Future[AppendResult]") -> None:
         error = ClientClosedError("the append was cancelled") if done.cancelled() else done.exception()
         self._in_flight -= 1
         if self._failure is not None:
             return
         if error is None:
-            self._stored(batch, done.result())
-        elif isinstance(error, SequenceGapError) and self._waits_for_another(batch, error.expected_seq):
-            batch.waits = self._gap = True
-        elif isinstance(error, ProducerFencedError) and self._may_claim:
+            self._on_committed(batch, done.result())
+        elif isinstance(error, SequenceGapError) and self._is_gap_recoverable(batch, error.expected_seq):
+            batch.needs_resend = self._has_gap = True
+        elif isinstance(error, ProducerFencedError) and self._can_claim_epoch:
             if error.resent:
                 self._fail(OutcomeUnknownError(f"{error}; an earlier attempt may have committed this batch"), batch)
             else:
-                self._claim(error.epoch + 1)
+                self._claim_epoch(error.epoch + 1)
         else:
             self._fail(_as_stream_error(error), batch)
 
-    def _waits_for_another(self, batch: _Batch, expected: int) -> bool:
+    def _is_gap_recoverable(self, batch: _Batch, expected: int) -> bool:
         """Return whether the batch that the server expects is still unacknowledged, so that a retry fills the gap."""
         return self._unacknowledged[0].seq <= expected < batch.seq
 
     @property
-    def _may_claim(self) -> bool:
-        return self._auto_claim and not self._has_stored
+    def _can_claim_epoch(self) -> bool:
+        return self._auto_claim and not self._has_committed
 
-    def _stored(self, batch: _Batch, result: AppendResult) -> None:
-        if result.duplicate and not self._has_stored and not self._is_ours(batch, result):
+    def _on_committed(self, batch: _Batch, result: AppendResult) -> None:
+        if result.duplicate and not self._has_committed and not self._check_own_duplicate(batch, result):
             return
-        self._has_stored, self._gap = True, False
+        self._has_committed, self._has_gap = True, False
         self._unacknowledged.remove(batch)
-        self._buffered -= batch.cost
+        self._buffered_bytes -= batch.buffered_bytes
         for ack in batch.acks:
             if not ack.done():
                 ack.set_result(result)
-        self._pump()
-        self._leave_soon()
+        self._send_queued()
+        self._schedule_batch()
         self._changed.set()
 
-    def _is_ours(self, batch: _Batch, result: AppendResult) -> bool:
+    def _check_own_duplicate(self, batch: _Batch, result: AppendResult) -> bool:
         """Return whether a first batch reported as a duplicate was written by this run.
 
         If it was not, or if that is unknown, claim a new epoch or fail the producer.
         """
-        if self._is_fresh:
+        if self._is_new_id:
             return True
         if result.resent:
             self._fail(
@@ -392,8 +398,8 @@ class Producer:
                 ),
                 batch,
             )
-        elif self._may_claim:
-            self._claim(self.epoch + 1)
+        elif self._can_claim_epoch:
+            self._claim_epoch(self.epoch + 1)
         else:
             self._fail(
                 ProducerFencedError(
@@ -405,33 +411,33 @@ class Producer:
             )
         return False
 
-    def _claim(self, epoch: int) -> None:
+    def _claim_epoch(self, epoch: int) -> None:
         """Resend all batches in a new epoch. No batch may be in flight."""
         self.epoch = epoch
         for batch in self._unacknowledged:
             batch.is_sent = False
-        self._pump()
+        self._send_queued()
 
-    def _fail(self, error: DurableStreamError, refused: _Batch | None = None) -> None:
-        """Fail the producer permanently. Batches in flight, other than ``refused``, get an unknown outcome."""
+    def _fail(self, error: DurableStreamError, rejected: _Batch | None = None) -> None:
+        """Fail the producer permanently. Batches in flight, other than ``rejected``, get an unknown outcome."""
         if self._failure is not None:
             return
         unknown = OutcomeUnknownError(f"this batch was in flight when another batch failed: {error}")
         self._failure = error
         if self._timer is not None:
             self._timer.cancel()
-        waiting = [
-            (ack, unknown if batch.is_sent and batch is not refused else error)
+        failures = [
+            (ack, unknown if batch.is_sent and batch is not rejected else error)
             for batch in self._unacknowledged
             for ack in batch.acks
         ]
-        waiting += [(ack, error) for ack in self._acks]
+        failures += [(ack, error) for ack in self._acks]
         self._unacknowledged.clear()
-        self._accumulator.take()
-        self._acks, self._buffered = [], 0
-        for ack, told in waiting:
+        self._accumulator.drain()
+        self._acks, self._buffered_bytes = [], 0
+        for ack, failure in failures:
             if not ack.done():
-                ack.set_exception(told)
+                ack.set_exception(failure)
                 ack.exception()  # Mark it as retrieved. Callers that ignore the future get the error from `flush`.
         self._changed.set()
 

@@ -4,8 +4,8 @@ from typing import Any
 from uuid import uuid4
 
 from durable_streams_client._internal.encoding import encode
-from durable_streams_client.streams.consumer import Follower, OffsetStore
-from durable_streams_client.streams.producer import Producer, ProducerLimits
+from durable_streams_client.streams.consumer import Consumer, OffsetStore
+from durable_streams_client.streams.producer import Producer, ProducerConfig
 from durable_streams_client.transport.session import Session
 from durable_streams_client.types import (
     START,
@@ -64,10 +64,10 @@ class Stream:
             UnavailableError: The cluster was unreachable or had no leader until the timeout expired.
             OutcomeUnknownError: The request may or may not have taken effect.
         """
-        wanted = content_type or self.content_type
-        first = encode(body, wanted or "application/octet-stream") if body != b"" else b""
-        request = CreateRequest(self.path, wanted, ttl_s, expires_at_ms, closed, first)
-        return self._learn(await self._session.transport.create(request, self._session.timeout(timeout_s)))
+        effective_type = content_type or self.content_type
+        initial_data = encode(body, effective_type or "application/octet-stream") if body != b"" else b""
+        request = CreateRequest(self.path, effective_type, ttl_s, expires_at_ms, closed, initial_data)
+        return self._cache_content_type(await self._session.transport.create(request, self._session.timeout(timeout_s)))
 
     async def fork(
         self,
@@ -100,7 +100,7 @@ class Stream:
         """
         fork = Stream(self._session, path)
         request = CreateRequest(path, None, ttl_s, expires_at_ms, fork=Fork(self.path, offset, sub_offset))
-        fork._learn(await self._session.transport.create(request, self._session.timeout(timeout_s)))
+        fork._cache_content_type(await self._session.transport.create(request, self._session.timeout(timeout_s)))
         return fork
 
     async def append(
@@ -142,9 +142,9 @@ class Stream:
             OverloadedError, UnavailableError: Nothing was stored; safe to retry.
             OutcomeUnknownError: The append may or may not have been committed.
         """
-        type_ = await self.known_type(timeout_s)
+        content_type = await self.get_content_type(timeout_s)
         seq = stream_seq.encode() if isinstance(stream_seq, str) else stream_seq
-        request = AppendRequest(self.path, encode(data, type_), type_, close, seq, None, if_match)
+        request = AppendRequest(self.path, encode(data, content_type), content_type, close, seq, None, if_match)
         return await self._session.transport.begin_append(request, self._session.timeout(timeout_s))
 
     async def close(self, *, timeout_s: float | None = None) -> AppendResult:
@@ -193,9 +193,9 @@ class Stream:
             StreamNotFoundError: The stream does not exist.
             UnavailableError: The cluster was unreachable or had no leader until the timeout expired.
         """
-        found = await self._session.transport.head(self.path, self._session.timeout(timeout_s))
-        self.content_type = found.content_type
-        return found
+        metadata = await self._session.transport.head(self.path, self._session.timeout(timeout_s))
+        self.content_type = metadata.content_type
+        return metadata
 
     async def read(self, offset: Offset = START, *, max_bytes: int = 0, timeout_s: float | None = None) -> Page:
         """Read one page without waiting for new data (PROTOCOL 5.6).
@@ -218,15 +218,15 @@ class Stream:
         self.content_type = page.content_type
         return page
 
-    def follow(
+    def consume(
         self,
         offset: Offset | None = None,
         *,
         max_bytes: int = 0,
         store: OffsetStore | None = None,
         name: str = "",
-        patience_s: float | None = None,
-    ) -> "Follower":
+        retry_timeout_s: float | None = None,
+    ) -> "Consumer":
         """Create a consumer that reads the existing data and then waits for new appends.
 
         Args:
@@ -235,12 +235,12 @@ class Stream:
                 MiB. Ignored over HTTP.
             store: The store in which ``Consumer.commit`` saves the offset.
             name: The consumer's key in ``store``. Defaults to the stream's path.
-            patience_s: How long to retry after consecutive failures begin, in seconds. None retries indefinitely.
+            retry_timeout_s: How long to retry after consecutive failures begin, in seconds. None retries indefinitely.
 
         Returns:
             The consumer, an iterator of pages. It sends no request until iteration starts.
         """
-        return Follower(self._session, self, offset, max_bytes, store, name or self.path, patience_s)
+        return Consumer(self._session, self, offset, max_bytes, store, name or self.path, retry_timeout_s)
 
     def producer(
         self,
@@ -248,7 +248,7 @@ class Stream:
         *,
         epoch: int = 0,
         auto_claim: bool = False,
-        limits: ProducerLimits | None = None,
+        config: ProducerConfig | None = None,
     ) -> "Producer":
         """Create an idempotent producer, which appends records exactly once and in order (PROTOCOL 5.2.1).
 
@@ -256,7 +256,7 @@ class Stream:
             id: The producer ID, which the stream remembers. Defaults to a random ID.
             epoch: The producer epoch. Each run that reuses an ID needs a higher epoch, which fences earlier runs.
             auto_claim: Move to the next unused epoch if the first batch finds that ``epoch`` is taken.
-            limits: The batching and buffering settings. Defaults to ``ProducerConfig()``.
+            config: The batching and buffering settings. Defaults to ``ProducerConfig()``.
 
         Returns:
             The producer. Use it as a context manager, so that it is flushed.
@@ -264,11 +264,13 @@ class Stream:
         Raises:
             ValueError: ``epoch`` is not in the range 0 to 2**53 - 1.
         """
-        name, is_fresh = (id, False) if id else (uuid4().hex, True)
-        limits = limits or ProducerLimits()
-        return Producer(self._session, self, name, epoch, is_fresh=is_fresh, auto_claim=auto_claim, limits=limits)
+        producer_id, is_new_id = (id, False) if id else (uuid4().hex, True)
+        config = config or ProducerConfig()
+        return Producer(
+            self._session, self, producer_id, epoch, is_new_id=is_new_id, auto_claim=auto_claim, config=config
+        )
 
-    async def known_type(self, timeout_s: float | None = None) -> str:
+    async def get_content_type(self, timeout_s: float | None = None) -> str:
         """Return the stream's content type, fetching it if the handle does not have it yet.
 
         Args:
@@ -285,6 +287,6 @@ class Stream:
             return (await self.head(timeout_s=timeout_s)).content_type
         return self.content_type
 
-    def _learn(self, created: CreateResult) -> CreateResult:
+    def _cache_content_type(self, created: CreateResult) -> CreateResult:
         self.content_type = created.content_type
         return created

@@ -24,22 +24,22 @@ import httpx
 from cryptography.exceptions import InvalidSignature
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PublicKey
 
-from durable_streams_client.errors import DurableStreamError, RejectedWebhook
+from durable_streams_client.errors import DurableStreamError, WebhookVerificationError
 from durable_streams_client.subscriptions.claim import Claim
 from durable_streams_client.transport.http.subscriptions import decode_base64url, decode_grant, decode_jwks
 from durable_streams_client.transport.session import HasSession
 from durable_streams_client.types import CallOptions
 
-__all__ = ["RejectedWebhook", "Wake", "WebhookReceiver"]
+__all__ = ["Wake", "WebhookReceiver", "WebhookVerificationError"]
 
-WINDOW_S = 300.0
+TIMESTAMP_TOLERANCE_S = 300.0
 """The maximum difference between a signature's timestamp and the local clock. It limits replay attacks."""
-LEASE_S = 30.0
+DEFAULT_LEASE_S = 30.0
 """The default lease duration of a subscription."""
-KEPT_S = 300.0
+KEY_CACHE_TTL_S = 300.0
 """The time for which fetched keys are cached (PROTOCOL 6.5)."""
-_TIME = re.compile("[0-9]{1,12}")
-AGAIN_S = 5.0
+_TIMESTAMP = re.compile("[0-9]{1,12}")
+MIN_REFRESH_INTERVAL_S = 5.0
 """The minimum interval between fetches for unknown key IDs, so that forged requests cannot flood the cluster."""
 
 
@@ -50,16 +50,16 @@ def _now_s() -> float:
 class Wake:
     """A verified webhook notification that a subscription has pending data."""
 
-    def __init__(self, told: Any) -> None:
-        self._told = told
-        self.subscription: str = told["subscription_id"]
+    def __init__(self, payload: Any) -> None:
+        self._payload = payload
+        self.subscription: str = payload["subscription_id"]
         """The subscription's name."""
-        self.wake_id: str = told["wake_id"]
+        self.wake_id: str = payload["wake_id"]
         """The ID of the wake. Once a worker may have started on a wake, the next notification has a new ID."""
-        self.generation: int = told["generation"]
+        self.generation: int = payload["generation"]
         """The wake's generation, which is greater than that of every earlier wake."""
 
-    def claim(self, client: HasSession, lease_s: float = LEASE_S) -> Claim:
+    def claim(self, client: HasSession, lease_s: float = DEFAULT_LEASE_S) -> Claim:
         """Return the wake's lease, which can acknowledge progress before or after the webhook responds.
 
         Args:
@@ -69,12 +69,14 @@ class Wake:
         Returns:
             The claim. No request is sent.
         """
-        return Claim(client.session, decode_grant(self.subscription, self._told, self._told["callback_token"], lease_s))
+        return Claim(
+            client.session, decode_grant(self.subscription, self._payload, self._payload["callback_token"], lease_s)
+        )
 
     @property
     def streams(self) -> tuple[str, ...]:
         """The paths of the streams with unacknowledged data."""
-        return tuple(each["path"] for each in self._told["streams"] if each["has_pending"])
+        return tuple(stream["path"] for stream in self._payload["streams"] if stream["has_pending"])
 
 
 class WebhookReceiver:
@@ -91,14 +93,14 @@ class WebhookReceiver:
             subscriptions: The names of the subscriptions to accept. Others may belong to other users of the cluster.
             now_s: A function that returns the Unix time in seconds.
         """
-        self._names = (subscriptions,) if isinstance(subscriptions, str) else tuple(subscriptions)
-        self._source = keys
+        self._subscriptions = (subscriptions,) if isinstance(subscriptions, str) else tuple(subscriptions)
+        self._key_source = keys
         self._now_s = now_s
         self._keys: dict[str, Ed25519PublicKey] = {}
-        self._asked_s = -KEPT_S
-        self._asking = asyncio.Lock()
+        self._fetched_s = -KEY_CACHE_TTL_S
+        self._fetch_lock = asyncio.Lock()
 
-    async def wake(self, headers: Mapping[str, str], body: bytes) -> Wake:
+    async def verify(self, headers: Mapping[str, str], body: bytes) -> Wake:
         """Verify a webhook request's signature, timestamp and subscription.
 
         Args:
@@ -109,50 +111,52 @@ class WebhookReceiver:
             The verified notification.
 
         Raises:
-            RejectedWebhook: The request is forged, stale or for another subscription. Respond with 401.
+            WebhookVerificationError: The request is forged, stale or for another subscription. Respond with 401.
             DurableStreamError, httpx.HTTPError: The keys could not be fetched. Respond with 503, so that the cluster
                 retries.
         """
         signature = headers.get("webhook-signature", "")
         parts = dict(part.partition("=")[::2] for part in signature.split(","))
-        moment, name = parts.get("t", ""), parts.get("kid", "")
-        if not _TIME.fullmatch(moment) or abs(self._now_s() - int(moment)) > WINDOW_S:
-            raise RejectedWebhook("the signature timestamp is missing or out of range; check that clocks are in sync")
-        key = await self._key(name)
+        timestamp, key_id = parts.get("t", ""), parts.get("kid", "")
+        if not _TIMESTAMP.fullmatch(timestamp) or abs(self._now_s() - int(timestamp)) > TIMESTAMP_TOLERANCE_S:
+            raise WebhookVerificationError(
+                "the signature timestamp is missing or out of range; check that clocks are in sync"
+            )
+        key = await self._get_key(key_id)
         try:
-            key.verify(decode_base64url(parts.get("ed25519", "")), moment.encode() + b"." + body)
+            key.verify(decode_base64url(parts.get("ed25519", "")), timestamp.encode() + b"." + body)
             wake = Wake(json.loads(body))
         except (InvalidSignature, ValueError, LookupError, TypeError):
-            raise RejectedWebhook("invalid webhook signature or body") from None
-        if wake.subscription not in self._names:
-            raise RejectedWebhook(f"unexpected subscription {wake.subscription!r}")
+            raise WebhookVerificationError("invalid webhook signature or body") from None
+        if wake.subscription not in self._subscriptions:
+            raise WebhookVerificationError(f"unexpected subscription {wake.subscription!r}")
         return wake
 
-    async def _key(self, name: str) -> Ed25519PublicKey:
-        if self._is_due(name):
-            async with self._asking:
-                if self._is_due(name):
-                    self._asked_s = self._now_s()
+    async def _get_key(self, key_id: str) -> Ed25519PublicKey:
+        if self._needs_refresh(key_id):
+            async with self._fetch_lock:
+                if self._needs_refresh(key_id):
+                    self._fetched_s = self._now_s()
                     try:
-                        self._keys = await self._ask()
+                        self._keys = await self._fetch_keys()
                     except (DurableStreamError, httpx.HTTPError):
-                        if name not in self._keys:
+                        if key_id not in self._keys:
                             raise
-        key = self._keys.get(name)
+        key = self._keys.get(key_id)
         if key is None:
-            raise RejectedWebhook("the webhook is signed with an unknown key")
+            raise WebhookVerificationError("the webhook is signed with an unknown key")
         return key
 
-    def _is_due(self, name: str) -> bool:
+    def _needs_refresh(self, key_id: str) -> bool:
         """Return whether the cached keys must be refreshed before verifying with this key ID."""
-        for_s = self._now_s() - self._asked_s
-        return for_s > (KEPT_S if name in self._keys else AGAIN_S)
+        age_s = self._now_s() - self._fetched_s
+        return age_s > (KEY_CACHE_TTL_S if key_id in self._keys else MIN_REFRESH_INTERVAL_S)
 
-    async def _ask(self) -> dict[str, Ed25519PublicKey]:
-        if isinstance(self._source, str):
+    async def _fetch_keys(self) -> dict[str, Ed25519PublicKey]:
+        if isinstance(self._key_source, str):
             async with httpx.AsyncClient() as client:
-                keys = decode_jwks((await client.get(self._source)).raise_for_status().content)
+                keys = decode_jwks((await client.get(self._key_source)).raise_for_status().content)
         else:
-            session = self._source.session
+            session = self._key_source.session
             keys = await session.transport.subscriptions.signing_keys(CallOptions(session.timeout()))
         return {key.id: Ed25519PublicKey.from_public_bytes(key.public_key) for key in keys}

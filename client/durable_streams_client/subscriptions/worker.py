@@ -24,7 +24,7 @@ from durable_streams_client.errors import (
     SubscriptionNotFoundError,
     WorkLostError,
 )
-from durable_streams_client.streams.consumer import Follower
+from durable_streams_client.streams.consumer import Consumer
 from durable_streams_client.streams.stream import Stream
 from durable_streams_client.subscriptions.claim import Claim
 from durable_streams_client.transport.session import Session
@@ -54,9 +54,11 @@ class ActiveLease:
         self.claim = claim
         self._progress = progress
         self._max_bytes = max_bytes
-        self.remaining = {each.path: each for each in claim.streams}
+        self.remaining = {stream.path: stream for stream in claim.streams}
         self._unacked = {
-            path: at for path, at in progress.items() if path in self.remaining and at > self.remaining[path].offset
+            path: reached
+            for path, reached in progress.items()
+            if path in self.remaining and reached > self.remaining[path].offset
         }
         for path, offset in self._unacked.items():
             self._skip_to(path, offset)
@@ -100,13 +102,13 @@ class ActiveLease:
         """Acknowledge progress. With ``done``, end the lease and return whether work is still pending."""
         sent = dict(self._unacked)
         sent_s = self._ack_sent_s = _now()
-        more = await self.claim.ack(sent, done=done, timeout_s=timeout_s)
+        has_pending = await self.claim.ack(sent, done=done, timeout_s=timeout_s)
         self._renewed_s = max(self._renewed_s, sent_s)
         self._unacked = {path: offset for path, offset in self._unacked.items() if sent.get(path) != offset}
         if done:
-            for each in self.claim.streams:
-                self._progress.pop(each.path, None)
-        return more
+            for stream in self.claim.streams:
+                self._progress.pop(stream.path, None)
+        return has_pending
 
     async def _send_heartbeats(self) -> None:
         wait_s = interval_s = self.claim.lease_s / HEARTBEATS_PER_LEASE
@@ -140,7 +142,7 @@ class ActiveLease:
 
 
 @dataclass(frozen=True, slots=True)
-class Work:
+class WorkItem:
     """A page of unprocessed data from one stream."""
 
     subscription: str
@@ -168,7 +170,7 @@ class Work:
         return self.page.json()
 
 
-Do = Callable[[Work], Awaitable[object]]
+Handler = Callable[[WorkItem], Awaitable[object]]
 
 
 class _HandlerError(Exception):
@@ -180,7 +182,7 @@ class _HandlerError(Exception):
 
 
 class Worker:
-    """An async iterator of ``Work``. Requesting the next item marks the previous one as processed.
+    """An async iterator of ``WorkItem``. Requesting the next item marks the previous one as processed.
 
     ::
 
@@ -205,7 +207,7 @@ class Worker:
         """The name that other workers see as the lease holder."""
         self._max_bytes = max_bytes
         self._idle_s = idle_s
-        self._events: Follower | None = None
+        self._events: Consumer | None = None
         self._next_event: asyncio.Task[Page] | None = None
         self._candidates: dict[str, str] = {}
         """Subscriptions that may have work, each with the idempotency key of its next claim."""
@@ -221,7 +223,7 @@ class Worker:
         self._yielded = None  # A new loop means that the caller did not finish the previous item.
         return self
 
-    async def __anext__(self) -> Work:
+    async def __anext__(self) -> WorkItem:
         if self._yielded is not None and self._lease is not None:
             self._lease.mark_processed(*self._yielded)
         self._yielded = None
@@ -235,7 +237,7 @@ class Worker:
                     return work
         raise StopAsyncIteration
 
-    async def _next_work(self, lease: ActiveLease) -> Work | None:
+    async def _next_work(self, lease: ActiveLease) -> WorkItem | None:
         """Return the next item, or end the lease if there is none."""
         while lease.remaining:
             path = next(iter(lease.remaining))
@@ -243,19 +245,19 @@ class Worker:
             if page is not None:
                 await lease.ack_if_due()
                 self._yielded = path, page.next_offset
-                return Work(lease.claim.subscription, path, page, lease.claim.generation)
+                return WorkItem(lease.claim.subscription, path, page, lease.claim.generation)
         await self._finish(lease)
         return None
 
-    async def run(self, do: Do, *, at_a_time: int = 10) -> None:
+    async def run(self, handler: Handler, *, concurrency: int = 10) -> None:
         """Call a handler for each work item, in order within each stream and concurrently across streams.
 
         Returns after ``idle_s`` seconds without work. An exception from the handler stops the worker and propagates. If
         the lease is lost, handler calls in flight are cancelled.
 
         Args:
-            do: An async function that processes one item. The item counts as processed when it returns.
-            at_a_time: The maximum number of streams to process concurrently.
+            handler: An async function that processes one item. The item counts as processed when it returns.
+            concurrency: The maximum number of streams to process concurrently.
 
         Raises:
             SubscriptionNotFoundError: The worker's only subscription does not exist.
@@ -269,19 +271,19 @@ class Worker:
                     lease = self._lease or await self._acquire()
                     if lease is None:
                         return
-                    await self._process_all(lease, do, at_a_time)
+                    await self._process_all(lease, handler, concurrency)
                     await self._finish(lease)
         except _HandlerError as wrapper:
             raise wrapper.error from None
 
-    async def _process_all(self, lease: ActiveLease, do: Do, at_a_time: int) -> None:
-        slots = asyncio.Semaphore(at_a_time)
+    async def _process_all(self, lease: ActiveLease, handler: Handler, concurrency: int) -> None:
+        slots = asyncio.Semaphore(concurrency)
 
         async def process(path: str) -> None:
             async with slots:
                 while path in lease.remaining and (page := await lease.read(path)) is not None:
                     try:
-                        await do(Work(lease.claim.subscription, path, page, lease.claim.generation))
+                        await handler(WorkItem(lease.claim.subscription, path, page, lease.claim.generation))
                     except Exception as error:
                         raise _HandlerError(error) from error
                     lease.mark_processed(path, page.next_offset)
@@ -297,8 +299,8 @@ class Worker:
             all_done.result()
         finally:
             tasks = [*processing, lost]
-            for each in tasks:
-                each.cancel()
+            for task in tasks:
+                task.cancel()
             await asyncio.wait(tasks)
             if all_done.done() and not all_done.cancelled():
                 all_done.exception()
@@ -326,7 +328,7 @@ class Worker:
         except DurableStreamError as error:
             if not (error.retryable or error.maybe_applied):
                 raise
-            wait_s = self._backoff.wait_s(getattr(error, "retry_after_s", 0.0))
+            wait_s = self._backoff.next_delay_s(getattr(error, "retry_after_s", 0.0))
             log.warning("worker request failed; retrying", exc_info=error, extra={"fields": {"worker": self.name}})
             await asyncio.sleep(wait_s)
         else:
@@ -339,7 +341,7 @@ class Worker:
         if not self._entered:
             raise RuntimeError("use `async with ... as worker`, which releases unfinished work on exit")
         if self._events is None:
-            self._events = await self._follow_wake_stream()
+            self._events = await self._consume_wake_stream()
         started_s = _now()
         while True:
             while self._candidates:
@@ -374,7 +376,7 @@ class Worker:
     def _add_candidate(self, name: str) -> None:
         self._candidates.setdefault(name, uuid4().hex)
 
-    async def _follow_wake_stream(self) -> Follower:
+    async def _consume_wake_stream(self) -> Consumer:
         """Poll for existing work, and return a consumer of all wake events since before the poll."""
         if not self._wake_stream:
             options = CallOptions(self._session.timeout())
@@ -385,9 +387,9 @@ class Worker:
         stream = Stream(self._session, self._wake_stream)
         tail = (await stream.read(NOW)).next_offset
         await self._poll()
-        return stream.follow(tail)
+        return stream.consume(tail)
 
-    async def _wait_for_event(self, events: Follower, timeout_s: float) -> bool:
+    async def _wait_for_event(self, events: Consumer, timeout_s: float) -> bool:
         """Add the subscriptions of the next wake events to the candidates. Return False on timeout."""
         if self._next_event is None:
             self._next_event = asyncio.ensure_future(anext(events))
@@ -398,7 +400,7 @@ class Worker:
             page = received.result()
         except (RetentionGoneError, StreamNotFoundError):  # The events expired, or the wake stream was replaced.
             self._events = None  # If the next line fails, `_acquire` repeats it.
-            self._events = await self._follow_wake_stream()
+            self._events = await self._consume_wake_stream()
             return True
         except StopAsyncIteration:
             raise StreamClosedError(f"the wake stream {self._wake_stream!r} is closed") from None
@@ -414,9 +416,9 @@ class Worker:
             self._add_candidate(self._subscription)
             return
         with contextlib.suppress(SubscriptionError):  # Other servers cannot list subscriptions; they repeat events.
-            for each in await self._session.transport.subscriptions.list_all(CallOptions(self._session.timeout())):
-                if each.wake_stream == self._wake_stream and each.pending:
-                    self._add_candidate(each.id)
+            for info in await self._session.transport.subscriptions.list_all(CallOptions(self._session.timeout())):
+                if info.wake_stream == self._wake_stream and info.pending:
+                    self._add_candidate(info.id)
 
     # -------------------------------------------------------------------------------------------------------- shutdown
 
@@ -444,12 +446,12 @@ class Worker:
         return self
 
     async def __aexit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
+        self, exc_type: type[BaseException] | None, exc: BaseException | None, traceback: TracebackType | None
     ) -> None:
         try:
             await self.aclose()
         except DurableStreamError as failure:
-            if error is None:
+            if exc is None:
                 raise
             log.warning(
                 "failed to release lease; it will expire",

@@ -25,8 +25,8 @@ from durable_streams_client.errors import NodeNotReadyError
 __all__ = ["NodeNotReadyError", "NodeProcess", "RunningNode", "running_node"]
 
 LISTENERS = ("http", "grpc", "peer", "ops")
-LOG_BYTES = 8192
-LOG_LINES = 20
+LOG_TAIL_BYTES = 8192
+LOG_TAIL_LINES = 20
 """The number of final log lines to quote when a node fails to start."""
 
 
@@ -51,38 +51,38 @@ class NodeProcess:
         self._arguments = arguments
         self._ready_timeout_s = ready_timeout_s
         self._stop_timeout_s = stop_timeout_s
-        self._late = False
+        self._timed_out = False
 
     def __enter__(self) -> RunningNode:
-        self._begin()
+        self._start()
         try:
-            return self._until_ready()
+            return self._wait_until_ready()
         except BaseException:
-            self._end(0)
+            self._stop(0)
             raise
 
     def __exit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
+        self, exc_type: type[BaseException] | None, exc: BaseException | None, traceback: TracebackType | None
     ) -> None:
-        self._end(self._stop_timeout_s)
+        self._stop(self._stop_timeout_s)
 
     async def __aenter__(self) -> RunningNode:
-        self._begin()
-        waiting = asyncio.ensure_future(asyncio.to_thread(self._until_ready))
+        self._start()
+        ready = asyncio.ensure_future(asyncio.to_thread(self._wait_until_ready))
         # After a cancellation, the thread keeps waiting until the node is killed below. Discard its result.
-        waiting.add_done_callback(lambda done: done.cancelled() or done.exception())
+        ready.add_done_callback(lambda done: done.cancelled() or done.exception())
         try:
-            return await asyncio.shield(waiting)
+            return await asyncio.shield(ready)
         except BaseException:
-            self._end(0)
+            self._stop(0)
             raise
 
     async def __aexit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
+        self, exc_type: type[BaseException] | None, exc: BaseException | None, traceback: TracebackType | None
     ) -> None:
-        await asyncio.to_thread(self._end, self._stop_timeout_s)
+        await asyncio.to_thread(self._stop, self._stop_timeout_s)
 
-    def _begin(self) -> None:
+    def _start(self) -> None:
         # -P keeps the current directory off sys.path, so that the user's files cannot shadow our modules.
         command = [sys.executable, "-P", "-m", "durable_streams_cluster.cli.child", "serve", *self._arguments]
         # These variables are meant for the code under test, not for this node.
@@ -99,9 +99,9 @@ class NodeProcess:
             start_new_session=True,
         )
 
-    def _until_ready(self) -> RunningNode:
+    def _wait_until_ready(self) -> RunningNode:
         assert self._child.stdout is not None
-        timer = threading.Timer(self._ready_timeout_s, self._give_up)
+        timer = threading.Timer(self._ready_timeout_s, self._on_ready_timeout)
         timer.daemon = True
         timer.start()
         try:
@@ -109,24 +109,28 @@ class NodeProcess:
         finally:
             timer.cancel()
             timer.join()
-        if not line or self._late:
+        if not line or self._timed_out:
             code = self._child.wait()
-            what = f"was not ready within {self._ready_timeout_s:g} s" if self._late else f"exited with code {code}"
-            raise NodeNotReadyError(f"the node {what}; last log lines:\n{self._last_lines()}")
-        at = dict(re.findall(r" (http|grpc|ops)=(\S+)", line.decode()))
-        return RunningNode(at["grpc"], f"http://{at['http']}", f"http://{at['ops']}", self._child.pid)
+            reason = (
+                f"was not ready within {self._ready_timeout_s:g} s" if self._timed_out else f"exited with code {code}"
+            )
+            raise NodeNotReadyError(f"the node {reason}; last log lines:\n{self._read_log_tail()}")
+        addresses = dict(re.findall(r" (http|grpc|ops)=(\S+)", line.decode()))
+        return RunningNode(
+            addresses["grpc"], f"http://{addresses['http']}", f"http://{addresses['ops']}", self._child.pid
+        )
 
-    def _give_up(self) -> None:
-        self._late = True
+    def _on_ready_timeout(self) -> None:
+        self._timed_out = True
         self._child.kill()  # This closes its stdout, which unblocks the reader.
 
-    def _end(self, patience_s: float) -> None:
+    def _stop(self, grace_period_s: float) -> None:
         child = self._child
         try:
-            if patience_s:
+            if grace_period_s:
                 child.terminate()
                 with contextlib.suppress(subprocess.TimeoutExpired):
-                    child.wait(patience_s)
+                    child.wait(grace_period_s)
         finally:
             child.kill()
             child.wait()
@@ -134,10 +138,10 @@ class NodeProcess:
                 if file is not None:
                     file.close()
 
-    def _last_lines(self) -> str:
+    def _read_log_tail(self) -> str:
         end = self._log.seek(0, os.SEEK_END)
-        self._log.seek(max(0, end - LOG_BYTES))
-        return "\n".join(self._log.read().decode(errors="replace").splitlines()[-LOG_LINES:])
+        self._log.seek(max(0, end - LOG_TAIL_BYTES))
+        return "\n".join(self._log.read().decode(errors="replace").splitlines()[-LOG_TAIL_LINES:])
 
 
 def running_node(
@@ -165,6 +169,6 @@ def running_node(
         NodeNotReadyError: On entering the block, if the node fails to start. If the ``[cluster]`` extra is missing, the
             message includes the install command.
     """
-    place = ["--in-memory"] if data_dir is None else ["--data-dir", os.fspath(data_dir)]
-    addresses = [word for name in LISTENERS for word in (f"--{name}", "127.0.0.1:0")]
-    return NodeProcess([*place, *addresses, *arguments], ready_timeout_s, stop_timeout_s)
+    storage = ["--in-memory"] if data_dir is None else ["--data-dir", os.fspath(data_dir)]
+    addresses = [argument for name in LISTENERS for argument in (f"--{name}", "127.0.0.1:0")]
+    return NodeProcess([*storage, *addresses, *arguments], ready_timeout_s, stop_timeout_s)

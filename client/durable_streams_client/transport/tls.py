@@ -34,8 +34,8 @@ class Tls:
             OSError: A file cannot be read.
         """
         ca = self.ca or ssl.get_default_verify_paths().cafile
-        found = [None if path is None else Path(path).read_bytes() for path in (ca, self.key, self.certificate)]
-        return found[0], found[1], found[2]
+        contents = [None if path is None else Path(path).read_bytes() for path in (ca, self.key, self.certificate)]
+        return contents[0], contents[1], contents[2]
 
     def for_grpc(self) -> "grpc.ChannelCredentials":
         """Load the files as gRPC credentials.

@@ -16,17 +16,17 @@ from durable_streams_client.transport.http.transport import HttpTransport
 from durable_streams_client.transport.tls import Tls
 from durable_streams_client.types import START, AppendRequest, Token
 
-GATHER_S = 0.02
+LINGER_S = 0.02
 """Local changes within this time are sent as one update."""
-AGAIN_S = 1.0
-LIMIT_S = 5.0
-LEAVE_S = 1.0
+RETRY_DELAY_S = 1.0
+SEND_TIMEOUT_S = 5.0
+LEAVE_TIMEOUT_S = 1.0
 """The timeout for announcing a departure. If that fails, peers expire this participant after 30 seconds."""
 
 log = logging.getLogger(__name__)
 
 
-class Presence:
+class AwarenessSync:
     """The connection of one ``Awareness`` to the server.
 
     Lost updates are tolerated, because ``Awareness`` rebroadcasts its local state every 15 seconds.
@@ -44,19 +44,19 @@ class Presence:
         self._awareness = awareness
         self._transport = HttpTransport(url, token, headers, tls, params={"awareness": "default"})
         self._name = name
-        self._some = asyncio.Event()
+        self._needs_send = asyncio.Event()
 
     async def run(self) -> None:
         """Send the local state and receive remote states until cancelled, and then announce the departure."""
-        watching = self._awareness.observe(self._changed)
+        subscription = self._awareness.observe(self._on_change)
         # Advance the clock, because peers ignore an update with clock 0.
-        self._guard(lambda: self._awareness.set_local_state(self._awareness.get_local_state()))
+        self._apply_safely(lambda: self._awareness.set_local_state(self._awareness.get_local_state()))
         try:
             async with asyncio.TaskGroup() as tasks:
-                for each in (self._say(), self._listen(), self._renew()):
-                    tasks.create_task(each)
+                for coroutine in (self._send_loop(), self._receive_loop(), self._renew_loop()):
+                    tasks.create_task(coroutine)
         finally:
-            self._awareness.unobserve(watching)
+            self._awareness.unobserve(subscription)
             await self._leave()
 
     async def aclose(self) -> None:
@@ -66,65 +66,67 @@ class Presence:
     async def _leave(self) -> None:
         """Announce the departure and remove the remote states. The local state is kept for a later connection."""
         awareness, state = self._awareness, self._awareness.get_local_state()
-        self._guard(lambda: awareness.set_local_state(None))
+        self._apply_safely(lambda: awareness.set_local_state(None))
         try:
-            async with asyncio.timeout(LEAVE_S):
-                await self._tell()
+            async with asyncio.timeout(LEAVE_TIMEOUT_S):
+                await self._send_local_state()
         except (DurableStreamError, TimeoutError) as error:
             log.info("failed to announce departure", exc_info=error, extra={"fields": {"document": self._name}})
-        self._guard(lambda: awareness.set_local_state(state))
-        others = [each for each in awareness.states if each != awareness.client_id]
-        self._guard(lambda: awareness.remove_awareness_states(others, "left"))
+        self._apply_safely(lambda: awareness.set_local_state(state))
+        others = [client_id for client_id in awareness.states if client_id != awareness.client_id]
+        self._apply_safely(lambda: awareness.remove_awareness_states(others, "left"))
 
-    def _guard(self, change: Callable[[], object]) -> None:
+    def _apply_safely(self, change: Callable[[], object]) -> None:
         """Change the awareness and log any exception, so that a bad update or observer cannot stop this task."""
         try:
             change()
         except Exception:
             log.exception("failed to apply awareness update", extra={"fields": {"document": self._name}})
 
-    def _changed(self, topic: str, event: tuple[dict[str, Any], Any]) -> None:
+    def _on_change(self, topic: str, event: tuple[dict[str, Any], Any]) -> None:
         if topic == "update" and (event[1] == "local" or event[0]["added"]):  # A new peer needs the local state.
-            self._some.set()
+            self._needs_send.set()
 
-    async def _say(self) -> None:
+    async def _send_loop(self) -> None:
         while True:
-            await self._some.wait()
-            await asyncio.sleep(GATHER_S)
-            self._some.clear()
+            await self._needs_send.wait()
+            await asyncio.sleep(LINGER_S)
+            self._needs_send.clear()
             try:
-                await self._tell()
+                await self._send_local_state()
             except DurableStreamError as error:
                 log.info(
                     "failed to send awareness update; retrying",
                     exc_info=error,
                     extra={"fields": {"document": self._name}},
                 )
-                self._some.set()
-                await asyncio.sleep(AGAIN_S)
+                self._needs_send.set()
+                await asyncio.sleep(RETRY_DELAY_S)
             except Exception:
                 log.exception("failed to send awareness update", extra={"fields": {"document": self._name}})
 
-    async def _tell(self) -> None:
-        said = frames.frame(self._awareness.encode_awareness_update([self._awareness.client_id]))
-        await self._transport.begin_append(AppendRequest(self._name, said, "application/octet-stream"), LIMIT_S)
+    async def _send_local_state(self) -> None:
+        payload = frames.frame(self._awareness.encode_awareness_update([self._awareness.client_id]))
+        await self._transport.begin_append(
+            AppendRequest(self._name, payload, "application/octet-stream"), SEND_TIMEOUT_S
+        )
 
-    async def _listen(self) -> None:
+    async def _receive_loop(self) -> None:
         while True:
             try:
                 async for page in self._transport.follow(self._name, START, 0):
                     with suppress(ValueError):  # Any client can send malformed data. Peers resend their states soon.
-                        for each in frames.split(page.data):
-                            self._guard(partial(self._awareness.apply_awareness_update, each, "remote"))
+                        for update in frames.split(page.data):
+                            self._apply_safely(partial(self._awareness.apply_awareness_update, update, "remote"))
             except DurableStreamError as error:
                 log.info(
                     "failed to read awareness updates; retrying",
                     exc_info=error,
                     extra={"fields": {"document": self._name}},
                 )
-            await asyncio.sleep(AGAIN_S)
+            await asyncio.sleep(RETRY_DELAY_S)
 
-    async def _renew(self) -> None:
+    async def _renew_loop(self) -> None:
         awareness = self._awareness
         while True:
             try:

@@ -17,13 +17,13 @@ from durable_streams_client.streams.stream import Stream
 from durable_streams_client.transport.http.codec import RequestHeaders
 from durable_streams_client.transport.tls import Tls
 from durable_streams_client.types import START, Page, Token
-from durable_streams_client.yjs.updates import Placing, joined
+from durable_streams_client.yjs.updates import UpdateApplier, merge_all
 
-BINARY = "application/octet-stream"
-AGAIN_S = 0.5
-TRY_S, PATIENCE_S = 10.0, 20.0
+BINARY_TYPE = "application/octet-stream"
+RETRY_DELAY_S = 0.5
+ATTEMPT_TIMEOUT_S, RETRY_TIMEOUT_S = 10.0, 20.0
 """The timeout of one attempt, and the time after which no further attempt is started."""
-MOST_BYTES = 1 << 20
+MAX_BATCH_BYTES = 1 << 20
 """The maximum total size of the updates in one append. A larger update is sent alone."""
 
 T = TypeVar("T")
@@ -58,8 +58,10 @@ class YjsDocument:
             ValueError: The URL, the token or a header is invalid.
             OSError: A TLS file cannot be read.
         """
-        self._client = Client(url_of(base_url), token=token, headers=headers, tls=tls, timeout_s=TRY_S)
-        self._stream = self._client.stream(name, content_type=BINARY)
+        self._client = Client(
+            documents_url(base_url), token=token, headers=headers, tls=tls, timeout_s=ATTEMPT_TIMEOUT_S
+        )
+        self._stream = self._client.stream(name, content_type=BINARY_TYPE)
 
     async def read(self) -> Doc[Any]:
         """Download the current document.
@@ -72,9 +74,9 @@ class YjsDocument:
             DurableStreamError: A read was rejected, or the cluster stayed unavailable.
         """
         doc: Doc[Any] = Doc()
-        placing = Placing(doc)
-        async for page in all_pages(self._stream, PATIENCE_S):
-            placing.place(frames.split(page.data))
+        applier = UpdateApplier(doc)
+        async for page in read_all_pages(self._stream, RETRY_TIMEOUT_S):
+            applier.apply(frames.split(page.data))
         return doc
 
     @asynccontextmanager
@@ -90,16 +92,16 @@ class YjsDocument:
             StreamNotFoundError: The document does not exist; call ``create`` first.
             DurableStreamError: A request was rejected, or the cluster stayed unavailable.
         """
-        doc, made = await self.read(), list[bytes]()
+        doc, updates = await self.read(), list[bytes]()
 
-        def note(event: TransactionEvent) -> None:
-            made.append(event.update)
+        def record_update(event: TransactionEvent) -> None:
+            updates.append(event.update)
 
-        watching = doc.observe(note)
+        subscription = doc.observe(record_update)
         yield doc
-        doc.unobserve(watching)
-        for batch in batches(made):
-            await store(self._stream, batch, PATIENCE_S)
+        doc.unobserve(subscription)
+        for batch in split_batches(updates):
+            await append_updates(self._stream, batch, RETRY_TIMEOUT_S)
 
     async def create(self) -> None:
         """Create the document if it does not exist.
@@ -107,7 +109,7 @@ class YjsDocument:
         Raises:
             DurableStreamError: The document could not be created, and was not found to exist.
         """
-        await ensure(self._stream, PATIENCE_S)
+        await ensure_document(self._stream, RETRY_TIMEOUT_S)
 
     async def aclose(self) -> None:
         """Close all connections."""
@@ -120,65 +122,65 @@ class YjsDocument:
         await self.aclose()
 
 
-def url_of(base_url: str) -> str:
+def documents_url(base_url: str) -> str:
     """Return the base URL of a service's documents. Raises ValueError unless ``base_url`` is an HTTP(S) URL."""
     if not base_url.startswith(("http://", "https://")):
         raise ValueError(f"invalid Yjs base URL {base_url!r}: expected http(s)://HOST/v1/yjs/SERVICE")
     return f"{base_url.rstrip('/')}/docs"
 
 
-async def ensure(stream: Stream, patience_s: float = inf) -> None:
+async def ensure_document(stream: Stream, retry_timeout_s: float = inf) -> None:
     """Create a document if it is missing. A client without permission to create may use an existing one."""
     try:
-        await insist(partial(stream.create, content_type=BINARY), patience_s)
-    except DurableStreamError as refused:
+        await call_with_retries(partial(stream.create, content_type=BINARY_TYPE), retry_timeout_s)
+    except DurableStreamError as create_error:
         try:
-            await insist(stream.head, patience_s)
+            await call_with_retries(stream.head, retry_timeout_s)
         except DurableStreamError:
-            raise refused from None
+            raise create_error from None
 
 
-async def all_pages(stream: Stream, patience_s: float = inf) -> AsyncIterator[Page]:
+async def read_all_pages(stream: Stream, retry_timeout_s: float = inf) -> AsyncIterator[Page]:
     """Yield the pages from the start to the current tail. An empty document yields one empty page."""
-    offset, more = START, True
-    while more:
-        page = await insist(partial(stream.read, offset), patience_s)
+    offset, has_more = START, True
+    while has_more:
+        page = await call_with_retries(partial(stream.read, offset), retry_timeout_s)
         yield page
-        offset, more = page.next_offset, not page.up_to_date
+        offset, has_more = page.next_offset, not page.up_to_date
 
 
-def batches(updates: Sequence[bytes]) -> Iterator[Sequence[bytes]]:
-    """Split updates, in order, into batches of at most ``MOST_BYTES``."""
-    begin = size = 0
-    for at, update in enumerate(updates):
-        if at > begin and size + len(update) > MOST_BYTES:
-            yield updates[begin:at]
-            begin, size = at, 0
+def split_batches(updates: Sequence[bytes]) -> Iterator[Sequence[bytes]]:
+    """Split updates, in order, into batches of at most ``MAX_BATCH_BYTES``."""
+    start = size = 0
+    for index, update in enumerate(updates):
+        if index > start and size + len(update) > MAX_BATCH_BYTES:
+            yield updates[start:index]
+            start, size = index, 0
         size += len(update)
     if updates:
-        yield updates[begin:]
+        yield updates[start:]
 
 
-async def store(stream: Stream, updates: Sequence[bytes], patience_s: float = inf) -> None:
+async def append_updates(stream: Stream, updates: Sequence[bytes], retry_timeout_s: float = inf) -> None:
     """Append updates, retrying even after ambiguous failures, because Yjs updates are idempotent."""
-    await insist(partial(stream.append, frames.frame(joined(updates))), patience_s)
+    await call_with_retries(partial(stream.append, frames.frame(merge_all(updates))), retry_timeout_s)
 
 
-async def insist(ask: Callable[[], Awaitable[T]], patience_s: float) -> T:
-    """Call ``ask``, retrying transient and ambiguous failures for ``patience_s`` seconds.
+async def call_with_retries(operation: Callable[[], Awaitable[T]], retry_timeout_s: float) -> T:
+    """Call ``operation``, retrying transient and ambiguous failures for ``retry_timeout_s`` seconds.
 
     Raises:
         DurableStreamError: The failure is permanent, or the time has expired.
     """
     loop = asyncio.get_running_loop()
-    until_s, complained = loop.time() + patience_s, False
+    deadline_s, has_logged = loop.time() + retry_timeout_s, False
     while True:
         try:
-            return await ask()
+            return await operation()
         except DurableStreamError as error:
-            if not (error.retryable or error.maybe_applied) or loop.time() >= until_s:
+            if not (error.retryable or error.maybe_applied) or loop.time() >= deadline_s:
                 raise
-            if not complained:
+            if not has_logged:
                 log.warning("Yjs request failed; retrying", exc_info=error)
-                complained = True
-        await asyncio.sleep(AGAIN_S)
+                has_logged = True
+        await asyncio.sleep(RETRY_DELAY_S)

@@ -16,15 +16,24 @@ from durable_streams_client.errors import ClientClosedError, DurableStreamError,
 from durable_streams_client.transport.http.codec import RequestHeaders
 from durable_streams_client.transport.tls import Tls
 from durable_streams_client.types import START, Offset, Token
-from durable_streams_client.yjs.awareness import Presence
-from durable_streams_client.yjs.document import BINARY, TRY_S, all_pages, batches, ensure, insist, store, url_of
-from durable_streams_client.yjs.updates import Placing, missing
+from durable_streams_client.yjs.awareness import AwarenessSync
+from durable_streams_client.yjs.document import (
+    ATTEMPT_TIMEOUT_S,
+    BINARY_TYPE,
+    append_updates,
+    call_with_retries,
+    documents_url,
+    ensure_document,
+    read_all_pages,
+    split_batches,
+)
+from durable_streams_client.yjs.updates import UpdateApplier, diff_update
 
 LINGER_S = 0.005
 """Local updates within this time are sent as one batch."""
-EMPTY = b"\0"
+EMPTY_STATE_VECTOR = b"\0"
 """The state vector of an empty document."""
-LEAVE_S = 5.0
+CLOSE_TIMEOUT_S = 5.0
 """How long closing waits for unsent updates."""
 
 log = logging.getLogger(__name__)
@@ -66,21 +75,23 @@ class YjsProvider:
             OSError: A TLS file cannot be read.
         """
         self._doc = doc
-        url = url_of(base_url)
-        self._client = Client(url, token=token, headers=headers, tls=tls, timeout_s=TRY_S)
-        self._stream = self._client.stream(name, content_type=BINARY)
-        self._presence = Presence(awareness, url, name, token, headers, tls) if awareness is not None else None
-        self._placing = Placing(doc)
-        self._is_placing = False
+        url = documents_url(base_url)
+        self._client = Client(url, token=token, headers=headers, tls=tls, timeout_s=ATTEMPT_TIMEOUT_S)
+        self._stream = self._client.stream(name, content_type=BINARY_TYPE)
+        self._awareness_sync = (
+            AwarenessSync(awareness, url, name, token, headers, tls) if awareness is not None else None
+        )
+        self._applier = UpdateApplier(doc)
+        self._is_applying_remote = False
         self._unsent: list[bytes] = []
-        self._some = asyncio.Event()
-        self._current = False
+        self._has_unsent = asyncio.Event()
+        self._is_loaded = False
         """True once the initial download has finished."""
         self._offset: Offset = START
-        self._moved = asyncio.Event()
+        self._progress = asyncio.Event()
         """An event that is set when updates are applied or stored, and when the provider stops."""
-        self._watching: Any = None
-        self._running: asyncio.Task[None] | None = None
+        self._subscription: Any = None
+        self._task: asyncio.Task[None] | None = None
         self._error: BaseException | None = None
         """The exception that stopped synchronization, if any."""
         self._closing: asyncio.Task[None] | None = None
@@ -93,12 +104,12 @@ class YjsProvider:
         """
         if self._closing is not None:
             raise ClientClosedError("the provider is closed; create a new one")
-        if self._running is None:
-            self._watching = self._doc.observe(self._changed)
-            self._running = asyncio.create_task(self._run())
-            self._running.add_done_callback(self._ended)
+        if self._task is None:
+            self._subscription = self._doc.observe(self._on_update)
+            self._task = asyncio.create_task(self._run())
+            self._task.add_done_callback(self._on_task_done)
 
-    async def synced(self) -> None:
+    async def wait_synced(self) -> None:
         """Wait until all local changes are stored, and all remote changes committed before this call are applied.
 
         There is no timeout: this keeps waiting while the cluster is unavailable.
@@ -108,10 +119,10 @@ class YjsProvider:
             DurableStreamError: Synchronization failed permanently, for example because the document was deleted or the
                 client may not write to it.
         """
-        await self._until(self._is_stored)
-        self._check()
-        end = (await insist(self._stream.head, inf)).offset
-        await self._until(lambda: self._offset >= end)
+        await self._wait_until(self._is_flushed)
+        self._check_open()
+        tail = (await call_with_retries(self._stream.head, inf)).offset
+        await self._wait_until(lambda: self._offset >= tail)
 
     async def aclose(self) -> None:
         """Stop synchronizing and close all connections. Waits up to 5 seconds for unsent changes.
@@ -123,7 +134,7 @@ class YjsProvider:
             self._closing = asyncio.create_task(self._close())
         await asyncio.shield(self._closing)
 
-    async def ended(self) -> None:
+    async def wait_closed(self) -> None:
         """Wait until the provider is closed or fails.
 
         Raises:
@@ -131,113 +142,113 @@ class YjsProvider:
                 token expired.
         """
         with suppress(ClientClosedError):
-            await self._until(lambda: False)
+            await self._wait_until(lambda: False)
 
     async def __aenter__(self) -> Self:
         self.open()
         return self
 
     async def __aexit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
+        self, exc_type: type[BaseException] | None, exc: BaseException | None, traceback: TracebackType | None
     ) -> None:
         try:
             await self.aclose()
-        except DurableStreamError as lost:
-            if error is None:
+        except DurableStreamError as close_error:
+            if exc is None:
                 raise
             # The exception from the block takes precedence.
             log.warning(
-                "failed to close Yjs provider", exc_info=lost, extra={"fields": {"document": self._stream.path}}
+                "failed to close Yjs provider", exc_info=close_error, extra={"fields": {"document": self._stream.path}}
             )
 
     async def _close(self) -> None:
         try:
-            async with asyncio.timeout(LEAVE_S):
-                if self._running is not None:
-                    await self._until(lambda: self._is_stored() or self._doc.get_state() == EMPTY)
+            async with asyncio.timeout(CLOSE_TIMEOUT_S):
+                if self._task is not None:
+                    await self._wait_until(lambda: self._is_flushed() or self._doc.get_state() == EMPTY_STATE_VECTOR)
         except TimeoutError:
             raise UnavailableError(f"timed out while storing local changes of document {self._stream.path!r}") from None
         finally:
-            running, self._running = self._running, None
-            if running is not None:
-                self._doc.unobserve(self._watching)
-                running.cancel()
-                await asyncio.wait({running})
-            if self._presence is not None:
-                await self._presence.aclose()
+            task, self._task = self._task, None
+            if task is not None:
+                self._doc.unobserve(self._subscription)
+                task.cancel()
+                await asyncio.wait({task})
+            if self._awareness_sync is not None:
+                await self._awareness_sync.aclose()
             await self._client.aclose()
 
-    def _ended(self, running: asyncio.Task[None]) -> None:
-        if not running.cancelled():
-            self._error = running.exception()
+    def _on_task_done(self, task: asyncio.Task[None]) -> None:
+        if not task.cancelled():
+            self._error = task.exception()
             log.error("Yjs provider failed", exc_info=self._error, extra={"fields": {"document": self._stream.path}})
-        self._moved.set()
+        self._progress.set()
 
-    async def _until(self, holds: Callable[[], bool]) -> None:
-        while not holds():
-            self._check()
-            self._moved.clear()
-            await self._moved.wait()
+    async def _wait_until(self, condition: Callable[[], bool]) -> None:
+        while not condition():
+            self._check_open()
+            self._progress.clear()
+            await self._progress.wait()
 
-    def _check(self) -> None:
+    def _check_open(self) -> None:
         if self._error is not None:
             raise self._error
-        if self._running is None:
+        if self._task is None:
             raise ClientClosedError("the provider is not open")
 
-    def _is_stored(self) -> bool:
-        return self._current and not self._unsent
+    def _is_flushed(self) -> bool:
+        return self._is_loaded and not self._unsent
 
-    def _changed(self, event: TransactionEvent) -> None:
-        if not self._is_placing:
-            self._send(event.update)
+    def _on_update(self, event: TransactionEvent) -> None:
+        if not self._is_applying_remote:
+            self._enqueue(event.update)
 
-    def _send(self, update: bytes) -> None:
+    def _enqueue(self, update: bytes) -> None:
         self._unsent.append(update)
-        self._some.set()
+        self._has_unsent.set()
 
     async def _run(self) -> None:
-        await ensure(self._stream)
-        theirs: Doc[Any] = Doc()
-        before = Placing(theirs)
-        async for page in all_pages(self._stream):
-            self._place(page.data, page.next_offset)
-            before.place(frames.split(page.data))
-        if (lacks := missing(self._doc, theirs)) is not None:
-            self._send(lacks)
-        self._current = True
-        self._moved.set()
-        del theirs, before
+        await ensure_document(self._stream)
+        server_doc: Doc[Any] = Doc()
+        server_applier = UpdateApplier(server_doc)
+        async for page in read_all_pages(self._stream):
+            self._apply_remote(page.data, page.next_offset)
+            server_applier.apply(frames.split(page.data))
+        if (diff := diff_update(self._doc, server_doc)) is not None:
+            self._enqueue(diff)
+        self._is_loaded = True
+        self._progress.set()
+        del server_doc, server_applier
         try:
             async with asyncio.TaskGroup() as tasks:
-                tasks.create_task(self._follow())
-                tasks.create_task(self._write())
-                if self._presence is not None:
-                    tasks.create_task(self._presence.run())
+                tasks.create_task(self._receive_loop())
+                tasks.create_task(self._send_loop())
+                if self._awareness_sync is not None:
+                    tasks.create_task(self._awareness_sync.run())
         except ExceptionGroup as errors:  # The first failure cancels the other tasks.
             raise errors.exceptions[0] from None
 
-    async def _follow(self) -> None:
-        async for page in self._stream.follow(self._offset):
-            self._place(page.data, page.next_offset)
+    async def _receive_loop(self) -> None:
+        async for page in self._stream.consume(self._offset):
+            self._apply_remote(page.data, page.next_offset)
 
-    def _place(self, data: bytes, upto: Offset) -> None:
-        self._is_placing = True
+    def _apply_remote(self, data: bytes, next_offset: Offset) -> None:
+        self._is_applying_remote = True
         try:
-            self._placing.place(frames.split(data))
+            self._applier.apply(frames.split(data))
         except ExceptionGroup:  # pycrdt reports observer exceptions this way, after it has applied the updates.
             log.exception("document observer failed", extra={"fields": {"document": self._stream.path}})
         finally:
-            self._is_placing = False
-        self._offset = upto
-        self._moved.set()
+            self._is_applying_remote = False
+        self._offset = next_offset
+        self._progress.set()
 
-    async def _write(self) -> None:
+    async def _send_loop(self) -> None:
         while True:
-            await self._some.wait()
+            await self._has_unsent.wait()
             await asyncio.sleep(LINGER_S)
-            self._some.clear()
-            for batch in batches(list(self._unsent)):
-                await store(self._stream, batch)
+            self._has_unsent.clear()
+            for batch in split_batches(list(self._unsent)):
+                await append_updates(self._stream, batch)
                 del self._unsent[: len(batch)]
-            self._moved.set()
+            self._progress.set()

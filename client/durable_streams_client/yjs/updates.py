@@ -9,90 +9,90 @@ from typing import Any
 
 from pycrdt import Doc, Transaction, get_update, merge_updates
 
-from durable_streams_client._internal.lib0 import read_number
+from durable_streams_client._internal.lib0 import decode_varint
 
-NOTHING = b"\0\0"
+EMPTY_UPDATE = b"\0\0"
 """An update without insertions or deletions."""
-OTHERS = "durable-streams"
+REMOTE_ORIGIN = "durable-streams"
 """The transaction origin of remote updates, which keeps them out of the local undo history."""
-AT_A_TIME = 100
+MERGE_BATCH_SIZE = 100
 """The number of updates per merge call. The cost of a call is quadratic in that number."""
 
 
-class Placing:
+class UpdateApplier:
     """A helper that applies remote updates to a document, in whatever order they arrive."""
 
     def __init__(self, doc: Doc[Any]) -> None:
         self._doc = doc
-        self._left = b""
+        self._pending = b""
         """The merged updates that still depend on a missing earlier update."""
 
-    def place(self, updates: Sequence[bytes]) -> None:
+    def apply(self, updates: Sequence[bytes]) -> None:
         """Apply updates together with the pending ones. Raises ValueError if an update cannot be decoded."""
         if not updates:
             return
-        update = joined([self._left, *updates] if self._left else updates)
+        update = merge_all([self._pending, *updates] if self._pending else updates)
         try:
             with self._transaction():
                 self._doc.apply_update(update)
         finally:  # This must also run if an observer raised, because the document has already changed by then.
             state = self._doc.get_state()
-            left = get_update(update, state)
-            self._left = left if _says_more(left, state) else b""
+            diff = get_update(update, state)
+            self._pending = diff if _has_pending_changes(diff, state) else b""
 
     def _transaction(self) -> Transaction:
         try:
-            return self._doc.transaction(origin=OTHERS)
+            return self._doc.transaction(origin=REMOTE_ORIGIN)
         except RuntimeError:  # The application has a transaction open, so join it.
             return self._doc.transaction()
 
 
-def missing(doc: Doc[Any], other: Doc[Any]) -> bytes | None:
+def diff_update(doc: Doc[Any], other: Doc[Any]) -> bytes | None:
     """Return an update with the changes of ``doc`` that ``other`` lacks, or None if there are none."""
     state = other.get_state()
-    left = get_update(doc.get_update(), state)
+    diff = get_update(doc.get_update(), state)
     # A diff always includes the whole delete set, so compare it with the delete set of `other`.
-    return None if left in (NOTHING, get_update(other.get_update(), state)) else left
+    return None if diff in (EMPTY_UPDATE, get_update(other.get_update(), state)) else diff
 
 
-def joined(updates: Sequence[bytes]) -> bytes:
+def merge_all(updates: Sequence[bytes]) -> bytes:
     """Merge updates into one, without applying them to a document."""
     while len(updates) > 1:
-        groups = [updates[at : at + AT_A_TIME] for at in range(0, len(updates), AT_A_TIME)]
+        groups = [updates[start : start + MERGE_BATCH_SIZE] for start in range(0, len(updates), MERGE_BATCH_SIZE)]
         updates = [merge_updates(*group) for group in groups]
     return updates[0]
 
 
-def _clocks(state: bytes) -> dict[int, int]:
+def _decode_state_vector(state: bytes) -> dict[int, int]:
     """Decode a state vector to the clock of each client."""
-    count, at = read_number(state, 0)
+    count, position = decode_varint(state, 0)
     clocks = {}
     for _ in range(count):
-        client, at = read_number(state, at)
-        clocks[client], at = read_number(state, at)
+        client, position = decode_varint(state, position)
+        clocks[client], position = decode_varint(state, position)
     return clocks
 
 
-def _says_more(left: bytes, state: bytes) -> bool:
-    """Return whether the diff ``left`` has changes that a document with state vector ``state`` could not apply.
+def _has_pending_changes(diff: bytes, state: bytes) -> bool:
+    """Return whether the diff ``diff`` has changes that a document with state vector ``state`` could not apply.
 
     The first varint is the number of clients with insertions in the diff. If it is zero, only the delete set follows,
     as a list of ranges per client. A range is pending if it extends past the client's clock, because the deleted
     content has not arrived yet.
     """
-    if left == NOTHING:
+    if diff == EMPTY_UPDATE:
         return False
-    clients, at = read_number(left, 0)
+    clients, position = decode_varint(diff, 0)
     if clients:
         return True
-    clocks = _clocks(state)
-    clients, at = read_number(left, at)
+    clocks = _decode_state_vector(state)
+    clients, position = decode_varint(diff, position)
     for _ in range(clients):
-        client, at = read_number(left, at)
-        ranges, at = read_number(left, at)
+        client, position = decode_varint(diff, position)
+        ranges, position = decode_varint(diff, position)
         for _ in range(ranges):
-            clock, at = read_number(left, at)
-            length, at = read_number(left, at)
+            clock, position = decode_varint(diff, position)
+            length, position = decode_varint(diff, position)
             if clock + length > clocks.get(client, 0):
                 return True
     return False

@@ -12,141 +12,152 @@ from collections.abc import Callable, Collection, Iterator
 from pathlib import Path
 
 from durable_streams_client.admin.backup.manifest import Manifest, StoredFile
-from durable_streams_client.admin.backup.operations import FILES, digest_of
-from durable_streams_client.admin.backup.repository import CHUNK_BYTES, Place
-from durable_streams_client.errors import PlaceError
+from durable_streams_client.admin.backup.operations import FILES, compute_sha256
+from durable_streams_client.admin.backup.repository import CHUNK_BYTES, Repository
+from durable_streams_client.errors import RepositoryError
 from durable_streams_cluster.admin.offline import inspect_data_dir, recover
-from durable_streams_cluster.common.errors import ConfigError, FromNewerBuild, StorageError
+from durable_streams_cluster.common.errors import ConfigError, NewerBuildRequired, StorageError
 from durable_streams_cluster.raft import FEATURE_LEVEL
-from durable_streams_cluster.storage.data_dir import COPY, RESTORING, SMALL_FILES, DataDir, sync_directory, write_file
+from durable_streams_cluster.storage.data_dir import (
+    CHECKPOINT_DIR,
+    METADATA_FILES,
+    RESTORE_DIR,
+    DataDir,
+    sync_directory,
+    write_file_atomic,
+)
 from durable_streams_cluster.storage.identity import IdentityFile, StoredIdentity
 
-_WHICH, _DONE = "backup", "done"
+_KEY_FILE, _DONE_FILE = "backup", "done"
 """Marker files in the staging directory: the backup ID and node name, and a flag that only the move remains."""
-_ALLOWED = frozenset((RESTORING, "lock", "lost+found"))
+_IGNORED_ENTRIES = frozenset((RESTORE_DIR, "lock", "lost+found"))
 """Entries that a data directory may contain and still count as empty."""
 
 
 def restore(
-    kept: Place,
+    repository: Repository,
     backup: Manifest,
     directory: Path,
     node: str | None,
-    draw: Callable[[int], int],
-    moved: Callable[[int], None],
+    randrange: Callable[[int], int],
+    on_progress: Callable[[int], None],
 ) -> StoredIdentity:
     """Restore ``backup`` into ``directory`` and return the node's new identity.
 
     Args:
-        kept: The backup repository.
+        repository: The backup repository.
         backup: The manifest of the backup to restore.
         directory: An empty directory, or one that holds an interrupted restore.
         node: The new node name. Defaults to the name of the node that was backed up.
-        draw: Returns a random integer below its argument.
-        moved: Called with the number of additional bytes restored.
+        randrange: Returns a random integer below its argument.
+        on_progress: Called with the number of additional bytes restored.
 
     Raises:
         ConfigError: The directory contains other files.
-        FromNewerBuild: The backup needs a higher feature level than this build supports.
-        PlaceError: A file of the backup is missing, corrupt or unreadable.
+        NewerBuildRequired: The backup needs a higher feature level than this build supports.
+        RepositoryError: A file of the backup is missing, corrupt or unreadable.
         StorageError: The directory is not writable, or the store was already corrupt when it was backed up.
     """
     if backup.feature_level > FEATURE_LEVEL:
-        raise FromNewerBuild(
+        raise NewerBuildRequired(
             f"backup {backup.id} was created by version {backup.version} and needs feature level "
             f"{backup.feature_level}, but this build supports only {FEATURE_LEVEL}. Next step: restore it with that "
             "version or a newer one"
         )
-    with _held(directory):
-        work, wanted = directory / RESTORING, f"{backup.id} {node or ''}"
-        if not (work / _DONE).exists() or _begun(work) != wanted:
+    with _locked(directory):
+        staging_dir, restore_key = directory / RESTORE_DIR, f"{backup.id} {node or ''}"
+        if not (staging_dir / _DONE_FILE).exists() or _read_restore_key(staging_dir) != restore_key:
             _check_empty(directory)
-            _begin(work, wanted)
+            _prepare_staging(staging_dir, restore_key)
             for file in backup.files:
-                _fetch(kept, file, work / file.path, moved)
-            _become(work, node, draw)
-        return _move_into_place(work, directory)
+                _download(repository, file, staging_dir / file.path, on_progress)
+            _recover_staged(staging_dir, node, randrange)
+        return _move_into_place(staging_dir, directory)
 
 
 @contextlib.contextmanager
-def _held(directory: Path) -> Iterator[None]:
+def _locked(directory: Path) -> Iterator[None]:
     """Lock the directory for the duration of the block, and convert OSError to StorageError."""
-    held = DataDir.hold(directory)
+    lock = DataDir.lock(directory)
     try:
         yield
     except OSError as error:
         raise StorageError(f"cannot write to {directory}: {error}") from error
     finally:
-        held.close()
+        lock.close()
 
 
-def _check_empty(directory: Path, moved: Collection[str] = ()) -> None:
+def _check_empty(directory: Path, already_moved: Collection[str] = ()) -> None:
     """Raise ConfigError if the directory contains anything but the entries that this restore has moved there."""
-    if found := sorted({each.name for each in directory.iterdir()} - _ALLOWED - {*moved}):
+    if unexpected := sorted({entry.name for entry in directory.iterdir()} - _IGNORED_ENTRIES - {*already_moved}):
         raise ConfigError(
-            f"cannot restore into {directory}: the directory is not empty (it contains {', '.join(found[:3])}). "
+            f"cannot restore into {directory}: the directory is not empty (it contains {', '.join(unexpected[:3])}). "
             "Next step: choose an empty directory"
         )
 
 
-def _begun(work: Path) -> str:
+def _read_restore_key(staging_dir: Path) -> str:
     """Return the key of the restore in the staging directory, or an empty string if there is none to resume."""
     try:
-        return (work / _WHICH).read_text()
+        return (staging_dir / _KEY_FILE).read_text()
     except FileNotFoundError:
         return ""
 
 
-def _begin(work: Path, wanted: str) -> None:
+def _prepare_staging(staging_dir: Path, restore_key: str) -> None:
     """Prepare the staging directory. Keep its files only if they belong to the same restore."""
-    if _begun(work) == wanted:
+    if _read_restore_key(staging_dir) == restore_key:
         return
     # Remove the marker first, so that an interrupted deletion does not leave files that look resumable.
-    (work / _WHICH).unlink(missing_ok=True)
-    shutil.rmtree(work, ignore_errors=True)
-    work.mkdir()
-    write_file(work / _WHICH, wanted.encode())
+    (staging_dir / _KEY_FILE).unlink(missing_ok=True)
+    shutil.rmtree(staging_dir, ignore_errors=True)
+    staging_dir.mkdir()
+    write_file_atomic(staging_dir / _KEY_FILE, restore_key.encode())
 
 
-def _fetch(kept: Place, file: StoredFile, path: Path, moved: Callable[[int], None]) -> None:
+def _download(repository: Repository, file: StoredFile, path: Path, on_progress: Callable[[int], None]) -> None:
     """Download one file and verify its checksum. The file appears at ``path`` atomically."""
     if path.exists():  # An earlier attempt downloaded and verified it.
-        moved(file.size)
+        on_progress(file.size)
         return
     path.parent.mkdir(parents=True, exist_ok=True)
-    draft = path.with_name(f"{path.name}.part")
-    step = "Nothing was restored. Next step: restore another backup; see 'admin backup list'"
+    partial_path = path.with_name(f"{path.name}.part")
+    advice = "Nothing was restored. Next step: restore another backup; see 'admin backup list'"
     try:
-        with kept.open(f"{FILES}/{file.sha256}") as content, draft.open("wb") as target:
+        with repository.open(f"{FILES}/{file.sha256}") as content, partial_path.open("wb") as target:
             shutil.copyfileobj(content, target, CHUNK_BYTES)
             target.flush()
             os.fsync(target.fileno())
     except FileNotFoundError:
-        raise PlaceError(f"{file.path} is missing from this backup. {step}") from None
-    with draft.open("rb") as written:
-        if digest_of(written, moved) != file.sha256:
-            raise PlaceError(f"{file.path} is corrupt in this backup: checksum mismatch. {step}")
-    draft.rename(path)
+        raise RepositoryError(f"{file.path} is missing from this backup. {advice}") from None
+    with partial_path.open("rb") as written:
+        if compute_sha256(written, on_progress) != file.sha256:
+            raise RepositoryError(f"{file.path} is corrupt in this backup: checksum mismatch. {advice}")
+    partial_path.rename(path)
 
 
-def _become(work: Path, node: str | None, draw: Callable[[int], int]) -> None:
+def _recover_staged(staging_dir: Path, node: str | None, randrange: Callable[[int], int]) -> None:
     """Verify the staged store and make it a new cluster, so that offsets issued after the backup are never reused."""
-    found = inspect_data_dir(work)
-    if found.damage:
-        raise StorageError(f"the backup contains a corrupt store: {found.damage}. Next step: restore another backup")
-    recover(found, draw, node)
-    write_file(work / _DONE, b"")
+    report = inspect_data_dir(staging_dir)
+    if report.corruption:
+        raise StorageError(
+            f"the backup contains a corrupt store: {report.corruption}. Next step: restore another backup"
+        )
+    recover(report, randrange, node)
+    write_file_atomic(staging_dir / _DONE_FILE, b"")
 
 
-def _move_into_place(work: Path, directory: Path) -> StoredIdentity:
-    names = ("identity", *(name for name in SMALL_FILES if name != "identity"), "db")
-    waiting = [name for name in names if (work / name).exists()]
-    _check_empty(directory, {*names} - {*waiting})
-    for name in waiting:
-        (work / name).rename(directory / name)
+def _move_into_place(staging_dir: Path, directory: Path) -> StoredIdentity:
+    names = ("identity", *(name for name in METADATA_FILES if name != "identity"), "db")
+    remaining = [name for name in names if (staging_dir / name).exists()]
+    _check_empty(directory, {*names} - {*remaining})
+    for name in remaining:
+        (staging_dir / name).rename(directory / name)
     sync_directory(directory)
-    work.rename(directory / COPY)  # If the deletion is interrupted, the next start removes this directory.
-    shutil.rmtree(directory / COPY)
+    staging_dir.rename(
+        directory / CHECKPOINT_DIR
+    )  # If the deletion is interrupted, the next start removes this directory.
+    shutil.rmtree(directory / CHECKPOINT_DIR)
     stored = IdentityFile(directory).read()
     assert stored is not None
     return stored

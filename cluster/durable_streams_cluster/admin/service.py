@@ -5,14 +5,14 @@ from dataclasses import dataclass
 
 from msgspec.structs import replace
 
-from durable_streams_cluster.admin.checkpoint import CheckpointService, Read, Send
+from durable_streams_cluster.admin.checkpoint import CheckpointService, ReadFn, SendFn
 from durable_streams_cluster.admin.status import StatusReporter
 from durable_streams_cluster.common.errors import Unavailable
-from durable_streams_cluster.common.write_once import Deferred
+from durable_streams_cluster.common.write_once import WriteOnce
 from durable_streams_cluster.membership.endpoint import PeerEndpoint
-from durable_streams_cluster.replica.bootstrap import Said
-from durable_streams_cluster.telemetry.diagnostics import gathered, process, tasks
-from durable_streams_cluster.transport.rpc_codec import members_from_wire, wish_from_wire
+from durable_streams_cluster.replica.bootstrap import BootstrapInfo
+from durable_streams_cluster.telemetry.diagnostics import collect_reports, process_report, task_report
+from durable_streams_cluster.transport.rpc_codec import members_from_wire, request_from_wire
 from durable_streams_proto.v1.admin_pb2 import StatusResponse, UsageRequest, UsageResponse
 from durable_streams_proto.v1.peer_pb2 import MemberChangeRequest, MemberChangeResponse
 
@@ -27,7 +27,7 @@ class AdminBackend:
 
 
 class AdminService:
-    """The implementation of ``admin_servicer.Operations``. It is available before the node has joined a cluster.
+    """The implementation of ``admin_servicer.AdminOperations``. It is available before the node has joined a cluster.
 
     Args:
         backend: Set when the node joins a cluster.
@@ -39,7 +39,7 @@ class AdminService:
     def __init__(
         self,
         *,
-        backend: Deferred[AdminBackend],
+        backend: WriteOnce[AdminBackend],
         peers: PeerEndpoint | None,
         standalone_reason: str,
         diagnostics: Mapping[str, Callable[[], str]],
@@ -51,76 +51,76 @@ class AdminService:
 
     async def status(self, *, members_only: bool) -> StatusResponse:
         """Return the members and, unless ``members_only``, the status of each."""
-        return await self._joined.status.gather(members_only=members_only)
+        return await self._joined.status.cluster_status(members_only=members_only)
 
-    async def change(self, request: MemberChangeRequest) -> MemberChangeResponse:
+    async def change_membership(self, request: MemberChangeRequest) -> MemberChangeResponse:
         """Execute a membership change."""
         if self._peers is None:
-            return _refused(self._standalone_reason)
+            return _rejection(self._standalone_reason)
         if self._backend.value is None:
-            return MemberChangeResponse(result=MemberChangeResponse.NO_LEADER, message=self._not_joined_text)
+            return MemberChangeResponse(result=MemberChangeResponse.NO_LEADER, message=self._not_joined_message)
         if request.WhichOneof("change") == "join" and not request.join.instance_id:
             return await self._add_member(self._peers, request)
-        return await self._peers.change(wish_from_wire(request), request.cluster, handed_on=False)
+        return await self._peers.change_membership(request_from_wire(request), request.cluster, forwarded=False)
 
     def usage(self, request: UsageRequest) -> UsageResponse:
         """Return the storage used by each stream owner."""
         return self._joined.status.usage(request.after)
 
-    async def copy(self, read: Read, send: Send) -> None:
+    async def checkpoint(self, read: ReadFn, send: SendFn) -> None:
         """Create a checkpoint and send the requested files."""
         checkpoints = self._joined.checkpoints
         if checkpoints is None:
             raise Unavailable("cannot create checkpoint: this node stores no data on disk")
-        await checkpoints.give(read, send)
+        await checkpoints.serve(read, send)
 
     async def diagnose(self) -> Mapping[str, str]:
         """Return the files of a diagnostics bundle, by name."""
-        return await gathered({**self._diagnostics, "tasks.txt": tasks}, {"process.json": process})
+        return await collect_reports({**self._diagnostics, "tasks.txt": task_report}, {"process.json": process_report})
 
     @property
     def _joined(self) -> AdminBackend:
         if self._backend.value is None:
-            raise Unavailable(self._not_joined_text)
+            raise Unavailable(self._not_joined_message)
         return self._backend.value
 
     @property
-    def _not_joined_text(self) -> str:
-        reason = self._peers.waits_for if self._peers is not None else "starting up"
+    def _not_joined_message(self) -> str:
+        reason = self._peers.wait_reason if self._peers is not None else "starting up"
         return f"this node has not joined a cluster yet: {reason}"
 
     async def _add_member(self, peers: PeerEndpoint, request: MemberChangeRequest) -> MemberChangeResponse:
         """Add a waiting node on an operator's request: fetch its instance ID, add it, and notify it."""
-        node, address, own = request.join.node, request.join.address, peers.bootstrap_info
+        node, address, local_info = request.join.node, request.join.address, peers.bootstrap_info
         try:
-            said = await peers.rpc.introduce(address, own)
+            peer_info = await peers.rpc.exchange_bootstrap_info(address, local_info)
         except ConnectionError as error:
-            return _refused(
+            return _rejection(
                 f"cannot reach {node}: {error}. Next step: start it at that address with --join and an empty --data-dir"
             )
-        if (objection := _objection(node, said, own.cluster)) is not None:
-            return _refused(f"cannot add the node at {address}: {objection}")
-        request.join.instance_id = said.incarnation
-        reply = await peers.change(wish_from_wire(request), request.cluster, handed_on=False)
-        if reply.result == MemberChangeResponse.DONE:
-            told = replace(own, members=members_from_wire(reply.members))
+        if (reason := _rejection_reason(node, peer_info, local_info.cluster)) is not None:
+            return _rejection(f"cannot add the node at {address}: {reason}")
+        request.join.instance_id = peer_info.instance_id
+        response = await peers.change_membership(request_from_wire(request), request.cluster, forwarded=False)
+        if response.result == MemberChangeResponse.DONE:
+            notification = replace(local_info, members=members_from_wire(response.members))
             try:
-                await peers.rpc.introduce(address, told)
+                await peers.rpc.exchange_bootstrap_info(address, notification)
             except ConnectionError as error:
-                reply.message = f"{node} was added but could not be notified: {error}. Next step: repeat the command"
-        return reply
+                response.message = f"{node} was added but could not be notified: {error}. Next step: repeat the command"
+        return response
 
 
-def _objection(node: str, said: Said, cluster: str) -> str | None:
+def _rejection_reason(node: str, peer_info: BootstrapInfo, cluster: str) -> str | None:
     """Return why the responding node cannot be added to ``cluster``, or None if it is waiting to join."""
-    if said.node != node:
-        return f"its name is {said.node}, not {node}. Next step: check the name and the address"
-    if said.cluster not in ("", cluster):
-        return f"{node} belongs to cluster {said.cluster}. Next step: start it with --join and an empty --data-dir"
-    if said.initial:
+    if peer_info.node != node:
+        return f"its name is {peer_info.node}, not {node}. Next step: check the name and the address"
+    if peer_info.cluster not in ("", cluster):
+        return f"{node} belongs to cluster {peer_info.cluster}. Next step: start it with --join and an empty --data-dir"
+    if peer_info.initial_cluster:
         return f"{node} is bootstrapping a new cluster. Next step: start it with --join instead of --initial-cluster"
     return None
 
 
-def _refused(text: str) -> MemberChangeResponse:
-    return MemberChangeResponse(result=MemberChangeResponse.REJECTED, message=text)
+def _rejection(message: str) -> MemberChangeResponse:
+    return MemberChangeResponse(result=MemberChangeResponse.REJECTED, message=message)

@@ -14,11 +14,11 @@ from durable_streams_cluster.transport.rpc_codec import members_to_wire
 from durable_streams_proto.v1.admin_pb2 import MemberStatus, OwnerUsage, StatusResponse, UsageResponse
 from durable_streams_proto.v1.peer_pb2 import FollowerProgress, NodeStatusResponse
 
-CATCH_UP_S = 1.0
+READ_BARRIER_TIMEOUT_S = 1.0
 """Time to wait for a read barrier that makes the membership current. After it, the local view is reported."""
 
-OWNERS = 1000
-"""Page size of the ``Usage`` RPC; see admin.proto."""
+USAGE_PAGE_SIZE = 1000
+"""Page size of the ``RateLimiter`` RPC; see admin.proto."""
 
 _ROLES: Mapping[Role, "NodeStatusResponse.Role.ValueType"] = {
     Role.FOLLOWER: NodeStatusResponse.FOLLOWER,
@@ -47,15 +47,15 @@ class StatusReporter:
         self._driver = driver
         self._readiness = readiness
         self._rpc = rpc
-        self._gathering = asyncio.Lock()
+        self._lock = asyncio.Lock()
         """Serializes status requests, because each one opens a connection to every member."""
 
-    def own(self) -> NodeStatusResponse:
+    def local_status(self) -> NodeStatusResponse:
         """Return this node's status without contacting other nodes."""
         status, readiness = self._driver.status(), self._readiness()
         return NodeStatusResponse(
             node=self._stored.node,
-            instance_id=self._stored.incarnation,
+            instance_id=self._stored.instance_id,
             version=__version__,
             role=_ROLES[status.role],
             term=status.term,
@@ -68,45 +68,53 @@ class StatusReporter:
             disk_size_bytes=status.disk.size_bytes,
             not_ready=readiness.not_ready,
             draining=readiness.draining,
-            followers=[FollowerProgress(node=node, match_index=each.match) for node, each in status.followers.items()]
+            followers=[
+                FollowerProgress(node=node, match_index=progress.match) for node, progress in status.followers.items()
+            ]
             if status.role is Role.LEADER
             else [],
         )
 
-    async def gather(self, *, members_only: bool) -> StatusResponse:
+    async def cluster_status(self, *, members_only: bool) -> StatusResponse:
         """Return the members and, unless ``members_only``, the status of each. Completes in bounded time."""
-        async with self._gathering:
-            reply = StatusResponse(cluster=self._stored.cluster, leader_confirmed=await self._catch_up())
+        async with self._lock:
+            response = StatusResponse(cluster=self._stored.cluster, leader_confirmed=await self._confirm_with_leader())
             members = self._driver.status().membership.members
             if members_only:
-                reply.members.extend(MemberStatus(member=each) for each in members_to_wire(members))
+                response.members.extend(MemberStatus(member=member) for member in members_to_wire(members))
             else:
-                reply.members.extend(await asyncio.gather(*map(self._row, members)))
-        reports = [self.own(), *(row.report for row in reply.members if row.reachable)]
-        reply.term = max(report.term for report in reports)
-        newest = [report for report in reports if report.term == reply.term]
-        reply.leader = next((report.leader for report in newest if report.leader), "")
-        _compare(reply.members, next((report for report in newest if report.role == NodeStatusResponse.LEADER), None))
-        return reply
+                response.members.extend(await asyncio.gather(*map(self._member_status, members)))
+        reports = [self.local_status(), *(row.report for row in response.members if row.reachable)]
+        response.term = max(report.term for report in reports)
+        latest_term_reports = [report for report in reports if report.term == response.term]
+        response.leader = next((report.leader for report in latest_term_reports if report.leader), "")
+        _set_lag(
+            response.members,
+            next((report for report in latest_term_reports if report.role == NodeStatusResponse.LEADER), None),
+        )
+        return response
 
     def usage(self, after: str) -> UsageResponse:
         """Return the storage usage of the owners that sort after ``after``, according to the local replica."""
-        found = self._driver.group.view.accounts(after, OWNERS)
-        owners = [OwnerUsage(owner=name, streams=each.streams, stored_bytes=each.stored) for name, each in found]
+        accounts = self._driver.group.view.list_usage(after, USAGE_PAGE_SIZE)
+        owners = [
+            OwnerUsage(owner=name, streams=account.streams, stored_bytes=account.stored_bytes)
+            for name, account in accounts
+        ]
         return UsageResponse(owners=owners)
 
-    async def _catch_up(self) -> bool:
+    async def _confirm_with_leader(self) -> bool:
         try:
-            async with asyncio.timeout(CATCH_UP_S):
+            async with asyncio.timeout(READ_BARRIER_TIMEOUT_S):
                 await self._driver.group.read_barrier()
         except (TimeoutError, ClusterError):
             return False
         return True
 
-    async def _row(self, member: Member) -> MemberStatus:
+    async def _member_status(self, member: Member) -> MemberStatus:
         row = MemberStatus(member=members_to_wire([member])[0])
         try:
-            report = await self._ask(member)
+            report = await self._fetch_status(member)
         except ConnectionError as error:
             row.error = str(error)
         else:
@@ -114,23 +122,27 @@ class StatusReporter:
             row.report.CopyFrom(report)
         return row
 
-    async def _ask(self, member: Member) -> NodeStatusResponse:
+    async def _fetch_status(self, member: Member) -> NodeStatusResponse:
         if member.node == self._stored.node or self._rpc is None:
-            return self.own()
-        report = await self._rpc.report(member.address, self._stored.cluster)
-        if report.node != member.node or member.incarnation not in (0, report.instance_id):
+            return self.local_status()
+        report = await self._rpc.get_status(member.address, self._stored.cluster)
+        if report.node != member.node or member.instance_id not in (0, report.instance_id):
             raise ConnectionError(
                 f"{member.address}: unexpected node {report.node} with instance ID {report.instance_id} responded"
             )
         return report
 
 
-def _compare(rows: Iterable[MemberStatus], leading: NodeStatusResponse | None) -> None:
+def _set_lag(rows: Iterable[MemberStatus], leader_status: NodeStatusResponse | None) -> None:
     """Set each member's match index and replication lag from the leader's status."""
-    matches = {each.node: each.match_index for each in leading.followers} if leading is not None else {}
+    match_indexes = (
+        {progress.node: progress.match_index for progress in leader_status.followers}
+        if leader_status is not None
+        else {}
+    )
     for row in rows:
-        if leading is not None and row.member.node == leading.node:
+        if leader_status is not None and row.member.node == leader_status.node:
             row.lag = 0
-        elif leading is not None and (match := matches.get(row.member.node)) is not None:
+        elif leader_status is not None and (match := match_indexes.get(row.member.node)) is not None:
             row.match_index = match
-            row.lag = max(0, leading.committed_index - match)
+            row.lag = max(0, leader_status.committed_index - match)

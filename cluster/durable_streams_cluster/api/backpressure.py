@@ -28,11 +28,11 @@ class ResponseBudget:
         """Return the page size to read in bytes, or None for the default."""
         return self._limits.backpressure_read_bytes if self.is_under_pressure else None
 
-    def page_of_at_most(self, requested: int) -> int | None:
+    def capped_page_bytes(self, requested: int) -> int | None:
         """Return :meth:`page_bytes`, capped at the size that the client requested (0: no cap)."""
         return min(filter(None, (requested, self.page_bytes())), default=None)
 
-    def has_room(self, size: int) -> bool:
+    def can_send(self, size: int) -> bool:
         """Return whether ``size`` bytes may be sent now. Always true for a small size, or without pressure."""
         limits, unsent = self._limits, self.unsent_bytes
         if unsent < limits.max_unsent_bytes // 2:
@@ -41,7 +41,7 @@ class ResponseBudget:
 
     def check(self, size: int) -> None:
         """Raise Overloaded unless ``size`` bytes may be sent now."""
-        if not self.has_room(size):
+        if not self.can_send(size):
             raise Overloaded("too many response bytes are buffered for slow readers; retry the read later")
 
     def admit(self, page: Page) -> Page:

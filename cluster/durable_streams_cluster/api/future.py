@@ -9,11 +9,11 @@ from durable_streams_cluster.streams.outcomes import Outcome
 
 _log = logging.getLogger(__name__)
 
-Told = Outcome | Exception
+WriteResult = Outcome | Exception
 """The outcome of a write, or the exception that prevented one (usually a ``ClusterError``)."""
 
 
-class Answer:
+class WriteFuture:
     """The pending result of a write. Await it, or register a callback.
 
     Unlike ``asyncio.Future``, it runs its callbacks synchronously. Scheduling a handle for each callback would account
@@ -21,50 +21,50 @@ class Answer:
     must be fast, because all writes of one step are resolved consecutively.
     """
 
-    __slots__ = ("_listeners", "_told")
+    __slots__ = ("_callbacks", "_result")
 
     def __init__(self) -> None:
-        self._told: Told | None = None
-        self._listeners: list[Callable[[Told], None]] = []
+        self._result: WriteResult | None = None
+        self._callbacks: list[Callable[[WriteResult], None]] = []
 
-    def then(self, listener: Callable[[Told], None]) -> None:
+    def add_done_callback(self, callback: Callable[[WriteResult], None]) -> None:
         """Call ``callback`` with the result, immediately if it is already set. Its exceptions are logged."""
-        if self._told is None:
-            self._listeners.append(listener)
+        if self._result is None:
+            self._callbacks.append(callback)
         else:
-            _tell(listener, self._told)
+            _run_callback(callback, self._result)
 
-    def tell(self, told: Told) -> None:
+    def set_result(self, result: WriteResult) -> None:
         """Set the result and run the callbacks. Do nothing if the result is already set."""
-        if self._told is None:
-            self._told = told
-            for listener in self._listeners:
-                _tell(listener, told)
+        if self._result is None:
+            self._result = result
+            for callback in self._callbacks:
+                _run_callback(callback, result)
 
     def __await__(self) -> Generator[Any, None, Outcome]:
-        if self._told is None:
+        if self._result is None:
             future: asyncio.Future[None] = asyncio.get_running_loop().create_future()
-            self.then(lambda _: finish(future))
+            self.add_done_callback(lambda _: resolve_if_pending(future))
             yield from future
-        assert self._told is not None
-        return outcome(self._told)
+        assert self._result is not None
+        return unwrap_result(self._result)
 
 
-def outcome(told: Told) -> Outcome:
+def unwrap_result(result: WriteResult) -> Outcome:
     """Return the outcome, or raise the result if it is an exception."""
-    if isinstance(told, Exception):
-        raise told
-    return told
+    if isinstance(result, Exception):
+        raise result
+    return result
 
 
-def finish(future: asyncio.Future[None]) -> None:
+def resolve_if_pending(future: asyncio.Future[None]) -> None:
     """Resolve ``future`` unless it is already done or cancelled."""
     if not future.done():
         future.set_result(None)
 
 
-def _tell(listener: Callable[[Told], None], told: Told) -> None:
+def _run_callback(callback: Callable[[WriteResult], None], result: WriteResult) -> None:
     try:
-        listener(told)
+        callback(result)
     except Exception:  # The remaining callbacks must still run.
         _log.exception("write result callback failed")

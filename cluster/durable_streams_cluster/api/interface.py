@@ -11,7 +11,7 @@ from typing import Protocol, Self
 
 import msgspec
 
-from durable_streams_cluster.api.future import Answer
+from durable_streams_cluster.api.future import WriteFuture
 from durable_streams_cluster.streams.commands import Append, Create, Delete
 from durable_streams_cluster.streams.metadata import DEFAULT_CONTENT_TYPE, is_json
 from durable_streams_cluster.streams.offsets import Offset
@@ -19,7 +19,7 @@ from durable_streams_cluster.streams.outcomes import NotFound, SoftDeleted
 from durable_streams_cluster.streams.view import Record
 
 
-class From(Enum):
+class OffsetSentinel(Enum):
     """Special start positions that a read accepts in place of an offset (PROTOCOL 8)."""
 
     START = "-1"
@@ -46,7 +46,7 @@ class Page(msgspec.Struct):
     Readers of the same range share one page, so callers must not modify it.
     """
 
-    stream: str
+    stream_id: str
     """Permanent ID of the stream. A stream that is recreated at the same path has a different ID."""
     content_type: str
     is_json: bool
@@ -61,18 +61,18 @@ class Page(msgspec.Struct):
     expires_at_ms: int | None
     encoded: dict[str, bytes]
     """Cache of encoded response bodies, which readers fill for later readers of the same page."""
-    behind: int = 0
+    lag_bytes: int = 0
     """Bytes between the end of the page and the tail of the stream when the page was built."""
     after_cr: bool = False
     """Whether this text page starts with the LF of a CRLF whose CR ends the previous append."""
-    eras: tuple[Offset, ...] = ()
+    generation_starts: tuple[Offset, ...] = ()
     """The start offset of each generation that the page's appends belong to.
 
     Set only for JSON streams whose HTTP responses carry the offsets of Durable State events
     (``http_api.event_offsets``).
     """
 
-    compacted: int = 0
+    compacted_upto: int = 0
     """The byte position before which compaction may have removed superseded changes (``streams.compaction``)."""
 
     @property
@@ -81,14 +81,14 @@ class Page(msgspec.Struct):
         return [body for record in self.records for body in record.appends]
 
     @property
-    def ends(self) -> list[int]:
+    def end_positions(self) -> list[int]:
         """The end position of each append, in bytes."""
         return [end for record in self.records for end in record.ends]
 
     @property
-    def is_whole(self) -> bool:
+    def is_contiguous(self) -> bool:
         """Whether the page is unaffected by compaction, so that each append starts where the previous one ends."""
-        return self.start.position >= self.compacted
+        return self.start.position >= self.compacted_upto
 
     @property
     def size(self) -> int:
@@ -105,7 +105,7 @@ class Page(msgspec.Struct):
         return self.records[0].body if len(self.records) == 1 else b"".join([record.body for record in self.records])
 
 
-class Described(msgspec.Struct, frozen=True):
+class StreamInfo(msgspec.Struct, frozen=True):
     """The public metadata of a stream (PROTOCOL 5.5)."""
 
     path: str
@@ -131,7 +131,7 @@ class Watch(Protocol):
     has exited, but does not see the changes in between.
     """
 
-    moved: bool
+    has_changed: bool
     """Whether the stream has changed since the last ``wait``. If so, the next ``wait`` returns immediately."""
 
     async def wait(self, timeout_s: float) -> bool:
@@ -142,7 +142,7 @@ class Watch(Protocol):
         """Signal a change, which ends the current or next wait."""
         ...
 
-    def call(self, moved: Callable[[], None]) -> None:
+    def set_callback(self, callback: Callable[[], None]) -> None:
         """Also call ``callback`` on every change until the context exits. The callback must be fast."""
         ...
 
@@ -151,11 +151,11 @@ class Watch(Protocol):
     def __exit__(self, *exc: object) -> None: ...
 
 
-class Readable(Protocol):
+class ReadSource(Protocol):
     """A source of catch-up and live reads."""
 
     async def read(
-        self, path: str, at: Offset | From, max_bytes: int | None = None, *, fresh: bool = True
+        self, path: str, at: Offset | OffsetSentinel, max_bytes: int | None = None, *, linearizable: bool = True
     ) -> Page | ReadRejected:
         """Read up to one page of complete appends, starting at ``at`` (PROTOCOL 5.6).
 
@@ -174,43 +174,43 @@ class Readable(Protocol):
         ...
 
 
-async def type_of_fork(streams: "Streams", path: str, source: str) -> str:
+async def resolve_fork_content_type(streams: "StreamService", path: str, source: str) -> str:
     """Return the content type to assume for the body of a fork request that specifies none.
 
     It is the type of the source or, failing that, of the stream that already exists at ``path``. If neither exists, it
     is the default type. If a source of another type is then created concurrently, the fork is rejected.
     """
-    for each in (source, path):
-        found = await streams.head(each)
-        if isinstance(found, Described):
-            return found.content_type
+    for candidate in (source, path):
+        info = await streams.head(candidate)
+        if isinstance(info, StreamInfo):
+            return info.content_type
     return DEFAULT_CONTENT_TYPE
 
 
-class Streams(Readable, Protocol):
+class StreamService(ReadSource, Protocol):
     """Operations on streams, addressed by path. Every method may raise ``ClusterError``.
 
     The write methods either raise an error immediately or deliver it through the future. One caller's writes to a
     stream are applied in call order, so the caller can pipeline them without waiting for results.
     """
 
-    def create(self, command: Create) -> Answer:
+    def create(self, command: Create) -> WriteFuture:
         """Create a stream, or confirm that it exists with the same configuration (PROTOCOL 5.1, 4.2)."""
         ...
 
-    def append(self, command: Append) -> Answer:
+    def append(self, command: Append) -> WriteFuture:
         """Append to a stream, close it, or both (PROTOCOL 5.2, 5.3)."""
         ...
 
-    def delete(self, command: Delete) -> Answer:
+    def delete(self, command: Delete) -> WriteFuture:
         """Delete a stream (PROTOCOL 5.4)."""
         ...
 
-    async def head(self, path: str) -> Described | NotFound | SoftDeleted:
+    async def head(self, path: str) -> StreamInfo | NotFound | SoftDeleted:
         """Return a stream's metadata without renewing its TTL (PROTOCOL 5.5)."""
         ...
 
-    async def list_streams(self, prefix: str, after: str, limit: int) -> list[Described]:
+    async def list_streams(self, prefix: str, after: str, limit: int) -> list[StreamInfo]:
         """Return up to ``limit`` streams whose paths start with ``prefix`` and sort after ``after``.
 
         Paths are in UTF-8 byte order. Deleted streams are omitted. So are internal streams, unless ``prefix`` starts
@@ -218,6 +218,8 @@ class Streams(Readable, Protocol):
         """
         ...
 
-    def read_now(self, path: str, at: Offset | From, max_bytes: int | None = None) -> Page | ReadRejected | None:
+    def read_nowait(
+        self, path: str, at: Offset | OffsetSentinel, max_bytes: int | None = None
+    ) -> Page | ReadRejected | None:
         """Return the result of a linearizable ``read`` if it is available without waiting, otherwise None."""
         ...

@@ -49,7 +49,7 @@ def has_control_char(text: str) -> bool:
     return _CONTROL.search(text) is not None
 
 
-def stream_path(path: str, field: str, max_bytes: int, *, by_gateway: bool = False) -> str:
+def validate_path(path: str, field: str, max_bytes: int, *, by_gateway: bool = False) -> str:
     """Validate a stream path, rejecting any that is ambiguous or could allow path traversal.
 
     Raises:
@@ -85,7 +85,7 @@ def path_too_long(field: str, max_bytes: int) -> BadRequest:
 # -------------------------------------------------------------------------------------------------------------- values
 
 
-def content_type(text: str, field: str, limits: Limits) -> str:
+def validate_content_type(text: str, field: str, limits: Limits) -> str:
     """Validate a content type: ``type/subtype`` with optional parameters."""
     if len(text) > limits.max_content_type_bytes:
         raise BadRequest(field, f"is longer than {limits.max_content_type_bytes} bytes")
@@ -99,46 +99,46 @@ def _is_content_type(text: str) -> bool:
     return _CONTENT_TYPE.fullmatch(text) is not None
 
 
-def integer(value: int, field: str, maximum: int = MAX_SAFE_INTEGER) -> int:
+def validate_integer(value: int, field: str, maximum: int = MAX_SAFE_INTEGER) -> int:
     """Validate that ``value`` is between 0 and ``maximum``, inclusive."""
     if not 0 <= value <= maximum:
         raise BadRequest(field, f"must be an integer from 0 to {maximum}, without sign or leading zeros")
     return value
 
 
-def ttl(seconds: int, field: str) -> int:
+def validate_ttl(seconds: int, field: str) -> int:
     """Validate a TTL in seconds."""
-    return integer(seconds, field, MAX_TTL_S)
+    return validate_integer(seconds, field, MAX_TTL_S)
 
 
-def expires_at(unix_ms: int, field: str) -> int:
+def validate_expires_at(unix_ms: int, field: str) -> int:
     """Validate an expiry time in Unix milliseconds."""
     if not 0 <= unix_ms < EXPIRES_AT_LIMIT_MS:
         raise BadRequest(field, "must be within the years 1970 to 9999 (UTC)")
     return unix_ms
 
 
-def one_end(ttl_s: int | None, expires_at_ms: int | None, field: str, other: str) -> None:
+def check_single_expiry(ttl_s: int | None, expires_at_ms: int | None, field: str, other_field: str) -> None:
     """Reject a request that sets both a TTL and an expiry time."""
     if ttl_s is not None and expires_at_ms is not None:
-        raise BadRequest(field, f"and {other} are mutually exclusive")
+        raise BadRequest(field, f"and {other_field} are mutually exclusive")
 
 
-def stream_seq(value: bytes, field: str, limits: Limits) -> bytes:
+def validate_stream_seq(value: bytes, field: str, limits: Limits) -> bytes:
     """Validate a Stream-Seq value, which is an opaque string that is compared bytewise (PROTOCOL 5.2)."""
     if not 0 < len(value) <= limits.max_stream_seq_bytes:
         raise BadRequest(field, f"must have 1 to {limits.max_stream_seq_bytes} bytes")
     return value
 
 
-def producer_id(value: bytes, field: str, limits: Limits) -> str:
+def parse_producer_id(value: bytes, field: str, limits: Limits) -> str:
     """Validate and decode a producer ID (PROTOCOL 5.2.1)."""
     if not 0 < len(value) <= limits.max_producer_id_bytes:
         raise BadRequest(field, f"must have 1 to {limits.max_producer_id_bytes} bytes")
     return value.decode("latin-1")
 
 
-def offset(text: str, field: str, rule: str) -> Offset:
+def parse_offset(text: str, field: str, rule: str) -> Offset:
     """Parse an offset, using ``rule`` as the error text if it is malformed."""
     try:
         return offsets.parse(text)
@@ -149,36 +149,36 @@ def offset(text: str, field: str, rule: str) -> Offset:
 # ------------------------------------------------------------------------------------------------------------- appends
 
 
-def record(body: bytes, type_: str | None) -> bytes:
+def encode_body(body: bytes, content_type: str | None) -> bytes:
     """Convert a body to its stored form: unchanged, or comma-separated messages in JSON mode (PROTOCOL 9.1)."""
-    if type_ is None or (type_ != "application/json" and not is_json(type_)):
+    if content_type is None or (content_type != "application/json" and not is_json(content_type)):
         return body
     try:
-        return json_mode.record(body)
+        return json_mode.to_record(body)
     except json_mode.InvalidJson as error:
         raise BadRequest("body", f"is not JSON: {error}", INVALID_JSON) from None
 
 
-def appended(body: bytes, type_: str) -> bytes:
+def encode_append_body(body: bytes, content_type: str) -> bytes:
     """Convert the body of an append to its stored form, rejecting an empty JSON array."""
-    found = record(body, type_)
-    if not found:
+    stored = encode_body(body, content_type)
+    if not stored:
         raise BadRequest("body", "is an empty array: there is nothing to append", INVALID_JSON)
-    return found
+    return stored
 
 
-def fits(size: int, limits: Limits) -> None:
+def check_body_size(size: int, limits: Limits) -> None:
     """Reject a body of ``size`` bytes if it exceeds the append size limit."""
     if size > limits.max_append_bytes:
         raise BadRequest("body", f"is larger than {limits.max_append_bytes} bytes", TOO_LARGE)
 
 
-def check_single_precondition(append: Append, field: str, other: str) -> Append:
+def check_single_precondition(append: Append, field: str, other_field: str) -> Append:
     """Reject an append that has both a producer and an If-Match condition.
 
     The two handle a retry differently. For a producer, a duplicate is a success. For If-Match it is a failure, because
     the first attempt moved the tail.
     """
     if append.if_match is not None and append.producer is not None:
-        raise BadRequest(field, f"and {other} are mutually exclusive")
+        raise BadRequest(field, f"and {other_field} are mutually exclusive")
     return append

@@ -4,10 +4,10 @@ import asyncio
 from collections.abc import Callable
 from typing import Protocol, Self
 
-from durable_streams_cluster.api.future import finish
+from durable_streams_cluster.api.future import resolve_if_pending
 
 
-class Registry(Protocol):
+class WatchRegistry(Protocol):
     """A registry of callbacks for changes to streams."""
 
     def register(self, path: str, token: object, wake: Callable[[], None]) -> None:
@@ -22,14 +22,14 @@ class Registry(Protocol):
 class PathWatch:
     """A ``Watch`` on one path."""
 
-    __slots__ = ("_called", "_future", "_path", "_registry", "moved")
+    __slots__ = ("_callback", "_future", "_path", "_registry", "has_changed")
 
-    def __init__(self, registry: Registry, path: str) -> None:
+    def __init__(self, registry: WatchRegistry, path: str) -> None:
         self._registry = registry
         self._path = path
-        self.moved = False
+        self.has_changed = False
         """Whether the stream has changed since the last ``wait``."""
-        self._called: Callable[[], None] | None = None
+        self._callback: Callable[[], None] | None = None
         self._future: asyncio.Future[None] | None = None
 
     def __enter__(self) -> Self:
@@ -38,30 +38,30 @@ class PathWatch:
 
     def __exit__(self, *exc: object) -> None:
         self._registry.remove(self._path, self)
-        self._called = None  # Break the reference cycle: the callback usually refers to this watch.
+        self._callback = None  # Break the reference cycle: the callback usually refers to this watch.
 
     def wake(self) -> None:
         """Signal a change, which ends the current or next wait."""
-        self.moved = True
-        if self._called is not None:
-            self._called()
+        self.has_changed = True
+        if self._callback is not None:
+            self._callback()
         if self._future is not None and not self._future.done():
             self._future.set_result(None)
 
-    def call(self, moved: Callable[[], None]) -> None:
+    def set_callback(self, callback: Callable[[], None]) -> None:
         """Also call ``callback`` on every change until the context exits."""
-        self._called = moved
+        self._callback = callback
 
     async def wait(self, timeout_s: float) -> bool:
         """Wait for a change since the last ``wait``. Return False if ``timeout_s`` seconds pass without one."""
-        if not self.moved:
+        if not self.has_changed:
             loop = asyncio.get_running_loop()
             self._future = loop.create_future()
-            timer = loop.call_later(timeout_s, finish, self._future)
+            timer = loop.call_later(timeout_s, resolve_if_pending, self._future)
             try:
                 await self._future
             finally:
                 timer.cancel()
                 self._future = None
-        moved, self.moved = self.moved, False
-        return moved
+        changed, self.has_changed = self.has_changed, False
+        return changed

@@ -8,160 +8,174 @@ from collections.abc import Callable, Iterator
 from hashlib import sha256
 from typing import NamedTuple
 
-from durable_streams_cluster.auth.jwks import Keys
-from durable_streams_cluster.auth.jwt_verifier import Believed, Rejected, UnknownKey, issuer_of, verify
-from durable_streams_cluster.auth.policy import Issuer, Known, Policy
-from durable_streams_cluster.auth.principal import NEVER, Counted, Era, Principal
-from durable_streams_cluster.auth.rate_limit import Bounds, Usage
-from durable_streams_cluster.auth.scopes import Grants
+from durable_streams_cluster.auth.jwks import JwksCache
+from durable_streams_cluster.auth.jwt_verifier import (
+    InvalidTokenError,
+    UnknownKeyError,
+    VerifiedClaims,
+    unverified_issuer,
+    verify,
+)
+from durable_streams_cluster.auth.policy import Issuer, Policy, PolicyEntry
+from durable_streams_cluster.auth.principal import NO_EXPIRY, PolicyEpoch, Principal, UsageCounters
+from durable_streams_cluster.auth.rate_limit import PrincipalLimits, RateLimiter
+from durable_streams_cluster.auth.scopes import Scopes
 from durable_streams_cluster.common.clock import Clock
 from durable_streams_cluster.common.errors import Unauthenticated
 from durable_streams_cluster.telemetry.metrics import Metric, counter
 
-SPREAD_S = 3.0
+RECONNECT_JITTER_S = 3.0
 """Interval over which live readers are disconnected after a policy change, to spread out their reconnects.
 
 It is short enough for a change to take effect everywhere within five seconds.
 """
-REMEMBERED = 10_000
+MAX_CACHED_PRINCIPALS = 10_000
 """Size of the principal cache. An evicted principal is authenticated again, which takes about 100 µs."""
 
-MOST_SUBJECT = 255
+MAX_SUBJECT_LENGTH = 255
 """Maximum length of a subject, in characters (OpenID Connect Core, section 2)."""
 
 
-class Shown(NamedTuple):
+class Credentials(NamedTuple):
     """The credentials presented with a request."""
 
     token: str | None = None
-    names: tuple[str, ...] = ()
+    certificate_names: tuple[str, ...] = ()
     """The names in the client certificate, already verified by the TLS handshake."""
 
 
-class Guard:
+class Authenticator:
     """Authenticates the requests to a node or gateway against the current policy."""
 
-    def __init__(self, policy: Policy, keys: Keys, clock: Clock) -> None:
+    def __init__(self, policy: Policy, jwks: JwksCache, clock: Clock) -> None:
         self._policy = policy
-        self._keys = keys
+        self._jwks = jwks
         self._clock = clock
-        self._era = Era()
-        self._principals: dict[Shown, Principal] = {}
-        self._usages: dict[str, Usage] = {}
-        self.counted: defaultdict[str, Counted] = defaultdict(Counted)
+        self._epoch = PolicyEpoch()
+        self._principals: dict[Credentials, Principal] = {}
+        self._rate_limiters: dict[str, RateLimiter] = {}
+        self.counters: defaultdict[str, UsageCounters] = defaultdict(UsageCounters)
         """Usage counters by policy entry. Entries are named and few, so they are safe as metric labels."""
         self.on_change: list[Callable[[], None]] = []
         """Callbacks that run when previously authenticated principals may have lost access."""
 
-    def adopt(self, policy: Policy) -> None:
+    def set_policy(self, policy: Policy) -> None:
         """Replace the policy. The new one also applies to principals that are already authenticated."""
         self._policy = policy
-        self.judge_again()
+        self.invalidate_principals()
 
     @property
-    def bounds_storage(self) -> bool:
+    def has_storage_quotas(self) -> bool:
         """Whether the policy sets any storage quota."""
-        return self._policy.bounds_storage
+        return self._policy.has_storage_quotas
 
-    def bounds_of(self, owner: str) -> Bounds:
+    def limits_for(self, owner: str) -> PrincipalLimits:
         """Return the limits that apply to the owner of a stream."""
-        return self._policy.bounds_of(owner)
+        return self._policy.limits_for(owner)
 
     def collect_metrics(self) -> Iterator[Metric]:
         """Yield usage counters, labelled with the name of the auth-file entry."""
-        requests = {name: each.requests for name, each in self.counted.items()}
+        requests = {name: counters.requests for name, counters in self.counters.items()}
         yield counter("principal_requests", "Authenticated requests, by auth-file entry.", requests, "principal")
-        appended = {name: each.appended for name, each in self.counted.items()}
+        append_bytes = {name: counters.append_bytes for name, counters in self.counters.items()}
         yield counter(
-            "principal_append_bytes", "Bytes of attempted appends, by auth-file entry.", appended, "principal"
+            "principal_append_bytes", "Bytes of attempted appends, by auth-file entry.", append_bytes, "principal"
         )
 
-    def judge_again(self) -> None:
+    def invalidate_principals(self) -> None:
         """Invalidate all authenticated principals, so that each has to authenticate again."""
-        self._era.over, self._era = True, Era()
+        self._epoch.has_ended, self._epoch = True, PolicyEpoch()
         self._principals.clear()
-        for changed in self.on_change:
-            changed()
+        for callback in self.on_change:
+            callback()
 
-    def known(self, shown: Shown) -> Principal | None:
+    def cached_principal(self, credentials: Credentials) -> Principal | None:
         """Return the cached principal for these credentials, if it is still valid."""
-        principal = self._principals.get(shown)
-        return principal if principal is not None and principal.holds(self._clock.wall_ms()) else None
+        principal = self._principals.get(credentials)
+        return principal if principal is not None and principal.is_valid(self._clock.wall_ms()) else None
 
-    async def identify(self, shown: Shown) -> Principal:
+    async def authenticate(self, credentials: Credentials) -> Principal:
         """Authenticate the credentials and return their principal.
 
         Raises:
             Unauthenticated: The credentials are missing or invalid.
             Unavailable: The JWKS of the token's issuer cannot be loaded.
         """
-        principal = self.known(shown)
+        principal = self.cached_principal(credentials)
         if principal is not None:
             return principal
-        era = self._era
+        epoch = self._epoch
         try:
-            principal = await self._of_token(shown.token) if shown.token is not None else self._of_names(shown.names)
-        except Rejected as why:
-            raise Unauthenticated(str(why), shown=True) from None
-        if era.over:
-            return await self.identify(shown)  # The policy or keys changed during a JWKS fetch.
-        if len(self._principals) >= REMEMBERED:
+            principal = (
+                await self._authenticate_token(credentials.token)
+                if credentials.token is not None
+                else self._authenticate_certificate(credentials.certificate_names)
+            )
+        except InvalidTokenError as error:
+            raise Unauthenticated(str(error), has_credentials=True) from None
+        if epoch.has_ended:
+            return await self.authenticate(credentials)  # The policy or keys changed during a JWKS fetch.
+        if len(self._principals) >= MAX_CACHED_PRINCIPALS:
             self._principals.clear()
-        self._principals[shown] = principal
+        self._principals[credentials] = principal
         return principal
 
-    def _of_names(self, names: tuple[str, ...]) -> Principal:
-        known = next((self._policy.certificates[name] for name in names if name in self._policy.certificates), None)
-        if known is not None:
-            return self._principal(known)
+    def _authenticate_certificate(self, names: tuple[str, ...]) -> Principal:
+        entry = next((self._policy.certificates[name] for name in names if name in self._policy.certificates), None)
+        if entry is not None:
+            return self._make_principal(entry)
         if self._policy.anonymous is None:
-            raise Unauthenticated("authentication required: no token was sent", shown=False)
-        return self._principal(self._policy.anonymous, anonymous=True)
+            raise Unauthenticated("authentication required: no token was sent", has_credentials=False)
+        return self._make_principal(self._policy.anonymous, anonymous=True)
 
-    async def _of_token(self, token: str) -> Principal:
+    async def _authenticate_token(self, token: str) -> Principal:
         digest = sha256(token.encode("utf-8", "surrogateescape")).digest()
-        known = self._policy.tokens.get(digest)
-        if known is not None:
-            return self._principal(known)
-        issuer = self._policy.issuers.get(issuer_of(token))
+        entry = self._policy.tokens.get(digest)
+        if entry is not None:
+            return self._make_principal(entry)
+        issuer = self._policy.issuers.get(unverified_issuer(token))
         if issuer is None:
-            raise Rejected("token issuer is not trusted")
-        believed = await self._believed(token, issuer)
-        name = f"{issuer.name} {_called(believed.subject) or digest.hex()[:16]}"
-        usage = self._usage(name, issuer.bounds, believed.grants)
-        return Principal(believed.grants, self._era, self.counted[issuer.name], believed.until_ms, usage, name=name)
+            raise InvalidTokenError("token issuer is not trusted")
+        claims = await self._verify_jwt(token, issuer)
+        name = f"{issuer.name} {_normalize_subject(claims.subject) or digest.hex()[:16]}"
+        limiter = self._get_rate_limiter(name, issuer.limits, claims.scopes)
+        return Principal(
+            claims.scopes, self._epoch, self.counters[issuer.name], claims.expires_at_ms, limiter, name=name
+        )
 
-    async def _believed(self, token: str, issuer: Issuer) -> Believed:
+    async def _verify_jwt(self, token: str, issuer: Issuer) -> VerifiedClaims:
         if issuer.secrets:
             return verify(token, issuer, (), self._clock.wall_ms())
         try:
-            return verify(token, issuer, await self._keys.of(issuer), self._clock.wall_ms())
-        except UnknownKey:
-            await self._keys.renew(issuer)
-            return verify(token, issuer, await self._keys.of(issuer), self._clock.wall_ms())
+            return verify(token, issuer, await self._jwks.get(issuer), self._clock.wall_ms())
+        except UnknownKeyError:
+            await self._jwks.refresh(issuer)
+            return verify(token, issuer, await self._jwks.get(issuer), self._clock.wall_ms())
 
-    def _principal(self, known: Known, *, anonymous: bool = False) -> Principal:
-        name, grants = known.name, known.grants
-        usage = self._usage(name, known.bounds, grants)
-        return Principal(grants, self._era, self.counted[name], NEVER, usage, name=name, anonymous=anonymous)
+    def _make_principal(self, entry: PolicyEntry, *, anonymous: bool = False) -> Principal:
+        name, scopes = entry.name, entry.scopes
+        limiter = self._get_rate_limiter(name, entry.limits, scopes)
+        return Principal(scopes, self._epoch, self.counters[name], NO_EXPIRY, limiter, name=name, anonymous=anonymous)
 
-    def _usage(self, name: str, bounds: Bounds, grants: Grants) -> Usage | None:
+    def _get_rate_limiter(self, name: str, limits: PrincipalLimits, scopes: Scopes) -> RateLimiter | None:
         """Return the principal's rate limiter, which all of its tokens share, or None if it is not limited."""
-        if not bounds.of_traffic or grants.is_gateway:
+        if not limits.has_traffic_limit or scopes.is_gateway:
             return None
-        usage = self._usages.get(name)
-        if usage is None or usage.bounds != bounds:
-            if len(self._usages) >= REMEMBERED:
-                self._usages = {each: used for each, used in self._usages.items() if used.live_reads}
-            usage = self._usages[name] = Usage(bounds, self._clock.steady_ms())
-        return usage
+        limiter = self._rate_limiters.get(name)
+        if limiter is None or limiter.limits != limits:
+            if len(self._rate_limiters) >= MAX_CACHED_PRINCIPALS:
+                self._rate_limiters = {
+                    key: existing for key, existing in self._rate_limiters.items() if existing.live_reads
+                }
+            limiter = self._rate_limiters[name] = RateLimiter(limits, self._clock.monotonic_ms())
+        return limiter
 
 
-def _called(subject: str) -> str:
+def _normalize_subject(subject: str) -> str:
     """Return the subject in a form that fits an owner name, which is stored with each stream.
 
     A subject that is too long or not printable is replaced by its SHA-256 digest.
     """
-    if len(subject) <= MOST_SUBJECT and subject.isprintable():
+    if len(subject) <= MAX_SUBJECT_LENGTH and subject.isprintable():
         return subject
     return sha256(subject.encode("utf-8", "surrogatepass")).hexdigest()

@@ -4,94 +4,94 @@ import asyncio
 import logging
 from collections.abc import Awaitable, Callable
 
-from durable_streams_cluster.auth.jwt_verifier import Key, read_keys
+from durable_streams_cluster.auth.jwt_verifier import PublicKey, parse_jwks
 from durable_streams_cluster.auth.policy import Issuer, is_url
 from durable_streams_cluster.common.clock import Clock
 from durable_streams_cluster.common.errors import Unavailable
 
-AGAIN_MS = 10_000
+MIN_REFRESH_INTERVAL_MS = 10_000
 """Minimum interval between fetches, so that tokens with unknown key IDs cannot flood an issuer."""
-FRESH_MS = 300_000
+MAX_AGE_MS = 300_000
 """Age at which a JWKS from a URL is fetched again. A revoked key stays trusted for this long."""
 
 log = logging.getLogger(__name__)
 
-Read = Callable[[str], Awaitable[bytes]]
+JwksLoader = Callable[[str], Awaitable[bytes]]
 """Returns the contents of a URL or file. Raises OSError or ValueError."""
 
 
-class Keys:
+class JwksCache:
     """The public keys of all issuers. The cache outlives policy reloads."""
 
-    def __init__(self, read: Read, clock: Clock) -> None:
-        self._read = read
+    def __init__(self, loader: JwksLoader, clock: Clock) -> None:
+        self._loader = loader
         self._clock = clock
-        self._found: dict[str, tuple[bytes, tuple[Key, ...]]] = {}
+        self._cache: dict[str, tuple[bytes, tuple[PublicKey, ...]]] = {}
         """The raw document and its parsed keys, by JWKS location."""
         self._changed: set[str] = set()
-        """Locations whose keys changed since the last ``look``, including changes that a request's fetch discovered."""
-        self._asked_ms: dict[str, int] = {}
-        self._asking: dict[str, asyncio.Task[None]] = {}
-        self._reading: dict[str, asyncio.Lock] = {}
-        self.problems: dict[str, str] = {}
+        """Locations whose keys changed since the last ``poll``, including changes that a request's fetch discovered."""
+        self._last_fetch_ms: dict[str, int] = {}
+        self._fetches: dict[str, asyncio.Task[None]] = {}
+        self._locks: dict[str, asyncio.Lock] = {}
+        self.errors: dict[str, str] = {}
         """The error of the latest load, for each location where it failed."""
 
-    async def of(self, issuer: Issuer) -> tuple[Key, ...]:
+    async def get(self, issuer: Issuer) -> tuple[PublicKey, ...]:
         """Return the issuer's keys, loading them on first use.
 
         Raises:
             Unavailable: No load has succeeded yet.
         """
-        if issuer.jwks not in self._found:
-            await self.renew(issuer)
-        if issuer.jwks not in self._found:
+        if issuer.jwks not in self._cache:
+            await self.refresh(issuer)
+        if issuer.jwks not in self._cache:
             raise Unavailable(f"cannot verify token: failed to load the JWKS of issuer {issuer.name!r}")
-        return self._found[issuer.jwks][1]
+        return self._cache[issuer.jwks][1]
 
-    async def renew(self, issuer: Issuer) -> None:
-        """Reload the issuer's keys, at most once per ``AGAIN_MS``. Concurrent callers share one fetch."""
-        where = issuer.jwks
-        asking = self._asking.get(where)
-        if asking is None:
-            now_ms = self._clock.steady_ms()
-            if now_ms - self._asked_ms.get(where, now_ms - AGAIN_MS) < AGAIN_MS:
+    async def refresh(self, issuer: Issuer) -> None:
+        """Reload the issuer's keys, at most once per ``MIN_REFRESH_INTERVAL_MS``. Concurrent callers share one fetch."""
+        location = issuer.jwks
+        fetch = self._fetches.get(location)
+        if fetch is None:
+            now_ms = self._clock.monotonic_ms()
+            if now_ms - self._last_fetch_ms.get(location, now_ms - MIN_REFRESH_INTERVAL_MS) < MIN_REFRESH_INTERVAL_MS:
                 return
-            self._asked_ms[where] = now_ms
-            asking = self._asking[where] = asyncio.ensure_future(self._renew(issuer))
-            asking.add_done_callback(lambda _: self._asking.pop(where))
-        await asyncio.shield(asking)
+            self._last_fetch_ms[location] = now_ms
+            fetch = self._fetches[location] = asyncio.ensure_future(self._load_serialized(issuer))
+            fetch.add_done_callback(lambda _: self._fetches.pop(location))
+        await asyncio.shield(fetch)
 
-    async def look(self, issuer: Issuer) -> bool:
+    async def poll(self, issuer: Issuer) -> bool:
         """Return whether the issuer's keys changed since the last call.
 
-        A file is reloaded on every call, and a URL once per ``FRESH_MS``.
+        A file is reloaded on every call, and a URL once per ``MAX_AGE_MS``.
         """
-        where = issuer.jwks
-        if where not in self._found:
+        location = issuer.jwks
+        if location not in self._cache:
             return False
-        if not is_url(where):
-            await self._renew(issuer)
-        elif self._clock.steady_ms() - self._asked_ms[where] >= FRESH_MS:
-            await self.renew(issuer)
-        changed = where in self._changed
-        self._changed.discard(where)
+        if not is_url(location):
+            await self._load_serialized(issuer)
+        elif self._clock.monotonic_ms() - self._last_fetch_ms[location] >= MAX_AGE_MS:
+            await self.refresh(issuer)
+        changed = location in self._changed
+        self._changed.discard(location)
         return changed
 
-    async def _renew(self, issuer: Issuer) -> None:
+    async def _load_serialized(self, issuer: Issuer) -> None:
         # Serialize loads, so that an older result cannot overwrite a newer one.
-        async with self._reading.setdefault(issuer.jwks, asyncio.Lock()):
-            await self._take(issuer)
+        async with self._locks.setdefault(issuer.jwks, asyncio.Lock()):
+            await self._load(issuer)
 
-    async def _take(self, issuer: Issuer) -> None:
+    async def _load(self, issuer: Issuer) -> None:
         try:
-            text = await self._read(issuer.jwks)
-            before, found = self._found.get(issuer.jwks), (text, read_keys(text, issuer.algorithms))
-            if before is not None and before[0] != text:
+            text = await self._loader(issuer.jwks)
+            previous, loaded = self._cache.get(issuer.jwks), (text, parse_jwks(text, issuer.algorithms))
+            if previous is not None and previous[0] != text:
                 self._changed.add(issuer.jwks)
-            self._found[issuer.jwks] = found
-            self.problems.pop(issuer.jwks, None)
+            self._cache[issuer.jwks] = loaded
+            self.errors.pop(issuer.jwks, None)
         except (OSError, ValueError) as error:  # The previously loaded keys stay in use.
-            if self.problems.get(issuer.jwks) != str(error):
+            if self.errors.get(issuer.jwks) != str(error):
                 fields = {"issuer": issuer.name, "location": issuer.jwks, "error": str(error)}
                 log.error("failed to load JWKS", extra={"fields": fields})  # noqa: TRY400
-            self.problems[issuer.jwks] = str(error)
+            self.errors[issuer.jwks] = str(error)

@@ -38,34 +38,34 @@ import msgspec
 from msgspec import Meta
 
 from durable_streams_client._internal.parsing import parse_size
-from durable_streams_cluster.auth.rate_limit import Bounds
-from durable_streams_cluster.auth.scopes import Grants
-from durable_streams_cluster.common.limits import RESERVED
+from durable_streams_cluster.auth.rate_limit import PrincipalLimits
+from durable_streams_cluster.auth.scopes import Scopes
+from durable_streams_cluster.common.limits import RESERVED_PREFIX
 from durable_streams_cluster.config.schema import Address
 
 Key = TypeVar("Key")
 Value = TypeVar("Value")
 
-Asymmetric = Literal["RS256", "ES256", "EdDSA"]
+AsymmetricAlgorithm = Literal["RS256", "ES256", "EdDSA"]
 """Public-key algorithms that an external issuer may use.
 
 An issuer has either ``jwks`` or ``secret``, never both, so that a public key cannot be used as an HMAC secret (RFC
 8725, section 2.1).
 """
-SYMMETRIC = "HS256"
+SYMMETRIC_ALGORITHM = "HS256"
 MIN_KEY_BYTES = 32
 """Minimum length of an HMAC secret (RFC 7518, section 3.2)."""
-OWN_ISSUER = "durable-streams"
+BUILTIN_ISSUER = "durable-streams"
 """The ``iss`` claim of tokens that are signed with the keys in ``[signing]``."""
-SUBJECT = "{sub}"
-NO_SUBJECTS = frozenset((".", ".."))
+SUBJECT_PLACEHOLDER = "{sub}"
+DOT_SEGMENTS = frozenset((".", ".."))
 """Subjects that an identity provider may allow, but that would mean path traversal in a scope."""
-NO_FIRST = frozenset((RESERVED.strip("/"), "yjs"))
+RESERVED_ROOT_SEGMENTS = frozenset((RESERVED_PREFIX.strip("/"), "yjs"))
 """Subjects that are forbidden as the first path segment. Full access to ``__ds/`` makes a principal a gateway."""
-MOST_KEYS = 16
+MAX_SIGNING_KEYS = 16
 ANONYMOUS = "anonymous"
 
-_Texts = Annotated[tuple[str, ...], Meta(max_length=1000)]
+_ScopeList = Annotated[tuple[str, ...], Meta(max_length=1000)]
 _Rate = Annotated[float, Meta(gt=0)]
 _Count = Annotated[int, Meta(gt=0)]
 
@@ -83,11 +83,11 @@ class _Limits(_Table, frozen=True, kw_only=True):
 
 
 class _Signing(_Table, frozen=True, kw_only=True):
-    keys: Annotated[tuple[str, ...], Meta(min_length=1, max_length=MOST_KEYS)]
+    keys: Annotated[tuple[str, ...], Meta(min_length=1, max_length=MAX_SIGNING_KEYS)]
 
 
 class _Anonymous(_Table, frozen=True, kw_only=True):
-    allow: _Texts
+    allow: _ScopeList
     limits: _Limits | None = None
 
 
@@ -103,11 +103,11 @@ class _Certificate(_Anonymous, frozen=True, kw_only=True):
 class _Issuer(_Table, frozen=True, kw_only=True):
     issuer: Annotated[str, Meta(min_length=1, max_length=1000)]
     audience: str | Annotated[tuple[str, ...], Meta(min_length=1)]
-    algorithms: Annotated[tuple[Asymmetric, ...], Meta(min_length=1)] | None = None
+    algorithms: Annotated[tuple[AsymmetricAlgorithm, ...], Meta(min_length=1)] | None = None
     jwks: str | None = None
     secret: str | None = None
     claim: str | None = None
-    allow: _Texts = ()
+    allow: _ScopeList = ()
     limits: _Limits | None = None
 
 
@@ -121,13 +121,13 @@ class _File(_Table, frozen=True, kw_only=True):
 
 
 @dataclass(frozen=True, slots=True)
-class Known:
+class PolicyEntry:
     """The policy entry of a static token, a client certificate or the anonymous principal."""
 
     name: str
     """The principal's name, such as ``token billing``. Its first word is never the name of an issuer."""
-    grants: Grants
-    bounds: Bounds
+    scopes: Scopes
+    limits: PrincipalLimits
 
 
 @dataclass(frozen=True, slots=True)
@@ -146,55 +146,60 @@ class Issuer:
     """The claim that holds additional scopes, or None if tokens cannot claim scopes."""
     allow: tuple[str, ...]
     """Scopes granted to every token. ``{sub}`` is replaced by the token's subject."""
-    bounds: Bounds
+    limits: PrincipalLimits
 
-    def grants(self, subject: str, claimed: Iterable[str]) -> Grants:
+    def scopes_for(self, subject: str, claimed: Iterable[str]) -> Scopes:
         """Return a token's scopes: ``allow`` with the subject substituted, plus the claimed scopes.
 
         Raises:
             ValueError: A claimed scope is invalid, or the subject is not a safe path segment.
         """
-        of_subject = [text for text in self.allow if SUBJECT in text]
-        is_none = not subject or "/" in subject or subject in NO_SUBJECTS
-        if of_subject and (is_none or (subject in NO_FIRST and any(f":{SUBJECT}" in text for text in of_subject))):
+        templates = [text for text in self.allow if SUBJECT_PLACEHOLDER in text]
+        is_invalid = not subject or "/" in subject or subject in DOT_SEGMENTS
+        if templates and (
+            is_invalid
+            or (subject in RESERVED_ROOT_SEGMENTS and any(f":{SUBJECT_PLACEHOLDER}" in text for text in templates))
+        ):
             raise ValueError("subject (sub) is not a valid path segment")
-        return Grants([*(text.replace(SUBJECT, quote(subject, safe="")) for text in self.allow), *claimed])
+        return Scopes([*(text.replace(SUBJECT_PLACEHOLDER, quote(subject, safe="")) for text in self.allow), *claimed])
 
 
 @dataclass(frozen=True)
 class Policy:
     """The validated contents of the auth file."""
 
-    tokens: Mapping[bytes, Known]
+    tokens: Mapping[bytes, PolicyEntry]
     """Static tokens, by SHA-256 digest."""
     issuers: Mapping[str, Issuer]
-    certificates: Mapping[str, Known]
-    anonymous: Known | None
-    usual: Bounds
+    certificates: Mapping[str, PolicyEntry]
+    anonymous: PolicyEntry | None
+    default_limits: PrincipalLimits
     """The limits of entries that define none."""
 
     @property
     def signing_key(self) -> str | None:
         """The key that signs newly minted tokens, if one is configured."""
-        own = self.issuers.get(OWN_ISSUER)
-        return own.secrets[0].decode() if own is not None else None
+        builtin = self.issuers.get(BUILTIN_ISSUER)
+        return builtin.secrets[0].decode() if builtin is not None else None
 
     @cached_property
-    def _bounds(self) -> Mapping[str, Bounds]:
+    def _limits_by_name(self) -> Mapping[str, PrincipalLimits]:
         """Limits by principal name or, for JWT principals, by issuer name (the first word of the principal name)."""
-        fixed = {each.name: each.bounds for each in (*self.tokens.values(), *self.certificates.values())}
-        issuers = {name: each.bounds for name, each in self.issuers.items()}
-        anonymous = {ANONYMOUS: self.anonymous.bounds} if self.anonymous is not None else {}
-        return fixed | issuers | anonymous
+        static = {entry.name: entry.limits for entry in (*self.tokens.values(), *self.certificates.values())}
+        issuers = {name: entry.limits for name, entry in self.issuers.items()}
+        anonymous = {ANONYMOUS: self.anonymous.limits} if self.anonymous is not None else {}
+        return static | issuers | anonymous
 
     @cached_property
-    def bounds_storage(self) -> bool:
+    def has_storage_quotas(self) -> bool:
         """Whether any entry has a storage quota."""
-        return any(each.of_storage for each in (self.usual, *self._bounds.values()))
+        return any(limits.has_storage_quota for limits in (self.default_limits, *self._limits_by_name.values()))
 
-    def bounds_of(self, owner: str) -> Bounds:
+    def limits_for(self, owner: str) -> PrincipalLimits:
         """Return the limits of a stream owner (``Principal.owner``), or the defaults if its entry was removed."""
-        return self._bounds.get(owner) or self._bounds.get(owner.partition(" ")[0]) or self.usual
+        return (
+            self._limits_by_name.get(owner) or self._limits_by_name.get(owner.partition(" ")[0]) or self.default_limits
+        )
 
 
 def parse(text: str) -> Policy:
@@ -209,58 +214,66 @@ def parse(text: str) -> Policy:
         raise ValueError(str(error)) from None
     except RecursionError:
         raise ValueError("TOML is nested too deeply") from None
-    usual = _bounds(file.limits)
+    default_limits = _parse_limits(file.limits)
 
-    def known(name: str, table: _Anonymous) -> Known:
-        return Known(name, _grants(name, table.allow), usual if table.limits is None else _bounds(table.limits))
+    def make_entry(name: str, table: _Anonymous) -> PolicyEntry:
+        return PolicyEntry(
+            name,
+            _parse_scopes(name, table.allow),
+            default_limits if table.limits is None else _parse_limits(table.limits),
+        )
 
-    tokens = _unique("token", [(bytes.fromhex(each.sha256), known(f"token {each.name}", each)) for each in file.token])
-    _unique("token", [(each.name, None) for each in file.token])
-    issuers = [(each.issuer, _issuer(each, usual)) for each in file.issuer]
+    tokens = _unique_dict(
+        "token", [(bytes.fromhex(entry.sha256), make_entry(f"token {entry.name}", entry)) for entry in file.token]
+    )
+    _unique_dict("token", [(entry.name, None) for entry in file.token])
+    issuers = [(entry.issuer, _parse_issuer(entry, default_limits)) for entry in file.issuer]
     if file.signing is not None:
-        secrets = tuple(_secret("signing.keys", each) for each in file.signing.keys)
-        own = Issuer(OWN_ISSUER, (), (SYMMETRIC,), secrets, "", "scope", (), usual)
-        issuers.append((OWN_ISSUER, own))
+        secrets = tuple(_parse_secret("signing.keys", entry) for entry in file.signing.keys)
+        builtin = Issuer(BUILTIN_ISSUER, (), (SYMMETRIC_ALGORITHM,), secrets, "", "scope", (), default_limits)
+        issuers.append((BUILTIN_ISSUER, builtin))
     return Policy(
         tokens,
-        _unique("issuer", issuers),
-        _unique("certificate", [(each.name, known(f"certificate {each.name}", each)) for each in file.certificate]),
-        known(ANONYMOUS, file.anonymous) if file.anonymous is not None else None,
-        usual,
+        _unique_dict("issuer", issuers),
+        _unique_dict(
+            "certificate", [(entry.name, make_entry(f"certificate {entry.name}", entry)) for entry in file.certificate]
+        ),
+        make_entry(ANONYMOUS, file.anonymous) if file.anonymous is not None else None,
+        default_limits,
     )
 
 
-def _unique(what: str, pairs: list[tuple[Key, Value]]) -> dict[Key, Value]:
-    found = dict(pairs)
-    if len(found) != len(pairs):
-        raise ValueError(f"duplicate [[{what}]] entries")
-    return found
+def _unique_dict(table_name: str, pairs: list[tuple[Key, Value]]) -> dict[Key, Value]:
+    result = dict(pairs)
+    if len(result) != len(pairs):
+        raise ValueError(f"duplicate [[{table_name}]] entries")
+    return result
 
 
-def _issuer(table: _Issuer, usual: Bounds) -> Issuer:
-    where = f"issuer {table.issuer!r}"
+def _parse_issuer(table: _Issuer, default_limits: PrincipalLimits) -> Issuer:
+    context = f"issuer {table.issuer!r}"
     if table.issuer in ("token", "certificate", ANONYMOUS) or len(table.issuer.split()) != 1:
-        raise ValueError(f"{where}: name must be a URL or a single word other than token, certificate and anonymous")
+        raise ValueError(f"{context}: name must be a URL or a single word other than token, certificate and anonymous")
     if (table.jwks is None) is (table.secret is None):
-        raise ValueError(f"{where}: set exactly one of jwks (a URL or file with public keys) and secret")
+        raise ValueError(f"{context}: set exactly one of jwks (a URL or file with public keys) and secret")
     if table.jwks is not None and table.algorithms is None:
-        raise ValueError(f"{where}: jwks requires algorithms; choose from {', '.join(get_args(Asymmetric))}")
+        raise ValueError(f"{context}: jwks requires algorithms; choose from {', '.join(get_args(AsymmetricAlgorithm))}")
     if table.secret is not None and table.algorithms is not None:
-        raise ValueError(f"{where}: secret always uses {SYMMETRIC}; remove algorithms")
-    if table.jwks is not None and is_url(table.jwks) and not _is_safe(table.jwks):
-        raise ValueError(f"{where}: jwks must be an https:// URL or a file, or an attacker could substitute keys")
-    _grants(where, [text.replace(SUBJECT, "x") for text in table.allow])
+        raise ValueError(f"{context}: secret always uses {SYMMETRIC_ALGORITHM}; remove algorithms")
+    if table.jwks is not None and is_url(table.jwks) and not _is_secure_url(table.jwks):
+        raise ValueError(f"{context}: jwks must be an https:// URL or a file, or an attacker could substitute keys")
+    _parse_scopes(context, [text.replace(SUBJECT_PLACEHOLDER, "x") for text in table.allow])
     if not table.allow and table.claim is None:
-        raise ValueError(f"{where}: tokens would have no scopes; set allow or claim")
+        raise ValueError(f"{context}: tokens would have no scopes; set allow or claim")
     return Issuer(
         table.issuer,
         (table.audience,) if isinstance(table.audience, str) else table.audience,
-        table.algorithms or (SYMMETRIC,),
-        (_secret(where, table.secret),) if table.secret is not None else (),
+        table.algorithms or (SYMMETRIC_ALGORITHM,),
+        (_parse_secret(context, table.secret),) if table.secret is not None else (),
         table.jwks or "",
         table.claim,
         table.allow,
-        usual if table.limits is None else _bounds(table.limits),
+        default_limits if table.limits is None else _parse_limits(table.limits),
     )
 
 
@@ -269,37 +282,37 @@ def is_url(jwks: str) -> bool:
     return "://" in jwks
 
 
-def _is_safe(url: str) -> bool:
+def _is_secure_url(url: str) -> bool:
     parts = urlsplit(url)
     return parts.scheme == "https" or (parts.scheme == "http" and Address(parts.hostname or "", 0).is_loopback)
 
 
-def _secret(where: str, text: str) -> bytes:
+def _parse_secret(context: str, text: str) -> bytes:
     secret = text.encode()
     if len(secret) < MIN_KEY_BYTES:
         raise ValueError(
-            f"{where}: secret must be at least {MIN_KEY_BYTES} bytes long; generate one with: openssl rand -hex 32"
+            f"{context}: secret must be at least {MIN_KEY_BYTES} bytes long; generate one with: openssl rand -hex 32"
         )
     return secret
 
 
-def _grants(where: str, texts: Iterable[str]) -> Grants:
+def _parse_scopes(context: str, texts: Iterable[str]) -> Scopes:
     try:
-        return Grants(texts)
+        return Scopes(texts)
     except ValueError as error:
-        raise ValueError(f"{where}: {error}") from None
+        raise ValueError(f"{context}: {error}") from None
 
 
-def _bounds(table: _Limits) -> Bounds:
-    per_second = _size(table.append_bytes_per_second)
-    return Bounds(
+def _parse_limits(table: _Limits) -> PrincipalLimits:
+    per_second = _to_bytes(table.append_bytes_per_second)
+    return PrincipalLimits(
         requests_per_second=table.requests_per_second,
         append_bytes_per_second=float(per_second) if per_second is not None else None,
         live_reads=table.live_reads,
         streams=table.streams,
-        stored_bytes=_size(table.stored_bytes),
+        stored_bytes=_to_bytes(table.stored_bytes),
     )
 
 
-def _size(given: str | int | None) -> int | None:
-    return parse_size(given) if isinstance(given, str) else given
+def _to_bytes(value: str | int | None) -> int | None:
+    return parse_size(value) if isinstance(value, str) else value

@@ -3,46 +3,46 @@
 import math
 from collections.abc import Callable
 
-from durable_streams_cluster.auth.rate_limit import Usage
-from durable_streams_cluster.auth.scopes import ADMIN, ALL, EVERYWHERE, PROXY, Grants, Operation, place
+from durable_streams_cluster.auth.rate_limit import RateLimiter
+from durable_streams_cluster.auth.scopes import ADMIN, ALL, PROXY, WILDCARD, Operation, Scopes, encode_path
 from durable_streams_cluster.common.errors import Forbidden, Unauthenticated
-from durable_streams_cluster.common.limits import RESERVED
+from durable_streams_cluster.common.limits import RESERVED_PREFIX
 
-NEVER = math.inf
+NO_EXPIRY = math.inf
 
 
-class Era:
+class PolicyEpoch:
     """The period between two changes of the policy or of an issuer's keys."""
 
-    __slots__ = ("over",)
+    __slots__ = ("has_ended",)
 
     def __init__(self) -> None:
-        self.over = False
+        self.has_ended = False
         """Whether the principals authenticated in this epoch must authenticate again."""
 
 
-class Counted:
+class UsageCounters:
     """Usage totals of all principals of one policy entry since the process started."""
 
-    __slots__ = ("appended", "requests")
+    __slots__ = ("append_bytes", "requests")
 
     def __init__(self) -> None:
         self.requests = 0
-        self.appended = 0
+        self.append_bytes = 0
 
 
 class Principal:
     """An authenticated caller. Its credentials are verified once, and its scopes are checked on every request."""
 
-    __slots__ = ("_counted", "_era", "_name", "anonymous", "grants", "until_ms", "usage")
+    __slots__ = ("_counters", "_epoch", "_name", "expires_at_ms", "is_anonymous", "rate_limiter", "scopes")
 
     def __init__(
         self,
-        grants: Grants,
-        era: Era,
-        counted: Counted,
-        until_ms: float = NEVER,
-        usage: Usage | None = None,
+        scopes: Scopes,
+        epoch: PolicyEpoch,
+        counters: UsageCounters,
+        expires_at_ms: float = NO_EXPIRY,
+        rate_limiter: RateLimiter | None = None,
         *,
         name: str | None = None,
         anonymous: bool = False,
@@ -52,46 +52,46 @@ class Principal:
         ``name`` is None if authentication is disabled. ``anonymous`` means that the caller presented no credentials, so
         responses to it are public.
         """
-        self.grants = grants
-        self._era = era
-        self._counted = counted
-        self.until_ms = until_ms
+        self.scopes = scopes
+        self._epoch = epoch
+        self._counters = counters
+        self.expires_at_ms = expires_at_ms
         """Expiry time, in Unix milliseconds."""
-        self.usage = usage
+        self.rate_limiter = rate_limiter
         """The principal's rate limiter, or None if it has no traffic limits."""
-        self.anonymous = anonymous
+        self.is_anonymous = anonymous
         self._name = name
 
-    def owner(self, named: str = "") -> str | None:
+    def owner(self, on_behalf_of: str = "") -> str | None:
         """Return the owner to record for a stream that this principal creates.
 
-        A gateway creates streams on behalf of the principal ``named``. The argument is ignored for all other callers.
+        A gateway creates streams on behalf of the principal ``on_behalf_of``. The argument is ignored for all other callers.
         """
-        return (named or None) if self.grants.is_gateway else self._name
+        return (on_behalf_of or None) if self.scopes.is_gateway else self._name
 
-    def holds(self, now_ms: int) -> bool:
+    def is_valid(self, now_ms: int) -> bool:
         """Return whether the principal has neither expired nor been invalidated by a policy change."""
-        return not self._era.over and self.until_ms > now_ms
+        return not self._epoch.has_ended and self.expires_at_ms > now_ms
 
-    def spend(self, now_ms: Callable[[], int], *, requests: int = 0, appended: int = 0) -> None:
+    def charge(self, now_ms: Callable[[], int], *, requests: int = 0, append_bytes: int = 0) -> None:
         """Charge requests and append bytes against the rate limits, and count them for metrics.
 
         Args:
             now_ms: Returns the monotonic time in milliseconds.
             requests: The number of requests.
-            appended: The number of bytes to append.
+            append_bytes: The number of bytes to append.
 
         Raises:
             Overloaded: A rate limit is exceeded.
         """
-        if self.usage is not None:
-            self.usage.spend(now_ms(), requests=requests, appended=appended)
-        self._counted.requests += requests
-        self._counted.appended += appended
+        if self.rate_limiter is not None:
+            self.rate_limiter.charge(now_ms(), requests=requests, append_bytes=append_bytes)
+        self._counters.requests += requests
+        self._counters.append_bytes += append_bytes
 
-    def left_ms(self, now_ms: int) -> float:
+    def remaining_ms(self, now_ms: int) -> float:
         """Return the milliseconds until the principal expires. A policy change can invalidate it sooner."""
-        return self.until_ms - now_ms
+        return self.expires_at_ms - now_ms
 
     def check(self, operation: Operation, path: str) -> None:
         """Authorize an operation on the stream at ``path``, whether or not the stream exists.
@@ -100,34 +100,38 @@ class Principal:
             Forbidden: The principal lacks the scope.
             Unauthenticated: The principal lacks the scope and is anonymous.
         """
-        if not self.grants.allow(operation, path):
-            self._refuse(f"{operation}:{place(path)}")
+        if not self.scopes.allows(operation, path):
+            self._deny(f"{operation}:{encode_path(path)}")
 
     def check_list(self, prefix: str) -> None:
         """Authorize listing the streams whose paths start with ``prefix``. Raises like ``check``."""
-        if not self.grants.allow_list(prefix):
-            self._refuse(f"list:{place(prefix) or EVERYWHERE}")
+        if not self.scopes.allows_listing(prefix):
+            self._deny(f"list:{encode_path(prefix) or WILDCARD}")
 
     def check_admin(self) -> None:
         """Require the ``admin`` scope. Raises like ``check``."""
-        if not self.grants.is_admin:
-            self._refuse(ADMIN)
+        if not self.scopes.is_admin:
+            self._deny(ADMIN)
 
     def check_gateway(self) -> None:
         """Require the scope of a gateway, which acts on behalf of other principals. Raises like ``check``."""
-        if not self.grants.is_gateway:
-            self._refuse(f"{ALL}:{RESERVED}")
+        if not self.scopes.is_gateway:
+            self._deny(f"{ALL}:{RESERVED_PREFIX}")
 
     def check_proxy(self) -> None:
         """Require the ``proxy`` scope, which allows requests to upstream servers. Raises like ``check``."""
-        if not self.grants.may_proxy:
-            self._refuse(PROXY)
+        if not self.scopes.may_proxy:
+            self._deny(PROXY)
 
-    def _refuse(self, needed: str) -> None:
-        if self.anonymous:
-            raise Unauthenticated(f"authentication required: no token was sent; required scope: {needed}", shown=False)
-        raise Forbidden(f"permission denied: the token lacks the required scope: {needed}", needed)
+    def _deny(self, required_scope: str) -> None:
+        if self.is_anonymous:
+            raise Unauthenticated(
+                f"authentication required: no token was sent; required scope: {required_scope}", has_credentials=False
+            )
+        raise Forbidden(f"permission denied: the token lacks the required scope: {required_scope}", required_scope)
 
 
-ANYONE = Principal(Grants([f"{ALL}:*", f"{ALL}:__ds/", ADMIN, PROXY]), Era(), Counted(), anonymous=True)
+UNRESTRICTED_PRINCIPAL = Principal(
+    Scopes([f"{ALL}:*", f"{ALL}:__ds/", ADMIN, PROXY]), PolicyEpoch(), UsageCounters(), anonymous=True
+)
 """The principal of every request when authentication is disabled."""

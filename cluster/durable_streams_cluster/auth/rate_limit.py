@@ -14,7 +14,7 @@ BURST_S = 1.0
 """Capacity of a token bucket, in seconds of its rate."""
 
 
-class Bounds(msgspec.Struct, frozen=True, kw_only=True):
+class PrincipalLimits(msgspec.Struct, frozen=True, kw_only=True):
     """The limits of one principal. None means unlimited.
 
     The first three apply per node or gateway, and the storage quotas apply to the whole cluster.
@@ -29,27 +29,27 @@ class Bounds(msgspec.Struct, frozen=True, kw_only=True):
     """Maximum total size of those streams."""
 
     @property
-    def of_storage(self) -> bool:
+    def has_storage_quota(self) -> bool:
         """Whether a storage quota is set."""
         return self.streams is not None or self.stored_bytes is not None
 
     @property
-    def of_traffic(self) -> bool:
+    def has_traffic_limit(self) -> bool:
         """Whether a rate limit or a live-read limit is set."""
         return (self.requests_per_second, self.append_bytes_per_second, self.live_reads) != (None, None, None)
 
 
-class Usage:
+class RateLimiter:
     """Enforces the rate limits and the live-read limit of one principal, across all of its tokens."""
 
-    def __init__(self, bounds: Bounds, now_ms: int) -> None:
-        self.bounds = bounds
-        self._requests = _Rate(bounds.requests_per_second, "requests", now_ms)
-        self._bytes = _Rate(bounds.append_bytes_per_second, "append bytes", now_ms)
+    def __init__(self, limits: PrincipalLimits, now_ms: int) -> None:
+        self.limits = limits
+        self._requests = _TokenBucket(limits.requests_per_second, "requests", now_ms)
+        self._bytes = _TokenBucket(limits.append_bytes_per_second, "append bytes", now_ms)
         self.live_reads = 0
         """The number of open live reads."""
 
-    def spend(self, now_ms: int, *, requests: int = 0, appended: int = 0) -> None:
+    def charge(self, now_ms: int, *, requests: int = 0, append_bytes: int = 0) -> None:
         """Charge requests and bytes that are about to be appended.
 
         Raises:
@@ -57,10 +57,10 @@ class Usage:
         """
         if requests:
             self._requests.check(now_ms)
-        if appended:
+        if append_bytes:
             self._bytes.check(now_ms)
-        self._requests.use(requests)
-        self._bytes.use(appended)
+        self._requests.consume(requests)
+        self._bytes.consume(append_bytes)
 
     def begin_live_read(self) -> None:
         """Register a new live read.
@@ -68,9 +68,9 @@ class Usage:
         Raises:
             Overloaded: The principal has reached its limit of live reads.
         """
-        most = self.bounds.live_reads
-        if most is not None and self.live_reads >= most:
-            raise Overloaded(f"too many concurrent live reads: the limit is {most}", 5)
+        limit = self.limits.live_reads
+        if limit is not None and self.live_reads >= limit:
+            raise Overloaded(f"too many concurrent live reads: the limit is {limit}", 5)
         self.live_reads += 1
 
     def end_live_read(self) -> None:
@@ -78,23 +78,23 @@ class Usage:
         self.live_reads -= 1
 
 
-class _Rate:
-    def __init__(self, per_second: float | None, what: str, now_ms: int) -> None:
+class _TokenBucket:
+    def __init__(self, per_second: float | None, unit: str, now_ms: int) -> None:
         self._per_second = per_second
-        self._what = what
-        self._left = (per_second or 0.0) * BURST_S
-        self._since_ms = now_ms
+        self._unit = unit
+        self._tokens = (per_second or 0.0) * BURST_S
+        self._last_refill_ms = now_ms
 
     def check(self, now_ms: int) -> None:
         if self._per_second is None:
             return
-        came = max(0, now_ms - self._since_ms) * self._per_second / 1000
-        self._left = min(self._left + came, max(self._per_second * BURST_S, 1.0))
-        self._since_ms = now_ms
-        if self._left <= 0:
-            wait_s = ceil(-self._left / self._per_second) or 1
-            raise Overloaded(f"rate limit exceeded: {self._per_second:g} {self._what} per second", wait_s)
+        refill = max(0, now_ms - self._last_refill_ms) * self._per_second / 1000
+        self._tokens = min(self._tokens + refill, max(self._per_second * BURST_S, 1.0))
+        self._last_refill_ms = now_ms
+        if self._tokens <= 0:
+            wait_s = ceil(-self._tokens / self._per_second) or 1
+            raise Overloaded(f"rate limit exceeded: {self._per_second:g} {self._unit} per second", wait_s)
 
-    def use(self, amount: int) -> None:
+    def consume(self, amount: int) -> None:
         if self._per_second is not None:
-            self._left -= amount
+            self._tokens -= amount

@@ -18,17 +18,17 @@ from typing import Literal, get_args
 from urllib.parse import quote, unquote
 
 from durable_streams_cluster.api.validation import has_control_char
-from durable_streams_cluster.common.limits import RESERVED
+from durable_streams_cluster.common.limits import RESERVED_PREFIX
 
 Operation = Literal["create", "append", "read", "delete", "list"]
 OPERATIONS: tuple[Operation, ...] = get_args(Operation)
-ALL, EVERYWHERE, ADMIN, PROXY = "all", "*", "admin", "proxy"
+ALL, WILDCARD, ADMIN, PROXY = "all", "*", "admin", "proxy"
 
 
-class Grants:
+class Scopes:
     """The set of scopes of one principal. Anything that no scope allows is denied."""
 
-    __slots__ = ("_below", "_everywhere", "_exactly", "is_admin", "is_gateway", "may_proxy", "texts")
+    __slots__ = ("_exact_paths", "_prefixes", "_wildcard_operations", "is_admin", "is_gateway", "may_proxy", "texts")
 
     def __init__(self, texts: Iterable[str]) -> None:
         """Parse the scopes, or raise ValueError if one is invalid."""
@@ -37,32 +37,32 @@ class Grants:
         """Whether the principal may administer the cluster."""
         self.may_proxy = PROXY in self.texts
         """Whether the principal may send requests through the proxy."""
-        self.is_gateway = f"{ALL}:{RESERVED}" in self.texts
+        self.is_gateway = f"{ALL}:{RESERVED_PREFIX}" in self.texts
         """Whether the principal is a gateway, which acts on behalf of others and enforces their limits itself."""
         parsed = [_parse(text) for text in self.texts if text not in (ADMIN, PROXY)]
         granted = {
             operation: [path for operations, path in parsed if operation in operations] for operation in OPERATIONS
         }
-        self._everywhere = frozenset(operation for operation, paths in granted.items() if "" in paths)
-        self._below = {
+        self._wildcard_operations = frozenset(operation for operation, paths in granted.items() if "" in paths)
+        self._prefixes = {
             operation: tuple(path for path in paths if path.endswith("/")) for operation, paths in granted.items()
         }
-        self._exactly = {operation: frozenset(paths) for operation, paths in granted.items()}
+        self._exact_paths = {operation: frozenset(paths) for operation, paths in granted.items()}
 
     def __repr__(self) -> str:
         return f"Scopes({' '.join(self.texts)})"
 
-    def allow(self, operation: Operation, path: str) -> bool:
+    def allows(self, operation: Operation, path: str) -> bool:
         """Return whether the operation is allowed on the stream at ``path``."""
-        if operation in self._everywhere and not path.startswith(RESERVED):
+        if operation in self._wildcard_operations and not path.startswith(RESERVED_PREFIX):
             return True
-        return path in self._exactly[operation] or path.startswith(self._below[operation])
+        return path in self._exact_paths[operation] or path.startswith(self._prefixes[operation])
 
-    def allow_list(self, prefix: str) -> bool:
+    def allows_listing(self, prefix: str) -> bool:
         """Return whether all streams whose paths start with ``prefix`` may be listed."""
-        if "list" in self._everywhere and not prefix.startswith(RESERVED):
+        if "list" in self._wildcard_operations and not prefix.startswith(RESERVED_PREFIX):
             return True
-        return prefix.startswith(self._below["list"])
+        return prefix.startswith(self._prefixes["list"])
 
 
 def _parse(text: str) -> tuple[tuple[str, ...], str]:
@@ -70,7 +70,7 @@ def _parse(text: str) -> tuple[tuple[str, ...], str]:
 
     The wildcard is returned as an empty path, because ``%2A`` decodes to the ordinary path ``*``.
     """
-    names, colon, where = text.partition(":")
+    names, colon, encoded_path = text.partition(":")
     if not colon:
         raise ValueError(f"invalid scope {text!r}: expected OPERATION:PATH (such as read:chats/), admin or proxy")
     operations = tuple(OPERATIONS if names == ALL else names.split("+"))
@@ -79,35 +79,35 @@ def _parse(text: str) -> tuple[tuple[str, ...], str]:
             raise ValueError(
                 f"invalid scope {text!r}: unknown operation {name!r}; expected {', '.join(OPERATIONS)} or {ALL}"
             )
-    return operations, "" if where == EVERYWHERE else _place(text, where)
+    return operations, "" if encoded_path == WILDCARD else _decode_path(text, encoded_path)
 
 
-def only_grants(texts: Iterable[str]) -> list[str]:
+def filter_valid_scopes(texts: Iterable[str]) -> list[str]:
     """Return only the valid scopes. A token may also carry scopes of other services, such as ``openid``."""
-    return [text for text in texts if _is_grant(text)]
+    return [text for text in texts if _is_valid_scope(text)]
 
 
-def _is_grant(text: str) -> bool:
+def _is_valid_scope(text: str) -> bool:
     try:
         return text in (ADMIN, PROXY) or bool(_parse(text))
     except ValueError:
         return False
 
 
-def place(path: str) -> str:
+def encode_path(path: str) -> str:
     """Percent-encode a path or path prefix for use in a scope."""
     return quote(path)
 
 
-def _place(text: str, where: str) -> str:
-    if not where:
-        raise ValueError(f"invalid scope {text!r}: missing path; use {EVERYWHERE} for all streams")
-    if EVERYWHERE in where:
+def _decode_path(text: str, encoded_path: str) -> str:
+    if not encoded_path:
+        raise ValueError(f"invalid scope {text!r}: missing path; use {WILDCARD} for all streams")
+    if WILDCARD in encoded_path:
         raise ValueError(f"invalid scope {text!r}: to match a prefix, end the path with a slash, such as chats/")
-    if " " in where:
+    if " " in encoded_path:
         raise ValueError(f"invalid scope {text!r}: encode spaces as %20")
     try:
-        path = unquote(where, errors="strict")
+        path = unquote(encoded_path, errors="strict")
     except UnicodeDecodeError:
         raise ValueError(f"invalid scope {text!r}: the decoded path is not UTF-8") from None
     if has_control_char(path) or any(part in ("", ".", "..") for part in path.removesuffix("/").split("/")):

@@ -12,21 +12,21 @@ import threading
 
 from durable_streams_client.cli.main import main as run_command
 
-GRACE_S = 20.0
+GRACE_PERIOD_S = 20.0
 """The time that the command gets to drain after the parent has exited."""
 
 
 def main() -> int:
     """Run the command in ``sys.argv`` and return its exit code."""
-    threading.Thread(target=_watch, name="parent", daemon=True).start()
+    threading.Thread(target=_watch_parent, name="parent", daemon=True).start()
     return run_command(sys.argv[1:])
 
 
-def _watch() -> None:
+def _watch_parent() -> None:
     while os.read(0, 4096):
         pass
     os.kill(os.getpid(), signal.SIGTERM)
-    threading.Event().wait(GRACE_S)
+    threading.Event().wait(GRACE_PERIOD_S)
     os._exit(1)
 
 

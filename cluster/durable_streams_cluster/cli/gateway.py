@@ -10,7 +10,7 @@ from dataclasses import replace
 from durable_streams_client.cli.parser import CommandParser
 from durable_streams_cluster.cli.process import reports_config_errors, serve
 from durable_streams_cluster.cli.serve import EPILOG, add_settings, load, parse_strictly
-from durable_streams_cluster.cli.workers import Workers
+from durable_streams_cluster.cli.workers import WorkerPool
 from durable_streams_cluster.common.limits import Limits
 from durable_streams_cluster.config.gateway import GatewayConfig
 from durable_streams_cluster.config.node import Addresses
@@ -68,14 +68,14 @@ def _serve(config: GatewayConfig, worker: int | None) -> int:
         )
 
     service = "durable-streams-gateway" if config.traces else ""
-    return serve(config.log, config.warnings, config.limits, main, stores=False, traced_as=service)
+    return serve(config.log, config.warnings, config.limits, main, has_store=False, service_name=service)
 
 
 def _supervise(config: GatewayConfig, argv: Sequence[str]) -> int:
     async def main(_: Limits, stopping: asyncio.Event, on_ready: Callable[[str], None]) -> None:
         # -P keeps the current directory off sys.path, so that files there cannot shadow modules.
         program = (sys.executable, "-P", "-m", "durable_streams_cluster.cli.child", "gateway", *argv)
-        workers = Workers(config.http, config.workers, program, config.limits.drain_timeout_s)
+        workers = WorkerPool(config.http, config.workers, program, config.limits.drain_timeout_s)
         try:
             lines = await workers.start(stopping)
             if not stopping.is_set():
@@ -86,7 +86,7 @@ def _supervise(config: GatewayConfig, argv: Sequence[str]) -> int:
         finally:
             await workers.stop()
 
-    return serve(config.log, config.warnings, config.limits, main, stores=False)
+    return serve(config.log, config.warnings, config.limits, main, has_store=False)
 
 
 def _ready_line(addresses: Addresses) -> str:

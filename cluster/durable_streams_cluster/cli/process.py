@@ -16,14 +16,14 @@ from dataclasses import replace
 from typing import NoReturn
 
 from durable_streams_client.cli.parser import CommandParser, Handler
-from durable_streams_cluster.common.errors import ConfigError, DataDirLocked, DiskHangs
+from durable_streams_cluster.common.errors import ConfigError, DataDirLocked, DiskUnresponsive
 from durable_streams_cluster.common.limits import MIN_CONNECTIONS, FilePlan, Limits
 from durable_streams_cluster.config.node import LogConfig
 from durable_streams_cluster.telemetry import logs
-from durable_streams_cluster.telemetry.tracing import exported
+from durable_streams_cluster.telemetry.tracing import exporting_spans
 
 EXIT_OK, EXIT_FAULT, EXIT_USAGE = 0, 1, 2
-SWITCH_S = 0.0005
+SWITCH_INTERVAL_S = 0.0005
 """The interpreter's thread switch interval: how long a thread may wait for the GIL while another one computes.
 
 The disk thread waits for the GIL before and after each fsync. With Python's default of 5 ms, that wait was most of the
@@ -33,7 +33,7 @@ as the run-to-run variance), and a single node was no slower. At 0.2 ms, through
 
 _log = logging.getLogger(__name__)
 
-Main = Callable[[Limits, asyncio.Event, Callable[[str], None]], Awaitable[None]]
+ServerMain = Callable[[Limits, asyncio.Event, Callable[[str], None]], Awaitable[None]]
 """A server's main coroutine. It serves within the limits until the event is set, then drains.
 
 It calls the callback once, with the ready line.
@@ -47,67 +47,75 @@ def reports_config_errors(handler: Handler) -> Handler:
         try:
             return handler(parser, argv, environ)
         except ConfigError as error:
-            return say(str(error), EXIT_USAGE)
+            return report(str(error), EXIT_USAGE)
 
     return run
 
 
 def serve(
-    log: LogConfig, warnings: Sequence[str], limits: Limits, main: Main, *, stores: bool, traced_as: str = ""
+    log_config: LogConfig,
+    warnings: Sequence[str],
+    limits: Limits,
+    main: ServerMain,
+    *,
+    has_store: bool,
+    service_name: str = "",
 ) -> int:
     """Run ``main`` on a new event loop until SIGTERM or SIGINT, and return the exit code.
 
     Args:
-        log: The logging configuration.
+        log_config: The logging configuration.
         warnings: Configuration warnings to log at startup.
         limits: The configured limits. ``main`` gets a lower connection limit if the open-file limit requires it.
         main: The server to run.
-        stores: Whether the server has an on-disk store, which needs file descriptors.
-        traced_as: The service name in traces. Empty disables tracing.
+        has_store: Whether the server has an on-disk store, which needs file descriptors.
+        service_name: The service name in traces. Empty disables tracing.
     """
-    logs.configure(log.format, log.level)
+    logs.configure(log_config.format, log_config.level)
     for warning in warnings:
         _log.warning("configuration warning", extra={"fields": {"detail": warning}})
     loop_factory = _loop_factory()
     try:
-        fitting = _fit_open_files(limits, stores=stores)
-        with exported(traced_as), asyncio.Runner(loop_factory=loop_factory) as runner:
-            runner.run(_run(fitting, main))
+        effective_limits = _fit_open_files(limits, has_store=has_store)
+        with exporting_spans(service_name), asyncio.Runner(loop_factory=loop_factory) as runner:
+            runner.run(_run(effective_limits, main))
     except (ConfigError, DataDirLocked) as error:
-        return _fail(log, error, EXIT_USAGE)
-    except DiskHangs as error:
-        _fail(log, error, EXIT_FAULT)
+        return _report_fatal(log_config, error, EXIT_USAGE)
+    except DiskUnresponsive as error:
+        _report_fatal(log_config, error, EXIT_FAULT)
         _exit_now()
     except Exception as error:  # the last chance to turn an exception into an exit code
-        return _fail(log, error, EXIT_FAULT)
+        return _report_fatal(log_config, error, EXIT_FAULT)
     return EXIT_OK
 
 
-async def _run(limits: Limits, main: Main) -> None:
-    sys.setswitchinterval(SWITCH_S)
+async def _run(limits: Limits, main: ServerMain) -> None:
+    sys.setswitchinterval(SWITCH_INTERVAL_S)
     stopping = asyncio.Event()
     loop = asyncio.get_running_loop()
 
-    def on_signal(number: int) -> None:
+    def on_signal(signum: int) -> None:
         if stopping.is_set():
-            _print(f"durable-streams: received a second signal ({signal.Signals(number).name}); exiting immediately\n")
+            _write_stderr(
+                f"durable-streams: received a second signal ({signal.Signals(signum).name}); exiting immediately\n"
+            )
             _exit_now()
         _log.info(
-            "draining; a second signal exits immediately", extra={"fields": {"signal": signal.Signals(number).name}}
+            "draining; a second signal exits immediately", extra={"fields": {"signal": signal.Signals(signum).name}}
         )
         stopping.set()
 
-    for number in (signal.SIGTERM, signal.SIGINT):
-        loop.add_signal_handler(number, on_signal, number)
+    for signum in (signal.SIGTERM, signal.SIGINT):
+        loop.add_signal_handler(signum, on_signal, signum)
 
     def on_ready(line: str) -> None:
-        _spare_collector()
+        _tune_gc()
         print_ready(line)
 
     await main(limits, stopping, on_ready)
 
 
-def _spare_collector() -> None:
+def _tune_gc() -> None:
     """Make garbage collections rare, and exempt the objects created during startup from them.
 
     A full collection pauses all requests. Opening 1,500 connections caused five such pauses of up to 65 ms. A node
@@ -123,7 +131,7 @@ def _exit_now() -> NoReturn:
 
     This is safe at any time, like a power failure: acknowledged writes are already on disk.
     """
-    _print("")
+    _write_stderr("")
     os._exit(EXIT_FAULT)
 
 
@@ -147,7 +155,7 @@ def _loop_factory() -> Callable[[], asyncio.AbstractEventLoop]:
     return uvloop.new_event_loop
 
 
-def _fit_open_files(limits: Limits, *, stores: bool) -> Limits:
+def _fit_open_files(limits: Limits, *, has_store: bool) -> Limits:
     """Raise the open-file limit as far as needed. If the system allows too few, lower the connection limit.
 
     Shells and containers often start with a limit of 1,024, which is below the default connection limit.
@@ -155,17 +163,17 @@ def _fit_open_files(limits: Limits, *, stores: bool) -> Limits:
     Raises:
         ConfigError: The open-file limit is too low for even the minimum number of connections.
     """
-    wanted = FilePlan.wanted(limits.max_connections, in_memory=not stores)
-    allowed = _allow_open_files(wanted.files)
-    plan = wanted.within(allowed)
-    if plan == wanted:
+    required = FilePlan.for_connections(limits.max_connections, in_memory=not has_store)
+    allowed = _raise_open_file_limit(required.files)
+    plan = required.limited_to(allowed)
+    if plan == required:
         return limits
-    advice = f"raise the limit to {wanted.files} (ulimit -n in a shell, LimitNOFILE= in a systemd unit) and restart"
-    least = min(MIN_CONNECTIONS, wanted.connections)
-    if plan.connections < least:
+    advice = f"raise the limit to {required.files} (ulimit -n in a shell, LimitNOFILE= in a systemd unit) and restart"
+    min_connections = min(MIN_CONNECTIONS, required.connections)
+    if plan.connections < min_connections:
         raise ConfigError(
-            f"the open-file limit of {allowed} is too low: {wanted.reserved} files are reserved for internal use, "
-            f"which leaves {plan.connections} of {wanted.connections} connections, and at least {least} are required; "
+            f"the open-file limit of {allowed} is too low: {required.reserved} files are reserved for internal use, "
+            f"which leaves {plan.connections} of {required.connections} connections, and at least {min_connections} are required; "
             f"{advice}"
         )
     _log.warning(
@@ -173,9 +181,9 @@ def _fit_open_files(limits: Limits, *, stores: bool) -> Limits:
         extra={
             "fields": {
                 "open_file_limit": allowed,
-                "reserved_files": wanted.reserved,
+                "reserved_files": required.reserved,
                 "max_connections": plan.connections,
-                "configured_connections": wanted.connections,
+                "configured_connections": required.connections,
                 "hint": advice,
             }
         },
@@ -183,40 +191,40 @@ def _fit_open_files(limits: Limits, *, stores: bool) -> Limits:
     return replace(limits, max_connections=plan.connections)
 
 
-def _allow_open_files(wanted: int) -> int:
-    """Raise the soft open-file limit to ``wanted``, capped by the hard limit. Return the usable number of files."""
+def _raise_open_file_limit(required: int) -> int:
+    """Raise the soft open-file limit to ``required``, capped by the hard limit. Return the usable number of files."""
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
-    if soft == resource.RLIM_INFINITY or soft >= wanted:
-        return wanted
-    reachable = wanted if hard == resource.RLIM_INFINITY else min(wanted, hard)
+    if soft == resource.RLIM_INFINITY or soft >= required:
+        return required
+    new_limit = required if hard == resource.RLIM_INFINITY else min(required, hard)
     try:
-        resource.setrlimit(resource.RLIMIT_NOFILE, (reachable, hard))
+        resource.setrlimit(resource.RLIMIT_NOFILE, (new_limit, hard))
     except (OSError, ValueError) as error:  # a sandbox may forbid this even below the hard limit
-        _log.debug("cannot raise the open-file limit", extra={"fields": {"limit": reachable, "error": str(error)}})
+        _log.debug("cannot raise the open-file limit", extra={"fields": {"limit": new_limit, "error": str(error)}})
         return soft
-    return reachable
+    return new_limit
 
 
-def _fail(log: LogConfig, error: BaseException, code: int) -> int:
+def _report_fatal(log_config: LogConfig, error: BaseException, code: int) -> int:
     """Report a fatal error in one line and return ``code``. The traceback is logged only at debug level."""
     _log.debug("traceback of the fatal error", exc_info=error)
     name = "" if isinstance(error, (ConfigError, DataDirLocked)) else f"{type(error).__name__}: "
     text = " ".join(str(error).split())
     message = f"{name}{text}" if text else type(error).__name__
-    if log.format == "json":
+    if log_config.format == "json":
         _log.error("fatal error", extra={"fields": {"error": message}})
         return code
-    return say(message, code)
+    return report(message, code)
 
 
-def say(message: str, code: int) -> int:
+def report(message: str, code: int) -> int:
     """Print an error, or a warning if ``code`` is 0, to standard error. Return ``code``."""
     kind = "warning" if code == EXIT_OK else "error"
-    _print(f"durable-streams: {kind}: {logs.escape(message)}\n")
+    _write_stderr(f"durable-streams: {kind}: {logs.escape(message)}\n")
     return code
 
 
-def _print(text: str) -> None:
+def _write_stderr(text: str) -> None:
     """Write to standard error, ignoring failures: a closed pipe or a full disk must not prevent the exit."""
     with contextlib.suppress(OSError, ValueError):
         sys.stderr.write(text)

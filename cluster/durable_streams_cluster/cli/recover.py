@@ -9,13 +9,13 @@ from random import SystemRandom
 
 from durable_streams_client.cli.common import add_output_option
 from durable_streams_client.cli.parser import CommandParser
-from durable_streams_cluster.admin.offline import Recovered, inspect_data_dir, recover
+from durable_streams_cluster.admin.offline import RecoveryResult, inspect_data_dir, recover
 from durable_streams_cluster.cli.process import reports_config_errors
 from durable_streams_cluster.common.errors import ConfigError, DataDirLocked, StorageError
-from durable_streams_cluster.replica.unsafe_recovery import Choice, Found, choose
+from durable_streams_cluster.replica.unsafe_recovery import DataDirInfo, RecoveryPlan, plan_recovery
 from durable_streams_cluster.telemetry import logs
 
-EXIT_OK, EXIT_REFUSED = 0, 1
+EXIT_OK, EXIT_REJECTED = 0, 1
 
 _DESCRIPTION = """\
 Recover a cluster after a majority of its nodes and their disks are permanently lost. This creates a new one-node
@@ -57,44 +57,55 @@ def _run(parser: CommandParser, argv: list[str], _environ: Mapping[str, str]) ->
     if options.yes is not None and not options.unsafe:
         parser.error("--yes requires --unsafe")
     try:
-        found = [inspect_data_dir(each) for each in dict.fromkeys(map(Path, options.directories))]
-        choice = choose(found, str(Path(options.source)) if options.source is not None else None)
+        reports = [inspect_data_dir(path) for path in dict.fromkeys(map(Path, options.directories))]
+        choice = plan_recovery(reports, str(Path(options.source)) if options.source is not None else None)
         as_json = options.output == "json"
         if not as_json:
-            _print(_table(found, choice))
-        made = _recover(options, choice)
+            _print(_format_table(reports, choice))
+        recovered = _recover(options, choice)
     except DataDirLocked as error:
         raise ConfigError(f"{error}. Next step: stop that node and all other nodes of the cluster") from error
     except (StorageError, ValueError) as error:
-        return _say(f"error: {error}", EXIT_REFUSED)
-    _print(_as_json(found, choice, made) if as_json else _become(made) if made is not None else "")
-    if made is not None and made.late:
-        _say(f"WARNING: recovered, but the file 'identity' will be written at the next start: {made.late}", EXIT_OK)
-    refused = choice.source is None or (options.unsafe and made is None)
-    return EXIT_REFUSED if refused else EXIT_OK
+        return _report(f"error: {error}", EXIT_REJECTED)
+    _print(
+        _format_json(reports, choice, recovered)
+        if as_json
+        else _format_result(recovered)
+        if recovered is not None
+        else ""
+    )
+    if recovered is not None and recovered.identity_file_error:
+        _report(
+            f"WARNING: recovered, but the file 'identity' will be written at the next start: {recovered.identity_file_error}",
+            EXIT_OK,
+        )
+    is_rejected = choice.source is None or (options.unsafe and recovered is None)
+    return EXIT_REJECTED if is_rejected else EXIT_OK
 
 
-def _recover(options: argparse.Namespace, choice: Choice) -> Recovered | None:
+def _recover(options: argparse.Namespace, choice: RecoveryPlan) -> RecoveryResult | None:
     """Perform the recovery if ``--unsafe`` is set and the user confirms. Return None otherwise."""
     if choice.source is None:
-        _say(f"rejected: {choice.refusal}", EXIT_REFUSED)
+        _report(f"rejected: {choice.rejection}", EXIT_REJECTED)
         return None
     cluster = choice.source.cluster
-    does = "replaces" if options.unsafe else "would replace"
-    _say(f"WARNING: this {does} cluster {cluster} with a new one, created from {choice.source.directory}", EXIT_OK)
-    for text in choice.lost:
-        _say(f"WARNING: {text}", EXIT_OK)
+    verb = "replaces" if options.unsafe else "would replace"
+    _report(f"WARNING: this {verb} cluster {cluster} with a new one, created from {choice.source.directory}", EXIT_OK)
+    for text in choice.possible_losses:
+        _report(f"WARNING: {text}", EXIT_OK)
     if not options.unsafe:
-        _say("dry run: nothing was changed. To recover, repeat the command with --unsafe", EXIT_OK)
+        _report("dry run: nothing was changed. To recover, repeat the command with --unsafe", EXIT_OK)
         return None
     if options.yes is None and not sys.stdin.isatty():
         raise ConfigError(f"cannot prompt for confirmation without a terminal. Next step: add --yes {cluster}")
     if options.yes is None:
         sys.stderr.write(f"To continue, type the ID of the old cluster ({cluster}): ")
         sys.stderr.flush()
-    confirmed = sys.stdin.readline().strip() if options.yes is None else options.yes
-    if confirmed != cluster:
-        _say(f"rejected: {confirmed!r} does not match the cluster ID {cluster}. Nothing was changed", EXIT_REFUSED)
+    confirmation = sys.stdin.readline().strip() if options.yes is None else options.yes
+    if confirmation != cluster:
+        _report(
+            f"rejected: {confirmation!r} does not match the cluster ID {cluster}. Nothing was changed", EXIT_REJECTED
+        )
         return None
     return recover(choice.source, SystemRandom().randrange)
 
@@ -102,69 +113,69 @@ def _recover(options: argparse.Namespace, choice: Choice) -> Recovered | None:
 # --- Output
 
 
-def _table(found: Sequence[Found], choice: Choice) -> str:
+def _format_table(reports: Sequence[DataDirInfo], choice: RecoveryPlan) -> str:
     rows = [["DIRECTORY", "NODE", "INSTANCE ID", "CLUSTER", "VOTERS", "TERM", "LAST TERM", "LAST", "APPLIED", "STATE"]]
-    rows += [_row(each, choice) for each in found]
+    rows += [_table_row(report, choice) for report in reports]
     widths = [max(map(len, column)) for column in zip(*rows, strict=True)]
     lines = ["  ".join(cell.ljust(width) for cell, width in zip(row, widths, strict=True)).rstrip() for row in rows]
-    notes = [f"{each.directory} is corrupt: {each.damage}" for each in found if each.damage]
+    notes = [f"{report.directory} is corrupt: {report.corruption}" for report in reports if report.corruption]
     return "\n".join(map(logs.escape, [*lines, *([""] if notes else []), *notes])) + "\n"
 
 
-def _become(made: Recovered) -> str:
-    node, cluster = made.identity.node, made.identity.cluster
+def _format_result(recovered: RecoveryResult) -> str:
+    node, cluster = recovered.identity.node, recovered.identity.cluster
     return (
-        f"{logs.escape(made.found.directory)} now belongs to cluster {cluster}, with {node} as its only member.\n"
+        f"{logs.escape(recovered.before.directory)} now belongs to cluster {cluster}, with {node} as its only member.\n"
         f"Start {node} as before. Then start the other nodes on empty directories, with --join and the peer address "
         f"of {node}.\nDo not start any node on one of the other old directories.\n"
     )
 
 
-def _row(found: Found, choice: Choice) -> list[str]:
-    about = [found.directory, found.node or "-", str(found.incarnation or "-"), found.cluster or "-"]
-    state = "corrupt" if found.damage else "chosen" if found is choice.source else "intact"
-    if (held := found.held) is None:
-        return [*about, "-", "-", "-", "-", "-", state]
-    numbers = (held.term, held.last.term, held.last.index, held.applied.index)
-    return [*about, ",".join(held.membership.voters), *map(str, numbers), state]
+def _table_row(report: DataDirInfo, choice: RecoveryPlan) -> list[str]:
+    identity_cells = [report.directory, report.node or "-", str(report.instance_id or "-"), report.cluster or "-"]
+    state = "corrupt" if report.corruption else "chosen" if report is choice.source else "intact"
+    if (log_state := report.summary) is None:
+        return [*identity_cells, "-", "-", "-", "-", "-", state]
+    numbers = (log_state.term, log_state.last.term, log_state.last.index, log_state.applied.index)
+    return [*identity_cells, ",".join(log_state.membership.voters), *map(str, numbers), state]
 
 
-def _as_json(found: Sequence[Found], choice: Choice, made: Recovered | None) -> str:
+def _format_json(reports: Sequence[DataDirInfo], choice: RecoveryPlan, recovered: RecoveryResult | None) -> str:
     document = {
-        "directories": [_facts(each) for each in found],
+        "directories": [_directory_fields(report) for report in reports],
         "chosen": choice.source.directory if choice.source is not None else None,
-        "rejection": choice.refusal or None,
-        "may_be_lost": list(choice.lost),
+        "rejection": choice.rejection or None,
+        "may_be_lost": list(choice.possible_losses),
         "recovered": None
-        if made is None
+        if recovered is None
         else {
-            "directory": made.found.directory,
-            "node": made.identity.node,
-            "instance_id": str(made.identity.incarnation),
-            "cluster": made.identity.cluster,
+            "directory": recovered.before.directory,
+            "node": recovered.identity.node,
+            "instance_id": str(recovered.identity.instance_id),
+            "cluster": recovered.identity.cluster,
         },
     }
     return json.dumps(document, indent=2) + "\n"
 
 
-def _facts(found: Found) -> dict[str, object]:
-    held = found.held
-    facts: dict[str, object] = {
-        "directory": found.directory,
-        "node": found.node or None,
+def _directory_fields(report: DataDirInfo) -> dict[str, object]:
+    log_state = report.summary
+    fields: dict[str, object] = {
+        "directory": report.directory,
+        "node": report.node or None,
         # A string, as in ``admin status``: JavaScript and jq would lose digits of a 63-bit number.
-        "instance_id": str(found.incarnation) if found.incarnation else None,
-        "cluster": found.cluster or None,
-        "corruption": found.damage or None,
+        "instance_id": str(report.instance_id) if report.instance_id else None,
+        "cluster": report.cluster or None,
+        "corruption": report.corruption or None,
     }
-    if held is None:
-        return facts | dict.fromkeys(("voters", "term", "last_term", "last_index", "applied_index"))
-    return facts | {
-        "voters": list(held.membership.voters),
-        "term": held.term,
-        "last_term": held.last.term,
-        "last_index": held.last.index,
-        "applied_index": held.applied.index,
+    if log_state is None:
+        return fields | dict.fromkeys(("voters", "term", "last_term", "last_index", "applied_index"))
+    return fields | {
+        "voters": list(log_state.membership.voters),
+        "term": log_state.term,
+        "last_term": log_state.last.term,
+        "last_index": log_state.last.index,
+        "applied_index": log_state.applied.index,
     }
 
 
@@ -173,6 +184,6 @@ def _print(text: str) -> None:
     sys.stdout.flush()
 
 
-def _say(text: str, code: int) -> int:
+def _report(text: str, code: int) -> int:
     sys.stderr.write(f"durable-streams: {logs.escape(text)}\n")
     return code

@@ -12,11 +12,11 @@ from random import SystemRandom
 
 from durable_streams_client.admin.backup import operations
 from durable_streams_client.admin.backup.manifest import Manifest
-from durable_streams_client.admin.backup.repository import Place, place
+from durable_streams_client.admin.backup.repository import Repository, open_repository
 from durable_streams_client.cli.common import add_output_option
-from durable_streams_client.cli.output import Progress
+from durable_streams_client.cli.output import ProgressBar
 from durable_streams_client.cli.parser import CommandParser
-from durable_streams_client.errors import PlaceError
+from durable_streams_client.errors import RepositoryError
 from durable_streams_cluster.admin.offline import inspect_data_dir
 from durable_streams_cluster.admin.restore import restore
 from durable_streams_cluster.cli.process import reports_config_errors
@@ -24,7 +24,7 @@ from durable_streams_cluster.common.errors import ConfigError, DataDirLocked, St
 from durable_streams_cluster.config.node import parse_node
 from durable_streams_cluster.telemetry import logs
 
-EXIT_OK, EXIT_REFUSED = 0, 1
+EXIT_OK, EXIT_REJECTED = 0, 1
 
 _RESTORE = """\
 Restore a backup into an empty directory. The result is the only member of a new cluster with a new ID: start it, and
@@ -79,70 +79,77 @@ def _run(
         return action(options)
     except DataDirLocked as error:
         raise ConfigError(f"{error}. Next step: stop that node") from error
-    except (PlaceError, StorageError, ValueError) as error:
+    except (RepositoryError, StorageError, ValueError) as error:
         sys.stderr.write(f"durable-streams: error: {logs.escape(str(error))}\n")
-        return EXIT_REFUSED
+        return EXIT_REJECTED
 
 
 def _restore(options: argparse.Namespace) -> int:
-    kept = place(options.repository, os.environ)
-    with Progress(sys.stderr.isatty()) as bar, operations.restoring(kept, datetime.now(UTC)):
-        backup = _chosen(kept, options.backup)
-        made = restore(
-            kept,
+    repository = open_repository(options.repository, os.environ)
+    with ProgressBar(sys.stderr.isatty()) as bar, operations.restore_marker(repository, datetime.now(UTC)):
+        backup = _select_backup(repository, options.backup)
+        identity = restore(
+            repository,
             backup,
             Path(options.directory),
             options.node,
             SystemRandom().randrange,
-            lambda count: bar.moved(count, backup.size),
+            lambda count: bar.advance(count, backup.size),
         )
     if options.output == "json":
-        document = {"backup": backup.id, "directory": options.directory, "node": made.node, "cluster": made.cluster}
+        document = {
+            "backup": backup.id,
+            "directory": options.directory,
+            "node": identity.node,
+            "cluster": identity.cluster,
+        }
         sys.stdout.write(json.dumps(document, indent=2) + "\n")
         return EXIT_OK
     sys.stdout.write(
         f"Restored backup {backup.id} of cluster {backup.cluster}, taken at {backup.taken_at}, to "
         f"{options.directory}.\n"
-        f"It now belongs to cluster {made.cluster}, with {made.node} as its only member. Start it with --node "
-        f"{made.node}.\nThen start other nodes on empty directories, with --join and its peer address.\n"
+        f"It now belongs to cluster {identity.cluster}, with {identity.node} as its only member. Start it with --node "
+        f"{identity.node}.\nThen start other nodes on empty directories, with --join and its peer address.\n"
         "If the old cluster is still running, set DURABLE_STREAMS_WEBHOOKS_ALLOW=none, or both will call the same "
         "webhooks.\n"
     )
     return EXIT_OK
 
 
-def _chosen(kept: Place, id_: str | None) -> Manifest:
-    if id_ is not None:
-        return operations.read(kept, id_)
-    found, damaged = operations.listed(kept)
-    sys.stderr.write("".join(f"durable-streams: {logs.escape(problem)}\n" for problem in damaged))
-    if not found:
-        raise PlaceError("no backups found. Next step: check the repository with admin backup list")
-    clusters = {each.cluster for each in found}
-    newest = [operations.by_age(each for each in found if each.cluster == cluster)[-1] for cluster in clusters]
+def _select_backup(repository: Repository, backup_id: str | None) -> Manifest:
+    if backup_id is not None:
+        return operations.read_manifest(repository, backup_id)
+    backups, corrupt = operations.list_backups(repository)
+    sys.stderr.write("".join(f"durable-streams: {logs.escape(problem)}\n" for problem in corrupt))
+    if not backups:
+        raise RepositoryError("no backups found. Next step: check the repository with admin backup list")
+    clusters = {backup.cluster for backup in backups}
+    newest = [
+        operations.sort_by_age(backup for backup in backups if backup.cluster == cluster)[-1] for cluster in clusters
+    ]
     if len(newest) > 1:
         # Do not default to the newest backup. After a total loss, an empty cluster may have bootstrapped itself and
         # been backed up since.
-        there = "".join(
-            f"\n  --backup {each.id}   cluster {each.cluster}, {each.size} bytes"
-            for each in sorted(newest, key=lambda each: each.id)
+        choices = "".join(
+            f"\n  --backup {backup.id}   cluster {backup.cluster}, {backup.size} bytes"
+            for backup in sorted(newest, key=lambda backup: backup.id)
         )
-        raise PlaceError(
-            f"the repository has backups of several clusters. Next step: choose one. The newest are:{there}"
+        raise RepositoryError(
+            f"the repository has backups of several clusters. Next step: choose one. The newest are:{choices}"
         )
     return newest[0]
 
 
 def _verify(options: argparse.Namespace) -> int:
     code = EXIT_OK
-    for each in options.directories:
-        found = inspect_data_dir(Path(each))
-        if found.damage:
-            code = EXIT_REFUSED
-            said = f"corrupt: {found.damage}"
-        elif found.held is None:
-            said = f"intact; {found.node} has stored nothing yet"
+    for directory in options.directories:
+        report = inspect_data_dir(Path(directory))
+        if report.corruption:
+            code = EXIT_REJECTED
+            summary = f"corrupt: {report.corruption}"
+        elif report.summary is None:
+            summary = f"intact; {report.node} has stored nothing yet"
         else:
-            said = f"intact; {found.node} of cluster {found.cluster}, last index {found.held.last.index}"
-        sys.stdout.write(f"{logs.escape(f'{each}: {said}')}\n")
+            summary = f"intact; {report.node} of cluster {report.cluster}, last index {report.summary.last.index}"
+        sys.stdout.write(f"{logs.escape(f'{directory}: {summary}')}\n")
     return code

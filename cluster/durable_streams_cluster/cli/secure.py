@@ -12,11 +12,11 @@ from durable_streams_client._internal.parsing import parse_host
 from durable_streams_client.cli.parser import CommandParser
 from durable_streams_cluster.cli.process import reports_config_errors
 from durable_streams_cluster.common.errors import ConfigError
-from durable_streams_cluster.net.pki import Papers, authority, hosts_of, vouched
+from durable_streams_cluster.net.pki import CertKeyPair, create_ca, issue_certificate, subject_alt_names
 
-LOCAL = ("localhost", "127.0.0.1", "::1")
-WILD = "*."
-CA_DAYS, DAYS = 3650, 825
+LOCAL_HOSTS = ("localhost", "127.0.0.1", "::1")
+WILDCARD_PREFIX = "*."
+CA_VALIDITY_DAYS, CERT_VALIDITY_DAYS = 3650, 825
 """Validity periods. 825 days is the maximum that browsers and operating systems accept from a private CA."""
 
 _DESCRIPTION = """\
@@ -37,7 +37,7 @@ durable-streams secure DIR --renew.
 
 exit codes: 0 success, 2 usage error, or the directory already exists
 """
-_AUTH = """\
+_AUTH_TEMPLATE = """\
 # Authentication and authorization for this cluster: see docs/security.md.
 # Keep this file secret, and identical on every node. Changes take effect within five seconds.
 
@@ -50,7 +50,7 @@ keys = ["{key}"]
 # [anonymous]
 # allow = ["read:public/"]
 """
-_NODE = """\
+_NODE_TEMPLATE = """\
 # durable-streams serve --config {folder}/node.toml
 auth-file = "{folder}/auth.toml"
 
@@ -70,7 +70,7 @@ def configure(parser: CommandParser) -> None:
     parser.add_argument(
         "--host",
         metavar="HOST",
-        type=_host,
+        type=_parse_host_pattern,
         action="append",
         default=[],
         help="a name, wildcard (*.NAME) or address of the nodes, in addition to localhost; repeatable",
@@ -81,17 +81,17 @@ def configure(parser: CommandParser) -> None:
 @reports_config_errors
 def _run(parser: CommandParser, argv: list[str], _environ: Mapping[str, str]) -> int:
     options = parser.parse_args(argv)
-    folder = Path(options.folder).absolute()
+    directory = Path(options.folder).absolute()
     now = datetime.now(UTC)
     try:
-        ca = _renewed(folder) if options.renew else _begun(folder, now)
-        hosts = dict.fromkeys([*LOCAL, *options.host, *_hosts_before(folder / "node.crt")])
-        papers = vouched(ca, "durable-streams node", [*hosts], now, timedelta(days=DAYS))
-        _write(folder / "node.key", papers.key, secret=True)
-        _write(folder / "node.crt", papers.certificate)
+        ca = _load_ca(directory) if options.renew else _initialize_directory(directory, now)
+        hosts = dict.fromkeys([*LOCAL_HOSTS, *options.host, *_existing_hosts(directory / "node.crt")])
+        node_cert = issue_certificate(ca, "durable-streams node", [*hosts], now, timedelta(days=CERT_VALIDITY_DAYS))
+        _write_atomically(directory / "node.key", node_cert.key, secret=True)
+        _write_atomically(directory / "node.crt", node_cert.certificate)
     except (OSError, ValueError) as error:
-        words = f"{error.filename}: {error.strerror}" if isinstance(error, OSError) else str(error)
-        raise ConfigError(f"cannot create the security files: {words}") from None
+        reason = f"{error.filename}: {error.strerror}" if isinstance(error, OSError) else str(error)
+        raise ConfigError(f"cannot create the security files: {reason}") from None
     sys.stdout.write(
         f"written: {options.folder}/ node.toml, auth.toml, node.crt, node.key, ca.crt, ca.key\n"
         f"next:    durable-streams serve --config {options.folder}/node.toml\n"
@@ -100,35 +100,35 @@ def _run(parser: CommandParser, argv: list[str], _environ: Mapping[str, str]) ->
     return 0
 
 
-def _host(given: str) -> str:
+def _parse_host_pattern(text: str) -> str:
     try:
-        return WILD * given.startswith(WILD) + parse_host(given.removeprefix(WILD))
+        return WILDCARD_PREFIX * text.startswith(WILDCARD_PREFIX) + parse_host(text.removeprefix(WILDCARD_PREFIX))
     except ValueError as error:
         raise argparse.ArgumentTypeError(str(error)) from None
 
 
-def _begun(folder: Path, now: datetime) -> Papers:
-    folder.mkdir(parents=True, mode=0o700)
-    ca = authority("durable-streams cluster", now, timedelta(days=CA_DAYS))
-    _write(folder / "ca.key", ca.key, secret=True)
-    _write(folder / "ca.crt", ca.certificate)
-    _write(folder / "auth.toml", _AUTH.format(key=secrets.token_hex(32)).encode(), secret=True)
-    _write(folder / "node.toml", _NODE.format(folder=folder).encode())
+def _initialize_directory(directory: Path, now: datetime) -> CertKeyPair:
+    directory.mkdir(parents=True, mode=0o700)
+    ca = create_ca("durable-streams cluster", now, timedelta(days=CA_VALIDITY_DAYS))
+    _write_atomically(directory / "ca.key", ca.key, secret=True)
+    _write_atomically(directory / "ca.crt", ca.certificate)
+    _write_atomically(directory / "auth.toml", _AUTH_TEMPLATE.format(key=secrets.token_hex(32)).encode(), secret=True)
+    _write_atomically(directory / "node.toml", _NODE_TEMPLATE.format(folder=directory).encode())
     return ca
 
 
-def _hosts_before(certificate: Path) -> list[str]:
-    return hosts_of(certificate.read_bytes()) if certificate.exists() else []
+def _existing_hosts(certificate: Path) -> list[str]:
+    return subject_alt_names(certificate.read_bytes()) if certificate.exists() else []
 
 
-def _renewed(folder: Path) -> Papers:
-    return Papers((folder / "ca.crt").read_bytes(), (folder / "ca.key").read_bytes())
+def _load_ca(directory: Path) -> CertKeyPair:
+    return CertKeyPair((directory / "ca.crt").read_bytes(), (directory / "ca.key").read_bytes())
 
 
-def _write(path: Path, text: bytes, *, secret: bool = False) -> None:
+def _write_atomically(path: Path, content: bytes, *, secret: bool = False) -> None:
     """Replace the file atomically, because a running node may reload it at any time."""
-    new = path.with_name(path.name + ".new")
-    handle = os.open(new, os.O_WRONLY | os.O_CREAT | os.O_TRUNC, 0o600 if secret else 0o644)
-    with open(handle, "wb") as file:
-        file.write(text)
-    new.replace(path)
+    temporary = path.with_name(path.name + ".new")
+    descriptor = os.open(temporary, os.O_WRONLY | os.O_CREAT | os.O_TRUNC, 0o600 if secret else 0o644)
+    with open(descriptor, "wb") as file:
+        file.write(content)
+    temporary.replace(path)

@@ -10,11 +10,11 @@ from pathlib import Path
 from typing import TypeVar
 
 from durable_streams_client.cli.parser import CommandParser
-from durable_streams_cluster.cli.process import EXIT_OK, reports_config_errors, say, serve
+from durable_streams_cluster.cli.process import EXIT_OK, report, reports_config_errors, serve
 from durable_streams_cluster.common.errors import ConfigError
 from durable_streams_cluster.common.limits import Limits
 from durable_streams_cluster.config.node import Addresses, Config
-from durable_streams_cluster.config.schema import BY_KEY, ENV_PREFIX, SETTINGS, Setting, unknown_key
+from durable_streams_cluster.config.schema import BY_KEY, ENV_PREFIX, SETTINGS, Setting, reject_unknown_key
 
 EPILOG = """\
 Each setting can also be given as an environment variable (DURABLE_STREAMS_DATA_DIR=/data) or in the TOML file
@@ -42,7 +42,7 @@ examples:
 """
 
 
-Loaded = TypeVar("Loaded")
+ConfigT = TypeVar("ConfigT")
 
 
 def configure_serve(parser: CommandParser) -> None:
@@ -67,7 +67,7 @@ def load_node_config(parser: CommandParser, argv: Sequence[str], environ: Mappin
 def _check(parser: CommandParser, argv: list[str], environ: Mapping[str, str]) -> int:
     config = load_node_config(parser, argv, environ)
     for warning in config.warnings:
-        say(warning, EXIT_OK)
+        report(warning, EXIT_OK)
     sys.stdout.write(config.to_toml())
     return EXIT_OK
 
@@ -82,24 +82,26 @@ def _serve(parser: CommandParser, argv: list[str], environ: Mapping[str, str]) -
     from durable_streams_cluster.server.node import run_node
 
     async def main(limits: Limits, stopping: asyncio.Event, on_ready: Callable[[str], None]) -> None:
-        fitting = replace(config, limits=limits)
-        await run_node(fitting, stopping, lambda addresses: on_ready(ready_line(fitting, addresses)))
+        effective_config = replace(config, limits=limits)
+        await run_node(effective_config, stopping, lambda addresses: on_ready(ready_line(effective_config, addresses)))
 
     service = "durable-streams" if config.traces else ""
-    return serve(config.log, config.warnings, config.limits, main, stores=not config.in_memory, traced_as=service)
+    return serve(config.log, config.warnings, config.limits, main, has_store=not config.in_memory, service_name=service)
 
 
 def parse_strictly(
-    parser: argparse.ArgumentParser, argv: Sequence[str], known: Mapping[str, Setting]
+    parser: argparse.ArgumentParser, argv: Sequence[str], known_settings: Mapping[str, Setting]
 ) -> argparse.Namespace:
-    """Parse the arguments. For an unknown flag, raise ConfigError and suggest the closest ``known`` setting."""
+    """Parse the arguments. For an unknown flag, raise ConfigError and suggest the closest ``known_settings`` setting."""
     options, unknown = parser.parse_known_args(argv)
     for argument in unknown:
         flag = argument.partition("=")[0]
         if flag.startswith("--"):
-            if (setting := known.get(flag[2:])) is not None:
+            if (setting := known_settings.get(flag[2:])) is not None:
                 raise ConfigError(f"flag {flag}: this setting has no flag; set {setting.env} or use the config file")
-            unknown_key(flag[2:], f"flag {flag}", [key for key, setting in known.items() if setting.flag])
+            reject_unknown_key(
+                flag[2:], f"flag {flag}", [key for key, setting in known_settings.items() if setting.flag]
+            )
         raise ConfigError(f"unexpected argument {argument!r}")
     return options
 
@@ -127,11 +129,11 @@ def add_settings(parser: argparse.ArgumentParser, settings: Sequence[Setting]) -
 def load(
     options: argparse.Namespace,
     environ: Mapping[str, str],
-    known: Collection[str],
-    read: Callable[[Mapping[str, str], Mapping[str, str], str | None, str], Loaded],
-) -> Loaded:
+    known_settings: Collection[str],
+    read: Callable[[Mapping[str, str], Mapping[str, str], str | None, str], ConfigT],
+) -> ConfigT:
     """Read the configuration file, if any, and build a configuration with ``read``. Raises ConfigError."""
-    flags = {key: value for key, value in vars(options).items() if key in known and value is not None}
+    flags = {key: value for key, value in vars(options).items() if key in known_settings and value is not None}
     path, source = options.config, "flag --config"
     if path is None and environ.get(ENV_PREFIX + "CONFIG"):
         path, source = environ[ENV_PREFIX + "CONFIG"], f"environment {ENV_PREFIX}CONFIG"
@@ -146,9 +148,9 @@ def load(
 
 def ready_line(config: Config, addresses: Addresses) -> str:
     """Return the line that announces readiness. ``data=`` comes last because its value may contain spaces."""
-    words = ["ready"]
+    fields = ["ready"]
     for name in ("http", "grpc", "peer", "ops"):
         address = getattr(addresses, name)
         if address is not None:
-            words.append(f"{name}={address}")
-    return " ".join([*words, f"node={config.node}", f"data={':memory:' if config.in_memory else config.data_dir}"])
+            fields.append(f"{name}={address}")
+    return " ".join([*fields, f"node={config.node}", f"data={':memory:' if config.in_memory else config.data_dir}"])

@@ -7,11 +7,11 @@ from typing import Protocol
 class Clock(Protocol):
     """A monotonic clock and a wall clock. Readings of one must never be compared with readings of the other."""
 
-    def steady_ms(self) -> int:
+    def monotonic_ms(self) -> int:
         """Return monotonic time in milliseconds. It never goes backward or jumps, and its origin is arbitrary."""
         ...
 
-    def steady_ns(self) -> int:
+    def monotonic_ns(self) -> int:
         """Return monotonic time in nanoseconds, for measuring durations."""
         ...
 
@@ -23,11 +23,11 @@ class Clock(Protocol):
 class SystemClock:
     """The operating system's clocks."""
 
-    def steady_ms(self) -> int:
+    def monotonic_ms(self) -> int:
         """Return monotonic time in milliseconds."""
         return time.monotonic_ns() // 1_000_000
 
-    def steady_ns(self) -> int:
+    def monotonic_ns(self) -> int:
         """Return monotonic time in nanoseconds."""
         return time.monotonic_ns()
 

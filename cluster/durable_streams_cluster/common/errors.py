@@ -85,9 +85,9 @@ class Unauthenticated(ClusterError):
             differs between the two cases (RFC 6750, section 3).
     """
 
-    def __init__(self, message: str, *, shown: bool) -> None:
+    def __init__(self, message: str, *, has_credentials: bool) -> None:
         super().__init__(message)
-        self.shown = shown
+        self.has_credentials = has_credentials
 
 
 class Forbidden(ClusterError):
@@ -97,16 +97,16 @@ class Forbidden(ClusterError):
         required_scope: The scope that the operation needs (see ``auth.scopes``).
     """
 
-    def __init__(self, message: str, needed: str) -> None:
+    def __init__(self, message: str, required_scope: str) -> None:
         super().__init__(message)
-        self.needed = needed
+        self.required_scope = required_scope
 
 
 class StorageError(ClusterError):
     """The store failed. Never retried: after an fsync error the state of the data is unknown (DESIGN)."""
 
     @property
-    def finding(self) -> str:
+    def diagnosis(self) -> str:
         """The message without its "Next step: ..." advice and final period, for callers that add their own advice."""
         return str(self).partition(" Next step: ")[0].removesuffix(".")
 
@@ -119,11 +119,11 @@ class CorruptData(StorageError):
     """Stored data is corrupt. The message names the file or record, and the operator's next step."""
 
 
-class FromNewerBuild(StorageError):
+class NewerBuildRequired(StorageError):
     """The data can only be applied by a newer build. The store itself is intact."""
 
 
-class DiskHangs(StorageError):
+class DiskUnresponsive(StorageError):
     """The store cannot be closed because the disk is unresponsive. Its threads would block process exit."""
 
 

@@ -59,7 +59,7 @@ class MemoryShares:
     inflight_bytes: int
 
     @classmethod
-    def of(cls, budget: int) -> "MemoryShares":
+    def from_budget(cls, budget: int) -> "MemoryShares":
         """Divide a budget of ``budget`` bytes."""
         return cls(
             cache_bytes=budget // 4,
@@ -68,7 +68,7 @@ class MemoryShares:
         )
 
 
-RESERVED = "__ds/"
+RESERVED_PREFIX = "__ds/"
 """Path prefix of internal streams, which clients cannot access (PROTOCOL 6)."""
 
 MAX_APPEND_BYTES = 64 * MIB
@@ -143,7 +143,7 @@ class Limits:
     # Across all requests.
     max_connections: int = 10_000
     """Limit of the HTTP listener. It is lowered if the file descriptor limit requires it; see ``FilePlan``."""
-    max_inflight_bytes: int = MemoryShares.of(DEFAULT_MEMORY_BUDGET).inflight_bytes
+    max_inflight_bytes: int = MemoryShares.from_budget(DEFAULT_MEMORY_BUDGET).inflight_bytes
     max_pending_proposals: int = 20_000
     # Reads.
     max_read_bytes: int = MIB
@@ -214,10 +214,10 @@ class DiskPlan:
     """
 
     @classmethod
-    def of(cls, limits: Limits, disk_size: int) -> "DiskPlan":
+    def for_disk(cls, limits: Limits, disk_size: int) -> "DiskPlan":
         """Return the budget for a file system of ``disk_size`` bytes."""
         reserve = limits.disk_reserve or min(DISK_RESERVE_BYTES, disk_size // 8)
-        flush_bytes = max(MIB, min(MemoryShares.of(limits.memory_budget).flush_bytes, reserve // 8))
+        flush_bytes = max(MIB, min(MemoryShares.from_budget(limits.memory_budget).flush_bytes, reserve // 8))
         inflight = min(limits.max_inflight_bytes, max(limits.max_append_bytes, reserve // 8))
         unflushed = 4 * flush_bytes + 2 * inflight
         return cls(reserve, flush_bytes, inflight, min(unflushed + 16 * MIB, disk_size // 4))
@@ -236,17 +236,17 @@ class FilePlan:
     """HTTP connection limit. Lingering and gRPC connections are budgeted in proportion to it."""
 
     @classmethod
-    def wanted(cls, connections: int, *, in_memory: bool, peers: int = 0) -> "FilePlan":
+    def for_connections(cls, connections: int, *, in_memory: bool, peers: int = 0) -> "FilePlan":
         """Return the budget for ``connections`` HTTP connections on a node with ``peers`` peers."""
-        store = 0 if in_memory else STORE_OPEN_FILES
-        between = PEER_CONNECTIONS + PEER_STREAMS * peers if peers else 0
-        ours = OPS_CONNECTIONS + max_lingering(OPS_CONNECTIONS)
-        return cls(store + between + OTHER_OPEN_FILES + ours, connections)
+        store_files = 0 if in_memory else STORE_OPEN_FILES
+        peer_files = PEER_CONNECTIONS + PEER_STREAMS * peers if peers else 0
+        ops_files = OPS_CONNECTIONS + max_lingering(OPS_CONNECTIONS)
+        return cls(store_files + peer_files + OTHER_OPEN_FILES + ops_files, connections)
 
-    def within(self, files: int) -> "FilePlan":
+    def limited_to(self, files: int) -> "FilePlan":
         """Return this budget with the connection limit lowered, possibly to zero, to fit ``files`` descriptors."""
-        fits = bisect_right(range(self.connections + 1), files - self.reserved, key=_files_for)
-        return FilePlan(self.reserved, max(fits - 1, 0))
+        fitting_count = bisect_right(range(self.connections + 1), files - self.reserved, key=_files_for)
+        return FilePlan(self.reserved, max(fitting_count - 1, 0))
 
     @property
     def files(self) -> int:
@@ -284,7 +284,7 @@ class GrpcLimits:
         assert self.message_bytes >= 4 * KIB * MAX_MEMBERS, "all members must fit"
 
     @classmethod
-    def of(cls, limits: Limits) -> "GrpcLimits":
+    def from_limits(cls, limits: Limits) -> "GrpcLimits":
         """Derive the gRPC limits from a node's limits."""
         return cls(max(limits.max_append_bytes, MIB) + 64 * KIB, grpc_connections(limits.max_connections))
 
@@ -321,9 +321,9 @@ class PeerLimits:
     keepalive_s: float = 1.0
     keepalive_timeout_s: float = 1.5
     """An idle connection is pinged after ``keepalive_s``, and closed if there is no reply within this timeout."""
-    first_backoff_s: float = 0.05
-    last_backoff_s: float = 1.0
-    refused_backoff_s: float = 5.0
+    min_backoff_s: float = 0.05
+    max_backoff_s: float = 1.0
+    rejected_backoff_s: float = 5.0
     """Backoff after a rejected handshake. It is long because the fix takes an operator or a DNS change."""
 
     def __post_init__(self) -> None:
@@ -336,6 +336,6 @@ class PeerLimits:
             "a queue must hold one batch being sent and one being filled"
         )
         assert self.keepalive_s + self.keepalive_timeout_s <= 3.0, "a dead peer must be detected before live reads end"
-        assert 0 < self.first_backoff_s <= self.last_backoff_s <= min(1.0, self.refused_backoff_s), (
+        assert 0 < self.min_backoff_s <= self.max_backoff_s <= min(1.0, self.rejected_backoff_s), (
             "a restarted peer must be redialed within one second"
         )

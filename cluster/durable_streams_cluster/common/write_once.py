@@ -7,7 +7,7 @@ T = TypeVar("T")
 U = TypeVar("U")
 
 
-class Deferred(Generic[T]):
+class WriteOnce(Generic[T]):
     """A value that is set once and read without waiting.
 
     A node's listeners accept requests before it has joined a cluster. They receive the services that depend on the
@@ -21,7 +21,7 @@ class Deferred(Generic[T]):
         self.value: T | None = None
         self._dependents: list[Callable[[T], None]] = []
 
-    def resolve(self, value: T) -> None:
+    def set(self, value: T) -> None:
         """Set the value, and that of every holder derived with :meth:`map`."""
         if self.value is not None:
             raise RuntimeError("write-once value is already set")
@@ -29,13 +29,13 @@ class Deferred(Generic[T]):
         for notify in self._dependents:
             notify(value)
 
-    def map(self, select: Callable[[T], U | None]) -> "Deferred[U]":
+    def map(self, select: Callable[[T], U | None]) -> "WriteOnce[U]":
         """Return a holder for ``select(value)``. It is set when this one is, unless ``select`` returns None."""
-        derived = Deferred[U]()
+        derived = WriteOnce[U]()
 
         def propagate(value: T) -> None:
             if (selected := select(value)) is not None:
-                derived.resolve(selected)
+                derived.set(selected)
 
         if self.value is None:
             self._dependents.append(propagate)

@@ -7,23 +7,23 @@ from dataclasses import dataclass
 from durable_streams_cluster.common.limits import Limits
 from durable_streams_cluster.config.node import (
     LogConfig,
-    about_pages,
-    limits_of,
-    listeners,
-    log_of,
+    cors_warnings,
+    parse_limits,
+    parse_listeners,
+    parse_log_config,
     parse_origins,
-    tls_of,
+    parse_tls,
 )
 from durable_streams_cluster.config.proxy import ProxyConfig
 from durable_streams_cluster.config.schema import GATEWAY_SETTINGS, Address, TlsFiles, parse_address
 from durable_streams_cluster.config.sources import (
     Values,
-    items,
-    number,
+    int_between,
     parse_switch,
     parse_url,
     resolve,
-    unknown_environment,
+    split_list,
+    unknown_env_warnings,
 )
 
 MAX_WORKERS = 64
@@ -62,46 +62,48 @@ class GatewayConfig:
     ) -> "GatewayConfig":
         """Resolve and validate all settings. ``argv_values`` is keyed by setting name. Raises ConfigError."""
         values = Values(resolve(GATEWAY_SETTINGS, argv_values, environ, file_text, file_name))
-        http, ops = listeners(values, ("http", "ops"))
-        workers = values.get("workers", number(1, MAX_WORKERS))
+        http, ops = parse_listeners(values, ("http", "ops"))
+        workers = values.get("workers", int_between(1, MAX_WORKERS))
         if ops.port and ops.port + workers > 65536:
-            values.refuse("ops", f"{workers} workers need ports up to {ops.port + workers - 1}; the maximum is 65535")
+            values.reject("ops", f"{workers} workers need ports up to {ops.port + workers - 1}; the maximum is 65535")
         if http.port and ops.port < http.port < ops.port + workers and http.host == ops.host:
-            values.refuse("ops", f"{workers} workers need ports up to {ops.port + workers - 1}, which overlaps http")
+            values.reject("ops", f"{workers} workers need ports up to {ops.port + workers - 1}, which overlaps http")
         return GatewayConfig(
             target=values.get("target", _parse_target),
-            token=_token(values),
+            token=_parse_token(values),
             workers=workers,
             http=http,
             ops=ops,
             public_url=values.get("public-url", parse_url),
             origins=values.get("cors-origins", parse_origins),
             auth_file=values.text("auth-file") or None,
-            tls=tls_of(values, "tls.cert", "tls.key", "tls.client-ca"),
+            tls=parse_tls(values, "tls.cert", "tls.key", "tls.client-ca"),
             target_ca=values.text("target-ca") or None,
             traces=values.get("traces", parse_switch),
-            log=log_of(values),
-            limits=limits_of(values),
-            proxy=ProxyConfig.of(values),
-            warnings=(*unknown_environment(environ), *about_pages(values)),
+            log=parse_log_config(values),
+            limits=parse_limits(values),
+            proxy=ProxyConfig.from_values(values),
+            warnings=(*unknown_env_warnings(environ), *cors_warnings(values)),
         )
 
 
 def _parse_target(text: str) -> tuple[str, ...]:
-    found = items(text)
-    if not found:
+    targets = split_list(text)
+    if not targets:
         raise ValueError("must not be empty; use the HOST:PORT of a node's --grpc listener")
-    for each in found:
-        if "://" in each:
-            raise ValueError(f"{each!r} is a URL, but gateways use gRPC; use the HOST:PORT of a node's --grpc listener")
-        if not parse_address(each).port:
-            raise ValueError(f"{each!r} must have a non-zero port")
-    return tuple(dict.fromkeys(found))
+    for target in targets:
+        if "://" in target:
+            raise ValueError(
+                f"{target!r} is a URL, but gateways use gRPC; use the HOST:PORT of a node's --grpc listener"
+            )
+        if not parse_address(target).port:
+            raise ValueError(f"{target!r} must have a non-zero port")
+    return tuple(dict.fromkeys(targets))
 
 
-def _token(values: Values) -> str | None:
+def _parse_token(values: Values) -> str | None:
     """Return the validated token. Error messages never include it."""
     text = values.raw_values["token"].text
     if not re.fullmatch(r"[!-~]*", text):
-        values.refuse("token", "must be printable ASCII without spaces; check for a trailing newline")
+        values.reject("token", "must be printable ASCII without spaces; check for a trailing newline")
     return text or None

@@ -28,17 +28,17 @@ from durable_streams_cluster.config.schema import (
     parse_duration,
 )
 from durable_streams_cluster.config.sources import (
-    Given,
+    SettingValue,
     Values,
-    by_program,
-    items,
-    number,
+    int_between,
     one_of,
     parse_switch,
     parse_url,
     resolve,
+    resolve_arguments,
+    split_list,
     to_toml,
-    unknown_environment,
+    unknown_env_warnings,
 )
 
 
@@ -51,7 +51,7 @@ class Member:
 
 
 @dataclass(frozen=True, slots=True)
-class Listen:
+class ListenConfig:
     """The configured listen addresses."""
 
     http: Address
@@ -90,7 +90,7 @@ class Config:
     node: NodeId
     data_dir: str
     in_memory: bool
-    listen: Listen
+    listen: ListenConfig
     advertise: str
     public_url: str | None
     origins: frozenset[bytes] | None
@@ -110,11 +110,11 @@ class Config:
     limits: Limits
     policies: Policies
     proxy: ProxyConfig
-    yjs_merge_after: int
+    yjs_compaction_threshold: int
     """Bytes of new updates that trigger the compaction of a Yjs document."""
     webhooks: tuple[str, ...]
     """Allowed webhook URLs, as ``egress.allowlist`` patterns."""
-    raw_values: tuple[Given, ...]
+    raw_values: tuple[SettingValue, ...]
     warnings: tuple[str, ...]
     """Non-fatal configuration problems, to be logged at startup."""
 
@@ -124,12 +124,12 @@ class Config:
     ) -> "Config":
         """Resolve and validate all settings. ``argv_values`` is keyed by setting name. Raises ConfigError."""
         values = resolve(SETTINGS, argv_values, environ, file_text, file_name)
-        return _build(values, unknown_environment(environ))
+        return _build(values, unknown_env_warnings(environ))
 
     @staticmethod
-    def of(arguments: Mapping[str, object]) -> "Config":
+    def from_arguments(arguments: Mapping[str, object]) -> "Config":
         """Validate settings passed from Python, keyed by name and typed as in the TOML file. Raises ConfigError."""
-        values = by_program(SETTINGS, arguments)
+        values = resolve_arguments(SETTINGS, arguments)
         return _build(values, ())
 
     def to_toml(self) -> str:
@@ -140,18 +140,18 @@ class Config:
 # --- Parsing and validation.
 
 
-def _build(given: dict[str, Given], warnings: tuple[str, ...]) -> Config:
-    values = Values(given)
-    listen = Listen(*listeners(values, ("http", "grpc", "peer", "ops")))
-    advertise = _advertise(values, listen)
-    if not given["advertise"].text:
-        given["advertise"] = Given("advertise", advertise, "default: the host of --peer")
+def _build(raw_values: dict[str, SettingValue], warnings: tuple[str, ...]) -> Config:
+    values = Values(raw_values)
+    listen = ListenConfig(*parse_listeners(values, ("http", "grpc", "peer", "ops")))
+    advertise = _parse_advertise(values, listen)
+    if not raw_values["advertise"].text:
+        raw_values["advertise"] = SettingValue("advertise", advertise, "default: the host of --peer")
     node = values.get("node", parse_node)
     in_memory = values.get("in-memory", parse_switch)
-    initial, join = _membership(values, node, in_memory)
+    initial, join = _parse_membership(values, node, in_memory)
     data_dir = values.text("data-dir")
     if not data_dir:
-        values.refuse("data-dir", "must not be empty")
+        values.reject("data-dir", "must not be empty")
     return Config(
         node=node,
         data_dir=data_dir,
@@ -163,36 +163,38 @@ def _build(given: dict[str, Given], warnings: tuple[str, ...]) -> Config:
         initial_cluster=initial,
         join=join,
         auth_file=values.text("auth-file") or None,
-        tls=tls_of(values, "tls.cert", "tls.key", "tls.client-ca"),
-        peer_tls=_peer_tls(values),
+        tls=parse_tls(values, "tls.cert", "tls.key", "tls.client-ca"),
+        peer_tls=_parse_peer_tls(values),
         allow_unauthenticated=values.get("allow-unauthenticated", parse_switch),
         traces=values.get("traces", parse_switch),
-        log=log_of(values),
+        log=parse_log_config(values),
         limits=replace(
-            limits_of(values),
+            parse_limits(values),
             disk_reserve=values.get("disk-reserve", lambda text: 0 if text == "auto" else parse_size(text)),
         ),
         policies=values.get("prefixes", parse_policies),
-        proxy=ProxyConfig.of(values),
-        yjs_merge_after=values.get("yjs.compaction-threshold", _merge_after),
+        proxy=ProxyConfig.from_values(values),
+        yjs_compaction_threshold=values.get("yjs.compaction-threshold", _parse_compaction_threshold),
         webhooks=values.get("webhooks.allow", _parse_webhooks),
-        raw_values=tuple(given.values()),
-        warnings=(*warnings, *about_pages(values)),
+        raw_values=tuple(raw_values.values()),
+        warnings=(*warnings, *cors_warnings(values)),
     )
 
 
 def parse_origins(text: str) -> frozenset[bytes] | None:
     """Parse comma-separated ``SCHEME://HOST[:PORT]`` origins. Return None for ``*``. Raises ValueError."""
-    found = items(text)
-    if found == ["*"]:
+    origins = split_list(text)
+    if origins == ["*"]:
         return None
-    for each in found:
-        if not re.fullmatch(r"[a-z][a-z0-9+.-]*://[a-z0-9.:\[\]_-]+", each):
-            raise ValueError(f"{each!r} is not an origin; use the form https://app.example.com (no path), or * for all")
-    return frozenset(each.encode() for each in found)
+    for origin in origins:
+        if not re.fullmatch(r"[a-z][a-z0-9+.-]*://[a-z0-9.:\[\]_-]+", origin):
+            raise ValueError(
+                f"{origin!r} is not an origin; use the form https://app.example.com (no path), or * for all"
+            )
+    return frozenset(origin.encode() for origin in origins)
 
 
-def about_pages(values: Values) -> tuple[str, ...]:
+def cors_warnings(values: Values) -> tuple[str, ...]:
     """Return a warning if a non-loopback HTTP listener allows every CORS origin."""
     http = values.get("http", parse_address)
     if http.is_loopback or values.get("cors-origins", parse_origins) is not None:
@@ -200,7 +202,7 @@ def about_pages(values: Values) -> tuple[str, ...]:
     return (f"cors-origins: {http} accepts requests from any website; list your origins, e.g. https://app.example.com",)
 
 
-def log_of(values: Values) -> LogConfig:
+def parse_log_config(values: Values) -> LogConfig:
     """Parse the ``log.*`` settings."""
     return LogConfig(
         format=values.get("log.format", one_of("text", "json")),
@@ -208,89 +210,93 @@ def log_of(values: Values) -> LogConfig:
     )
 
 
-def listeners(values: Values, keys: Sequence[str]) -> list[Address]:
+def parse_listeners(values: Values, keys: Sequence[str]) -> list[Address]:
     """Parse listen addresses. They must be distinct, and loopback-only unless callers are authenticated.
 
     ``allow-unauthenticated`` lifts the second rule.
     """
-    anyone = values.get("allow-unauthenticated", parse_switch)
-    guarded = {"http", "grpc", "ops"} if values.text("auth-file") or values.has("tls.client-ca") else set()
+    allow_unauthenticated = values.get("allow-unauthenticated", parse_switch)
+    authenticated = {"http", "grpc", "ops"} if values.text("auth-file") or values.has("tls.client-ca") else set()
     if values.has("tls.peer-ca"):
-        guarded.add("peer")
+        authenticated.add("peer")
     seen: dict[Address, str] = {}
     for key in keys:
         address = values.get(key, parse_address)
         if address.port and address in seen:
-            values.refuse(key, f"{address} is already used by {seen[address]}")
+            values.reject(key, f"{address} is already used by {seen[address]}")
         seen[address] = key
-        if not address.is_loopback and not anyone and key not in guarded:
-            with_ = "enable authentication (--auth-file)" if key != "peer" else "enable peer TLS (tls.peer-ca)"
-            values.refuse(
+        if not address.is_loopback and not allow_unauthenticated and key not in authenticated:
+            fix = "enable authentication (--auth-file)" if key != "peer" else "enable peer TLS (tls.peer-ca)"
+            values.reject(
                 key,
                 f"{address} can be reached by other machines without authentication; listen on 127.0.0.1, "
-                f"{with_}, or pass --allow-unauthenticated",
+                f"{fix}, or pass --allow-unauthenticated",
             )
     return [values.get(key, parse_address) for key in keys]
 
 
-def tls_of(values: Values, certificate: str, key: str, ca: str) -> TlsFiles | None:
+def parse_tls(values: Values, certificate: str, key: str, ca: str) -> TlsFiles | None:
     """Return the TLS files named by the three settings, or None if none of them is set."""
     files = TlsFiles(values.text(certificate), values.text(key), values.text(ca) or None)
     if not files.certificate and not files.key and files.ca is None:
         return None
-    for needed in (certificate, key):
-        if not values.text(needed):
-            values.refuse(needed, f"is required: TLS needs both {certificate} and {key}")
+    for required in (certificate, key):
+        if not values.text(required):
+            values.reject(required, f"is required: TLS needs both {certificate} and {key}")
     return files
 
 
-def _peer_tls(values: Values) -> TlsFiles | None:
-    files = tls_of(values, "tls.peer-cert", "tls.peer-key", "tls.peer-ca")
+def _parse_peer_tls(values: Values) -> TlsFiles | None:
+    files = parse_tls(values, "tls.peer-cert", "tls.peer-key", "tls.peer-ca")
     if files is not None and files.ca is None:
-        values.refuse("tls.peer-ca", "is required: without it, any client could impersonate a node")
+        values.reject("tls.peer-ca", "is required: without it, any client could impersonate a node")
     return files
 
 
-def _advertise(values: Values, listen: Listen) -> str:
+def _parse_advertise(values: Values, listen: ListenConfig) -> str:
     """Return the host that others dial. It defaults to the peer listener's host unless a wildcard is bound."""
     if values.text("advertise"):
         host = values.get("advertise", parse_host)
         if Address(host, 0).is_wildcard:
-            values.refuse("advertise", f"{host} is a wildcard; use a name or address that other hosts can dial")
+            values.reject("advertise", f"{host} is a wildcard; use a name or address that other hosts can dial")
         return host
     for key, address in (("peer", listen.peer), ("grpc", listen.grpc)):
         if address.is_wildcard:
-            values.refuse("advertise", f"is required, because {key} listens on every interface ({address})")
+            values.reject("advertise", f"is required, because {key} listens on every interface ({address})")
     return listen.peer.host
 
 
-def _membership(values: Values, node: NodeId, in_memory: bool) -> tuple[tuple[Member, ...], tuple[Address, ...]]:
+def _parse_membership(values: Values, node: NodeId, in_memory: bool) -> tuple[tuple[Member, ...], tuple[Address, ...]]:
     """Return the initial members of a new cluster, and the peer addresses of a running cluster to join."""
     members = values.get("initial-cluster", _parse_members)
-    join = values.get("join", lambda text: tuple(parse_address(item) for item in items(text)))
-    several = next((key for key, there in (("initial-cluster", len(members) > 1), ("join", bool(join))) if there), None)
-    if several and in_memory:
-        values.refuse(several, "--in-memory supports only a single node: Raft needs durable state to replicate safely")
+    join = values.get("join", lambda text: tuple(parse_address(item) for item in split_list(text)))
+    multi_node_key = next(
+        (key for key, is_set in (("initial-cluster", len(members) > 1), ("join", bool(join))) if is_set), None
+    )
+    if multi_node_key and in_memory:
+        values.reject(
+            multi_node_key, "--in-memory supports only a single node: Raft needs durable state to replicate safely"
+        )
     if join and members:
-        values.refuse("join", "cannot be combined with --initial-cluster; omit that to join a running cluster")
+        values.reject("join", "cannot be combined with --initial-cluster; omit that to join a running cluster")
     if members and node not in {member.node for member in members}:
         names = ", ".join(member.node for member in members)
-        values.refuse("initial-cluster", f"must include this node, {node} (--node), but lists only {names}")
+        values.reject("initial-cluster", f"must include this node, {node} (--node), but lists only {names}")
     return members, join
 
 
-def limits_of(values: Values) -> Limits:
+def parse_limits(values: Values) -> Limits:
     """Parse the limits. The in-flight limit derives from the memory budget and must fit the largest append."""
     limits = Limits()
     append = values.get("max-append-bytes", parse_size)
     budget = values.get("memory-budget", parse_size)
     if append > MAX_APPEND_BYTES:
         bound = f"{MAX_APPEND_BYTES // MIB}MiB ({MAX_APPEND_BYTES} bytes)"
-        values.refuse("max-append-bytes", f"{append} bytes exceeds the maximum of {bound}")
+        values.reject("max-append-bytes", f"{append} bytes exceeds the maximum of {bound}")
     if budget < MIN_MEMORY_BUDGET:
-        values.refuse("memory-budget", f"{budget} bytes is below the minimum of {MIN_MEMORY_BUDGET // MIB}MiB")
-    if append > (inflight := MemoryShares.of(budget).inflight_bytes):
-        values.refuse(
+        values.reject("memory-budget", f"{budget} bytes is below the minimum of {MIN_MEMORY_BUDGET // MIB}MiB")
+    if append > (inflight := MemoryShares.from_budget(budget).inflight_bytes):
+        values.reject(
             "max-append-bytes",
             f"{append} bytes exceeds the in-flight limit of {inflight} bytes; raise memory-budget (now {budget} bytes)",
         )
@@ -302,7 +308,7 @@ def limits_of(values: Values) -> Limits:
         max_unsent_bytes=budget // 16,
         long_poll_timeout_s=values.get("long-poll-timeout", parse_duration),
         sse_lifetime_s=values.get("sse-lifetime", parse_duration),
-        max_connections=values.get("max-connections", number(MIN_CONNECTIONS, MAX_CONNECTIONS)),
+        max_connections=values.get("max-connections", int_between(MIN_CONNECTIONS, MAX_CONNECTIONS)),
         drain_timeout_s=values.get("drain-timeout", parse_duration),
     )
 
@@ -316,7 +322,7 @@ def parse_node(text: str) -> NodeId:
 
 def _parse_members(text: str) -> tuple[Member, ...]:
     members: list[Member] = []
-    for item in items(text):
+    for item in split_list(text):
         name, equals, address = item.partition("=")
         if not equals:
             raise ValueError(f"{item!r} is not NAME=HOST:PEERPORT")
@@ -330,11 +336,11 @@ def _parse_members(text: str) -> tuple[Member, ...]:
 def _parse_webhooks(text: str) -> tuple[str, ...]:
     # Skip validation of the default, because it needs packages that the base install lacks.
     if text == WEBHOOKS_SETTING.default:
-        return tuple(items(text))
+        return tuple(split_list(text))
     return () if text == "none" else parse_allow(text)  # "none" is needed because an empty variable counts as unset.
 
 
-def _merge_after(text: str) -> int:
+def _parse_compaction_threshold(text: str) -> int:
     size = parse_size(text)
     if size < KIB:
         raise ValueError(f"{text!r} is below the minimum of 1KiB; every compaction rewrites the whole document")

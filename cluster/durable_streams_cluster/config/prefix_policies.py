@@ -13,13 +13,13 @@ from dataclasses import dataclass, field
 from urllib.parse import quote, unquote
 
 from durable_streams_client._internal.parsing import parse_size
-from durable_streams_cluster.common.limits import MAX_TTL_S, RESERVED, Limits
+from durable_streams_cluster.common.limits import MAX_TTL_S, RESERVED_PREFIX, Limits
 from durable_streams_cluster.config.schema import parse_duration
 
-CACHED = 10_000
+MAX_CACHED_PATHS = 10_000
 _DAY_S = 24 * 3600
-_DIVIDER = re.compile(r"[\s,=]")
-_BROKEN_ESCAPE = re.compile(r"%(?![0-9A-Fa-f]{2})")
+_SEPARATOR = re.compile(r"[\s,=]")
+_INVALID_ESCAPE = re.compile(r"%(?![0-9A-Fa-f]{2})")
 _CONTROL = re.compile(r"[\x00-\x1f\x7f]")
 
 
@@ -44,7 +44,7 @@ class Policy:
     """Growth in bytes that triggers compaction of a stream of change events, which drops superseded events."""
 
     @property
-    def retains(self) -> bool:
+    def has_retention(self) -> bool:
         """Whether a retention rule is set."""
         return self.retain_bytes is not None or self.retain_age_s is not None
 
@@ -63,144 +63,148 @@ class Policies:
         return bool(self.by_prefix)
 
     @property
-    def trimmed(self) -> tuple[str, ...]:
+    def retention_prefixes(self) -> tuple[str, ...]:
         """The prefixes that have a retention rule."""
-        return tuple(prefix for prefix, policy in self.by_prefix.items() if policy.retains)
+        return tuple(prefix for prefix, policy in self.by_prefix.items() if policy.has_retention)
 
     @property
-    def compacted(self) -> tuple[str, ...]:
+    def compaction_prefixes(self) -> tuple[str, ...]:
         """The prefixes whose streams are compacted."""
         return tuple(prefix for prefix, policy in self.by_prefix.items() if policy.compact_state is not None)
 
     @property
-    def ages(self) -> bool:
+    def has_age_retention(self) -> bool:
         """Whether any prefix has retention by age."""
         return any(policy.retain_age_s is not None for policy in self.by_prefix.values())
 
-    def of(self, path: str) -> Policy:
+    def for_path(self, path: str) -> Policy:
         """Return the policy of the longest prefix of ``path``. Internal streams have no policy."""
-        if path.startswith(RESERVED):  # Internal streams must never be trimmed or expired.
+        if path.startswith(RESERVED_PREFIX):  # Internal streams must never be trimmed or expired.
             return NO_POLICY
         policy = self._cache.get(path)
         if policy is None:
-            fitting = max((prefix for prefix in self.by_prefix if path.startswith(prefix)), key=len, default=None)
-            policy = NO_POLICY if fitting is None else self.by_prefix[fitting]
-            if len(self._cache) >= CACHED:
+            longest = max((prefix for prefix in self.by_prefix if path.startswith(prefix)), key=len, default=None)
+            policy = NO_POLICY if longest is None else self.by_prefix[longest]
+            if len(self._cache) >= MAX_CACHED_PATHS:
                 self._cache.clear()
             self._cache[path] = policy
         return policy
 
 
-def _seconds(text: str) -> int:
+def _parse_whole_seconds(text: str) -> int:
     seconds = parse_duration(text, max_days=MAX_TTL_S // _DAY_S)
     if seconds != int(seconds):
         raise ValueError(f"{text!r} must be whole seconds")
     return int(seconds)
 
 
-def _on_or_off(text: str) -> int:
+def _parse_on_off(text: str) -> int:
     if text not in ("on", "off"):
         raise ValueError(f"{text!r} must be on or off")
     return int(text == "on")
 
 
 _RULES: Mapping[str, tuple[str, Callable[[str], int]]] = {
-    "ttl": ("ttl_s", _seconds),
+    "ttl": ("ttl_s", _parse_whole_seconds),
     "max-bytes": ("max_bytes", parse_size),
     "retain-bytes": ("retain_bytes", parse_size),
-    "retain-age": ("retain_age_s", _seconds),
-    "event-offsets": ("event_offsets", _on_or_off),
-    "validate-state-events": ("validate_state_events", _on_or_off),
+    "retain-age": ("retain_age_s", _parse_whole_seconds),
+    "event-offsets": ("event_offsets", _parse_on_off),
+    "validate-state-events": ("validate_state_events", _parse_on_off),
     "compact-state": ("compact_state", parse_size),
 }
 
 
 def parse_policies(text: str) -> Policies:
     """Parse the text form. Prefixes are percent-encoded and have no leading slash. Raises ValueError."""
-    found: dict[str, Policy] = {}
+    policies: dict[str, Policy] = {}
     for item in text.split(",") if text.strip() else ():
-        written, *rules = item.split() or [""]
-        prefix = _prefix(written)
-        if prefix in found:
-            raise ValueError(f"duplicate prefix {written!r}")
-        found[prefix] = _policy(written, rules)
-    return Policies(found)
+        raw_prefix, *rules = item.split() or [""]
+        prefix = _parse_prefix(raw_prefix)
+        if prefix in policies:
+            raise ValueError(f"duplicate prefix {raw_prefix!r}")
+        policies[prefix] = _parse_policy(raw_prefix, rules)
+    return Policies(policies)
 
 
-def write_policies(tables: Mapping[str, Mapping[str, object]]) -> str:
+def format_policies(tables: Mapping[str, Mapping[str, object]]) -> str:
     """Convert TOML tables of rules, keyed by prefix, to the text form. Raises ValueError if that is ambiguous."""
     for prefix, rules in tables.items():
         if not prefix:
             raise ValueError("prefix must not be empty; use * to match every path")
-        if found := _DIVIDER.search(prefix):
-            raise ValueError(f"{prefix!r} contains {found[0]!r}; percent-encode it as {quote(found[0])}")
+        if separator := _SEPARATOR.search(prefix):
+            raise ValueError(f"{prefix!r} contains {separator[0]!r}; percent-encode it as {quote(separator[0])}")
         for rule, value in rules.items():
-            if _DIVIDER.search(rule):
+            if _SEPARATOR.search(rule):
                 raise ValueError(f"{prefix!r}: unknown rule {rule!r}; expected one of {', '.join(_RULES)}")
-            if found := _DIVIDER.search(str(value)):
-                raise ValueError(f"{prefix!r}: {rule}: {value!r} contains {found[0]!r}; use one value without spaces")
+            if separator := _SEPARATOR.search(str(value)):
+                raise ValueError(
+                    f"{prefix!r}: {rule}: {value!r} contains {separator[0]!r}; use one value without spaces"
+                )
     return ", ".join(
         " ".join([prefix, *(f"{rule}={value}" for rule, value in rules.items())]) for prefix, rules in tables.items()
     )
 
 
-def _prefix(written: str) -> str:
+def _parse_prefix(raw_prefix: str) -> str:
     """Decode a prefix, and check that it can match a path that ``http_api.paths`` accepts."""
-    if not written or "=" in written:
+    if not raw_prefix or "=" in raw_prefix:
         raise ValueError(
-            f"{written!r} is not a prefix; use PREFIX RULE=VALUE, as in logs/ retain-age=7d, or * for every path"
+            f"{raw_prefix!r} is not a prefix; use PREFIX RULE=VALUE, as in logs/ retain-age=7d, or * for every path"
         )
-    if written == "*":
+    if raw_prefix == "*":
         return ""
-    if "*" in written:
-        raise ValueError(f"{written!r}: wildcards are not supported; use a plain prefix, or %2A for a literal *")
-    if _BROKEN_ESCAPE.search(written):
-        raise ValueError(f"{written!r} has a '%' that is not followed by two hexadecimal digits; encode % as %25")
+    if "*" in raw_prefix:
+        raise ValueError(f"{raw_prefix!r}: wildcards are not supported; use a plain prefix, or %2A for a literal *")
+    if _INVALID_ESCAPE.search(raw_prefix):
+        raise ValueError(f"{raw_prefix!r} has a '%' that is not followed by two hexadecimal digits; encode % as %25")
     try:
-        prefix = unquote(written, errors="strict")
+        prefix = unquote(raw_prefix, errors="strict")
     except UnicodeDecodeError:
-        raise ValueError(f"{written!r} is not valid UTF-8 after percent-decoding") from None
+        raise ValueError(f"{raw_prefix!r} is not valid UTF-8 after percent-decoding") from None
     if prefix.startswith("/"):
-        raise ValueError(f"{written!r} must not start with a slash; prefixes are relative to /v1/stream/, as in logs/")
-    if wrong := _never_fits(prefix):
-        raise ValueError(f"{written[:1024]!r} can never match: no stream path {wrong}")
+        raise ValueError(
+            f"{raw_prefix!r} must not start with a slash; prefixes are relative to /v1/stream/, as in logs/"
+        )
+    if reason := _unmatchable_reason(prefix):
+        raise ValueError(f"{raw_prefix[:1024]!r} can never match: no stream path {reason}")
     return prefix
 
 
-def _never_fits(prefix: str) -> str | None:
+def _unmatchable_reason(prefix: str) -> str | None:
     """Return the reason why no valid path can start with ``prefix``, or None if one can."""
     if _CONTROL.search(prefix):
         return "has a control character"
-    *segments, begun = prefix.split("/")
+    *segments, last_segment = prefix.split("/")
     if "" in segments:
         return "has an empty segment ('//')"
     if "." in segments or ".." in segments:
         return "has a '.' or '..' segment"
     if segments[:1] == ["__ds"]:
         return "is under __ds, which is reserved"
-    if len(prefix.encode()) + (not begun) > (most := Limits().max_path_bytes):
-        return f"is longer than {most} bytes"
+    if len(prefix.encode()) + (not last_segment) > (max_bytes := Limits().max_path_bytes):
+        return f"is longer than {max_bytes} bytes"
     return None
 
 
-def _policy(written: str, rules: list[str]) -> Policy:
+def _parse_policy(raw_prefix: str, rules: list[str]) -> Policy:
     if not rules:
-        raise ValueError(f"{written!r} needs at least one rule: {', '.join(_RULES)}")
+        raise ValueError(f"{raw_prefix!r} needs at least one rule: {', '.join(_RULES)}")
     fields: dict[str, int] = {}
     for rule in rules:
         name, _, value = rule.partition("=")
         if name not in _RULES:
-            raise ValueError(f"{written!r}: unknown rule {name!r}; expected one of {', '.join(_RULES)}")
+            raise ValueError(f"{raw_prefix!r}: unknown rule {name!r}; expected one of {', '.join(_RULES)}")
         field, parse = _RULES[name]
         if field in fields:
-            raise ValueError(f"{written!r}: duplicate rule {name}")
+            raise ValueError(f"{raw_prefix!r}: duplicate rule {name}")
         try:
             fields[field] = parse(value)
         except ValueError as error:
-            raise ValueError(f"{written!r}: {name}: {error}") from None
+            raise ValueError(f"{raw_prefix!r}: {name}: {error}") from None
     policy = Policy(**fields)
-    if policy.compact_state is not None and policy.retains:
+    if policy.compact_state is not None and policy.has_retention:
         raise ValueError(
-            f"{written!r}: compact-state cannot be combined with retain-bytes or retain-age, which would drop live rows"
+            f"{raw_prefix!r}: compact-state cannot be combined with retain-bytes or retain-age, which would drop live rows"
         )
     return policy

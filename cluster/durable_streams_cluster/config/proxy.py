@@ -6,11 +6,11 @@ from functools import partial
 
 from durable_streams_client._internal.parsing import parse_size
 from durable_streams_cluster.config.schema import parse_duration
-from durable_streams_cluster.config.sources import Values, items, number, parse_url
+from durable_streams_cluster.config.sources import Values, int_between, parse_url, split_list
 
-MIN_SECRET = 16
+MIN_SECRET_LENGTH = 16
 """Minimum secret length. Anyone who has a signed URL can attack the secret offline."""
-MOST_REQUESTS = 10_000
+MAX_REQUESTS = 10_000
 
 _NAME = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,62}")
 
@@ -33,15 +33,17 @@ class ProxyConfig:
     """Maximum number of concurrent upstream requests."""
 
     @staticmethod
-    def of(values: Values) -> "ProxyConfig":
+    def from_values(values: Values) -> "ProxyConfig":
         """Parse the ``proxy.*`` settings. Raises ConfigError."""
-        secrets = tuple(items(values.raw_values["proxy.secret"].text))
-        for each in secrets:  # The error message must not include the secret.
-            if not re.fullmatch(r"[!-~]*", each) or len(each) < MIN_SECRET:
-                values.refuse("proxy.secret", f"must be at least {MIN_SECRET} characters of ASCII, without spaces")
+        secrets = tuple(split_list(values.raw_values["proxy.secret"].text))
+        for secret in secrets:  # The error message must not include the secret.
+            if not re.fullmatch(r"[!-~]*", secret) or len(secret) < MIN_SECRET_LENGTH:
+                values.reject(
+                    "proxy.secret", f"must be at least {MIN_SECRET_LENGTH} characters of ASCII, without spaces"
+                )
         allow, routes = values.get("proxy.allow", parse_allow), values.get("proxy.routes", _parse_routes)
         if (allow or routes) and not secrets:
-            values.refuse(
+            values.reject(
                 "proxy.allow" if allow else "proxy.routes",
                 "needs proxy.secret (DURABLE_STREAMS_PROXY_SECRET), which must be the same on every node; "
                 "generate one with: openssl rand -hex 32",
@@ -52,29 +54,29 @@ class ProxyConfig:
             routes,
             int(values.get("proxy.ttl", partial(parse_duration, max_days=30))) or 1,
             values.get("proxy.max-bytes", parse_size),
-            values.get("proxy.max-requests", number(1, MOST_REQUESTS)),
+            values.get("proxy.max-requests", int_between(1, MAX_REQUESTS)),
         )
 
 
 def parse_allow(text: str) -> tuple[str, ...]:
     """Parse comma-separated ``egress.allowlist`` patterns. Raises ValueError."""
-    patterns = tuple(items(text))
+    patterns = tuple(split_list(text))
     if patterns:
         from durable_streams_cluster.egress import allowlist  # Needs ada-url, which the base install lacks.
 
-        allowlist.Allowed(patterns)
+        allowlist.Allowlist(patterns)
     return patterns
 
 
 def _parse_routes(text: str) -> tuple[tuple[str, str], ...]:
-    found: dict[str, str] = {}
-    for item in items(text):
+    routes: dict[str, str] = {}
+    for item in split_list(text):
         from durable_streams_cluster.egress import allowlist  # Needs ada-url, which the base install lacks.
 
         name, _, url = item.partition("=")
-        if not _NAME.fullmatch(name) or parse_url(url) is None or (parsed := allowlist.parse(url)) is None:
+        if not _NAME.fullmatch(name) or parse_url(url) is None or (parsed := allowlist.parse_url(url)) is None:
             raise ValueError(f"{item!r} is not NAME=http(s)://HOST[:PORT][/PATH]")
-        if name in found:
+        if name in routes:
             raise ValueError(f"duplicate route {name!r}")
-        found[name] = parsed.href.rstrip("/")
-    return tuple(found.items())
+        routes[name] = parsed.href.rstrip("/")
+    return tuple(routes.items())

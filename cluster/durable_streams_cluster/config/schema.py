@@ -37,7 +37,7 @@ class Setting:
         return ENV_PREFIX + re.sub("[-.]", "_", self.key).upper()
 
 
-_LISTEN, _MEMBERS, _LIMITS, _OTHER, _PROXY = "listeners", "cluster", "limits", "general", "proxy"
+_LISTEN, _MEMBERS, _LIMITS, _GENERAL, _PROXY = "listeners", "cluster", "limits", "general", "proxy"
 TLS_SETTINGS: tuple[Setting, ...] = (
     Setting("tls.cert", "", "FILE", _LISTEN, "server certificate chain (PEM) for client listeners", flag=False),
     Setting("tls.key", "", "FILE", _LISTEN, "private key of tls.cert", flag=False),
@@ -69,7 +69,7 @@ YJS_SETTING = Setting(
     "yjs.compaction-threshold",
     "256KiB",
     "SIZE",
-    _OTHER,
+    _GENERAL,
     "size of new updates that triggers compaction of a Yjs document",
     "size",
     flag=False,
@@ -78,14 +78,14 @@ WEBHOOKS_SETTING = Setting(
     "webhooks.allow",
     "https://*:*",
     "PATTERN,...",
-    _OTHER,
+    _GENERAL,
     "allowed webhook URLs, or none; a wildcard host matches only public addresses",
     "list",
     flag=False,
 )
 SETTINGS: tuple[Setting, ...] = (
-    Setting("data-dir", "./data", "DIR", _OTHER, "data directory; only one process can use it at a time"),
-    Setting("in-memory", "false", "", _OTHER, "keep data in memory and lose it at exit (single node only)", "switch"),
+    Setting("data-dir", "./data", "DIR", _GENERAL, "data directory; only one process can use it at a time"),
+    Setting("in-memory", "false", "", _GENERAL, "keep data in memory and lose it at exit (single node only)", "switch"),
     Setting("http", "127.0.0.1:4437", "HOST:PORT", _LISTEN, "listen address for the Durable Streams HTTP API"),
     Setting("grpc", "127.0.0.1:4438", "HOST:PORT", _LISTEN, "listen address for the SDK, gateways and admin commands"),
     Setting("peer", "127.0.0.1:4439", "HOST:PORT", _LISTEN, "listen address for traffic between nodes"),
@@ -189,13 +189,13 @@ SETTINGS: tuple[Setting, ...] = (
         "traces",
         "false",
         "",
-        _OTHER,
+        _GENERAL,
         "export OpenTelemetry traces; configure with OTEL_EXPORTER_OTLP_ENDPOINT and related variables",
         "switch",
         flag=False,
     ),
-    Setting("log.format", "text", "text|json", _OTHER, "plain text, or one JSON object per line", flag=False),
-    Setting("log.level", "info", "LEVEL", _OTHER, "debug, info, warning or error", flag=False),
+    Setting("log.format", "text", "text|json", _GENERAL, "plain text, or one JSON object per line", flag=False),
+    Setting("log.level", "info", "LEVEL", _GENERAL, "debug, info, warning or error", flag=False),
     *TLS_SETTINGS,
     *PEER_TLS_SETTINGS,
     *PROXY_SETTINGS,
@@ -303,10 +303,10 @@ class TlsFiles:
     """CA for verifying the remote side's certificate. None means that no certificate is required."""
 
 
-def unknown_key(key: str, source: str, known: Iterable[str]) -> NoReturn:
+def reject_unknown_key(key: str, source: str, valid_keys: Iterable[str]) -> NoReturn:
     """Raise ConfigError for an unknown setting, suggesting the closest valid name."""
-    near = difflib.get_close_matches(key.replace("_", "-"), list(known), n=1)
-    hint = f"; did you mean {near[0]!r}?" if near else ""
+    matches = difflib.get_close_matches(key.replace("_", "-"), list(valid_keys), n=1)
+    hint = f"; did you mean {matches[0]!r}?" if matches else ""
     raise ConfigError(f"{source}: unknown setting {key!r}{hint}")
 
 

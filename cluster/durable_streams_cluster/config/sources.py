@@ -16,7 +16,7 @@ from urllib.parse import urlsplit
 
 from durable_streams_client._internal.parsing import parse_host
 from durable_streams_cluster.common.errors import ConfigError
-from durable_streams_cluster.config.prefix_policies import write_policies
+from durable_streams_cluster.config.prefix_policies import format_policies
 from durable_streams_cluster.config.schema import (
     CLIENT_ENV,
     ENV_PREFIX,
@@ -24,14 +24,14 @@ from durable_streams_cluster.config.schema import (
     SETTINGS,
     Setting,
     is_service_link,
-    unknown_key,
+    reject_unknown_key,
 )
 
 T = TypeVar("T")
 
 
 @dataclass(frozen=True, slots=True)
-class Given:
+class SettingValue:
     """A setting's unparsed text and its source, such as ``flag --http``."""
 
     key: str
@@ -45,7 +45,7 @@ def resolve(
     environ: Mapping[str, str],
     file_text: str | None,
     file_name: str,
-) -> dict[str, Given]:
+) -> dict[str, SettingValue]:
     """Return the unparsed value of every setting, taken from the source with the highest precedence.
 
     Args:
@@ -61,53 +61,53 @@ def resolve(
     by_key = {setting.key: setting for setting in settings}
     for key in argv_values:
         if key not in by_key:
-            unknown_key(key, f"flag --{key}", by_key)
+            reject_unknown_key(key, f"flag --{key}", by_key)
     from_file = {} if file_text is None else _read_file(file_text, file_name, by_key)
-    values: dict[str, Given] = {}
+    values: dict[str, SettingValue] = {}
     for setting in settings:
         key, env = setting.key, setting.env
         if key in argv_values:
-            values[key] = Given(key, argv_values[key], f"flag --{key}")
+            values[key] = SettingValue(key, argv_values[key], f"flag --{key}")
         elif environ.get(env):  # Empty means unset: charts and Compose files cannot omit a variable.
-            values[key] = Given(key, environ[env], f"environment {env}")
+            values[key] = SettingValue(key, environ[env], f"environment {env}")
         elif key in from_file:
-            values[key] = Given(key, from_file[key], f"file {file_name}")
+            values[key] = SettingValue(key, from_file[key], f"file {file_name}")
         else:
-            values[key] = Given(key, setting.default, "default")
+            values[key] = SettingValue(key, setting.default, "default")
     return values
 
 
-def by_program(settings: Sequence[Setting], arguments: Mapping[str, object]) -> dict[str, Given]:
+def resolve_arguments(settings: Sequence[Setting], arguments: Mapping[str, object]) -> dict[str, SettingValue]:
     """Return the unparsed value of every setting from Python arguments, typed as in the TOML file.
 
     Raises:
         ConfigError: An argument has the wrong type.
     """
-    values: dict[str, Given] = {}
+    values: dict[str, SettingValue] = {}
     for setting in settings:
-        values[setting.key] = Given(setting.key, setting.default, "default")
+        values[setting.key] = SettingValue(setting.key, setting.default, "default")
         if setting.key in arguments:
             source = f"argument {setting.key.replace('-', '_')}"
-            values[setting.key] = Given(setting.key, _text(setting, arguments[setting.key], source), source)
+            values[setting.key] = SettingValue(setting.key, _to_text(setting, arguments[setting.key], source), source)
     return values
 
 
-def to_toml(values: Iterable[Given], by_key: Mapping[str, Setting]) -> str:
+def to_toml(values: Iterable[SettingValue], by_key: Mapping[str, Setting]) -> str:
     """Format the effective settings as TOML that ``resolve`` accepts, with each source in a comment."""
     rows: list[tuple[str, str]] = []
     table = ""
-    for given in values:
-        section, _, name = given.key.rpartition(".")
+    for value in values:
+        section, _, name = value.key.rpartition(".")
         if section != table:
             rows += [("", ""), (f"[{section}]", "")]
             table = section
-        text = given.text
-        if text and by_key[given.key].kind == "secret":
-            rows.append((f"# {name} is set (redacted)", given.source))
+        text = value.text
+        if text and by_key[value.key].kind == "secret":
+            rows.append((f"# {name} is set (redacted)", value.source))
             continue
-        switch = by_key[given.key].kind == "switch"
+        switch = by_key[value.key].kind == "switch"
         quoted = str(parse_switch(text)).lower() if switch else json.dumps(text, ensure_ascii=False)
-        rows.append((f"{name} = {quoted}" if text else f"# {name} is not set", "" if not text else given.source))
+        rows.append((f"{name} = {quoted}" if text else f"# {name} is not set", "" if not text else value.source))
     width = min(48, max(len(left) for left, _ in rows))
     return "".join(f"{left:<{width}}  # {right}\n" if right else f"{left}\n" for left, right in rows)
 
@@ -129,24 +129,24 @@ def _read_file(text: str, name: str, by_key: Mapping[str, Setting]) -> dict[str,
     values: dict[str, str] = {}
     for key, value in flat.items():
         if key not in by_key:
-            unknown_key(key, f"file {name}", by_key)
-        values[key] = _text(by_key[key], value, f"file {name}")
+            reject_unknown_key(key, f"file {name}", by_key)
+        values[key] = _to_text(by_key[key], value, f"file {name}")
     return values
 
 
-def _text(setting: Setting, value: object, source: str) -> str:
+def _to_text(setting: Setting, value: object, source: str) -> str:
     """Convert a TOML value to the text form that the parsers read. Raises ConfigError if its type is wrong."""
     match setting.kind, value:
         case "switch", bool():
             return "true" if value else "false"
-        case "size", int() if _is_plain(value):
+        case "size", int() if _is_string_or_int64(value):
             return str(value)
         case "rules", dict() if all(
-            isinstance(rules, dict) and all(map(_is_plain, rules.values())) for rules in value.values()
+            isinstance(rules, dict) and all(map(_is_string_or_int64, rules.values())) for rules in value.values()
         ):
             # Convert [prefixes."logs/"] tables to the text form used in the environment.
             try:
-                return write_policies(value)
+                return format_policies(value)
             except ValueError as error:
                 raise ConfigError(f"{setting.key} ({source}): {error}") from None
         case (("list" | "secret"), list()) if all(isinstance(item, str) for item in value):
@@ -155,22 +155,22 @@ def _text(setting: Setting, value: object, source: str) -> str:
             return value
         case _:
             pass
-    wanted = {
+    expected = {
         "switch": "true or false",
         "list": "a string or an array of strings",
         "size": 'a string like "16MiB"',
         "rules": f'tables like [{setting.key}."logs/"]',
     }
-    shown = "a value of another type" if setting.kind == "secret" else _shown(value)
-    raise ConfigError(f"{source}: {setting.key} must be {wanted.get(setting.kind, 'a string')}, not {shown}")
+    actual = "a value of another type" if setting.kind == "secret" else _format_value(value)
+    raise ConfigError(f"{source}: {setting.key} must be {expected.get(setting.kind, 'a string')}, not {actual}")
 
 
-def _is_plain(value: object) -> bool:
+def _is_string_or_int64(value: object) -> bool:
     """Return whether the value is a string or a 64-bit integer. TOML allows no larger ones, but tomllib does."""
     return isinstance(value, str) or (isinstance(value, int) and not isinstance(value, bool) and abs(value) < 2**63)
 
 
-def _shown(value: object) -> str:
+def _format_value(value: object) -> str:
     """Format a value for an error message, truncating it if it is long."""
     try:
         text = repr(value)
@@ -179,52 +179,54 @@ def _shown(value: object) -> str:
     return text if len(text) <= 200 else f"{text[:200]}…"
 
 
-def unknown_environment(environ: Mapping[str, str]) -> tuple[str, ...]:
+def unknown_env_warnings(environ: Mapping[str, str]) -> tuple[str, ...]:
     """Return one warning that lists unknown ``DURABLE_STREAMS_*`` variables, if there are any.
 
     They are not errors, because other software may share the prefix.
     """
-    known = [*(setting.env for setting in (*SETTINGS, *GATEWAY_SETTINGS)), *CLIENT_ENV]
-    strange = [
+    valid_names = [*(setting.env for setting in (*SETTINGS, *GATEWAY_SETTINGS)), *CLIENT_ENV]
+    unknown = [
         name
         for name, value in environ.items()
-        if name.startswith(ENV_PREFIX) and name not in known and not is_service_link(name, value)
+        if name.startswith(ENV_PREFIX) and name not in valid_names and not is_service_link(name, value)
     ]
-    if not strange:
+    if not unknown:
         return ()
     hints = []
-    for name in sorted(strange):
+    for name in sorted(unknown):
         # Compare without the common prefix, which would make all names look similar.
-        near = difflib.get_close_matches(name[len(ENV_PREFIX) :], [other[len(ENV_PREFIX) :] for other in known], n=1)
-        hints.append(f"{name} (did you mean {ENV_PREFIX}{near[0]}?)" if near else name)
+        matches = difflib.get_close_matches(
+            name[len(ENV_PREFIX) :], [other[len(ENV_PREFIX) :] for other in valid_names], n=1
+        )
+        hints.append(f"{name} (did you mean {ENV_PREFIX}{matches[0]}?)" if matches else name)
     return ("ignored unknown environment variables: " + ", ".join(hints),)
 
 
 class Values:
     """Typed access to the resolved settings. Errors name the setting and its source."""
 
-    def __init__(self, given: Mapping[str, Given]) -> None:
-        self.raw_values = given
+    def __init__(self, raw_values: Mapping[str, SettingValue]) -> None:
+        self.raw_values = raw_values
 
     def get(self, key: str, parse: Callable[[str], T]) -> T:
         """Parse a setting. Raises ConfigError if ``parse`` raises ValueError."""
         try:
             return parse(self.text(key))
         except ValueError as error:
-            self.refuse(key, str(error))
+            self.reject(key, str(error))
 
     def text(self, key: str) -> str:
         """Return a setting's unparsed text. Raises ConfigError if it contains control characters."""
         text = self.raw_values[key].text
         if not text.isprintable():
-            self.refuse(key, f"{text!r} has control characters")
+            self.reject(key, f"{text!r} has control characters")
         return text
 
     def has(self, key: str) -> bool:
         """Return whether the setting exists and is not empty."""
         return key in self.raw_values and bool(self.text(key))
 
-    def refuse(self, key: str, rule: str) -> NoReturn:
+    def reject(self, key: str, rule: str) -> NoReturn:
         """Raise ConfigError for a setting that violates ``rule``."""
         raise ConfigError(f"{key} ({self.raw_values[key].source}): {rule}")
 
@@ -249,18 +251,18 @@ def one_of(*names: str) -> Callable[[str], str]:
     return parse
 
 
-def number(least: int, most: int) -> Callable[[str], int]:
+def int_between(minimum: int, maximum: int) -> Callable[[str], int]:
     """Return a parser that accepts integers in the inclusive range and raises ValueError otherwise."""
 
     def parse(text: str) -> int:
-        if not re.fullmatch(r"[0-9]{1,9}", text) or not least <= int(text) <= most:
-            raise ValueError(f"{text!r} is not a number from {least} to {most}")
+        if not re.fullmatch(r"[0-9]{1,9}", text) or not minimum <= int(text) <= maximum:
+            raise ValueError(f"{text!r} is not a number from {minimum} to {maximum}")
         return int(text)
 
     return parse
 
 
-def items(text: str) -> list[str]:
+def split_list(text: str) -> list[str]:
     """Split a comma-separated list and strip whitespace from the items."""
     return [item.strip() for item in text.split(",")] if text.strip() else []
 

@@ -7,31 +7,31 @@ import asyncio
 from collections.abc import Callable, Mapping
 from typing import Final, TypeAlias
 
-from durable_streams_cluster.api.future import Answer, Told
+from durable_streams_cluster.api.future import WriteFuture, WriteResult
 from durable_streams_cluster.common.errors import ClusterError, OutcomeUnknown, Overloaded, StorageFull, Unavailable
 from durable_streams_cluster.common.limits import Limits
-from durable_streams_cluster.driver.disk_space import NO_ROOM, DiskSpace, only_asks
-from durable_streams_cluster.raft import Room
+from durable_streams_cluster.driver.disk_space import DISK_FULL_MESSAGE, DiskSpace, is_noop_write
+from durable_streams_cluster.raft import DiskPressure
 from durable_streams_cluster.replica.effects import Abandoned, Effects
-from durable_streams_cluster.replica.messages import Reason
+from durable_streams_cluster.replica.messages import RejectReason
 from durable_streams_cluster.replica.replica import Replica
-from durable_streams_cluster.streams.commands import Append, Command, Compact, Create, grows
+from durable_streams_cluster.streams.commands import Append, Command, Compact, Create, consumes_disk_space
 
-PendingWrite: TypeAlias = tuple[Answer, int]
+PendingWrite: TypeAlias = tuple[WriteFuture, int]
 """The driver's write token: the future of the outcome, and the admitted size in bytes."""
 PendingRead: TypeAlias = asyncio.Future[None]
 """The driver's read token."""
 NodeReplica: TypeAlias = Replica[PendingWrite, PendingRead]
 NodeEffects: TypeAlias = Effects[PendingWrite]
 
-NOTHING_STORED: Final = "timed out waiting for the leader or its disk; nothing was stored"
-STOPPING: Final = "this node is shutting down and got no response from a leader; nothing was stored"
-_PERHAPS_STORED: Final = "timed out waiting for the leader or its disk; the write may or may not be stored"
+TIMED_OUT: Final = "timed out waiting for the leader or its disk; nothing was stored"
+SHUTTING_DOWN: Final = "this node is shutting down and got no response from a leader; nothing was stored"
+_MAYBE_STORED: Final = "timed out waiting for the leader or its disk; the write may or may not be stored"
 _OUTCOME_LOST: Final = "the outcome of the write is unknown because this node caught up from a snapshot"
-_REJECTIONS: Final[Mapping[Reason, Callable[[], ClusterError]]] = {
-    Reason.NOT_LEADER: lambda: Unavailable("no leader yet; nothing was stored"),
-    Reason.OVERLOADED: lambda: Overloaded("the leader has too many writes in flight; nothing was stored"),
-    Reason.FULL: lambda: StorageFull(NO_ROOM),
+_REJECTIONS: Final[Mapping[RejectReason, Callable[[], ClusterError]]] = {
+    RejectReason.NOT_LEADER: lambda: Unavailable("no leader yet; nothing was stored"),
+    RejectReason.OVERLOADED: lambda: Overloaded("the leader has too many writes in flight; nothing was stored"),
+    RejectReason.FULL: lambda: StorageFull(DISK_FULL_MESSAGE),
 }
 
 
@@ -51,7 +51,7 @@ class Admission:
         self._limits = limits
         self._space = space
         self._replica = replica
-        self.waiting = 0
+        self.pending_writes = 0
         self.inflight_bytes = 0
         self.is_stalled = False
 
@@ -67,43 +67,43 @@ class Admission:
             raise Overloaded("the store is in a write stall; nothing was stored")
         if self.inflight_bytes and self.inflight_bytes + size > self._limits.max_inflight_bytes:
             raise Overloaded("too many bytes are in flight; nothing was stored")
-        if self.waiting >= self._limits.max_pending_proposals:
+        if self.pending_writes >= self._limits.max_pending_proposals:
             raise Overloaded("too many proposals are pending; nothing was stored")
-        if grows(command) and self._replica.is_leader and not self._has_space(command, size):
-            raise StorageFull(NO_ROOM)
+        if consumes_disk_space(command) and self._replica.is_leader and not self._has_space(command, size):
+            raise StorageFull(DISK_FULL_MESSAGE)
         self.inflight_bytes += size
-        self.waiting += 1
+        self.pending_writes += 1
 
-    def check_forwarded(self, command: Command, size: int) -> Reason | None:
+    def check_forwarded(self, command: Command, size: int) -> RejectReason | None:
         """Return why the leader rejects a follower's command, or None. Raises ``StorageError``."""
         if self.is_stalled:
-            return Reason.OVERLOADED
-        return Reason.FULL if grows(command) and not self._has_space(command, size) else None
+            return RejectReason.OVERLOADED
+        return RejectReason.FULL if consumes_disk_space(command) and not self._has_space(command, size) else None
 
-    def disk_pressure(self, incoming_bytes: int) -> Room:
+    def disk_pressure(self, incoming_bytes: int) -> DiskPressure:
         """Return the disk pressure after storing this many more bytes of log entries."""
-        return self._space.room(incoming_bytes)
+        return self._space.pressure(incoming_bytes)
 
     def has_emergency_space(self, incoming_bytes: int) -> bool:
         """Return whether a full disk can still store this many bytes of entries that consensus needs."""
-        return self._space.spares(incoming_bytes)
+        return self._space.has_emergency_space(incoming_bytes)
 
     def release(self, size: int) -> None:
         """Undo one ``admit``."""
         self.inflight_bytes -= size
-        self.waiting -= 1
+        self.pending_writes -= 1
 
-    def complete(self, write: PendingWrite, result: Told) -> None:
+    def complete(self, write: PendingWrite, result: WriteResult) -> None:
         """Release a write and deliver its outcome or error."""
-        answer, size = write
+        future, size = write
         self.release(size)
-        answer.tell(result)
+        future.set_result(result)
 
-    def reject(self, write: PendingWrite, reason: Reason) -> None:
+    def reject(self, write: PendingWrite, reason: RejectReason) -> None:
         """Fail a write that the leader rejected."""
         self.complete(write, _REJECTIONS[reason]())
 
-    def lose_outcome(self, write: PendingWrite) -> None:
+    def fail_with_unknown_outcome(self, write: PendingWrite) -> None:
         """Fail a write whose log entry was replaced by a snapshot, which does not contain outcomes."""
         self.complete(write, OutcomeUnknown(_OUTCOME_LOST))
 
@@ -115,13 +115,13 @@ class Admission:
             if not read.done():
                 read.set_exception(Unavailable(reason))
         for write in requests.unknown:
-            self.complete(write, OutcomeUnknown(_PERHAPS_STORED))
+            self.complete(write, OutcomeUnknown(_MAYBE_STORED))
 
     def _has_space(self, command: Create | Append | Compact, size: int) -> bool:
         # Every byte is written twice: to the Raft log, and again when it is applied.
         incoming = 2 * (self.inflight_bytes + size)
-        if self._space.has(incoming) and not self._replica.core.lacks_room:
+        if self._space.can_fit(incoming) and not self._replica.core.is_quorum_low_on_disk:
             return True
-        if isinstance(command, Compact) or (command.body and not self._space.has(incoming, stays=False)):
+        if isinstance(command, Compact) or (command.body and not self._space.can_fit(incoming, persistent=False)):
             return False
-        return only_asks(self._replica.store.committed, command)
+        return is_noop_write(self._replica.store.committed, command)

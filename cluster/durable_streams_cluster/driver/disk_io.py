@@ -13,11 +13,11 @@ from functools import partial
 
 from durable_streams_cluster.driver.disk_space import DiskSpace
 from durable_streams_cluster.driver.wall_clock import NodeClock
-from durable_streams_cluster.storage.kv import Kv, Space
+from durable_streams_cluster.storage.kv import Kv, SpaceReport
 from durable_streams_cluster.telemetry.metrics import Metrics
 
-_Done = Callable[[BaseException | None], None]
-_Checked = Callable[[Space | None, BaseException | None], None]
+_DoneCallback = Callable[[BaseException | None], None]
+_HealthCallback = Callable[[SpaceReport | None, BaseException | None], None]
 
 
 class Disk:
@@ -29,32 +29,32 @@ class Disk:
     def __init__(self, kv: Kv, loop: asyncio.AbstractEventLoop) -> None:
         self._kv = kv
         self._loop = loop
-        self._jobs: queue.SimpleQueue[tuple[Callable[[], object], _Done] | None] = queue.SimpleQueue()
+        self._tasks: queue.SimpleQueue[tuple[Callable[[], object], _DoneCallback] | None] = queue.SimpleQueue()
         self._thread = threading.Thread(target=self._run, name="disk", daemon=True)
         self._thread.start()
 
-    def sync(self, done: _Done, *, then_flush: bool = False, then: Callable[[], None] | None = None) -> None:
+    def sync(self, done: _DoneCallback, *, then_flush: bool = False, after: Callable[[], None] | None = None) -> None:
         """Make all earlier writes durable, then optionally flush the memtables and run ``after``."""
 
         def work() -> None:
             self._kv.sync()
             if then_flush:
                 self._kv.flush()
-            if then is not None:
-                then()
+            if after is not None:
+                after()
 
-        self._jobs.put((work if then_flush or then is not None else self._kv.sync, done))
+        self._tasks.put((work if then_flush or after is not None else self._kv.sync, done))
 
-    def tend(self, done: _Checked) -> None:
+    def check_health(self, done: _HealthCallback) -> None:
         """Check for background errors and measure free space."""
-        seen: list[Space | None] = [None]
+        measured: list[SpaceReport | None] = [None]
 
-        def look() -> None:
-            seen[0] = self._kv.tend()
+        def check() -> None:
+            measured[0] = self._kv.check_health()
 
-        self._jobs.put((look, lambda failure: done(seen[0], failure)))
+        self._tasks.put((check, lambda failure: done(measured[0], failure)))
 
-    def reclaim(self, done: _Done) -> None:
+    def reclaim(self, done: _DoneCallback) -> None:
         """Reclaim disk space, concurrently with the other work."""
         # Compaction must not delay syncs, so each run gets its own thread. Runs are seconds apart.
         threading.Thread(target=self._call, args=(self._kv.reclaim, done), name="reclaim", daemon=True).start()
@@ -66,11 +66,11 @@ class Disk:
             Whether the thread ended. If not, a hung sync holds the store. The caller must then leave the store open and
             exit the process, which does not wait for this thread.
         """
-        self._jobs.put(None)
+        self._tasks.put(None)
         self._thread.join(timeout_s)
         return not self._thread.is_alive()
 
-    def release(self, timeout_s: float = 10.0) -> bool:
+    def close_store(self, timeout_s: float = 10.0) -> bool:
         """Close the store, blocking for at most ``timeout_s``. Call this after ``close``.
 
         Returns:
@@ -95,10 +95,10 @@ class Disk:
         return not thread.is_alive()
 
     def _run(self) -> None:
-        while (job := self._jobs.get()) is not None:
-            self._call(*job)
+        while (task := self._tasks.get()) is not None:
+            self._call(*task)
 
-    def _call(self, work: Callable[[], object], done: _Done) -> None:
+    def _call(self, work: Callable[[], object], done: _DoneCallback) -> None:
         failure: BaseException | None = None
         try:
             work()
@@ -142,19 +142,19 @@ class SyncScheduler:
         self.in_flight = False
         self.blocks_writes = False
         self._quiesced_work: Callable[[], None] | None = None
-        self._requested = self._durable = 0
+        self._requested_seq = self._durable_seq = 0
         """Sequence numbers of the newest Ready that must become durable, and of the newest Ready that is durable."""
 
-    def request(self, ready_number: int) -> None:
+    def request(self, ready_seq: int) -> None:
         """Require the written batch of this Ready, and all earlier ones, to become durable."""
-        self._requested = ready_number
+        self._requested_seq = ready_seq
 
     def start_if_due(self, *, defer: bool) -> bool:
         """Start a sync if one is needed and none is in flight. Return whether it includes a flush."""
         if self.in_flight:
             return False
         flush = self._kv.flush_due()
-        if flush or self._requested != self._durable:
+        if flush or self._requested_seq != self._durable_seq:
             self.start(flush=flush, defer=defer)
         return flush
 
@@ -167,8 +167,8 @@ class SyncScheduler:
         """
         work, self._quiesced_work = self._quiesced_work, None
         self.in_flight, self.blocks_writes = True, flush or work is not None
-        done = partial(self._done, self._requested, self._clock.steady_ns())
-        sync = partial(self._disk.sync, done, then_flush=flush, then=work)
+        done = partial(self._on_sync_done, self._requested_seq, self._clock.monotonic_ns())
+        sync = partial(self._disk.sync, done, then_flush=flush, after=work)
         if defer:
             self._loop.call_soon(sync)
         else:
@@ -181,16 +181,16 @@ class SyncScheduler:
         if not self.in_flight:
             self.start(flush=False)
 
-    def _done(self, ready_number: int, started_ns: int, failure: BaseException | None) -> None:
+    def _on_sync_done(self, ready_seq: int, started_ns: int, failure: BaseException | None) -> None:
         if failure is not None:
             self._on_error(failure)
             return
         blocked_writes, self.in_flight, self.blocks_writes = self.blocks_writes, False, False
         self._metrics.wal_syncs += 1
-        self._metrics.wal_sync_seconds.observe((self._clock.steady_ns() - started_ns) / 1e9)
-        has_advanced = ready_number != self._durable
-        self._durable = ready_number
-        self._on_synced(ready_number if has_advanced else None, blocked_writes)
+        self._metrics.wal_sync_seconds.observe((self._clock.monotonic_ns() - started_ns) / 1e9)
+        has_advanced = ready_seq != self._durable_seq
+        self._durable_seq = ready_seq
+        self._on_synced(ready_seq if has_advanced else None, blocked_writes)
         if self._quiesced_work is not None and not self.in_flight:
             self.start(flush=False)
 
@@ -210,15 +210,15 @@ class StorageMaintenance:
         """Check for background errors that no call has reported, and measure free space."""
         if not self._is_checking:
             self._is_checking = True
-            self._space.begin_look()
-            self._disk.tend(self._on_checked)
+            self._space.begin_measurement()
+            self._disk.check_health(self._on_checked)
 
-    def _on_checked(self, space: Space | None, failure: BaseException | None) -> None:
+    def _on_checked(self, space: SpaceReport | None, failure: BaseException | None) -> None:
         self._is_checking = False
         if failure is not None:
             self._on_error(failure)
             return
-        self._space.see(space)
+        self._space.record_measurement(space)
 
     def reclaim(self) -> None:
         """Reclaim disk space if the store has enough garbage."""

@@ -8,25 +8,25 @@ from collections.abc import Mapping
 from typing import Final
 
 from durable_streams_cluster.common.limits import MIB
-from durable_streams_cluster.raft import Room
-from durable_streams_cluster.storage.kv import Space
+from durable_streams_cluster.raft import DiskPressure
+from durable_streams_cluster.storage.kv import SpaceReport
 from durable_streams_cluster.streams.commands import Append, Command, Create
 from durable_streams_cluster.streams.outcomes import ProducerFenced
-from durable_streams_cluster.streams.producers import Repeated, judge
+from durable_streams_cluster.streams.producers import Duplicate, check_batch
 from durable_streams_cluster.streams.view import StreamView
 
 _log: Final = logging.getLogger(__name__)
 
-_ANY: Final = 1 << 62
+_UNLIMITED: Final = 1 << 62
 """A byte count that no write can reach."""
 
-NO_ROOM: Final = (
+DISK_FULL_MESSAGE: Final = (
     "not enough free disk space for this write; nothing was stored. Reads and deletes still work. "
     "To accept writes again, delete streams or give the node a larger disk"
 )
 
 
-def only_asks(view: StreamView, command: Command) -> bool:
+def is_noop_write(view: StreamView, command: Command) -> bool:
     """Return whether a command that normally consumes disk space would store nothing.
 
     This applies to creating a stream that exists, and to a producer's duplicate or fenced batch. The command still
@@ -39,7 +39,9 @@ def only_asks(view: StreamView, command: Command) -> bool:
     if isinstance(command, Create):
         return view.find(command.path) is not None
     if isinstance(command, Append) and command.producer is not None and (ref := view.find(command.path)) is not None:
-        return isinstance(judge(view.producer(ref, command.producer.id), command.producer), Repeated | ProducerFenced)
+        return isinstance(
+            check_batch(view.producer(ref, command.producer.id), command.producer), Duplicate | ProducerFenced
+        )
     return False
 
 
@@ -54,60 +56,68 @@ class DiskSpace:
     """
 
     def __init__(self) -> None:
-        self._seen: Space | None = None
-        self._spent = 0
-        self._spent_before_look = 0
-        self.refusing = False
-        self._surely = _ANY
+        self._measured: SpaceReport | None = None
+        self._written_bytes = 0
+        self._written_before_measurement = 0
+        self.rejects_writes = False
+        self._fast_path_bytes = _UNLIMITED
         """A size up to which writes certainly fit. This is the fast path of ``can_fit``, which most appends use."""
-        self._full = False
+        self._is_full = False
         """Whether even transient writes do not fit. Cleared once an extra eighth of the reserve is free."""
-        self._plenty = True
+        self._is_healthy = True
         """Whether 125% of the reserve is free. Once cleared, it needs an extra eighth of the reserve to be set."""
 
-    def spend(self, size: int) -> None:
+    def record_write(self, size: int) -> None:
         """Record that ``size`` bytes were written."""
-        self._spent += size
-        self._reckon()
+        self._written_bytes += size
+        self._update_fast_path()
 
-    def begin_look(self) -> None:
+    def begin_measurement(self) -> None:
         """Mark the start of a measurement, which will account for all bytes written so far."""
-        self._spent_before_look = self._spent
+        self._written_before_measurement = self._written_bytes
 
-    def see(self, space: Space | None) -> None:
+    def record_measurement(self, space: SpaceReport | None) -> None:
         """Record the result of a measurement. None means that space is unlimited."""
-        self._spent -= self._spent_before_look
-        self._spent_before_look = 0
-        self._seen = space
+        self._written_bytes -= self._written_before_measurement
+        self._written_before_measurement = 0
+        self._measured = space
         if space is None:
-            self._surely = _ANY
+            self._fast_path_bytes = _UNLIMITED
             return
-        refusing = self.free < space.wanted + (space.wanted // 4 if self.refusing else 0)
-        if refusing != self.refusing:
-            self.refusing = refusing
-            fields = {"free_bytes": max(0, self.free), "size_bytes": space.size, "reserve_bytes": space.wanted}
-            if refusing:
+        rejects_writes = self.free_bytes < space.reserve_bytes + (
+            space.reserve_bytes // 4 if self.rejects_writes else 0
+        )
+        if rejects_writes != self.rejects_writes:
+            self.rejects_writes = rejects_writes
+            fields = {
+                "free_bytes": max(0, self.free_bytes),
+                "size_bytes": space.total_bytes,
+                "reserve_bytes": space.reserve_bytes,
+            }
+            if rejects_writes:
                 _log.warning(
                     "free disk space is below the reserve; rejecting appends and new streams with 507 while leader",
                     extra={"fields": fields},
                 )
             else:
                 _log.info("free disk space recovered; accepting appends", extra={"fields": fields})
-        self._reckon()
-        self._plenty = self.free >= space.wanted * 5 // 4 + (0 if self._plenty else space.wanted // 8)
-        self._full = not self.has(space.wanted // 8 if self._full else 0, stays=False)
+        self._update_fast_path()
+        self._is_healthy = self.free_bytes >= space.reserve_bytes * 5 // 4 + (
+            0 if self._is_healthy else space.reserve_bytes // 8
+        )
+        self._is_full = not self.can_fit(space.reserve_bytes // 8 if self._is_full else 0, persistent=False)
 
     @property
-    def free(self) -> int:
+    def free_bytes(self) -> int:
         """Estimated free space in bytes; 0 if unknown."""
-        return self._seen.free - self._spent if self._seen is not None else 0
+        return self._measured.free_bytes - self._written_bytes if self._measured is not None else 0
 
     @property
-    def size(self) -> int:
+    def size_bytes(self) -> int:
         """Size of the file system in bytes; 0 if unknown."""
-        return self._seen.size if self._seen is not None else 0
+        return self._measured.total_bytes if self._measured is not None else 0
 
-    def has(self, coming: int, *, stays: bool = True) -> bool:
+    def can_fit(self, incoming_bytes: int, *, persistent: bool = True) -> bool:
         """Return whether the disk has space for ``incoming_bytes``.
 
         Written bytes occupy space up to three times: in the WAL, again when the memtables are flushed (the WAL is
@@ -115,63 +125,78 @@ class DiskSpace:
         the memtables, but not for appends that are large relative to the disk.
 
         Args:
-            coming: The size of the write, plus all writes that are admitted but not written yet.
-            stays: False for commands that only pass through the Raft log (``is_noop_write``). They may use half of
+            incoming_bytes: The size of the write, plus all writes that are admitted but not written yet.
+            persistent: False for commands that only pass through the Raft log (``is_noop_write``). They may use half of
                 the reserve.
         """
-        if coming <= self._surely:
+        if incoming_bytes <= self._fast_path_bytes:
             return True
-        assert self._seen is not None
-        if stays and self.refusing:
+        assert self._measured is not None
+        if persistent and self.rejects_writes:
             return False
-        beyond = max(0, self._seen.unwritten + self._spent + coming - self._seen.covered)
-        return self.free - coming - 2 * beyond >= (self._seen.wanted if stays else self._seen.wanted // 2)
+        excess_bytes = max(
+            0,
+            self._measured.memtable_bytes
+            + self._written_bytes
+            + incoming_bytes
+            - self._measured.memtable_allowance_bytes,
+        )
+        return self.free_bytes - incoming_bytes - 2 * excess_bytes >= (
+            self._measured.reserve_bytes if persistent else self._measured.reserve_bytes // 2
+        )
 
-    def _reckon(self) -> None:
+    def _update_fast_path(self) -> None:
         """Recompute the fast-path limit, assuming the worst case of three bytes on disk per incoming byte."""
-        if self._seen is None:
+        if self._measured is None:
             return
-        beyond = max(0, self._seen.unwritten + self._spent - self._seen.covered)
-        self._surely = -1 if self.refusing else (self.free - self._seen.wanted - 2 * beyond) // 3
+        excess_bytes = max(
+            0, self._measured.memtable_bytes + self._written_bytes - self._measured.memtable_allowance_bytes
+        )
+        self._fast_path_bytes = (
+            -1 if self.rejects_writes else (self.free_bytes - self._measured.reserve_bytes - 2 * excess_bytes) // 3
+        )
 
-    def room(self, coming: int = 0) -> Room:
+    def pressure(self, incoming_bytes: int = 0) -> DiskPressure:
         """Return the disk pressure to report to peers after storing ``incoming_bytes`` of log entries.
 
         Each entry is written twice: to the Raft log, and again when it is applied.
         """
-        if self._seen is None:
-            return Room.PLENTY
-        if self._full or not self.has(2 * coming, stays=False):
-            return Room.NONE
-        if self.refusing:
-            return Room.LOW
-        return Room.PLENTY if self._plenty else Room.ENOUGH
+        if self._measured is None:
+            return DiskPressure.NORMAL
+        if self._is_full or not self.can_fit(2 * incoming_bytes, persistent=False):
+            return DiskPressure.FULL
+        if self.rejects_writes:
+            return DiskPressure.HIGH
+        return DiskPressure.NORMAL if self._is_healthy else DiskPressure.MODERATE
 
-    def spares(self, coming: int) -> bool:
+    def has_emergency_space(self, incoming_bytes: int) -> bool:
         """Return whether a full disk can still store ``incoming_bytes`` of entries that consensus needs.
 
         A failed flush stops the node. The memtables, including these entries, must therefore fit on the disk with an
         eighth of the reserve to spare.
         """
-        if self._seen is None:
+        if self._measured is None:
             return True
-        return self.free - 2 * (2 * coming) - self._seen.unwritten - self._spent >= self._seen.wanted // 8
+        return (
+            self.free_bytes - 2 * (2 * incoming_bytes) - self._measured.memtable_bytes - self._written_bytes
+            >= self._measured.reserve_bytes // 8
+        )
 
     def __str__(self) -> str:
-        if self._seen is None:
+        if self._measured is None:
             return "in memory"
-        free_mib, size_mib = max(0, self.free) // MIB, self._seen.size // MIB
-        return f"{free_mib} of {size_mib} MiB free, {self._seen.wanted // MIB} MiB reserve"
+        free_mib, size_mib = max(0, self.free_bytes) // MIB, self._measured.total_bytes // MIB
+        return f"{free_mib} of {size_mib} MiB free, {self._measured.reserve_bytes // MIB} MiB reserve"
 
     def metrics(self) -> Mapping[str, int]:
         """Return the disk gauges by name. The result is empty for an in-memory store."""
-        if self._seen is None:
+        if self._measured is None:
             return {}
-        free = max(0, self.free)
-        wanted, size = self._seen.wanted, self._seen.size
+        free = max(0, self.free_bytes)
+        reserve, size = self._measured.reserve_bytes, self._measured.total_bytes
         return {
             "free_bytes": free,
             "size_bytes": size,
-            "reserve_bytes": wanted,
-            "writes_rejected": int(self.refusing),
+            "reserve_bytes": reserve,
+            "writes_rejected": int(self.rejects_writes),
         }

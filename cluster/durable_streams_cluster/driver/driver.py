@@ -9,7 +9,7 @@ from durable_streams_cluster.common.clock import Clock
 from durable_streams_cluster.common.errors import CorruptData, Unavailable
 from durable_streams_cluster.common.ids import NodeId
 from durable_streams_cluster.common.limits import Limits
-from durable_streams_cluster.driver.admission import NOTHING_STORED, STOPPING, Admission, NodeReplica
+from durable_streams_cluster.driver.admission import SHUTTING_DOWN, TIMED_OUT, Admission, NodeReplica
 from durable_streams_cluster.driver.disk_io import Disk
 from durable_streams_cluster.driver.disk_space import DiskSpace
 from durable_streams_cluster.driver.handle import GroupHandle
@@ -20,8 +20,8 @@ from durable_streams_cluster.driver.status import DiskStatus, DriverStatus
 from durable_streams_cluster.driver.ticker import Ticker
 from durable_streams_cluster.driver.wall_clock import NodeClock
 from durable_streams_cluster.driver.write_tracing import WriteTracer
-from durable_streams_cluster.raft import Begun
-from durable_streams_cluster.replica.conf_change import Result, Wish
+from durable_streams_cluster.raft import StartupState
+from durable_streams_cluster.replica.conf_change import ConfChangeRequest, ConfChangeResult
 from durable_streams_cluster.replica.effects import ReplicaEvent
 from durable_streams_cluster.storage.kv import Kv
 from durable_streams_cluster.telemetry.metrics import Metrics
@@ -134,10 +134,10 @@ class Driver:
     async def _maintain(self) -> None:
         disk_pressure = DiskPressureMonitor(self.replica, self._transfer, self.clock)
         while True:
-            due_ns = self.clock.steady_ns() + int(MAINTENANCE_INTERVAL_S * 1e9)
+            due_ns = self.clock.monotonic_ns() + int(MAINTENANCE_INTERVAL_S * 1e9)
             await asyncio.sleep(MAINTENANCE_INTERVAL_S)
-            self._metrics.event_loop_lag_seconds.observe(max(0, self.clock.steady_ns() - due_ns) / 1e9)
-            self.give_up_overdue()
+            self._metrics.event_loop_lag_seconds.observe(max(0, self.clock.monotonic_ns() - due_ns) / 1e9)
+            self.fail_overdue_requests()
             self._ready_loop.sync_if_idle()
             self._ready_loop.reclaim_space()
             self._ready_loop.check_disk()
@@ -150,17 +150,17 @@ class Driver:
             await asyncio.sleep(RECORD_TIME_INTERVAL_S)
             self._ready_loop.record_time()
 
-    def give_up_overdue(self, *, ends: bool = False) -> None:
+    def fail_overdue_requests(self, *, exiting: bool = False) -> None:
         """Fail requests that have waited longer than ``Limits.proposal_timeout_s``.
 
         With ``exiting``, fail all requests because the node is about to exit. A client that gets no response would
         retry, and its write could be stored twice.
         """
-        now_ms = self.clock.steady_ms()
-        if ends:
-            self._ready_loop.abandon_requests(now_ms + 1, STOPPING)
+        now_ms = self.clock.monotonic_ms()
+        if exiting:
+            self._ready_loop.abandon_requests(now_ms + 1, SHUTTING_DOWN)
         else:
-            self._ready_loop.abandon_requests(now_ms - int(self._limits.proposal_timeout_s * 1000), NOTHING_STORED)
+            self._ready_loop.abandon_requests(now_ms - int(self._limits.proposal_timeout_s * 1000), TIMED_OUT)
 
     def begin_shutdown(self) -> None:
         """Note that the node is about to exit, so that a removed node stops waiting for forwarded writes."""
@@ -174,7 +174,7 @@ class Driver:
         """Stop the disk thread and close the store. Block for a bounded time, and return False if the disk hangs."""
         self._ready_loop.stop()
         self.replica.close()
-        return self._disk.close() and self._disk.release()
+        return self._disk.close() and self._disk.close_store()
 
     @property
     def failure(self) -> BaseException | None:
@@ -198,21 +198,23 @@ class Driver:
             return
         self._ready_loop.deliver(sender, instance_id, packet.messages)
 
-    def lost(self, peer: NodeId) -> None:
+    def report_unreachable(self, peer: NodeId) -> None:
         """Report that messages sent to ``peer`` may have been lost."""
-        if self.replica.lost(peer):
+        if self.replica.report_unreachable(peer):
             self._transfer.end_attempt()
         self._ready_loop.schedule_step()
 
-    def check_peer(self, node: NodeId, *, instance_id: int, startup_state: Begun, feature_level: int) -> str | None:
+    def check_peer(
+        self, node: NodeId, *, instance_id: int, startup_state: StartupState, feature_level: int
+    ) -> str | None:
         """Check a peer's handshake for a rolled-back data directory, and record its feature level if it passes.
 
         Returns:
             Why the peer must be rejected, or None.
         """
-        rollback = self.replica.core.lives.objection(node, instance_id, startup_state)
+        rollback = self.replica.core.rollback_detector.check(node, instance_id, startup_state)
         if rollback is None:
-            self.replica.levels.heard(node, feature_level)
+            self.replica.levels.record_peer_level(node, feature_level)
         return rollback
 
     def mark_removed(self, reported_by: NodeId) -> None:
@@ -241,13 +243,13 @@ class Driver:
             followers=raft.followers,
             feature_level=replica.levels.applied,
             disk=DiskStatus(
-                free_bytes=max(0, self.space.free),
-                size_bytes=self.space.size,
-                rejects_writes=self.space.refusing,
-                pressure=core.room,
+                free_bytes=max(0, self.space.free_bytes),
+                size_bytes=self.space.size_bytes,
+                rejects_writes=self.space.rejects_writes,
+                pressure=core.disk_pressure,
                 summary=str(self.space),
             ),
-            quorum_lacks_space=core.lacks_room,
+            quorum_lacks_space=core.is_quorum_low_on_disk,
             removal_notice=self._removal.notice,
         )
 
@@ -255,9 +257,9 @@ class Driver:
         """Call ``listener`` with every later event, such as a change of leader or membership."""
         self._ready_loop.subscribe(listener)
 
-    def change_membership(self, request: Wish, on_result: Callable[[Result], None]) -> None:
+    def change_membership(self, request: ConfChangeRequest, on_result: Callable[[ConfChangeResult], None]) -> None:
         """Start a configuration change on the leader. ``on_result`` is called once, unless the node fails."""
-        self.replica.members.ask(request, on_result)
+        self.replica.conf_changes.submit(request, on_result)
         self._ready_loop.schedule_step()
 
     async def transfer_leadership(self, to: NodeId | None = None) -> bool:

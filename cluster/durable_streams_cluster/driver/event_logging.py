@@ -7,17 +7,17 @@ from durable_streams_cluster.raft import (
     BecameLeader,
     EntryId,
     LeaderChanged,
+    LogTruncated,
     Membership,
     MembershipChanged,
     SnapshotNeeded,
     SteppedDown,
-    Truncated,
 )
 from durable_streams_cluster.replica.conf_change import MembershipApplied
 from durable_streams_cluster.replica.effects import ReplicaEvent
-from durable_streams_cluster.replica.feature_level import LevelApplied
+from durable_streams_cluster.replica.feature_level import FeatureLevelApplied
 from durable_streams_cluster.replica.snapshots import SnapshotInstalled, SnapshotSent
-from durable_streams_cluster.replica.state_hash import WINDOW, Differs
+from durable_streams_cluster.replica.state_hash import WINDOW_ENTRIES, HashMismatch
 
 log = logging.getLogger(__name__)
 
@@ -34,13 +34,13 @@ def log_event(event: ReplicaEvent) -> None:
                 _log("leader changed", leader=event.leader, term=event.term)
         case SteppedDown():
             _log("stepped down as leader", term=event.term, reason=event.reason)
-        case Truncated():
+        case LogTruncated():
             _log("truncated conflicting log entries", from_index=event.index)
         case MembershipChanged():
             _log("switched to new membership", **_membership_fields(event.membership))
         case MembershipApplied():
             _log("applied committed membership", **_membership_fields(event.membership))
-        case LevelApplied():
+        case FeatureLevelApplied():
             _log("applied feature level", feature_level=event.level)
         case SnapshotNeeded():
             _log("follower needs compacted entries; sending snapshot", peer=event.node)
@@ -48,8 +48,12 @@ def log_event(event: ReplicaEvent) -> None:
             _log("sent snapshot", peer=event.to, **_snapshot_fields(event.last), bytes=event.size)
         case SnapshotInstalled():
             _log("installed snapshot", peer=event.sender, **_snapshot_fields(event.last))
-        case Differs():
-            fields = {"peer": event.node, "first_index": event.upto - WINDOW + 1, "last_index": event.upto}
+        case HashMismatch():
+            fields = {
+                "peer": event.node,
+                "first_index": event.last_index - WINDOW_ENTRIES + 1,
+                "last_index": event.last_index,
+            }
             log.warning("state hash mismatch; this node or the peer has diverged", extra={"fields": fields})
         case _:
             assert_never(event)

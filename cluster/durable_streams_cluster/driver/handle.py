@@ -2,7 +2,7 @@
 
 import asyncio
 
-from durable_streams_cluster.api.future import Answer
+from durable_streams_cluster.api.future import WriteFuture
 from durable_streams_cluster.common.errors import ShuttingDown, StorageError, Unavailable
 from durable_streams_cluster.common.ids import NodeId, Term
 from durable_streams_cluster.driver.admission import Admission, NodeReplica
@@ -10,10 +10,10 @@ from durable_streams_cluster.driver.ready_loop import ReadyLoop
 from durable_streams_cluster.driver.removal import Removal
 from durable_streams_cluster.driver.wall_clock import NodeClock
 from durable_streams_cluster.driver.write_tracing import WriteTracer
-from durable_streams_cluster.replica.read_barrier import Barrier
+from durable_streams_cluster.replica.read_barrier import ReadBarrier
 from durable_streams_cluster.streams.commands import Command
 
-CUT_OFF_TICKS = 300
+ISOLATION_TICKS = 300
 """After this many ticks without a leader, a node assumes that it is partitioned and that other nodes can serve."""
 _FAILED = "this node has failed and is stopping"
 
@@ -45,7 +45,7 @@ class GroupHandle:
         self._clock = clock
         self._tracer = tracer
 
-    def propose(self, command: Command, size: int) -> Answer:
+    def propose(self, command: Command, size: int) -> WriteFuture:
         """Propose a command and return the future of its replicated outcome.
 
         Nothing was proposed if this method raises.
@@ -68,12 +68,12 @@ class GroupHandle:
         except StorageError as error:
             self.fail(error)
             raise Unavailable(_FAILED) from error
-        answer = Answer()
-        self._replica.propose(command, (answer, size), self._clock.steady_ms())
+        future = WriteFuture()
+        self._replica.propose(command, (future, size), self._clock.monotonic_ms())
         if self._tracer is not None:
-            self._tracer.trace(command, answer)
+            self._tracer.trace(command, future)
         self._ready_loop.schedule_proposals()
-        return answer
+        return future
 
     async def read_barrier(self, path: str | None = None, *, renews: bool = False) -> None:
         """Wait until ``view`` includes every write that was acknowledged before this call (Raft read index).
@@ -87,7 +87,7 @@ class GroupHandle:
         """
         self._check_available()
         future: asyncio.Future[None] = asyncio.get_running_loop().create_future()
-        self._replica.read(Barrier(future, self._clock.steady_ms(), path, renews))
+        self._replica.read(ReadBarrier(future, self._clock.monotonic_ms(), path, renews))
         self._ready_loop.schedule_reads()
         await future
 
@@ -118,9 +118,9 @@ class GroupHandle:
         return self._replica.is_sole_voter
 
     @property
-    def is_cut_off(self) -> bool:
+    def is_isolated(self) -> bool:
         """Whether this node was removed, or has had no leader for so long that clients should go elsewhere."""
-        return self._replica.leaderless_ticks >= CUT_OFF_TICKS or self._removal.is_removed
+        return self._replica.leaderless_ticks >= ISOLATION_TICKS or self._removal.is_removed
 
     @property
     def term(self) -> Term:
@@ -148,7 +148,7 @@ class GroupHandle:
     def has_clock_skew(self) -> bool:
         """Return whether the other voters' wall clocks contradict this node's."""
         core = self._replica.core
-        return core.clocks.is_doubted(core.membership.voters, *self._clock.now())
+        return core.clock_skew.is_untrusted(core.membership.voters, *self._clock.now())
 
     @property
     def has_failed(self) -> bool:

@@ -4,27 +4,27 @@ import asyncio
 import contextlib
 import logging
 
-from durable_streams_cluster.api.future import finish
+from durable_streams_cluster.api.future import resolve_if_pending
 from durable_streams_cluster.common.ids import NodeId
 from durable_streams_cluster.driver.admission import NodeReplica
 from durable_streams_cluster.driver.ready_loop import ReadyLoop
 from durable_streams_cluster.driver.removal import Removal
 from durable_streams_cluster.driver.wall_clock import NodeClock
-from durable_streams_cluster.raft import LeaderChanged, RaftCore, Room
-from durable_streams_cluster.raft.progress import State
+from durable_streams_cluster.raft import DiskPressure, LeaderChanged, RaftCore
+from durable_streams_cluster.raft.progress import ProgressState
 from durable_streams_cluster.replica.effects import ReplicaEvent
 
 log = logging.getLogger(__name__)
 
-ATTEMPTS = 3
-ATTEMPT_S = 1.0
+MAX_ATTEMPTS = 3
+ATTEMPT_TIMEOUT_S = 1.0
 LOW_DISK_CHECKS = 3
 """Consecutive checks below the healthy watermark before a low-disk transfer."""
 COOLDOWN_MS = 60_000
 """Minimum time between two low-disk transfers from this node."""
 
 
-def choose_transferee(core: RaftCore, max_pressure: Room = Room.NONE) -> NodeId | None:
+def choose_transferee(core: RaftCore, max_pressure: DiskPressure = DiskPressure.FULL) -> NodeId | None:
     """Return the best voter to become the next leader, ignoring those above ``max_pressure``.
 
     A candidate must be accepting entries, or be full but have the whole log. Voters that would reject appends for lack
@@ -34,14 +34,16 @@ def choose_transferee(core: RaftCore, max_pressure: Room = Room.NONE) -> NodeId 
     status = core.status()
 
     def is_candidate(node: NodeId) -> bool:
-        each = status.followers.get(node)
-        if each is None or each.room > max_pressure:
+        progress = status.followers.get(node)
+        if progress is None or progress.disk_pressure > max_pressure:
             return False
-        return each.state is State.REPLICATE or (each.room is Room.NONE and each.match == status.last.index)
+        return progress.state is ProgressState.REPLICATE or (
+            progress.disk_pressure is DiskPressure.FULL and progress.match == status.last.index
+        )
 
     def rank(node: NodeId) -> tuple[bool, bool, int, int]:
-        each = status.followers[node]
-        return each.active, each.room < Room.LOW, each.match, -each.room
+        progress = status.followers[node]
+        return progress.active, progress.disk_pressure < DiskPressure.HIGH, progress.match, -progress.disk_pressure
 
     return max(filter(is_candidate, core.membership.voters), key=rank, default=None)
 
@@ -63,23 +65,23 @@ class LeaderTransfer:
             Whether this node is no longer the leader.
         """
         replica = self._replica
-        for _ in range(ATTEMPTS):
+        for _ in range(MAX_ATTEMPTS):
             if not replica.is_leader or self._ready_loop.failure is not None or self._removal.is_removed:
                 break
             transferee = to or choose_transferee(replica.core)
-            if transferee is None or not replica.transfer_to(transferee):
+            if transferee is None or not replica.transfer_leadership(transferee):
                 return False
             log.info("starting leadership transfer", extra={"fields": {"transferee": transferee}})
             self._attempt = asyncio.get_running_loop().create_future()
             self._ready_loop.schedule_step()
             with contextlib.suppress(TimeoutError):
-                await asyncio.wait_for(self._attempt, ATTEMPT_S)
+                await asyncio.wait_for(self._attempt, ATTEMPT_TIMEOUT_S)
         return not replica.is_leader
 
     def end_attempt(self) -> None:
         """Stop waiting for the current attempt: another node is the leader, or the transferee is unreachable."""
         if self._attempt is not None:
-            finish(self._attempt)
+            resolve_if_pending(self._attempt)
 
     def _on_event(self, event: ReplicaEvent) -> None:
         if isinstance(event, LeaderChanged) and event.leader not in (None, self._replica.identity.node):
@@ -106,27 +108,29 @@ class DiskPressureMonitor:
     def check(self) -> None:
         """Log changes in disk pressure and start a transfer if one is due. Call this once per second."""
         self._log_changes()
-        pressure = self._replica.core.room
-        self._low_checks = self._low_checks + 1 if self._replica.is_leader and pressure is not Room.PLENTY else 0
-        required = LOW_DISK_CHECKS if pressure < Room.LOW else 1
-        if self._low_checks < required or self._clock.steady_ms() < self._not_before_ms:
+        pressure = self._replica.core.disk_pressure
+        self._low_checks = (
+            self._low_checks + 1 if self._replica.is_leader and pressure is not DiskPressure.NORMAL else 0
+        )
+        required = LOW_DISK_CHECKS if pressure < DiskPressure.HIGH else 1
+        if self._low_checks < required or self._clock.monotonic_ms() < self._not_before_ms:
             return
-        transferee = choose_transferee(self._replica.core, Room.PLENTY)
+        transferee = choose_transferee(self._replica.core, DiskPressure.NORMAL)
         if transferee is None:
             return
-        self._not_before_ms = self._clock.steady_ms() + COOLDOWN_MS
+        self._not_before_ms = self._clock.monotonic_ms() + COOLDOWN_MS
         log.warning("low disk space; starting leadership transfer", extra={"fields": {"transferee": transferee}})
         self._task = asyncio.create_task(self._transfer.run(transferee), name="low-disk transfer")
 
     def _log_changes(self) -> None:
         core = self._replica.core
-        if core.lacks_room != self._quorum_lacked_space:
-            self._quorum_lacked_space = core.lacks_room
-            if core.lacks_room:
+        if core.is_quorum_low_on_disk != self._quorum_lacked_space:
+            self._quorum_lacked_space = core.is_quorum_low_on_disk
+            if core.is_quorum_low_on_disk:
                 log.warning("too many members are low on disk space; rejecting appends and new streams with 507")
             else:
                 log.info("a quorum has disk space again; accepting appends")
-        is_full = not self._replica.is_leader and core.room is Room.NONE
+        is_full = not self._replica.is_leader and core.disk_pressure is DiskPressure.FULL
         if is_full != self._was_full:
             self._was_full = is_full
             if is_full:

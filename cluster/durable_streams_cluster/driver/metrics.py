@@ -7,10 +7,10 @@ from durable_streams_cluster.common.clock import Clock
 from durable_streams_cluster.common.errors import StorageError
 from durable_streams_cluster.common.ids import Index
 from durable_streams_cluster.driver.driver import Driver
-from durable_streams_cluster.raft import LeaderChanged, Role, Room
+from durable_streams_cluster.raft import DiskPressure, LeaderChanged, Role
 from durable_streams_cluster.replica.effects import ReplicaEvent
 from durable_streams_cluster.replica.snapshots import SnapshotInstalled, SnapshotSent
-from durable_streams_cluster.replica.state_hash import Differs
+from durable_streams_cluster.replica.state_hash import HashMismatch
 from durable_streams_cluster.storage.kv import Kv
 from durable_streams_cluster.storage.rocksdb.store import RocksKv
 from durable_streams_cluster.telemetry.metrics import Metric, counter, gauge, write_path_gauges
@@ -52,10 +52,10 @@ class DriverCollector:
         yield gauge("cluster_info", "Cluster ID and node name; always 1.", identity, "cluster", "node")
         yield from write_path_gauges(
             inflight_bytes=driver.admission.inflight_bytes,
-            proposals_pending=driver.admission.waiting,
-            clock_untrusted=driver.clock.wall.doubted
-            or (replica.is_leader and core.clocks.is_doubted(core.membership.voters, *driver.clock.now())),
-            follower_disk_full=not replica.is_leader and core.room is Room.NONE,
+            proposals_pending=driver.admission.pending_writes,
+            clock_untrusted=driver.clock.wall.is_untrusted
+            or (replica.is_leader and core.clock_skew.is_untrusted(core.membership.voters, *driver.clock.now())),
+            follower_disk_full=not replica.is_leader and core.disk_pressure is DiskPressure.FULL,
         )
         yield from self._storage()
         yield from self._raft()
@@ -82,17 +82,17 @@ class DriverCollector:
         yield gauge("raft_durable_index", "Highest log index that is durable on this node.", log.durable)
         yield gauge("raft_log_first_index", "Index of the oldest retained log entry.", log.first)
         yield gauge("raft_log_last_index", "Index of the newest log entry.", log.last)
-        yield gauge("raft_feature_level", "Feature level that this node writes as leader.", core.level)
+        yield gauge("raft_feature_level", "Feature level that this node writes as leader.", core.feature_level)
         if (oldest_ms := self._oldest_entry_wall_ms(log.first)) is not None:
             age_s = max(0, self._clock.wall_ms() - oldest_ms) / 1000
             yield gauge("raft_log_oldest_entry_age_seconds", "Age of the oldest retained log entry.", age_s)
 
         status = core.status()
         followers = status.followers.items() if status.role is Role.LEADER else ()
-        lag = {str(peer): max(0, status.committed - each.match) for peer, each in followers}
+        lag = {str(peer): max(0, status.committed - progress.match) for peer, progress in followers}
         lag_help = "Leader only: committed entries that the follower has not acknowledged."
         yield gauge("raft_follower_lag_entries", lag_help, lag, "peer")
-        active = {str(peer): each.active for peer, each in followers}
+        active = {str(peer): progress.active for peer, progress in followers}
         yield gauge("raft_follower_active", "Leader only: 1 while the follower responds.", active, "peer")
         for name, help_text in _EVENT_HELP.items():
             yield counter(f"raft_{name}", help_text, self._events[name])
@@ -116,7 +116,7 @@ class DriverCollector:
                 self._events["snapshots_sent_bytes"] += size
             case SnapshotInstalled():
                 self._events["snapshots_installed"] += 1
-            case Differs():
+            case HashMismatch():
                 self._events["state_hash_mismatches"] += 1
             case _:
                 pass

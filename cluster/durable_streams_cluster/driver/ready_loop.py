@@ -11,7 +11,7 @@ import logging
 from collections.abc import Callable, Sequence
 from typing import Protocol
 
-from durable_streams_cluster.api.future import finish
+from durable_streams_cluster.api.future import resolve_if_pending
 from durable_streams_cluster.common.errors import CorruptData, StorageError
 from durable_streams_cluster.common.ids import NodeId
 from durable_streams_cluster.driver.admission import Admission, NodeEffects, NodeReplica, PendingWrite
@@ -21,7 +21,7 @@ from durable_streams_cluster.driver.event_logging import log_event
 from durable_streams_cluster.driver.scheduler import StepScheduler, call_in_slices
 from durable_streams_cluster.driver.wall_clock import NodeClock
 from durable_streams_cluster.driver.write_tracing import WriteTracer
-from durable_streams_cluster.replica.effects import Asked, ReplicaEvent
+from durable_streams_cluster.replica.effects import RemoteRead, ReplicaEvent
 from durable_streams_cluster.replica.messages import PeerMessage
 from durable_streams_cluster.replica.notifier import StreamNotifier
 from durable_streams_cluster.storage.kv import Kv, WriteStalled
@@ -52,7 +52,7 @@ class LeaderHooks(Protocol):
     def prepare(self, command: Command) -> tuple[Command, ...]:
         """Return the commands to log for ``command``: any expiry that is due, then the command itself."""
 
-    async def before_remote_read(self, *, renewed: Sequence[str], seen: Sequence[str]) -> bool:
+    async def before_remote_read(self, *, renew_paths: Sequence[str], check_paths: Sequence[str]) -> bool:
         """Expire or renew the streams that a follower is about to read; return whether the read may proceed."""
 
 
@@ -154,12 +154,12 @@ class ReadyLoop:
         self.failure = error if isinstance(error, StorageError) else StorageError(f"{type(error).__name__}: {error}")
         self.stop()
         if isinstance(error, CorruptData):  # The remedy depends on the cluster size; the exit message gives it.
-            log.critical("fatal error; stopping this node", extra={"fields": {"error": error.finding}})
+            log.critical("fatal error; stopping this node", extra={"fields": {"error": error.diagnosis}})
         else:
             fields = {"error": str(self.failure)}
             log.critical("fatal error; stopping this node", extra={"fields": fields}, exc_info=error)
         self._notify_if_idle()
-        finish(self._elected)
+        resolve_if_pending(self._elected)
         self._on_fatal(self.failure)
 
     # Input
@@ -167,15 +167,15 @@ class ReadyLoop:
     def schedule_step(self) -> None:
         """Run a step soon. While the store accepts no writes, send only the urgent messages instead."""
         if self._is_paused:
-            self._send(self._replica.urgent())
+            self._send(self._replica.take_urgent())
         else:
-            self._steps.soon()
+            self._steps.run_soon()
 
     def schedule_proposals(self) -> None:
         """Schedule a step for new proposals, unless work in flight will end in a step that they can share."""
         steps = self._steps
         if not (steps.is_due or self._syncs.in_flight or (steps.has_deadline and self._replica.proposer.is_batching)):
-            steps.soon()
+            steps.run_soon()
 
     def schedule_reads(self) -> None:
         """Schedule a step for new read barriers."""
@@ -203,11 +203,11 @@ class ReadyLoop:
         if hooks is None or self._stalled is not None:
             return
         if self._replica.record_time(self._clock.now(), required=hooks.needs_cluster_time):
-            self._steps.soon()
+            self._steps.run_soon()
 
     def abandon_requests(self, before_ms: int, reason: str) -> None:
         """Fail the reads and writes that have waited since before ``before_ms`` on the monotonic clock."""
-        abandoned = self._replica.give_up(before_ms)
+        abandoned = self._replica.abandon_requests(before_ms)
         if self._stalled is not None and self._stalled_since_ms < before_ms:
             abandoned.unknown.extend(write for write, _ in self._stalled.completions)
             self._stalled.completions.clear()
@@ -222,7 +222,12 @@ class ReadyLoop:
         Applied state needs no sync for safety. With one, the next start has nothing to replay, and the durable position
         is recorded for recovery.
         """
-        if self._syncs.in_flight or self._stalled is not None or self._admission.waiting or self.failure is not None:
+        if (
+            self._syncs.in_flight
+            or self._stalled is not None
+            or self._admission.pending_writes
+            or self.failure is not None
+        ):
             return
         flush = self._kv.flush_due()
         if flush or self._wrote_since_idle_sync:
@@ -270,7 +275,7 @@ class ReadyLoop:
             return False
         idle_ms = self._replica.idle_ms(self._clock.now(), syncing=self._syncs.in_flight)
         if idle_ms:
-            self._steps.within(idle_ms)
+            self._steps.run_within(idle_ms)
         return idle_ms is not None
 
     def _execute(self, effects: NodeEffects, hooks: LeaderHooks) -> None:
@@ -281,58 +286,58 @@ class ReadyLoop:
             except WriteStalled:
                 self._stall(effects)
                 return
-            self._space.spend(effects.batch.size)
+            self._space.record_write(effects.batch.size)
         self._stalled = None
         self._admission.is_stalled = False
-        self._metrics.turns += 1
-        for read in self._replica.written():
-            finish(read)
+        self._metrics.replica_steps += 1
+        for read in self._replica.on_written():
+            resolve_if_pending(read)
         # Followers need new entries to make progress, so those are sent first. Other messages are less urgent.
         completes_first = not effects.must_sync and len(effects.completions) <= MAX_EAGER_COMPLETIONS
         if completes_first:
             self._complete(effects.completions)
         self._send(effects)
         if effects.must_sync:
-            self._syncs.request(effects.ticket)
+            self._syncs.request(effects.ready_seq)
         self._sync_if_due(defer=bool(effects.outbox))
         self._dispatch(effects, hooks)
         if effects.completions and not completes_first:
             self._loop.call_soon(self._complete, effects.completions)
-        if effects.more:
-            self._steps.soon()
-        if effects.held_ms:
-            self._steps.within(effects.held_ms)
+        if effects.has_more:
+            self._steps.run_soon()
+        if effects.hold_ms:
+            self._steps.run_within(effects.hold_ms)
         if not self._elected.done() and self._replica.is_active_leader:
             self._elected.set_result(None)
 
     def _send(self, effects: NodeEffects) -> None:
         lost = [to for to, kind, payload in codec.pack(effects.outbox) if not self._transport.send(to, payload, kind)]
         for peer in dict.fromkeys(lost):
-            self._replica.lost(peer)
+            self._replica.report_unreachable(peer)
 
     def _dispatch(self, effects: NodeEffects, hooks: LeaderHooks) -> None:
         for event in effects.events:
             log_event(event)
             for listener in self._listeners:
                 listener(event)
-        for change in effects.changes:
+        for change in effects.conf_changes:
             change.token(change.result)
-        for write, reason in effects.refusals:
+        for write, reason in effects.rejections:
             self._admission.reject(write, reason)
         for write in effects.unknown:
-            self._admission.lose_outcome(write)
-        for request in effects.asked:
+            self._admission.fail_with_unknown_outcome(write)
+        for request in effects.remote_reads:
             task = self._loop.create_task(self._serve_remote_read(request, hooks))
             self._remote_reads.add(task)
             task.add_done_callback(self._remote_reads.discard)
-        if effects.all_moved:
+        if effects.state_replaced:
             call_in_slices(self._loop, self.notifier.notify_all())
-        elif effects.wakes:
-            call_in_slices(self._loop, self.notifier.notify(effects.wakes))
+        elif effects.changed_paths:
+            call_in_slices(self._loop, self.notifier.notify(effects.changed_paths))
 
-    async def _serve_remote_read(self, request: Asked, hooks: LeaderHooks) -> None:
-        if await hooks.before_remote_read(renewed=request.renewed, seen=request.seen):
-            self._replica.answer_read(request.sender, request.number)
+    async def _serve_remote_read(self, request: RemoteRead, hooks: LeaderHooks) -> None:
+        if await hooks.before_remote_read(renew_paths=request.renew_paths, check_paths=request.check_paths):
+            self._replica.start_remote_read(request.sender, request.request_id)
             self.schedule_step()
 
     def _complete(self, completions: list[tuple[PendingWrite, Outcome]]) -> None:
@@ -340,13 +345,13 @@ class ReadyLoop:
             self._admission.complete(write, outcome)
         self._notify_if_idle()
 
-    def _on_synced(self, durable: int | None, blocked_writes: bool) -> None:
-        if durable is not None:
-            self._replica.durable(durable)
+    def _on_synced(self, durable_seq: int | None, blocked_writes: bool) -> None:
+        if durable_seq is not None:
+            self._replica.on_durable(durable_seq)
         if blocked_writes or not self._try_skip_step():
             self._step()  # Input that arrived while writes were blocked is waiting for this step.
             return
-        self._send(self._replica.urgent())
+        self._send(self._replica.take_urgent())
         self._sync_if_due(defer=True)
         self._notify_if_idle()
 
@@ -359,16 +364,18 @@ class ReadyLoop:
             self.check_disk()
 
     def _is_idle(self) -> bool:
-        is_busy = self._admission.waiting or self._syncs.in_flight or self._steps.is_due or self._stalled is not None
+        is_busy = (
+            self._admission.pending_writes or self._syncs.in_flight or self._steps.is_due or self._stalled is not None
+        )
         return self.failure is not None or not is_busy
 
     def _notify_if_idle(self) -> None:
         if self._idle is not None and self._is_idle():
-            finish(self._idle)
+            resolve_if_pending(self._idle)
 
     def _stall(self, effects: NodeEffects) -> None:
         """Apply backpressure and retry the same effects later. The store wrote no part of the batch."""
-        now_ms = self._clock.steady_ms()
+        now_ms = self._clock.monotonic_ms()
         if self._stalled is None:
             self._stalled_since_ms = now_ms
             if now_ms - self._stall_logged_ms >= STALL_LOG_INTERVAL_MS:
@@ -393,4 +400,4 @@ class ReadyLoop:
             self.fail(error)
             return
         if self._stalled is None:
-            self._steps.soon()
+            self._steps.run_soon()

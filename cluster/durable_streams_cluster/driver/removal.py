@@ -84,5 +84,5 @@ class Removal:
         Other writes may be in a log, and the leader's response may still arrive. They fail with an unknown outcome when
         they time out or the node shuts down.
         """
-        self._admission.abandon(self._replica.give_up(_END_OF_TIME_MS, sent=self._is_shutting_down), REMOVED)
+        self._admission.abandon(self._replica.abandon_requests(_END_OF_TIME_MS, sent=self._is_shutting_down), REMOVED)
         self._ready_loop.schedule_step()

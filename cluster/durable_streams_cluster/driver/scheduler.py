@@ -3,7 +3,7 @@
 import asyncio
 from collections.abc import Callable
 
-SLICE = 50
+SLICE_SIZE = 50
 """Number of live readers to wake before yielding to the event loop. Waking them takes about 4 ms."""
 
 
@@ -23,13 +23,13 @@ class StepScheduler:
         self._timer: asyncio.TimerHandle | None = None
         self._deadline_s = 0.0
 
-    def soon(self) -> None:
+    def run_soon(self) -> None:
         """Run a step in the next iteration of the event loop."""
         if not self.is_due:
             self.is_due = True
             self._loop.call_soon(self._run)
 
-    def within(self, delay_ms: int) -> None:
+    def run_within(self, delay_ms: int) -> None:
         """Run a step after ``delay_ms``, unless an earlier deadline is already set."""
         deadline_s = self._loop.time() + delay_ms / 1000
         if self.has_deadline and self._deadline_s <= deadline_s:
@@ -45,12 +45,12 @@ class StepScheduler:
 
     def _on_deadline(self) -> None:
         self.has_deadline = False
-        self.soon()
+        self.run_soon()
 
 
 def call_in_slices(loop: asyncio.AbstractEventLoop, callbacks: list[Callable[[], None]]) -> None:
-    """Call all callbacks, yielding to the event loop after every ``SLICE`` of them."""
-    for callback in callbacks[:SLICE]:
+    """Call all callbacks, yielding to the event loop after every ``SLICE_SIZE`` of them."""
+    for callback in callbacks[:SLICE_SIZE]:
         callback()
-    if len(callbacks) > SLICE:
-        loop.call_soon(call_in_slices, loop, callbacks[SLICE:])
+    if len(callbacks) > SLICE_SIZE:
+        loop.call_soon(call_in_slices, loop, callbacks[SLICE_SIZE:])

@@ -4,7 +4,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 
 from durable_streams_cluster.common.ids import Index, NodeId, Term
-from durable_streams_cluster.raft import Follower, Membership, Role, Room
+from durable_streams_cluster.raft import DiskPressure, FollowerStatus, Membership, Role
 
 
 @dataclass(frozen=True, kw_only=True, slots=True)
@@ -22,7 +22,7 @@ class DiskStatus:
     free_bytes: int
     size_bytes: int
     rejects_writes: bool
-    pressure: Room
+    pressure: DiskPressure
     summary: str
 
 
@@ -53,7 +53,7 @@ class DriverStatus:
     last_index: Index
     committed_index: Index
     applied_index: Index
-    followers: Mapping[NodeId, Follower]
+    followers: Mapping[NodeId, FollowerStatus]
     feature_level: int
     disk: DiskStatus
     quorum_lacks_space: bool

@@ -15,7 +15,7 @@ therefore covers everything after ``propose``.
 from functools import partial
 from typing import TYPE_CHECKING
 
-from durable_streams_cluster.api.future import Answer, Told
+from durable_streams_cluster.api.future import WriteFuture, WriteResult
 from durable_streams_cluster.common.ids import Index
 from durable_streams_cluster.driver.admission import NodeReplica
 from durable_streams_cluster.streams.commands import Command
@@ -24,7 +24,7 @@ if TYPE_CHECKING:
     from durable_streams_cluster.telemetry.otel import Span, Traces
 
 
-class _Write:
+class _TracedWrite:
     __slots__ = ("index", "span", "stages")
 
     def __init__(self, span: "Span", stages: "dict[str, Span]") -> None:
@@ -48,18 +48,18 @@ class WriteTracer:
     def __init__(self, replica: NodeReplica, traces: "Traces") -> None:
         self._replica = replica
         self._traces = traces
-        self._proposed: list[_Write] = []
+        self._proposed: list[_TracedWrite] = []
         """Writes that have been neither appended nor forwarded."""
-        self._given: list[_Write] = []
+        self._replicating: list[_TracedWrite] = []
 
-    def trace(self, command: Command, answer: Answer) -> None:
+    def trace(self, command: Command, future: WriteFuture) -> None:
         """Start tracing a write if the caller's trace is sampled."""
         attributes = {"durable_streams.path": command.path, "durable_streams.node": self._replica.identity.node}
-        span = self._traces.operation(type(command).__name__.lower(), attributes)
+        span = self._traces.start_operation(type(command).__name__.lower(), attributes)
         if span is not None:
-            write = _Write(span, {"propose": self._traces.step("propose", span)})
+            write = _TracedWrite(span, {"propose": self._traces.start_child("propose", span)})
             self._proposed.append(write)
-            answer.then(partial(self._told, write))
+            future.add_done_callback(partial(self._on_result, write))
 
     def after_step(self) -> None:
         """Advance the spans of all traced writes after a replica step."""
@@ -69,30 +69,30 @@ class WriteTracer:
                 self._proposed = [write for write in proposed if write.stages]
             else:
                 for write in proposed:
-                    self._give(write)
-        if not self._given:
+                    self._start_replication(write)
+        if not self._replicating:
             return
         log = self._replica.core.log
-        for write in self._given:
+        for write in self._replicating:
             if write.index and write.index <= log.committed and write.end("replicate"):
-                write.stages["apply"] = self._traces.step("apply", write.span)
+                write.stages["apply"] = self._traces.start_child("apply", write.span)
             if write.index <= log.durable:
                 write.end("sync")
-        self._given = [write for write in self._given if write.stages]
+        self._replicating = [write for write in self._replicating if write.stages]
 
-    def _give(self, write: _Write) -> None:
+    def _start_replication(self, write: _TracedWrite) -> None:
         if not write.end("propose"):
             return  # The write was abandoned.
-        write.stages["replicate"] = self._traces.step("replicate", write.span)
+        write.stages["replicate"] = self._traces.start_child("replicate", write.span)
         if self._replica.is_leader:
             write.index = self._replica.core.log.last
-            write.stages["sync"] = self._traces.step("sync", write.span)
-        self._given.append(write)
+            write.stages["sync"] = self._traces.start_child("sync", write.span)
+        self._replicating.append(write)
 
-    def _told(self, write: _Write, told: Told) -> None:
+    def _on_result(self, write: _TracedWrite, result: WriteResult) -> None:
         for name in ("propose", "replicate", "apply"):  # "sync" stays open: a quorum may fsync before this node does.
             write.end(name)
-        if isinstance(told, Exception):
-            write.span.record_exception(told)
-        write.span.set_attribute("durable_streams.outcome", type(told).__name__)
+        if isinstance(result, Exception):
+            write.span.record_exception(result)
+        write.span.set_attribute("durable_streams.outcome", type(result).__name__)
         write.span.end()

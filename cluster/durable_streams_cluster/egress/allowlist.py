@@ -21,9 +21,9 @@ import ada_url
 
 _PATTERN = re.compile(r"(https?)://(\*|(?:\*\.)?[^*/?#:@\[\]]+|\[[0-9A-Fa-f:.]+\])(?::(\*|[0-9]{1,5}))?(/[^?#]*)?")
 _DEFAULT_PORTS = (("http", 80), ("https", 443))
-_HIDDEN = re.compile(r"%(2f|5c)", re.IGNORECASE)
+_ENCODED_SEPARATOR = re.compile(r"%(2f|5c)", re.IGNORECASE)
 """An encoded slash or backslash. A pattern does not treat it as a separator, but the upstream server might."""
-_MOST_DECODED = 4
+_MAX_DECODE_ROUNDS = 4
 """The maximum number of percent-decoding rounds. No legitimate path is encoded this many times."""
 _NAT64 = ipaddress.ip_network("64:ff9b::/96")
 
@@ -37,7 +37,7 @@ class Target:
     url: str
     host: str
     """The URL's host: an ASCII name, or an IP address without brackets."""
-    anywhere: bool = False
+    allow_private: bool = False
     """True if the configuration names the host exactly, so that it may have a private address."""
 
 
@@ -46,7 +46,7 @@ class _Pattern:
     scheme: str
     host: str
     """The host without its wildcard."""
-    is_named: bool
+    is_exact_host: bool
     """True if the host must match exactly, and false if it is a suffix."""
     port: int | None
     """The port, or None for any port."""
@@ -55,37 +55,37 @@ class _Pattern:
 
     def matches(self, url: ada_url.URL) -> bool:
         scheme = url.protocol.removesuffix(":")
-        if scheme != self.scheme or (self.port is not None and _port(url, scheme) != self.port):
+        if scheme != self.scheme or (self.port is not None and _effective_port(url, scheme) != self.port):
             return False
-        if url.hostname != self.host and (self.is_named or not url.hostname.endswith(self.host)):
+        if url.hostname != self.host and (self.is_exact_host or not url.hostname.endswith(self.host)):
             return False
         if self.path is None:
             return True
-        hides = _HIDDEN.search(url.pathname) is not None or climbs(url.pathname)
-        return not hides and self.path.fullmatch(url.pathname) is not None
+        is_ambiguous = _ENCODED_SEPARATOR.search(url.pathname) is not None or has_path_traversal(url.pathname)
+        return not is_ambiguous and self.path.fullmatch(url.pathname) is not None
 
 
-class Allowed:
+class Allowlist:
     """A list of URL patterns that outbound requests must match."""
 
     def __init__(self, patterns: Iterable[str]) -> None:
         """Parse the patterns. Raises ValueError if one is invalid."""
-        self._patterns = [_parse(each) for each in patterns]
+        self._patterns = [_parse_pattern(pattern) for pattern in patterns]
 
-    def target(self, text: str) -> Target | None:
+    def match(self, text: str) -> Target | None:
         """Return the normalized target for a URL, or None if the URL is invalid or not allowed."""
-        url = parse(text)
+        url = parse_url(text)
         matching = [pattern for pattern in self._patterns if pattern.matches(url)] if url is not None else []
         if url is None or not matching:
             return None
-        host, anywhere = _bare(url.hostname), any(each.is_named for each in matching)
-        address = _address(host)
-        if address is not None and not anywhere and not is_public(address):
+        host, allow_private = _strip_brackets(url.hostname), any(each.is_exact_host for each in matching)
+        address = _parse_ip(host)
+        if address is not None and not allow_private and not is_public(address):
             return None
-        return Target(url.href.partition("#")[0], host, anywhere)
+        return Target(url.href.partition("#")[0], host, allow_private)
 
 
-def parse(text: str) -> ada_url.URL | None:
+def parse_url(text: str) -> ada_url.URL | None:
     """Parse an absolute HTTP(S) URL. Return None if it is invalid or contains credentials."""
     try:
         url = ada_url.URL(text)
@@ -96,16 +96,16 @@ def parse(text: str) -> ada_url.URL | None:
     return url
 
 
-def climbs(path: str) -> bool:
+def has_path_traversal(path: str) -> bool:
     """Return whether some server could interpret a segment of ``path`` as ``..``.
 
     This covers servers that percent-decode the path first, even repeatedly, and servers that strip path parameters
     (``..;x``).
     """
-    for _ in range(_MOST_DECODED):
+    for _ in range(_MAX_DECODE_ROUNDS):
         decoded = unquote(path, "latin-1")
         if decoded == path:
-            return any(part.partition(";")[0] == ".." for part in re.split(r"[/\\]", path))
+            return any(segment.partition(";")[0] == ".." for segment in re.split(r"[/\\]", path))
         path = decoded
     return True
 
@@ -113,50 +113,52 @@ def climbs(path: str) -> bool:
 def is_public(address: IpAddress) -> bool:
     """Return whether an address is public. For an IPv6 address that embeds an IPv4 address, check the latter."""
     if isinstance(address, ipaddress.IPv6Address):
-        inside = address.ipv4_mapped or address.sixtofour or (address.teredo or (None, None))[1]
+        embedded = address.ipv4_mapped or address.sixtofour or (address.teredo or (None, None))[1]
         if address in _NAT64:
-            inside = ipaddress.IPv4Address(int(address) & 0xFFFFFFFF)
-        if inside is not None:
-            return is_public(inside)
+            embedded = ipaddress.IPv4Address(int(address) & 0xFFFFFFFF)
+        if embedded is not None:
+            return is_public(embedded)
     return address.is_global and not address.is_multicast
 
 
-def _parse(text: str) -> _Pattern:
+def _parse_pattern(text: str) -> _Pattern:
     match = _PATTERN.fullmatch(text)
     if match is None:
         raise ValueError(f"{text!r} is not http(s)://HOST[:PORT][/PATH] (* is a wildcard)")
     scheme, host, port, path = match.groups()
-    wild = host.startswith("*")
+    is_wildcard = host.startswith("*")
     # Normalize the host as in a URL: lower-case ASCII, or the canonical form of an IP address.
-    url = parse(f"{scheme}://{host[2:] if wild else host}/") if host != "*" else None
+    url = parse_url(f"{scheme}://{host[2:] if is_wildcard else host}/") if host != "*" else None
     if host != "*" and url is None:
         raise ValueError(f"invalid host {host!r} in pattern {text!r}")
     name = url.hostname if url is not None else ""
-    number = dict(_DEFAULT_PORTS)[scheme] if port is None else None if port == "*" else int(port)
-    return _Pattern(scheme, f".{name}" if wild and name else name, not wild, number, _glob(path))
+    port_number = dict(_DEFAULT_PORTS)[scheme] if port is None else None if port == "*" else int(port)
+    return _Pattern(
+        scheme, f".{name}" if is_wildcard and name else name, not is_wildcard, port_number, _compile_glob(path)
+    )
 
 
-def _glob(path: str | None) -> re.Pattern[str] | None:
+def _compile_glob(path: str | None) -> re.Pattern[str] | None:
     if path in (None, "/**"):
         return None
     assert path is not None
-    pieces = (".*" if each == "**" else "[^/]*" if each == "*" else re.escape(each) for each in _split(path))
-    return re.compile("".join(pieces))
+    parts = (".*" if token == "**" else "[^/]*" if token == "*" else re.escape(token) for token in _split_glob(path))
+    return re.compile("".join(parts))
 
 
-def _split(path: str) -> list[str]:
+def _split_glob(path: str) -> list[str]:
     return re.split(r"(\*\*|\*)", path)
 
 
-def _port(url: ada_url.URL, scheme: str) -> int:
+def _effective_port(url: ada_url.URL, scheme: str) -> int:
     return int(url.port) if url.port else dict(_DEFAULT_PORTS)[scheme]
 
 
-def _bare(host: str) -> str:
+def _strip_brackets(host: str) -> str:
     return host.strip("[]")
 
 
-def _address(host: str) -> IpAddress | None:
+def _parse_ip(host: str) -> IpAddress | None:
     try:
         return ipaddress.ip_address(host)
     except ValueError:

@@ -20,15 +20,15 @@ from aiohttp.abc import AbstractResolver, ResolveResult
 from durable_streams_cluster.egress.allowlist import Target, is_public
 from durable_streams_cluster.egress.headers import RawHeaders
 
-CONNECT_S = 10.0
-SILENCE_S = 600.0
+CONNECT_TIMEOUT_S = 10.0
+READ_TIMEOUT_S = 600.0
 """The timeout for the response headers, and between two chunks of the body.
 
 It is long because many models send nothing until they have finished.
 """
-LOOKUPS = 100
+MAX_CONCURRENT_LOOKUPS = 100
 """The maximum number of concurrent DNS lookups. Each one occupies a thread, even after its caller is cancelled."""
-READ_BYTES = 32 * 1024
+READ_BUFFER_BYTES = 32 * 1024
 """The read buffer size for a response body. aiohttp buffers up to twice this amount."""
 
 
@@ -36,7 +36,7 @@ class UpstreamError(Exception):
     """The upstream server sent no response, or an incomplete one."""
 
 
-class UpstreamUnreached(UpstreamError):
+class UpstreamUnreachable(UpstreamError):
     """The connection could not be established, so the request was not sent."""
 
 
@@ -44,14 +44,14 @@ class UpstreamTimeout(UpstreamError):
     """The upstream server did not respond in time."""
 
 
-class Reply(Protocol):
+class UpstreamResponse(Protocol):
     """An upstream response whose headers have arrived."""
 
     status: int
     headers: RawHeaders
     """The response headers, with lower-case names."""
 
-    def pieces(self) -> AsyncIterator[bytes]:
+    def iter_chunks(self) -> AsyncIterator[bytes]:
         """Yield the decompressed body as it arrives. Raises UpstreamError."""
         ...
 
@@ -60,10 +60,10 @@ class Reply(Protocol):
         ...
 
 
-class Upstreams(Protocol):
+class UpstreamClient(Protocol):
     """A client for upstream HTTP servers."""
 
-    async def ask(self, method: str, target: Target, headers: RawHeaders, body: bytes) -> Reply:
+    async def request(self, method: str, target: Target, headers: RawHeaders, body: bytes) -> UpstreamResponse:
         """Send a request and return as soon as the response headers arrive. Raises UpstreamError."""
         ...
 
@@ -72,39 +72,41 @@ class Upstreams(Protocol):
         ...
 
 
-class HttpUpstreams:
-    """The aiohttp implementation of ``Upstreams``."""
+class HttpUpstreamClient:
+    """The aiohttp implementation of ``UpstreamClient``."""
 
-    def __init__(self, most: int) -> None:
-        """Create a client with two connection pools, each limited to ``most`` connections."""
-        self._most = most
+    def __init__(self, max_connections: int) -> None:
+        """Create a client with two connection pools, each limited to ``max_connections`` connections."""
+        self._max_connections = max_connections
         self._sessions: dict[bool, aiohttp.ClientSession] = {}
-        """The sessions, keyed by ``Target.anywhere``.
+        """The sessions, keyed by ``Target.allow_private``.
 
         Separate pools keep a request that is restricted to public addresses from reusing a connection to a private one.
         """
 
-    async def ask(self, method: str, target: Target, headers: RawHeaders, body: bytes) -> Reply:
+    async def request(self, method: str, target: Target, headers: RawHeaders, body: bytes) -> UpstreamResponse:
         """Send a request and return as soon as the response headers arrive. Raises UpstreamError."""
-        session = self._sessions.get(target.anywhere)
+        session = self._sessions.get(target.allow_private)
         if session is None:
-            session = self._sessions[target.anywhere] = self._begin(anywhere=target.anywhere)
+            session = self._sessions[target.allow_private] = self._create_session(allow_private=target.allow_private)
         try:
-            texts = [(name.decode(), value.decode()) for name, value in headers]  # UnicodeDecodeError is a ValueError
-            async with asyncio.timeout(SILENCE_S):
+            text_headers = [
+                (name.decode(), value.decode()) for name, value in headers
+            ]  # UnicodeDecodeError is a ValueError
+            async with asyncio.timeout(READ_TIMEOUT_S):
                 response = await session.request(
                     method,
                     yarl.URL(target.url, encoded=True),
-                    headers=[*texts, ("Accept-Encoding", "identity")],
+                    headers=[*text_headers, ("Accept-Encoding", "identity")],
                     data=body or None,
                     allow_redirects=False,
                 )
         except TimeoutError as error:
             raise UpstreamTimeout(f"request to {target.host} timed out") from error
         except (aiohttp.ClientError, OSError, ValueError) as error:
-            kind = UpstreamUnreached if isinstance(error, aiohttp.ClientConnectorError) else UpstreamError
-            raise kind(f"request to {target.host} failed: {_why(error)}") from error
-        return _Reply(response)
+            error_type = UpstreamUnreachable if isinstance(error, aiohttp.ClientConnectorError) else UpstreamError
+            raise error_type(f"request to {target.host} failed: {_describe_error(error)}") from error
+        return _AiohttpResponse(response)
 
     async def aclose(self) -> None:
         """Close all connections."""
@@ -112,109 +114,118 @@ class HttpUpstreams:
         for session in sessions.values():
             await session.close()
 
-    def _begin(self, *, anywhere: bool) -> aiohttp.ClientSession:
+    def _create_session(self, *, allow_private: bool) -> aiohttp.ClientSession:
         return aiohttp.ClientSession(
-            connector=aiohttp.TCPConnector(limit=self._most, resolver=_Checked(anywhere=anywhere)),
+            connector=aiohttp.TCPConnector(
+                limit=self._max_connections, resolver=_FilteringResolver(allow_private=allow_private)
+            ),
             cookie_jar=aiohttp.DummyCookieJar(),
-            timeout=aiohttp.ClientTimeout(total=None, sock_connect=CONNECT_S, sock_read=SILENCE_S),
+            timeout=aiohttp.ClientTimeout(total=None, sock_connect=CONNECT_TIMEOUT_S, sock_read=READ_TIMEOUT_S),
             skip_auto_headers=("User-Agent", "Accept", "Content-Type"),
-            read_bufsize=READ_BYTES,
+            read_bufsize=READ_BUFFER_BYTES,
             trust_env=False,
         )
 
 
-class _Reply:
-    """The aiohttp implementation of ``Reply``."""
+class _AiohttpResponse:
+    """The aiohttp implementation of ``UpstreamResponse``."""
 
     def __init__(self, response: aiohttp.ClientResponse) -> None:
         self._response = response
         self.status = response.status
         self.headers: RawHeaders = [(name.lower(), value) for name, value in response.raw_headers]
 
-    async def pieces(self) -> AsyncIterator[bytes]:
+    async def iter_chunks(self) -> AsyncIterator[bytes]:
         """Yield the decompressed body as it arrives. Raises UpstreamError."""
         try:
             while True:
                 # Do not rely on aiohttp's timeout: after a malformed chunk, it closes the connection without waking the
                 # reader.
-                async with asyncio.timeout(SILENCE_S):
-                    piece = await self._response.content.readany()
-                if not piece:
+                async with asyncio.timeout(READ_TIMEOUT_S):
+                    chunk = await self._response.content.readany()
+                if not chunk:
                     return
-                yield piece
+                yield chunk
         except TimeoutError as error:
             raise UpstreamTimeout("timed out while reading the upstream response") from error
         except (aiohttp.ClientError, OSError, RuntimeError) as error:
-            raise UpstreamError(f"failed to read the upstream response: {_why(error)}") from error
+            raise UpstreamError(f"failed to read the upstream response: {_describe_error(error)}") from error
 
     def close(self) -> None:
         """Release the response. If the body is incomplete, this closes the connection."""
         self._response.close()
 
 
-class _Checked(AbstractResolver):
+class _FilteringResolver(AbstractResolver):
     """A DNS resolver that drops private addresses, unless they are allowed."""
 
-    def __init__(self, *, anywhere: bool) -> None:
-        self._anywhere = anywhere
-        self._looking = asyncio.Semaphore(LOOKUPS)
+    def __init__(self, *, allow_private: bool) -> None:
+        self._allow_private = allow_private
+        self._lookup_slots = asyncio.Semaphore(MAX_CONCURRENT_LOOKUPS)
 
     async def resolve(
         self, host: str, port: int = 0, family: socket.AddressFamily = socket.AF_INET
     ) -> list[ResolveResult]:
         """Return the allowed addresses of a host. Raises OSError if there are none."""
-        async with self._looking:
-            found = await _look_up(host, port, family)
-        if self._anywhere:
-            return found
-        public = [each for each in found if is_public(ipaddress.ip_address(each["host"]))]
+        async with self._lookup_slots:
+            addresses = await _resolve_in_thread(host, port, family)
+        if self._allow_private:
+            return addresses
+        public = [address for address in addresses if is_public(ipaddress.ip_address(address["host"]))]
         if not public:
-            why = "the host is not on the public internet, and no allowlist pattern names it exactly"
-            raise PermissionError(errno.EACCES, why)
+            reason = "the host is not on the public internet, and no allowlist pattern names it exactly"
+            raise PermissionError(errno.EACCES, reason)
         return public
 
     async def close(self) -> None:
         """Do nothing: the resolver holds no resources."""
 
 
-async def _look_up(host: str, port: int, family: socket.AddressFamily) -> list[ResolveResult]:
+async def _resolve_in_thread(host: str, port: int, family: socket.AddressFamily) -> list[ResolveResult]:
     """Resolve a host in a dedicated daemon thread. Raises OSError if it has no address.
 
     The event loop's executor has few threads, and nodes need them to resolve their peers. A lookup against an
     unresponsive DNS server takes 10 seconds, and must not delay other lookups or process exit.
     """
     loop = asyncio.get_running_loop()
-    found: asyncio.Future[list[Any]] = loop.create_future()
+    future: asyncio.Future[list[Any]] = loop.create_future()
 
-    def settle(addresses: list[Any], error: OSError | None) -> None:
-        if found.done():
+    def complete(addresses: list[Any], error: OSError | None) -> None:
+        if future.done():
             return
         if error is None:
-            found.set_result(addresses)
+            future.set_result(addresses)
         else:
-            found.set_exception(error)
+            future.set_exception(error)
 
-    def look() -> None:
+    def resolve() -> None:
         addresses = list[Any]()
         error: OSError | None = None
         try:
             addresses = socket.getaddrinfo(host, port, family, socket.SOCK_STREAM, flags=socket.AI_ADDRCONFIG)
-        except OSError as refused:
-            error = refused
-        except UnicodeError as refused:  # For example, a label is empty or too long.
-            error = OSError(f"invalid host name: {refused}")
+        except OSError as lookup_error:
+            error = lookup_error
+        except UnicodeError as lookup_error:  # For example, a label is empty or too long.
+            error = OSError(f"invalid host name: {lookup_error}")
         with suppress(RuntimeError):  # The loop is closed, so there is no waiter.
-            loop.call_soon_threadsafe(settle, addresses, error)
+            loop.call_soon_threadsafe(complete, addresses, error)
 
-    threading.Thread(target=look, name="dns-lookup", daemon=True).start()
-    numeric = socket.AI_NUMERICHOST | socket.AI_NUMERICSERV
+    threading.Thread(target=resolve, name="dns-lookup", daemon=True).start()
+    numeric_flags = socket.AI_NUMERICHOST | socket.AI_NUMERICSERV
     return [
-        ResolveResult(hostname=host, host=at[0], port=at[1], family=of_family, proto=protocol, flags=numeric)
-        for of_family, _, protocol, _, at in await found
+        ResolveResult(
+            hostname=host,
+            host=sockaddr[0],
+            port=sockaddr[1],
+            family=address_family,
+            proto=protocol,
+            flags=numeric_flags,
+        )
+        for address_family, _, protocol, _, sockaddr in await future
     ]
 
 
-def _why(error: Exception) -> str:
+def _describe_error(error: Exception) -> str:
     if isinstance(error, aiohttp.ClientConnectorError):  # Its own message is long and mostly repeats the address.
         return error.os_error.strerror or str(error.os_error)
     return str(error) or type(error).__name__

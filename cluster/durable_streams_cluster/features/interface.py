@@ -12,20 +12,20 @@ from typing import Generic, TypeVar
 from google.protobuf.descriptor import ServiceDescriptor
 
 from durable_streams_client.transport.grpc.transport import GrpcTransport
-from durable_streams_cluster.api.interface import Streams
+from durable_streams_cluster.api.interface import StreamService
 from durable_streams_cluster.common.clock import Clock
 from durable_streams_cluster.config.gateway import GatewayConfig
 from durable_streams_cluster.config.node import Config
 from durable_streams_cluster.driver.handle import GroupHandle
-from durable_streams_cluster.gateway.remote import RemoteStreams
+from durable_streams_cluster.gateway.remote import RemoteStreamService
 from durable_streams_cluster.grpc_api.extensions import RpcHandlers
 from durable_streams_cluster.http_api.extensions import HttpExtension
 from durable_streams_cluster.service.background import Task
-from durable_streams_cluster.service.local import AppendValidator, LocalStreams
+from durable_streams_cluster.service.local import AppendValidator, LocalStreamService
 from durable_streams_cluster.telemetry.metrics import Metrics
 
 C = TypeVar("C", Config, GatewayConfig)
-S = TypeVar("S", bound=Streams)
+S = TypeVar("S", bound=StreamService)
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -51,7 +51,7 @@ class Context(Generic[C, S]):
 
 
 @dataclass(frozen=True, kw_only=True)
-class NodeContext(Context[Config, LocalStreams]):
+class NodeContext(Context[Config, LocalStreamService]):
     """Dependencies of a feature on a node that has joined its cluster."""
 
     group: GroupHandle
@@ -60,7 +60,7 @@ class NodeContext(Context[Config, LocalStreams]):
 
 
 @dataclass(frozen=True, kw_only=True)
-class GatewayContext(Context[GatewayConfig, RemoteStreams]):
+class GatewayContext(Context[GatewayConfig, RemoteStreamService]):
     """Dependencies of a feature on a standalone gateway, which has no replica."""
 
     transport: GrpcTransport

@@ -6,58 +6,58 @@ from collections.abc import AsyncGenerator, AsyncIterator, Callable
 from typing import Protocol
 
 from durable_streams_client.errors import DurableStreamError
-from durable_streams_client.transport.grpc.transport import Said
+from durable_streams_client.transport.grpc.transport import Broadcasts
 from durable_streams_cluster.common.limits import MIB
 
-AGAIN_S = 0.5
+RECONNECT_DELAY_S = 0.5
 """Delay between the end of a Broadcast call and the next call, which may go to another node."""
-GATHER_S = 0.005
+BATCH_DELAY_S = 0.005
 """Messages that are published within this interval are sent as one batch."""
-MOST_BYTES = MIB
+MAX_QUEUED_BYTES = MIB
 """Limit on the payload bytes queued for sending. Further messages are dropped."""
 
 log = logging.getLogger(__name__)
 
 
-class Shares(Protocol):
+class BroadcastTransport(Protocol):
     """The part of ``GrpcTransport`` that opens a Broadcast call."""
 
-    def share(self, said: AsyncIterator[Said]) -> AsyncGenerator[Said, None]:
+    def broadcast(self, outgoing: AsyncIterator[Broadcasts]) -> AsyncGenerator[Broadcasts, None]:
         """Send the outgoing batches to a node and yield the incoming ones until the call ends."""
         ...
 
 
-class SharedWords:
+class BroadcastClient:
     """A gateway's client for the Broadcast RPC. It batches outgoing messages and reconnects as needed."""
 
-    def __init__(self, shares: Shares) -> None:
-        self._shares = shares
-        self._said: Said = []
-        self._size = 0
-        self._some = asyncio.Event()
+    def __init__(self, transport: BroadcastTransport) -> None:
+        self._transport = transport
+        self._queue: Broadcasts = []
+        self._queued_bytes = 0
+        self._has_messages = asyncio.Event()
 
-    def say(self, where: str, words: bytes) -> None:
+    def publish(self, topic: str, payload: bytes) -> None:
         """Queue a message for the cluster, or drop it if the queue is full."""
-        if self._size < MOST_BYTES:
-            self._said.append((where, words))
-            self._size += len(words)
-            self._some.set()
+        if self._queued_bytes < MAX_QUEUED_BYTES:
+            self._queue.append((topic, payload))
+            self._queued_bytes += len(payload)
+            self._has_messages.set()
 
     async def run(self, deliver: Callable[[str, bytes], object]) -> None:
         """Exchange messages with a node until cancelled, and pass each received topic and payload to ``deliver``."""
         while True:
             try:
-                async for heard in self._shares.share(self._saying()):
-                    for where, words in heard:
-                        deliver(where, words)
+                async for batch in self._transport.broadcast(self._outgoing_batches()):
+                    for topic, payload in batch:
+                        deliver(topic, payload)
             except DurableStreamError as error:
                 log.debug("broadcast call failed; will reconnect", extra={"fields": {"error": str(error)}})
-            await asyncio.sleep(AGAIN_S)
+            await asyncio.sleep(RECONNECT_DELAY_S)
 
-    async def _saying(self) -> AsyncGenerator[Said, None]:
+    async def _outgoing_batches(self) -> AsyncGenerator[Broadcasts, None]:
         while True:
-            await self._some.wait()
-            await asyncio.sleep(GATHER_S)
-            said, self._said, self._size = self._said, [], 0
-            self._some.clear()
-            yield said
+            await self._has_messages.wait()
+            await asyncio.sleep(BATCH_DELAY_S)
+            batch, self._queue, self._queued_bytes = self._queue, [], 0
+            self._has_messages.clear()
+            yield batch

@@ -7,7 +7,7 @@ import math
 from itertools import accumulate
 
 from durable_streams_client import errors, types
-from durable_streams_cluster.api.interface import BadOffset, Described, OffsetGone, Page, ReadRejected
+from durable_streams_cluster.api.interface import BadOffset, OffsetGone, Page, ReadRejected, StreamInfo
 from durable_streams_cluster.api.validation import BadRequest
 from durable_streams_cluster.common.errors import ClusterError, OutcomeUnknown, Overloaded, StorageFull, Unavailable
 from durable_streams_cluster.streams import offsets
@@ -39,12 +39,12 @@ Result = types.AppendResult | types.CreateResult | bool
 """The SDK's result of an append, a create or a delete."""
 
 
-def append_of(command: Append) -> types.AppendRequest:
+def to_append_request(command: Append) -> types.AppendRequest:
     """Convert an append command to an SDK request. Comma-separated JSON messages become an array again."""
     producer = command.producer
     return types.AppendRequest(
         command.path,
-        _text(command.body, command.content_type),
+        _to_request_body(command.body, command.content_type),
         command.content_type,
         command.close,
         command.stream_seq,
@@ -53,27 +53,27 @@ def append_of(command: Append) -> types.AppendRequest:
     )
 
 
-def create_of(command: Create) -> types.CreateRequest:
+def to_create_request(command: Create) -> types.CreateRequest:
     """Convert a create command to an SDK request."""
     fork = command.fork
-    at = str(fork.offset) if fork is not None and fork.offset is not None else None
+    fork_offset = str(fork.offset) if fork is not None and fork.offset is not None else None
     return types.CreateRequest(
         command.path,
         command.content_type,
         command.ttl_s,
         command.expires_at_ms,
         command.closed,
-        _text(command.body, command.content_type),
-        types.Fork(fork.source, at, fork.sub_offset) if fork is not None else None,
+        _to_request_body(command.body, command.content_type),
+        types.Fork(fork.source, fork_offset, fork.sub_offset) if fork is not None else None,
         command.owner or "",
     )
 
 
-def _text(body: bytes, content_type: str | None) -> bytes:
+def _to_request_body(body: bytes, content_type: str | None) -> bytes:
     return b"[" + body + b"]" if body and content_type is not None and is_json(content_type) else body
 
 
-def outcome_of(result: Result) -> Outcome | OutcomeUnknown:
+def to_outcome(result: Result) -> Outcome | OutcomeUnknown:
     """Convert the result of a successful write to an outcome.
 
     If the SDK resent a producer's first batch and the node reports a duplicate, then either the first attempt or an
@@ -84,16 +84,18 @@ def outcome_of(result: Result) -> Outcome | OutcomeUnknown:
         case types.AppendResult(duplicate=True, resent=True, producer_seq=0):
             return OutcomeUnknown("an earlier attempt got no response and may have stored this batch")
         case types.AppendResult():
-            at = offsets.parse(result.next_offset)
-            return Appended(at, result.closed, result.producer_epoch, result.producer_seq, result.duplicate)
+            next_offset = offsets.parse(result.next_offset)
+            return Appended(next_offset, result.closed, result.producer_epoch, result.producer_seq, result.duplicate)
         case types.CreateResult():
-            at = offsets.parse(result.next_offset)
-            return Created(result.existed, result.content_type, at, result.closed, result.ttl_s, result.expires_at_ms)
+            next_offset = offsets.parse(result.next_offset)
+            return Created(
+                result.existed, result.content_type, next_offset, result.closed, result.ttl_s, result.expires_at_ms
+            )
         case bool():
             return Deleted(result)
 
 
-def told_of(error: errors.DurableStreamError) -> Outcome | BadRequest | ClusterError:
+def to_write_failure(error: errors.DurableStreamError) -> Outcome | BadRequest | ClusterError:
     """Convert the error of a failed write to a rejection outcome, a ``BadRequest`` or a ``ClusterError``."""
     match error:
         # Definitive even after a resend: a batch that an earlier attempt stored would be a duplicate, not a gap.
@@ -104,7 +106,7 @@ def told_of(error: errors.DurableStreamError) -> Outcome | BadRequest | ClusterE
         case _ if error.resent:  # The last attempt was rejected, but an earlier one may have been stored.
             return OutcomeUnknown(str(error))
         case errors.StreamNotFoundError():
-            return _absent(error)
+            return _to_missing_stream(error)
         case errors.StreamExistsError():
             return ConfigMismatch(error.field)
         case errors.StreamClosedError():
@@ -118,18 +120,18 @@ def told_of(error: errors.DurableStreamError) -> Outcome | BadRequest | ClusterE
         case errors.StreamFullError():
             return StreamFull(error.max_bytes)
         case errors.TooManyProducersError():
-            return TooManyProducers(error.most)
+            return TooManyProducers(error.max_producers)
         case errors.ProducerFencedError():
             return ProducerFenced(error.epoch)
         case errors.ForkSourceError():
             return ForkSourceDeleted() if error.code == "source_deleted" else ForkSourceMissing()
         case errors.BadRequestError():
-            return broken_of(error)
+            return to_bad_request(error)
         case _:
-            return refused_of(error)
+            return to_cluster_error(error)
 
 
-def unread_of(error: errors.DurableStreamError) -> ReadRejected:
+def to_read_rejection(error: errors.DurableStreamError) -> ReadRejected:
     """Convert the error of a failed read to a read rejection (PROTOCOL 5.6, 8).
 
     Raises:
@@ -138,16 +140,16 @@ def unread_of(error: errors.DurableStreamError) -> ReadRejected:
     """
     match error:
         case errors.StreamNotFoundError():
-            return _absent(error)
+            return _to_missing_stream(error)
         case errors.RetentionGoneError():
             return OffsetGone(offsets.parse(error.offset))
         case errors.BadRequestError(field="offset"):
             return BadOffset()
         case _:
-            raise unasked_of(error) from error
+            raise to_exception(error) from error
 
 
-def undescribed_of(error: errors.DurableStreamError) -> NotFound | SoftDeleted:
+def to_head_rejection(error: errors.DurableStreamError) -> NotFound | SoftDeleted:
     """Convert the error of a failed head request to the outcome for a missing or deleted stream.
 
     Raises:
@@ -155,26 +157,26 @@ def undescribed_of(error: errors.DurableStreamError) -> NotFound | SoftDeleted:
         ClusterError: The cluster cannot serve the request now.
     """
     if isinstance(error, errors.StreamNotFoundError):
-        return _absent(error)
-    raise unasked_of(error) from error
+        return _to_missing_stream(error)
+    raise to_exception(error) from error
 
 
-def unasked_of(error: errors.DurableStreamError) -> BadRequest | ClusterError:
+def to_exception(error: errors.DurableStreamError) -> BadRequest | ClusterError:
     """Convert an SDK error that has no corresponding outcome to the exception to raise."""
-    return broken_of(error) if isinstance(error, errors.BadRequestError) else refused_of(error)
+    return to_bad_request(error) if isinstance(error, errors.BadRequestError) else to_cluster_error(error)
 
 
-def _absent(error: errors.StreamNotFoundError) -> NotFound | SoftDeleted:
+def _to_missing_stream(error: errors.StreamNotFoundError) -> NotFound | SoftDeleted:
     return SoftDeleted() if isinstance(error, errors.StreamDeletedError) else NotFound()
 
 
-def broken_of(error: errors.BadRequestError) -> BadRequest:
+def to_bad_request(error: errors.BadRequestError) -> BadRequest:
     """Convert the error for a request that only the cluster found invalid, as when its size limit is lower."""
     field = error.field or "request"
     return BadRequest(field, str(error).removeprefix(field).strip(), error.code)
 
 
-def refused_of(error: errors.DurableStreamError) -> ClusterError:
+def to_cluster_error(error: errors.DurableStreamError) -> ClusterError:
     """Convert a failure of the cluster, or of the connection to it, to a ``ClusterError``."""
     match error:
         case errors.StorageFullError():
@@ -191,46 +193,46 @@ def refused_of(error: errors.DurableStreamError) -> ClusterError:
             return Unavailable(str(error))
 
 
-def page_of(page: types.Page) -> Page:
+def to_page(page: types.Page) -> Page:
     """Convert an SDK page to a server page."""
     return Page(
-        stream=page.stream,
+        stream_id=page.stream_id,
         content_type=page.content_type,
         is_json=page.is_json,
         start=offsets.parse(page.offset),
         next=offsets.parse(page.next_offset),
-        records=_records(page, offsets.parse(page.next_offset).position),
+        records=_to_records(page, offsets.parse(page.next_offset).position),
         up_to_date=page.up_to_date,
         closed=page.closed,
         ttl_s=page.ttl_s,
         expires_at_ms=page.expires_at_ms,
         encoded={},
-        behind=page.lag_bytes or 0,
+        lag_bytes=page.lag_bytes or 0,
         after_cr=page.after_cr,
-        eras=tuple(map(offsets.parse, page.eras)),
-        compacted=page.compacted_bytes,
+        generation_starts=tuple(map(offsets.parse, page.generation_starts)),
+        compacted_upto=page.compacted_bytes,
     )
 
 
-def _records(page: types.Page, end: int) -> list[Record]:
+def _to_records(page: types.Page, end: int) -> list[Record]:
     """Return a page's appends as a single record, or as one record each if compaction left gaps between them."""
     if not page.bodies:
         return []
-    if page.ends:
-        return [Record(end, body) for end, body in zip(page.ends, page.bodies, strict=True)]
-    *cuts, _ = accumulate(map(len, page.bodies))
-    return [Record(end, page.bodies[0] if not cuts else b"".join(page.bodies), tuple(cuts))]
+    if page.end_positions:
+        return [Record(end, body) for end, body in zip(page.end_positions, page.bodies, strict=True)]
+    *boundaries, _ = accumulate(map(len, page.bodies))
+    return [Record(end, page.bodies[0] if not boundaries else b"".join(page.bodies), tuple(boundaries))]
 
 
-def described_of(path: str, found: types.HeadResult | types.ListedStream) -> Described:
+def to_stream_info(path: str, metadata: types.HeadResult | types.ListedStream) -> StreamInfo:
     """Convert the SDK's stream metadata to the server's."""
-    at = found.offset if isinstance(found, types.HeadResult) else found.next_offset
-    return Described(
+    next_offset = metadata.offset if isinstance(metadata, types.HeadResult) else metadata.next_offset
+    return StreamInfo(
         path,
-        found.content_type,
-        offsets.parse(found.first_offset),
-        offsets.parse(at),
-        found.closed,
-        found.ttl_s,
-        found.expires_at_ms,
+        metadata.content_type,
+        offsets.parse(metadata.first_offset),
+        offsets.parse(next_offset),
+        metadata.closed,
+        metadata.ttl_s,
+        metadata.expires_at_ms,
     )

@@ -12,20 +12,20 @@ from msgspec.structs import replace
 from durable_streams_cluster.api.interface import Page
 from durable_streams_cluster.streams.metadata import media_type
 from durable_streams_cluster.streams.offsets import START, Offset
-from durable_streams_cluster.streams.view import fitting
+from durable_streams_cluster.streams.view import limit_records
 
-NEAR = 64
+MAX_LOOKBACK_PAGES = 64
 """Only this many of the newest pages are searched. A reader that lags further gets one large page from the cluster."""
 
 
-class Recent:
+class TailCache:
     """A contiguous sequence of pages that ends with the last page received."""
 
     def __init__(self) -> None:
         self._pages: deque[Page] = deque()
-        self._last: Page | None = None
+        self._end_page: Page | None = None
         """An empty page at the end of the last page received. It is the result of a read at that offset."""
-        self._heard = ("", 0)
+        self._observed_tail = ("", 0)
         """The stream ID and the highest tail position (bytes) that any reader saw, possibly ahead of the cache."""
         self.size = 0
         """Total size of the cached bodies, in bytes."""
@@ -33,23 +33,23 @@ class Recent:
     @property
     def end(self) -> Offset | None:
         """The offset after the last page received, or None if there is no such page."""
-        return self._last.next if self._last is not None else None
+        return self._end_page.next if self._end_page is not None else None
 
     @property
     def ttl_s(self) -> int | None:
         """The stream's TTL, or None if it has none or no page has been received."""
-        return self._last.ttl_s if self._last is not None else None
+        return self._end_page.ttl_s if self._end_page is not None else None
 
     def add(self, page: Page) -> bool:
         """Add the next page from upstream, and return whether readers should be notified."""
-        self.hear(page)
-        before = self._last
-        if before is not None and (page.stream != before.stream or page.start != before.next):
-            self.forget()
-            before = None
-        self._last = replace(page, start=page.next, records=[], encoded={}, after_cr=False)
+        self.observe(page)
+        previous = self._end_page
+        if previous is not None and (page.stream_id != previous.stream_id or page.start != previous.next):
+            self.clear()
+            previous = None
+        self._end_page = replace(page, start=page.next, records=[], encoded={}, after_cr=False)
         if page.records:
-            if self._pages and before is not None:
+            if self._pages and previous is not None:
                 # The previous page is no longer at the tail. Its cached encodings still mark it as up to date, so drop
                 # them.
                 self._pages[-1] = replace(self._pages[-1], up_to_date=False, encoded={})
@@ -57,25 +57,28 @@ class Recent:
             self.size += page.size
         elif self._pages and page.closed:
             self._pages[-1] = replace(self._pages[-1], closed=True, up_to_date=True, encoded={})
-        return before is None or bool(page.records) or page.closed
+        return previous is None or bool(page.records) or page.closed
 
-    def hear(self, page: Page) -> None:
+    def observe(self, page: Page) -> None:
         """Record the stream ID and tail position from a page that the cluster returned to any reader."""
-        before = self._heard[1] if page.stream == self._heard[0] else 0
+        position = self._observed_tail[1] if page.stream_id == self._observed_tail[0] else 0
         # Ignore the position of an empty page: a client can request any offset, even one past the tail.
-        self._heard = (page.stream, max(before, page.next.position + page.behind) if page.records else before)
+        self._observed_tail = (
+            page.stream_id,
+            max(position, page.next.position + page.lag_bytes) if page.records else position,
+        )
 
-    def keep(self, most_bytes: int) -> None:
+    def trim(self, max_bytes: int) -> None:
         """Evict the oldest pages until the cache fits within the given number of bytes."""
-        while self._pages and self.size > most_bytes:
+        while self._pages and self.size > max_bytes:
             self.size -= self._pages.popleft().size
 
-    def forget(self) -> None:
+    def clear(self) -> None:
         """Discard all pages and the end offset."""
         self._pages.clear()
-        self._last, self.size = None, 0
+        self._end_page, self.size = None, 0
 
-    def at(self, at: Offset, max_bytes: int | None) -> Page | None:
+    def get(self, at: Offset, max_bytes: int | None) -> Page | None:
         """Return at most one page that starts at the offset ``at``, or None on a cache miss.
 
         These cases are also misses:
@@ -85,49 +88,51 @@ class Recent:
         - The reader is at the start offset. All streams that ever had this path share that offset, so the reader may be
           reading a different stream.
         """
-        last = self._last
-        if last is None or last.stream != self._heard[0] or at == START:
+        end_page = self._end_page
+        if end_page is None or end_page.stream_id != self._observed_tail[0] or at == START:
             return None
-        if at == last.next:
-            return last if last.up_to_date and self._heard[1] <= at.position else None
-        for page in islice(reversed(self._pages), NEAR):
+        if at == end_page.next:
+            return end_page if end_page.up_to_date and self._observed_tail[1] <= at.position else None
+        for page in islice(reversed(self._pages), MAX_LOOKBACK_PAGES):
             if page.start == at:
-                return _first(page, max_bytes)
+                return _truncate(page, max_bytes)
             if page.start.position < at.position < page.next.position:
-                rest = _behind(page, at)
-                return _first(rest, max_bytes) if rest is not None else None
+                rest = _slice_from(page, at)
+                return _truncate(rest, max_bytes) if rest is not None else None
         return None
 
 
-def _is_plain(page: Page) -> bool:
+def _is_sliceable(page: Page) -> bool:
     """Return whether the offsets within the page can be computed from the lengths of its bodies."""
-    return page.start.generation == page.next.generation and page.is_whole
+    return page.start.generation == page.next.generation and page.is_contiguous
 
 
-def _behind(page: Page, at: Offset) -> Page | None:
+def _slice_from(page: Page, at: Offset) -> Page | None:
     """Return the rest of the page from the offset ``at``, or None unless that is a known append boundary."""
-    if not _is_plain(page) or at.generation != page.start.generation:
+    if not _is_sliceable(page) or at.generation != page.start.generation:
         return None
     position = at.position
-    number, record = next((number, each) for number, each in enumerate(page.records) if position < each.end)
-    into = position - record.begins
-    if into and not record.ends_at(position):
+    index, record = next((index, candidate) for index, candidate in enumerate(page.records) if position < candidate.end)
+    skipped_bytes = position - record.start
+    if skipped_bytes and not record.ends_at(position):
         return None
-    before = record.body[into - 1 : into] if into else page.records[number - 1].body[-1:]
-    records = [record.between(position, record.end), *page.records[number + 1 :]]
-    is_split = before == b"\r" and records[0].body[:1] == b"\n"
-    after_cr = is_split and media_type(page.content_type).startswith("text/")
+    previous_byte = (
+        record.body[skipped_bytes - 1 : skipped_bytes] if skipped_bytes else page.records[index - 1].body[-1:]
+    )
+    records = [record.between(position, record.end), *page.records[index + 1 :]]
+    splits_crlf = previous_byte == b"\r" and records[0].body[:1] == b"\n"
+    after_cr = splits_crlf and media_type(page.content_type).startswith("text/")
     return replace(page, start=at, records=records, encoded={}, after_cr=after_cr)
 
 
-def _first(page: Page, max_bytes: int | None) -> Page:
+def _truncate(page: Page, max_bytes: int | None) -> Page:
     """Truncate a page to the appends that fit in ``max_bytes``, keeping at least one.
 
     The page is returned unchanged if all of it fits or its inner offsets cannot be computed.
     """
-    if max_bytes is None or page.size <= max_bytes or not _is_plain(page):
+    if max_bytes is None or page.size <= max_bytes or not _is_sliceable(page):
         return page
-    records = list(fitting(page.records, max_bytes))
+    records = list(limit_records(page.records, max_bytes))
     if records[-1].end == page.next.position:
         return page
     end = Offset(page.start.generation, records[-1].end)

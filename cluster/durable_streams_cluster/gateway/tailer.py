@@ -14,7 +14,7 @@ from durable_streams_client.transport.base import Transport
 from durable_streams_client.types import NOW
 from durable_streams_cluster.api.interface import Page
 from durable_streams_cluster.gateway import convert
-from durable_streams_cluster.gateway.tail_cache import Recent
+from durable_streams_cluster.gateway.tail_cache import TailCache
 
 log = logging.getLogger(__name__)
 
@@ -23,121 +23,121 @@ LINGER_S = 10.0
 
 Tailers of streams with a TTL do not linger, since an open read renews the TTL.
 """
-MANY = 1000
+MAX_LINGERING_TAILERS = 1000
 """Tailers do not linger while there are more than this many.
 
 Each one holds a gRPC call, and a node allows 10,000 calls across all its clients.
 """
-CUT_OFF_S = 15.0
+UNREACHABLE_TIMEOUT_S = 15.0
 """Live reads fail when no node has been reachable for this long (DESIGN: Cut off)."""
-FIRST_WAIT_S, MOST_WAIT_S = 0.05, 1.0
+MIN_BACKOFF_S, MAX_BACKOFF_S = 0.05, 1.0
 """Bounds of the exponential backoff between attempts."""
-TAIL_BYTES = 2 * 1024 * 1024
+MAX_CACHE_BYTES = 2 * 1024 * 1024
 """Maximum size of one stream's tail cache."""
 
 
-class Tails:
+class TailerPool:
     """The gateway's tailers, one per watched stream, and the memory budget that their caches share."""
 
-    def __init__(self, transport: Transport, most_bytes: int) -> None:
-        """Create an empty pool whose caches may hold ``most_bytes`` in total."""
+    def __init__(self, transport: Transport, max_bytes: int) -> None:
+        """Create an empty pool whose caches may hold ``max_bytes`` in total."""
         self._transport = transport
-        self._most_bytes = most_bytes
-        self._tails: dict[str, Tail] = {}
+        self._max_bytes = max_bytes
+        self._tailers: dict[str, Tailer] = {}
         """Tailers by path, from least to most recently updated."""
         self._size = 0
-        self.broken = 0
+        self.follow_errors = 0
         """Number of upstream reads that failed before the end of their stream."""
 
     def __len__(self) -> int:
-        return len(self._tails)
+        return len(self._tailers)
 
-    def of(self, path: str) -> "Tail | None":
+    def get(self, path: str) -> "Tailer | None":
         """Return the stream's tailer, or None if it has none."""
-        return self._tails.get(path)
+        return self._tailers.get(path)
 
-    def hear(self, path: str, page: Page) -> None:
+    def observe(self, path: str, page: Page) -> None:
         """Report a page that was read directly from the cluster to the stream's tail cache, if there is one."""
-        tail = self._tails.get(path)
-        if tail is not None:
-            tail.recent.hear(page)
+        tailer = self._tailers.get(path)
+        if tailer is not None:
+            tailer.cache.observe(page)
 
     def register(self, path: str, token: object, wake: Callable[[], None]) -> None:
         """Register a reader's callback for changes to a stream, and start a tailer if necessary."""
-        tail = self._tails.get(path)
-        if tail is None:
-            tail = self._tails[path] = Tail(path, self._transport, self)
-        tail.add(token, wake)
+        tailer = self._tailers.get(path)
+        if tailer is None:
+            tailer = self._tailers[path] = Tailer(path, self._transport, self)
+        tailer.add(token, wake)
 
     def remove(self, path: str, token: object) -> None:
         """Unregister a reader. Unknown readers are ignored."""
-        tail = self._tails.get(path)
-        if tail is not None:
-            tail.remove(token)
+        tailer = self._tailers.get(path)
+        if tailer is not None:
+            tailer.remove(token)
 
-    def took(self, tail: "Tail", more_bytes: int) -> None:
+    def on_cache_resized(self, tailer: "Tailer", delta_bytes: int) -> None:
         """Account for a change in a cache's size, and empty the least recently updated caches while over budget."""
-        if self._tails.get(tail.path) is tail:
-            self._tails[tail.path] = self._tails.pop(tail.path)
-        self._size += more_bytes
-        others = iter(self._tails.values())
-        while self._size > self._most_bytes and (other := next(others, None)) is not None:
-            self._size -= other.recent.size
-            other.recent.keep(0)
+        if self._tailers.get(tailer.path) is tailer:
+            self._tailers[tailer.path] = self._tailers.pop(tailer.path)
+        self._size += delta_bytes
+        candidates = iter(self._tailers.values())
+        while self._size > self._max_bytes and (victim := next(candidates, None)) is not None:
+            self._size -= victim.cache.size
+            victim.cache.trim(0)
 
-    def drop(self, tail: "Tail") -> None:
+    def discard(self, tailer: "Tailer") -> None:
         """Remove a tailer that has finished or has no readers, and release its cache."""
-        if self._tails.get(tail.path) is tail:
-            del self._tails[tail.path]
-        self._size -= tail.recent.size
-        tail.recent.forget()
+        if self._tailers.get(tailer.path) is tailer:
+            del self._tailers[tailer.path]
+        self._size -= tailer.cache.size
+        tailer.cache.clear()
 
     async def aclose(self) -> None:
         """Stop all tailers and wait for their tasks to finish."""
-        tails = tuple(self._tails.values())
-        for tail in tails:
-            tail.end()
-        await asyncio.gather(*(tail.task for tail in tails), return_exceptions=True)
+        tailers = tuple(self._tailers.values())
+        for tailer in tailers:
+            tailer.stop()
+        await asyncio.gather(*(tailer.task for tailer in tailers), return_exceptions=True)
 
 
-class Tail:
+class Tailer:
     """A background task that follows one stream from its tail, fills a cache and notifies readers."""
 
-    def __init__(self, path: str, transport: Transport, tails: Tails) -> None:
+    def __init__(self, path: str, transport: Transport, pool: TailerPool) -> None:
         self.path = path
-        self.recent = Recent()
-        self.lost: errors.DurableStreamError | None = None
+        self.cache = TailCache()
+        self.error: errors.DurableStreamError | None = None
         """The error to report to readers while the cluster is unreachable or rejects the gateway's token."""
         self._transport = transport
-        self._tails = tails
+        self._pool = pool
         self._readers: dict[object, Callable[[], None]] = {}
-        self._lingering: asyncio.TimerHandle | None = None
-        self._broken_s: float | None = None
+        self._linger_timer: asyncio.TimerHandle | None = None
+        self._failing_since_s: float | None = None
         """Event loop time of the first failure since the last page was received."""
-        self._wait_s = FIRST_WAIT_S
+        self._backoff_s = MIN_BACKOFF_S
         """Delay before the next attempt."""
         self.task = asyncio.ensure_future(self._run())
 
     def add(self, reader: object, wake: Callable[[], None]) -> None:
         """Register a reader. ``wake`` is called whenever the stream may have changed."""
         self._readers[reader] = wake
-        if self._lingering is not None:
-            self._lingering.cancel()
-            self._lingering = None
+        if self._linger_timer is not None:
+            self._linger_timer.cancel()
+            self._linger_timer = None
 
     def remove(self, reader: object) -> None:
         """Unregister a reader. Unknown readers are ignored: they may belong to an earlier tailer of this path."""
         if self._readers.pop(reader, None) is None or self._readers:
             return
-        if self.recent.end is None or self.recent.ttl_s is not None or len(self._tails) > MANY:
-            self.end()
+        if self.cache.end is None or self.cache.ttl_s is not None or len(self._pool) > MAX_LINGERING_TAILERS:
+            self.stop()
         else:
-            self._lingering = asyncio.get_running_loop().call_later(LINGER_S, self.end)
+            self._linger_timer = asyncio.get_running_loop().call_later(LINGER_S, self.stop)
 
-    def end(self) -> None:
+    def stop(self) -> None:
         """Cancel the upstream read and leave the pool."""
         self.task.cancel()
-        self._tails.drop(self)
+        self._pool.discard(self)
 
     async def _run(self) -> None:
         loop = asyncio.get_running_loop()
@@ -145,65 +145,65 @@ class Tail:
             try:
                 await self._follow()
             except Exception as error:
-                self._tails.broken += 1
-                self._broken_s = loop.time() if self._broken_s is None else self._broken_s
-                self._failed(error, loop.time() - self._broken_s)
+                self._pool.follow_errors += 1
+                self._failing_since_s = loop.time() if self._failing_since_s is None else self._failing_since_s
+                self._on_failure(error, loop.time() - self._failing_since_s)
             else:
                 if not self._readers:
-                    self._tails.drop(self)
+                    self._pool.discard(self)
                     return
                 # The stream is closed. Its readers will notice and leave. Any that remain are reading a new stream at
                 # the same path.
-                self._wait_s = MOST_WAIT_S
-                self._begin_anew()
-            await asyncio.sleep(self._wait_s)
-            self._wait_s = min(2 * self._wait_s, MOST_WAIT_S)
+                self._backoff_s = MAX_BACKOFF_S
+                self._reset_cache()
+            await asyncio.sleep(self._backoff_s)
+            self._backoff_s = min(2 * self._backoff_s, MAX_BACKOFF_S)
 
     async def _follow(self) -> None:
         """Read pages into the cache until the stream is closed."""
-        at = self.recent.end
-        pages = self._transport.follow(self.path, str(at) if at is not None else NOW, 0)
+        offset = self.cache.end
+        pages = self._transport.follow(self.path, str(offset) if offset is not None else NOW, 0)
         async with contextlib.aclosing(pages):
             async for page in pages:
-                self._take(convert.page_of(page))
+                self._on_page(convert.to_page(page))
                 del page
 
-    def _take(self, page: Page) -> None:
-        self._broken_s, self._wait_s, self.lost = None, FIRST_WAIT_S, None
-        before = self.recent.size
-        if self.recent.add(page):
-            self.recent.keep(TAIL_BYTES)
-            self._tails.took(self, self.recent.size - before)
-            self._wake()
+    def _on_page(self, page: Page) -> None:
+        self._failing_since_s, self._backoff_s, self.error = None, MIN_BACKOFF_S, None
+        old_size = self.cache.size
+        if self.cache.add(page):
+            self.cache.trim(MAX_CACHE_BYTES)
+            self._pool.on_cache_resized(self, self.cache.size - old_size)
+            self._notify_readers()
 
-    def _failed(self, error: Exception, for_s: float) -> None:
+    def _on_failure(self, error: Exception, failing_for_s: float) -> None:
         match error:
             case errors.DurableStreamError(retryable=True):
-                if for_s >= CUT_OFF_S:
-                    self.lost = error
-                    self._wake()
+                if failing_for_s >= UNREACHABLE_TIMEOUT_S:
+                    self.error = error
+                    self._notify_readers()
             case errors.AuthenticationError() | errors.PermissionDeniedError():
-                self.lost = error
-                self._begin_anew()
+                self.error = error
+                self._reset_cache()
             case errors.DurableStreamError():  # The stream was deleted or replaced.
-                self.lost = None
-                self._begin_anew()
+                self.error = None
+                self._reset_cache()
             case _:
-                if not for_s:
+                if not failing_for_s:
                     log.error(
                         "upstream follow failed unexpectedly; will retry",
                         exc_info=error,
                         extra={"fields": {"path": self.path}},
                     )
-                self._begin_anew()
+                self._reset_cache()
 
-    def _begin_anew(self) -> None:
+    def _reset_cache(self) -> None:
         """Clear the cache and notify the readers, which then read directly from the cluster."""
-        before = self.recent.size
-        self.recent.forget()
-        self._tails.took(self, -before)
-        self._wake()
+        old_size = self.cache.size
+        self.cache.clear()
+        self._pool.on_cache_resized(self, -old_size)
+        self._notify_readers()
 
-    def _wake(self) -> None:
+    def _notify_readers(self) -> None:
         for wake in tuple(self._readers.values()):
             wake()

@@ -6,45 +6,47 @@ from collections.abc import Awaitable, Callable
 from durable_streams_cluster.transport.broadcast import Batcher, Broadcaster
 from durable_streams_proto.v1 import streams_pb2 as pb
 
-MOST_WAITING = 64
+MAX_QUEUED_BATCHES = 64
 """Maximum number of batches queued for a gateway. If it falls further behind, the oldest ones are dropped."""
 
 
-class ShareCall:
+class BroadcastCall:
     """The state of one ``Broadcast`` call."""
 
     def __init__(self, broadcaster: Broadcaster) -> None:
         self._broadcaster = broadcaster
-        self._waiting: asyncio.Queue[pb.BroadcastBatch | None] = asyncio.Queue()
+        self._queue: asyncio.Queue[pb.BroadcastBatch | None] = asyncio.Queue()
 
     def end(self) -> None:
         """End the call. The gateway then reconnects."""
-        self._waiting.put_nowait(None)
+        self._queue.put_nowait(None)
 
     async def run(
         self, read: Callable[[], Awaitable[object]], write: Callable[[pb.BroadcastBatch], Awaitable[None]]
     ) -> None:
         """Relay messages in both directions until either side ends the call."""
-        self._broadcaster.subscribe(self, Batcher(self._hand_on).add)
-        listening = asyncio.ensure_future(self._listen(read))
+        self._broadcaster.subscribe(self, Batcher(self._enqueue).add)
+        receive_task = asyncio.ensure_future(self._receive(read))
         try:
-            while (said := await self._waiting.get()) is not None:
-                await write(said)
+            while (batch := await self._queue.get()) is not None:
+                await write(batch)
         finally:
             self._broadcaster.unsubscribe(self)
-            listening.cancel()
+            receive_task.cancel()
 
-    async def _listen(self, read: Callable[[], Awaitable[object]]) -> None:
+    async def _receive(self, read: Callable[[], Awaitable[object]]) -> None:
         try:
-            while isinstance(said := await read(), pb.BroadcastBatch):
-                for each in said.messages:
-                    self._broadcaster.publish(self, each.topic, each.payload)
+            while isinstance(batch := await read(), pb.BroadcastBatch):
+                for message in batch.messages:
+                    self._broadcaster.publish(self, message.topic, message.payload)
         finally:
             self.end()
 
-    def _hand_on(self, said: list[tuple[str, bytes]]) -> None:
-        while self._waiting.qsize() >= MOST_WAITING:
-            self._waiting.get_nowait()
-        self._waiting.put_nowait(
-            pb.BroadcastBatch(messages=[pb.BroadcastMessage(topic=where, payload=words) for where, words in said])
+    def _enqueue(self, messages: list[tuple[str, bytes]]) -> None:
+        while self._queue.qsize() >= MAX_QUEUED_BATCHES:
+            self._queue.get_nowait()
+        self._queue.put_nowait(
+            pb.BroadcastBatch(
+                messages=[pb.BroadcastMessage(topic=topic, payload=payload) for topic, payload in messages]
+            )
         )

@@ -19,7 +19,7 @@ from durable_streams_cluster.common.errors import (
 )
 from durable_streams_cluster.streams.outcomes import (
     ConfigMismatch,
-    ForkRefused,
+    ForkRejected,
     ForkSourceDeleted,
     ForkSourceMissing,
     NotFound,
@@ -39,7 +39,7 @@ from durable_streams_proto.v1.streams_pb2 import Error
 
 NOT_JOINED = "this node has not joined a cluster yet; nothing was stored"
 
-STATUS: Final[Mapping["Error.Code.ValueType", str]] = {
+GRPC_STATUS_NAMES: Final[Mapping["Error.Code.ValueType", str]] = {
     Error.BAD_REQUEST: "INVALID_ARGUMENT",
     Error.INVALID_JSON: "INVALID_ARGUMENT",
     Error.PATH_TOO_LONG: "INVALID_ARGUMENT",
@@ -68,7 +68,7 @@ STATUS: Final[Mapping["Error.Code.ValueType", str]] = {
 }
 """The gRPC status name for each error code. A client that sees only the status may retry only UNAVAILABLE."""
 
-_BROKEN: Final[Mapping[str, "Error.Code.ValueType"]] = {
+_BAD_REQUEST_CODES: Final[Mapping[str, "Error.Code.ValueType"]] = {
     "invalid_json": Error.INVALID_JSON,
     "path_too_long": Error.PATH_TOO_LONG,
     "too_large": Error.TOO_LARGE,
@@ -77,7 +77,7 @@ _BROKEN: Final[Mapping[str, "Error.Code.ValueType"]] = {
 """The error code for each ``BadRequest`` code. All others map to BAD_REQUEST."""
 
 
-class Failed(Exception):
+class RpcFailure(Exception):
     """An RPC failure that is reported to the client as the given ``Error``."""
 
     def __init__(self, error: Error) -> None:
@@ -85,60 +85,60 @@ class Failed(Exception):
         self.error = error
 
 
-def broken(error: BadRequest) -> Error:
+def encode_bad_request(error: BadRequest) -> Error:
     """Convert a validation failure to an ``Error``."""
-    code = _BROKEN.get(error.code, Error.BAD_REQUEST)
+    code = _BAD_REQUEST_CODES.get(error.code, Error.BAD_REQUEST)
     return Error(code=code, message=f"{error.field} {error.rule}", field=error.field)
 
 
-def refused(error: ClusterError) -> Error:
+def encode_cluster_error(error: ClusterError) -> Error:
     """Convert a cluster error to an ``Error`` with its retry hints."""
     code: Error.Code.ValueType = Error.UNAVAILABLE
-    wait_s = 1
+    retry_after_s = 1
     if isinstance(error, Overloaded):
-        code, wait_s = Error.OVERLOADED, error.retry_after_s
+        code, retry_after_s = Error.OVERLOADED, error.retry_after_s
     elif isinstance(error, StorageFull):
-        code, wait_s = Error.STORAGE_FULL, error.retry_after_s
+        code, retry_after_s = Error.STORAGE_FULL, error.retry_after_s
     elif isinstance(error, OutcomeUnknown):
-        code, wait_s = Error.OUTCOME_UNKNOWN, 0
+        code, retry_after_s = Error.OUTCOME_UNKNOWN, 0
     elif isinstance(error, Unauthenticated):
-        code, wait_s = Error.UNAUTHENTICATED, 0
+        code, retry_after_s = Error.UNAUTHENTICATED, 0
     elif isinstance(error, Forbidden):
-        code, wait_s = Error.PERMISSION_DENIED, 0
+        code, retry_after_s = Error.PERMISSION_DENIED, 0
     return Error(
         code=code,
         message=str(error),
         retryable=error.retryable,
         maybe_applied=error.maybe_applied,
-        retry_after_ms=1000 * wait_s,
+        retry_after_ms=1000 * retry_after_s,
     )
 
 
-def rejected(outcome: Rejected) -> Error:
+def encode_write_rejection(outcome: Rejected) -> Error:
     """Convert a write that the state machine rejected to an ``Error`` (PROTOCOL 5)."""
     match outcome:
         case NotFound() | SoftDeleted():
-            return _absent(outcome)
+            return _encode_missing_stream(outcome)
         case ConfigMismatch(field):
             message = f"stream already exists with a different {field}"
             return Error(code=Error.CONFIG_MISMATCH, message=message, field=field)
-        case StreamClosed(at):
-            return Error(code=Error.STREAM_CLOSED, message="this stream is closed", offset=str(at))
+        case StreamClosed(offset):
+            return Error(code=Error.STREAM_CLOSED, message="this stream is closed", offset=str(offset))
         case TypeMismatch(expected):
             message = f"the stream holds {expected}"
             return Error(code=Error.CONTENT_TYPE_MISMATCH, message=message, content_type=expected)
-        case SeqRegression(last):
-            message = f"stream_seq must be greater than {last.decode('latin-1')!r}"
-            return Error(code=Error.SEQUENCE_REGRESSION, message=message, stream_seq=last)
-        case OffsetMismatch(at):
-            message = f"if_match does not match the tail offset {at}"
-            return Error(code=Error.OFFSET_MISMATCH, message=message, offset=str(at))
+        case SeqRegression(last_seq):
+            message = f"stream_seq must be greater than {last_seq.decode('latin-1')!r}"
+            return Error(code=Error.SEQUENCE_REGRESSION, message=message, stream_seq=last_seq)
+        case OffsetMismatch(offset):
+            message = f"if_match does not match the tail offset {offset}"
+            return Error(code=Error.OFFSET_MISMATCH, message=message, offset=str(offset))
         case StreamFull(max_bytes):
             message = f"append would exceed the stream's size limit of {max_bytes} bytes; nothing was stored"
             return Error(code=Error.STREAM_FULL, message=message, max_bytes=max_bytes)
-        case TooManyProducers(most):
-            message = f"stream has reached its limit of {most} producers; reuse an existing producer ID"
-            return Error(code=Error.TOO_MANY_PRODUCERS, message=message, max_producers=most)
+        case TooManyProducers(max_producers):
+            message = f"stream has reached its limit of {max_producers} producers; reuse an existing producer ID"
+            return Error(code=Error.TOO_MANY_PRODUCERS, message=message, max_producers=max_producers)
         case ProducerFenced(epoch):
             message = f"producer is fenced: the current epoch is {epoch}"
             return Error(code=Error.PRODUCER_FENCED, message=message, epoch=epoch)
@@ -152,24 +152,24 @@ def rejected(outcome: Rejected) -> Error:
             return Error(code=Error.SOURCE_NOT_FOUND, message="no stream at fork.source", field="fork.source")
         case ForkSourceDeleted():
             return Error(code=Error.SOURCE_DELETED, message="the source stream was deleted", field="fork.source")
-        case ForkRefused(field, rule):
+        case ForkRejected(field, rule):
             return Error(code=Error.BAD_REQUEST, message=f"{field} {rule}", field=field)
 
 
-def unread(outcome: ReadRejected) -> Error:
+def encode_read_rejection(outcome: ReadRejected) -> Error:
     """Convert a rejected read to an ``Error`` (PROTOCOL 5.6, 8)."""
     match outcome:
         case NotFound() | SoftDeleted():
-            return _absent(outcome)
+            return _encode_missing_stream(outcome)
         case BadOffset():
             message = "offset was not issued by this stream"
             return Error(code=Error.BAD_REQUEST, message=message, field="offset")
-        case OffsetGone(first):
+        case OffsetGone(first_offset):
             message = "offset belongs to a deleted stream or to data that is no longer retained; read from -1"
-            return Error(code=Error.OFFSET_GONE, message=message, field="offset", offset=str(first))
+            return Error(code=Error.OFFSET_GONE, message=message, field="offset", offset=str(first_offset))
 
 
-def _absent(outcome: NotFound | SoftDeleted) -> Error:
+def _encode_missing_stream(outcome: NotFound | SoftDeleted) -> Error:
     if isinstance(outcome, NotFound):
         return Error(code=Error.NOT_FOUND, message="no stream at this path: create it first")
     message = "this stream was deleted; its forks still need its data"

@@ -14,7 +14,7 @@ from google.protobuf.message import Message
 from google.protobuf.message_factory import GetMessageClass
 
 from durable_streams_cluster.common.errors import Unavailable
-from durable_streams_cluster.common.write_once import Deferred
+from durable_streams_cluster.common.write_once import WriteOnce
 from durable_streams_cluster.grpc_api.auth import Caller
 from durable_streams_cluster.grpc_api.errors import NOT_JOINED
 from durable_streams_cluster.grpc_api.runner import Context, RpcRunner
@@ -23,7 +23,7 @@ RpcHandler = Callable[[Caller, Any], Awaitable[Message]]
 """Handler of one unary RPC. It receives the authenticated caller and the request message.
 
 The handler charges the caller's rate limit and authorizes the request. It may raise ``BadRequest``, ``ClusterError`` or
-``Failed``.
+``RpcFailure``.
 """
 
 RpcHandlers = Mapping[str, RpcHandler]
@@ -31,12 +31,12 @@ RpcHandlers = Mapping[str, RpcHandler]
 
 
 def add_feature_service(
-    server: grpc.aio.Server, service: ServiceDescriptor, handlers: Deferred[RpcHandlers], runner: RpcRunner
+    server: grpc.aio.Server, service: ServiceDescriptor, handlers: WriteOnce[RpcHandlers], runner: RpcRunner
 ) -> None:
     """Route every method of ``service`` to its handler."""
 
     async def dispatch(method: MethodDescriptor, request: Message, caller: Caller) -> Message:
-        await caller.who()  # Reject unauthenticated calls even if the handler never looks at the caller.
+        await caller.authenticate()  # Reject unauthenticated calls even if the handler never looks at the caller.
         if handlers.value is None:
             raise Unavailable(NOT_JOINED)
         return await handlers.value[method.full_name](caller, request)

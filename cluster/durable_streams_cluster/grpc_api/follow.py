@@ -10,85 +10,85 @@ from contextlib import contextmanager
 from msgspec.structs import replace
 
 from durable_streams_cluster.api.backpressure import ResponseBudget
-from durable_streams_cluster.api.interface import From, Page, Streams, Watch
-from durable_streams_cluster.auth.authenticator import SPREAD_S
-from durable_streams_cluster.auth.rate_limit import Usage
+from durable_streams_cluster.api.interface import OffsetSentinel, Page, StreamService, Watch
+from durable_streams_cluster.auth.authenticator import RECONNECT_JITTER_S
+from durable_streams_cluster.auth.rate_limit import RateLimiter
 from durable_streams_cluster.common.errors import ShuttingDown
 from durable_streams_cluster.common.limits import Limits
-from durable_streams_cluster.grpc_api.codec import page_of
-from durable_streams_cluster.grpc_api.errors import refused, unread
+from durable_streams_cluster.grpc_api.codec import encode_page
+from durable_streams_cluster.grpc_api.errors import encode_cluster_error, encode_read_rejection
 from durable_streams_cluster.streams.offsets import Offset
 from durable_streams_cluster.streams.outcomes import NotFound
 from durable_streams_cluster.telemetry.metrics import Metrics
 from durable_streams_proto.v1 import streams_pb2 as pb
 
-IDLE_S = 3600.0
+IDLE_REREAD_S = 3600.0
 """Interval at which an idle reader of a stream without a TTL reads again, even without a notification."""
-LOOK_S = 1.0
+PRESSURE_POLL_S = 1.0
 """Interval between checks for memory pressure while a send is blocked."""
-MODE = "follow"
+READER_MODE = "follow"
 """The key of these readers in ``Metrics.live_readers``."""
 
 
-class Follows:
+class FollowRegistry:
     """The registry of this node's open ``Follow`` calls."""
 
     def __init__(self, limits: Limits, metrics: Metrics, budget: ResponseBudget) -> None:
         self._limits = limits
         self._metrics = metrics
-        metrics.live_readers[MODE] = 0
+        metrics.live_readers[READER_MODE] = 0
         self._budget = budget
-        self._open: dict[Reader, None] = {}
+        self._readers: dict[FollowCall, None] = {}
         self._draining = False
 
     def drain(self) -> None:
         """End all calls, so that their clients continue on another node. New calls end after their first page."""
         self._draining = True
-        self.end()
+        self.end_all()
 
-    def end(self) -> None:
+    def end_all(self) -> None:
         """End all open calls."""
-        for reader in tuple(self._open):
+        for reader in tuple(self._readers):
             reader.end()
 
-    def judge_again(self) -> None:
-        """End all calls, spread over ``SPREAD_S``, so that their clients reconnect and authenticate again."""
+    def reauthenticate(self) -> None:
+        """End all calls, spread over ``RECONNECT_JITTER_S``, so that their clients reconnect and authenticate again."""
         loop = asyncio.get_running_loop()
-        for number, reader in enumerate(tuple(self._open)):
-            loop.call_later(SPREAD_S * number / len(self._open), reader.end)
+        for index, reader in enumerate(tuple(self._readers)):
+            loop.call_later(RECONNECT_JITTER_S * index / len(self._readers), reader.end)
 
     @contextmanager
-    def reader(self, streams: Streams, path: str, usage: Usage | None) -> Iterator["Reader"]:
+    def register(self, streams: StreamService, path: str, rate_limiter: RateLimiter | None) -> Iterator["FollowCall"]:
         """Register a reader of a stream for the duration of the block.
 
         Args:
             streams: The service that provides the stream's watch.
             path: The stream path.
-            usage: The principal's rate limiter, or None if it has no limits.
+            rate_limiter: The principal's rate limiter, or None if it has no limits.
 
         Raises:
             Overloaded: The principal has too many live reads.
         """
-        if usage is not None:
-            usage.begin_live_read()
+        if rate_limiter is not None:
+            rate_limiter.begin_live_read()
         with streams.watch(path) as watch:
-            reader = Reader(watch, ended=self._draining)
-            self._open[reader] = None
-            self._metrics.live_readers[MODE] += 1
+            reader = FollowCall(watch, is_ended=self._draining)
+            self._readers[reader] = None
+            self._metrics.live_readers[READER_MODE] += 1
             try:
                 yield reader
             finally:
-                self._metrics.live_readers[MODE] -= 1
-                del self._open[reader]
-                if usage is not None:
-                    usage.end_live_read()
+                self._metrics.live_readers[READER_MODE] -= 1
+                del self._readers[reader]
+                if rate_limiter is not None:
+                    rate_limiter.end_live_read()
 
     async def run(
         self,
-        reader: "Reader",
-        streams: Streams,
+        reader: "FollowCall",
+        streams: StreamService,
         path: str,
-        at: Offset | From,
+        offset: Offset | OffsetSentinel,
         max_bytes: int,
         send: Callable[[pb.Page], Awaitable[None]],
     ) -> pb.Error | None:
@@ -98,7 +98,7 @@ class Follows:
             reader: A reader that is registered for the same stream.
             streams: The service to read from.
             path: The stream path.
-            at: The offset to start at.
+            offset: The offset to start at.
             max_bytes: The size limit of one page. 0 selects the default.
             send: Sends a page. It blocks while flow control applies backpressure.
 
@@ -108,58 +108,64 @@ class Follows:
         Raises:
             ClusterError: The stream cannot be read right now.
         """
-        before: Page | None = None
-        woken = False
+        previous: Page | None = None
+        was_notified = False
         while True:
-            found = await streams.read(path, at, self._budget.page_of_at_most(max_bytes), fresh=not woken)
-            if not isinstance(found, Page):
-                return unread(found)
-            page = self._budget.admit(found)
-            if before is not None and page.stream != before.stream:
-                return unread(NotFound())
-            news = page.records or page.closed or (page.up_to_date and not (before and before.up_to_date))
-            if (news or before is None) and not await self.taken(page.size, send(page_of(page))):
-                return refused(ShuttingDown("the client is reading too slowly; resume from the last offset"))
+            result = await streams.read(
+                path, offset, self._budget.capped_page_bytes(max_bytes), linearizable=not was_notified
+            )
+            if not isinstance(result, Page):
+                return encode_read_rejection(result)
+            page = self._budget.admit(result)
+            if previous is not None and page.stream_id != previous.stream_id:
+                return encode_read_rejection(NotFound())
+            has_update = page.records or page.closed or (page.up_to_date and not (previous and previous.up_to_date))
+            if (has_update or previous is None) and not await self.send_with_timeout(
+                page.size, send(encode_page(page))
+            ):
+                return encode_cluster_error(
+                    ShuttingDown("the client is reading too slowly; resume from the last offset")
+                )
             if page.closed:
                 return None
-            if reader.ended:
-                return refused(ShuttingDown("this node has ended the call; resume on another node"))
+            if reader.is_ended:
+                return encode_cluster_error(ShuttingDown("this node has ended the call; resume on another node"))
             # Release the page's data, because the wait for the next append may be long.
-            before, at, woken = replace(page, records=[], encoded={}), page.next, True
-            del found, page
-            if before.up_to_date:
-                woken = await reader.watch.wait(before.ttl_s / 2 if before.ttl_s else IDLE_S)
+            previous, offset, was_notified = replace(page, records=[], encoded={}), page.next, True
+            del result, page
+            if previous.up_to_date:
+                was_notified = await reader.watch.wait(previous.ttl_s / 2 if previous.ttl_s else IDLE_REREAD_S)
 
-    async def taken(self, size: int, send: Awaitable[None]) -> bool:
+    async def send_with_timeout(self, size: int, send: Awaitable[None]) -> bool:
         """Await ``send`` and charge its ``size`` bytes to the response budget until it completes.
 
         Returns:
             Whether the send completed within the write timeout. Under memory pressure, the timeout is one second.
         """
         self._budget.unsent_bytes += size
-        sending = asyncio.ensure_future(send)
-        left_s = self._limits.write_timeout_s
+        send_task = asyncio.ensure_future(send)
+        remaining_s = self._limits.write_timeout_s
         try:
-            while left_s > 0:
-                if (await asyncio.wait({sending}, timeout=min(LOOK_S, left_s)))[0]:
-                    await sending
+            while remaining_s > 0:
+                if (await asyncio.wait({send_task}, timeout=min(PRESSURE_POLL_S, remaining_s)))[0]:
+                    await send_task
                     return True
-                left_s = 0.0 if self._budget.is_under_pressure else left_s - LOOK_S
+                remaining_s = 0.0 if self._budget.is_under_pressure else remaining_s - PRESSURE_POLL_S
             return False
         finally:
-            sending.cancel()
+            send_task.cancel()
             self._budget.unsent_bytes -= size
 
 
-class Reader:
+class FollowCall:
     """The state of one ``Follow`` call."""
 
-    def __init__(self, watch: Watch, ended: bool) -> None:
+    def __init__(self, watch: Watch, is_ended: bool) -> None:
         self.watch = watch
-        self.ended = ended
+        self.is_ended = is_ended
         """Whether the call must end after its next read."""
 
     def end(self) -> None:
         """Mark the call as ended and wake it."""
-        self.ended = True
+        self.is_ended = True
         self.watch.wake()

@@ -1,4 +1,4 @@
-"""Handlers of the ``Streams`` RPCs. They apply the same validation and authorization as the HTTP API."""
+"""Handlers of the ``StreamService`` RPCs. They apply the same validation and authorization as the HTTP API."""
 
 import asyncio
 from collections.abc import Awaitable, Callable
@@ -7,18 +7,23 @@ from typing import TYPE_CHECKING, TypeVar
 
 from durable_streams_cluster.api import validation
 from durable_streams_cluster.api.backpressure import ResponseBudget
-from durable_streams_cluster.api.future import Answer
-from durable_streams_cluster.api.interface import Described, Page, Streams, type_of_fork
+from durable_streams_cluster.api.future import WriteFuture
+from durable_streams_cluster.api.interface import Page, StreamInfo, StreamService, resolve_fork_content_type
 from durable_streams_cluster.api.validation import INVALID_JSON, BadRequest
 from durable_streams_cluster.common.errors import Unavailable
 from durable_streams_cluster.common.limits import KIB, Limits
-from durable_streams_cluster.common.write_once import Deferred
+from durable_streams_cluster.common.write_once import WriteOnce
 from durable_streams_cluster.grpc_api import codec
 from durable_streams_cluster.grpc_api.auth import Caller
-from durable_streams_cluster.grpc_api.broadcast import ShareCall
-from durable_streams_cluster.grpc_api.errors import NOT_JOINED, Failed, rejected, unread
-from durable_streams_cluster.grpc_api.follow import Follows
-from durable_streams_cluster.grpc_api.write import Asked, WriteCall
+from durable_streams_cluster.grpc_api.broadcast import BroadcastCall
+from durable_streams_cluster.grpc_api.errors import (
+    NOT_JOINED,
+    RpcFailure,
+    encode_read_rejection,
+    encode_write_rejection,
+)
+from durable_streams_cluster.grpc_api.follow import FollowRegistry
+from durable_streams_cluster.grpc_api.write import WriteCall, WriteOperation
 from durable_streams_cluster.membership.topology import TopologyPublisher
 from durable_streams_cluster.streams.commands import Append, Command, Create, Delete
 from durable_streams_cluster.streams.outcomes import Appended, StreamClosed, TypeMismatch
@@ -29,27 +34,27 @@ from durable_streams_proto.v1 import streams_pb2 as pb
 if TYPE_CHECKING:
     from durable_streams_cluster.telemetry.otel import Traces
 
-DECODED_HERE = 256 * KIB
+MAX_INLINE_DECODE_BYTES = 256 * KIB
 """The largest body that is decoded on the event loop. Larger bodies are decoded in a thread."""
-CACHED_PATHS = 10_000
-CACHED_PATH_CHARS = 256
+MAX_CACHED_PATHS = 10_000
+MAX_CACHED_PATH_CHARS = 256
 
 T = TypeVar("T")
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class StreamsBackend:
-    """The services behind the ``Streams`` RPCs, available once the node has joined a cluster."""
+    """The services behind the ``StreamService`` RPCs, available once the node has joined a cluster."""
 
-    streams: Streams
+    streams: StreamService
     topology: TopologyPublisher
 
 
 class StreamsHandlers:
-    """Handlers of the ``Streams`` RPCs, and the registry of open streaming calls.
+    """Handlers of the ``StreamService`` RPCs, and the registry of open streaming calls.
 
     Every handler authenticates the caller before it reads any state, and may raise ``BadRequest``, ``ClusterError`` or
-    ``Failed``.
+    ``RpcFailure``.
 
     Args:
         backend: Resolved when the node joins a cluster. Until then, handlers that need it raise ``Unavailable``.
@@ -63,7 +68,7 @@ class StreamsHandlers:
     def __init__(
         self,
         *,
-        backend: Deferred[StreamsBackend],
+        backend: WriteOnce[StreamsBackend],
         broadcaster: Broadcaster,
         budget: ResponseBudget,
         limits: Limits,
@@ -76,16 +81,16 @@ class StreamsHandlers:
         self._limits = limits
         self._metrics = metrics
         self.traces = traces
-        self.follows = Follows(limits, metrics, budget)
+        self.follow_registry = FollowRegistry(limits, metrics, budget)
         self.draining = False
         """Whether the node is shutting down and rejects new ``Write`` calls."""
-        self._paths: set[str] = set()
-        self._writing: dict[WriteCall, None] = {}
-        self._sharing: dict[ShareCall, None] = {}
+        self._valid_paths: set[str] = set()
+        self._write_calls: dict[WriteCall, None] = {}
+        self._broadcast_calls: dict[BroadcastCall, None] = {}
 
     def reauthenticate(self) -> None:
         """End all streaming calls, so that their clients reconnect and authenticate again."""
-        self.follows.judge_again()
+        self.follow_registry.reauthenticate()
         self._end_bidirectional_calls()
 
     @property
@@ -96,64 +101,64 @@ class StreamsHandlers:
     def drain(self) -> None:
         """End all streaming calls after their pending replies. Their clients continue on another node."""
         self.draining = True
-        self.follows.drain()
+        self.follow_registry.drain()
         if self._backend.value is not None:
-            self._backend.value.topology.end()
+            self._backend.value.topology.close()
         self._end_bidirectional_calls()
 
     def _end_bidirectional_calls(self) -> None:
-        calls: list[WriteCall | ShareCall] = [*self._writing, *self._sharing]
+        calls: list[WriteCall | BroadcastCall] = [*self._write_calls, *self._broadcast_calls]
         for call in calls:
             call.end()
 
     # ------------------------------------------------------------------------------------------------------ unary RPCs
 
-    async def operate(self, caller: Caller, request: Asked, traceparent: str = "") -> codec.Reply:
-        """Execute a create, append or delete. A rejection raises ``Failed``, so the result is never an ``Error``."""
-        reply = codec.reply_of(await self.submit(await self.decode(caller, request), traceparent))
-        if isinstance(reply, pb.Error):
-            raise Failed(reply)
-        return reply
+    async def execute(self, caller: Caller, request: WriteOperation, traceparent: str = "") -> codec.EncodedOutcome:
+        """Execute a create, append or delete. A rejection raises ``RpcFailure``, so the result is never an ``Error``."""
+        response = codec.encode_outcome(await self.submit(await self.decode(caller, request), traceparent))
+        if isinstance(response, pb.Error):
+            raise RpcFailure(response)
+        return response
 
     async def head(self, caller: Caller, request: pb.HeadRequest) -> pb.HeadResponse:
         """Return a stream's metadata."""
-        path = self._path(request.path)
-        (await caller.asks()).check("read", path)
-        found = await self._joined.streams.head(path)
-        if not isinstance(found, Described):
-            raise Failed(unread(found))
-        return codec.head_of(found)
+        path = self._validate_path(request.path)
+        (await caller.admit()).check("read", path)
+        result = await self._joined.streams.head(path)
+        if not isinstance(result, StreamInfo):
+            raise RpcFailure(encode_read_rejection(result))
+        return codec.encode_head(result)
 
-    async def share(
+    async def broadcast(
         self,
         caller: Caller,
         read: Callable[[], Awaitable[object]],
         write: Callable[[pb.BroadcastBatch], Awaitable[None]],
     ) -> None:
         """Relay a gateway's broadcast messages until the call ends."""
-        (await caller.who()).check_gateway()
-        sharing = ShareCall(self._broadcaster)
-        self._sharing[sharing] = None
+        (await caller.authenticate()).check_gateway()
+        call = BroadcastCall(self._broadcaster)
+        self._broadcast_calls[call] = None
         try:
-            await sharing.run(read, write)
+            await call.run(read, write)
         finally:
-            del self._sharing[sharing]
+            del self._broadcast_calls[call]
 
     async def list_streams(self, caller: Caller, request: pb.ListRequest) -> pb.ListResponse:
         """Return one page of the stream listing."""
-        (await caller.asks()).check_list(request.prefix)
-        limit = codec.limit_of(request)
-        return codec.list_of(await self._joined.streams.list_streams(request.prefix, request.after, limit), limit)
+        (await caller.admit()).check_list(request.prefix)
+        limit = codec.decode_list_limit(request)
+        return codec.encode_list(await self._joined.streams.list_streams(request.prefix, request.after, limit), limit)
 
     async def read(self, caller: Caller, request: pb.ReadRequest) -> pb.Page:
         """Return one page of a stream."""
-        path = self._path(request.path)
-        (await caller.asks()).check("read", path)
-        most = self.budget.page_of_at_most(request.max_bytes)
-        found = await self._joined.streams.read(path, codec.place_of(request.offset), most)
-        if not isinstance(found, Page):
-            raise Failed(unread(found))
-        return codec.page_of(self.budget.admit(found))
+        path = self._validate_path(request.path)
+        (await caller.admit()).check("read", path)
+        max_bytes = self.budget.capped_page_bytes(request.max_bytes)
+        result = await self._joined.streams.read(path, codec.decode_read_offset(request.offset), max_bytes)
+        if not isinstance(result, Page):
+            raise RpcFailure(encode_read_rejection(result))
+        return codec.encode_page(self.budget.admit(result))
 
     # -------------------------------------------------------------------------------------------------- streaming RPCs
 
@@ -161,19 +166,22 @@ class StreamsHandlers:
         self, caller: Caller, request: pb.FollowRequest, send: Callable[[pb.Page], Awaitable[None]]
     ) -> None:
         """Stream pages to a live reader. ``send`` blocks while flow control applies backpressure."""
-        path = self._path(request.path)
-        who = await caller.asks()
-        who.check("read", path)
-        streams, at = self._joined.streams, codec.place_of(request.offset)
-        with self.follows.reader(streams, path, who.usage) as reader, caller.until_it_ends(who, reader.end):
-            ended = await self.follows.run(reader, streams, path, at, request.max_bytes, send)
-        if ended is not None:
-            raise Failed(ended)
+        path = self._validate_path(request.path)
+        principal = await caller.admit()
+        principal.check("read", path)
+        streams, offset = self._joined.streams, codec.decode_read_offset(request.offset)
+        with (
+            self.follow_registry.register(streams, path, principal.rate_limiter) as reader,
+            caller.on_expiry(principal, reader.end),
+        ):
+            error = await self.follow_registry.run(reader, streams, path, offset, request.max_bytes, send)
+        if error is not None:
+            raise RpcFailure(error)
 
-    async def nodes(self, caller: Caller, send: Callable[[pb.TopologyResponse], Awaitable[None]]) -> None:
+    async def watch_topology(self, caller: Caller, send: Callable[[pb.TopologyResponse], Awaitable[None]]) -> None:
         """Send the cluster topology, and send it again whenever it changes."""
-        await caller.asks()
-        await self._joined.topology.follow(send)
+        await caller.admit()
+        await self._joined.topology.watch(send)
 
     async def write(
         self,
@@ -182,14 +190,14 @@ class StreamsHandlers:
         send: Callable[[pb.WriteResponseBatch], Awaitable[None]],
     ) -> None:
         """Serve a ``Write`` call. ``read`` returns request batches, then any other value at the end of the input."""
-        who = await caller.who()
-        writing = WriteCall(self, caller, send)
-        self._writing[writing] = None
+        principal = await caller.authenticate()
+        call = WriteCall(self, caller, send)
+        self._write_calls[call] = None
         try:
-            with caller.until_it_ends(who, writing.end):
-                await writing.run(read)
+            with caller.on_expiry(principal, call.end):
+                await call.run(read)
         finally:
-            del self._writing[writing]
+            del self._write_calls[call]
 
     # -------------------------------------------------------------------------------------------------------- commands
 
@@ -200,58 +208,58 @@ class StreamsHandlers:
             raise Unavailable(NOT_JOINED)
         return backend
 
-    async def decode(self, caller: Caller, request: Asked) -> Command:
+    async def decode(self, caller: Caller, request: WriteOperation) -> Command:
         """Authorize and validate a request, and return its command. Raises BadRequest, Failed or ClusterError."""
-        path, limits = self._path(request.path), self._limits
+        path, limits = self._validate_path(request.path), self._limits
         match request:
             case pb.AppendRequest():
-                (await caller.asks(len(request.body))).check("append", path)
+                (await caller.admit(len(request.body))).check("append", path)
                 try:
-                    return await _decoded(len(request.body), lambda: codec.append_of(request, limits))
+                    return await _run_decoder(len(request.body), lambda: codec.decode_append(request, limits))
                 except BadRequest as error:
                     if error.code == INVALID_JSON:
-                        await self._reject_first(path)
+                        await self._check_json_appendable(path)
                     raise
             case pb.CreateRequest():
-                who = await caller.asks(len(request.body))
-                who.check("create", path)
-                fork = codec.fork_of(request, limits)
+                principal = await caller.admit(len(request.body))
+                principal.check("create", path)
+                fork = codec.decode_fork(request, limits)
                 source_type = None
                 if fork is not None:
-                    who.check("read", fork.source)
+                    principal.check("read", fork.source)
                     if request.body:
-                        source_type = await type_of_fork(self._joined.streams, path, fork.source)
-                owner = who.owner(codec.owner_of(request))
-                return await _decoded(
-                    len(request.body), lambda: codec.create_of(request, fork, source_type, owner, limits)
+                        source_type = await resolve_fork_content_type(self._joined.streams, path, fork.source)
+                owner = principal.owner(codec.decode_owner(request))
+                return await _run_decoder(
+                    len(request.body), lambda: codec.decode_create(request, fork, source_type, owner, limits)
                 )
             case pb.DeleteRequest():
-                (await caller.asks()).check("delete", path)
+                (await caller.admit()).check("delete", path)
                 return Delete(path)
 
-    async def _reject_first(self, path: str) -> None:
+    async def _check_json_appendable(self, path: str) -> None:
         """Raise any error that has priority over invalid JSON: missing, closed or non-JSON stream (PROTOCOL 5.2)."""
-        found = await self._joined.streams.head(path)
-        if not isinstance(found, Described):
-            raise Failed(unread(found))
-        if found.closed:
-            raise Failed(rejected(StreamClosed(found.next_offset)))
-        if not found.is_json:
-            raise Failed(rejected(TypeMismatch(found.content_type)))
+        result = await self._joined.streams.head(path)
+        if not isinstance(result, StreamInfo):
+            raise RpcFailure(encode_read_rejection(result))
+        if result.closed:
+            raise RpcFailure(encode_write_rejection(StreamClosed(result.next_offset)))
+        if not result.is_json:
+            raise RpcFailure(encode_write_rejection(TypeMismatch(result.content_type)))
 
-    def submit(self, command: Command, traceparent: str = "") -> Answer:
+    def submit(self, command: Command, traceparent: str = "") -> WriteFuture:
         """Submit a command within the given trace and return the future of its outcome. Raises ClusterError."""
         if not traceparent or self.traces is None:
-            return self._begin(command)
-        with self.traces.below(traceparent):
-            return self._begin(command)
+            return self._submit(command)
+        with self.traces.use_parent(traceparent):
+            return self._submit(command)
 
-    def _begin(self, command: Command) -> Answer:
+    def _submit(self, command: Command) -> WriteFuture:
         match command:
             case Append():
-                answer = self._joined.streams.append(command)
-                answer.then(lambda told: self._count(command, told))
-                return answer
+                future = self._joined.streams.append(command)
+                future.add_done_callback(lambda result: self._count_append(command, result))
+                return future
             case Create():
                 return self._joined.streams.create(command)
             case Delete():
@@ -259,21 +267,21 @@ class StreamsHandlers:
             case _:
                 raise AssertionError(command)
 
-    def _count(self, command: Append, told: object) -> None:
-        if isinstance(told, Appended) and command.body and not told.duplicate:
+    def _count_append(self, command: Append, result: object) -> None:
+        if isinstance(result, Appended) and command.body and not result.duplicate:
             self._metrics.appends += 1
             self._metrics.append_bytes += len(command.body)
 
-    def _path(self, path: str) -> str:
-        if path not in self._paths:
-            validation.stream_path(path, "path", self._limits.max_path_bytes, by_gateway=True)
-            if len(self._paths) >= CACHED_PATHS:
-                self._paths.clear()
-            if len(path) <= CACHED_PATH_CHARS:
-                self._paths.add(path)
+    def _validate_path(self, path: str) -> str:
+        if path not in self._valid_paths:
+            validation.validate_path(path, "path", self._limits.max_path_bytes, by_gateway=True)
+            if len(self._valid_paths) >= MAX_CACHED_PATHS:
+                self._valid_paths.clear()
+            if len(path) <= MAX_CACHED_PATH_CHARS:
+                self._valid_paths.add(path)
         return path
 
 
-async def _decoded(size: int, decode: Callable[[], T]) -> T:
+async def _run_decoder(size: int, decode: Callable[[], T]) -> T:
     """Call ``decode``, in a thread if the body is large, so that the event loop runs between its slices."""
-    return decode() if size <= DECODED_HERE else await asyncio.to_thread(decode)
+    return decode() if size <= MAX_INLINE_DECODE_BYTES else await asyncio.to_thread(decode)

@@ -18,77 +18,79 @@ from grpc_reflection.v1alpha import reflection
 
 from durable_streams_proto.v1 import admin_pb2, streams_pb2
 
-STREAMS: Final[str] = streams_pb2.DESCRIPTOR.services_by_name["Streams"].full_name
-ADMIN: Final[str] = admin_pb2.DESCRIPTOR.services_by_name["Admin"].full_name
+STREAMS_SERVICE: Final[str] = streams_pb2.DESCRIPTOR.services_by_name["Streams"].full_name
+ADMIN_SERVICE: Final[str] = admin_pb2.DESCRIPTOR.services_by_name["Admin"].full_name
 
-_WATCHED = ("", STREAMS)
+_HEALTH_SERVICES = ("", STREAMS_SERVICE)
 """Services with a health status: the whole node and ``Streams``, which share it. ``Admin`` serves regardless."""
 
 _Context = ServicerContext[Any, Any]
 
 
-class Health(HealthServicer):
+class HealthService(HealthServicer):
     """The servicer of ``grpc.health.v1.Health``."""
 
     def __init__(self, is_ready: Callable[[], bool]) -> None:
         """Initialize the servicer. ``is_ready`` is called often and must be fast."""
         self._is_ready = is_ready
-        self._ready = False
+        self._last_ready = False
         """The last observed readiness. Every watcher has received it or is about to."""
-        self._ended = False
+        self._is_shut_down = False
         self._watchers: set[asyncio.Event] = set()
 
-    def look(self) -> None:
+    def poll(self) -> None:
         """Check readiness and notify the watchers if it has changed."""
-        ready = not self._ended and self._is_ready()
-        if ready is not self._ready:
-            self._ready = ready
-            self._wake()
+        ready = not self._is_shut_down and self._is_ready()
+        if ready is not self._last_ready:
+            self._last_ready = ready
+            self._notify_watchers()
 
-    def end(self) -> None:
+    def shutdown(self) -> None:
         """Report NOT_SERVING from now on, and end each ``Watch`` call after it has sent that status."""
-        self._ended = True
-        self.look()
-        self._wake()
+        self._is_shut_down = True
+        self.poll()
+        self._notify_watchers()
 
     async def Check(self, request: HealthCheckRequest, context: _Context) -> HealthCheckResponse:  # noqa: N802
         """Return the current status."""
-        if request.service not in _WATCHED:
-            await context.abort(grpc.StatusCode.NOT_FOUND, f"unknown service: use {STREAMS!r}, or '' for the node")
-        return self._found(request.service)
+        if request.service not in _HEALTH_SERVICES:
+            await context.abort(
+                grpc.StatusCode.NOT_FOUND, f"unknown service: use {STREAMS_SERVICE!r}, or '' for the node"
+            )
+        return self._current_status(request.service)
 
     async def Watch(self, request: HealthCheckRequest, context: _Context) -> None:  # noqa: N802
         """Send the current status, and send it again whenever it changes."""
-        moved = asyncio.Event()
-        self._watchers.add(moved)
+        changed = asyncio.Event()
+        self._watchers.add(changed)
         try:
-            told = None
+            last_sent = None
             while True:
-                moved.clear()
-                found = self._found(request.service)
-                if found != told:
-                    await context.write(found)
-                    told = found
-                elif self._ended:
+                changed.clear()
+                response = self._current_status(request.service)
+                if response != last_sent:
+                    await context.write(response)
+                    last_sent = response
+                elif self._is_shut_down:
                     return
                 else:
-                    await moved.wait()
+                    await changed.wait()
         finally:
-            self._watchers.discard(moved)
+            self._watchers.discard(changed)
 
-    def _found(self, service: str) -> HealthCheckResponse:
-        if service not in _WATCHED:
+    def _current_status(self, service: str) -> HealthCheckResponse:
+        if service not in _HEALTH_SERVICES:
             return HealthCheckResponse(status=HealthCheckResponse.SERVICE_UNKNOWN)
-        self.look()
-        return HealthCheckResponse(status="SERVING" if self._ready else "NOT_SERVING")
+        self.poll()
+        return HealthCheckResponse(status="SERVING" if self._last_ready else "NOT_SERVING")
 
-    def _wake(self) -> None:
-        for moved in self._watchers:
-            moved.set()
+    def _notify_watchers(self) -> None:
+        for changed in self._watchers:
+            changed.set()
 
 
-def serve_standard(server: grpc.aio.Server, servicer: Health, feature_services: Iterable[str]) -> None:
+def serve_standard(server: grpc.aio.Server, servicer: HealthService, feature_services: Iterable[str]) -> None:
     """Register the health and reflection services. ``feature_services`` are full service names."""
     add_HealthServicer_to_server(servicer, server)
-    names = (STREAMS, ADMIN, *feature_services, health.SERVICE_NAME, reflection.SERVICE_NAME)
+    names = (STREAMS_SERVICE, ADMIN_SERVICE, *feature_services, health.SERVICE_NAME, reflection.SERVICE_NAME)
     reflection.enable_server_reflection(names, server)

@@ -22,23 +22,26 @@ _Handler = Any
 """A ``grpc.RpcMethodHandler``, as created by the generated code."""
 
 
-class Bounds(grpc.aio.ServerInterceptor):
+class SlowClientInterceptor(grpc.aio.ServerInterceptor):
     """Server interceptor that enforces the slow-client limits on every call."""
 
     def __init__(
-        self, most: int, large: Collection[str], taken: Callable[[int, Awaitable[None]], Awaitable[bool]]
+        self,
+        max_slow_requests: int,
+        large_methods: Collection[str],
+        send_with_timeout: Callable[[int, Awaitable[None]], Awaitable[bool]],
     ) -> None:
         """Initialize the interceptor.
 
         Args:
-            most: The maximum number of slow requests that may be arriving at once.
-            large: The methods whose responses may be large. Writing a response explicitly costs one extra packet.
-            taken: Awaits the sending of the given number of bytes, and returns whether it completed in time.
+            max_slow_requests: The maximum number of slow requests that may be arriving at once.
+            large_methods: The methods whose responses may be large. Writing a response explicitly costs one extra packet.
+            send_with_timeout: Awaits the sending of the given number of bytes, and returns whether it completed in time.
         """
-        self._most = most
-        self._large = large
-        self._taken = taken
-        self._arriving = 0
+        self._max_slow_requests = max_slow_requests
+        self._large_methods = large_methods
+        self._send_with_timeout = send_with_timeout
+        self._slow_requests = 0
 
     async def intercept_service(
         self,
@@ -51,44 +54,44 @@ class Bounds(grpc.aio.ServerInterceptor):
             return handler
         codecs = handler.request_deserializer, handler.response_serializer
 
-        async def many(_: object, context: _Context) -> None:
-            await handler.unary_stream(await self._request(context), context)
+        async def serve_streaming(_: object, context: _Context) -> None:
+            await handler.unary_stream(await self._read_request(context), context)
 
-        async def one(_: object, context: _Context) -> Any:
-            return await handler.unary_unary(await self._request(context), context)
+        async def serve_unary(_: object, context: _Context) -> Any:
+            return await handler.unary_unary(await self._read_request(context), context)
 
-        async def large(_: object, context: _Context) -> None:
-            reply = await one(_, context)
-            if not await self._taken(reply.ByteSize(), context.write(reply)):
+        async def serve_large_unary(_: object, context: _Context) -> None:
+            response = await serve_unary(_, context)
+            if not await self._send_with_timeout(response.ByteSize(), context.write(response)):
                 await context.abort(grpc.StatusCode.UNAVAILABLE, "the client did not read the response in time")
 
         if handler.response_streaming:
-            return grpc.stream_stream_rpc_method_handler(many, *codecs)
-        if handler_call_details.method in self._large:
-            return grpc.stream_stream_rpc_method_handler(large, *codecs)
-        return grpc.stream_unary_rpc_method_handler(one, *codecs)
+            return grpc.stream_stream_rpc_method_handler(serve_streaming, *codecs)
+        if handler_call_details.method in self._large_methods:
+            return grpc.stream_stream_rpc_method_handler(serve_large_unary, *codecs)
+        return grpc.stream_unary_rpc_method_handler(serve_unary, *codecs)
 
-    async def _request(self, context: _Context) -> Any:
-        reading = asyncio.ensure_future(context.read())
+    async def _read_request(self, context: _Context) -> Any:
+        read_task = asyncio.ensure_future(context.read())
         try:
-            await asyncio.wait({reading}, timeout=SLOW_REQUEST_THRESHOLD_S)
-            if not reading.done():
-                if self._arriving >= self._most:
+            await asyncio.wait({read_task}, timeout=SLOW_REQUEST_THRESHOLD_S)
+            if not read_task.done():
+                if self._slow_requests >= self._max_slow_requests:
                     await context.abort(
                         grpc.StatusCode.RESOURCE_EXHAUSTED, "too many requests are arriving slowly; nothing was stored"
                     )
-                self._arriving += 1
+                self._slow_requests += 1
                 try:
-                    await asyncio.wait({reading}, timeout=SLOW_REQUEST_TIMEOUT_S)
+                    await asyncio.wait({read_task}, timeout=SLOW_REQUEST_TIMEOUT_S)
                 finally:
-                    self._arriving -= 1
-            if not reading.done():
+                    self._slow_requests -= 1
+            if not read_task.done():
                 await context.abort(
                     grpc.StatusCode.DEADLINE_EXCEEDED, f"the request did not arrive within {SLOW_REQUEST_TIMEOUT_S:g} s"
                 )
-            request = reading.result()
+            request = read_task.result()
         finally:
-            reading.cancel()
+            read_task.cancel()
         if request is grpc.aio.EOF:
             await context.abort(grpc.StatusCode.INTERNAL, "the call has no request message")
         return request

@@ -9,11 +9,16 @@ from grpc.aio import ServicerContext
 from durable_streams_cluster.api.validation import BadRequest
 from durable_streams_cluster.common.errors import ClusterError
 from durable_streams_cluster.grpc_api.auth import Caller, CallerFactory
-from durable_streams_cluster.grpc_api.errors import STATUS, Failed, broken, refused
+from durable_streams_cluster.grpc_api.errors import (
+    GRPC_STATUS_NAMES,
+    RpcFailure,
+    encode_bad_request,
+    encode_cluster_error,
+)
 from durable_streams_cluster.telemetry.metrics import Metrics
 from durable_streams_proto.v1 import streams_pb2 as pb
 
-ERROR = "ds-error-bin"
+ERROR_TRAILER = "ds-error-bin"
 """Name of the trailer that carries the serialized ``Error``."""
 MAX_ERROR_MESSAGE_BYTES = 1536
 """Longer messages are truncated. Clients discard oversized trailers and then report RESOURCE_EXHAUSTED instead."""
@@ -33,17 +38,17 @@ class RpcRunner:
         """Run ``handler`` for the caller of ``context``. ``method`` is the metric label."""
         code = grpc.StatusCode.CANCELLED
         try:
-            reply = await handler(self._callers.of(context))
-        except (Failed, BadRequest, ClusterError) as reason:
+            response = await handler(self._callers.from_context(context))
+        except (RpcFailure, BadRequest, ClusterError) as reason:
             error = _to_error(reason)
-            code = getattr(grpc.StatusCode, STATUS[error.code])
+            code = getattr(grpc.StatusCode, GRPC_STATUS_NAMES[error.code])
             await abort(context, error)
         except Exception:
             code = grpc.StatusCode.UNKNOWN
             raise
         else:
             code = grpc.StatusCode.OK
-            return reply
+            return response
         finally:
             self._metrics.grpc_calls[method, code.name] += 1
 
@@ -52,15 +57,15 @@ async def abort(context: Context, error: pb.Error) -> NoReturn:
     """End the call with the status of ``error`` and attach the error as a trailer."""
     if len(message := error.message.encode()) > MAX_ERROR_MESSAGE_BYTES:
         error.message = message[:MAX_ERROR_MESSAGE_BYTES].decode(errors="ignore") + "..."
-    status = getattr(grpc.StatusCode, STATUS[error.code])
-    await context.abort(status, error.message, ((ERROR, error.SerializeToString()),))
+    status = getattr(grpc.StatusCode, GRPC_STATUS_NAMES[error.code])
+    await context.abort(status, error.message, ((ERROR_TRAILER, error.SerializeToString()),))
 
 
-def _to_error(reason: Failed | BadRequest | ClusterError) -> pb.Error:
+def _to_error(reason: RpcFailure | BadRequest | ClusterError) -> pb.Error:
     match reason:
-        case Failed():
+        case RpcFailure():
             return reason.error
         case BadRequest():
-            return broken(reason)
+            return encode_bad_request(reason)
         case ClusterError():
-            return refused(reason)
+            return encode_cluster_error(reason)

@@ -12,21 +12,21 @@ from collections.abc import Awaitable, Callable, Sequence
 import grpc
 from google.protobuf.descriptor import ServiceDescriptor
 
-from durable_streams_cluster.auth.authenticator import Guard
+from durable_streams_cluster.auth.authenticator import Authenticator
 from durable_streams_cluster.common.clock import SystemClock
 from durable_streams_cluster.common.errors import ConfigError
 from durable_streams_cluster.common.limits import GRPC_CALLS, KIB, MIB, GrpcLimits
-from durable_streams_cluster.common.write_once import Deferred
+from durable_streams_cluster.common.write_once import WriteOnce
 from durable_streams_cluster.config.schema import Address
-from durable_streams_cluster.grpc_api.admin_servicer import Operations, serve_admin
+from durable_streams_cluster.grpc_api.admin_servicer import AdminOperations, serve_admin
 from durable_streams_cluster.grpc_api.auth import CallerFactory
 from durable_streams_cluster.grpc_api.extensions import RpcHandlers, add_feature_service
 from durable_streams_cluster.grpc_api.handlers import StreamsHandlers
-from durable_streams_cluster.grpc_api.health import Health, serve_standard
-from durable_streams_cluster.grpc_api.limits import Bounds
+from durable_streams_cluster.grpc_api.health import HealthService, serve_standard
+from durable_streams_cluster.grpc_api.limits import SlowClientInterceptor
 from durable_streams_cluster.grpc_api.runner import RpcRunner
-from durable_streams_cluster.grpc_api.streams_servicer import LARGE, serve_streams
-from durable_streams_cluster.net.tls import Certificates, Pems
+from durable_streams_cluster.grpc_api.streams_servicer import LARGE_RESPONSE_METHODS, serve_streams
+from durable_streams_cluster.net.tls import PemBundle, TlsReloader
 from durable_streams_cluster.telemetry.metrics import Metrics
 
 UNBOUNDED = -1
@@ -57,30 +57,30 @@ async def bind(
     """
     port = address.port
     try:
-        found = await asyncio.get_running_loop().getaddrinfo(address.host, port, type=socket.SOCK_STREAM)
-        bound = 0
+        address_infos = await asyncio.get_running_loop().getaddrinfo(address.host, port, type=socket.SOCK_STREAM)
+        bound_count = 0
         # Bind IPv4 first, so that port 0 is resolved there and then reused for the other addresses.
-        for family, _, _, _, at in sorted(set(found), key=lambda info: info[0]):
+        for family, _, _, _, sockaddr in sorted(set(address_infos), key=lambda info: info[0]):
             try:
-                _try(family, at[0], port)
+                _probe_bind(family, sockaddr[0], port)
             except OSError as error:
-                if bound and error.errno in (errno.EADDRNOTAVAIL, errno.EAFNOSUPPORT):
+                if bound_count and error.errno in (errno.EADDRNOTAVAIL, errno.EAFNOSUPPORT):
                     continue  # /etc/hosts may map localhost to ::1 even on a machine without IPv6.
                 raise
-            place = str(Address(str(at[0]), port))
+            target = str(Address(str(sockaddr[0]), port))
             if credentials is None:
-                port = server.add_insecure_port(place)
+                port = server.add_insecure_port(target)
             else:
-                port = server.add_secure_port(place, credentials)
-            bound += 1
+                port = server.add_secure_port(target, credentials)
+            bound_count += 1
     except (OSError, RuntimeError) as error:
-        number = error.errno if isinstance(error, OSError) else errno.EADDRINUSE
-        reason = "the address is in use" if number == errno.EADDRINUSE else str(error)
+        error_number = error.errno if isinstance(error, OSError) else errno.EADDRINUSE
+        reason = "the address is in use" if error_number == errno.EADDRINUSE else str(error)
         raise ConfigError(f"{name}: cannot listen on {address}: {reason}") from error
     return port
 
 
-def _try(family: int, host: object, port: int) -> None:
+def _probe_bind(family: int, host: object, port: int) -> None:
     """Bind and close a probe socket to get a useful error. gRPC only prints the cause to standard error."""
     with socket.socket(family, socket.SOCK_STREAM) as probe:
         probe.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
@@ -89,25 +89,25 @@ def _try(family: int, host: object, port: int) -> None:
         probe.bind((host, port))
 
 
-def credentials_of(certificates: Certificates) -> grpc.ServerCredentials:
+def server_credentials(certificates: TlsReloader) -> grpc.ServerCredentials:
     """Return TLS credentials that use the most recently loaded certificates for each new connection."""
-    shown = certificates.pems
+    current_pems = certificates.pems
 
-    def changed() -> grpc.ServerCertificateConfiguration | None:
-        nonlocal shown
-        if shown is certificates.pems:
+    def fetch_if_changed() -> grpc.ServerCertificateConfiguration | None:
+        nonlocal current_pems
+        if current_pems is certificates.pems:
             return None
-        shown = certificates.pems
-        return _configuration(shown)
+        current_pems = certificates.pems
+        return _certificate_configuration(current_pems)
 
     return grpc.dynamic_ssl_server_credentials(
-        _configuration(shown),
-        changed,  # type: ignore[arg-type]  # The stubs omit None, which means unchanged.
-        require_client_authentication=shown.ca is not None,
+        _certificate_configuration(current_pems),
+        fetch_if_changed,  # type: ignore[arg-type]  # The stubs omit None, which means unchanged.
+        require_client_authentication=current_pems.ca is not None,
     )
 
 
-def _configuration(pems: Pems) -> grpc.ServerCertificateConfiguration:
+def _certificate_configuration(pems: PemBundle) -> grpc.ServerCertificateConfiguration:
     return grpc.ssl_server_certificate_configuration([(pems.key, pems.certificate)], pems.ca)
 
 
@@ -166,12 +166,12 @@ class GrpcServer:
         self,
         address: Address,
         *,
-        authenticator: Guard | None,
-        certificates: Certificates | None,
+        authenticator: Authenticator | None,
+        certificates: TlsReloader | None,
         streams: StreamsHandlers,
-        admin: Operations,
+        admin: AdminOperations,
         feature_services: Sequence[ServiceDescriptor],
-        feature_handlers: Deferred[RpcHandlers],
+        feature_handlers: WriteOnce[RpcHandlers],
         is_ready: Callable[[], bool],
         limits: GrpcLimits,
         metrics: Metrics,
@@ -189,7 +189,7 @@ class GrpcServer:
         self._runner = RpcRunner(self._callers, metrics)
         if authenticator is not None:
             authenticator.on_change.append(streams.reauthenticate)
-        self.health = Health(is_ready)
+        self.health = HealthService(is_ready)
         self._health_task: asyncio.Task[None] | None = None
         self._server: grpc.aio.Server | None = None
         self.port = address.port
@@ -199,17 +199,23 @@ class GrpcServer:
         """Bind and serve. Raises ConfigError if the address is unavailable."""
         features = self._feature_services
         # The size of a feature's replies is unknown, so all of them count against the response budget.
-        large = LARGE | {f"/{service.full_name}/{method.name}" for service in features for method in service.methods}
-        bounds = Bounds(SLOW_REQUEST_BYTES // self._limits.message_bytes + 1, large, self.streams.follows.taken)
+        large_methods = LARGE_RESPONSE_METHODS | {
+            f"/{service.full_name}/{method.name}" for service in features for method in service.methods
+        }
+        interceptor = SlowClientInterceptor(
+            SLOW_REQUEST_BYTES // self._limits.message_bytes + 1,
+            large_methods,
+            self.streams.follow_registry.send_with_timeout,
+        )
         server = grpc.aio.server(
-            interceptors=[bounds], options=channel_options(self._limits), maximum_concurrent_rpcs=GRPC_CALLS
+            interceptors=[interceptor], options=channel_options(self._limits), maximum_concurrent_rpcs=GRPC_CALLS
         )
         serve_admin(server, self._admin, self._callers)
         serve_streams(server, self.streams, self._runner)
         for service in features:
             add_feature_service(server, service, self._feature_handlers, self._runner)
         serve_standard(server, self.health, (service.full_name for service in features))
-        credentials = credentials_of(self._certificates) if self._certificates is not None else None
+        credentials = server_credentials(self._certificates) if self._certificates is not None else None
         self.port = await bind(server, "grpc", self._address, credentials)
         self._server = server
         await server.start()
@@ -217,7 +223,7 @@ class GrpcServer:
 
     async def stop(self, grace_s: float | None = None) -> None:
         """Reject new calls and give those in flight ``grace_s`` to finish. A cancelled write may still commit."""
-        self.health.end()
+        self.health.shutdown()
         if self._health_task is not None:
             self._health_task.cancel()
         server, self._server = self._server, None
@@ -227,4 +233,4 @@ class GrpcServer:
     async def _poll_health(self) -> None:
         while True:
             await self._sleep(HEALTH_POLL_S)
-            self.health.look()
+            self.health.poll()

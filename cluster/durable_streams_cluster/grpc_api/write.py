@@ -6,12 +6,12 @@ from collections.abc import Awaitable, Callable, Sequence
 from functools import partial
 from typing import Protocol
 
-from durable_streams_cluster.api.future import Answer, Told
+from durable_streams_cluster.api.future import WriteFuture, WriteResult
 from durable_streams_cluster.api.validation import BadRequest
 from durable_streams_cluster.common.errors import ClusterError, OutcomeUnknown, Unauthenticated, Unavailable
 from durable_streams_cluster.grpc_api.auth import Caller
-from durable_streams_cluster.grpc_api.codec import Reply, reply_of
-from durable_streams_cluster.grpc_api.errors import Failed, broken, refused
+from durable_streams_cluster.grpc_api.codec import EncodedOutcome, encode_outcome
+from durable_streams_cluster.grpc_api.errors import RpcFailure, encode_bad_request, encode_cluster_error
 from durable_streams_cluster.streams.commands import Command
 from durable_streams_proto.v1 import streams_pb2 as pb
 
@@ -24,22 +24,22 @@ It must be shorter than ``server.SHUTDOWN_GRACE_S``, so that the last responses 
 """
 MAX_UNANSWERED = 4096
 """Maximum number of unanswered requests per call. Above it, reading pauses until some are answered."""
-MAX_REPLIES = 1000
+MAX_BATCH_RESPONSES = 1000
 """Maximum number of responses in one message."""
-SLICE = 100
+YIELD_INTERVAL = 100
 """Number of requests that are submitted before yielding to the event loop."""
 
-Asked = pb.CreateRequest | pb.AppendRequest | pb.DeleteRequest
+WriteOperation = pb.CreateRequest | pb.AppendRequest | pb.DeleteRequest
 
 
 class CommandHandler(Protocol):
     """The part of ``StreamsHandlers`` that decodes requests and proposes commands."""
 
-    async def decode(self, caller: Caller, request: Asked) -> Command:
+    async def decode(self, caller: Caller, request: WriteOperation) -> Command:
         """Authorize and validate a request, and return its command. Raises BadRequest, Failed or ClusterError."""
         ...
 
-    def submit(self, command: Command, traceparent: str) -> Answer:
+    def submit(self, command: Command, traceparent: str) -> WriteFuture:
         """Submit a command within the given trace and return the future of its outcome. Raises ClusterError."""
         ...
 
@@ -54,20 +54,20 @@ class WriteCall:
         self._handler = handler
         self._caller = caller
         self._send = send
-        self._replies: list[pb.WriteResponse] = []
-        self._open = 0
+        self._responses: list[pb.WriteResponse] = []
+        self._in_flight = 0
         """The number of submitted requests that have no outcome yet."""
-        self._begins = False
+        self._is_submitting = False
         """Whether a request is being decoded or submitted."""
-        self._is_read = False
+        self._is_input_closed = False
         """Whether the client has finished sending."""
-        self._leaves = False
+        self._is_stopped = False
         """Whether submission has stopped. The client treats unanswered requests as not applied and resends them."""
-        self._told_end: bool | None = None
+        self._drain_notice_sent: bool | None = None
         """Whether the ``draining`` notice has been sent. None if the call is not draining."""
-        self._moved = asyncio.Event()
+        self._state_changed = asyncio.Event()
         """Set when there is something to send or the input has ended."""
-        self._room = asyncio.Event()
+        self._has_capacity = asyncio.Event()
 
     def end(self) -> None:
         """Tell the client to open a new call. Requests that it sends before it sees the notice are still accepted.
@@ -75,117 +75,128 @@ class WriteCall:
         If the server simply ended the call while the client was writing, gRPC would fail it on the client side.
         Requests in flight, and responses that the client had not read yet, would then have an unknown outcome.
         """
-        if self._told_end is None:
-            self._told_end = False
-            self._moved.set()
-            asyncio.get_running_loop().call_later(DRAIN_TIMEOUT_S, self._read_no_more)
+        if self._drain_notice_sent is None:
+            self._drain_notice_sent = False
+            self._state_changed.set()
+            asyncio.get_running_loop().call_later(DRAIN_TIMEOUT_S, self._stop_submitting)
 
-    def _read_no_more(self) -> None:
-        self._leaves = True
-        self._room.set()
-        self._moved.set()
+    def _stop_submitting(self) -> None:
+        self._is_stopped = True
+        self._has_capacity.set()
+        self._state_changed.set()
 
     async def run(self, read: Callable[[], Awaitable[object]]) -> None:
         """Serve the call until the input ends or the call is drained, and every submitted request is answered."""
-        async with asyncio.TaskGroup() as both:
-            await self._read(read, both.create_task(self._answer()))
+        async with asyncio.TaskGroup() as tasks:
+            await self._read_loop(read, tasks.create_task(self._send_loop()))
 
-    async def _read(self, read: Callable[[], Awaitable[object]], answering: "asyncio.Task[None]") -> None:
-        while not answering.done():
-            reading = asyncio.ensure_future(read())
+    async def _read_loop(self, read: Callable[[], Awaitable[object]], send_task: "asyncio.Task[None]") -> None:
+        while not send_task.done():
+            read_task = asyncio.ensure_future(read())
             try:
-                await asyncio.wait({reading, answering}, return_when=asyncio.FIRST_COMPLETED)
-                if not reading.done():
+                await asyncio.wait({read_task, send_task}, return_when=asyncio.FIRST_COMPLETED)
+                if not read_task.done():
                     return
-                batch = reading.result()  # Raises CancelledError if the client has disconnected.
+                batch = read_task.result()  # Raises CancelledError if the client has disconnected.
             finally:
-                reading.cancel()
+                read_task.cancel()
             if not isinstance(batch, pb.WriteRequestBatch):
-                self._is_read = True
-                self._moved.set()
+                self._is_input_closed = True
+                self._state_changed.set()
                 return
             # Keep reading to the end, even after submission has stopped. A client that is cut off while sending cannot
             # know the outcome of any request that it has sent.
-            await self._begin_all(batch.requests)
+            await self._submit_batch(batch.requests)
 
-    async def _begin_all(self, requests: Sequence[pb.WriteRequest]) -> None:
+    async def _submit_batch(self, requests: Sequence[pb.WriteRequest]) -> None:
         for count, request in enumerate(requests, 1):
-            if self._leaves:
+            if self._is_stopped:
                 return
-            self._begins = True
-            await self._begin(request)
-            self._begins = False
-            if count % SLICE == 0:
+            self._is_submitting = True
+            await self._submit(request)
+            self._is_submitting = False
+            if count % YIELD_INTERVAL == 0:
                 await asyncio.sleep(0)
-            while self._open + len(self._replies) > MAX_UNANSWERED and not self._leaves:
-                self._room.clear()
-                await self._room.wait()
-        self._moved.set()
+            while self._in_flight + len(self._responses) > MAX_UNANSWERED and not self._is_stopped:
+                self._has_capacity.clear()
+                await self._has_capacity.wait()
+        self._state_changed.set()
 
-    async def _begin(self, request: pb.WriteRequest) -> None:
+    async def _submit(self, request: pb.WriteRequest) -> None:
         try:
-            command = await self._handler.decode(self._caller, _operation(request))
-            answer = self._handler.submit(command, request.traceparent)
+            command = await self._handler.decode(self._caller, _get_operation(request))
+            future = self._handler.submit(command, request.traceparent)
         except BadRequest as error:
-            self._reply(request.request_id, broken(error))
+            self._enqueue_response(request.request_id, encode_bad_request(error))
         except Unauthenticated as error:
             # This call still carries its original token. If it is draining, the client may have a new one to retry
             # with.
-            ends = self._told_end is not None
-            self._reply(request.request_id, refused(Unavailable(f"{error}; retry on a new call") if ends else error))
+            is_draining = self._drain_notice_sent is not None
+            self._enqueue_response(
+                request.request_id,
+                encode_cluster_error(Unavailable(f"{error}; retry on a new call") if is_draining else error),
+            )
         except ClusterError as error:
-            self._reply(request.request_id, refused(error))
-        except Failed as failed:
-            self._reply(request.request_id, failed.error)
+            self._enqueue_response(request.request_id, encode_cluster_error(error))
+        except RpcFailure as failure:
+            self._enqueue_response(request.request_id, failure.error)
         else:
-            self._open += 1
-            answer.then(partial(self._told, request.request_id))
+            self._in_flight += 1
+            future.add_done_callback(partial(self._on_result, request.request_id))
 
-    def _told(self, number: int, told: Told) -> None:
-        self._open -= 1
-        if isinstance(told, ClusterError):
-            self._reply(number, refused(told))
-        elif isinstance(told, BadRequest):  # Validation was deferred until an earlier request completed.
-            self._reply(number, broken(told))
-        elif isinstance(told, Exception):
-            log.error("write failed unexpectedly", exc_info=told)
-            self._reply(number, refused(OutcomeUnknown("internal error; the write may or may not have been stored")))
+    def _on_result(self, request_id: int, result: WriteResult) -> None:
+        self._in_flight -= 1
+        if isinstance(result, ClusterError):
+            self._enqueue_response(request_id, encode_cluster_error(result))
+        elif isinstance(result, BadRequest):  # Validation was deferred until an earlier request completed.
+            self._enqueue_response(request_id, encode_bad_request(result))
+        elif isinstance(result, Exception):
+            log.error("write failed unexpectedly", exc_info=result)
+            self._enqueue_response(
+                request_id,
+                encode_cluster_error(OutcomeUnknown("internal error; the write may or may not have been stored")),
+            )
         else:
-            self._reply(number, reply_of(told))
+            self._enqueue_response(request_id, encode_outcome(result))
 
-    def _reply(self, number: int, reply: Reply) -> None:
-        match reply:
+    def _enqueue_response(self, request_id: int, outcome: EncodedOutcome) -> None:
+        match outcome:
             case pb.AppendResponse():
-                made = pb.WriteResponse(request_id=number, append=reply)
+                response = pb.WriteResponse(request_id=request_id, append=outcome)
             case pb.CreateResponse():
-                made = pb.WriteResponse(request_id=number, create=reply)
+                response = pb.WriteResponse(request_id=request_id, create=outcome)
             case pb.DeleteResponse():
-                made = pb.WriteResponse(request_id=number, delete=reply)
+                response = pb.WriteResponse(request_id=request_id, delete=outcome)
             case pb.Error():
-                made = pb.WriteResponse(request_id=number, error=reply)
-        self._replies.append(made)
-        self._moved.set()
+                response = pb.WriteResponse(request_id=request_id, error=outcome)
+        self._responses.append(response)
+        self._state_changed.set()
 
     @property
     def _is_done(self) -> bool:
-        return (self._is_read or self._leaves) and not (self._begins or self._open or self._replies)
+        return (self._is_input_closed or self._is_stopped) and not (
+            self._is_submitting or self._in_flight or self._responses
+        )
 
-    async def _answer(self) -> None:
+    async def _send_loop(self) -> None:
         while not self._is_done:
-            await self._moved.wait()
-            self._moved.clear()
-            while self._replies:  # Responses that arrive during a send are batched into the next message.
-                replies, self._replies = self._replies[:MAX_REPLIES], self._replies[MAX_REPLIES:]
-                await self._send(pb.WriteResponseBatch(responses=replies))
-            self._room.set()
-            if self._told_end is False:
-                self._told_end = True
+            await self._state_changed.wait()
+            self._state_changed.clear()
+            while self._responses:  # Responses that arrive during a send are batched into the next message.
+                responses, self._responses = (
+                    self._responses[:MAX_BATCH_RESPONSES],
+                    self._responses[MAX_BATCH_RESPONSES:],
+                )
+                await self._send(pb.WriteResponseBatch(responses=responses))
+            self._has_capacity.set()
+            if self._drain_notice_sent is False:
+                self._drain_notice_sent = True
                 await self._send(pb.WriteResponseBatch(draining=True))
 
 
-def _operation(request: pb.WriteRequest) -> Asked:
+def _get_operation(request: pb.WriteRequest) -> WriteOperation:
     kind = request.WhichOneof("operation")
     if kind is None:
         raise BadRequest("operation", "is missing or not supported by this server")
-    operation: Asked = getattr(request, kind)
+    operation: WriteOperation = getattr(request, kind)
     return operation

@@ -1,4 +1,4 @@
-"""The Durable Streams protocol as an ASGI application, on top of any ``api.interface.Streams``.
+"""The Durable Streams protocol as an ASGI application, on top of any ``api.interface.StreamService``.
 
 Modules:
     app: Routing and request handling. Start here.

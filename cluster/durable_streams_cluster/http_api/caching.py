@@ -10,7 +10,7 @@ CURSOR_INTERVAL_MS = 20_000
 MAX_JITTER_S = 3600
 
 NO_STORE = b"no-store"
-BY_USER = (b"vary", b"authorization, cookie")
+VARY_BY_USER = (b"vary", b"authorization, cookie")
 """Sent with ``private`` responses, because successive users of one browser share its cache."""
 
 _CURSOR = re.compile(r"[0-9]{1,100}")
@@ -23,8 +23,8 @@ def etag(page: Page) -> bytes:
     and then an append arrives that does not fit into it. The range is unchanged, but a cache that received a 304 would
     keep reporting the page as up to date.
     """
-    ends = ":c" if page.closed else ":u" if page.up_to_date else ""
-    return f'"{page.stream}:{page.start}:{page.next}{ends}"'.encode()
+    suffix = ":c" if page.closed else ":u" if page.up_to_date else ""
+    return f'"{page.stream_id}:{page.start}:{page.next}{suffix}"'.encode()
 
 
 def matches(if_none_match: bytes | None, tag: bytes) -> bool:
@@ -33,7 +33,7 @@ def matches(if_none_match: bytes | None, tag: bytes) -> bool:
         return False
     if if_none_match.strip() == b"*":
         return True
-    return any(each.strip().removeprefix(b"W/") == tag for each in if_none_match.split(b","))
+    return any(candidate.strip().removeprefix(b"W/") == tag for candidate in if_none_match.split(b","))
 
 
 def cache_control(page: Page, wall_ms: int, *, shared: bool) -> bytes:
@@ -45,13 +45,13 @@ def cache_control(page: Page, wall_ms: int, *, shared: bool) -> bytes:
     """
     if not page.records:
         return b"no-cache"
-    lives_s = page.ttl_s
+    lifetime_s = page.ttl_s
     if page.expires_at_ms is not None:
-        lives_s = max(0, (page.expires_at_ms - wall_ms) // 1000)
+        lifetime_s = max(0, (page.expires_at_ms - wall_ms) // 1000)
     scope = b"public" if shared else b"private"
-    if lives_s is None or lives_s >= 360:
+    if lifetime_s is None or lifetime_s >= 360:
         return scope + b", max-age=60, stale-while-revalidate=300"
-    return scope + b", max-age=%d" % min(60, lives_s)
+    return scope + b", max-age=%d" % min(60, lifetime_s)
 
 
 def cursor(request_cursor: str | None, wall_ms: int, jitter: float) -> str:
@@ -70,7 +70,7 @@ def cursor(request_cursor: str | None, wall_ms: int, jitter: float) -> str:
     return str(int(request_cursor) + max(1, seconds * 1000 // CURSOR_INTERVAL_MS))
 
 
-def moved_on(cursor: str, wall_ms: int) -> str:
+def advance_cursor(cursor: str, wall_ms: int) -> str:
     """Advance the cursor of an open connection to the current interval. The cursor never decreases."""
     return str(max(int(cursor), _interval(wall_ms)))
 

@@ -12,12 +12,12 @@ from typing import Any
 import msgspec
 
 from durable_streams_cluster.api.interface import Page
-from durable_streams_cluster.streams.json_mode import AT_A_TIME, SLICE_BYTES, messages
+from durable_streams_cluster.streams.json_mode import BATCH_BYTES, BATCH_MESSAGES, iter_message_batches
 from durable_streams_cluster.streams.offsets import Offset
 
-TRIES = 4
+MAX_REPLACE_ATTEMPTS = 4
 """The bytes of an event's headers can also occur elsewhere in the event. At most this many occurrences are tried."""
-_SIGN = b'"headers"'
+_HEADERS_KEY = b'"headers"'
 
 
 class _Message(msgspec.Struct, gc=False):
@@ -32,74 +32,80 @@ class _Headers(msgspec.Struct, gc=False):
     offset: Any = msgspec.UNSET
 
 
-_message = msgspec.json.Decoder(_Message).decode
-_headers = msgspec.json.Decoder(_Headers).decode
-_fields = msgspec.json.Decoder(dict[str, msgspec.Raw]).decode
+_decode_message = msgspec.json.Decoder(_Message).decode
+_decode_headers = msgspec.json.Decoder(_Headers).decode
+_decode_fields = msgspec.json.Decoder(dict[str, msgspec.Raw]).decode
 _encode = msgspec.json.Encoder().encode
 
 
-def is_due(page: Page) -> bool:
+def needs_offsets(page: Page) -> bool:
     """Return whether the page may still need offset injection."""
-    return bool(page.eras) and "content" not in page.encoded
+    return bool(page.generation_starts) and "content" not in page.encoded
 
 
-def mark(page: Page) -> Iterator[None]:
+def inject_offsets(page: Page) -> Iterator[None]:
     """Inject offsets and cache the content on the page for all its readers. Yield between slices (see ``pages``)."""
-    if not is_due(page) or not any(_SIGN in record.body for record in page.records):
+    if not needs_offsets(page) or not any(_HEADERS_KEY in record.body for record in page.records):
         return
     parts: list[bytes] = []
-    looked = 0
+    scanned_bytes = 0
     for record in page.records:
         for position, body in zip(record.ends, record.appends, strict=True):
-            if _SIGN not in body:
+            if _HEADERS_KEY not in body:
                 parts.append(body)
                 continue
-            offset = b'"%b"' % str(_offset(page.eras, position)).encode()
-            for part in messages(body):
-                for raw in part:
+            offset = b'"%b"' % str(_end_offset(page.generation_starts, position)).encode()
+            for batch in iter_message_batches(body):
+                for raw in batch:
                     message = bytes(raw)
-                    parts.append(marked(message, offset) if _SIGN in message else message)
-                    looked += len(message)
-                if looked >= SLICE_BYTES or len(part) >= AT_A_TIME:
-                    looked = 0
+                    parts.append(inject_offset(message, offset) if _HEADERS_KEY in message else message)
+                    scanned_bytes += len(message)
+                if scanned_bytes >= BATCH_BYTES or len(batch) >= BATCH_MESSAGES:
+                    scanned_bytes = 0
                     yield
     page.encoded["content"] = b"[" + b",".join(parts) + b"]"
 
 
-def _offset(eras: Sequence[Offset], position: int) -> Offset:
+def _end_offset(generation_starts: Sequence[Offset], position: int) -> Offset:
     """Return the offset of the append that ends at ``position``."""
-    return next(Offset(era.generation, position) for era in reversed(eras) if era.position < position)
+    return next(
+        Offset(start.generation, position) for start in reversed(generation_starts) if start.position < position
+    )
 
 
-def marked(message: bytes, offset: bytes) -> bytes:
+def inject_offset(message: bytes, offset: bytes) -> bytes:
     """Return the message with the JSON-encoded ``offset`` in its headers, or unchanged if it is not an event."""
     try:
-        text = bytes(_message(message).headers)
-        headers = _headers(text)
-        is_told = headers.offset is not msgspec.UNSET
-        if type(headers.operation) is str or (type(headers.control) is str and not is_told):
-            told = _encode(_fields(text) | {"offset": msgspec.Raw(offset)}) if is_told else _with(text, offset)
-            return _exchanged(message, text, told)
+        raw_headers = bytes(_decode_message(message).headers)
+        headers = _decode_headers(raw_headers)
+        has_offset = headers.offset is not msgspec.UNSET
+        if type(headers.operation) is str or (type(headers.control) is str and not has_offset):
+            new_headers = (
+                _encode(_decode_fields(raw_headers) | {"offset": msgspec.Raw(offset)})
+                if has_offset
+                else _add_offset(raw_headers, offset)
+            )
+            return _replace_headers(message, raw_headers, new_headers)
     except (msgspec.DecodeError, RecursionError):
         pass  # The message or its headers are not an object, or this decoder does not support the message.
     return message
 
 
-def _with(headers: bytes, offset: bytes) -> bytes:
+def _add_offset(headers: bytes, offset: bytes) -> bytes:
     return b'%b,"offset":%b}' % (headers[:-1], offset)
 
 
-def _exchanged(message: bytes, headers: bytes, told: bytes) -> bytes:
+def _replace_headers(message: bytes, headers: bytes, new_headers: bytes) -> bytes:
     """Return the message with its headers replaced and all other bytes unchanged."""
     # Libraries write the headers last. Nested headers cannot match here, because one more brace would follow them.
     if message.endswith(b'"headers":%b}' % headers):
-        return b"%b%b}" % (message[: -1 - len(headers)], told)
-    at = message.find(headers)
-    for _ in range(TRIES):
-        changed = b"%b%b%b" % (message[:at], told, message[at + len(headers) :])
-        if bytes(_message(changed).headers) == told:
-            return changed
-        at = message.find(headers, at + 1)
-        if at < 0:
+        return b"%b%b}" % (message[: -1 - len(headers)], new_headers)
+    index = message.find(headers)
+    for _ in range(MAX_REPLACE_ATTEMPTS):
+        candidate = b"%b%b%b" % (message[:index], new_headers, message[index + len(headers) :])
+        if bytes(_decode_message(candidate).headers) == new_headers:
+            return candidate
+        index = message.find(headers, index + 1)
+        if index < 0:
             break
     return message

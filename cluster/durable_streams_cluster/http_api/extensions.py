@@ -32,11 +32,11 @@ class Request(NamedTuple):
     send: Send
 
 
-class BrokenOff(Exception):
+class ResponseAborted(Exception):
     """Raised when a response has started but cannot be completed. The server closes the connection to signal it."""
 
 
-class Api(Protocol):
+class ExtensionApi(Protocol):
     """An HTTP API that an extension serves under a path prefix. The application handles its CORS preflights."""
 
     async def serve(self, request: Request) -> Response | None:
@@ -53,13 +53,13 @@ class Api(Protocol):
         ...
 
 
-class Gateway(Protocol):
+class ExtensionHost(Protocol):
     """The services that the HTTP application provides to its extensions."""
 
     budget: ResponseBudget
     auth: HttpAuthenticator
 
-    async def who(self, scope: Mapping[str, Any], headers: Headers) -> Principal:
+    async def authenticate(self, scope: Mapping[str, Any], headers: Headers) -> Principal:
         """Authenticate a request and charge it to the principal's rate limit.
 
         Raises:
@@ -69,7 +69,7 @@ class Gateway(Protocol):
         """
         ...
 
-    async def body(self, headers: Headers, receive: Receive, who: Principal | None = None) -> bytes:
+    async def read_body(self, headers: Headers, receive: Receive, principal: Principal | None = None) -> bytes:
         """Read the whole request body. If a principal is given, charge the body to its append rate limit.
 
         Raises:
@@ -85,11 +85,11 @@ class Gateway(Protocol):
         ...
 
     @property
-    def asks_who(self) -> bool:
+    def is_auth_enabled(self) -> bool:
         """Whether authentication is enabled."""
         ...
 
-    async def check_proxy(self, token: str | None) -> str | None:
+    async def authorize_proxy(self, token: str | None) -> str | None:
         """Authorize a token for proxying, and return the owner of the streams that it creates.
 
         Raises:
@@ -116,9 +116,9 @@ class HttpRoutes:
         views: Read views, by the value of the ``view`` query parameter.
     """
 
-    apis: Mapping[bytes, Api] = field(default_factory=dict)
+    apis: Mapping[bytes, ExtensionApi] = field(default_factory=dict)
     views: Mapping[str, ReadView] = field(default_factory=dict)
 
 
-HttpExtension = Callable[[Gateway], HttpRoutes]
+HttpExtension = Callable[[ExtensionHost], HttpRoutes]
 """A factory of routes. The application calls it once, with itself, because the handlers call back into it."""

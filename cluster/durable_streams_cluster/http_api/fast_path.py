@@ -4,7 +4,7 @@ ASGI runs each request in a task, through five coroutines. For a small append th
 HTTP, although the request waits only for its outcome. ``http_server`` therefore offers every completely received
 request to the application's ``begin`` method first, and falls back to ASGI if that declines.
 
-The ASGI path calls :meth:`FastPath.appended` and :meth:`FastPath.read` too, so both paths respond identically.
+The ASGI path calls :meth:`FastPath.complete_append` and :meth:`FastPath.read` too, so both paths respond identically.
 """
 
 import asyncio
@@ -13,8 +13,8 @@ from functools import partial
 from typing import Any, Protocol, TypeGuard
 
 from durable_streams_cluster.api.backpressure import ResponseBudget
-from durable_streams_cluster.api.future import Told, outcome
-from durable_streams_cluster.api.interface import Page, ReadRejected, Streams
+from durable_streams_cluster.api.future import WriteResult, unwrap_result
+from durable_streams_cluster.api.interface import Page, ReadRejected, StreamService
 from durable_streams_cluster.api.validation import BadRequest
 from durable_streams_cluster.common.clock import Clock
 from durable_streams_cluster.common.errors import ClusterError
@@ -22,9 +22,9 @@ from durable_streams_cluster.common.limits import Limits
 from durable_streams_cluster.http_api import headers as h
 from durable_streams_cluster.http_api import pages, requests, responses
 from durable_streams_cluster.http_api.auth import HttpAuthenticator
-from durable_streams_cluster.http_api.event_offsets import is_due, mark
+from durable_streams_cluster.http_api.event_offsets import inject_offsets, needs_offsets
 from durable_streams_cluster.http_api.pages import INLINE_RENDER_BYTES, PageRenderer
-from durable_streams_cluster.http_api.requests import Live, ReadRequest
+from durable_streams_cluster.http_api.requests import ReadMode, ReadRequest
 from durable_streams_cluster.http_api.responses import Response
 from durable_streams_cluster.streams.commands import Append
 from durable_streams_cluster.streams.offsets import Offset
@@ -48,12 +48,12 @@ class FastRequest(Protocol):
         """The whole body."""
         ...
 
-    def answer(self, status: int, headers: Sequence[tuple[bytes, bytes]], body: bytes) -> None:
+    def respond(self, status: int, headers: Sequence[tuple[bytes, bytes]], body: bytes) -> None:
         """Send a complete response, framed by its headers. Do nothing if the client has disconnected."""
         ...
 
     def acknowledge(self, offset: Offset) -> None:
-        """Send ``responses.acknowledged``, the most common response, from preserialized bytes."""
+        """Send ``responses.append_headers``, the most common response, from preserialized bytes."""
         ...
 
     def fail(self, error: Exception) -> None:
@@ -75,7 +75,7 @@ class FastPath:
     def __init__(
         self,
         *,
-        streams: Streams,
+        streams: StreamService,
         budget: ResponseBudget,
         limits: Limits,
         clock: Clock,
@@ -115,47 +115,47 @@ class FastPath:
             return False
         try:
             headers = h.index(scope["headers"])
-            principal = self._auth.known(scope, headers)
+            principal = self._auth.cached_principal(scope, headers)
             if principal is None:
                 return False  # Not cached, and authentication may have to wait.
             principal.check("append", path)
             command = requests.decode_append(path, headers, body, self._limits)
-            self._auth.spend(principal, requests=1, appended=len(body))
+            self._auth.charge(principal, requests=1, append_bytes=len(body))
         except (BadRequest, ClusterError):
             return False  # The ASGI path reports the error.
-        on_result = partial(self._answer_append, request, command, len(body))
+        on_result = partial(self._respond_to_append, request, command, len(body))
         try:
-            answer = self._streams.append(command)
+            future = self._streams.append(command)
         except Exception as error:
             on_result(error)
         else:
-            answer.then(on_result)
+            future.add_done_callback(on_result)
         return True
 
-    def _answer_append(self, request: FastRequest, command: Append, size: int, result: Told) -> None:
+    def _respond_to_append(self, request: FastRequest, command: Append, size: int, result: WriteResult) -> None:
         if type(result) is Appended and not result.closed and result.producer_seq is None and command.if_match is None:
-            self._count(result, command, size)
-            self._metrics.request("POST", 204)
+            self._count_append(result, command, size)
+            self._metrics.count_request("POST", 204)
             request.acknowledge(result.next_offset)
             return
         try:
-            response = self.appended(outcome(result), command, size)
+            response = self.complete_append(unwrap_result(result), command, size)
         except ClusterError as error:
-            response = responses.refused_append(error, command)
+            response = responses.from_append_error(error, command)
         except BadRequest as error:  # A remote cluster applies its own validation.
             response = responses.bad_request(error)
         except Exception as error:
             request.fail(error)
             return
-        self._answer(request, "POST", response)
+        self._respond(request, "POST", response)
 
-    def appended(self, outcome: Outcome, command: Append, size: int) -> Response:
+    def complete_append(self, outcome: Outcome, command: Append, size: int) -> Response:
         """Count an append of ``size`` bytes and return its response."""
         if isinstance(outcome, Appended):
-            self._count(outcome, command, size)
-        return responses.of(outcome, append=command)
+            self._count_append(outcome, command, size)
+        return responses.from_outcome(outcome, append=command)
 
-    def _count(self, outcome: Appended, command: Append, size: int) -> None:
+    def _count_append(self, outcome: Appended, command: Append, size: int) -> None:
         if command.body and not outcome.duplicate:
             self._metrics.appends += 1
             self._metrics.append_bytes += size
@@ -165,42 +165,42 @@ class FastPath:
     def _begin_read(self, request: FastRequest, scope: Mapping[str, Any], path: str) -> bool:
         try:
             headers = h.index(scope["headers"])
-            principal = self._auth.known(scope, headers)
+            principal = self._auth.cached_principal(scope, headers)
             if principal is None:
                 return False  # Not cached, and authentication may have to wait.
             principal.check("read", path)
             read = requests.decode_read(scope["query_string"], headers, principal)
         except (BadRequest, ClusterError):
             return False  # The ASGI path reports the error.
-        if read.live is not Live.NO or read.view is not None:
+        if read.live is not ReadMode.CATCH_UP or read.view is not None:
             return False
         try:
-            self._auth.spend(principal, requests=1)
-            result = self._streams.read_now(path, read.at, self._budget.page_bytes())
-            response = None if result is None or _is_large(result) else self._page(result, read)
+            self._auth.charge(principal, requests=1)
+            result = self._streams.read_nowait(path, read.at, self._budget.page_bytes())
+            response = None if result is None or _is_large(result) else self._page_response(result, read)
         except Exception as error:
-            self._refuse_read(request, error)
+            self._fail_read(request, error)
             return True
         if response is not None:
-            self._answer(request, "GET", response)
+            self._respond(request, "GET", response)
             return True
-        task = asyncio.ensure_future(self._read_and_answer(request, path, read))
+        task = asyncio.ensure_future(self._read_and_respond(request, path, read))
         self._read_tasks.add(task)
         task.add_done_callback(self._read_tasks.discard)
         return True
 
-    async def _read_and_answer(self, request: FastRequest, path: str, read: ReadRequest) -> None:
+    async def _read_and_respond(self, request: FastRequest, path: str, read: ReadRequest) -> None:
         try:
-            self._answer(request, "GET", await self.read(path, read))
+            self._respond(request, "GET", await self.read(path, read))
         except Exception as error:
-            self._refuse_read(request, error)
+            self._fail_read(request, error)
 
-    def _refuse_read(self, request: FastRequest, error: Exception) -> None:
+    def _fail_read(self, request: FastRequest, error: Exception) -> None:
         match error:
             case ClusterError():
-                self._answer(request, "GET", responses.refused(error))
+                self._respond(request, "GET", responses.from_error(error))
             case BadRequest():  # A remote cluster applies its own validation.
-                self._answer(request, "GET", responses.bad_request(error))
+                self._respond(request, "GET", responses.bad_request(error))
             case _:
                 request.fail(error)
 
@@ -208,19 +208,19 @@ class FastPath:
         """Return the response to a catch-up read. Raises ClusterError or BadRequest."""
         page = await self._streams.read(path, read.at, self._budget.page_bytes())
         if _is_large(page):
-            await self._renderer.render(page, mark)
-        return self._page(page, read)
+            await self._renderer.render(page, inject_offsets)
+        return self._page_response(page, read)
 
-    def _page(self, result: Page | ReadRejected, read: ReadRequest) -> Response:
+    def _page_response(self, result: Page | ReadRejected, read: ReadRequest) -> Response:
         if not isinstance(result, Page):
-            return responses.of_read(result)
+            return responses.from_read_rejection(result)
         return pages.response(self._budget.admit(result), read, self._clock.wall_ms())
 
-    def _answer(self, request: FastRequest, method: str, response: Response) -> None:
-        self._metrics.request(method, response.status)
-        request.answer(response.status, responses.framed(response), response.body)
+    def _respond(self, request: FastRequest, method: str, response: Response) -> None:
+        self._metrics.count_request(method, response.status)
+        request.respond(response.status, responses.frame_headers(response), response.body)
 
 
 def _is_large(result: Page | ReadRejected) -> TypeGuard[Page]:
     """Return whether rendering the page could block the event loop for too long."""
-    return isinstance(result, Page) and is_due(result) and result.size > INLINE_RENDER_BYTES
+    return isinstance(result, Page) and needs_offsets(result) and result.size > INLINE_RENDER_BYTES

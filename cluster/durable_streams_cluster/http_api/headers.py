@@ -14,7 +14,7 @@ from durable_streams_cluster.streams.offsets import Offset
 Headers = Mapping[bytes, bytes]
 RawHeaders = Sequence[tuple[bytes, bytes]]
 
-ONCE = frozenset(
+SINGLE_VALUED = frozenset(
     {
         b"authorization",
         b"content-type",
@@ -64,13 +64,13 @@ def index(raw: RawHeaders) -> Headers:
     """Return the headers as a mapping by lower-case name.
 
     Raises:
-        BadRequest: A header in ``ONCE`` is repeated.
+        BadRequest: A header in ``SINGLE_VALUED`` is repeated.
     """
     headers = dict(raw)
     if len(headers) != len(raw):
         seen: set[bytes] = set()
         for name, _ in raw:
-            if name in seen and name in ONCE:
+            if name in seen and name in SINGLE_VALUED:
                 raise BadRequest(name.decode("latin-1"), "may be sent only once")
             seen.add(name)
     return headers
@@ -89,7 +89,7 @@ def content_type(headers: Headers, limits: Limits) -> str | None:
         BadRequest: The value is too long, or is not ``type/subtype`` with optional parameters.
     """
     value = headers.get(b"content-type", b"").strip()
-    return validation.content_type(value.decode("latin-1"), "Content-Type", limits) if value else None
+    return validation.validate_content_type(value.decode("latin-1"), "Content-Type", limits) if value else None
 
 
 def integer(headers: Headers, name: bytes, field: str, maximum: int = MAX_SAFE_INTEGER) -> int | None:
@@ -123,14 +123,14 @@ def expires_at(headers: Headers) -> int | None:
     match = _RFC3339.fullmatch(value.decode("latin-1"))
     if match is None:
         raise BadRequest("Stream-Expires-At", "must be an RFC 3339 timestamp such as 2030-01-01T00:00:00Z")
-    day, clock, fraction, zone = match.groups()
+    day, time_of_day, fraction, zone = match.groups()
     try:
-        moment = datetime.fromisoformat(f"{day}T{clock}{'+00:00' if zone in 'Zz' else zone}")
+        moment = datetime.fromisoformat(f"{day}T{time_of_day}{'+00:00' if zone in 'Zz' else zone}")
         seconds = int(moment.timestamp())
     except (ValueError, OverflowError):
         raise BadRequest("Stream-Expires-At", "is not a valid date and time") from None
     milliseconds = int(((fraction or ".0")[1:] + "00")[:3])
-    return validation.expires_at(seconds * 1000 + milliseconds, "Stream-Expires-At")
+    return validation.validate_expires_at(seconds * 1000 + milliseconds, "Stream-Expires-At")
 
 
 def format_time(unix_ms: int) -> str:
@@ -143,7 +143,7 @@ def format_time(unix_ms: int) -> str:
 def stream_seq(headers: Headers, limits: Limits) -> bytes | None:
     """Return Stream-Seq, an opaque value that is compared bytewise (PROTOCOL 5.2), or None if it is absent."""
     value = headers.get(b"stream-seq")
-    return validation.stream_seq(value, "Stream-Seq", limits) if value is not None else None
+    return validation.validate_stream_seq(value, "Stream-Seq", limits) if value is not None else None
 
 
 def if_match(headers: Headers) -> Offset | None:
@@ -157,10 +157,10 @@ def if_match(headers: Headers) -> Offset | None:
         return None  # "*" only requires that the stream exists (RFC 9110 13.1.1), as every append does.
     if len(value) > 1 and value[:1] == value[-1:] == b'"':
         value = value[1:-1]
-    return validation.offset(value.decode("latin-1"), "If-Match", "must be an offset from Stream-Next-Offset")
+    return validation.parse_offset(value.decode("latin-1"), "If-Match", "must be an offset from Stream-Next-Offset")
 
 
-def refuse_if_match(headers: Headers, method: str) -> None:
+def reject_if_match(headers: Headers, method: str) -> None:
     """Reject If-Match on a method that does not evaluate it.
 
     Silently ignoring it would let a client that relies on it delete data that another client has just written. ``*`` is
@@ -174,7 +174,7 @@ def refuse_if_match(headers: Headers, method: str) -> None:
         raise BadRequest("If-Match", f"is not supported on {method}, only on POST; nothing was changed")
 
 
-def refuse_encoded(headers: Headers) -> None:
+def reject_content_encoding(headers: Headers) -> None:
     """Reject a compressed body: it would be stored compressed, and readers could not know that (RFC 9110 8.4).
 
     Raises:
@@ -190,15 +190,15 @@ def producer(headers: Headers, limits: Limits) -> Producer | None:
     Raises:
         BadRequest: Only some are present, the ID is invalid, or the epoch or sequence number is not an integer.
     """
-    identity = headers.get(b"producer-id")
+    producer_id = headers.get(b"producer-id")
     epoch = integer(headers, b"producer-epoch", "Producer-Epoch")
     seq = integer(headers, b"producer-seq", "Producer-Seq")
-    if identity is None and epoch is None and seq is None:
+    if producer_id is None and epoch is None and seq is None:
         return None
-    if identity is None or epoch is None or seq is None:
-        missing = "Producer-Id" if identity is None else "Producer-Epoch" if epoch is None else "Producer-Seq"
+    if producer_id is None or epoch is None or seq is None:
+        missing = "Producer-Id" if producer_id is None else "Producer-Epoch" if epoch is None else "Producer-Seq"
         raise BadRequest(missing, "is missing; Producer-Id, Producer-Epoch and Producer-Seq must be sent together")
-    return Producer(validation.producer_id(identity, "Producer-Id", limits), epoch, seq)
+    return Producer(validation.parse_producer_id(producer_id, "Producer-Id", limits), epoch, seq)
 
 
 def fork_offset(headers: Headers) -> Offset | None:
@@ -214,4 +214,6 @@ def fork_offset(headers: Headers) -> Offset | None:
         return offsets.START
     if value == b"now":
         return None
-    return validation.offset(value.decode("latin-1"), "Stream-Fork-Offset", "must be an offset of the source stream")
+    return validation.parse_offset(
+        value.decode("latin-1"), "Stream-Fork-Offset", "must be an offset of the source stream"
+    )

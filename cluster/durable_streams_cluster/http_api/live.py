@@ -11,15 +11,15 @@ from typing import Any, Self
 from msgspec.structs import replace
 
 from durable_streams_cluster.api.backpressure import ResponseBudget
-from durable_streams_cluster.api.interface import From, Page, Readable, Watch
-from durable_streams_cluster.auth.authenticator import SPREAD_S
+from durable_streams_cluster.api.interface import OffsetSentinel, Page, ReadSource, Watch
+from durable_streams_cluster.auth.authenticator import RECONNECT_JITTER_S
 from durable_streams_cluster.auth.principal import Principal
 from durable_streams_cluster.common.clock import Clock
 from durable_streams_cluster.common.errors import ClusterError
 from durable_streams_cluster.common.limits import Limits
 from durable_streams_cluster.http_api import caching, pages, responses, sse
-from durable_streams_cluster.http_api.event_offsets import is_due, mark
-from durable_streams_cluster.http_api.fanout import Fanout, Push, Stand
+from durable_streams_cluster.http_api.event_offsets import inject_offsets, needs_offsets
+from durable_streams_cluster.http_api.fanout import Fanout, Push, ReaderPosition
 from durable_streams_cluster.http_api.headers import COMMON
 from durable_streams_cluster.http_api.pages import PageRenderer
 from durable_streams_cluster.http_api.requests import ReadRequest
@@ -32,18 +32,18 @@ Message = MutableMapping[str, Any]
 Receive = Callable[[], Awaitable[Message]]
 Send = Callable[[Message], Awaitable[None]]
 
-FREE = 4
+CLOSED_POLL_BURST = 4
 """The number of "closed" responses per host and stream that are sent immediately, as PROTOCOL 5.7 requires."""
-STEP_S = 0.25
-"""Each further response is delayed by this much more, up to ``MAX_S``."""
-MAX_S = 2.0
-REMEMBERED = 10_000
+CLOSED_POLL_DELAY_STEP_S = 0.25
+"""Each further response is delayed by this much more, up to ``MAX_CLOSED_POLL_DELAY_S``."""
+MAX_CLOSED_POLL_DELAY_S = 2.0
+MAX_TRACKED_POLLERS = 10_000
 """The maximum number of tracked (host, stream) pairs."""
-FORGET_MS = 10_000
+CLOSED_POLL_RESET_MS = 10_000
 """A pair's count restarts after this long without a request."""
 
 
-class ClosedPacing:
+class ClosedPollThrottle:
     """Throttles clients that poll a closed stream in a tight loop.
 
     The official Python client 0.1.0 does that, with a new connection each time because it never finishes reading the
@@ -52,20 +52,20 @@ class ClosedPacing:
     """
 
     def __init__(self) -> None:
-        self._seen: dict[tuple[str, str], tuple[int, int]] = {}
+        self._polls: dict[tuple[str, str], tuple[int, int]] = {}
 
     def delay_s(self, host: str, path: str, now_ms: int) -> float:
         """Count one "closed" response and return its delay. ``now_ms`` is monotonic."""
         key = (host, path)
-        count, last_ms = self._seen.pop(key, (0, now_ms))
-        if now_ms - last_ms > FORGET_MS:
+        count, last_ms = self._polls.pop(key, (0, now_ms))
+        if now_ms - last_ms > CLOSED_POLL_RESET_MS:
             count = 0
-        if len(self._seen) >= REMEMBERED:
-            del self._seen[next(iter(self._seen))]
-        self._seen[key] = (count + 1, now_ms)
-        return min(MAX_S, STEP_S * max(0, count + 1 - FREE))
+        if len(self._polls) >= MAX_TRACKED_POLLERS:
+            del self._polls[next(iter(self._polls))]
+        self._polls[key] = (count + 1, now_ms)
+        return min(MAX_CLOSED_POLL_DELAY_S, CLOSED_POLL_DELAY_STEP_S * max(0, count + 1 - CLOSED_POLL_BURST))
 
-    async def pace(self, host: str, path: str, now_ms: int) -> None:
+    async def throttle(self, host: str, path: str, now_ms: int) -> None:
         """Sleep for :meth:`delay_s`."""
         delay_s = self.delay_s(host, path, now_ms)
         if delay_s:
@@ -76,7 +76,7 @@ class LiveReads:
     """Serves and tracks the long-poll and SSE reads of one application."""
 
     def __init__(
-        self, streams: Readable, budget: ResponseBudget, limits: Limits, clock: Clock, rng: Random, metrics: Metrics
+        self, streams: ReadSource, budget: ResponseBudget, limits: Limits, clock: Clock, rng: Random, metrics: Metrics
     ) -> None:
         self._streams = streams
         self._budget = budget
@@ -84,9 +84,9 @@ class LiveReads:
         self._clock = clock
         self._rng = rng
         self._metrics = metrics
-        self._pacing = ClosedPacing()
+        self._throttle = ClosedPollThrottle()
         self._fanout = Fanout(streams, budget, clock)
-        self._open: dict[int, _Reader] = {}
+        self._open_reads: dict[int, _Reader] = {}
         self._draining = False
         self._renderer = PageRenderer()
 
@@ -101,47 +101,47 @@ class LiveReads:
 
     def end(self) -> None:
         """End all open live reads. Their clients reconnect, here or to another node."""
-        for reader in tuple(self._open.values()):
+        for reader in tuple(self._open_reads.values()):
             reader.end()
 
     def reauthenticate(self) -> None:
-        """End all live reads within ``SPREAD_S``, so that their clients reconnect and authenticate again."""
+        """End all live reads within ``RECONNECT_JITTER_S``, so that their clients reconnect and authenticate again."""
         loop = asyncio.get_running_loop()
-        for reader in tuple(self._open.values()):
-            loop.call_later(SPREAD_S * self._rng.random(), reader.end)
+        for reader in tuple(self._open_reads.values()):
+            loop.call_later(RECONNECT_JITTER_S * self._rng.random(), reader.end)
 
-    def cursor(self, asked: str | None) -> str:
+    def cursor(self, request_cursor: str | None) -> str:
         """Return the response cursor for the request's cursor."""
-        return caching.cursor(asked, self._clock.wall_ms(), self._rng.random())
+        return caching.cursor(request_cursor, self._clock.wall_ms(), self._rng.random())
 
     # ---------------------------------------------------------------------------------------------------- long-poll
 
     async def long_poll(self, path: str, request: ReadRequest, host: str, receive: Receive) -> Response | None:
         """Return available data, or wait for an append, the close or the timeout (PROTOCOL 5.7)."""
-        deadline = self._end_ms(self._limits.long_poll_timeout_s, request.who)
-        at: Offset | From = request.at
-        with self._open_reader(path, receive, "long-poll", request.who) as reader:
+        deadline_ms = self._deadline_ms(self._limits.long_poll_timeout_s, request.principal)
+        offset: Offset | OffsetSentinel = request.at
+        with self._open_reader(path, receive, "long-poll", request.principal) as reader:
             page: Page | None = None
             woken = waited = False
             while True:
-                found = await self._streams.read(path, at, self._budget.page_bytes(), fresh=not woken)
-                if not isinstance(found, Page):
-                    return responses.of_read(found)
-                self._budget.admit(found)
-                if page is not None and found.stream != page.stream:
-                    return responses.of_read(NotFound())
-                page, at = found, found.start
+                result = await self._streams.read(path, offset, self._budget.page_bytes(), linearizable=not woken)
+                if not isinstance(result, Page):
+                    return responses.from_read_rejection(result)
+                self._budget.admit(result)
+                if page is not None and result.stream_id != page.stream_id:
+                    return responses.from_read_rejection(NotFound())
+                page, offset = result, result.start
                 if page.records or page.closed:
                     break
-                left_ms = deadline - self._clock.steady_ms()
-                if left_ms <= 0 or reader.ended:
+                remaining_ms = deadline_ms - self._clock.monotonic_ms()
+                if remaining_ms <= 0 or reader.ended:
                     break
-                woken, waited = await reader.watch.wait(min(left_ms, _renewal_ms(page)) / 1000), True
-                if reader.gone:
+                woken, waited = await reader.watch.wait(min(remaining_ms, _renewal_interval_ms(page)) / 1000), True
+                if reader.is_disconnected:
                     return None
         if page.records:
-            if is_due(page):
-                await self._renderer.render(page, mark)
+            if needs_offsets(page):
+                await self._renderer.render(page, inject_offsets)
                 self._budget.admit(page)  # Check again: many readers may have waited for this page.
             return pages.response(page, request, self._clock.wall_ms(), self.cursor(request.cursor))
         headers = [
@@ -152,7 +152,7 @@ class LiveReads:
         ]
         if page.closed:
             if not waited:
-                await self._pacing.pace(host, path, self._clock.steady_ms())
+                await self._throttle.throttle(host, path, self._clock.monotonic_ms())
             headers.append(responses.CLOSED)
         else:
             headers.append((b"stream-cursor", self.cursor(request.cursor).encode()))
@@ -167,34 +167,34 @@ class LiveReads:
 
         With ``push``, ``fanout`` writes new data directly to all readers that wait at the tail.
         """
-        ends = self._end_ms(self._limits.sse_lifetime_s, request.who)
+        deadline_ms = self._deadline_ms(self._limits.sse_lifetime_s, request.principal)
         keep_alive_ms = int(self._limits.sse_keepalive_s * 1000)
-        with self._open_reader(path, receive, "sse", request.who) as reader:
+        with self._open_reader(path, receive, "sse", request.principal) as reader:
             page = await self._streams.read(path, request.at, self._budget.page_bytes())
             if not isinstance(page, Page):
-                return responses.of_read(page)
+                return responses.from_read_rejection(page)
             self._budget.admit(page)
-            self._metrics.request("GET", 200)
+            self._metrics.count_request("GET", 200)
             await send({"type": "http.response.start", "status": 200, "headers": _sse_headers(page)})
             cursor = self.cursor(request.cursor)
-            told = False
+            sent_up_to_date = False
             """Whether the last control event reported ``upToDate`` at ``page.next``."""
-            sent_ms = self._clock.steady_ms()
+            sent_ms = self._clock.monotonic_ms()
             while True:
-                now_ms = self._clock.steady_ms()
-                ending = reader.ended or now_ms >= ends
+                now_ms = self._clock.monotonic_ms()
+                ending = reader.ended or now_ms >= deadline_ms
                 done = page.closed or ending
-                if page.records or done or not told:
+                if page.records or done or not sent_up_to_date:
                     if "sse" not in page.encoded:
                         await self._renderer.render(page, sse.encode)
-                        if not self._budget.has_room(page.size):  # Other readers of this page used up the budget.
+                        if not self._budget.can_send(page.size):  # Other readers of this page used up the budget.
                             await send(_chunk(b"", more=False))
                             return None
                     event = [_chunk(sse.event(page, cursor), more=not done)]
                     # Drop the page, so that a stalled client holds only the copy in the transport.
                     page = replace(page, records=[], encoded={})
                     await send(event.pop())
-                    told, sent_ms = page.up_to_date, now_ms
+                    sent_up_to_date, sent_ms = page.up_to_date, now_ms
                     if done:
                         return None
                 elif now_ms - sent_ms >= keep_alive_ms:
@@ -202,39 +202,41 @@ class LiveReads:
                     sent_ms = now_ms
                 woken = True  # The next page of a catch-up needs no new read barrier.
                 if page.up_to_date:
-                    renewal_ms = _renewal_ms(page)
-                    until_ms = min(ends, sent_ms + keep_alive_ms, now_ms + renewal_ms)
-                    stand = Stand(reader.watch, push, page, cursor, sent_ms)
+                    renewal_ms = _renewal_interval_ms(page)
+                    until_ms = min(deadline_ms, sent_ms + keep_alive_ms, now_ms + renewal_ms)
+                    position = ReaderPosition(reader.watch, push, page, cursor, sent_ms)
                     # Pushed data comes from an append, which renews the stream's TTL as a read does.
-                    woken = await self._fanout.wait(path, stand, until_ms, ends, min(keep_alive_ms, renewal_ms))
-                    if stand.page is not page:
+                    woken = await self._fanout.wait(
+                        path, position, until_ms, deadline_ms, min(keep_alive_ms, renewal_ms)
+                    )
+                    if position.page is not page:
                         await send(_chunk(b""))  # Sends nothing; waits until pushed data has drained.
-                    page, cursor, sent_ms = stand.page, stand.cursor, stand.sent_ms
-                if reader.gone:
+                    page, cursor, sent_ms = position.page, position.cursor, position.sent_ms
+                if reader.is_disconnected:
                     return None
-                following = await self._next(path, page, fresh=not woken)
-                if following is None:
+                next_page = await self._read_next_page(path, page, fresh=not woken)
+                if next_page is None:
                     await send(_chunk(b"", more=False))
                     return None
-                cursor = caching.moved_on(cursor, self._clock.wall_ms())
-                page = following
+                cursor = caching.advance_cursor(cursor, self._clock.wall_ms())
+                page = next_page
 
-    async def _next(self, path: str, page: Page, *, fresh: bool) -> Page | None:
+    async def _read_next_page(self, path: str, page: Page, *, fresh: bool) -> Page | None:
         """Read the next page. Return None if the read fails, the stream was replaced, or the budget is exhausted."""
         try:
-            found = await self._streams.read(path, page.next, self._budget.page_bytes(), fresh=fresh)
+            result = await self._streams.read(path, page.next, self._budget.page_bytes(), linearizable=fresh)
         except ClusterError:
             return None
-        if not isinstance(found, Page) or found.stream != page.stream:
+        if not isinstance(result, Page) or result.stream_id != page.stream_id:
             return None
-        return found if self._budget.has_room(found.size) else None
+        return result if self._budget.can_send(result.size) else None
 
-    def _end_ms(self, lasts_s: float, who: Principal) -> int:
+    def _deadline_ms(self, duration_s: float, principal: Principal) -> int:
         """Return the monotonic deadline of a read that starts now, capped at the principal's expiry."""
-        return self._clock.steady_ms() + int(min(1000 * lasts_s, who.left_ms(self._clock.wall_ms())))
+        return self._clock.monotonic_ms() + int(min(1000 * duration_s, principal.remaining_ms(self._clock.wall_ms())))
 
-    def _open_reader(self, path: str, receive: Receive, mode: str, who: Principal) -> "_Reader":
-        reader = _Reader(self._streams.watch(path), receive, self._open, self._metrics, mode, who)
+    def _open_reader(self, path: str, receive: Receive, mode: str, principal: Principal) -> "_Reader":
+        reader = _Reader(self._streams.watch(path), receive, self._open_reads, self._metrics, mode, principal)
         reader.ended = self._draining
         return reader
 
@@ -249,18 +251,18 @@ class _Reader:
         open_reads: "dict[int, _Reader]",
         metrics: Metrics,
         mode: str,
-        who: Principal,
+        principal: Principal,
     ) -> None:
         self.watch = watch
-        self.gone = False
+        self.is_disconnected = False
         self.ended = False
         """Whether the read must end regardless of its deadline."""
         self._receive = receive
-        self._open = open_reads
+        self._open_reads = open_reads
         self._metrics = metrics
         self._mode = mode
-        self._usage = who.usage
-        self._listening: asyncio.Task[None] | None = None
+        self._usage = principal.rate_limiter
+        self._disconnect_task: asyncio.Task[None] | None = None
 
     def end(self) -> None:
         """Make the read end as if it had timed out."""
@@ -271,28 +273,28 @@ class _Reader:
         if self._usage is not None:
             self._usage.begin_live_read()
         self.watch.__enter__()
-        self._open[id(self)] = self
+        self._open_reads[id(self)] = self
         self._metrics.live_readers[self._mode] += 1
-        self._listening = asyncio.ensure_future(self._listen())
+        self._disconnect_task = asyncio.ensure_future(self._wait_for_disconnect())
         return self
 
     def __exit__(self, *exc: object) -> None:
-        if self._listening is not None:
-            self._listening.cancel()
+        if self._disconnect_task is not None:
+            self._disconnect_task.cancel()
         self._metrics.live_readers[self._mode] -= 1
-        del self._open[id(self)]
+        del self._open_reads[id(self)]
         self.watch.__exit__(*exc)
         if self._usage is not None:
             self._usage.end_live_read()
 
-    async def _listen(self) -> None:
+    async def _wait_for_disconnect(self) -> None:
         while (await self._receive())["type"] != "http.disconnect":
             pass
-        self.gone = True
+        self.is_disconnected = True
         self.watch.wake()
 
 
-def _renewal_ms(page: Page) -> int:
+def _renewal_interval_ms(page: Page) -> int:
     """Return how often an idle reader reads again, so that a stream with a live reader never expires."""
     return page.ttl_s * 500 if page.ttl_s else 3_600_000
 

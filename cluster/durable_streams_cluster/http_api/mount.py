@@ -18,8 +18,8 @@ from durable_streams_cluster.common.errors import ClusterError, OutcomeUnknown, 
 from durable_streams_cluster.common.limits import Limits
 from durable_streams_cluster.http_api import headers as h
 from durable_streams_cluster.http_api import responses
-from durable_streams_cluster.http_api.app import lifespan, respond
-from durable_streams_cluster.http_api.extensions import BrokenOff
+from durable_streams_cluster.http_api.app import handle_lifespan, respond
+from durable_streams_cluster.http_api.extensions import ResponseAborted
 from durable_streams_cluster.http_api.responses import Response
 
 Scope = MutableMapping[str, Any]
@@ -29,7 +29,9 @@ Send = Callable[[Message], Awaitable[None]]
 App = Callable[[Scope, Receive, Send], Awaitable[None]]
 
 NOT_STARTED = "the embedded node is not running; nothing was stored"
-CUT_OFF = "the node stopped or failed before the outcome was known; the write may or may not have been committed"
+OUTCOME_UNKNOWN = (
+    "the node stopped or failed before the outcome was known; the write may or may not have been committed"
+)
 
 
 class _Target(NamedTuple):
@@ -55,13 +57,13 @@ class MountedApp:
         self._target = _Target(app, budget, asyncio.get_running_loop())
         self._request_ended = asyncio.Event()
 
-    def refuse(self, error: ClusterError) -> None:
+    def reject(self, error: ClusterError) -> None:
         """Reject new requests with ``error``. Requests in flight continue."""
         self._target = error
 
     async def drain(self, timeout_s: float) -> bool:
         """Reject new requests and wait for those in flight. Return False if some were cancelled at the timeout."""
-        self.refuse(ShuttingDown("this node is shutting down; nothing was stored"))
+        self.reject(ShuttingDown("this node is shutting down; nothing was stored"))
         clean = True
         try:
             async with asyncio.timeout(timeout_s):
@@ -70,18 +72,18 @@ class MountedApp:
                     await self._request_ended.wait()
         except TimeoutError:
             clean = False
-        await self.cut()
+        await self.cancel_requests()
         return clean
 
     async def stop(self) -> None:
         """Cancel the requests in flight and return to the state before ``start``."""
         await self.drain(0)
-        self.refuse(Unavailable(NOT_STARTED))
+        self.reject(Unavailable(NOT_STARTED))
 
-    async def cut(self) -> None:
+    async def cancel_requests(self) -> None:
         """Cancel the requests in flight. Those whose response has not started receive an error response."""
         for task, exchange in self._in_flight.items():
-            exchange.is_cut = True
+            exchange.is_cancelled = True
             task.cancel()
         if self._in_flight:
             await asyncio.wait(tuple(self._in_flight))
@@ -89,7 +91,7 @@ class MountedApp:
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
         """Serve one request (ASGI 3)."""
         if scope["type"] == "lifespan":
-            await lifespan(receive, send)
+            await handle_lifespan(receive, send)
         elif scope["type"] == "websocket":
             await send({"type": "websocket.close"})
         elif scope["type"] == "http":
@@ -100,7 +102,7 @@ class MountedApp:
         if isinstance(target, _Target) and asyncio.get_running_loop() is not target.loop:
             target = Unavailable("the embedded node runs in another event loop; nothing was stored")
         if isinstance(target, ClusterError):
-            await respond(send, responses.refused(target), head=scope["method"] == "HEAD")
+            await respond(send, responses.from_error(target), head=scope["method"] == "HEAD")
             return
         exchange = _Exchange(target.budget, send, self._limits.write_timeout_s)
         task = asyncio.ensure_future(self._run(target.app, _with_raw_path(scope), receive, exchange))
@@ -109,17 +111,17 @@ class MountedApp:
             await task
         except asyncio.CancelledError:
             current = asyncio.current_task()
-            if not exchange.is_cut or (current is not None and current.cancelling()):
+            if not exchange.is_cancelled or (current is not None and current.cancelling()):
                 raise
             if not exchange.started:
-                await respond(send, _cut_off(scope, self._limits), head=scope["method"] == "HEAD")
+                await respond(send, _cancelled_response(scope, self._limits), head=scope["method"] == "HEAD")
         finally:
             del self._in_flight[task]
             self._request_ended.set()
 
     async def _run(self, app: App, scope: Scope, receive: Receive, exchange: "_Exchange") -> None:
         # The response is incomplete, so the host's server closes the connection.
-        with contextlib.suppress(_TooSlow, BrokenOff):
+        with contextlib.suppress(_WriteTimeoutError, ResponseAborted):
             await app(scope, receive, exchange.send)
 
 
@@ -144,7 +146,7 @@ class MountedFrontend:
         await self.mount.stop()
 
 
-class _TooSlow(Exception):
+class _WriteTimeoutError(Exception):
     """Raised when the client has not read the response within the write timeout."""
 
 
@@ -157,8 +159,8 @@ class _Exchange:
         self._timeout_s = timeout_s
         self.started = False
         """Whether the response has started."""
-        self.is_cut = False
-        """Whether ``MountedApp.cut`` cancelled it."""
+        self.is_cancelled = False
+        """Whether ``MountedApp.cancel_requests`` cancelled it."""
 
     async def send(self, message: Message) -> None:
         """Send through the host's server. A body counts against the budget until it is sent or times out."""
@@ -172,7 +174,7 @@ class _Exchange:
             async with asyncio.timeout(self._timeout_s):
                 await self._send(message)
         except TimeoutError:
-            raise _TooSlow from None
+            raise _WriteTimeoutError from None
         finally:
             self._budget.unsent_bytes -= size
 
@@ -189,13 +191,13 @@ def _with_raw_path(scope: Scope) -> Scope:
     return {**scope, "raw_path": quote(path, errors="surrogatepass").encode()}
 
 
-def _cut_off(scope: Scope, limits: Limits) -> Response:
+def _cancelled_response(scope: Scope, limits: Limits) -> Response:
     """Return the response to a cancelled request: unavailable for a read, unknown outcome for a write."""
     if scope["method"] in ("GET", "HEAD", "OPTIONS"):
-        return responses.refused(Unavailable("the node stopped or failed before it could respond"))
+        return responses.from_error(Unavailable("the node stopped or failed before it could respond"))
     try:
         producer = h.producer(h.index(scope["headers"]), limits)
     except BadRequest:
         producer = None
-    plain = scope["method"] == "POST" and producer is None
-    return responses.refused(OutcomeUnknown(CUT_OFF), producer, plain_append=plain)
+    is_plain_append = scope["method"] == "POST" and producer is None
+    return responses.from_error(OutcomeUnknown(OUTCOME_UNKNOWN), producer, plain_append=is_plain_append)

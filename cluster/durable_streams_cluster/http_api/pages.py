@@ -7,9 +7,9 @@ import asyncio
 import json
 from collections.abc import Callable, Iterator
 
-from durable_streams_cluster.api.interface import Described, From, Page
+from durable_streams_cluster.api.interface import OffsetSentinel, Page, StreamInfo
 from durable_streams_cluster.http_api import caching, responses
-from durable_streams_cluster.http_api.event_offsets import mark
+from durable_streams_cluster.http_api.event_offsets import inject_offsets
 from durable_streams_cluster.http_api.headers import COMMON, format_time
 from durable_streams_cluster.http_api.requests import ListRequest, ReadRequest
 from durable_streams_cluster.http_api.responses import Response
@@ -47,7 +47,7 @@ class PageRenderer:
 
 def response(page: Page, request: ReadRequest, wall_ms: int, cursor: str | None = None) -> Response:
     """Build the response for a page (PROTOCOL 5.6). ``cursor`` is given for long-polls."""
-    from_now = request.at is From.NOW
+    from_now = request.at is OffsetSentinel.NOW
     headers = [*COMMON, responses.next_offset(page.next)]
     if page.up_to_date:
         headers.append(responses.UP_TO_DATE)
@@ -59,37 +59,37 @@ def response(page: Page, request: ReadRequest, wall_ms: int, cursor: str | None 
         headers.append((b"cache-control", caching.NO_STORE))
     else:
         tag = caching.etag(page)
-        shared = request.who.anonymous and not request.personal
+        shared = request.principal.is_anonymous and not request.has_credentials
         headers += [(b"etag", tag), (b"cache-control", caching.cache_control(page, wall_ms, shared=shared))]
         if not shared:
-            headers.append(caching.BY_USER)
+            headers.append(caching.VARY_BY_USER)
         if caching.matches(request.if_none_match, tag):
             return Response(304, headers)
     headers.append((b"content-type", page.content_type.encode()))
-    for _ in mark(page):
+    for _ in inject_offsets(page):
         pass
     return Response(200, headers, page.content)
 
 
-def listing(found: list[Described], request: ListRequest) -> Response:
+def listing(streams: list[StreamInfo], request: ListRequest) -> Response:
     """Build a stream listing. ``next`` is the ``after`` value for the next request; the last page omits it."""
-    body: dict[str, object] = {"streams": [_row(each) for each in found]}
-    if len(found) == request.limit:
-        body["next"] = found[-1].path
+    body: dict[str, object] = {"streams": [_listing_entry(info) for info in streams]}
+    if len(streams) == request.limit:
+        body["next"] = streams[-1].path
     headers = [*COMMON, (b"content-type", b"application/json"), (b"cache-control", caching.NO_STORE)]
     return Response(200, headers, json.dumps(body, ensure_ascii=False, separators=(",", ":")).encode())
 
 
-def _row(each: Described) -> dict[str, object]:
-    row: dict[str, object] = {
-        "path": each.path,
-        "contentType": each.content_type,
-        "firstOffset": str(each.first_offset),
-        "nextOffset": str(each.next_offset),
-        "closed": each.closed,
+def _listing_entry(info: StreamInfo) -> dict[str, object]:
+    entry: dict[str, object] = {
+        "path": info.path,
+        "contentType": info.content_type,
+        "firstOffset": str(info.first_offset),
+        "nextOffset": str(info.next_offset),
+        "closed": info.closed,
     }
-    if each.ttl_s is not None:
-        row["ttlSeconds"] = each.ttl_s
-    if each.expires_at_ms is not None:
-        row["expiresAt"] = format_time(each.expires_at_ms)
-    return row
+    if info.ttl_s is not None:
+        entry["ttlSeconds"] = info.ttl_s
+    if info.expires_at_ms is not None:
+        entry["expiresAt"] = format_time(info.expires_at_ms)
+    return entry

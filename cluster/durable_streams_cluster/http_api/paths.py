@@ -14,12 +14,12 @@ from durable_streams_cluster.api import validation
 from durable_streams_cluster.api.validation import BadRequest
 
 PREFIX = b"/v1/stream/"
-ALL = (PREFIX, PREFIX[:-1])
+LIST_PATHS = (PREFIX, PREFIX[:-1])
 """The URL paths of the stream listing."""
-CONTROL = b"/v1/stream/__ds/"
+CONTROL_PREFIX = b"/v1/stream/__ds/"
 """The prefix of the subscription API. Clients cannot create streams under it (PROTOCOL 6)."""
 
-_BROKEN_ESCAPE = re.compile(rb"%(?![0-9A-Fa-f]{2})")
+_INVALID_ESCAPE = re.compile(rb"%(?![0-9A-Fa-f]{2})")
 
 
 def stream_path(encoded: bytes, max_bytes: int, field: str = "path") -> str:
@@ -28,7 +28,7 @@ def stream_path(encoded: bytes, max_bytes: int, field: str = "path") -> str:
     Raises:
         BadRequest: The path is invalid (see the module docstring). The error names ``field``.
     """
-    if _BROKEN_ESCAPE.search(encoded):
+    if _INVALID_ESCAPE.search(encoded):
         raise BadRequest(field, "has a '%' that is not followed by two hexadecimal digits")
     raw = unquote_to_bytes(encoded)
     if len(raw) > max_bytes:
@@ -37,7 +37,7 @@ def stream_path(encoded: bytes, max_bytes: int, field: str = "path") -> str:
         path = raw.decode()
     except UnicodeDecodeError:
         raise BadRequest(field, "is not UTF-8") from None
-    return validation.stream_path(path, field, max_bytes)
+    return validation.validate_path(path, field, max_bytes)
 
 
 def source_path(value: bytes, roots: Iterable[bytes], max_bytes: int) -> str:
@@ -52,13 +52,13 @@ def source_path(value: bytes, roots: Iterable[bytes], max_bytes: int) -> str:
         BadRequest: The value is not the URL path of a stream.
     """
     field = "Stream-Forked-From"
-    for _, rest in (divide(value, root, (PREFIX,)) for root in roots):
+    for _, rest in (split_mount(value, root, (PREFIX,)) for root in roots):
         if rest.startswith(PREFIX):
             return stream_path(rest[len(PREFIX) :], max_bytes, field)
     raise BadRequest(field, "must be the path of a stream on this server, such as /v1/stream/source")
 
 
-def divide(raw: bytes, root: bytes, prefixes: tuple[bytes, ...]) -> tuple[bytes, bytes]:
+def split_mount(raw: bytes, root: bytes, prefixes: tuple[bytes, ...]) -> tuple[bytes, bytes]:
     """Split a path into the mount point, as clients see it, and the remainder. Both are percent-encoded.
 
     Servers and frameworks disagree on how much of ``root_path`` the path includes: all of it (uvicorn, Starlette), only
@@ -71,29 +71,29 @@ def divide(raw: bytes, root: bytes, prefixes: tuple[bytes, ...]) -> tuple[bytes,
         prefixes: The path prefixes that the application serves.
     """
     root = root.rstrip(b"/")
-    begin = 0
-    while 0 <= begin < len(root):
-        end = _behind(raw, root[begin:])
+    start = 0
+    while 0 <= start < len(root):
+        end = _match_root(raw, root[start:])
         if end is not None and ((raw[end:] + b"/").startswith(prefixes) or raw[end:] in (b"", b"/")):
-            return quote(root[:begin]).encode() + raw[:end], raw[end:]
-        begin = root.find(b"/", begin + 1)
+            return quote(root[:start]).encode() + raw[:end], raw[end:]
+        start = root.find(b"/", start + 1)
     return quote(root).encode(), raw
 
 
-def _behind(raw: bytes, root: bytes) -> int | None:
+def _match_root(raw: bytes, root: bytes) -> int | None:
     """Return the index just after the leading segments of ``raw`` that spell ``root`` in any encoding, or None."""
-    at = len(root)
-    if not raw.startswith(root) or raw[at : at + 1] not in (b"", b"/"):
-        at = _decoded(raw, root)
-    return at if at >= 0 and raw[at : at + 1] in (b"", b"/") else None
+    index = len(root)
+    if not raw.startswith(root) or raw[index : index + 1] not in (b"", b"/"):
+        index = _encoded_prefix_length(raw, root)
+    return index if index >= 0 and raw[index : index + 1] in (b"", b"/") else None
 
 
-def _decoded(raw: bytes, root: bytes) -> int:
+def _encoded_prefix_length(raw: bytes, root: bytes) -> int:
     """Return the length of the prefix of ``raw`` that decodes to ``root``, or -1 if there is none."""
-    at = 0
+    index = 0
     for byte in root:
-        width = 3 if raw[at : at + 1] == b"%" else 1
-        if unquote_to_bytes(raw[at : at + width]) != bytes([byte]):
+        width = 3 if raw[index : index + 1] == b"%" else 1
+        if unquote_to_bytes(raw[index : index + width]) != bytes([byte]):
             return -1
-        at += width
-    return at
+        index += width
+    return index

@@ -11,10 +11,10 @@ from urllib.parse import parse_qsl
 import msgspec
 
 from durable_streams_cluster.api import validation
-from durable_streams_cluster.api.interface import From
+from durable_streams_cluster.api.interface import OffsetSentinel
 from durable_streams_cluster.api.validation import BadRequest
-from durable_streams_cluster.auth.principal import ANYONE, Principal
-from durable_streams_cluster.common.limits import RESERVED, Limits
+from durable_streams_cluster.auth.principal import UNRESTRICTED_PRINCIPAL, Principal
+from durable_streams_cluster.common.limits import RESERVED_PREFIX, Limits
 from durable_streams_cluster.http_api import headers as h
 from durable_streams_cluster.http_api import paths
 from durable_streams_cluster.http_api.headers import Headers
@@ -22,37 +22,41 @@ from durable_streams_cluster.streams import offsets
 from durable_streams_cluster.streams.commands import Append, Create, Delete, Fork
 from durable_streams_cluster.streams.offsets import Offset
 
-LIST_DEFAULT = 100
-LIST_MOST = 1000
+DEFAULT_LIST_LIMIT = 100
+MAX_LIST_LIMIT = 1000
 """The maximum number of streams in one listing response."""
 
 
-BEARER = "access_token"
+ACCESS_TOKEN_PARAMETER = "access_token"
 """The token query parameter, for readers that cannot set headers: EventSource, images, links (RFC 6750 section 2.3)."""
 
 
-class Live(Enum):
+class ReadMode(Enum):
     """The ``live`` parameter."""
 
-    NO = "catch-up"
+    CATCH_UP = "catch-up"
     LONG_POLL = "long-poll"
     SSE = "sse"
 
 
-_LIVE: Mapping[str | None, Live] = {None: Live.NO, "long-poll": Live.LONG_POLL, "sse": Live.SSE}
+_READ_MODES: Mapping[str | None, ReadMode] = {
+    None: ReadMode.CATCH_UP,
+    "long-poll": ReadMode.LONG_POLL,
+    "sse": ReadMode.SSE,
+}
 
 
 class ReadRequest(msgspec.Struct, frozen=True):
     """A decoded GET request for a stream."""
 
-    at: Offset | From
-    live: Live
+    at: Offset | OffsetSentinel
+    live: ReadMode
     cursor: str | None
     if_none_match: bytes | None
-    who: Principal = ANYONE
+    principal: Principal = UNRESTRICTED_PRINCIPAL
     view: str | None = None
     """The name of the read view to return instead of the stream's messages (see ``extensions``)."""
-    personal: bool = False
+    has_credentials: bool = False
     """Whether the request has credentials, possibly for a proxy in front. If so, the response is marked private."""
 
 
@@ -96,10 +100,10 @@ def decode_create(
         owner: The owner of the new stream.
         limits: The request limits.
     """
-    h.refuse_if_match(headers, "PUT")
-    h.refuse_encoded(headers)
+    h.reject_if_match(headers, "PUT")
+    h.reject_content_encoding(headers)
     ttl_s, expires_at_ms = h.ttl(headers), h.expires_at(headers)
-    validation.one_end(ttl_s, expires_at_ms, "Stream-TTL", "Stream-Expires-At")
+    validation.check_single_expiry(ttl_s, expires_at_ms, "Stream-TTL", "Stream-Expires-At")
     content_type = h.content_type(headers, limits)
     if body and content_type is None and fork is not None:
         # Pin the type in the command. If the source is replaced concurrently, the body then cannot end up in a stream
@@ -111,7 +115,7 @@ def decode_create(
         ttl_s=ttl_s,
         expires_at_ms=expires_at_ms,
         closed=h.is_closed(headers),
-        body=validation.record(body, content_type) if body else b"",
+        body=validation.encode_body(body, content_type) if body else b"",
         fork=fork,
         owner=owner,
     )
@@ -119,13 +123,13 @@ def decode_create(
 
 def decode_delete(path: str, headers: Headers) -> Delete:
     """Decode a DELETE request (PROTOCOL 5.4)."""
-    h.refuse_if_match(headers, "DELETE")
+    h.reject_if_match(headers, "DELETE")
     return Delete(path)
 
 
 def decode_append(path: str, headers: Headers, body: bytes, limits: Limits) -> Append:
     """Decode a POST request (PROTOCOL 5.2, 5.3). Only a close may have no body; its content type is then ignored."""
-    h.refuse_encoded(headers)
+    h.reject_content_encoding(headers)
     close = h.is_closed(headers)
     producer = h.producer(headers, limits)
     content_type = None
@@ -133,61 +137,65 @@ def decode_append(path: str, headers: Headers, body: bytes, limits: Limits) -> A
         content_type = h.content_type(headers, limits)
         if content_type is None:
             raise BadRequest("Content-Type", "is missing")
-        body = validation.appended(body, content_type)
+        body = validation.encode_append_body(body, content_type)
     elif not close:
         raise BadRequest("body", "must not be empty unless Stream-Closed is true")
     append = Append(path, content_type, body, close, h.stream_seq(headers, limits), producer, h.if_match(headers))
     return validation.check_single_precondition(append, "If-Match", "the producer headers")
 
 
-def decode_read(query: bytes, headers: Headers, who: Principal = ANYONE) -> ReadRequest:
+def decode_read(query: bytes, headers: Headers, principal: Principal = UNRESTRICTED_PRINCIPAL) -> ReadRequest:
     """Decode a GET request (PROTOCOL 5.6-5.8). Unknown query parameters are ignored."""
-    given: dict[str, str] = {}
+    params: dict[str, str] = {}
     for name, value in parse_qsl(query.decode("latin-1"), keep_blank_values=True):
         if name in ("offset", "live", "cursor", "view"):
-            if name in given:
+            if name in params:
                 raise BadRequest(name, "may be given only once")
-            given[name] = value
-    live = _LIVE.get(given.get("live"))
+            params[name] = value
+    live = _READ_MODES.get(params.get("live"))
     if live is None:
         raise BadRequest("live", "must be long-poll or sse")
-    if live is not Live.NO and "offset" not in given:
+    if live is not ReadMode.CATCH_UP and "offset" not in params:
         raise BadRequest("offset", "is required in live modes")
-    view = given.get("view")
-    if view is not None and live is not Live.NO:
+    view = params.get("view")
+    if view is not None and live is not ReadMode.CATCH_UP:
         raise BadRequest("view", "cannot be combined with a live mode")
-    at = _offset(given.get("offset"))
-    personal = b"authorization" in headers or b"cookie" in headers
-    return ReadRequest(at, live, given.get("cursor"), headers.get(b"if-none-match"), who, view, personal)
+    offset = _parse_offset(params.get("offset"))
+    has_credentials = b"authorization" in headers or b"cookie" in headers
+    return ReadRequest(
+        offset, live, params.get("cursor"), headers.get(b"if-none-match"), principal, view, has_credentials
+    )
 
 
 def decode_list(query: bytes) -> ListRequest:
     """Decode ``GET /v1/stream/``, which lists streams (a protocol extension)."""
-    given: dict[str, str] = {}
+    params: dict[str, str] = {}
     try:
         for name, value in parse_qsl(query.decode("ascii"), keep_blank_values=True, errors="strict"):
-            if name == BEARER:
+            if name == ACCESS_TOKEN_PARAMETER:
                 continue
             if name not in ("prefix", "after", "limit"):
                 raise BadRequest(name or "''", "is not a list parameter; use prefix, after or limit")
-            if name in given:
+            if name in params:
                 raise BadRequest(name, "may be given only once")
             if validation.has_control_char(value):
                 raise BadRequest(name, "must not contain control characters")  # NUL terminates a path in a storage key.
-            given[name] = value
+            params[name] = value
     except UnicodeDecodeError:
         raise BadRequest("query", "is not UTF-8") from None
-    if given.get("prefix", "").startswith(RESERVED):
+    if params.get("prefix", "").startswith(RESERVED_PREFIX):
         raise BadRequest("prefix", "begins with __ds, which is reserved for control APIs", "not_found")
-    limit = given.get("limit", str(LIST_DEFAULT))
-    if not re.fullmatch(r"[1-9][0-9]{0,3}", limit) or int(limit) > LIST_MOST:
-        raise BadRequest("limit", f"must be a number from 1 to {LIST_MOST}")
-    return ListRequest(given.get("prefix", ""), given.get("after", ""), int(limit))
+    limit = params.get("limit", str(DEFAULT_LIST_LIMIT))
+    if not re.fullmatch(r"[1-9][0-9]{0,3}", limit) or int(limit) > MAX_LIST_LIMIT:
+        raise BadRequest("limit", f"must be a number from 1 to {MAX_LIST_LIMIT}")
+    return ListRequest(params.get("prefix", ""), params.get("after", ""), int(limit))
 
 
-def _offset(text: str | None) -> Offset | From:
+def _parse_offset(text: str | None) -> Offset | OffsetSentinel:
     if text is None or text == "-1":
-        return From.START
+        return OffsetSentinel.START
     if text == "now":
-        return From.NOW
-    return validation.offset(text, "offset", f"must be -1, now, or an offset of this stream: {offsets.FORM}")
+        return OffsetSentinel.NOW
+    return validation.parse_offset(
+        text, "offset", f"must be -1, now, or an offset of this stream: {offsets.FORMAT_HINT}"
+    )

@@ -23,7 +23,7 @@ from durable_streams_cluster.streams.outcomes import (
     ConfigMismatch,
     Created,
     Deleted,
-    ForkRefused,
+    ForkRejected,
     ForkSourceDeleted,
     ForkSourceMissing,
     NotFound,
@@ -44,7 +44,7 @@ from durable_streams_cluster.streams.outcomes import (
 Header = tuple[bytes, bytes]
 CLOSED: Header = (b"stream-closed", b"true")
 UP_TO_DATE: Header = (b"stream-up-to-date", b"true")
-_OF_REQUESTS: Mapping[str, int] = {
+_STATUS_BY_CODE: Mapping[str, int] = {
     "not_found": 404,
     "body_timeout": 408,
     TOO_LARGE: 413,
@@ -74,17 +74,17 @@ def first_offset(offset: Offset) -> Header:
     return (b"stream-first-offset", bytes(offset))
 
 
-def offset_tag(offset: Offset) -> Header:
+def offset_etag(offset: Offset) -> Header:
     """Return an ETag header whose value can be sent unchanged as If-Match of the next append."""
     return (b"etag", b'"%s"' % bytes(offset))
 
 
-def integer(name: bytes, value: int) -> Header:
+def integer_header(name: bytes, value: int) -> Header:
     """Return a header with an integer value."""
     return (name, b"%d" % value)
 
 
-def framed(response: Response, *, head: bool = False) -> list[Header]:
+def frame_headers(response: Response, *, head: bool = False) -> list[Header]:
     """Add Content-Length to the response's headers and return them.
 
     It is omitted for 204 and 304, and for a successful HEAD response whose length is unknown.
@@ -102,16 +102,16 @@ def problem(status: int, code: str, message: str, headers: tuple[Header, ...] = 
 
 def bad_request(error: BadRequest) -> Response:
     """Build the response to an invalid request."""
-    status = _OF_REQUESTS.get(error.code, 400)
+    status = _STATUS_BY_CODE.get(error.code, 400)
     return problem(status, error.code, f"{error.field} {error.rule}", field=error.field)
 
 
-def refused_append(error: ClusterError, append: Append) -> Response:
+def from_append_error(error: ClusterError, append: Append) -> Response:
     """Build the response to an append that failed with ``error``."""
-    return refused(error, append.producer, plain_append=append.producer is None and bool(append.body))
+    return from_error(error, append.producer, plain_append=append.producer is None and bool(append.body))
 
 
-def refused(error: ClusterError, producer: Producer | None = None, *, plain_append: bool = False) -> Response:
+def from_error(error: ClusterError, producer: Producer | None = None, *, plain_append: bool = False) -> Response:
     """Build the response to a request that failed with ``error``.
 
     503 guarantees that nothing was stored. After an unknown outcome, producer appends and idempotent requests
@@ -119,26 +119,28 @@ def refused(error: ClusterError, producer: Producer | None = None, *, plain_appe
     clients retry after a 5xx and would store it twice.
     """
     if isinstance(error, Unauthenticated | Forbidden):
-        return _unwelcome(error)
+        return _auth_error(error)
     if isinstance(error, Overloaded):
-        return problem(429, "overloaded", str(error), (integer(b"retry-after", error.retry_after_s),))
+        return problem(429, "overloaded", str(error), (integer_header(b"retry-after", error.retry_after_s),))
     if isinstance(error, StorageFull):
-        return problem(507, "storage_full", str(error), (integer(b"retry-after", error.retry_after_s),))
+        return problem(507, "storage_full", str(error), (integer_header(b"retry-after", error.retry_after_s),))
     if isinstance(error, OutcomeUnknown):
         if plain_append:
             return problem(409, "outcome_unknown", str(error))
-        extra = (integer(b"producer-expected-seq", producer.seq),) if producer is not None else ()
+        extra = (integer_header(b"producer-expected-seq", producer.seq),) if producer is not None else ()
         return problem(504, "outcome_unknown", str(error), extra)
-    return problem(503, "unavailable", str(error), (integer(b"retry-after", 1),))
+    return problem(503, "unavailable", str(error), (integer_header(b"retry-after", 1),))
 
 
-def _unwelcome(error: Unauthenticated | Forbidden) -> Response:
+def _auth_error(error: Unauthenticated | Forbidden) -> Response:
     """Build a 401 or 403. If the request had no credentials, the challenge has no error code (RFC 6750 section 3)."""
     if isinstance(error, Forbidden):
-        challenge = b'Bearer realm="durable-streams", error="insufficient_scope", scope="%s"' % error.needed.encode()
+        challenge = (
+            b'Bearer realm="durable-streams", error="insufficient_scope", scope="%s"' % error.required_scope.encode()
+        )
         return problem(403, "forbidden", str(error), ((b"www-authenticate", challenge),))
-    why = b', error="invalid_token"' if error.shown else b""
-    challenge = b'Bearer realm="durable-streams"' + why
+    error_attribute = b', error="invalid_token"' if error.has_credentials else b""
+    challenge = b'Bearer realm="durable-streams"' + error_attribute
     return problem(401, "unauthenticated", str(error), ((b"www-authenticate", challenge),))
 
 
@@ -148,7 +150,7 @@ def created(outcome: Created, location: bytes) -> Response:
         *COMMON,
         (b"content-type", outcome.content_type.encode()),
         next_offset(outcome.next_offset),
-        *lifetime(outcome.ttl_s, outcome.expires_at_ms),
+        *lifetime_headers(outcome.ttl_s, outcome.expires_at_ms),
         (b"location", location),
     ]
     if outcome.closed:
@@ -156,7 +158,7 @@ def created(outcome: Created, location: bytes) -> Response:
     return Response(200 if outcome.existed else 201, headers)
 
 
-def acknowledged(offset: Offset) -> list[Header]:
+def append_headers(offset: Offset) -> list[Header]:
     """Return the headers of every successful append. A plain append gets a 204 with only these."""
     return [*COMMON, next_offset(offset)]
 
@@ -166,27 +168,27 @@ def appended(outcome: Appended, *, stored: bool) -> Response:
 
     The status is 200 if a producer stored new data, and 204 for a plain append, a duplicate or a close without a body.
     """
-    headers = acknowledged(outcome.next_offset)
+    headers = append_headers(outcome.next_offset)
     if outcome.closed:
         headers.append(CLOSED)
     if outcome.producer_epoch is None or outcome.producer_seq is None:
         return Response(204, headers)
-    headers.append(integer(b"producer-epoch", outcome.producer_epoch))
-    headers.append(integer(b"producer-seq", outcome.producer_seq))
+    headers.append(integer_header(b"producer-epoch", outcome.producer_epoch))
+    headers.append(integer_header(b"producer-seq", outcome.producer_seq))
     return Response(200 if stored and not outcome.duplicate else 204, headers)
 
 
-def lifetime(ttl_s: int | None, expires_at_ms: int | None) -> list[Header]:
+def lifetime_headers(ttl_s: int | None, expires_at_ms: int | None) -> list[Header]:
     """Return the Stream-TTL or Stream-Expires-At header, if the stream has one."""
     headers = []
     if ttl_s is not None:
-        headers.append(integer(b"stream-ttl", ttl_s))
+        headers.append(integer_header(b"stream-ttl", ttl_s))
     if expires_at_ms is not None:
         headers.append((b"stream-expires-at", format_time(expires_at_ms).encode()))
     return headers
 
 
-def of(outcome: Outcome, location: bytes = b"", append: Append | None = None) -> Response:
+def from_outcome(outcome: Outcome, location: bytes = b"", append: Append | None = None) -> Response:
     """Build the response for the outcome of a command.
 
     Args:
@@ -198,7 +200,7 @@ def of(outcome: Outcome, location: bytes = b"", append: Append | None = None) ->
         case Appended():
             response = appended(outcome, stored=append is None or bool(append.body))
             if append is not None and append.if_match is not None:
-                response.headers.append(offset_tag(outcome.next_offset))
+                response.headers.append(offset_etag(outcome.next_offset))
             return response
         case Created():
             return created(outcome, location)
@@ -207,51 +209,54 @@ def of(outcome: Outcome, location: bytes = b"", append: Append | None = None) ->
         case Renewed():
             return Response(204, [*COMMON])
         case NotFound() | SoftDeleted():
-            return _absent(outcome, creating=append is None and bool(location))
+            return _missing_stream(outcome, creating=append is None and bool(location))
         case ConfigMismatch(field):
             return problem(409, "config_mismatch", f"stream already exists with a different {field}", field=field)
-        case StreamClosed(at):
-            return closed(at, append.producer if append is not None else None)
+        case StreamClosed(tail):
+            return closed(tail, append.producer if append is not None else None)
         case TypeMismatch(expected):
             return type_mismatch(expected, append.producer if append is not None else None)
         case SeqRegression(last):
             message = f"Stream-Seq must be greater than {last.decode('latin-1')!r}"
-            batch = final(append.producer if append is not None else None)
-            return problem(409, "sequence_regression", message, batch, field="Stream-Seq")
-        case OffsetMismatch(at):
-            headers = (next_offset(at), offset_tag(at))
-            return problem(412, "offset_mismatch", f"If-Match does not match the tail offset {at}", headers)
+            producer_headers = no_retry_headers(append.producer if append is not None else None)
+            return problem(409, "sequence_regression", message, producer_headers, field="Stream-Seq")
+        case OffsetMismatch(tail):
+            headers = (next_offset(tail), offset_etag(tail))
+            return problem(412, "offset_mismatch", f"If-Match does not match the tail offset {tail}", headers)
         case StreamFull(max_bytes):
             message = f"append would exceed the stream's size limit of {max_bytes} bytes; nothing was stored"
             return problem(413, "stream_full", message)
-        case TooManyProducers(most):
-            message = f"stream has reached its limit of {most} producers; reuse an existing producer ID"
-            batch = final(append.producer if append is not None else None)
-            return problem(409, "too_many_producers", message, batch, field="Producer-Id")
+        case TooManyProducers(max_producers):
+            message = f"stream has reached its limit of {max_producers} producers; reuse an existing producer ID"
+            producer_headers = no_retry_headers(append.producer if append is not None else None)
+            return problem(409, "too_many_producers", message, producer_headers, field="Producer-Id")
         case ProducerFenced(epoch):
-            header = (integer(b"producer-epoch", epoch),)
+            header = (integer_header(b"producer-epoch", epoch),)
             message = f"producer is fenced: the current epoch is {epoch}"
             return problem(403, "producer_fenced", message, header, epoch=epoch)
         case ProducerBadStart():
             # The SDK recognizes this error by the text "Producer-Seq 0".
             return problem(400, "bad_request", "a new epoch must start with Producer-Seq 0", field="Producer-Seq")
         case ProducerGap(expected, received):
-            seqs = (integer(b"producer-expected-seq", expected), integer(b"producer-received-seq", received))
+            seqs = (
+                integer_header(b"producer-expected-seq", expected),
+                integer_header(b"producer-received-seq", received),
+            )
             message = f"producer sequence gap: expected {expected}, received {received}"
             return problem(409, "sequence_gap", message, seqs, expected=expected, received=received)
         case ForkSourceMissing():
             return problem(404, "source_not_found", "no stream at Stream-Forked-From", field="Stream-Forked-From")
         case ForkSourceDeleted():
             return problem(409, "source_deleted", "the source stream was deleted", field="Stream-Forked-From")
-        case ForkRefused(field, rule):
+        case ForkRejected(field, rule):
             return problem(400, "bad_request", f"{field} {rule}", field=field)
 
 
-def of_read(rejected: ReadRejected) -> Response:
+def from_read_rejection(rejection: ReadRejected) -> Response:
     """Build the response to a rejected read (PROTOCOL 5.6, 8)."""
-    match rejected:
+    match rejection:
         case NotFound() | SoftDeleted():
-            return _absent(rejected, creating=False)
+            return _missing_stream(rejection, creating=False)
         case BadOffset():
             return problem(400, "bad_request", "offset was not issued by this stream", field="offset")
         case OffsetGone(first):
@@ -259,7 +264,7 @@ def of_read(rejected: ReadRejected) -> Response:
             return problem(410, "offset_gone", message, (first_offset(first),), field="offset")
 
 
-def _absent(outcome: NotFound | SoftDeleted, *, creating: bool) -> Response:
+def _missing_stream(outcome: NotFound | SoftDeleted, *, creating: bool) -> Response:
     if isinstance(outcome, NotFound):
         return problem(404, "not_found", "no stream at this path: create it with PUT")
     if creating:
@@ -267,23 +272,25 @@ def _absent(outcome: NotFound | SoftDeleted, *, creating: bool) -> Response:
     return problem(410, "deleted", "this stream was deleted; its forks still need its data")
 
 
-def closed(at: Offset, producer: Producer | None) -> Response:
+def closed(tail: Offset, producer: Producer | None) -> Response:
     """Build the response to an append to a closed stream, given the stream's final offset."""
-    headers = (CLOSED, next_offset(at), *final(producer))
+    headers = (CLOSED, next_offset(tail), *no_retry_headers(producer))
     return problem(409, "stream_closed", "this stream is closed", headers)
 
 
 def type_mismatch(expected: str, producer: Producer | None) -> Response:
     """Build the response to an append whose content type differs from the stream's type, ``expected``."""
     message = f"the stream holds {expected}"  # The SDK parses the content type from this text.
-    return problem(409, "content_type_mismatch", message, final(producer), field="Content-Type")
+    return problem(409, "content_type_mismatch", message, no_retry_headers(producer), field="Content-Type")
 
 
-def final(producer: Producer | None) -> tuple[Header, ...]:
+def no_retry_headers(producer: Producer | None) -> tuple[Header, ...]:
     """Return the headers that tell a producer that a 409 is not a sequence gap, so that a retry cannot succeed.
 
     Without them, the official client assumes an expected sequence number of 0 and retries forever in a tight loop.
     """
     if producer is None:
         return ()
-    return integer(b"producer-expected-seq", producer.seq), integer(b"producer-received-seq", producer.seq)
+    return integer_header(b"producer-expected-seq", producer.seq), integer_header(
+        b"producer-received-seq", producer.seq
+    )

@@ -8,7 +8,7 @@ from base64 import b64encode
 from collections.abc import Iterator
 
 from durable_streams_cluster.api.interface import Page
-from durable_streams_cluster.http_api.event_offsets import mark
+from durable_streams_cluster.http_api.event_offsets import inject_offsets
 from durable_streams_cluster.streams.metadata import media_type
 
 KEEP_ALIVE = b": keep-alive\n\n"
@@ -31,26 +31,26 @@ def encode(page: Page) -> Iterator[None]:
     across two pages is one line break: the first page has already ended the line, so the second drops its LF, and has
     no data event if nothing else remains.
     """
-    yield from mark(page)
+    yield from inject_offsets(page)
     payload = page.content
     if page.after_cr:
         payload = payload[1:]
     parts = [b"event: data\ndata:"] if payload else []
     binary = is_binary(page.content_type)
-    at, begins_line = 0, True
-    while at < len(payload):
-        end = at + SLICE_BYTES
+    start, at_line_start = 0, True
+    while start < len(payload):
+        end = start + SLICE_BYTES
         if not binary and payload[end - 1 : end + 1] == b"\r\n":
             end += 1
-        piece = payload[at:end]
+        chunk = payload[start:end]
         if binary:
-            parts.append(b64encode(piece))
+            parts.append(b64encode(chunk))
         else:
-            lines = piece.replace(b"\r\n", b"\n").replace(b"\r", b"\n")
-            parts.append(b" " if begins_line and lines[:1] == b" " else b"")
+            lines = chunk.replace(b"\r\n", b"\n").replace(b"\r", b"\n")
+            parts.append(b" " if at_line_start and lines[:1] == b" " else b"")
             parts.append(lines.replace(b"\n", b"\ndata:").replace(b"\ndata: ", b"\ndata:  "))
-            begins_line = lines[-1:] == b"\n"
-        at = end
+            at_line_start = lines[-1:] == b"\n"
+        start = end
         yield
     if parts:
         parts.append(b"\n\n")

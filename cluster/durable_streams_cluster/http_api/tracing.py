@@ -8,62 +8,62 @@ from durable_streams_cluster.http_api.fast_path import FastRequest
 from durable_streams_cluster.streams.offsets import Offset
 
 if TYPE_CHECKING:
-    from durable_streams_cluster.http_api.app import GatewayApp, Message, Receive, Scope, Send
+    from durable_streams_cluster.http_api.app import HttpApp, Message, Receive, Scope, Send
     from durable_streams_cluster.telemetry.otel import Span, Traces
 
 ROUTE = f"{paths.PREFIX.decode()}{{path}}"
 
 
-class Traced:
+class TracedApp:
     """A wrapper that traces an application's requests, following OpenTelemetry's conventions for HTTP spans.
 
     Query strings are not recorded, because they may contain secrets.
     """
 
-    def __init__(self, app: "GatewayApp", traces: "Traces") -> None:
+    def __init__(self, app: "HttpApp", traces: "Traces") -> None:
         self._app = app
         self._traces = traces
 
     def begin(self, request: FastRequest) -> bool:
         """Run the fast path inside a span."""
-        span = self._span(request.scope)
-        with self._traces.below(span):
+        span = self._start_span(request.scope)
+        with self._traces.use_parent(span):
             # If the fast path declines, this span never ends and is not exported; ASGI starts its own.
-            return self._app.begin(_Answered(request, span) if span.is_recording() else request)
+            return self._app.begin(_TracedRequest(request, span) if span.is_recording() else request)
 
     async def __call__(self, scope: "Scope", receive: "Receive", send: "Send") -> None:
         """Serve one request (ASGI 3) inside a span."""
         if scope["type"] != "http":
             await self._app(scope, receive, send)
             return
-        span = self._span(scope)
+        span = self._start_span(scope)
 
-        async def noted(message: "Message") -> None:
+        async def traced_send(message: "Message") -> None:
             if message["type"] == "http.response.start":
-                _note(span, message["status"])
+                _record_status(span, message["status"])
             await send(message)
 
-        with self._traces.below(span):
+        with self._traces.use_parent(span):
             try:
-                await self._app(scope, receive, noted)
+                await self._app(scope, receive, traced_send)
             except Exception as error:
                 span.record_exception(error)
-                _note(span, 500)
+                _record_status(span, 500)
                 raise
             finally:
                 span.end()
 
-    def _span(self, scope: Mapping[str, Any]) -> "Span":
+    def _start_span(self, scope: Mapping[str, Any]) -> "Span":
         method: str = scope["method"]
         raw: bytes = scope.get("raw_path") or scope["path"].encode()
-        of_stream = raw.startswith(paths.PREFIX)
+        is_stream = raw.startswith(paths.PREFIX)
         attributes = {"http.request.method": method, "url.scheme": scope["scheme"], "url.path": raw.decode("latin-1")}
-        if of_stream:
+        if is_stream:
             attributes["http.route"] = ROUTE
-        return self._traces.request(f"{method} {ROUTE}" if of_stream else method, scope["headers"], attributes)
+        return self._traces.start_request(f"{method} {ROUTE}" if is_stream else method, scope["headers"], attributes)
 
 
-class _Answered:
+class _TracedRequest:
     """A fast-path request that ends its span when it is responded to."""
 
     def __init__(self, request: FastRequest, span: "Span") -> None:
@@ -78,24 +78,24 @@ class _Answered:
     def body(self) -> bytes | bytearray:
         return self._request.body
 
-    def answer(self, status: int, headers: Sequence[tuple[bytes, bytes]], body: bytes) -> None:
-        self._request.answer(status, headers, body)
-        _note(self._span, status)
+    def respond(self, status: int, headers: Sequence[tuple[bytes, bytes]], body: bytes) -> None:
+        self._request.respond(status, headers, body)
+        _record_status(self._span, status)
         self._span.end()
 
     def acknowledge(self, offset: Offset) -> None:
         self._request.acknowledge(offset)
-        _note(self._span, 204)
+        _record_status(self._span, 204)
         self._span.end()
 
     def fail(self, error: Exception) -> None:
         self._request.fail(error)
         self._span.record_exception(error)
-        _note(self._span, 500)
+        _record_status(self._span, 500)
         self._span.end()
 
 
-def _note(span: "Span", status: int) -> None:
+def _record_status(span: "Span", status: int) -> None:
     span.set_attribute("http.response.status_code", status)
     if status >= 500:
         span.set_attribute("error.type", str(status))

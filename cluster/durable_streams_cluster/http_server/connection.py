@@ -22,13 +22,13 @@ from uvicorn.server import ServerState
 from durable_streams_cluster.api.backpressure import ResponseBudget
 from durable_streams_cluster.common.clock import Clock
 from durable_streams_cluster.common.limits import MIB, Limits, max_lingering
-from durable_streams_cluster.http_api.auth import NAMES, names_of
+from durable_streams_cluster.http_api.auth import CERT_NAMES_KEY, certificate_names
 from durable_streams_cluster.http_api.fast_path import FastPathHandler
 from durable_streams_cluster.http_api.responses import problem
 from durable_streams_cluster.http_server.cycle import Exchange, ResponseState
-from durable_streams_cluster.http_server.request_head import is_host, scope_of, without_upgrade
+from durable_streams_cluster.http_server.request_head import build_scope, is_valid_host, without_upgrade
 
-STALLED_MS = 1000
+PRESSURE_STALL_TIMEOUT_MS = 1000
 """Under memory pressure, a client that reads nothing for this long is disconnected."""
 LINGER_MS = 2000
 LINGER_BYTES = MIB
@@ -40,21 +40,23 @@ MAX_PIPELINED_HEADERS = 160
 """Limits on the queued requests of one connection and on their headers. One 256 KiB read could hold 14,000 requests."""
 
 
-def _refusal(status: int, code: str, message: str) -> bytes:
+def _serialize_rejection(status: int, code: str, message: str) -> bytes:
     """Serialize an error response without its status line and date, in the application's format, with CORS headers."""
     retry = ((b"retry-after", b"1"),) if status == 503 else ()
-    answer = problem(status, code, message, (*retry, (b"connection", b"close")))
-    lines = [*answer.headers, (b"content-length", b"%d" % len(answer.body))]
-    return b"".join([*(b"%s: %s\r\n" % line for line in lines), b"\r\n", answer.body])
+    response = problem(status, code, message, (*retry, (b"connection", b"close")))
+    lines = [*response.headers, (b"content-length", b"%d" % len(response.body))]
+    return b"".join([*(b"%s: %s\r\n" % line for line in lines), b"\r\n", response.body])
 
 
-REFUSALS = {
-    400: _refusal(400, "bad_request", "the request is malformed or does not have exactly one valid Host header"),
-    408: _refusal(408, "request_timeout", "the request head was not received within the timeout"),
-    414: _refusal(414, "target_too_long", "the request target is too long"),
-    431: _refusal(431, "head_too_large", "the request head is too large"),
-    501: _refusal(501, "method_not_supported", "the method is not supported"),
-    503: _refusal(503, "unavailable", "too many connections, or the server is shutting down"),
+REJECTIONS = {
+    400: _serialize_rejection(
+        400, "bad_request", "the request is malformed or does not have exactly one valid Host header"
+    ),
+    408: _serialize_rejection(408, "request_timeout", "the request head was not received within the timeout"),
+    414: _serialize_rejection(414, "target_too_long", "the request target is too long"),
+    431: _serialize_rejection(431, "head_too_large", "the request head is too large"),
+    501: _serialize_rejection(501, "method_not_supported", "the method is not supported"),
+    503: _serialize_rejection(503, "unavailable", "too many connections, or the server is shutting down"),
 }
 
 
@@ -69,30 +71,30 @@ class SharedState(ServerState, ResponseState):
         self._budget = budget
         self.limits = limits
         self.clock = clock
-        self.now_ms = clock.steady_ms()
+        self.now_ms = clock.monotonic_ms()
         """Monotonic time of the last sweep. Up to a second stale, which saves a clock read per request."""
         self.draining = False
         self.lingering: set[asyncio.Protocol] = set()
         """Rejected connections in a lingering close. They are no longer in ``connections``."""
         self.max_lingering = max_lingering(limits.max_connections)
-        self.refused: Counter[str] = Counter()
-        self.stalled: dict[asyncio.Protocol, int] = {}
+        self.rejected: Counter[str] = Counter()
+        self.unsent_by_connection: dict[asyncio.Protocol, int] = {}
         """Unsent bytes of each connection that has any."""
         self.unsent_bytes = 0
-        self.last_gone = asyncio.Event()
+        self.all_closed = asyncio.Event()
 
     @property
-    def pressed(self) -> bool:
+    def is_under_pressure(self) -> bool:
         """Whether this listener's connections hold at least half of the response budget."""
         return self.unsent_bytes >= self.limits.max_unsent_bytes // 2
 
-    def hold(self, connection: asyncio.Protocol, unsent: int) -> None:
+    def set_unsent_bytes(self, connection: asyncio.Protocol, unsent: int) -> None:
         """Record the unsent bytes of a connection, here and in the response budget."""
-        change = unsent - self.stalled.pop(connection, 0)
+        change = unsent - self.unsent_by_connection.pop(connection, 0)
         self.unsent_bytes += change
         self._budget.unsent_bytes += change
         if unsent:
-            self.stalled[connection] = unsent
+            self.unsent_by_connection[connection] = unsent
 
 
 class SlowReaderDetector:
@@ -101,33 +103,33 @@ class SlowReaderDetector:
     def __init__(self, limits: Limits) -> None:
         self._timeout_ms = limits.write_timeout_s * 1000
         self._min_bytes_s = limits.min_reader_bytes_s
-        self._unsent = self._since_ms = 0
-        self._window_unsent = self._window_ms = 0
+        self._unsent_bytes = self._last_progress_ms = 0
+        self._window_unsent_bytes = self._window_start_ms = 0
 
     def begin(self, unsent: int, now_ms: int) -> None:
         """Start tracking from ``unsent`` buffered bytes."""
-        self._unsent = self._window_unsent = unsent
-        self._since_ms = self._window_ms = now_ms
+        self._unsent_bytes = self._window_unsent_bytes = unsent
+        self._last_progress_ms = self._window_start_ms = now_ms
 
-    def is_slow(self, unsent: int, now_ms: int, *, pressed: bool) -> bool:
+    def is_slow(self, unsent: int, now_ms: int, *, under_pressure: bool) -> bool:
         """Return whether the client has stalled or reads below the minimum rate.
 
         Without the minimum rate, a client that reads an occasional byte could hold a page and a connection forever.
-        Under memory pressure, a stall is tolerated only for ``STALLED_MS``.
+        Under memory pressure, a stall is tolerated only for ``PRESSURE_STALL_TIMEOUT_MS``.
         """
-        if unsent != self._unsent:
-            self._unsent, self._since_ms = unsent, now_ms
-        elif now_ms - self._since_ms >= (STALLED_MS if pressed else self._timeout_ms):
+        if unsent != self._unsent_bytes:
+            self._unsent_bytes, self._last_progress_ms = unsent, now_ms
+        elif now_ms - self._last_progress_ms >= (PRESSURE_STALL_TIMEOUT_MS if under_pressure else self._timeout_ms):
             return True
-        window_ms = now_ms - self._window_ms
+        window_ms = now_ms - self._window_start_ms
         if window_ms < self._timeout_ms:
             return False
-        taken = self._window_unsent - unsent
-        self._window_unsent, self._window_ms = unsent, now_ms
-        return taken * 1000 < self._min_bytes_s * window_ms
+        read_bytes = self._window_unsent_bytes - unsent
+        self._window_unsent_bytes, self._window_start_ms = unsent, now_ms
+        return read_bytes * 1000 < self._min_bytes_s * window_ms
 
 
-class _RefusedError(Exception):
+class _RejectedError(Exception):
     """Raised in a parser callback to stop the parser and reject the request."""
 
     def __init__(self, status: int) -> None:
@@ -154,22 +156,22 @@ class Connection(HttpToolsProtocol):
     def __init__(self, config: uvicorn.Config, server_state: SharedState) -> None:
         super().__init__(config, server_state, {})
         limits = server_state.limits
-        self.max_head = limits.max_header_bytes
-        self.max_target = limits.max_target_bytes
+        self.max_head_bytes = limits.max_header_bytes
+        self.max_target_bytes = limits.max_target_bytes
         self.in_head = True
-        self.unparsed = 0
+        self.unparsed_bytes = 0
         self.url = b""
         self.host: bytes | None = None
         self.valid_host = b""
         self.since_ms = server_state.now_ms
-        self.answering: Exchange | None = None
-        self.fresh: Exchange | None = None
+        self.active_exchange: Exchange | None = None
+        self.pending_exchange: Exchange | None = None
         self.fast_path: FastPathHandler | None = self.app if hasattr(self.app, "begin") else None
-        self.refused = False
-        self.upgrade = False
+        self.is_rejected = False
+        self.has_upgrade_offer = False
         self.queued_headers = 0
         self.slow_reader = SlowReaderDetector(limits)
-        self.names: tuple[str, ...] = ()
+        self.cert_names: tuple[str, ...] = ()
         """The names in the client's certificate."""
 
     # --- Transport callbacks.
@@ -181,11 +183,11 @@ class Connection(HttpToolsProtocol):
         if len(state.connections) >= state.limits.max_connections:
             self.transport = transport
             self.flow = FlowControl(transport)
-            self.refuse(503)
+            self.reject(503)
         else:
             super().connection_made(transport)
             if (certificate := transport.get_extra_info("peercert")) is not None:
-                self.names = names_of(certificate)
+                self.cert_names = certificate_names(certificate)
             # Pause as soon as the kernel's buffer is full. Not high=0: with TLS, uvloop would pause on an empty buffer.
             transport.set_write_buffer_limits(high=1, low=0)
 
@@ -193,41 +195,41 @@ class Connection(HttpToolsProtocol):
         """Notify the exchanges in flight and, for the last connection, a waiting drain."""
         super().connection_lost(exc)  # Notifies ``cycle`` only.
         self.pipeline.clear()
-        if self.answering is not None and not self.answering.response_complete:
-            self.answering.disconnected = True
-            self.answering.notify()
+        if self.active_exchange is not None and not self.active_exchange.response_complete:
+            self.active_exchange.disconnected = True
+            self.active_exchange.notify()
         # Exchanges refer back to the connection. Break the cycle, because a node rarely collects garbage.
-        self.cycle = self.answering = self.fresh = None  # type: ignore[assignment]
+        self.cycle = self.active_exchange = self.pending_exchange = None  # type: ignore[assignment]
         state = self.server_state
-        state.hold(self, 0)
+        state.set_unsent_bytes(self, 0)
         state.lingering.discard(self)
         if state.draining and not state.connections:
-            state.last_gone.set()
+            state.all_closed.set()
 
     def data_received(self, data: bytes) -> None:
         """Feed the parser."""
-        if self.in_head and not self.unparsed:
+        if self.in_head and not self.unparsed_bytes:
             self.since_ms = self.server_state.now_ms
-        self.unparsed += len(data)
-        if self.unparsed > self.max_head and (self.in_head or self.refused):
+        self.unparsed_bytes += len(data)
+        if self.unparsed_bytes > self.max_head_bytes and (self.in_head or self.is_rejected):
             self._feed_long(data)
             return
-        if self.refused:
+        if self.is_rejected:
             return
         self._feed(data)
-        if self.unparsed > self.max_head and not self.in_head:
+        if self.unparsed_bytes > self.max_head_bytes and not self.in_head:
             self._check_stuck_body()
 
     def pause_writing(self) -> None:
         """Start tracking a client that is not reading fast enough."""
         unsent = self.transport.get_write_buffer_size()
-        self.slow_reader.begin(unsent, self.server_state.clock.steady_ms())
-        self.server_state.hold(self, unsent)
+        self.slow_reader.begin(unsent, self.server_state.clock.monotonic_ms())
+        self.server_state.set_unsent_bytes(self, unsent)
         super().pause_writing()
 
     def resume_writing(self) -> None:
         """Release the unsent bytes after the client has caught up."""
-        self.server_state.hold(self, 0)
+        self.server_state.set_unsent_bytes(self, 0)
         super().resume_writing()
 
     # --- Parser callbacks.
@@ -242,8 +244,8 @@ class Connection(HttpToolsProtocol):
     def on_url(self, url: bytes) -> None:
         """Collect the request target and enforce its size limit."""
         self.url += url
-        if len(self.url) > self.max_target:
-            raise _RefusedError(414)
+        if len(self.url) > self.max_target_bytes:
+            raise _RejectedError(414)
 
     def on_header(self, name: bytes, value: bytes) -> None:
         """Collect a header as uvicorn does, but strip the whitespace around its value (RFC 9110 5.5)."""
@@ -255,23 +257,23 @@ class Connection(HttpToolsProtocol):
         elif name == b"expect" and value.lower() == b"100-continue":
             self.expect_100_continue = True
         if len(self.headers) == MAX_HEADERS:
-            raise _RefusedError(431)  # Checked per header: 6,000 four-byte headers would take a megabyte.
+            raise _RejectedError(431)  # Checked per header: 6,000 four-byte headers would take a megabyte.
         self.headers.append((name, value))
 
     def on_headers_complete(self) -> None:
         """Create the exchange, and queue it if an earlier one is still being answered."""
         headers, parser = self.headers, self.parser
         if len(self.pipeline) >= MAX_PIPELINED or self.queued_headers > MAX_PIPELINED_HEADERS:
-            raise _RefusedError(431)
+            raise _RejectedError(431)
         if parser.should_upgrade():
-            self._note_upgrade()
+            self._record_upgrade_offer()
             return
         version = parser.get_http_version()
         if self.host != self.valid_host:
             self._check_host(version)
-        scope = scope_of(parser.get_method(), self.url, version, headers)
+        scope = build_scope(parser.get_method(), self.url, version, headers)
         scope["server"], scope["client"], scope["scheme"] = self.server, self.client, self.scheme
-        scope[NAMES] = self.names
+        scope[CERT_NAMES_KEY] = self.cert_names
         self.cycle = exchange = Exchange(
             cast("HTTPScope", scope),
             self.transport,
@@ -282,10 +284,10 @@ class Connection(HttpToolsProtocol):
             expect_100_continue=self.expect_100_continue,
         )
         self.in_head = False
-        self.unparsed = 0
+        self.unparsed_bytes = 0
         self.headers = []  # The scope keeps the old list, so trailers cannot pose as headers.
-        if self.answering is None or self.answering.response_complete:
-            self.answering = self.fresh = exchange
+        if self.active_exchange is None or self.active_exchange.response_complete:
+            self.active_exchange = self.pending_exchange = exchange
         else:
             self.flow.pause_reading()
             self.queued_headers += len(headers)
@@ -296,7 +298,7 @@ class Connection(HttpToolsProtocol):
         exchange = self.cycle
         if exchange.response_complete:
             return
-        self.unparsed = 0
+        self.unparsed_bytes = 0
         exchange.body += body
         if len(exchange.body) > HIGH_WATER_LIMIT:
             self.flow.pause_reading()
@@ -304,13 +306,13 @@ class Connection(HttpToolsProtocol):
 
     def on_message_complete(self) -> None:
         """Complete the request body and expect the next head."""
-        if self.upgrade:
+        if self.has_upgrade_offer:
             return
         if not self.cycle.response_complete:
             self.cycle.more_body = False
             self.cycle.notify()
         self.in_head = True
-        self.unparsed = 0
+        self.unparsed_bytes = 0
         self.url = b""
         if self.cycle.response_complete and not self.cycle.keep_alive:
             self._close()
@@ -324,33 +326,33 @@ class Connection(HttpToolsProtocol):
             return
         self.flow.resume_reading()
         if self.pipeline:
-            self.answering = cast("Exchange", self.pipeline.pop()[0])
-            self.queued_headers -= len(cast("list[Any]", self.answering.scope["headers"]))
-            self.loop.call_soon(self._begin, self.answering)  # Deferred: fast-path reads would recurse.
+            self.active_exchange = cast("Exchange", self.pipeline.pop()[0])
+            self.queued_headers -= len(cast("list[Any]", self.active_exchange.scope["headers"]))
+            self.loop.call_soon(self._begin, self.active_exchange)  # Deferred: fast-path reads would recurse.
 
     # --- Called by HttpServer.
 
-    def last_call(self) -> None:
+    def announce_close(self) -> None:
         """Add ``connection: close`` to the pending response.
 
         A response that has already started did not announce the close, so one more request may follow it.
         """
-        if self.busy and not self.cycle.response_started:
+        if self.is_busy and not self.cycle.response_started:
             self.cycle.keep_alive = False
 
     def shutdown(self) -> None:
         """Close the connection now if it is idle, otherwise after the current request."""
-        if self.busy:
+        if self.is_busy:
             self.cycle.keep_alive = False
-        elif not self.unparsed:
+        elif not self.unparsed_bytes:
             self.since_ms = self.server_state.now_ms
             self._close()
 
     @property
-    def busy(self) -> bool:
+    def is_busy(self) -> bool:
         """Whether a response is in progress. A request with a malformed body does not count, because it is rejected."""
-        answering = self.answering
-        return answering is not None and not (answering.response_complete or answering.disconnected)
+        exchange = self.active_exchange
+        return exchange is not None and not (exchange.response_complete or exchange.disconnected)
 
     def check_timeouts(self, now_ms: int) -> None:
         """Enforce the timeouts; called by the sweep."""
@@ -358,46 +360,46 @@ class Connection(HttpToolsProtocol):
         waited_s = (now_ms - self.since_ms) / 1000
         if self.flow.write_paused:
             self._check_reader(now_ms)
-        elif self.transport.is_closing() or (self.refused and not self.busy):
+        elif self.transport.is_closing() or (self.is_rejected and not self.is_busy):
             if waited_s * 1000 >= LINGER_MS:
-                self.cut("")
-        elif self.busy:
+                self.abort("")
+        elif self.is_busy:
             return  # The application enforces its own timeouts.
         elif not self.in_head:
             if waited_s >= limits.header_timeout_s:
-                self.cut("408")  # The request was answered, but its body never ended.
-        elif self.unparsed:
+                self.abort("408")  # The request was answered, but its body never ended.
+        elif self.unparsed_bytes:
             if waited_s >= limits.header_timeout_s:
-                self.refuse(408)
+                self.reject(408)
         elif waited_s >= (limits.header_timeout_s if self.cycle is None else limits.idle_timeout_s):
-            self.server_state.refused["idle"] += 1
+            self.server_state.rejected["idle"] += 1
             self.since_ms = now_ms
             self._close()
 
-    def refuse(self, status: int) -> None:
+    def reject(self, status: int) -> None:
         """Respond with ``status``, unless that would corrupt another response, and end the connection."""
         state = self.server_state
-        if self.refused:
+        if self.is_rejected:
             return
-        self.refused = True
+        self.is_rejected = True
         self.since_ms = state.now_ms
-        state.refused[str(status)] += 1
-        if self.busy and self.in_head:
+        state.rejected[str(status)] += 1
+        if self.is_busy and self.in_head:
             self.cycle.keep_alive = False  # Answer the earlier, valid requests, then close.
             return
-        if self.busy:
+        if self.is_busy:
             # The body being received is malformed. The application must not treat it as complete.
             self.cycle.disconnected = True
             self.cycle.notify()
             if self.cycle.response_started or self.pipeline:
                 self._close()
                 return
-        self._answer_and_linger(status)
+        self._respond_and_linger(status)
 
-    def cut(self, reason: str) -> None:
+    def abort(self, reason: str) -> None:
         """Abort the connection and discard its unsent bytes. A non-empty ``reason`` is counted."""
         if reason:
-            self.server_state.refused[reason] += 1
+            self.server_state.rejected[reason] += 1
         self.transport.abort()
 
     # --- Internals.
@@ -412,10 +414,10 @@ class Connection(HttpToolsProtocol):
 
     def _close(self) -> None:
         """Flush the coalesced responses, then close."""
-        self.server_state.cork.flush()
+        self.server_state.coalescer.flush()
         self.transport.close()
 
-    def _is_head(self) -> bool:
+    def _is_head_request(self) -> bool:
         """Return whether the request being rejected is a HEAD, whose response has no content (RFC 9110 9.3.2)."""
         if self.in_head:
             return self.url != b"" and self.parser.get_method() == b"HEAD"  # A target implies a parsed method.
@@ -423,17 +425,17 @@ class Connection(HttpToolsProtocol):
 
     def _check_host(self, version: str) -> None:
         """Reject a Host that is invalid, repeated or, except in HTTP/1.0, missing (RFC 9112 3.2)."""
-        if self.host is not None and is_host(self.host):
+        if self.host is not None and is_valid_host(self.host):
             self.valid_host = self.host
         elif self.host is not None or version >= "1.1":
-            raise _RefusedError(400)
+            raise _RejectedError(400)
 
     def _feed(self, data: bytes | memoryview) -> None:
         rest = data
-        while rest and not self.refused:
+        while rest and not self.is_rejected:
             rest = self._parse(rest)
-        if self.fresh is not None:
-            exchange, self.fresh = self.fresh, None
+        if self.pending_exchange is not None:
+            exchange, self.pending_exchange = self.pending_exchange, None
             self._begin(exchange)
 
     def _parse(self, data: bytes | memoryview) -> bytes:
@@ -444,38 +446,38 @@ class Connection(HttpToolsProtocol):
             return self._without_upgrade(bytes(data[cast("int", stop.args[0]) :]))
         except httptools.HttpParserError as error:
             cause = error.__context__
-            self.refuse(cause.status if isinstance(cause, _RefusedError) else 400)
+            self.reject(cause.status if isinstance(cause, _RejectedError) else 400)
         return b""
 
     def _feed_long(self, data: bytes) -> None:
         """Feed a read that exceeds the remaining head limit in pieces, so that the limit is exact."""
-        if self.refused:
-            if self.unparsed > LINGER_BYTES:
-                self.cut("")
+        if self.is_rejected:
+            if self.unparsed_bytes > LINGER_BYTES:
+                self.abort("")
             return
-        self.unparsed -= len(data)
+        self.unparsed_bytes -= len(data)
         rest = memoryview(data)
-        while rest and not self.refused and not self.transport.is_closing():
-            room = self.max_head - self.unparsed if self.in_head else len(rest)
-            if room <= 0:
-                self.refuse(431)
+        while rest and not self.is_rejected and not self.transport.is_closing():
+            allowed_bytes = self.max_head_bytes - self.unparsed_bytes if self.in_head else len(rest)
+            if allowed_bytes <= 0:
+                self.reject(431)
                 return
-            self.unparsed += len(rest[:room])
-            self._feed(rest[:room])
-            rest = rest[room:]
+            self.unparsed_bytes += len(rest[:allowed_bytes])
+            self._feed(rest[:allowed_bytes])
+            rest = rest[allowed_bytes:]
 
     def _check_stuck_body(self) -> None:
         """Limit input that makes no progress: trailers, chunk extensions, the body of an answered request."""
-        if self.busy:
-            self.refuse(431)
-        elif self.unparsed > 2 * self.server_state.limits.max_append_bytes:
-            self.cut("413")
+        if self.is_busy:
+            self.reject(431)
+        elif self.unparsed_bytes > 2 * self.server_state.limits.max_append_bytes:
+            self.abort("413")
 
-    def _note_upgrade(self) -> None:
+    def _record_upgrade_offer(self) -> None:
         """Record that the parser stops here because the client offers a protocol upgrade."""
         if self.parser.get_method() == b"CONNECT":
-            raise _RefusedError(501)
-        self.upgrade = True
+            raise _RejectedError(501)
+        self.has_upgrade_offer = True
 
     def _without_upgrade(self, rest: bytes) -> bytes:
         """Reset the parser and return the request without its upgrade offer, followed by ``rest``.
@@ -485,8 +487,8 @@ class Connection(HttpToolsProtocol):
         the next request.
         """
         line = b"%s %s HTTP/%s" % (self.parser.get_method(), self.url, self.parser.get_http_version().encode())
-        self.upgrade = False
-        self.unparsed = len(rest)
+        self.has_upgrade_offer = False
+        self.unparsed_bytes = len(rest)
         self.parser = httptools.HttpRequestParser(self)
         self.parser.set_dangerous_leniencies(lenient_data_after_close=True)
         return without_upgrade(line, self.headers) + rest
@@ -494,16 +496,16 @@ class Connection(HttpToolsProtocol):
     def _check_reader(self, now_ms: int) -> None:
         state = self.server_state
         unsent = self.transport.get_write_buffer_size()
-        state.hold(self, unsent)
-        if self.slow_reader.is_slow(unsent, now_ms, pressed=state.pressed):
-            self.cut("slow_reader")
+        state.set_unsent_bytes(self, unsent)
+        if self.slow_reader.is_slow(unsent, now_ms, under_pressure=state.is_under_pressure):
+            self.abort("slow_reader")
 
-    def _answer_and_linger(self, status: int) -> None:
-        self.server_state.cork.flush()
-        refusal = REFUSALS[status]
-        if self._is_head():
-            refusal = refusal[: refusal.index(b"\r\n\r\n") + 4]
-        self.transport.write(b"".join((STATUS_LINE[status], self.server_state.date_line, refusal)))
+    def _respond_and_linger(self, status: int) -> None:
+        self.server_state.coalescer.flush()
+        response = REJECTIONS[status]
+        if self._is_head_request():
+            response = response[: response.index(b"\r\n\r\n") + 4]
+        self.transport.write(b"".join((STATUS_LINE[status], self.server_state.date_line, response)))
         lingering = self.server_state.lingering
         if len(lingering) < self.server_state.max_lingering:
             lingering.add(self)

@@ -2,7 +2,7 @@
 
 :class:`Exchange` holds the response head until the first body chunk, as the ASGI specification asks. That saves a
 system call and a packet, measured at a third of the CPU time of a small response. ``receive`` is uvicorn's.
-:class:`Cork` coalesces the writes of small responses across connections.
+:class:`WriteCoalescer` coalesces the writes of small responses across connections.
 
 ``tests/cluster/http_server/test_uvicorn_contract.py`` fails if uvicorn changes something that is replaced here.
 """
@@ -17,15 +17,15 @@ from uvicorn._types import ASGI3Application, ASGISendEvent, HTTPScope
 from uvicorn.protocols.http.flow_control import FlowControl
 from uvicorn.protocols.http.httptools_impl import STATUS_LINE, RequestResponseCycle
 
-from durable_streams_cluster.http_api.extensions import BrokenOff
-from durable_streams_cluster.http_api.fanout import offering
+from durable_streams_cluster.http_api.extensions import ResponseAborted
+from durable_streams_cluster.http_api.fanout import push_extension
 from durable_streams_cluster.http_api.headers import COMMON
-from durable_streams_cluster.http_api.responses import acknowledged
+from durable_streams_cluster.http_api.responses import append_headers
 from durable_streams_cluster.streams.offsets import Offset
 
-JOIN_BYTES = 128 * 1024
+MAX_JOIN_BYTES = 128 * 1024
 """A larger body chunk is not copied into one buffer with its framing."""
-CORKED_BYTES = 4 * 1024
+MAX_COALESCED_BYTES = 4 * 1024
 """A larger response is sent immediately, because coalesced bytes do not count against the response budget."""
 
 _UNTIL_CLOSE = -1
@@ -44,7 +44,7 @@ _BEFORE_OFFSET = _COMMON + b"stream-next-offset: "
 _log = logging.getLogger(__name__)
 
 
-class Cork:
+class WriteCoalescer:
     """Write coalescing ("corking"): delays the small of a listener's responses until the next event loop iteration.
 
     Appends that share a batch are answered in one iteration. If each response were sent immediately, it would wake a
@@ -55,19 +55,19 @@ class Cork:
     """
 
     def __init__(self) -> None:
-        self._waiting: list[tuple[asyncio.Transport, bytes]] = []
+        self._pending: list[tuple[asyncio.Transport, bytes]] = []
 
     def write(self, transport: asyncio.Transport, data: bytes) -> None:
         """Queue ``data`` for the next event loop iteration."""
-        if not self._waiting:
+        if not self._pending:
             asyncio.get_running_loop().call_soon(self.flush)
-        self._waiting.append((transport, data))
+        self._pending.append((transport, data))
 
     def flush(self) -> None:
         """Send all queued data now."""
-        if self._waiting:
-            waiting, self._waiting = self._waiting, []
-            for transport, data in waiting:
+        if self._pending:
+            pending, self._pending = self._pending, []
+            for transport, data in pending:
                 if not transport.is_closing():
                     transport.write(data)
 
@@ -78,7 +78,7 @@ class ResponseState:
     def __init__(self, origins: frozenset[bytes] | None) -> None:
         self.date_line = b""
         """The serialized ``date`` header, refreshed once per second."""
-        self.cork = Cork()
+        self.coalescer = WriteCoalescer()
         self.origins = origins
         """The origins that CORS allows. None allows all."""
 
@@ -99,7 +99,7 @@ class Exchange(RequestResponseCycle):
     ) -> None:
         # uvicorn's constructor is skipped: half of its work is only for its own ``send``.
         self.scope = scope
-        self.method, self.is_1_0 = scope["method"], scope["http_version"] == "1.0"
+        self.method, self.is_http_1_0 = scope["method"], scope["http_version"] == "1.0"
         self.transport = transport
         self.flow = flow
         self.on_response = on_response
@@ -138,11 +138,11 @@ class Exchange(RequestResponseCycle):
     async def run_asgi(self, app: ASGI3Application) -> None:
         """Run the application. The client gets either a complete response or a closed connection."""
         scope = self.scope
-        scope["extensions"] = offering(self.push)
+        scope["extensions"] = push_extension(self.push)
         failure: Exception | None = None
         try:
             await app(scope, self.receive, self.send)
-        except BrokenOff:
+        except ResponseAborted:
             self.transport.close()
             return
         except asyncio.CancelledError:
@@ -176,17 +176,17 @@ class Exchange(RequestResponseCycle):
 
     def _request_id(self) -> bytes:
         """Return the request's ``x-request-id`` if it is valid, otherwise a random ID."""
-        given = next((value for name, value in self.scope["headers"] if name == b"x-request-id"), b"")
-        return given if _REQUEST_ID.fullmatch(given) else b"%016x" % _random.getrandbits(64)
+        request_id = next((value for name, value in self.scope["headers"] if name == b"x-request-id"), b"")
+        return request_id if _REQUEST_ID.fullmatch(request_id) else b"%016x" % _random.getrandbits(64)
 
-    def answer(self, status: int, headers: Sequence[tuple[bytes, bytes]], body: bytes) -> None:
+    def respond(self, status: int, headers: Sequence[tuple[bytes, bytes]], body: bytes) -> None:
         """Send a complete response. A small one goes through the write coalescer."""
         if self.disconnected:
             return
         self._start(status, headers)
-        if self.keep_alive and not self.chunked_encoding and len(body) <= CORKED_BYTES:
-            whole, self.head = self.head + self._measured(body, more_body=False), b""
-            self.state.cork.write(self.transport, whole)
+        if self.keep_alive and not self.chunked_encoding and len(body) <= MAX_COALESCED_BYTES:
+            data, self.head = self.head + self._check_length(body, more_body=False), b""
+            self.state.coalescer.write(self.transport, data)
             self._complete()
         else:
             self._write(body, more_body=False)
@@ -195,10 +195,10 @@ class Exchange(RequestResponseCycle):
         """Send the 204 for a plain append, from preserialized headers if possible."""
         state = self.state
         if self.disconnected or not self.keep_alive or state.origins is not None:
-            self.answer(204, acknowledged(offset), b"")
+            self.respond(204, append_headers(offset), b"")
             return
-        whole = b"".join((STATUS_LINE[204], state.date_line, _BEFORE_OFFSET, bytes(offset), b"\r\n\r\n"))
-        state.cork.write(self.transport, whole)
+        data = b"".join((STATUS_LINE[204], state.date_line, _BEFORE_OFFSET, bytes(offset), b"\r\n\r\n"))
+        state.coalescer.write(self.transport, data)
         self.response_started = True
         self._complete()
 
@@ -232,44 +232,44 @@ class Exchange(RequestResponseCycle):
         headers = headers if isinstance(headers, list) else list(headers)
         common = b""
         if headers and headers[0] is _COMMON_FIRST:  # Starts with COMMON, which is preserialized.
-            common, headers = self._common(), headers[_COMMON_COUNT:]
+            common, headers = self._common_headers(), headers[_COMMON_COUNT:]
         closing = False
-        given = b""
+        header_lines = b""
         for name, value in headers:
-            given += b"%s: %s\r\n" % (name, value)
+            header_lines += b"%s: %s\r\n" % (name, value)
             if name in _FRAMING:
-                closing |= self._frame(name, value)
+                closing |= self._apply_framing_header(name, value)
         # One pass over the head finds any control character other than our CRLFs (header injection).
-        if len(given) - len(given.translate(None, _CONTROLS)) != 2 * len(headers):
+        if len(header_lines) - len(header_lines.translate(None, _CONTROLS)) != 2 * len(headers):
             raise RuntimeError("control character in a response header")
-        more = b""
+        extra_lines = b""
         self.bodiless = self.method == "HEAD" or status in (204, 304)
         if self.bodiless:
             self.chunked_encoding = False
         elif self.chunked_encoding is None:
-            self.chunked_encoding = not self.is_1_0
+            self.chunked_encoding = not self.is_http_1_0
             if self.chunked_encoding:
-                more = b"transfer-encoding: chunked\r\n"
+                extra_lines = b"transfer-encoding: chunked\r\n"
             else:
                 self.keep_alive, self.expected_content_length = False, _UNTIL_CLOSE
         if self.waiting_for_100_continue and self.more_body and not self.body:
             self._body_declined, self.keep_alive = True, False  # The next bytes could be a body or a request.
         if not self.keep_alive and not closing:
-            more += b"connection: close\r\n"
-        self.head = b"".join((STATUS_LINE[status], self.state.date_line, common, given, more, b"\r\n"))
+            extra_lines += b"connection: close\r\n"
+        self.head = b"".join((STATUS_LINE[status], self.state.date_line, common, header_lines, extra_lines, b"\r\n"))
         self.response_started = True
         self.waiting_for_100_continue = False
 
-    def _common(self) -> bytes:
+    def _common_headers(self) -> bytes:
         origins = self.state.origins
         if origins is None:
             return _COMMON
         # The response names the origin, so caches must not reuse it for another one.
         origin = next((value for name, value in self.scope["headers"] if name == b"origin"), None)
-        named = b"%s: %s\r\n" % (_COMMON_FIRST[0], origin) if origin in origins else b""
-        return _COMMON.replace(_ALLOW_ANY_ORIGIN, b"vary: origin\r\n" + named)
+        allow_origin = b"%s: %s\r\n" % (_COMMON_FIRST[0], origin) if origin in origins else b""
+        return _COMMON.replace(_ALLOW_ANY_ORIGIN, b"vary: origin\r\n" + allow_origin)
 
-    def _frame(self, name: bytes, value: bytes) -> bool:
+    def _apply_framing_header(self, name: bytes, value: bytes) -> bool:
         """Apply a framing header. Return True if it closes the connection."""
         if name == b"content-length":
             self.chunked_encoding = False
@@ -282,20 +282,20 @@ class Exchange(RequestResponseCycle):
         return False
 
     def _write(self, body: bytes, *, more_body: bool) -> None:
-        self.state.cork.flush()
+        self.state.coalescer.flush()
         if self.chunked_encoding:
-            before = b"%s%x\r\n" % (self.head, len(body)) if body else self.head
-            after = (b"\r\n" if body else b"") if more_body else (b"\r\n0\r\n\r\n" if body else b"0\r\n\r\n")
+            prefix = b"%s%x\r\n" % (self.head, len(body)) if body else self.head
+            suffix = (b"\r\n" if body else b"") if more_body else (b"\r\n0\r\n\r\n" if body else b"0\r\n\r\n")
         else:
-            before, after = self.head, b""
-            body = self._measured(body, more_body=more_body)
+            prefix, suffix = self.head, b""
+            body = self._check_length(body, more_body=more_body)
         self.head = b""
-        if len(body) <= JOIN_BYTES:
-            whole = b"".join((before, body, after))
-            if whole:
-                self.transport.write(whole)
+        if len(body) <= MAX_JOIN_BYTES:
+            data = b"".join((prefix, body, suffix))
+            if data:
+                self.transport.write(data)
         else:
-            self.transport.writelines([piece for piece in (before, body, after) if piece])
+            self.transport.writelines([part for part in (prefix, body, suffix) if part])
         if not more_body:
             self._complete()
 
@@ -306,7 +306,7 @@ class Exchange(RequestResponseCycle):
             self.transport.close()  # Otherwise close after the body: a reset could overtake the response.
         self.on_response()
 
-    def _measured(self, body: bytes, *, more_body: bool) -> bytes:
+    def _check_length(self, body: bytes, *, more_body: bool) -> bytes:
         """Return the bytes of ``body`` to send, after checking them against content-length."""
         if self.bodiless:
             return b""

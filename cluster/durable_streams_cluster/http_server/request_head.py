@@ -12,7 +12,7 @@ Scope = dict[str, Any]
 _HOST = re.compile(rb"[A-Za-z0-9.\-:\[\]_%~]*")
 
 
-def is_host(value: bytes) -> bool:
+def is_valid_host(value: bytes) -> bool:
     """Return whether the value is a valid ``Host`` header. An empty value is allowed (RFC 9112 3.2)."""
     return _HOST.fullmatch(value) is not None
 
@@ -26,7 +26,7 @@ def split_target(target: bytes) -> tuple[bytes, bytes]:
     return url.path or b"/", url.query or b""
 
 
-def scope_of(method: bytes, target: bytes, version: str, headers: list[tuple[bytes, bytes]]) -> Scope:
+def build_scope(method: bytes, target: bytes, version: str, headers: list[tuple[bytes, bytes]]) -> Scope:
     """Build an ASGI scope without its connection fields. Raises as :func:`split_target` does."""
     raw_path, query = split_target(target)
     path = raw_path.decode("ascii")
@@ -49,8 +49,8 @@ def without_upgrade(line: bytes, headers: Iterable[tuple[bytes, bytes]]) -> byte
     head = [line, b"\r\n"]
     for name, value in headers:
         if name == b"connection":
-            kept = [token for token in value.split(b",") if token.strip().lower() != b"upgrade"]
-            head.append(b"connection: %s\r\n" % b",".join(kept))
+            tokens = [token for token in value.split(b",") if token.strip().lower() != b"upgrade"]
+            head.append(b"connection: %s\r\n" % b",".join(tokens))
         elif name != b"upgrade":
             head.append(b"%s: %s\r\n" % (name, value))
     return b"".join([*head, b"\r\n"])

@@ -25,19 +25,19 @@ from durable_streams_cluster.api.backpressure import ResponseBudget
 from durable_streams_cluster.common.clock import Clock, SystemClock
 from durable_streams_cluster.common.limits import Limits
 from durable_streams_cluster.http_server.connection import Connection, SharedState
-from durable_streams_cluster.net.listener import Acceptor, TlsProvider, bound_unsent, listen
+from durable_streams_cluster.net.listener import Acceptor, TlsProvider, limit_unsent_bytes, listen
 from durable_streams_cluster.telemetry.metrics import Collector, Metric, counter, gauge
 
 App = Callable[[Any, Any, Any], Awaitable[None]]
 """An ASGI 3 application, with any types for scope, receive and send."""
 
-LAST_CALL_S = 0.5
+DRAIN_IDLE_GRACE_S = 0.5
 """The time for which idle connections stay open during a drain.
 
 Their clients do not know about the drain yet; active clients learn of it from their next response. Closing at once
 would reset requests that are in flight and leave their outcome unknown.
 """
-SWEEP_S = 1.0
+SWEEP_INTERVAL_S = 1.0
 SWEEP_BATCH = 1000
 """The number of connections checked before yielding to the event loop. A batch takes half a millisecond."""
 
@@ -95,8 +95,8 @@ class HttpServer:
         self._config.load()
         self.state = SharedState(limits, clock or SystemClock(), budget=budget, origins=origins)
         """The state shared by the listener's connections."""
-        self._shares_port = reuse_port
-        self._secured = tls
+        self._reuse_port = reuse_port
+        self._tls = tls
         self._acceptors: list[Acceptor] = []
         self._timer: asyncio.TimerHandle | None = None
 
@@ -111,17 +111,18 @@ class HttpServer:
         return self.state.total_requests
 
     @property
-    def refused(self) -> "Counter[str]":
+    def rejected(self) -> "Counter[str]":
         """Connections closed by a limit, by reason: an HTTP status, ``idle``, ``slow_reader`` or ``drain``."""
-        return self.state.refused
+        return self.state.rejected
 
     async def start(self) -> None:
         """Bind the address and start accepting connections. Raises ConfigError if binding fails."""
-        sockets = await listen(self.name, self.host, self.port, self._prepare)
+        sockets = await listen(self.name, self.host, self.port, self._configure_socket)
         self.port = sockets[0].getsockname()[1]
         self._tick()
         self._acceptors = [
-            Acceptor(self.name, each, self._protocol, secured=self._secured, room=self._room) for each in sockets
+            Acceptor(self.name, listener, self._create_protocol, tls=self._tls, free_slots=self._free_slots)
+            for listener in sockets
         ]
         for acceptor in self._acceptors:
             acceptor.start()
@@ -130,7 +131,7 @@ class HttpServer:
         """Stop accepting connections, wait for the requests in flight, and close.
 
         The port is closed before the first wait, so a client that reconnects gets a connection error and tries another
-        node. Every response from now on has ``connection: close``. Idle connections stay open for ``LAST_CALL_S``, so
+        node. Every response from now on has ``connection: close``. Idle connections stay open for ``DRAIN_IDLE_GRACE_S``, so
         that a request that is already on the wire gets a response. Live reads count as in flight until the application
         ends them.
 
@@ -142,12 +143,12 @@ class HttpServer:
         for acceptor in self._acceptors:
             acceptor.close()
         for acceptor in self._acceptors:
-            await acceptor.settle()
+            await acceptor.wait_for_pending()
         for connection in list(state.connections):
-            cast("Connection", connection).last_call()
-        clean = await self._settle(timeout_s)
+            cast("Connection", connection).announce_close()
+        clean = await self._wait_for_drain(timeout_s)
         for remaining in [*state.connections, *state.lingering]:
-            cast("Connection", remaining).cut("drain")
+            cast("Connection", remaining).abort("drain")
         for task in list(state.tasks):
             task.cancel()
         await asyncio.gather(*state.tasks, return_exceptions=True)
@@ -163,67 +164,67 @@ class HttpServer:
     def sweep(self) -> None:
         """Enforce the timeouts of all connections and refresh the date header. Runs automatically once per second."""
         state = self.state
-        state.now_ms = state.clock.steady_ms()
+        state.now_ms = state.clock.monotonic_ms()
         if self._config.date_header:
             date = formatdate(state.clock.wall_ms() / 1000, usegmt=True)
             state.date_line = b"date: %s\r\n" % date.encode("ascii")
-        self._sweep_some([*state.connections, *state.lingering], 0)
+        self._sweep_batch([*state.connections, *state.lingering], 0)
 
-    def _prepare(self, listener: socket.socket) -> None:
+    def _configure_socket(self, listener: socket.socket) -> None:
         limits = self.state.limits
-        if self._shares_port:
+        if self._reuse_port:
             listener.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEPORT, 1)
         # Accepted sockets inherit this. The kernel closes a connection whose peer stops acknowledging data.
         listener.setsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, int(limits.write_timeout_s * 1000))
         # Also inherited. It limits unsent bytes, not bytes in flight, so it costs no throughput (measured: 3 GB/s).
-        bound_unsent(listener, limits.kernel_unsent_bytes)
+        limit_unsent_bytes(listener, limits.kernel_unsent_bytes)
 
-    async def _settle(self, timeout_s: float) -> bool:
+    async def _wait_for_drain(self, timeout_s: float) -> bool:
         state = self.state
         try:
             async with asyncio.timeout(timeout_s):
                 with contextlib.suppress(TimeoutError):
-                    await asyncio.wait_for(self._all_gone(), LAST_CALL_S)
+                    await asyncio.wait_for(self._wait_all_closed(), DRAIN_IDLE_GRACE_S)
                 for connection in list(state.connections):
                     cast("Connection", connection).shutdown()
-                await self._all_gone()
+                await self._wait_all_closed()
                 while state.tasks:  # Requests that are still running after their client disconnected.
                     await asyncio.wait(state.tasks)
         except TimeoutError:
             return False
         return True
 
-    async def _all_gone(self) -> None:
+    async def _wait_all_closed(self) -> None:
         state = self.state
         while state.connections:
-            state.last_gone.clear()
-            await state.last_gone.wait()
+            state.all_closed.clear()
+            await state.all_closed.wait()
 
-    def _room(self) -> int:
+    def _free_slots(self) -> int:
         return self.state.limits.max_connections - len(self.state.connections)
 
-    def _protocol(self) -> "Connection":
+    def _create_protocol(self) -> "Connection":
         return Connection(self._config, self.state)
 
     def _tick(self) -> None:
         self.sweep()
-        self._timer = asyncio.get_running_loop().call_later(SWEEP_S, self._tick)
+        self._timer = asyncio.get_running_loop().call_later(SWEEP_INTERVAL_S, self._tick)
 
-    def _sweep_some(self, connections: list[Any], start: int) -> None:
+    def _sweep_batch(self, connections: list[Any], start: int) -> None:
         for connection in connections[start : start + SWEEP_BATCH]:
             connection.check_timeouts(self.state.now_ms)
         if start + SWEEP_BATCH < len(connections):
-            asyncio.get_running_loop().call_soon(self._sweep_some, connections, start + SWEEP_BATCH)
+            asyncio.get_running_loop().call_soon(self._sweep_batch, connections, start + SWEEP_BATCH)
 
 
 def connection_collector(*servers: HttpServer) -> Collector:
     """Return a metrics collector for the connections of all HTTP listeners of a process."""
 
     def collect() -> Iterator[Metric]:
-        open_now = {server.name: server.connections for server in servers}
-        yield gauge("http_connections", "Open HTTP connections.", open_now, "listener")
-        refused = {(server.name, reason): count for server in servers for reason, count in server.refused.items()}
+        open_connections = {server.name: server.connections for server in servers}
+        yield gauge("http_connections", "Open HTTP connections.", open_connections, "listener")
+        rejected = {(server.name, reason): count for server in servers for reason, count in server.rejected.items()}
         help_text = "Connections closed by a limit, by reason (an HTTP status, idle, slow_reader or drain)."
-        yield counter("http_connections_rejected", help_text, refused, "listener", "reason")
+        yield counter("http_connections_rejected", help_text, rejected, "listener", "reason")
 
     return collect

@@ -9,30 +9,30 @@ import logging
 from collections.abc import Callable, Sequence
 
 from durable_streams_cluster.config.schema import parse_address
-from durable_streams_cluster.replica.bootstrap import Said
-from durable_streams_cluster.transport.handshake import Accept, Identity
-from durable_streams_cluster.transport.interface import Links, PeerRpc
+from durable_streams_cluster.replica.bootstrap import BootstrapInfo
+from durable_streams_cluster.transport.handshake import PeerIdentity, PeerValidator
+from durable_streams_cluster.transport.interface import PeerRpc, PeerTransport
 
 log = logging.getLogger(__name__)
 
-RETRY_S = 1.0
+RETRY_INTERVAL_S = 1.0
 """Pause between two rounds of probes."""
 
 
 async def rediscover_members(
     seeds: Sequence[str],
     *,
-    own: Said,
+    local_info: BootstrapInfo,
     rpc: PeerRpc,
-    transport: Links,
-    accept: Accept,
+    transport: PeerTransport,
+    accept: PeerValidator,
     on_conflict: Callable[[str], None],
 ) -> None:
     """Probe ``seeds`` until a node of this cluster has answered at each, or all peers are connected.
 
     Args:
         seeds: ``HOST:PORT`` of peer listeners.
-        own: This node's bootstrap information.
+        local_info: This node's bootstrap information.
         rpc: Sends the probes.
         transport: Receives the members that are found.
         accept: Decides whether a node that answers is trusted.
@@ -45,39 +45,39 @@ async def rediscover_members(
         if not seeds or (dialed and all(transport.is_connected(node) for node in transport.addresses)):
             on_conflict("")
             return
-        answers = await asyncio.gather(*(_ask(address, own, rpc) for address in seeds))
+        responses = await asyncio.gather(*(_probe(address, local_info, rpc) for address in seeds))
         conflict = ""
-        for address, said in zip(seeds, answers, strict=True):
-            if said is not None and said.begun and said.cluster != own.cluster:
+        for address, info in zip(seeds, responses, strict=True):
+            if info is not None and info.bootstrapped and info.cluster != local_info.cluster:
                 conflict = (
-                    f"seed address {address} belongs to cluster {said.cluster}, but this node belongs to cluster "
-                    f"{own.cluster}, so clients that use both see different streams. Next step: stop one of the two "
+                    f"seed address {address} belongs to cluster {info.cluster}, but this node belongs to cluster "
+                    f"{local_info.cluster}, so clients that use both see different streams. Next step: stop one of the two "
                     "nodes and restart it with an empty --data-dir"
                 )
                 if conflict not in logged:
                     log.error("seed address belongs to another cluster", extra={"fields": {"error": conflict}})
                     logged.add(conflict)
             if (
-                said is None
-                or said.cluster != own.cluster
-                or said.node == own.node
-                or transport.is_connected(said.node)
+                info is None
+                or info.cluster != local_info.cluster
+                or info.node == local_info.node
+                or transport.is_connected(info.node)
             ):
                 continue
-            peer = Identity(said.cluster, said.node, said.incarnation, address)
+            peer = PeerIdentity(info.cluster, info.node, info.instance_id, address)
             if accept(peer) is None:
-                transport.found(peer)
+                transport.add_discovered_peer(peer)
         on_conflict(conflict)
         seeds = [
             address
-            for address, said in zip(seeds, answers, strict=True)
-            if said is None or not said.begun or said.cluster != own.cluster
+            for address, info in zip(seeds, responses, strict=True)
+            if info is None or not info.bootstrapped or info.cluster != local_info.cluster
         ]
-        await asyncio.sleep(RETRY_S)
+        await asyncio.sleep(RETRY_INTERVAL_S)
 
 
-async def _ask(address: str, own: Said, rpc: PeerRpc) -> Said | None:
+async def _probe(address: str, local_info: BootstrapInfo, rpc: PeerRpc) -> BootstrapInfo | None:
     try:
-        return await rpc.introduce(address, own)
+        return await rpc.exchange_bootstrap_info(address, local_info)
     except ConnectionError:
         return None

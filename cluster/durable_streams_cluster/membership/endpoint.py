@@ -4,16 +4,16 @@ from collections.abc import Callable, Mapping, Sequence
 
 from durable_streams_cluster.common.errors import Unavailable
 from durable_streams_cluster.common.ids import NodeId
-from durable_streams_cluster.common.write_once import Deferred
+from durable_streams_cluster.common.write_once import WriteOnce
 from durable_streams_cluster.config.schema import Address
-from durable_streams_cluster.membership.join import ClusterJoiner, JoinResult, Persist, said_of
+from durable_streams_cluster.membership.join import ClusterJoiner, JoinResult, Persist, build_bootstrap_info
 from durable_streams_cluster.membership.manager import MembershipManager
-from durable_streams_cluster.replica.bootstrap import Said
+from durable_streams_cluster.replica.bootstrap import BootstrapInfo
 from durable_streams_cluster.storage.identity import StoredIdentity
-from durable_streams_cluster.transport.handshake import Identity, Refused
-from durable_streams_cluster.transport.interface import Links, PeerRpc
-from durable_streams_cluster.transport.peers import Handlers
-from durable_streams_cluster.transport.rpc_codec import Asked
+from durable_streams_cluster.transport.handshake import HandshakeError, PeerIdentity
+from durable_streams_cluster.transport.interface import PeerRpc, PeerTransport
+from durable_streams_cluster.transport.peers import TransportHandlers
+from durable_streams_cluster.transport.rpc_codec import MembershipRequest
 from durable_streams_proto.v1.peer_pb2 import MemberChangeResponse, NodeStatusResponse
 
 
@@ -38,15 +38,15 @@ class PeerEndpoint:
         advertise_host: str,
         persist: Persist,
         rpc: PeerRpc,
-        create_transport: Callable[[Identity, Handlers], Links],
-        manager: Deferred[MembershipManager],
+        create_transport: Callable[[PeerIdentity, TransportHandlers], PeerTransport],
+        manager: WriteOnce[MembershipManager],
     ) -> None:
         self.persist = persist
         self.rpc = rpc
         self._advertise_host = advertise_host
         self._manager = manager
         self._joiner = ClusterJoiner(stored=stored, persist=persist, rpc=rpc)
-        handlers = Handlers(
+        handlers = TransportHandlers(
             on_payload=self._on_payload,
             on_lost=self._on_lost,
             on_connected=self._on_lost,  # Payloads that were dropped while disconnected must be sent again.
@@ -56,14 +56,14 @@ class PeerEndpoint:
             on_stale_data_dir=self._on_stale_data_dir,
             on_removed=self._on_removed,
         )
-        self.transport = create_transport(Identity("", stored.node, stored.incarnation), handlers)
+        self.transport = create_transport(PeerIdentity("", stored.node, stored.instance_id), handlers)
 
     async def bootstrap_or_join(
-        self, initial: Mapping[NodeId, str], join: Sequence[str], cluster: str = ""
+        self, initial_cluster: Mapping[NodeId, str], join: Sequence[str], cluster: str = ""
     ) -> JoinResult:
         """Return once this node is a member; see ``ClusterJoiner.run``. The transport must be listening."""
         address = str(Address(self._advertise_host, self.transport.port))
-        return await self._joiner.run(address, initial, join, cluster)
+        return await self._joiner.run(address, initial_cluster, join, cluster)
 
     async def stop(self) -> None:
         """Close all peer connections and wait for a pending write of the identity file."""
@@ -75,39 +75,41 @@ class PeerEndpoint:
             await manager.wait_until_persisted()
 
     @property
-    def waits_for(self) -> str:
+    def wait_reason(self) -> str:
         """The reason why the node has not joined a cluster yet; empty once it has."""
-        return "" if self._manager.value is not None else self._joiner.waits_for or "starting"
+        return "" if self._manager.value is not None else self._joiner.wait_reason or "starting"
 
     @property
-    def bootstrap_info(self) -> Said:
+    def bootstrap_info(self) -> BootstrapInfo:
         """The bootstrap information that this node sends to others."""
-        return said_of(self._joiner.stored)
+        return build_bootstrap_info(self._joiner.stored)
 
-    def introduced(self, said: Said) -> Said:
+    def on_bootstrap_info(self, info: BootstrapInfo) -> BootstrapInfo:
         """Receive another node's bootstrap information and return this node's."""
-        return self._joiner.introduced(said)
+        return self._joiner.on_bootstrap_info(info)
 
-    def report(self, cluster: str) -> NodeStatusResponse:
+    def get_status(self, cluster: str) -> NodeStatusResponse:
         """Return this node's status. Raises Unavailable unless it is a member of ``cluster``."""
         if self._manager.value is None:
-            raise Unavailable(f"this node has not joined a cluster yet: {self.waits_for}")
-        return self._manager.value.report(cluster)
+            raise Unavailable(f"this node has not joined a cluster yet: {self.wait_reason}")
+        return self._manager.value.get_status(cluster)
 
-    async def change(self, wish: Asked, cluster: str, *, handed_on: bool) -> MemberChangeResponse:
+    async def change_membership(
+        self, request: MembershipRequest, cluster: str, *, forwarded: bool
+    ) -> MemberChangeResponse:
         """Execute a membership change, or forward it to the leader."""
         if self._manager.value is None:
-            # Omit ``waits_for``: it quotes the last reply, so two waiting nodes would quote each other without end.
+            # Omit ``wait_reason``: it quotes the last reply, so two waiting nodes would quote each other without end.
             text = "this node has not joined a cluster yet; see its /readyz for the reason"
             return MemberChangeResponse(result=MemberChangeResponse.NO_LEADER, message=text)
-        return await self._manager.value.change(wish, cluster, forwarded=handed_on)
+        return await self._manager.value.change_membership(request, cluster, forwarded=forwarded)
 
-    def _check_peer(self, peer: Identity) -> Refused | None:
+    def _check_peer(self, peer: PeerIdentity) -> HandshakeError | None:
         return self._manager.value.check_peer(peer) if self._manager.value is not None else None
 
-    def _on_payload(self, sender: NodeId, incarnation: int, payload: bytes) -> None:
+    def _on_payload(self, sender: NodeId, instance_id: int, payload: bytes) -> None:
         if (manager := self._manager.value) is not None:
-            manager.on_payload(sender, incarnation, payload)
+            manager.on_payload(sender, instance_id, payload)
 
     def _on_lost(self, peer: NodeId) -> None:
         if (manager := self._manager.value) is not None:

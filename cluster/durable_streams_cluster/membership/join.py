@@ -11,13 +11,13 @@ from msgspec.structs import replace
 from durable_streams_cluster.common.ids import NodeId
 from durable_streams_cluster.raft import Member
 from durable_streams_cluster.replica.bootstrap import (
-    Begin,
     Bootstrap,
-    Disagree,
-    JoinInstead,
-    Record,
-    Said,
-    cluster_of,
+    BootstrapConflict,
+    BootstrapInfo,
+    CompleteBootstrap,
+    JoinExisting,
+    PersistMembers,
+    derive_cluster_id,
 )
 from durable_streams_cluster.replica.conf_change import Join
 from durable_streams_cluster.storage.identity import StoredIdentity
@@ -27,9 +27,9 @@ from durable_streams_proto.v1.peer_pb2 import MemberChangeResponse
 
 log = logging.getLogger(__name__)
 
-RETRY_S = 0.5
+RETRY_INTERVAL_S = 0.5
 """Pause between two rounds of requests."""
-MAX_LOGGED = 64
+MAX_LOGGED_REASONS = 64
 """Number of distinct wait reasons that are remembered, so that each is logged only once."""
 
 Persist = Callable[[StoredIdentity], Awaitable[None]]
@@ -53,9 +53,9 @@ class JoinResult:
     seeds: Sequence[str]
 
 
-def said_of(stored: StoredIdentity) -> Said:
+def build_bootstrap_info(stored: StoredIdentity) -> BootstrapInfo:
     """Return the bootstrap information of a node that is not bootstrapping."""
-    return Said(stored.node, stored.incarnation, stored.cluster, stored.record, stored.begun)
+    return BootstrapInfo(stored.node, stored.instance_id, stored.cluster, stored.founding_members, stored.bootstrapped)
 
 
 class ClusterJoiner:
@@ -63,148 +63,165 @@ class ClusterJoiner:
 
     Attributes:
         stored: The identity as last persisted.
-        waits_for: A readable description of what the node is waiting for, or an empty string.
+        wait_reason: A readable description of what the node is waiting for, or an empty string.
     """
 
     def __init__(self, *, stored: StoredIdentity, persist: Persist, rpc: PeerRpc) -> None:
         self.stored = stored
-        self.waits_for = ""
-        self._members: Mapping[NodeId, str] = {each.node: each.address for each in stored.record}
+        self.wait_reason = ""
+        self._members: Mapping[NodeId, str] = {member.node: member.address for member in stored.founding_members}
         self._persist = persist
         self._rpc = rpc
         self._bootstrap: Bootstrap | None = None
-        self._added_by: Said | None = None
+        self._added_by: BootstrapInfo | None = None
         """The bootstrap information of a member that lists this node in its cluster."""
-        self._news = asyncio.Event()
+        self._wakeup = asyncio.Event()
         self._logged: set[str] = set()
 
-    def introduced(self, said: Said) -> Said:
+    def on_bootstrap_info(self, info: BootstrapInfo) -> BootstrapInfo:
         """Receive another node's bootstrap information and return this node's."""
         # Wake up only on new information. Otherwise two nodes that wait for a third would trigger each other forever.
-        if self._bootstrap is not None and self._bootstrap.hear(said):
-            self._news.set()
-        elif said.cluster and any(self._is_self(each) for each in said.members):
-            self._added_by = said
-            self._news.set()
-        return said_of(self.stored) if self.stored.begun or self._bootstrap is None else self._bootstrap.said
+        if self._bootstrap is not None and self._bootstrap.on_peer_info(info):
+            self._wakeup.set()
+        elif info.cluster and any(self._is_self(member) for member in info.members):
+            self._added_by = info
+            self._wakeup.set()
+        return (
+            build_bootstrap_info(self.stored)
+            if self.stored.bootstrapped or self._bootstrap is None
+            else self._bootstrap.info
+        )
 
     async def run(
-        self, address: str, initial: Mapping[NodeId, str], join: Sequence[str], cluster: str = ""
+        self, address: str, initial_cluster: Mapping[NodeId, str], join: Sequence[str], cluster: str = ""
     ) -> JoinResult:
-        """Return once this node is a member. Without ``initial`` and ``join``, create a single-node cluster.
+        """Return once this node is a member. Without ``initial_cluster`` and ``join``, create a single-node cluster.
 
         Args:
             address: The advertised address of this node's peer listener.
-            initial: The founding members (``--initial-cluster``).
+            initial_cluster: The founding members (``--initial-cluster``).
             join: Peer addresses of an existing cluster (``--join``).
             cluster: The only cluster that the node may join. If empty, any cluster.
         """
-        own = Member(self.stored.node, self.stored.incarnation, address, rises=True)
-        if not self.stored.begun:
+        local = Member(self.stored.node, self.stored.instance_id, address, auto_promote=True)
+        if not self.stored.bootstrapped:
             if join:
-                await self._join(own, join, cluster)
-            elif len(initial) > 1:
-                await self._bootstrap_with(own, initial)
+                await self._join(local, join, cluster)
+            elif len(initial_cluster) > 1:
+                await self._bootstrap_with(local, initial_cluster)
             else:
-                await self._set(record=(replace(own, rises=False),), begun=True)
-        seeds = [*(each for node, each in initial.items() if node != own.node), *join]
+                await self._persist_identity(founding_members=(replace(local, auto_promote=False),), bootstrapped=True)
+        seeds = [*(peer_address for node, peer_address in initial_cluster.items() if node != local.node), *join]
         return JoinResult(stored=self.stored, address=address, members=self._members, seeds=seeds)
 
-    async def _set(
-        self, *, record: tuple[Member, ...], begun: bool, cluster: str = "", members: tuple[Member, ...] = ()
+    async def _persist_identity(
+        self,
+        *,
+        founding_members: tuple[Member, ...],
+        bootstrapped: bool,
+        cluster: str = "",
+        members: tuple[Member, ...] = (),
     ) -> None:
         """Persist the new identity before any peer can see it."""
-        own = self.stored.node
-        others = tuple((each.node, each.address) for each in members or record if each.node != own)
-        cluster = cluster or cluster_of(record)
-        stored = replace(self.stored, cluster=cluster, record=record, begun=begun, others=others)
+        local = self.stored.node
+        peers = tuple((member.node, member.address) for member in members or founding_members if member.node != local)
+        cluster = cluster or derive_cluster_id(founding_members)
+        stored = replace(
+            self.stored, cluster=cluster, founding_members=founding_members, bootstrapped=bootstrapped, peers=peers
+        )
         await self._persist(stored)
         self.stored = stored
-        self.waits_for = ""
+        self.wait_reason = ""
 
     # ------------------------------------------------------------------------------------------------------ bootstrap
 
-    async def _bootstrap_with(self, own: Member, initial: Mapping[NodeId, str]) -> None:
-        bootstrap = self._bootstrap = Bootstrap(replace(own, rises=False), initial, self.stored.record)
+    async def _bootstrap_with(self, local: Member, initial_cluster: Mapping[NodeId, str]) -> None:
+        bootstrap = self._bootstrap = Bootstrap(
+            replace(local, auto_promote=False), initial_cluster, self.stored.founding_members
+        )
         while True:
-            self._news.clear()
-            match bootstrap.step():
-                case Record(members):
-                    await self._set(record=members, begun=False)
-                    bootstrap.recorded(members)
+            self._wakeup.clear()
+            match bootstrap.next_action():
+                case PersistMembers(members):
+                    await self._persist_identity(founding_members=members, bootstrapped=False)
+                    bootstrap.on_persisted(members)
                     continue
-                case Begin():
-                    await self._set(record=self.stored.record, begun=True)
-                    self._members = dict(initial)
+                case CompleteBootstrap():
+                    await self._persist_identity(founding_members=self.stored.founding_members, bootstrapped=True)
+                    self._members = dict(initial_cluster)
                     self._bootstrap = None
                     return
-                case JoinInstead(cluster, by):
-                    self._note_obstacle(
-                        f"{by} belongs to cluster {cluster}, which was bootstrapped without this data directory; "
+                case JoinExisting(cluster, reporter):
+                    self._set_wait_reason(
+                        f"{reporter} belongs to cluster {cluster}, which was bootstrapped without this data directory; "
                         "requesting to join"
                     )
-                    if await self._ask_to_join(own, list(bootstrap.others.values()), cluster):
+                    if await self._request_join(local, list(bootstrap.peers.values()), cluster):
                         self._bootstrap = None
                         return
-                    bootstrap.turned_away(by)
-                case Disagree(text):
-                    self._note_obstacle(text)
-                case waits:
-                    self._note_obstacle(f"waiting for {', '.join(waits.whom)} to bootstrap the cluster")
-            await asyncio.gather(*(self._introduce(bootstrap, *peer) for peer in bootstrap.others.items()))
+                    bootstrap.on_join_rejected(reporter)
+                case BootstrapConflict(text):
+                    self._set_wait_reason(text)
+                case wait:
+                    self._set_wait_reason(f"waiting for {', '.join(wait.missing)} to bootstrap the cluster")
+            await asyncio.gather(*(self._exchange_info(bootstrap, *peer) for peer in bootstrap.peers.items()))
             with contextlib.suppress(TimeoutError):
-                await asyncio.wait_for(self._news.wait(), RETRY_S)
+                await asyncio.wait_for(self._wakeup.wait(), RETRY_INTERVAL_S)
 
-    async def _introduce(self, bootstrap: Bootstrap, node: NodeId, address: str) -> None:
+    async def _exchange_info(self, bootstrap: Bootstrap, node: NodeId, address: str) -> None:
         with contextlib.suppress(ConnectionError):
-            said = await self._rpc.introduce(address, bootstrap.said)
-            if said.node == node:
-                bootstrap.hear(said)
+            info = await self._rpc.exchange_bootstrap_info(address, bootstrap.info)
+            if info.node == node:
+                bootstrap.on_peer_info(info)
 
     # ----------------------------------------------------------------------------------------------------------- join
 
-    async def _join(self, own: Member, addresses: Sequence[str], cluster: str) -> None:
+    async def _join(self, local: Member, addresses: Sequence[str], cluster: str) -> None:
         """Retry until one of ``addresses`` adds this node, or a member reports that an operator has added it."""
-        while not await self._ask_to_join(own, addresses, cluster):
-            self._news.clear()
+        while not await self._request_join(local, addresses, cluster):
+            self._wakeup.clear()
             if self._added_by is None or cluster not in ("", self._added_by.cluster):
                 with contextlib.suppress(TimeoutError):
-                    await asyncio.wait_for(self._news.wait(), RETRY_S)
-            if (by := self._added_by) is not None and cluster in ("", by.cluster):
-                await self._joined(by.cluster, by.members)
+                    await asyncio.wait_for(self._wakeup.wait(), RETRY_INTERVAL_S)
+            if (added_by := self._added_by) is not None and cluster in ("", added_by.cluster):
+                await self._complete_join(added_by.cluster, added_by.members)
                 return
 
-    async def _ask_to_join(self, own: Member, addresses: Sequence[str], cluster: str = "") -> bool:
+    async def _request_join(self, local: Member, addresses: Sequence[str], cluster: str = "") -> bool:
         """Try each address in turn, and return whether this node is now a member."""
         for address in addresses:
             try:
-                reply = await self._rpc.change(address, Join(replace(own, voter=False)), cluster)
-                members = members_from_wire(reply.members)
+                response = await self._rpc.change_membership(address, Join(replace(local, is_voter=False)), cluster)
+                members = members_from_wire(response.members)
             except (ConnectionError, ValueError) as error:
-                self._note_obstacle(f"cannot join via {error}")
+                self._set_wait_reason(f"cannot join via {error}")
                 continue
-            if reply.result != MemberChangeResponse.DONE:
-                self._note_obstacle(f"cannot join via {address}: {reply.message}")
+            if response.result != MemberChangeResponse.DONE:
+                self._set_wait_reason(f"cannot join via {address}: {response.message}")
                 continue
-            await self._joined(reply.cluster, members)
+            await self._complete_join(response.cluster, members)
             return True
         return False
 
-    async def _joined(self, cluster: str, members: tuple[Member, ...]) -> None:
+    async def _complete_join(self, cluster: str, members: tuple[Member, ...]) -> None:
         # The log does not contain the founding membership, so a founding member must keep its persisted copy.
-        first = self.stored.record if cluster == cluster_of(self.stored.record) else ()
-        await self._set(record=first, begun=True, cluster=cluster, members=members)
-        self._members = {each.node: each.address for each in members}
+        founding_members = (
+            self.stored.founding_members if cluster == derive_cluster_id(self.stored.founding_members) else ()
+        )
+        await self._persist_identity(
+            founding_members=founding_members, bootstrapped=True, cluster=cluster, members=members
+        )
+        self._members = {member.node: member.address for member in members}
         log.info("joined cluster", extra={"fields": {"cluster": cluster}})
 
     def _is_self(self, member: Member) -> bool:
-        return (member.node, member.incarnation) == (self.stored.node, self.stored.incarnation)
+        return (member.node, member.instance_id) == (self.stored.node, self.stored.instance_id)
 
-    def _note_obstacle(self, text: str) -> None:
+    def _set_wait_reason(self, reason: str) -> None:
         """Record the current wait reason. Log each reason only once, because several may alternate."""
-        if text not in self._logged:
-            if len(self._logged) >= MAX_LOGGED:
+        if reason not in self._logged:
+            if len(self._logged) >= MAX_LOGGED_REASONS:
                 self._logged.clear()
-            self._logged.add(text)
-            log.info("waiting to bootstrap or join a cluster", extra={"fields": {"reason": text}})
-        self.waits_for = text
+            self._logged.add(reason)
+            log.info("waiting to bootstrap or join a cluster", extra={"fields": {"reason": reason}})
+        self.wait_reason = reason

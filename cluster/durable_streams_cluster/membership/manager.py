@@ -11,28 +11,35 @@ from durable_streams_cluster.common.ids import NodeId
 from durable_streams_cluster.config.schema import Address, parse_address
 from durable_streams_cluster.driver.driver import Driver
 from durable_streams_cluster.membership.discovery import rediscover_members
-from durable_streams_cluster.membership.join import JoinResult, Persist, said_of
-from durable_streams_cluster.raft import BecameLeader, Membership, MembershipChanged, Objection, Readdress, Remove
-from durable_streams_cluster.replica.conf_change import MembershipApplied, Result, Wish
+from durable_streams_cluster.membership.join import JoinResult, Persist, build_bootstrap_info
+from durable_streams_cluster.raft import (
+    BecameLeader,
+    ConfChangeRejection,
+    Membership,
+    MembershipChanged,
+    Remove,
+    UpdateAddress,
+)
+from durable_streams_cluster.replica.conf_change import ConfChangeRequest, ConfChangeResult, MembershipApplied
 from durable_streams_cluster.replica.effects import ReplicaEvent
-from durable_streams_cluster.transport.handshake import Identity, Reason, Refused
-from durable_streams_cluster.transport.interface import Links, PeerRpc
+from durable_streams_cluster.transport.handshake import HandshakeError, PeerIdentity, RejectionReason
+from durable_streams_cluster.transport.interface import PeerRpc, PeerTransport
 from durable_streams_cluster.transport.listener import OnPayload
-from durable_streams_cluster.transport.rpc_codec import Asked, Transfer, members_to_wire
+from durable_streams_cluster.transport.rpc_codec import MembershipRequest, TransferLeadership, members_to_wire
 from durable_streams_proto.v1.peer_pb2 import MemberChangeResponse, NodeStatusResponse
 
 log = logging.getLogger(__name__)
 
 CHANGE_TIMEOUT_S = 15.0
-NEXT_STEPS: Mapping[Objection, str] = {
-    Objection.IN_FLIGHT: "retry when that change has finished",
-    Objection.NAME: "stop that member first, or choose another name. A node at a different address can take over the "
+NEXT_STEPS: Mapping[ConfChangeRejection, str] = {
+    ConfChangeRejection.IN_FLIGHT: "retry when that change has finished",
+    ConfChangeRejection.NAME_IN_USE: "stop that member first, or choose another name. A node at a different address can take over the "
     "name after 30 seconds, or as soon as the member is removed",
-    Objection.FULL: "remove a member first",
-    Objection.UNKNOWN: "list the members with durable-streams admin status",
-    Objection.LAST: "add a voter first; to shut down the cluster, stop its node",
-    Objection.BEHIND: "check its lag with durable-streams admin status, and retry when the lag is small",
-    Objection.QUORUM: "start the voters that are down, and remove those that are permanently lost",
+    ConfChangeRejection.TOO_MANY_MEMBERS: "remove a member first",
+    ConfChangeRejection.UNKNOWN_MEMBER: "list the members with durable-streams admin status",
+    ConfChangeRejection.LAST_VOTER: "add a voter first; to shut down the cluster, stop its node",
+    ConfChangeRejection.NOT_CAUGHT_UP: "check its lag with durable-streams admin status, and retry when the lag is small",
+    ConfChangeRejection.QUORUM_AT_RISK: "start the voters that are down, and remove those that are permanently lost",
 }
 """Advice for the operator, for rejections whose reason does not already give it."""
 
@@ -59,7 +66,7 @@ class MembershipManager:
         *,
         joined: JoinResult,
         driver: Driver,
-        transport: Links,
+        transport: PeerTransport,
         rpc: PeerRpc,
         persist: Persist,
         client_address: str,
@@ -76,7 +83,7 @@ class MembershipManager:
         self._local_status = local_status
         self.on_payload = on_payload
         self.cluster_conflict = ""
-        self._configured = _addresses(self._membership)
+        self._configured = _member_addresses(self._membership)
         """Peer addresses according to the membership."""
         self._reported: Mapping[NodeId, str] = {}
         """Addresses reported by peers that have moved, until the membership records them."""
@@ -88,22 +95,26 @@ class MembershipManager:
     def start(self) -> None:
         """Connect to the other members. Call this before the driver starts."""
         stored = self._stored
-        identity = Identity(
+        identity = PeerIdentity(
             cluster_id=stored.cluster,
             node=stored.node,
-            incarnation=stored.incarnation,
+            instance_id=stored.instance_id,
             address=self._joined.address,
-            begun=self._driver.startup_state,
-            clients=self._client_address,
-            level=self._driver.identity.max_feature_level,
+            startup_state=self._driver.startup_state,
+            client_address=self._client_address,
+            max_feature_level=self._driver.identity.max_feature_level,
         )
         # Prefer the last known addresses: the membership misses moves that happened while there was no leader. A node
         # that has just joined knows no membership until the log arrives, and the leader may be dialing its old address.
-        last_known = {node: at for node, at in stored.others if node in self._configured or not self._configured}
-        self._transport.belong(identity, self._peers({**self._configured, **last_known} or self._joined.members))
+        last_known = {
+            node: address for node, address in stored.peers if node in self._configured or not self._configured
+        }
+        self._transport.join_cluster(
+            identity, self._parse_peer_addresses({**self._configured, **last_known} or self._joined.members)
+        )
         discovery = rediscover_members(
             self._joined.seeds,
-            own=said_of(stored),
+            local_info=build_bootstrap_info(stored),
             rpc=self._rpc,
             transport=self._transport,
             accept=self.check_peer,
@@ -132,7 +143,7 @@ class MembershipManager:
 
     # ------------------------------------------------------------------------------------------ transport callbacks
 
-    def check_peer(self, peer: Identity) -> Refused | None:
+    def check_peer(self, peer: PeerIdentity) -> HandshakeError | None:
         """Return the reason to reject ``peer``, or None to accept it.
 
         Three kinds of peer are accepted although the local membership does not list them. An unknown node may have been
@@ -140,18 +151,23 @@ class MembershipManager:
         node can learn that only from it. A node whose removal is uncommitted may lead those that lack that entry, in
         which case this node has to roll the entry back.
         """
-        if peer.incarnation in self._driver.status().removed_instances:
-            return Refused(Reason.REMOVED, f"{peer.node} and its data directory were removed from the cluster")
-        if peer.begun is None:
+        if peer.instance_id in self._driver.status().removed_instances:
+            return HandshakeError(
+                RejectionReason.REMOVED, f"{peer.node} and its data directory were removed from the cluster"
+            )
+        if peer.startup_state is None:
             return None
         rollback = self._driver.check_peer(
-            peer.node, instance_id=peer.incarnation, startup_state=peer.begun, feature_level=peer.level
+            peer.node,
+            instance_id=peer.instance_id,
+            startup_state=peer.startup_state,
+            feature_level=peer.max_feature_level,
         )
-        return Refused(Reason.IMAGE, rollback) if rollback is not None else None
+        return HandshakeError(RejectionReason.STALE_DATA_DIR, rollback) if rollback is not None else None
 
     def on_lost(self, peer: NodeId) -> None:
         """Report to the driver that messages to ``peer`` may have been lost."""
-        self._driver.lost(peer)
+        self._driver.report_unreachable(peer)
 
     def on_stale_data_dir(self, peer: NodeId, reason: str) -> None:
         """Fail the node, because ``peer`` has seen a later state of its data directory.
@@ -177,7 +193,7 @@ class MembershipManager:
             self._propose_address_updates()
         elif isinstance(event, MembershipChanged) and event.membership.members:
             # An empty membership is ignored: the log of a new member was truncated, and the known addresses still hold.
-            before, self._configured = self._configured, _addresses(event.membership)
+            before, self._configured = self._configured, _member_addresses(event.membership)
             # Only a changed address overrides a reported one. An unrelated change merely repeats the outdated address.
             self._reported = {
                 node: address
@@ -190,27 +206,27 @@ class MembershipManager:
             self._update_transport()  # A removed member is disconnected only once its removal is applied.
 
     def _update_transport(self) -> None:
-        self._transport.set_members(self._peers({**self._configured, **self._reported}))
+        self._transport.set_members(self._parse_peer_addresses({**self._configured, **self._reported}))
 
     def _propose_address_updates(self) -> None:
         """If this node leads, propose the current address of every member that has moved, including itself."""
         if not self._driver.status().is_leader:
             return
-        connected = {node: str(address) for node, address in self._transport.places.items()}
+        connected = {node: str(address) for node, address in self._transport.advertised_addresses.items()}
         for node, address in {**self._reported, **connected, self._stored.node: self._joined.address}.items():
             member = self._membership.member(node)
             if member is not None and member.address != address:
                 log.info("updating member address", extra={"fields": {"member": node, "address": address}})
-                self._driver.change_membership(Readdress(node, address), lambda _: None)
+                self._driver.change_membership(UpdateAddress(node, address), lambda _: None)
 
     def _persist_addresses(self) -> None:
         """Save the peer addresses in the background, so that the node can rejoin if its store becomes corrupt."""
         # A new member knows no membership until the log arrives. It keeps the addresses that it stored when it joined.
-        known = {**(self._configured or dict(self._stored.others)), **self._reported}
-        others = tuple((node, address) for node, address in known.items() if node != self._stored.node)
-        if self._stopped or not known or others == self._stored.others:
+        addresses = {**(self._configured or dict(self._stored.peers)), **self._reported}
+        peers = tuple((node, address) for node, address in addresses.items() if node != self._stored.node)
+        if self._stopped or not addresses or peers == self._stored.peers:
             return
-        self._stored = replace(self._stored, others=others)
+        self._stored = replace(self._stored, peers=peers)
         if self._persist_task is None or self._persist_task.done():
             self._persist_task = asyncio.get_running_loop().create_task(self._persist_latest(), name="identity")
 
@@ -223,51 +239,55 @@ class MembershipManager:
             except StorageError as error:  # Not fatal: the addresses are also available from other sources.
                 log.warning("failed to persist peer addresses", extra={"fields": {"error": str(error)}})
 
-    def _peers(self, addresses: Mapping[NodeId, str]) -> dict[NodeId, Address]:
+    def _parse_peer_addresses(self, addresses: Mapping[NodeId, str]) -> dict[NodeId, Address]:
         return {node: parse_address(text) for node, text in addresses.items() if node != self._stored.node}
 
     # ----------------------------------------------------------------------------------------------------- requests
 
-    def report(self, cluster: str) -> NodeStatusResponse:
+    def get_status(self, cluster: str) -> NodeStatusResponse:
         """Return this node's status. Raises Unavailable if it belongs to another cluster."""
         if cluster != self._stored.cluster:
             raise Unavailable(f"this node belongs to cluster {self._stored.cluster}")
         return self._local_status()
 
-    async def change(self, request: Asked, cluster: str, *, forwarded: bool) -> MemberChangeResponse:
+    async def change_membership(
+        self, request: MembershipRequest, cluster: str, *, forwarded: bool
+    ) -> MemberChangeResponse:
         """Execute a membership change on the leader, or forward it there unless it has already been forwarded."""
-        own = self._stored.cluster
-        if cluster not in ("", own):
-            text = (
-                f"this is cluster {own}, not {cluster}. A node from another cluster needs an empty --data-dir to join"
-            )
+        local_cluster = self._stored.cluster
+        if cluster not in ("", local_cluster):
+            text = f"this is cluster {local_cluster}, not {cluster}. A node from another cluster needs an empty --data-dir to join"
             return MemberChangeResponse(result=MemberChangeResponse.REJECTED, message=text)
         if self._driver.status().is_leader and request == Remove(self._stored.node):
             # Peers disconnect a removed node, so a leader that removes itself would never learn of the commit.
             await self._driver.transfer_leadership()
         status = self._driver.status()
         if status.is_leader:
-            return await (self._transfer(request) if isinstance(request, Transfer) else self._propose(request))
+            return await (
+                self._transfer_leadership(request)
+                if isinstance(request, TransferLeadership)
+                else self._propose(request)
+            )
         leader = status.membership.member(status.leader) if status.leader is not None else None
         if leader is None or forwarded:
             text = status.removal_notice or "no leader is known; retry shortly"
             return self._reply(MemberChangeResponse.NO_LEADER, text)
         try:
-            return await self._rpc.change(leader.address, request, own, handed_on=True)
+            return await self._rpc.change_membership(leader.address, request, local_cluster, forwarded=True)
         except ConnectionError as error:
             return self._reply(MemberChangeResponse.UNKNOWN, f"no response from leader {leader.node}: {error}")
 
-    async def _transfer(self, to: Transfer) -> MemberChangeResponse:
-        if to == str(self._stored.node):
-            return self._reply(MemberChangeResponse.DONE, f"{to} is already the leader")
-        if await self._driver.transfer_leadership(NodeId(to) if to else None):
+    async def _transfer_leadership(self, transferee: TransferLeadership) -> MemberChangeResponse:
+        if transferee == str(self._stored.node):
+            return self._reply(MemberChangeResponse.DONE, f"{transferee} is already the leader")
+        if await self._driver.transfer_leadership(NodeId(transferee) if transferee else None):
             return self._reply(MemberChangeResponse.DONE, "")
-        failure = f"leadership transfer to {to} failed" if to else "leadership transfer failed"
+        failure = f"leadership transfer to {transferee} failed" if transferee else "leadership transfer failed"
         advice = "the transferee must be a reachable voter that has caught up. Next step: check the lag of each member"
         return self._reply(MemberChangeResponse.REJECTED, f"{failure}: {advice}")
 
-    async def _propose(self, change: Wish) -> MemberChangeResponse:
-        outcome: asyncio.Future[Result] = asyncio.get_running_loop().create_future()
+    async def _propose(self, change: ConfChangeRequest) -> MemberChangeResponse:
+        outcome: asyncio.Future[ConfChangeResult] = asyncio.get_running_loop().create_future()
         try:
             self._driver.change_membership(change, outcome.set_result)
             async with asyncio.timeout(CHANGE_TIMEOUT_S):
@@ -280,11 +300,11 @@ class MembershipManager:
             return self._reply(MemberChangeResponse.DONE, "", result)
         if result is None:
             return self._reply(MemberChangeResponse.UNKNOWN, "leadership was lost; the change may still be applied")
-        if result is Objection.NOT_LEADER:
+        if result is ConfChangeRejection.NOT_LEADER:
             return self._reply(MemberChangeResponse.NO_LEADER, result.value)
-        step = NEXT_STEPS.get(result)
+        next_step = NEXT_STEPS.get(result)
         return self._reply(
-            MemberChangeResponse.REJECTED, f"{result.value}. Next step: {step}" if step else result.value
+            MemberChangeResponse.REJECTED, f"{result.value}. Next step: {next_step}" if next_step else result.value
         )
 
     def _reply(
@@ -294,5 +314,5 @@ class MembershipManager:
         return MemberChangeResponse(result=result, message=text, cluster=self._stored.cluster, members=members)
 
 
-def _addresses(membership: Membership) -> dict[NodeId, str]:
-    return {each.node: each.address for each in membership.members if each.address}
+def _member_addresses(membership: Membership) -> dict[NodeId, str]:
+    return {member.node: member.address for member in membership.members if member.address}

@@ -11,9 +11,9 @@ from durable_streams_cluster.replica.effects import ReplicaEvent
 from durable_streams_cluster.storage.identity import StoredIdentity
 from durable_streams_proto.v1 import streams_pb2 as pb
 
-LOOK_S = 2.0
+POLL_INTERVAL_S = 2.0
 """Polling interval for peers that connect or disconnect, because the transport does not report those events."""
-NEWS = (BecameLeader, LeaderChanged, MembershipChanged, SteppedDown)
+TOPOLOGY_EVENTS = (BecameLeader, LeaderChanged, MembershipChanged, SteppedDown)
 
 
 class TopologyPublisher:
@@ -38,49 +38,49 @@ class TopologyPublisher:
         self._client_address = client_address
         self._driver = driver
         self._peer_client_addresses = peer_client_addresses
-        self._waiting: set[asyncio.Future[None]] = set()
-        self._ended = False
-        driver.subscribe(self._watch)
+        self._waiters: set[asyncio.Future[None]] = set()
+        self._is_closed = False
+        driver.subscribe(self._on_event)
 
-    def now(self) -> pb.TopologyResponse:
+    def current(self) -> pb.TopologyResponse:
         """Return this node's current view of the cluster."""
         status = self._driver.status()
-        known = {**self._peer_client_addresses(), self._stored.node: self._client_address}
-        nodes = [pb.Node(name=node, target=known[node]) for node in status.membership.nodes if node in known]
+        addresses = {**self._peer_client_addresses(), self._stored.node: self._client_address}
+        nodes = [pb.Node(name=node, target=addresses[node]) for node in status.membership.nodes if node in addresses]
         return pb.TopologyResponse(
             cluster=self._stored.cluster, node=self._stored.node, nodes=nodes, leader=status.leader or ""
         )
 
-    async def follow(self, send: Callable[[pb.TopologyResponse], Awaitable[None]]) -> None:
-        """Send the topology now and after every change. Raises ShuttingDown after :meth:`end`."""
-        told: pb.TopologyResponse | None = None
-        while not self._ended:
-            found = self.now()
-            if found != told:
-                await send(found)
-                told = found
+    async def watch(self, send: Callable[[pb.TopologyResponse], Awaitable[None]]) -> None:
+        """Send the topology now and after every change. Raises ShuttingDown after :meth:`close`."""
+        last_sent: pb.TopologyResponse | None = None
+        while not self._is_closed:
+            topology = self.current()
+            if topology != last_sent:
+                await send(topology)
+                last_sent = topology
                 continue  # The topology may have changed during the send.
-            await self._news()
+            await self._wait_for_change()
         raise ShuttingDown("this node is shutting down; retry on another node")
 
-    def end(self) -> None:
+    def close(self) -> None:
         """End all watches."""
-        self._ended = True
-        self._wake()
+        self._is_closed = True
+        self._wake_waiters()
 
-    async def _news(self) -> None:
-        waiting: asyncio.Future[None] = asyncio.get_running_loop().create_future()
-        self._waiting.add(waiting)
+    async def _wait_for_change(self) -> None:
+        waiter: asyncio.Future[None] = asyncio.get_running_loop().create_future()
+        self._waiters.add(waiter)
         try:
-            await asyncio.wait({waiting}, timeout=LOOK_S)
+            await asyncio.wait({waiter}, timeout=POLL_INTERVAL_S)
         finally:
-            self._waiting.discard(waiting)
+            self._waiters.discard(waiter)
 
-    def _watch(self, event: ReplicaEvent) -> None:
-        if isinstance(event, NEWS):
-            self._wake()
+    def _on_event(self, event: ReplicaEvent) -> None:
+        if isinstance(event, TOPOLOGY_EVENTS):
+            self._wake_waiters()
 
-    def _wake(self) -> None:
-        for waiting in self._waiting:
-            if not waiting.done():
-                waiting.set_result(None)
+    def _wake_waiters(self) -> None:
+        for waiter in self._waiters:
+            if not waiter.done():
+                waiter.set_result(None)

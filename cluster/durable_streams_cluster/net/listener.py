@@ -34,7 +34,7 @@ TRIM_EVERY = 1000
 ones on each reuse. Without trimming, resident memory grows towards the full size and looks like a leak."""
 BURST_HANDSHAKES = 100
 """After more concurrent handshakes than this, trim the heap as soon as the last one ends."""
-LAST_BATCHES = 128
+DRAIN_BATCHES = 128
 """Batches accepted on close: enough to empty the backlog."""
 
 _TCP_NOTSENT_LOWAT = 25
@@ -60,10 +60,10 @@ def trim_heap() -> None:
 
 
 class TlsProvider(Protocol):
-    """A source of server-side TLS contexts, such as ``tls.Certificates``."""
+    """A source of server-side TLS contexts, such as ``tls.TlsReloader``."""
 
     @property
-    def incoming(self) -> ssl.SSLContext:
+    def server_context(self) -> ssl.SSLContext:
         """The context for the next accepted connection."""
         ...
 
@@ -76,8 +76,8 @@ class Acceptor:
         listener: A non-blocking listening socket.
         protocol: Creates the protocol of each connection.
         retry_s: Delay after a failed accept.
-        secured: None disables TLS.
-        room: Returns how many more connections the server allows. TLS connections beyond that are closed before the
+        tls: None disables TLS.
+        free_slots: Returns how many more connections the server allows. TLS connections beyond that are closed before the
             handshake. Plaintext connections are always passed on, so that the protocol can send an error.
     """
 
@@ -88,16 +88,16 @@ class Acceptor:
         protocol: Callable[[], asyncio.Protocol],
         retry_s: float = RETRY_S,
         *,
-        secured: TlsProvider | None,
-        room: Callable[[], int],
+        tls: TlsProvider | None,
+        free_slots: Callable[[], int],
     ) -> None:
         self._name = name
         self._listener = listener
         self._protocol = protocol
         self._loop = asyncio.get_running_loop()
         self._retry_s = retry_s
-        self._secured = secured
-        self._room = room
+        self._tls = tls
+        self._free_slots = free_slots
         self._retry: asyncio.TimerHandle | None = None
         self._failing = False
         self._closed = False
@@ -119,7 +119,7 @@ class Acceptor:
         if self._closed:
             return
         self._closed = True
-        for _ in range(LAST_BATCHES):
+        for _ in range(DRAIN_BATCHES):
             if not self._accept():
                 break
         self._loop.remove_reader(self._listener)
@@ -127,7 +127,7 @@ class Acceptor:
         if self._retry is not None:
             self._retry.cancel()
 
-    async def settle(self) -> None:
+    async def wait_for_pending(self) -> None:
         """Wait until every accepted connection has its protocol or has failed."""
         await asyncio.gather(*self._connecting)
 
@@ -146,14 +146,14 @@ class Acceptor:
             if self._failing:
                 self._failing = False
                 _log.info("resumed accepting connections", extra={"fields": {"listener": self._name}})
-            if self._secured is not None and len(self._connecting) >= self._room():
+            if self._tls is not None and len(self._connecting) >= self._free_slots():
                 connection.close()
                 continue
             connection.setblocking(False)
             task = self._loop.create_task(self._connect(connection))
             self._connecting.add(task)
             task.add_done_callback(self._on_connected)
-            if self._secured is not None:
+            if self._tls is not None:
                 self._handshakes[task] = connection
                 self._tls_accepted += 1
                 self._had_burst |= len(self._handshakes) > BURST_HANDSHAKES
@@ -179,13 +179,13 @@ class Acceptor:
             connection.shutdown(socket.SHUT_RDWR)
 
     async def _connect(self, connection: socket.socket) -> None:
-        secured = self._secured
+        tls = self._tls
         try:
-            if secured is None:
+            if tls is None:
                 await self._loop.connect_accepted_socket(self._protocol, connection)
             else:
                 await self._loop.connect_accepted_socket(
-                    self._protocol, connection, ssl=secured.incoming, ssl_handshake_timeout=HANDSHAKE_TIMEOUT_S
+                    self._protocol, connection, ssl=tls.server_context, ssl_handshake_timeout=HANDSHAKE_TIMEOUT_S
                 )
         except OSError as error:  # Disconnected, not TLS, or an untrusted certificate.
             _log.debug("connection setup failed", extra={"fields": {"listener": self._name, "error": str(error)}})
@@ -220,11 +220,11 @@ async def listen(name: str, host: str, port: int, prepare: Callable[[socket.sock
         ConfigError: The address cannot be bound.
     """
     sockets: list[socket.socket] = []
-    shown = f"[{host}]:{port}" if ":" in host else f"{host}:{port}"
+    display_address = f"[{host}]:{port}" if ":" in host else f"{host}:{port}"
     try:
-        found = await asyncio.get_running_loop().getaddrinfo(host, port, type=socket.SOCK_STREAM)
+        addresses = await asyncio.get_running_loop().getaddrinfo(host, port, type=socket.SOCK_STREAM)
         # IPv4 first, so that port 0 is picked there and then tried for the others.
-        for family, _, _, _, address in sorted(set(found), key=lambda info: info[0]):
+        for family, _, _, _, address in sorted(set(addresses), key=lambda info: info[0]):
             try:
                 listener = _listen(family, (address[0], port, *address[2:]), prepare)
             except OSError as error:
@@ -237,11 +237,11 @@ async def listen(name: str, host: str, port: int, prepare: Callable[[socket.sock
         for listener in sockets:
             listener.close()
         reason = "the address is in use" if error.errno == errno.EADDRINUSE else str(error.strerror or error)
-        raise ConfigError(f"{name}: cannot listen on {shown}: {reason}") from error
+        raise ConfigError(f"{name}: cannot listen on {display_address}: {reason}") from error
     return sockets
 
 
-def bound_unsent(tcp: socket.socket, max_bytes: int) -> None:
+def limit_unsent_bytes(tcp: socket.socket, max_bytes: int) -> None:
     """Limit the unsent bytes that the kernel buffers. Accepted sockets inherit the limit from a listener."""
     tcp.setsockopt(socket.IPPROTO_TCP, _TCP_NOTSENT_LOWAT, max_bytes)
 

@@ -15,23 +15,23 @@ from cryptography.hazmat.primitives.hashes import SHA256
 from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption, PrivateFormat, load_pem_private_key
 from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
-EARLIER = timedelta(hours=1)
+BACKDATE = timedelta(hours=1)
 """New certificates are backdated by this much, to tolerate clock skew."""
 
 
-class Papers(NamedTuple):
+class CertKeyPair(NamedTuple):
     """A PEM-encoded certificate and its private key."""
 
     certificate: bytes
     key: bytes
 
 
-def authority(name: str, now: datetime, lasts: timedelta) -> Papers:
+def create_ca(name: str, now: datetime, validity: timedelta) -> CertKeyPair:
     """Create a self-signed CA certificate and its key."""
     key = ec.generate_private_key(ec.SECP256R1())
-    subject = _name(name)
-    made = _builder(subject, subject, key, now, lasts)
-    made = made.add_extension(x509.BasicConstraints(ca=True, path_length=0), critical=True)
+    subject = _common_name(name)
+    builder = _builder(subject, subject, key, now, validity)
+    builder = builder.add_extension(x509.BasicConstraints(ca=True, path_length=0), critical=True)
     usage = x509.KeyUsage(
         digital_signature=False,
         content_commitment=False,
@@ -43,46 +43,50 @@ def authority(name: str, now: datetime, lasts: timedelta) -> Papers:
         encipher_only=False,
         decipher_only=False,
     )
-    return _signed(made.add_extension(usage, critical=True), key, key)
+    return _sign(builder.add_extension(usage, critical=True), key, key)
 
 
-def vouched(by: Papers, name: str, hosts: Sequence[str], now: datetime, lasts: timedelta) -> Papers:
+def issue_certificate(
+    ca: CertKeyPair, name: str, hosts: Sequence[str], now: datetime, validity: timedelta
+) -> CertKeyPair:
     """Issue a certificate for these host names and IP addresses, valid for server and client authentication."""
-    issuer = x509.load_pem_x509_certificate(by.certificate)
+    issuer = x509.load_pem_x509_certificate(ca.certificate)
     key = ec.generate_private_key(ec.SECP256R1())
-    made = _builder(_name(name), issuer.subject, key, now, lasts)
+    builder = _builder(_common_name(name), issuer.subject, key, now, validity)
     uses = [ExtendedKeyUsageOID.SERVER_AUTH, ExtendedKeyUsageOID.CLIENT_AUTH]
-    made = made.add_extension(x509.BasicConstraints(ca=False, path_length=None), critical=True)
-    made = made.add_extension(x509.ExtendedKeyUsage(uses), critical=False)
+    builder = builder.add_extension(x509.BasicConstraints(ca=False, path_length=None), critical=True)
+    builder = builder.add_extension(x509.ExtendedKeyUsage(uses), critical=False)
     if hosts:
-        made = made.add_extension(x509.SubjectAlternativeName([_host(each) for each in hosts]), critical=False)
-    return _signed(made, key, load_key(by.key))
+        builder = builder.add_extension(
+            x509.SubjectAlternativeName([_general_name(host) for host in hosts]), critical=False
+        )
+    return _sign(builder, key, load_key(ca.key))
 
 
-def hosts_of(certificate: bytes) -> list[str]:
+def subject_alt_names(certificate: bytes) -> list[str]:
     """Return the certificate's subject alternative names, or raise ValueError if the PEM is invalid."""
-    parts = [each.value for each in x509.load_pem_x509_certificate(certificate).extensions]
-    return [str(name.value) for part in parts if isinstance(part, x509.SubjectAlternativeName) for name in part]
+    values = [extension.value for extension in x509.load_pem_x509_certificate(certificate).extensions]
+    return [str(name.value) for value in values if isinstance(value, x509.SubjectAlternativeName) for name in value]
 
 
-def ends_s(certificate: bytes) -> float:
+def certificate_expiry_s(certificate: bytes) -> float:
     """Return the expiry time of the first certificate in Unix seconds, or raise ValueError if the PEM is invalid."""
     return x509.load_pem_x509_certificate(certificate).not_valid_after_utc.timestamp()
 
 
 def load_key(pem: bytes) -> ec.EllipticCurvePrivateKey:
-    """Load a CA key that ``authority`` created, or raise ValueError for any other kind of key."""
+    """Load a CA key that ``create_ca`` created, or raise ValueError for any other kind of key."""
     key = load_pem_private_key(pem, None)
     if not isinstance(key, ec.EllipticCurvePrivateKey):
         raise ValueError("CA key is not an elliptic-curve key")  # noqa: TRY004  # Invalid user input.
     return key
 
 
-def _name(name: str) -> x509.Name:
+def _common_name(name: str) -> x509.Name:
     return x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, name)])
 
 
-def _host(host: str) -> x509.GeneralName:
+def _general_name(host: str) -> x509.GeneralName:
     try:
         return x509.IPAddress(ipaddress.ip_address(host))
     except ValueError:
@@ -90,15 +94,19 @@ def _host(host: str) -> x509.GeneralName:
 
 
 def _builder(
-    subject: x509.Name, issuer: x509.Name, key: ec.EllipticCurvePrivateKey, now: datetime, lasts: timedelta
+    subject: x509.Name, issuer: x509.Name, key: ec.EllipticCurvePrivateKey, now: datetime, validity: timedelta
 ) -> x509.CertificateBuilder:
-    made = x509.CertificateBuilder().subject_name(subject).issuer_name(issuer).public_key(key.public_key())
-    made = made.serial_number(x509.random_serial_number())
-    return made.not_valid_before(now - EARLIER).not_valid_after(now + lasts)
+    builder = x509.CertificateBuilder().subject_name(subject).issuer_name(issuer).public_key(key.public_key())
+    builder = builder.serial_number(x509.random_serial_number())
+    return builder.not_valid_before(now - BACKDATE).not_valid_after(now + validity)
 
 
-def _signed(made: x509.CertificateBuilder, key: ec.EllipticCurvePrivateKey, by: ec.EllipticCurvePrivateKey) -> Papers:
-    made = made.add_extension(x509.SubjectKeyIdentifier.from_public_key(key.public_key()), critical=False)
-    made = made.add_extension(x509.AuthorityKeyIdentifier.from_issuer_public_key(by.public_key()), critical=False)
-    private = key.private_bytes(Encoding.PEM, PrivateFormat.PKCS8, NoEncryption())
-    return Papers(made.sign(by, SHA256()).public_bytes(Encoding.PEM), private)
+def _sign(
+    builder: x509.CertificateBuilder, key: ec.EllipticCurvePrivateKey, signing_key: ec.EllipticCurvePrivateKey
+) -> CertKeyPair:
+    builder = builder.add_extension(x509.SubjectKeyIdentifier.from_public_key(key.public_key()), critical=False)
+    builder = builder.add_extension(
+        x509.AuthorityKeyIdentifier.from_issuer_public_key(signing_key.public_key()), critical=False
+    )
+    key_pem = key.private_bytes(Encoding.PEM, PrivateFormat.PKCS8, NoEncryption())
+    return CertKeyPair(builder.sign(signing_key, SHA256()).public_bytes(Encoding.PEM), key_pem)

@@ -12,13 +12,13 @@ from pathlib import Path
 
 from durable_streams_cluster.common.errors import ConfigError
 from durable_streams_cluster.config.schema import TlsFiles
-from durable_streams_cluster.net.pki import ends_s
+from durable_streams_cluster.net.pki import certificate_expiry_s
 
 log = logging.getLogger(__name__)
 
 
 @dataclass(frozen=True, slots=True)
-class Pems:
+class PemBundle:
     """The contents of the PEM files."""
 
     certificate: bytes
@@ -28,7 +28,7 @@ class Pems:
     """The CA bundle that verifies the remote side, or None if client certificates are not required."""
 
 
-class Certificates:
+class TlsReloader:
     """The current TLS contexts of one kind of listener."""
 
     def __init__(self, files: TlsFiles) -> None:
@@ -40,66 +40,66 @@ class Certificates:
         self._files = files
         try:
             self.pems = _read(files)
-            self.incoming, self._outgoing = _contexts(files, self.pems)
+            self.server_context, self._client_context = _build_contexts(files, self.pems)
         except (OSError, ValueError) as error:
-            raise ConfigError(f"{files.certificate}: {_words(error)}") from None
-        self.problem = ""
+            raise ConfigError(f"{files.certificate}: {_describe_error(error)}") from None
+        self.last_error = ""
         """The error of the latest reload, or empty if the files' current contents are in use."""
 
     @property
-    def ends_s(self) -> float:
+    def expires_at_s(self) -> float:
         """The expiry time of the current certificate, in Unix seconds."""
-        return ends_s(self.pems.certificate)
+        return certificate_expiry_s(self.pems.certificate)
 
     @property
-    def outgoing(self) -> ssl.SSLContext:
+    def client_context(self) -> ssl.SSLContext:
         """The context for connections to peers.
 
         It does not check host names: ``transport.handshake`` identifies a peer by its node name, at any address.
         """
-        assert self._outgoing is not None, "a client context requires a CA bundle"
-        return self._outgoing
+        assert self._client_context is not None, "a client context requires a CA bundle"
+        return self._client_context
 
-    async def look(self) -> None:
+    async def reload(self) -> None:
         """Reload changed files for new connections. Invalid files are logged and ignored."""
         try:
             pems = await asyncio.to_thread(_read, self._files)
             if pems != self.pems:
-                self.incoming, self._outgoing = _contexts(self._files, pems)
+                self.server_context, self._client_context = _build_contexts(self._files, pems)
                 self.pems = pems
                 log.info("reloaded TLS certificate", extra={"fields": {"path": self._files.certificate}})
-            self._say("")
+            self._set_error("")
         except (OSError, ValueError) as error:
-            self._say(_words(error))
+            self._set_error(_describe_error(error))
 
-    def _say(self, problem: str) -> None:
-        if problem and problem != self.problem:
+    def _set_error(self, error: str) -> None:
+        if error and error != self.last_error:
             log.error(
                 "failed to reload TLS certificate; keeping the previous one",
-                extra={"fields": {"path": self._files.certificate, "error": problem}},
+                extra={"fields": {"path": self._files.certificate, "error": error}},
             )
-        self.problem = problem
+        self.last_error = error
 
 
-def _read(files: TlsFiles) -> Pems:
+def _read(files: TlsFiles) -> PemBundle:
     ca = Path(files.ca).read_bytes() if files.ca is not None else None
-    return Pems(Path(files.certificate).read_bytes(), Path(files.key).read_bytes(), ca)
+    return PemBundle(Path(files.certificate).read_bytes(), Path(files.key).read_bytes(), ca)
 
 
-def _contexts(files: TlsFiles, pems: Pems) -> tuple[ssl.SSLContext, ssl.SSLContext | None]:
+def _build_contexts(files: TlsFiles, pems: PemBundle) -> tuple[ssl.SSLContext, ssl.SSLContext | None]:
     """Build the server context and, if there is a CA bundle, the client context for peer connections."""
-    incoming = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
-    incoming.set_alpn_protocols(["http/1.1"])
-    _fill(incoming, files, pems)
+    server_context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+    server_context.set_alpn_protocols(["http/1.1"])
+    _configure(server_context, files, pems)
     if pems.ca is None:
-        return incoming, None
-    outgoing = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
-    outgoing.check_hostname = False
-    _fill(outgoing, files, pems)
-    return incoming, outgoing
+        return server_context, None
+    client_context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+    client_context.check_hostname = False
+    _configure(client_context, files, pems)
+    return server_context, client_context
 
 
-def _fill(context: ssl.SSLContext, files: TlsFiles, pems: Pems) -> None:
+def _configure(context: ssl.SSLContext, files: TlsFiles, pems: PemBundle) -> None:
     """Load the certificate, key and CA bundle into a context.
 
     Python loads certificates only from files, so they are read again here. If they were replaced since ``pems`` was
@@ -112,7 +112,7 @@ def _fill(context: ssl.SSLContext, files: TlsFiles, pems: Pems) -> None:
         context.load_verify_locations(cadata=pems.ca.decode("ascii"))
 
 
-def _words(error: Exception) -> str:
+def _describe_error(error: Exception) -> str:
     if isinstance(error, ssl.SSLError):
         return f"invalid certificate, or it does not match the private key ({error.reason or error})"
     return f"{error.filename}: {error.strerror}" if isinstance(error, OSError) and error.strerror else str(error)

@@ -8,38 +8,38 @@ from collections.abc import Collection
 from durable_streams_cluster.common.ids import NodeId
 from durable_streams_cluster.raft.quorum import is_majority
 
-APART_MS = 5_000
+MAX_SKEW_MS = 5_000
 
 
-class Clocks:
+class ClockSkewDetector:
     """One member's estimate of the other members' wall clocks."""
 
     def __init__(self, node: NodeId) -> None:
         self._node = node
-        self.own_ms = 0
+        self.local_wall_ms = 0
         """This node's wall time at the latest step, in Unix milliseconds; 0 before the first update."""
-        self._steady_ms = 0
-        self._began_ms: dict[NodeId, int | None] = {}
+        self._monotonic_ms = 0
+        self._offsets_ms: dict[NodeId, int | None] = {}
         """Each peer's wall time minus this node's monotonic time; None if the peer reported no time."""
 
-    def show(self, steady_ms: int, wall_ms: int) -> None:
+    def record_local(self, monotonic_ms: int, wall_ms: int) -> None:
         """Record this node's clock readings at the start of a step."""
-        self._steady_ms, self.own_ms = steady_ms, wall_ms
+        self._monotonic_ms, self.local_wall_ms = monotonic_ms, wall_ms
 
-    def heard(self, node: NodeId, wall_ms: int) -> None:
+    def record_peer(self, node: NodeId, wall_ms: int) -> None:
         """Record a peer's wall time. 0 means that the peer has not read its clock yet, and counts as agreement."""
-        self._began_ms[node] = wall_ms - self._steady_ms if wall_ms else None
+        self._offsets_ms[node] = wall_ms - self._monotonic_ms if wall_ms else None
 
-    def is_doubted(self, voters: Collection[NodeId], steady_ms: int, wall_ms: int) -> bool:
+    def is_untrusted(self, voters: Collection[NodeId], monotonic_ms: int, wall_ms: int) -> bool:
         """Return whether some voter disagrees with ``wall_ms`` and no majority agrees with it.
 
         ``wall_ms`` is the reading that the caller is about to use. The reading at the time of the last reply would not
         do, because the local clock may have jumped forward since then.
         """
-        ahead = {
-            node: 0 if began_ms is None else began_ms + steady_ms - wall_ms
-            for node, began_ms in self._began_ms.items()
+        skews_ms = {
+            node: 0 if offset_ms is None else offset_ms + monotonic_ms - wall_ms
+            for node, offset_ms in self._offsets_ms.items()
             if node in voters
         }
-        same = [self._node, *(node for node, ms in ahead.items() if abs(ms) <= APART_MS)]
-        return any(abs(ms) > APART_MS for ms in ahead.values()) and not is_majority(same, voters)
+        agreeing = [self._node, *(node for node, ms in skews_ms.items() if abs(ms) <= MAX_SKEW_MS)]
+        return any(abs(ms) > MAX_SKEW_MS for ms in skews_ms.values()) and not is_majority(agreeing, voters)

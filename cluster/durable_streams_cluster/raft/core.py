@@ -12,12 +12,13 @@ import msgspec
 from durable_streams_cluster.common.ids import Index, NodeId, Term
 from durable_streams_cluster.raft import election, follower, leader
 from durable_streams_cluster.raft import membership as members
-from durable_streams_cluster.raft.clock_skew import Clocks
+from durable_streams_cluster.raft.clock_skew import ClockSkewDetector
 from durable_streams_cluster.raft.log import LogReader, RaftLog
-from durable_streams_cluster.raft.membership import Membership, Objection, ReplicaId
+from durable_streams_cluster.raft.membership import ConfChangeRejection, Membership, ReplicaId
 from durable_streams_cluster.raft.messages import (
     AppendEntries,
     AppendReply,
+    DiskPressure,
     Entry,
     EntryId,
     EntryKind,
@@ -28,25 +29,24 @@ from durable_streams_cluster.raft.messages import (
     Message,
     Outgoing,
     RequestVote,
-    Room,
     SnapshotMeta,
     TimeoutNow,
     VoteReply,
     entry_crc,
 )
-from durable_streams_cluster.raft.progress import State
+from durable_streams_cluster.raft.progress import ProgressState
 from durable_streams_cluster.raft.read_index import ReadContext
 from durable_streams_cluster.raft.ready import Ready
-from durable_streams_cluster.raft.rollback_detection import Lives
-from durable_streams_cluster.raft.state import RaftState, Role, Settings
-from durable_streams_cluster.raft.status import Follower, Status
+from durable_streams_cluster.raft.rollback_detection import RollbackDetector
+from durable_streams_cluster.raft.state import RaftConfig, RaftState, Role
+from durable_streams_cluster.raft.status import FollowerStatus, Status
 
 FEATURE_LEVEL = 1
 """The highest feature level that this build can apply; see ``replica.feature_level``."""
 
 
-class _HandedOver(msgspec.Struct, frozen=True):
-    number: int
+class _PendingWrite(msgspec.Struct, frozen=True):
+    ready_seq: int
     hard_state: HardState
     tick: int
 
@@ -63,37 +63,37 @@ class RaftCore:
 
     def __init__(
         self,
-        own: ReplicaId,
+        replica_id: ReplicaId,
         membership: Membership,
         hard_state: HardState,
         reader: LogReader,
         applied: EntryId,
         *,
         random: Callable[[int], int],
-        settings: Settings | None = None,
+        config: RaftConfig | None = None,
     ) -> None:
         """Initialize the core from persistent state.
 
         Args:
-            own: The identity of this replica.
+            replica_id: The identity of this replica.
             membership: The membership at the applied index.
             hard_state: The stored term and vote.
             reader: The stored log.
             applied: The last entry applied to the caller's state machine.
             random: Returns a random integer in ``[0, n)`` for the argument ``n``.
-            settings: Timeouts and size limits.
+            config: Timeouts and size limits.
         """
-        settings = settings or Settings()
-        self.log = RaftLog(reader, applied, settings.cache_bytes)
-        self._state = RaftState(own, membership, hard_state, self.log, settings, random)
-        self.level = FEATURE_LEVEL
+        config = config or RaftConfig()
+        self.log = RaftLog(reader, applied, config.cache_bytes)
+        self._state = RaftState(replica_id, membership, hard_state, self.log, config, random)
+        self.feature_level = FEATURE_LEVEL
         """The feature level that this node records in the entries it proposes."""
-        self.lives = Lives()
-        """Detects peers with stale data directories. The transport calls ``Lives.objection`` on each connection."""
-        self._handed = hard_state
+        self.rollback_detector = RollbackDetector()
+        """Detects peers with stale data directories. The transport calls ``RollbackDetector.check`` on each connection."""
+        self._submitted_hard_state = hard_state
         self._durable_hard_state = hard_state
-        self._number = 0
-        self._outstanding: deque[_HandedOver] = deque()
+        self._ready_seq = 0
+        self._pending_writes: deque[_PendingWrite] = deque()
         self._snapshot: SnapshotMeta | None = None
         self._ticks = 0
 
@@ -125,19 +125,19 @@ class RaftCore:
         return self._state.role is Role.LEADER and self._state.transferee is None
 
     @property
-    def room(self) -> Room:
-        """This node's disk pressure, as last set by ``know_room``."""
-        return self._state.room
+    def disk_pressure(self) -> DiskPressure:
+        """This node's disk pressure, as last set by ``set_disk_pressure``."""
+        return self._state.disk_pressure
 
     @property
-    def lacks_room(self) -> bool:
+    def is_quorum_low_on_disk(self) -> bool:
         """Whether too few voters have free disk space to form a quorum. Always False unless this node is the leader."""
-        return leader.lacks_room(self._state)
+        return leader.is_quorum_low_on_disk(self._state)
 
     @property
-    def clocks(self) -> Clocks:
+    def clock_skew(self) -> ClockSkewDetector:
         """The clock skew detector. The caller feeds it this node's clock readings."""
-        return self._state.clocks
+        return self._state.clock_skew
 
     @property
     def has_uncommitted(self) -> bool:
@@ -150,13 +150,13 @@ class RaftCore:
         return self._state.cluster_ms
 
     @property
-    def leader_has(self) -> Index:
+    def leader_durable_index(self) -> Index:
         """The leader's last durable index according to its latest heartbeat, or 0 if unknown."""
-        return self._state.leader_has
+        return self._state.leader_durable_index
 
     def is_up_to_date_at(self, applied: Index) -> bool:
         """Return whether this node is the leader and ``applied`` includes all entries committed in earlier terms."""
-        return self._state.role is Role.LEADER and applied >= self._state.first_of_term
+        return self._state.role is Role.LEADER and applied >= self._state.term_start_index
 
     def status(self) -> Status:
         """Return a snapshot of the current state."""
@@ -165,23 +165,28 @@ class RaftCore:
             state.role,
             state.hard_state,
             state.leader,
-            self.log.newest,
+            self.log.last_id,
             self.log.durable,
             self.log.committed,
             self.log.applied,
             state.transferee,
             {
-                peer: Follower(
-                    each.match, each.next, each.state, each.active or each.was_active, each.quiet_ticks, each.room
+                peer: FollowerStatus(
+                    progress.match,
+                    progress.next,
+                    progress.state,
+                    progress.recent_active or progress.previously_active,
+                    progress.idle_ticks,
+                    progress.disk_pressure,
                 )
-                for peer, each in state.progress.items()
+                for peer, progress in state.progress.items()
             },
         )
 
     @property
-    def alone(self) -> bool:
+    def is_sole_voter(self) -> bool:
         """Whether this node is the only voter."""
-        return self._state.alone
+        return self._state.is_sole_voter
 
     @property
     def membership(self) -> Membership:
@@ -194,16 +199,17 @@ class RaftCore:
         return self._state.memberships.applied
 
     @property
-    def wanted(self) -> Index | None:
+    def min_active_match(self) -> Index | None:
         """The lowest match index of the active followers that do not need a snapshot, or None if there are none.
 
         These followers still need the entries after this index.
         """
         return min(
             (
-                each.match
-                for each in self._state.progress.values()
-                if (each.active or each.was_active) and each.state is not State.SNAPSHOT
+                progress.match
+                for progress in self._state.progress.values()
+                if (progress.recent_active or progress.previously_active)
+                and progress.state is not ProgressState.SNAPSHOT
             ),
             default=None,
         )
@@ -215,34 +221,38 @@ class RaftCore:
         self._ticks += 1
         state = self._state
         if state.role is Role.LEADER:
-            if not state.alone and self._is_disk_stalled():
-                leader.resign(state, "disk write stalled")
+            if not state.is_sole_voter and self._is_disk_stalled():
+                leader.step_down(state, "disk write stalled")
                 return
             leader.tick(state)
             return
-        state.elapsed += 1
-        if not state.may_stand:
-            if state.leader is not None and state.elapsed >= state.timeout:
+        state.election_elapsed += 1
+        if not state.may_campaign:
+            if state.leader is not None and state.election_elapsed >= state.election_timeout:
                 # A non-voter never campaigns, so only this clears its leader.
                 state.become_follower(state.term, None, "")
             return
         # Do not campaign while the hard state is still being written. The pending vote does not count yet, and the next
         # one would not reach the disk any sooner.
-        if (state.alone or state.elapsed >= state.timeout) and state.hard_state == self._durable_hard_state:
-            election.ask_around(state)
+        if (
+            state.is_sole_voter or state.election_elapsed >= state.election_timeout
+        ) and state.hard_state == self._durable_hard_state:
+            election.start_pre_vote(state)
 
     def step(self, sender: NodeId, message: Message) -> None:
         """Process a message from ``sender``."""
         # Accept messages from any sender: it may be missing from this node's membership, because it was added recently
         # or has been removed (thesis 4.1).
         state = self._state
-        leads = state.role is Role.LEADER and message.term == state.term
-        own_entry = leads and isinstance(message, AppendReply) and message.match >= state.first_of_term
-        self.lives.heard(sender, message, own_entry=own_entry)
+        is_current_leader = state.role is Role.LEADER and message.term == state.term
+        acks_current_term = (
+            is_current_leader and isinstance(message, AppendReply) and message.match >= state.term_start_index
+        )
+        self.rollback_detector.observe(sender, message, acks_current_term=acks_current_term)
         if message.term < state.term:
-            self._answer_the_past(sender, message)
+            self._handle_lower_term(sender, message)
             return
-        if message.term > state.term and not self._come_to(sender, message):
+        if message.term > state.term and not self._handle_higher_term(sender, message):
             return
         match message:
             case AppendEntries():
@@ -264,27 +274,29 @@ class RaftCore:
             case _:
                 pass  # A reply addressed to a role that this node no longer has.
 
-    def _answer_the_past(self, sender: NodeId, message: Message) -> None:
+    def _handle_lower_term(self, sender: NodeId, message: Message) -> None:
         """Handle a message from an older term: reject requests with the current term, and ignore replies."""
         state = self._state
         match message:
             case AppendEntries() | Heartbeat() | InstallSnapshot():
-                state.send_durable(sender, AppendReply(state.term, Index(0), rejected=True))
+                state.send_after_persist(sender, AppendReply(state.term, Index(0), rejected=True))
             case RequestVote():
-                state.send_durable(sender, VoteReply(state.term, message.term, granted=False, pre=message.pre))
-            case VoteReply(pre=True):
+                state.send_after_persist(
+                    sender, VoteReply(state.term, message.term, granted=False, pre_vote=message.pre_vote)
+                )
+            case VoteReply(pre_vote=True):
                 # The sender's term may lag. The reply is matched to the pre-vote by its request term instead.
                 election.on_vote_reply(state, sender, message)
             case _:
                 pass
 
-    def _come_to(self, sender: NodeId, message: Message) -> bool:
+    def _handle_higher_term(self, sender: NodeId, message: Message) -> bool:
         """Handle the higher term of a message. Return False if both the message and its term must be ignored."""
         state = self._state
         match message:
-            case RequestVote(pre=True):
+            case RequestVote(pre_vote=True):
                 return True  # A pre-vote never changes the term.
-            case RequestVote(transfer=False) if state.hears_leader:
+            case RequestVote(transfer=False) if state.has_active_leader:
                 # Thesis 4.2.3: a partitioned or removed node must not depose a leader that the others can still reach.
                 return False
             case AppendEntries() | Heartbeat() | InstallSnapshot():
@@ -299,7 +311,7 @@ class RaftCore:
         assert kind is not EntryKind.MEMBERSHIP
         return self._append(kind, data, cluster_ms, wall_ms)
 
-    def objection(self) -> Objection | None:
+    def check_conf_change(self) -> ConfChangeRejection | None:
         """Return the reason why this node cannot change the membership now, or None if it can.
 
         Only one change may be in flight (thesis 4.1), because a second one would build on a membership that may still
@@ -309,64 +321,66 @@ class RaftCore:
         """
         state = self._state
         if state.role is not Role.LEADER:
-            return Objection.NOT_LEADER
+            return ConfChangeRejection.NOT_LEADER
         if state.transferee is not None:
-            return Objection.TRANSFER
-        if state.log.committed < state.first_of_term:
-            return Objection.NEW_TERM
-        if state.log.committed < state.memberships.newest_index:
-            return Objection.IN_FLIGHT
+            return ConfChangeRejection.TRANSFER_IN_PROGRESS
+        if state.log.committed < state.term_start_index:
+            return ConfChangeRejection.NO_COMMIT_IN_TERM
+        if state.log.committed < state.memberships.latest_index:
+            return ConfChangeRejection.IN_FLIGHT
         return None
 
     def propose_membership(self, membership: Membership, cluster_ms: int, wall_ms: int) -> EntryId:
-        """Append a membership entry, which takes effect immediately. ``objection`` must have returned None."""
-        assert self.objection() is None
-        assert members.voters_apart(self._state.membership, membership) <= 1, "only one voter may change at a time"
-        made = self._append(EntryKind.MEMBERSHIP, members.encode(membership), cluster_ms, wall_ms)
-        self._state.note_memberships(self.log.unapplied()[-1:])
-        leader.know_members(self._state)
-        return made
+        """Append a membership entry, which takes effect immediately. ``check_conf_change`` must have returned None."""
+        assert self.check_conf_change() is None
+        assert members.count_voter_changes(self._state.membership, membership) <= 1, (
+            "only one voter may change at a time"
+        )
+        entry_id = self._append(EntryKind.MEMBERSHIP, members.encode(membership), cluster_ms, wall_ms)
+        self._state.adopt_memberships(self.log.unapplied()[-1:])
+        leader.sync_progress(self._state)
+        return entry_id
 
     def _append(self, kind: EntryKind, data: bytes, cluster_ms: int, wall_ms: int) -> EntryId:
-        bare = Entry(self.term, Index(self.log.last + 1), kind, self.level, cluster_ms, wall_ms, data)
-        seal = entry_crc(bare)
-        self.log.append(Entry(bare.term, bare.index, kind, self.level, cluster_ms, wall_ms, data, seal))
-        return EntryId(bare.term, bare.index)
+        unsealed = Entry(self.term, Index(self.log.last + 1), kind, self.feature_level, cluster_ms, wall_ms, data)
+        crc = entry_crc(unsealed)
+        self.log.append(Entry(unsealed.term, unsealed.index, kind, self.feature_level, cluster_ms, wall_ms, data, crc))
+        return EntryId(unsealed.term, unsealed.index)
 
-    def read_index(self, token: ReadContext) -> None:
+    def read_index(self, context: ReadContext) -> None:
         """Request a read index for a linearizable read. The result appears in ``Ready.reads`` or ``failed_reads``."""
         if self._state.role is Role.LEADER:
-            self._state.reads.add(token)
+            self._state.reads.add(context)
         else:
-            self._state.failed_reads.append(token)
+            self._state.failed_reads.append(context)
 
-    def transfer_to(self, node: NodeId) -> None:
+    def transfer_leadership(self, node: NodeId) -> None:
         """Start a leadership transfer to ``node`` (thesis 3.10). Proposals are not allowed until it ends."""
-        leader.transfer(self._state, node)
+        leader.transfer_leadership(self._state, node)
 
-    def know_time(self, cluster_ms: int) -> None:
+    def advance_cluster_time(self, cluster_ms: int) -> None:
         """Advance the cluster time that the leader sends in heartbeats."""
         self._state.cluster_ms = max(self._state.cluster_ms, cluster_ms)
 
-    def know_room(self, room: Room) -> None:
+    def set_disk_pressure(self, pressure: DiskPressure) -> None:
         """Set this node's disk pressure, which is reported to the leader and decides whether entries are accepted."""
-        self._state.room = room
+        self._state.disk_pressure = pressure
 
-    def unreachable(self, node: NodeId) -> None:
+    def report_unreachable(self, node: NodeId) -> None:
         """Report that messages to ``node`` were lost. The leader stops pipelining to it until it responds."""
         if node == self._state.leader:
-            self._state.doubt_leader()
+            self._state.suspect_leader()
         progress = self._state.progress.get(node)
         if progress is not None:
-            progress.lost()
+            progress.on_unreachable()
 
-    def snapshot_sent(self, node: NodeId) -> None:
+    def report_snapshot_done(self, node: NodeId) -> None:
         """Report that a snapshot transfer to ``node`` succeeded or failed. The leader then probes the follower."""
         progress = self._state.progress.get(node)
-        if progress is not None and progress.state is State.SNAPSHOT:
+        if progress is not None and progress.state is ProgressState.SNAPSHOT:
             # The snapshot may have arrived even if its reply was lost. Probe at the end of the log, because a probe can
             # only refer to an entry that is not compacted.
-            progress.probe(Index(self.log.last + 1))
+            progress.become_probe(Index(self.log.last + 1))
             progress.probe_sent = True  # Wait for the next heartbeat, so that a failed snapshot is not retried at once.
 
     # -------------------------------------------------------------------------------------------------------- ready
@@ -375,25 +389,25 @@ class RaftCore:
         """Return the work that the caller must do now, or None if there is none."""
         state = self._state
         if state.role is Role.LEADER:
-            leader.begin_reads(state)
+            leader.start_read_index_round(state)
             leader.send_entries(state)
-        hard_state = state.hard_state if state.hard_state != self._handed else None
-        entries = self.log.hand_out(self._number + 1)
+        hard_state = state.hard_state if state.hard_state != self._submitted_hard_state else None
+        entries = self.log.take_unstable(self._ready_seq + 1)
         snapshot, self._snapshot = self._snapshot, None
         if hard_state is not None or entries or snapshot is not None:
-            self._number += 1
-            self._handed = state.hard_state
-            self._outstanding.append(_HandedOver(self._number, state.hard_state, self._ticks))
-        reads = state.reads.answered(state.node, state.voters) if state.role is Role.LEADER else []
-        committed = self.log.hand_out_committed(state.settings.apply_bytes)
+            self._ready_seq += 1
+            self._submitted_hard_state = state.hard_state
+            self._pending_writes.append(_PendingWrite(self._ready_seq, state.hard_state, self._ticks))
+        reads = state.reads.take_confirmed(state.node, state.voters) if state.role is Role.LEADER else []
+        committed = self.log.take_committed(state.config.max_apply_bytes)
         now, later = state.send_now, state.send_once_durable
-        if not self._outstanding:
+        if not self._pending_writes:
             now, later = now + later, []
-        news = hard_state or entries or snapshot or now or later or committed or reads or state.failed_reads
-        if not news and not state.events:
+        has_work = hard_state or entries or snapshot or now or later or committed or reads or state.failed_reads
+        if not has_work and not state.events:
             return None
         ready = Ready(
-            self._number,
+            self._ready_seq,
             hard_state,
             snapshot,
             entries,
@@ -408,7 +422,7 @@ class RaftCore:
         state.send_now, state.send_once_durable, state.failed_reads, state.events = [], [], [], []
         return ready
 
-    def take_urgent(self) -> tuple[Outgoing, ...]:
+    def take_urgent_messages(self) -> tuple[Outgoing, ...]:
         """Remove and return the messages that need no write, such as heartbeats.
 
         The caller uses this instead of ``ready`` while the store cannot accept writes.
@@ -416,14 +430,14 @@ class RaftCore:
         urgent, self._state.send_now = tuple(self._state.send_now), []
         return urgent
 
-    def persisted(self, number: int) -> None:
-        """Report that every ``Ready`` up to sequence number ``number`` is durable."""
-        while self._outstanding and self._outstanding[0].number <= number:
-            self._durable_hard_state = self._outstanding.popleft().hard_state
-        self.log.persisted(number)
+    def persisted(self, ready_seq: int) -> None:
+        """Report that every ``Ready`` up to sequence number ``ready_seq`` is durable."""
+        while self._pending_writes and self._pending_writes[0].ready_seq <= ready_seq:
+            self._durable_hard_state = self._pending_writes.popleft().hard_state
+        self.log.persisted(ready_seq)
         state = self._state
         if state.role is Role.CANDIDATE and self._durable_hard_state == state.hard_state:
-            election.vote_is_durable(state)
+            election.on_vote_persisted(state)
         if state.role is Role.LEADER:
             leader.advance_commit(state)
 
@@ -432,25 +446,27 @@ class RaftCore:
         self.log.mark_applied(index)
         self._state.memberships.mark_applied(index)
 
-    def take_back(self) -> None:
+    def requeue_unapplied(self) -> None:
         """Deliver the committed entries that the caller has not reported as applied again in the next ``Ready``."""
-        self.log.take_back()
+        self.log.requeue_unapplied()
 
     @property
-    def has_news(self) -> bool:
+    def has_ready(self) -> bool:
         """Whether ``ready`` may return work. False positives are possible."""
         state, log = self._state, self.log
-        if state.send_now or state.send_once_durable or state.failed_reads or state.events or log.has_committed:
+        if state.send_now or state.send_once_durable or state.failed_reads or state.events or log.has_entries_to_apply:
             return True
-        if log.handed < log.last or self._snapshot is not None or state.hard_state != self._handed:
+        if log.submitted < log.last or self._snapshot is not None or state.hard_state != self._submitted_hard_state:
             return True
         return state.role is Role.LEADER and leader.may_send(state)
 
     @property
-    def has_more(self) -> bool:
+    def has_more_committed(self) -> bool:
         """Whether committed entries remain for another ``Ready``, even without new input."""
-        return self.log.has_committed
+        return self.log.has_entries_to_apply
 
     def _is_disk_stalled(self) -> bool:
         """Return whether the oldest pending write has exceeded the stall timeout, so that a leader must step down."""
-        return bool(self._outstanding) and self._ticks - self._outstanding[0].tick >= self._state.settings.stall_ticks
+        return (
+            bool(self._pending_writes) and self._ticks - self._pending_writes[0].tick >= self._state.config.stall_ticks
+        )

@@ -8,121 +8,122 @@ from itertools import takewhile
 from durable_streams_cluster.common.ids import Index, NodeId
 from durable_streams_cluster.raft import quorum
 from durable_streams_cluster.raft.messages import (
-    SCANT_BYTES,
+    FULL_DISK_MESSAGE_BYTES,
     AppendEntries,
     AppendReply,
+    DiskPressure,
     EntryId,
     Heartbeat,
     HeartbeatReply,
-    Room,
     TimeoutNow,
-    grows,
+    consumes_disk_space,
 )
-from durable_streams_cluster.raft.progress import Progress, State
+from durable_streams_cluster.raft.progress import Progress, ProgressState
 from durable_streams_cluster.raft.ready import BecameLeader, SnapshotNeeded
 from durable_streams_cluster.raft.state import RaftState, Role
 
 
-def begin(state: RaftState) -> None:
+def become_leader(state: RaftState) -> None:
     """Become the leader. Every follower starts in the probe state, because its log is unknown."""
     state.role = Role.LEADER
-    state.elapsed = state.heartbeat_elapsed = 0
+    state.election_elapsed = state.heartbeat_elapsed = 0
     state.transferee = None
-    state.first_of_term = Index(state.log.last + 1)
-    know_members(state)
-    state.know_leader(state.node)
+    state.term_start_index = Index(state.log.last + 1)
+    sync_progress(state)
+    state.set_leader(state.node)
     state.events.append(BecameLeader(state.node, state.term))
     send_heartbeats(state)
 
 
-def know_members(state: RaftState) -> None:
+def sync_progress(state: RaftState) -> None:
     """Track progress for exactly the current members, so that acknowledgements of removed members no longer count."""
-    settings = state.settings
-    known = state.progress
+    config = state.config
+    previous = state.progress
     state.progress = {
-        peer: known.get(peer) or Progress(Index(state.log.last + 1), settings.window_messages, settings.window_bytes)
+        peer: previous.get(peer)
+        or Progress(Index(state.log.last + 1), config.max_inflight_messages, config.max_inflight_bytes)
         for peer in state.peers
     }
 
 
 def tick(state: RaftState) -> None:
     """Advance the leader's timers by one tick."""
-    state.elapsed += 1
+    state.election_elapsed += 1
     state.heartbeat_elapsed += 1
     state.transfer_elapsed += 1
     for progress in state.progress.values():
-        progress.tick(retries=state.elapsed % state.settings.heartbeat_ticks == 0)
-    if state.transfer_elapsed >= state.settings.election_ticks:
+        progress.tick(retry_full_disk=state.election_elapsed % state.config.heartbeat_ticks == 0)
+    if state.transfer_elapsed >= state.config.election_ticks:
         state.transferee = None  # The leadership transfer timed out; resume accepting proposals.
-    if state.elapsed >= state.settings.election_ticks:
-        state.elapsed = 0
-        if not _count_quorum(state):
+    if state.election_elapsed >= state.config.election_ticks:
+        state.election_elapsed = 0
+        if not _check_quorum(state):
             state.become_follower(state.term, None, "quorum was not active for an election timeout")
             return
-    if state.heartbeat_elapsed >= state.settings.heartbeat_ticks:
+    if state.heartbeat_elapsed >= state.config.heartbeat_ticks:
         send_heartbeats(state)
 
 
-def _count_quorum(state: RaftState) -> bool:
+def _check_quorum(state: RaftState) -> bool:
     """Return whether a majority responded since the last check, and start a new interval (thesis 6.2)."""
-    heard = [state.node, *(peer for peer, progress in state.progress.items() if progress.active)]
+    active = [state.node, *(peer for peer, progress in state.progress.items() if progress.recent_active)]
     for progress in state.progress.values():
-        progress.active, progress.was_active = False, progress.active
-    return quorum.is_majority(heard, state.voters)
+        progress.recent_active, progress.previously_active = False, progress.recent_active
+    return quorum.is_majority(active, state.voters)
 
 
 def send_heartbeats(state: RaftState) -> None:
     """Send every peer a heartbeat that carries the latest read index round."""
     state.heartbeat_elapsed = 0
-    durable = state.log.durable if state.log.durable >= state.first_of_term else Index(0)
+    durable = state.log.durable if state.log.durable >= state.term_start_index else Index(0)
     for peer, progress in state.progress.items():
         # Cap the commit index at the match index: beyond it, the follower's entries may differ from the leader's.
         commit = min(progress.match, state.log.committed)
         state.send(peer, Heartbeat(state.term, commit, state.reads.round, state.cluster_ms, durable))
 
 
-def begin_reads(state: RaftState) -> None:
+def start_read_index_round(state: RaftState) -> None:
     """Start a read index round for the waiting reads, once an entry of this term is committed (thesis 6.4, step 1)."""
-    if state.log.committed >= state.first_of_term and state.reads.begin(state.log.committed):
+    if state.log.committed >= state.term_start_index and state.reads.start_round(state.log.committed):
         send_heartbeats(state)
 
 
 def send_entries(state: RaftState) -> None:
     """Send each follower its missing entries as flow control allows, or else the new commit index."""
     for peer, progress in state.progress.items():
-        while (not progress.paused or progress.nudge) and _send_some(state, peer, progress):
+        while (not progress.is_paused or progress.needs_empty_append) and _maybe_send_append(state, peer, progress):
             pass
 
 
 def may_send(state: RaftState) -> bool:
     """Return whether ``send_entries`` may have entries or a new commit index to send."""
     last, committed = state.log.last, state.log.committed
-    for each in state.progress.values():
-        if each.nudge or (each.state is State.PROBE and not each.probe_sent):
+    for progress in state.progress.values():
+        if progress.needs_empty_append or (progress.state is ProgressState.PROBE and not progress.probe_sent):
             return True
-        if not each.paused and (each.next <= last or each.commit_sent < committed):
+        if not progress.is_paused and (progress.next <= last or progress.commit_sent < committed):
             return True
     return False
 
 
-def lacks_room(state: RaftState) -> bool:
+def is_quorum_low_on_disk(state: RaftState) -> bool:
     """Return whether a majority of voters is active, but only if those with almost full disks are counted.
 
     Further appends would use up the space that those voters need for deletes. Once they stop accepting entries, nothing
     can commit.
     """
-    for each in state.progress.values():  # Fast path: this runs for every append, and disk pressure is rare.
-        if each.room >= Room.LOW:
+    for progress in state.progress.values():  # Fast path: this runs for every append, and disk pressure is rare.
+        if progress.disk_pressure >= DiskPressure.HIGH:
             break
     else:
         return False
-    heard = [peer for peer, each in state.progress.items() if each.active or each.was_active]
-    roomy = [peer for peer in heard if state.progress[peer].room < Room.LOW]
-    count = quorum.is_majority
-    return count([state.node, *heard], state.voters) and not count([state.node, *roomy], state.voters)
+    active = [peer for peer, progress in state.progress.items() if progress.recent_active or progress.previously_active]
+    with_space = [peer for peer in active if state.progress[peer].disk_pressure < DiskPressure.HIGH]
+    is_majority = quorum.is_majority
+    return is_majority([state.node, *active], state.voters) and not is_majority([state.node, *with_space], state.voters)
 
 
-def _send_scant(state: RaftState, peer: NodeId, progress: Progress) -> bool:
+def _send_to_full_follower(state: RaftState, peer: NodeId, progress: Progress) -> bool:
     """Send at most one small message to a follower whose disk is full. Always return False.
 
     Entries without commands are always sent. Commands are sent only while the quorum is low on disk space: writes that
@@ -132,47 +133,58 @@ def _send_scant(state: RaftState, peer: NodeId, progress: Progress) -> bool:
     log = state.log
     previous = Index(progress.next - 1)
     term = log.term_at(previous)
-    found = log.entries(progress.next, SCANT_BYTES) or []
-    if found and grows(found[0]) and (len(found[0].data) > SCANT_BYTES or not lacks_room(state)):
-        found = []
+    candidates = log.entries(progress.next, FULL_DISK_MESSAGE_BYTES) or []
+    if (
+        candidates
+        and consumes_disk_space(candidates[0])
+        and (len(candidates[0].data) > FULL_DISK_MESSAGE_BYTES or not is_quorum_low_on_disk(state))
+    ):
+        candidates = []
     # Do not mix commands with other entries: the follower may drop even a small message with commands.
-    entries = list(takewhile(lambda each: grows(each) == grows(found[0]), found))
+    entries = list(
+        takewhile(lambda entry: consumes_disk_space(entry) == consumes_disk_space(candidates[0]), candidates)
+    )
     if term is None or not entries:
-        progress.wait()
+        progress.pause_probe()
         return False
     state.send(peer, AppendEntries(state.term, EntryId(term, previous), tuple(entries), log.committed))
-    progress.sent(entries[-1].index, sum(len(each.data) for each in entries), log.committed)
+    progress.on_sent(entries[-1].index, sum(len(entry.data) for entry in entries), log.committed)
     return False
 
 
-def _send_some(state: RaftState, peer: NodeId, progress: Progress) -> bool:
+def _maybe_send_append(state: RaftState, peer: NodeId, progress: Progress) -> bool:
     """Send at most one message, and return whether more may be sent in this step."""
-    if progress.room is Room.NONE:
-        return _send_scant(state, peer, progress)
+    if progress.disk_pressure is DiskPressure.FULL:
+        return _send_to_full_follower(state, peer, progress)
     log = state.log
     previous = Index(progress.next - 1)
-    told = progress.commit_sent >= min(log.committed, previous)
-    if previous == log.last and told and progress.state is State.REPLICATE and not progress.nudge:
+    knows_commit = progress.commit_sent >= min(log.committed, previous)
+    if (
+        previous == log.last
+        and knows_commit
+        and progress.state is ProgressState.REPLICATE
+        and not progress.needs_empty_append
+    ):
         return False
     term = log.term_at(previous)
-    entries = [] if progress.paused else log.entries(progress.next, state.settings.message_bytes)
+    entries = [] if progress.is_paused else log.entries(progress.next, state.config.max_message_bytes)
     if term is None or entries is None:
-        progress.wait_for_snapshot()
+        progress.become_snapshot()
         state.events.append(SnapshotNeeded(peer))
         return False
-    if not entries and told and progress.state is State.REPLICATE and not progress.nudge:
+    if not entries and knows_commit and progress.state is ProgressState.REPLICATE and not progress.needs_empty_append:
         return False
     size = sum(len(entry.data) for entry in entries)
-    if progress.must_wait_alone(size):
-        if not progress.nudge:
+    if progress.must_drain_before(size):
+        if not progress.needs_empty_append:
             return False
         entries, size = [], 0  # The in-flight messages may be lost, which would block the large one forever.
-    wants_answer = bool(entries) or progress.state is not State.REPLICATE or progress.nudge
-    message = AppendEntries(state.term, EntryId(term, previous), tuple(entries), log.committed, wants_answer)
+    needs_reply = bool(entries) or progress.state is not ProgressState.REPLICATE or progress.needs_empty_append
+    message = AppendEntries(state.term, EntryId(term, previous), tuple(entries), log.committed, needs_reply)
     state.send(peer, message)
-    progress.sent(entries[-1].index if entries else previous, size, log.committed)
+    progress.on_sent(entries[-1].index if entries else previous, size, log.committed)
     # Reading from disk blocks the step, so send at most one message per step that is not in memory.
-    return bool(entries) and log.remembers(progress.next)
+    return bool(entries) and log.is_in_memory(progress.next)
 
 
 def on_append_reply(state: RaftState, sender: NodeId, message: AppendReply) -> None:
@@ -180,17 +192,17 @@ def on_append_reply(state: RaftState, sender: NodeId, message: AppendReply) -> N
     progress = state.progress.get(sender)
     if progress is None:
         return  # Acknowledgements from non-members never count.
-    progress.active, progress.quiet_ticks = True, 0
+    progress.recent_active, progress.idle_ticks = True, 0
     if message.rejected:
-        progress.rejected(message.match, state.log.common(message.hint))
+        progress.on_reject(message.match, state.log.find_conflict_by_term(message.hint))
         return
     assert message.match <= state.log.last, f"{sender} acknowledged {message.match} of {state.log.last} entries"
-    if progress.acked(message.match):
-        if progress.state is State.SNAPSHOT and state.log.reaches(progress.match):
-            progress.go_on()
+    if progress.on_ack(message.match):
+        if progress.state is ProgressState.SNAPSHOT and state.log.can_replicate_after(progress.match):
+            progress.resume()
         advance_commit(state)
     if state.transferee == sender:
-        _hand_over_if_ready(state)
+        _maybe_send_timeout_now(state)
 
 
 def on_heartbeat_reply(state: RaftState, sender: NodeId, message: HeartbeatReply) -> None:
@@ -198,11 +210,11 @@ def on_heartbeat_reply(state: RaftState, sender: NodeId, message: HeartbeatReply
     progress = state.progress.get(sender)
     if progress is None:
         return
-    progress.heard(state.log.newest, message.room)
-    state.clocks.heard(sender, message.wall_ms)
-    state.reads.heard(sender, message.round)
+    progress.on_heartbeat_reply(state.log.last_id, message.disk_pressure)
+    state.clock_skew.record_peer(sender, message.wall_ms)
+    state.reads.record_ack(sender, message.round)
     if state.transferee == sender:
-        _hand_over_if_ready(state)  # Resend TimeoutNow, which may have been lost.
+        _maybe_send_timeout_now(state)  # Resend TimeoutNow, which may have been lost.
 
 
 def advance_commit(state: RaftState) -> None:
@@ -216,34 +228,34 @@ def advance_commit(state: RaftState) -> None:
     index = quorum.committed_index(match | {state.node: state.log.durable}, state.voters)
     if index > state.log.committed and state.log.term_at(index) == state.term:
         state.log.commit_to(index)
-        if state.node not in state.voters and index >= state.memberships.newest_index:
+        if state.node not in state.voters and index >= state.memberships.latest_index:
             # Step down only after the removal commits: until then, the old membership may still be needed for a
             # majority (thesis 4.2.2).
-            resign(state, "this node was removed")
+            step_down(state, "this node was removed")
 
 
-def transfer(state: RaftState, target: NodeId) -> None:
-    """Start a leadership transfer, which sends ``TimeoutNow`` once ``target`` has the whole log.
+def transfer_leadership(state: RaftState, transferee: NodeId) -> None:
+    """Start a leadership transfer, which sends ``TimeoutNow`` once ``transferee`` has the whole log.
 
     Proposals are not allowed meanwhile. The transfer is aborted after an election timeout.
     """
     assert state.role is Role.LEADER
-    assert target in state.progress
-    assert target in state.voters, "cannot transfer leadership to a learner"
-    state.transferee = target
+    assert transferee in state.progress
+    assert transferee in state.voters, "cannot transfer leadership to a learner"
+    state.transferee = transferee
     state.transfer_elapsed = 0
-    _hand_over_if_ready(state)
+    _maybe_send_timeout_now(state)
 
 
-def _hand_over_if_ready(state: RaftState) -> None:
-    target = state.transferee
-    assert target is not None
-    if state.progress[target].match == state.log.last:
-        state.send(target, TimeoutNow(state.term))
+def _maybe_send_timeout_now(state: RaftState) -> None:
+    transferee = state.transferee
+    assert transferee is not None
+    if state.progress[transferee].match == state.log.last:
+        state.send(transferee, TimeoutNow(state.term))
 
 
-def resign(state: RaftState, reason: str) -> None:
+def step_down(state: RaftState, reason: str) -> None:
     """Step down immediately, and send ``TimeoutNow`` to the most up-to-date voter, preferring active ones."""
-    best = max(state.other_voters, key=lambda peer: (state.progress[peer].active, state.progress[peer].match))
+    best = max(state.other_voters, key=lambda peer: (state.progress[peer].recent_active, state.progress[peer].match))
     state.send(best, TimeoutNow(state.term))
     state.become_follower(state.term, None, reason)

@@ -5,9 +5,9 @@ from collections.abc import Iterator, Sequence
 from typing import Protocol
 
 from durable_streams_cluster.common.ids import Index, Term
-from durable_streams_cluster.raft.messages import NOTHING, Entry, EntryId
+from durable_streams_cluster.raft.messages import ZERO_ENTRY_ID, Entry, EntryId
 
-READ_AT_ONCE = 64
+MAX_DISK_READ_ENTRIES = 64
 """Maximum number of entries read from disk for one message. A 600-byte entry in RocksDB's memory takes 2.5 µs."""
 
 
@@ -57,24 +57,24 @@ class RaftLog:
         self.applied = applied.index
         self.committed = applied.index
         self._applied_term = applied.term
-        self._restored = NOTHING
+        self._restored = ZERO_ENTRY_ID
         """The last entry of the latest snapshot restored in this run. Earlier entries can no longer be read."""
         self.last = max(reader.last, applied.index)
-        self.handed = self.last
+        self.submitted = self.last
         """The last index that was passed to the caller for writing."""
         self.durable = self.last
-        self._handed_committed = applied.index
+        self._applying = applied.index
         self.backlog_bytes = 0
         """The size of the entries that are committed but not applied."""
         self._tail: list[Entry] = []
-        self._kept_bytes = 0
+        self._cached_bytes = 0
         """The memory used by the applied entries in ``_tail``."""
-        self._outstanding: deque[tuple[int, Index, Index]] = deque()
+        self._pending_writes: deque[tuple[int, Index, Index]] = deque()
         """Writes that are not durable yet, as (Ready sequence number, first overwritten index, last index).
 
         A write that overwrites nothing has its last index plus one as the second item.
         """
-        self._rewritten: Index | None = None
+        self._overwrite_from: Index | None = None
         """The first previously submitted index that the next write overwrites, if any."""
         for number in range(applied.index + 1, reader.last + 1):
             entry = reader.entry(Index(number))
@@ -83,7 +83,7 @@ class RaftLog:
         self.last_term = self._tail[-1].term if self._tail else (reader.term(self.last) or applied.term)
 
     @property
-    def newest(self) -> EntryId:
+    def last_id(self) -> EntryId:
         """The term and index of the last entry."""
         return EntryId(self.last_term, self.last)
 
@@ -91,8 +91,8 @@ class RaftLog:
     def first(self) -> Index:
         """The index of the oldest readable entry, in memory or on disk."""
         in_memory, on_disk = self._first_in_memory, self._reader.first
-        reaches = on_disk <= self._reader.last and self._reader.last + 1 >= in_memory
-        return Index(max(on_disk, self._restored.index + 1)) if reaches and on_disk < in_memory else in_memory
+        is_contiguous = on_disk <= self._reader.last and self._reader.last + 1 >= in_memory
+        return Index(max(on_disk, self._restored.index + 1)) if is_contiguous and on_disk < in_memory else in_memory
 
     @property
     def _first_in_memory(self) -> Index:
@@ -114,11 +114,11 @@ class RaftLog:
             return self._restored.term
         return self._reader.term(index) if index > self._restored.index else None
 
-    def has(self, entry: EntryId) -> bool:
+    def contains(self, entry: EntryId) -> bool:
         """Return whether the log contains this entry. A compacted entry whose term is unknown does not match."""
         return self.term_at(entry.index) == entry.term
 
-    def reaches(self, index: Index) -> bool:
+    def can_replicate_after(self, index: Index) -> bool:
         """Return whether a follower whose log ends at ``index`` can catch up without a snapshot."""
         return index + 1 >= self.first and self.term_at(index) is not None
 
@@ -129,27 +129,27 @@ class RaftLog:
         """
         if start < self.first:
             return None
-        found: list[Entry] = []
+        result: list[Entry] = []
         size = 0
-        for entry in self._from(start):
+        for entry in self._iter_from(start):
             size += len(entry.data)
-            if found and size > max_bytes:
+            if result and size > max_bytes:
                 break
-            found.append(entry)
-        return found
+            result.append(entry)
+        return result
 
-    def _from(self, start: Index) -> Iterator[Entry]:
+    def _iter_from(self, start: Index) -> Iterator[Entry]:
         in_memory = self._first_in_memory
-        read_to = min(in_memory, start + READ_AT_ONCE)
+        read_to = min(in_memory, start + MAX_DISK_READ_ENTRIES)
         for number in range(start, read_to):
             entry = self._reader.entry(Index(number))
             assert entry is not None, "the log has a gap"
             yield entry
         if read_to >= in_memory:
-            for place in range(max(start, in_memory) - in_memory, len(self._tail)):
-                yield self._tail[place]
+            for position in range(max(start, in_memory) - in_memory, len(self._tail)):
+                yield self._tail[position]
 
-    def remembers(self, index: Index) -> bool:
+    def is_in_memory(self, index: Index) -> bool:
         """Return whether the entries from ``index`` onward are in memory."""
         return index >= self._first_in_memory
 
@@ -161,9 +161,9 @@ class RaftLog:
         index = Index(min(previous.index - 1, self.last))
         while index > self.committed and (self.term_at(index) or 0) > previous.term:
             index = Index(index - 1)
-        return EntryId(self.term_at(index) or Term(0), index) if index > 0 else NOTHING
+        return EntryId(self.term_at(index) or Term(0), index) if index > 0 else ZERO_ENTRY_ID
 
-    def common(self, hint: EntryId) -> Index:
+    def find_conflict_by_term(self, hint: EntryId) -> Index:
         """Return the last index at which this log may match that of a follower that sent the rejection ``hint``."""
         index = Index(min(hint.index, self.last))
         while index > 0:
@@ -192,18 +192,18 @@ class RaftLog:
         Returns:
             The first truncated index, or None if nothing was truncated.
         """
-        cut: Index | None = None
-        for place, entry in enumerate(entries):
+        truncated_from: Index | None = None
+        for position, entry in enumerate(entries):
             if entry.index <= self.last:
-                known = self.term_at(entry.index)
-                if known == entry.term or (known is None and entry.index <= self.applied):
+                local_term = self.term_at(entry.index)
+                if local_term == entry.term or (local_term is None and entry.index <= self.applied):
                     continue
                 self._truncate(entry.index)
-                cut = entry.index
-            for fresh in entries[place:]:
-                self.append(fresh)
+                truncated_from = entry.index
+            for new_entry in entries[position:]:
+                self.append(new_entry)
             break
-        return cut
+        return truncated_from
 
     def _truncate(self, index: Index) -> None:
         assert index > self.committed, f"cannot truncate committed entry {index}"
@@ -211,47 +211,47 @@ class RaftLog:
             self._tail.pop()
             self.last = Index(self.last - 1)
         self.last_term = self._tail[-1].term if self._tail else self._applied_term
-        if index <= self.handed:
-            self._rewritten = index if self._rewritten is None else min(index, self._rewritten)
-        self.handed = min(self.handed, self.last)
+        if index <= self.submitted:
+            self._overwrite_from = index if self._overwrite_from is None else min(index, self._overwrite_from)
+        self.submitted = min(self.submitted, self.last)
         self.durable = min(self.durable, self.last)
 
     def restore(self, last: EntryId) -> None:
         """Reset the log to start after a snapshot that includes all entries up to ``last``."""
         assert last.index > self.committed
         self._tail.clear()
-        self._kept_bytes = self.backlog_bytes = 0
+        self._cached_bytes = self.backlog_bytes = 0
         # Committed entries stay durable, as entries or in the snapshot. Everything after them is replaced.
         self.durable = min(self.durable, self.committed)
         self.last, self.last_term = last.index, last.term
-        self.committed = self.applied = self.handed = self._handed_committed = last.index
+        self.committed = self.applied = self.submitted = self._applying = last.index
         self._applied_term = last.term
         self._restored = last
-        self._rewritten = Index(0)
+        self._overwrite_from = Index(0)
 
     # ------------------------------------------------------------------------------------- durable, committed, applied
 
-    def hand_out(self, number: int) -> tuple[Entry, ...]:
-        """Return the entries that still have to be written, and record them as part of Ready ``number``."""
-        fresh = self._slice(self.handed, self.last)
-        if fresh or self._rewritten is not None:
-            rewritten = self._rewritten if self._rewritten is not None else Index(self.last + 1)
-            self._outstanding.append((number, rewritten, self.last))
-            self._rewritten = None
-        self.handed = self.last
-        return fresh
+    def take_unstable(self, ready_seq: int) -> tuple[Entry, ...]:
+        """Return the entries that still have to be written, and record them as part of Ready ``ready_seq``."""
+        entries = self._slice(self.submitted, self.last)
+        if entries or self._overwrite_from is not None:
+            overwrite_from = self._overwrite_from if self._overwrite_from is not None else Index(self.last + 1)
+            self._pending_writes.append((ready_seq, overwrite_from, self.last))
+            self._overwrite_from = None
+        self.submitted = self.last
+        return entries
 
-    def persisted(self, number: int) -> None:
-        """Mark the writes up to Ready ``number`` as durable, except for entries that are overwritten later."""
-        reached: Index | None = None
-        while self._outstanding and self._outstanding[0][0] <= number:
-            reached = self._outstanding.popleft()[2]
-        if reached is None:
+    def persisted(self, ready_seq: int) -> None:
+        """Mark the writes up to Ready ``ready_seq`` as durable, except for entries that are overwritten later."""
+        last_written: Index | None = None
+        while self._pending_writes and self._pending_writes[0][0] <= ready_seq:
+            last_written = self._pending_writes.popleft()[2]
+        if last_written is None:
             return
-        rewritten = [first for _, first, _ in self._outstanding]
-        if self._rewritten is not None:
-            rewritten.append(self._rewritten)
-        stable = min([reached, self.handed, *(Index(first - 1) for first in rewritten)])
+        overwrite_from = [first for _, first, _ in self._pending_writes]
+        if self._overwrite_from is not None:
+            overwrite_from.append(self._overwrite_from)
+        stable = min([last_written, self.submitted, *(Index(first - 1) for first in overwrite_from)])
         self.durable = max(self.durable, stable)
 
     def commit_to(self, index: Index) -> None:
@@ -261,34 +261,34 @@ class RaftLog:
             self.backlog_bytes += sum(len(entry.data) for entry in self._slice(self.committed, index))
             self.committed = index
 
-    def hand_out_committed(self, max_bytes: int | None = None) -> tuple[Entry, ...]:
+    def take_committed(self, max_bytes: int | None = None) -> tuple[Entry, ...]:
         """Return the next committed entries to apply: up to ``max_bytes``, but at least one if any are waiting."""
-        upto = self.committed
-        if upto == self._handed_committed:
+        end = self.committed
+        if end == self._applying:
             return ()
         if max_bytes is not None:
             size = 0
-            for entry in self._slice(self._handed_committed, self.committed):
+            for entry in self._slice(self._applying, self.committed):
                 size += len(entry.data)
-                if size > max_bytes and entry.index > self._handed_committed + 1:
-                    upto = Index(entry.index - 1)
+                if size > max_bytes and entry.index > self._applying + 1:
+                    end = Index(entry.index - 1)
                     break
-        fresh = self._slice(self._handed_committed, upto)
-        self._handed_committed = upto
-        return fresh
+        entries = self._slice(self._applying, end)
+        self._applying = end
+        return entries
 
-    def take_back(self) -> None:
-        """Make ``hand_out_committed`` return all unapplied entries again."""
-        self._handed_committed = self.applied
+    def requeue_unapplied(self) -> None:
+        """Make ``take_committed`` return all unapplied entries again."""
+        self._applying = self.applied
 
     def unapplied(self) -> tuple[Entry, ...]:
         """Return the entries after the applied index."""
         return self._slice(self.applied, self.last)
 
     @property
-    def has_committed(self) -> bool:
-        """Whether ``hand_out_committed`` would return entries."""
-        return self.committed > self._handed_committed
+    def has_entries_to_apply(self) -> bool:
+        """Whether ``take_committed`` would return entries."""
+        return self.committed > self._applying
 
     def mark_applied(self, index: Index) -> None:
         """Advance the applied index to ``index``, and evict the applied entries that exceed the cache size.
@@ -300,34 +300,34 @@ class RaftLog:
             return
         assert index >= self.applied
         for entry in self._slice(self.applied, index):
-            self._kept_bytes += _cost(entry)
+            self._cached_bytes += _memory_size(entry)
             self.backlog_bytes -= len(entry.data)
             self._applied_term = entry.term
         self.applied = index
-        released = 0
-        while self._kept_bytes > self._cache_bytes:
-            self._kept_bytes -= _cost(self._tail[released])
-            released += 1
-        del self._tail[:released]
+        evicted = 0
+        while self._cached_bytes > self._cache_bytes:
+            self._cached_bytes -= _memory_size(self._tail[evicted])
+            evicted += 1
+        del self._tail[:evicted]
 
-    def _slice(self, after: Index, upto: Index) -> tuple[Entry, ...]:
-        if after >= upto:
+    def _slice(self, after: Index, end: Index) -> tuple[Entry, ...]:
+        if after >= end:
             return ()
         first = self._first_in_memory
         assert after >= first - 1
-        return tuple(self._tail[after - first + 1 : upto - first + 1])
+        return tuple(self._tail[after - first + 1 : end - first + 1])
 
     def check(self) -> None:
         """Assert the invariants."""
         assert self.applied <= self.committed <= self.last
-        assert self.durable <= self.handed <= self.last
+        assert self.durable <= self.submitted <= self.last
         assert self._first_in_memory <= self.applied + 1
         assert self._restored.index <= self.applied
         assert self.backlog_bytes == sum(len(entry.data) for entry in self._slice(self.applied, self.committed))
-        for place, entry in enumerate(self._tail):
-            assert entry.index == self._first_in_memory + place
+        for position, entry in enumerate(self._tail):
+            assert entry.index == self._first_in_memory + position
 
 
-def _cost(entry: Entry) -> int:
+def _memory_size(entry: Entry) -> int:
     """Return the approximate memory usage of an entry, in bytes."""
     return len(entry.data) + 128

@@ -13,7 +13,7 @@ import msgspec
 from durable_streams_cluster.common.ids import Index, NodeId
 from durable_streams_cluster.common.limits import MAX_MEMBERS
 
-REMEMBERED = 64
+MAX_REMOVED_IDS = 64
 """The number of removed instance IDs to retain, so that a removed member that reconnects learns of its removal."""
 _FORMAT = 1
 
@@ -22,12 +22,12 @@ class Member(msgspec.Struct, frozen=True, array_like=True):
     """One member of a group."""
 
     node: NodeId
-    incarnation: int = 0
+    instance_id: int = 0
     """The instance ID of the member's data directory. A wiped directory gets a new ID and is a different member."""
     address: str = ""
     """``HOST:PORT`` of the member's peer listener."""
-    voter: bool = True
-    rises: bool = False
+    is_voter: bool = True
+    auto_promote: bool = False
     """Whether this learner is promoted to voter as soon as it has caught up."""
 
 
@@ -35,7 +35,7 @@ class ReplicaId(NamedTuple):
     """The identity of a replica: its node name and the instance ID of its data directory (DESIGN: Identity)."""
 
     node: NodeId
-    incarnation: int = 0
+    instance_id: int = 0
     """A member with the same name but another instance ID is not this replica."""
 
 
@@ -57,25 +57,25 @@ class Membership(msgspec.Struct, frozen=True, array_like=True):
     @property
     def nodes(self) -> tuple[NodeId, ...]:
         """The names of all members."""
-        return tuple(each.node for each in self.members)
+        return tuple(member.node for member in self.members)
 
     @property
     def voters(self) -> tuple[NodeId, ...]:
         """The names of the voters."""
-        return tuple(each.node for each in self.members if each.voter)
+        return tuple(member.node for member in self.members if member.is_voter)
 
     @property
     def learners(self) -> tuple[NodeId, ...]:
         """The names of the learners."""
-        return tuple(each.node for each in self.members if not each.voter)
+        return tuple(member.node for member in self.members if not member.is_voter)
 
     def member(self, node: NodeId) -> Member | None:
         """Return the member with this name, or None."""
-        return next((each for each in self.members if each.node == node), None)
+        return next((member for member in self.members if member.node == node), None)
 
-    def _with(self, member: Member) -> "Membership":
-        others = [each for each in self.members if each.node != member.node]
-        return Membership(tuple(sorted([*others, member], key=lambda each: each.node)), self.removed)
+    def _with_member(self, member: Member) -> "Membership":
+        others = [other for other in self.members if other.node != member.node]
+        return Membership(tuple(sorted([*others, member], key=lambda other: other.node)), self.removed)
 
 
 # ------------------------------------------------------------------------------------------------------------ changes
@@ -99,68 +99,72 @@ class Remove(msgspec.Struct, frozen=True, array_like=True, tag=3):
     node: NodeId
 
 
-class Readdress(msgspec.Struct, frozen=True, array_like=True, tag=4):
+class UpdateAddress(msgspec.Struct, frozen=True, array_like=True, tag=4):
     """A change that updates a member's peer address."""
 
     node: NodeId
     address: str
 
 
-Change = AddLearner | Promote | Remove | Readdress
+ConfChange = AddLearner | Promote | Remove | UpdateAddress
 
 
-class Objection(Enum):
+class ConfChangeRejection(Enum):
     """The reason why a membership change is rejected. The values are user-facing messages."""
 
     NOT_LEADER = "this node is not the leader"
-    NEW_TERM = "the leader has not committed an entry in its term yet"
+    NO_COMMIT_IN_TERM = "the leader has not committed an entry in its term yet"
     IN_FLIGHT = "another membership change is in progress"
-    TRANSFER = "a leadership transfer is in progress"
-    NOTHING = "the change is already in effect"
-    NAME = "another member has this name"
+    TRANSFER_IN_PROGRESS = "a leadership transfer is in progress"
+    NO_CHANGE = "the change is already in effect"
+    NAME_IN_USE = "another member has this name"
     REMOVED = "this data directory belongs to a removed member; join with an empty one"
-    COPY = "this data directory is a copy of another member's; join with an empty one"
-    FULL = f"the cluster has reached its limit of {MAX_MEMBERS} members"
-    UNKNOWN = "no member has this name"
-    LAST = "the last voter cannot be removed"
-    BEHIND = "the member has not caught up with the leader"
-    QUORUM = "too few voters are active to keep a quorum after this change"
+    DUPLICATE_INSTANCE = "this data directory is a copy of another member's; join with an empty one"
+    TOO_MANY_MEMBERS = f"the cluster has reached its limit of {MAX_MEMBERS} members"
+    UNKNOWN_MEMBER = "no member has this name"
+    LAST_VOTER = "the last voter cannot be removed"
+    NOT_CAUGHT_UP = "the member has not caught up with the leader"
+    QUORUM_AT_RISK = "too few voters are active to keep a quorum after this change"
 
 
-def changed(now: Membership, change: Change) -> Membership | Objection:
+def apply_change(current: Membership, change: ConfChange) -> Membership | ConfChangeRejection:
     """Return the membership that results from the change, or the reason why the change is invalid."""
     match change:
         case AddLearner(member):
-            known = now.member(member.node)
-            if known is not None:
-                return Objection.NOTHING if known.incarnation == member.incarnation else Objection.NAME
-            if member.incarnation and member.incarnation in now.removed:
-                return Objection.REMOVED
-            if member.incarnation and any(each.incarnation == member.incarnation for each in now.members):
-                return Objection.COPY
-            if len(now.members) >= MAX_MEMBERS:
-                return Objection.FULL
-            return now._with(msgspec.structs.replace(member, voter=False))
+            existing = current.member(member.node)
+            if existing is not None:
+                return (
+                    ConfChangeRejection.NO_CHANGE
+                    if existing.instance_id == member.instance_id
+                    else ConfChangeRejection.NAME_IN_USE
+                )
+            if member.instance_id and member.instance_id in current.removed:
+                return ConfChangeRejection.REMOVED
+            if member.instance_id and any(other.instance_id == member.instance_id for other in current.members):
+                return ConfChangeRejection.DUPLICATE_INSTANCE
+            if len(current.members) >= MAX_MEMBERS:
+                return ConfChangeRejection.TOO_MANY_MEMBERS
+            return current._with_member(msgspec.structs.replace(member, is_voter=False))
         case Promote(node):
-            known = now.member(node)
-            if known is None or known.voter:
-                return Objection.UNKNOWN if known is None else Objection.NOTHING
-            return now._with(msgspec.structs.replace(known, voter=True, rises=False))
+            existing = current.member(node)
+            if existing is None or existing.is_voter:
+                return ConfChangeRejection.UNKNOWN_MEMBER if existing is None else ConfChangeRejection.NO_CHANGE
+            return current._with_member(msgspec.structs.replace(existing, is_voter=True, auto_promote=False))
         case Remove(node):
-            known = now.member(node)
-            if known is None or now.voters == (node,):
-                return Objection.UNKNOWN if known is None else Objection.LAST
-            removed = (*now.removed, known.incarnation) if known.incarnation else now.removed
-            left = tuple(each for each in now.members if each.node != node)
-            return Membership(left, removed[-REMEMBERED:])
-        case Readdress(node, address):
-            known = now.member(node)
-            if known is None or known.address == address:
-                return Objection.UNKNOWN if known is None else Objection.NOTHING
-            return now._with(msgspec.structs.replace(known, address=address))
+            existing = current.member(node)
+            if existing is None or current.voters == (node,):
+                return ConfChangeRejection.UNKNOWN_MEMBER if existing is None else ConfChangeRejection.LAST_VOTER
+            removed = (*current.removed, existing.instance_id) if existing.instance_id else current.removed
+            remaining = tuple(other for other in current.members if other.node != node)
+            return Membership(remaining, removed[-MAX_REMOVED_IDS:])
+        case UpdateAddress(node, address):
+            existing = current.member(node)
+            if existing is None or existing.address == address:
+                return ConfChangeRejection.UNKNOWN_MEMBER if existing is None else ConfChangeRejection.NO_CHANGE
+            return current._with_member(msgspec.structs.replace(existing, address=address))
 
 
-def voters_apart(one: Membership, other: Membership) -> int:
+def count_voter_changes(one: Membership, other: Membership) -> int:
     """Return the number of voters that are in only one of the two memberships."""
     return len(set(one.voters) ^ set(other.voters))
 
@@ -188,52 +192,52 @@ def decode(data: bytes) -> Membership:
     return membership
 
 
-class Memberships:
+class MembershipHistory:
     """The applied membership and the memberships in the unapplied part of the log."""
 
-    def __init__(self, base: Membership) -> None:
-        self._base = base
-        self._later: list[tuple[Index, Membership]] = []
+    def __init__(self, applied: Membership) -> None:
+        self._applied = applied
+        self._unapplied: list[tuple[Index, Membership]] = []
 
     @property
-    def newest(self) -> Membership:
+    def latest(self) -> Membership:
         """The effective membership."""
-        return self._later[-1][1] if self._later else self._base
+        return self._unapplied[-1][1] if self._unapplied else self._applied
 
     @property
-    def newest_index(self) -> Index:
+    def latest_index(self) -> Index:
         """The index of the effective membership's entry, or 0 if that entry is already applied."""
-        return self._later[-1][0] if self._later else Index(0)
+        return self._unapplied[-1][0] if self._unapplied else Index(0)
 
     @property
     def applied(self) -> Membership:
         """The membership at the applied index."""
-        return self._base
+        return self._applied
 
     def append(self, index: Index, membership: Membership) -> None:
         """Record the membership entry at ``index``."""
-        assert index > self.newest_index
-        self._later.append((index, membership))
+        assert index > self.latest_index
+        self._unapplied.append((index, membership))
 
     def truncate(self, index: Index) -> None:
         """Discard the memberships from ``index`` onward."""
-        while self._later and self._later[-1][0] >= index:
-            self._later.pop()
+        while self._unapplied and self._unapplied[-1][0] >= index:
+            self._unapplied.pop()
 
     def mark_applied(self, index: Index) -> None:
         """Advance the applied membership to the one in effect at ``index``."""
-        while self._later and self._later[0][0] <= index:
-            self._base = self._later.pop(0)[1]
+        while self._unapplied and self._unapplied[0][0] <= index:
+            self._applied = self._unapplied.pop(0)[1]
 
     def restore(self, membership: Membership) -> None:
         """Reset the history to the membership of a snapshot."""
-        self._base = membership
-        self._later.clear()
+        self._applied = membership
+        self._unapplied.clear()
 
     def at(self, index: Index) -> Membership:
         """Return the membership in effect at ``index``, which must not precede the applied index."""
-        found = self._base
-        for place, membership in self._later:
-            if place <= index:
-                found = membership
-        return found
+        result = self._applied
+        for entry_index, membership in self._unapplied:
+            if entry_index <= index:
+                result = membership
+        return result

@@ -42,11 +42,11 @@ class Entry(msgspec.Struct, frozen=True, array_like=True):
     crc: int = 0
 
 
-SCANT_BYTES = 16 * KIB
+FULL_DISK_MESSAGE_BYTES = 16 * KIB
 """Maximum size of the entries in one message to a follower whose disk is full."""
 
 
-def grows(entry: Entry) -> bool:
+def consumes_disk_space(entry: Entry) -> bool:
     """Return whether an entry uses significant disk space. Other entries cost no more than an election does."""
     return entry.kind is EntryKind.COMMANDS
 
@@ -58,7 +58,7 @@ class EntryId(msgspec.Struct, frozen=True, array_like=True):
     index: Index
 
 
-NOTHING = EntryId(Term(0), Index(0))
+ZERO_ENTRY_ID = EntryId(Term(0), Index(0))
 """The position before the first entry of any log."""
 
 
@@ -76,24 +76,24 @@ class SnapshotMeta(msgspec.Struct, frozen=True, array_like=True):
     membership: Membership
 
 
-_SEAL = Layout(">QQBHQQ")
+_CRC_HEADER = Layout(">QQBHQQ")
 
 
 def entry_crc(entry: Entry) -> int:
     """Return the CRC-32 of the entry's term, index, kind, feature level, timestamps and data."""
-    head = _SEAL.pack(entry.term, entry.index, entry.kind, entry.feature_level, entry.cluster_ms, entry.wall_ms)
-    return crc32(entry.data, crc32(head))
+    header = _CRC_HEADER.pack(entry.term, entry.index, entry.kind, entry.feature_level, entry.cluster_ms, entry.wall_ms)
+    return crc32(entry.data, crc32(header))
 
 
-class Room(IntEnum):
+class DiskPressure(IntEnum):
     """A member's level of disk pressure. Higher values mean less free disk space."""
 
-    PLENTY = 0
-    ENOUGH = 1
+    NORMAL = 0
+    MODERATE = 1
     """Writes are accepted, but leadership should move to a member without disk pressure."""
-    LOW = 2
+    HIGH = 2
     """Writes that only add data are rejected if the leader or a majority is at this level."""
-    NONE = 3
+    FULL = 3
     """Only the entries that consensus needs are accepted, and at most a few small commands."""
 
 
@@ -107,7 +107,7 @@ class RequestVote(msgspec.Struct, frozen=True, array_like=True, tag=1):
     """The term in which the candidate campaigns, or would campaign after a pre-vote."""
     last: EntryId
     """The candidate's last entry."""
-    pre: bool = False
+    pre_vote: bool = False
     """Whether this is a pre-vote, which changes no term or vote."""
     transfer: bool = False
     """Whether this election is a leadership transfer, which overrides the leader lease (thesis 4.2.3)."""
@@ -118,10 +118,10 @@ class VoteReply(msgspec.Struct, frozen=True, array_like=True, tag=2):
 
     term: Term
     """The voter's term."""
-    asked: Term
+    request_term: Term
     """The term of the request, which identifies late replies to earlier requests."""
     granted: bool
-    pre: bool = False
+    pre_vote: bool = False
 
 
 class AppendEntries(msgspec.Struct, frozen=True, array_like=True, tag=3):
@@ -131,7 +131,7 @@ class AppendEntries(msgspec.Struct, frozen=True, array_like=True, tag=3):
     previous: EntryId
     entries: tuple[Entry, ...]
     commit: Index
-    wants_answer: bool = True
+    needs_reply: bool = True
     """False for a pure commit notification, which goes to a follower that has been sent all earlier entries.
 
     The follower then replies only to reject it. Each append costs three messages per follower (entries, acknowledgement
@@ -146,7 +146,7 @@ class AppendReply(msgspec.Struct, frozen=True, array_like=True, tag=4):
     match: Index
     """The last durable index that matches the leader's log. In a rejection, the unmatched ``previous.index``."""
     rejected: bool = False
-    hint: EntryId = NOTHING
+    hint: EntryId = ZERO_ENTRY_ID
     """In a rejection, the follower's last entry that may match the leader's log."""
 
 
@@ -171,7 +171,7 @@ class HeartbeatReply(msgspec.Struct, frozen=True, array_like=True, tag=6):
 
     term: Term
     round: int
-    room: Room = Room.PLENTY
+    disk_pressure: DiskPressure = DiskPressure.NORMAL
     """The follower's disk pressure."""
     wall_ms: int = 0
     """The follower's wall time, in Unix milliseconds (see ``clock_skew``)."""

@@ -5,11 +5,11 @@ from enum import Enum
 
 from durable_streams_cluster.common.ids import Index
 from durable_streams_cluster.common.limits import KIB, MIB
-from durable_streams_cluster.raft.messages import EntryId, Room
+from durable_streams_cluster.raft.messages import DiskPressure, EntryId
 
-LONE_BYTES = MIB
+LARGE_MESSAGE_BYTES = MIB
 """A message above this size holds a single large entry and is sent on a separate transport stream."""
-LONE_TICKS, BYTES_PER_TICK = 40, 256 * KIB
+LARGE_MESSAGE_TICKS, BYTES_PER_TICK = 40, 256 * KIB
 """A large message counts as in flight for a base timeout plus one tick per ``BYTES_PER_TICK`` bytes.
 
 Heartbeat replies say nothing about it, because heartbeats overtake it. The transport reports broken connections, so
@@ -17,11 +17,11 @@ this timeout only covers messages that the peer dropped.
 """
 
 
-NEVER_HEARD = 1 << 30
+NEVER_ACTIVE_TICKS = 1 << 30
 """The initial idle time in ticks, larger than any real value."""
 
 
-class State(Enum):
+class ProgressState(Enum):
     """The mode in which the leader sends entries to a follower."""
 
     PROBE = "probe"
@@ -40,30 +40,30 @@ class Progress:
     """
 
     def __init__(self, next_index: Index, max_messages: int, max_bytes: int) -> None:
-        self.state = State.PROBE
+        self.state = ProgressState.PROBE
         self.match = Index(0)
         """The last index known to match the leader's log and to be durable on the follower."""
         self.next = next_index
         """The index of the next entry to send."""
         self.commit_sent = Index(0)
         """The last commit index sent to the follower."""
-        self.active = True
+        self.recent_active = True
         """Whether the follower responded since the last quorum check."""
-        self.was_active = True
+        self.previously_active = True
         """Whether the follower responded between the last two quorum checks."""
-        self.quiet_ticks = NEVER_HEARD
+        self.idle_ticks = NEVER_ACTIVE_TICKS
         """Ticks since the last response. Unlike the two flags above, it grants a new follower no grace period."""
-        self.room = Room.PLENTY
+        self.disk_pressure = DiskPressure.NORMAL
         """The disk pressure that the follower last reported."""
         self.probe_sent = False
-        self.nudge = False
+        self.needs_empty_append = False
         """Whether to send an empty append, even if the window is full, because a message may have been lost.
 
         The window is not reset: the follower's disk may just be stalled, and more entries would fill its memory.
         """
-        self._lone_ticks = 0
+        self._large_message_ticks = 0
         """Ticks until the large message in flight is considered lost."""
-        self._match_heard = Index(0)
+        self._match_at_last_heartbeat = Index(0)
         self._max_messages = max_messages
         self._max_bytes = max_bytes
         self._inflight: deque[tuple[Index, int]] = deque()
@@ -71,143 +71,147 @@ class Progress:
         self._inflight_bytes = 0
 
     @property
-    def paused(self) -> bool:
+    def is_paused(self) -> bool:
         """Whether sending must wait for space in the window, for the reply to a probe, or for a snapshot."""
         match self.state:
-            case State.PROBE:
+            case ProgressState.PROBE:
                 return self.probe_sent
-            case State.REPLICATE:
+            case ProgressState.REPLICATE:
                 full = len(self._inflight) >= self._max_messages or self._inflight_bytes >= self._max_bytes
-                return full or (bool(self._inflight) and self._inflight[-1][1] > LONE_BYTES)
-            case State.SNAPSHOT:
+                return full or (bool(self._inflight) and self._inflight[-1][1] > LARGE_MESSAGE_BYTES)
+            case ProgressState.SNAPSHOT:
                 return True
 
-    def must_wait_alone(self, size: int) -> bool:
+    def must_drain_before(self, size: int) -> bool:
         """Return whether a message of ``size`` bytes must wait until no other message is in flight.
 
         A large message uses a separate transport stream, so it could be reordered with other messages. The follower
         would then reject the first to arrive, and the leader would resend all of them, including the large one.
         """
-        return size > LONE_BYTES and bool(self._inflight)
+        return size > LARGE_MESSAGE_BYTES and bool(self._inflight)
 
-    def sent(self, last: Index, size: int, commit: Index) -> None:
+    def on_sent(self, last: Index, size: int, commit: Index) -> None:
         """Record a sent message of ``size`` bytes that ends at ``last`` (``next - 1`` if it has no entries)."""
         self.commit_sent = commit
-        self.nudge = False
-        if size > LONE_BYTES:
-            self._lone_ticks = LONE_TICKS + size // BYTES_PER_TICK
-        if self.state is State.PROBE:
+        self.needs_empty_append = False
+        if size > LARGE_MESSAGE_BYTES:
+            self._large_message_ticks = LARGE_MESSAGE_TICKS + size // BYTES_PER_TICK
+        if self.state is ProgressState.PROBE:
             self.probe_sent = True
         elif last >= self.next:
             self._inflight.append((last, size))
             self._inflight_bytes += size
             self.next = Index(last + 1)
 
-    def wait(self) -> None:
+    def pause_probe(self) -> None:
         """Pause probing, because the follower has no disk space for the next entry."""
-        assert self.state is State.PROBE
+        assert self.state is ProgressState.PROBE
         self.probe_sent = True
 
-    def tick(self, *, retries: bool) -> None:
-        """Advance the timers by one tick. With ``retries``, allow the next probe to a follower whose disk is full.
+    def tick(self, *, retry_full_disk: bool) -> None:
+        """Advance the timers by one tick. With ``retry_full_disk``, allow the next probe to a follower whose disk is full.
 
         Retrying on each reply instead would resend the dropped entries in a busy loop.
         """
-        self.quiet_ticks += 1
-        self._lone_ticks = max(0, self._lone_ticks - 1)
-        if retries and self.room is Room.NONE:
+        self.idle_ticks += 1
+        self._large_message_ticks = max(0, self._large_message_ticks - 1)
+        if retry_full_disk and self.disk_pressure is DiskPressure.FULL:
             self.probe_sent = False
 
-    def acked(self, match: Index) -> bool:
+    def on_ack(self, match: Index) -> bool:
         """Record an acknowledgement up to ``match``, end any probe, and return whether the match index advanced."""
-        news = match > self.match
-        if news:
-            self._lone_ticks = 0
+        advanced = match > self.match
+        if advanced:
+            self._large_message_ticks = 0
         self.match = max(self.match, match)
         self.next = max(self.next, Index(self.match + 1))
         while self._inflight and self._inflight[0][0] <= match:
             self._inflight_bytes -= self._inflight.popleft()[1]
-        if self.state is State.PROBE:
-            self.go_on()
-        return news
+        if self.state is ProgressState.PROBE:
+            self.resume()
+        return advanced
 
-    def rejected(self, asked: Index, common: Index) -> bool:
+    def on_reject(self, rejected_index: Index, match_hint: Index) -> bool:
         """Handle a rejected append by moving ``next`` back.
 
         Args:
-            asked: The index of the previous entry that the follower did not have.
-            common: The last index at which the two logs may match.
+            rejected_index: The index of the previous entry that the follower did not have.
+            match_hint: The last index at which the two logs may match.
 
         Returns:
             False if the rejection is stale and was ignored.
         """
-        if self.state is State.REPLICATE:
-            if asked <= self.match:
+        if self.state is ProgressState.REPLICATE:
+            if rejected_index <= self.match:
                 return False
-            self.probe(Index(self.match + 1))
-            self.next = max(Index(self.match + 1), min(asked, Index(common + 1)))
+            self.become_probe(Index(self.match + 1))
+            self.next = max(Index(self.match + 1), min(rejected_index, Index(match_hint + 1)))
             return True
-        if self.state is State.SNAPSHOT or asked != self.next - 1:
+        if self.state is ProgressState.SNAPSHOT or rejected_index != self.next - 1:
             return False
-        self.next = max(Index(self.match + 1), min(asked, Index(common + 1)))
-        self.probe_sent, self._lone_ticks = False, 0
+        self.next = max(Index(self.match + 1), min(rejected_index, Index(match_hint + 1)))
+        self.probe_sent, self._large_message_ticks = False, 0
         return True
 
-    def heard(self, newest: EntryId, room: Room = Room.PLENTY) -> None:
+    def on_heartbeat_reply(self, leader_last: EntryId, disk_pressure: DiskPressure = DiskPressure.NORMAL) -> None:
         """Handle a heartbeat reply. Suspect message loss if a lagging follower made no progress since the last."""
-        self.active, self.quiet_ticks = True, 0
-        self.room = room
-        if room is Room.NONE:
+        self.recent_active, self.idle_ticks = True, 0
+        self.disk_pressure = disk_pressure
+        if disk_pressure is DiskPressure.FULL:
             # The follower drops the in-flight entries. Probe with what it can accept, one message at a time.
-            self.nudge, self._lone_ticks = False, 0
-            if self.state is State.REPLICATE:
-                self.probe(Index(self.match + 1))
+            self.needs_empty_append, self._large_message_ticks = False, 0
+            if self.state is ProgressState.REPLICATE:
+                self.become_probe(Index(self.match + 1))
             return
-        if self._lone_ticks:
+        if self._large_message_ticks:
             return
         self.probe_sent = False
-        if self.state is State.REPLICATE and self.match < newest.index and self.match == self._match_heard:
-            self.nudge = True
-        self._match_heard = self.match
+        if (
+            self.state is ProgressState.REPLICATE
+            and self.match < leader_last.index
+            and self.match == self._match_at_last_heartbeat
+        ):
+            self.needs_empty_append = True
+        self._match_at_last_heartbeat = self.match
 
-    def lost(self) -> None:
+    def on_unreachable(self) -> None:
         """Handle a possible message loss. An outstanding probe is repeated only after the next heartbeat reply."""
-        self._lone_ticks = 0
-        if self.state is State.REPLICATE:
-            self.probe(Index(self.match + 1))
+        self._large_message_ticks = 0
+        if self.state is ProgressState.REPLICATE:
+            self.become_probe(Index(self.match + 1))
 
-    def probe(self, next_index: Index) -> None:
+    def become_probe(self, next_index: Index) -> None:
         """Enter the probe state, to find the point at which the logs diverge."""
-        self._reset(State.PROBE)
+        self._reset(ProgressState.PROBE)
         self.next = max(next_index, Index(self.match + 1))
 
-    def go_on(self) -> None:
+    def resume(self) -> None:
         """Resume from the match index: pipelined, or one message at a time if the follower's disk is full."""
-        if self.room is Room.NONE:
-            self.probe(Index(self.match + 1))
+        if self.disk_pressure is DiskPressure.FULL:
+            self.become_probe(Index(self.match + 1))
         else:
-            self.replicate()
+            self.become_replicate()
 
-    def replicate(self) -> None:
+    def become_replicate(self) -> None:
         """Enter the replicate state, starting after the match index."""
-        self._reset(State.REPLICATE)
+        self._reset(ProgressState.REPLICATE)
         self.next = Index(self.match + 1)
 
-    def wait_for_snapshot(self) -> None:
+    def become_snapshot(self) -> None:
         """Enter the snapshot state, which pauses replication until the snapshot transfer succeeds or fails."""
-        self._reset(State.SNAPSHOT)
+        self._reset(ProgressState.SNAPSHOT)
 
-    def _reset(self, state: State) -> None:
+    def _reset(self, state: ProgressState) -> None:
         self.state = state
-        self.probe_sent = self.nudge = False
-        self._lone_ticks = 0
+        self.probe_sent = self.needs_empty_append = False
+        self._large_message_ticks = 0
         self._inflight.clear()
         self._inflight_bytes = 0
 
     def check(self) -> None:
         """Assert the invariants."""
         assert self.match < self.next
-        assert self.state is State.REPLICATE or not self._inflight
+        assert self.state is ProgressState.REPLICATE or not self._inflight
         assert len(self._inflight) <= self._max_messages
         assert self._inflight_bytes == sum(size for _, size in self._inflight)
         assert list(self._inflight) == sorted(self._inflight)

@@ -21,8 +21,8 @@ def majority(voters: Collection[NodeId]) -> int:
 
 def committed_index(match: Mapping[NodeId, Index], voters: Collection[NodeId]) -> Index:
     """Return the highest index that is durable on a majority. Voters missing from ``match`` count as 0."""
-    held = sorted((match.get(voter, Index(0)) for voter in voters), reverse=True)
-    return held[majority(voters) - 1]
+    indexes = sorted((match.get(voter, Index(0)) for voter in voters), reverse=True)
+    return indexes[majority(voters) - 1]
 
 
 def is_majority(nodes: Collection[NodeId], voters: Collection[NodeId]) -> bool:
@@ -34,5 +34,5 @@ def tally(votes: Mapping[NodeId, bool], voters: Collection[NodeId]) -> VoteResul
     """Return the outcome of an election. Voters missing from ``votes`` have not replied yet."""
     if is_majority([node for node, granted in votes.items() if granted], voters):
         return VoteResult.WON
-    refused = sum(node in voters for node, granted in votes.items() if not granted)
-    return VoteResult.LOST if len(voters) - refused < majority(voters) else VoteResult.PENDING
+    rejections = sum(node in voters for node, granted in votes.items() if not granted)
+    return VoteResult.LOST if len(voters) - rejections < majority(voters) else VoteResult.PENDING

@@ -16,52 +16,52 @@ class ReadContext(NamedTuple):
     """The caller's identifier of a read request, returned in ``Ready``. ``requester`` is None for a local read."""
 
     requester: NodeId | None
-    number: int
+    request_id: int
 
 
-class ReadQueue:
+class ReadIndexQueue:
     """The leader's pending read index requests, grouped by heartbeat round."""
 
     def __init__(self) -> None:
         self.round = 0
         """The number of the latest round."""
-        self._fresh: list[ReadContext] = []
+        self._queued: list[ReadContext] = []
         self._rounds: deque[tuple[int, Index, list[ReadContext]]] = deque()
-        self._heard: dict[NodeId, int] = {}
+        self._acked_rounds: dict[NodeId, int] = {}
 
-    def add(self, token: ReadContext) -> None:
+    def add(self, context: ReadContext) -> None:
         """Queue a read for the next round."""
-        self._fresh.append(token)
+        self._queued.append(context)
 
-    def begin(self, commit: Index) -> bool:
+    def start_round(self, commit: Index) -> bool:
         """Start a round for all queued reads at this commit index. Return False if no read is queued."""
-        if not self._fresh:
+        if not self._queued:
             return False
         self.round += 1
-        self._rounds.append((self.round, commit, self._fresh))
-        self._fresh = []
+        self._rounds.append((self.round, commit, self._queued))
+        self._queued = []
         return True
 
-    def heard(self, node: NodeId, number: int) -> None:
-        """Record that ``node`` replied to the heartbeat of round ``number``, and thus knew of no higher term."""
-        self._heard[node] = max(number, self._heard.get(node, 0))
+    def record_ack(self, node: NodeId, round_number: int) -> None:
+        """Record that ``node`` replied to the heartbeat of round ``round_number``, and thus knew of no higher term."""
+        self._acked_rounds[node] = max(round_number, self._acked_rounds.get(node, 0))
 
-    def answered(self, leader: NodeId, voters: Collection[NodeId]) -> list[tuple[ReadContext, Index]]:
+    def take_confirmed(self, leader: NodeId, voters: Collection[NodeId]) -> list[tuple[ReadContext, Index]]:
         """Remove and return the reads that a majority, including the leader, has confirmed, with their read indexes."""
-        found: list[tuple[ReadContext, Index]] = []
+        confirmed: list[tuple[ReadContext, Index]] = []
         while self._rounds:
-            number, index, tokens = self._rounds[0]
-            heard = [leader, *(node for node, newest in self._heard.items() if newest >= number)]
-            if not quorum.is_majority(heard, voters):
+            round_number, index, contexts = self._rounds[0]
+            acked = [leader, *(node for node, acked_round in self._acked_rounds.items() if acked_round >= round_number)]
+            if not quorum.is_majority(acked, voters):
                 break
             self._rounds.popleft()
-            found += [(token, index) for token in tokens]
-        return found
+            confirmed += [(context, index) for context in contexts]
+        return confirmed
 
-    def drop(self) -> list[ReadContext]:
+    def drain(self) -> list[ReadContext]:
         """Reset the queue and return all unconfirmed reads."""
-        dropped = [token for _, _, tokens in self._rounds for token in tokens] + self._fresh
+        dropped = [context for _, _, contexts in self._rounds for context in contexts] + self._queued
         self._rounds.clear()
-        self._fresh = []
-        self._heard.clear()
+        self._queued = []
+        self._acked_rounds.clear()
         return dropped

@@ -32,14 +32,14 @@ class SteppedDown(msgspec.Struct, frozen=True):
     reason: str
 
 
-class Truncated(msgspec.Struct, frozen=True):
+class LogTruncated(msgspec.Struct, frozen=True):
     """The uncommitted entries from ``index`` onward were replaced by those of another leader."""
 
     index: Index
 
 
 class SnapshotNeeded(msgspec.Struct, frozen=True):
-    """``node`` needs compacted entries. The caller sends a snapshot and then calls ``RaftCore.snapshot_sent``."""
+    """``node`` needs compacted entries. The caller sends a snapshot and then calls ``RaftCore.report_snapshot_done``."""
 
     node: NodeId
 
@@ -50,7 +50,7 @@ class MembershipChanged(msgspec.Struct, frozen=True):
     membership: Membership
 
 
-Event = BecameLeader | LeaderChanged | SteppedDown | Truncated | SnapshotNeeded | MembershipChanged
+Event = BecameLeader | LeaderChanged | SteppedDown | LogTruncated | SnapshotNeeded | MembershipChanged
 
 
 class Ready(msgspec.Struct, frozen=True):
@@ -73,7 +73,7 @@ class Ready(msgspec.Struct, frozen=True):
     flight, and that write's completion would be mistaken for the newer one's.
     """
 
-    number: int
+    ready_seq: int
     hard_state: HardState | None = None
     snapshot: SnapshotMeta | None = None
     entries: tuple[Entry, ...] = ()

@@ -36,33 +36,33 @@ from durable_streams_cluster.raft.messages import (
     VoteReply,
 )
 
-MAX_LIVES = 64
+MAX_TRACKED_RUNS = 64
 """The number of runs per member whose verdict is cached. Far fewer processes of one member are alive at once."""
-MAX_REMEMBERED = 64
+MAX_TRACKED_PEERS = 64
 """The number of members tracked, which exceeds the size of any group."""
 
 
-class Begun(msgspec.Struct, frozen=True):
+class StartupState(msgspec.Struct, frozen=True):
     """The term and last entry that a replica loaded from disk at startup, before it processed any message."""
 
-    life: int
+    run_id: int
     """The unique ID of this process run."""
     term: Term
     last: EntryId
 
 
-class Shown(NamedTuple):
+class DurableWatermark(NamedTuple):
     """State that is known to have been durable on a member's disk. A greater tuple means more state."""
 
     term: Term = Term(0)
-    entry: Index = Index(0)
+    last_index: Index = Index(0)
     """The index of an entry of ``term``, or 0 if none is known."""
 
 
-NOTHING_SHOWN = Shown()
+ZERO_WATERMARK = DurableWatermark()
 
 
-def shown_by(message: Message, *, own_entry: bool) -> Shown:
+def watermark_from(message: Message, *, acks_current_term: bool) -> DurableWatermark:
     """Return the state that a message proves to be durable on its sender's disk.
 
     Some messages prove nothing. Heartbeat replies and pre-vote replies are sent without waiting for the disk, so a
@@ -70,28 +70,31 @@ def shown_by(message: Message, *, own_entry: bool) -> Shown:
 
     Args:
         message: The received message.
-        own_entry: Whether the entry that the message acknowledges is known to be from the message's term.
+        acks_current_term: Whether the entry that the message acknowledges is known to be from the message's term.
     """
     match message:
         case AppendReply(term, match, rejected):
-            return Shown(term, match if own_entry and not rejected else Index(0))
+            return DurableWatermark(term, match if acks_current_term and not rejected else Index(0))
         case Heartbeat(term, durable=durable):
-            return Shown(term, durable)
-        case AppendEntries() | TimeoutNow() | RequestVote(pre=False) | VoteReply(pre=False):
-            return Shown(message.term)
+            return DurableWatermark(term, durable)
+        case AppendEntries() | TimeoutNow() | RequestVote(pre_vote=False) | VoteReply(pre_vote=False):
+            return DurableWatermark(message.term)
         case _:
-            return NOTHING_SHOWN
+            return ZERO_WATERMARK
 
 
-def has_forgotten(begun: Begun, shown: Shown) -> bool:
+def is_rolled_back(startup_state: StartupState, watermark: DurableWatermark) -> bool:
     """Return whether a run started below the watermark of an earlier run on the same data directory."""
-    return (begun.term, begun.last.index if begun.last.term == begun.term else 0) < shown
+    return (
+        startup_state.term,
+        startup_state.last.index if startup_state.last.term == startup_state.term else 0,
+    ) < watermark
 
 
-class _Remembered:
-    def __init__(self, incarnation: int) -> None:
-        self.incarnation = incarnation
-        self.shown = NOTHING_SHOWN
+class _PeerRecord:
+    def __init__(self, instance_id: int) -> None:
+        self.instance_id = instance_id
+        self.watermark = ZERO_WATERMARK
         self.verdicts: dict[int, str | None] = {}
         """The verdict for each run ID.
 
@@ -100,41 +103,41 @@ class _Remembered:
         """
 
 
-class Lives:
+class RollbackDetector:
     """Tracks the durable watermarks of all peers that this node has connected with since it started."""
 
     def __init__(self) -> None:
-        self._known: dict[NodeId, _Remembered] = {}
+        self._peers: dict[NodeId, _PeerRecord] = {}
 
-    def objection(self, node: NodeId, incarnation: int, begun: Begun) -> str | None:
+    def check(self, node: NodeId, instance_id: int, startup_state: StartupState) -> str | None:
         """Return an error message if this run of ``node`` has a stale data directory, otherwise None.
 
         Call this for every new connection, before passing any of its messages to the core.
         """
-        known = self._known.get(node)
-        if known is None or known.incarnation != incarnation:
-            self._known.pop(node, None)
-            known = self._known[node] = _Remembered(incarnation)
-            if len(self._known) > MAX_REMEMBERED:
-                del self._known[next(iter(self._known))]
-        if begun.life not in known.verdicts:
-            known.verdicts[begun.life] = _verdict(node, begun, known.shown)
-            if len(known.verdicts) > MAX_LIVES:
-                del known.verdicts[next(iter(known.verdicts))]
-        return known.verdicts[begun.life]
+        peer = self._peers.get(node)
+        if peer is None or peer.instance_id != instance_id:
+            self._peers.pop(node, None)
+            peer = self._peers[node] = _PeerRecord(instance_id)
+            if len(self._peers) > MAX_TRACKED_PEERS:
+                del self._peers[next(iter(self._peers))]
+        if startup_state.run_id not in peer.verdicts:
+            peer.verdicts[startup_state.run_id] = _rollback_error(node, startup_state, peer.watermark)
+            if len(peer.verdicts) > MAX_TRACKED_RUNS:
+                del peer.verdicts[next(iter(peer.verdicts))]
+        return peer.verdicts[startup_state.run_id]
 
-    def heard(self, node: NodeId, message: Message, *, own_entry: bool) -> None:
+    def observe(self, node: NodeId, message: Message, *, acks_current_term: bool) -> None:
         """Update the watermark of ``node`` from a message. Peers that were never checked are ignored."""
-        known = self._known.get(node)
-        if known is not None:
-            known.shown = max(known.shown, shown_by(message, own_entry=own_entry))
+        peer = self._peers.get(node)
+        if peer is not None:
+            peer.watermark = max(peer.watermark, watermark_from(message, acks_current_term=acks_current_term))
 
 
-def _verdict(node: NodeId, begun: Begun, shown: Shown) -> str | None:
-    if not has_forgotten(begun, shown):
+def _rollback_error(node: NodeId, startup_state: StartupState, watermark: DurableWatermark) -> str | None:
+    if not is_rolled_back(startup_state, watermark):
         return None
-    entry = f" and durable index {shown.entry}" if shown.entry else ""
+    entry = f" and durable index {watermark.last_index}" if watermark.last_index else ""
     return (
-        f"the data directory of {node} was rolled back to an older copy: it had reached term {shown.term}{entry}, "
-        f"but started with term {begun.term} and last index {begun.last.index} (from term {begun.last.term})"
+        f"the data directory of {node} was rolled back to an older copy: it had reached term {watermark.term}{entry}, "
+        f"but started with term {startup_state.term} and last index {startup_state.last.index} (from term {startup_state.last.term})"
     )

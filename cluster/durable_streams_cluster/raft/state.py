@@ -7,12 +7,12 @@ import msgspec
 
 from durable_streams_cluster.common.ids import Index, NodeId, Term
 from durable_streams_cluster.common.limits import MAX_ENTRY_BYTES, MIB
-from durable_streams_cluster.raft.clock_skew import Clocks
+from durable_streams_cluster.raft.clock_skew import ClockSkewDetector
 from durable_streams_cluster.raft.log import RaftLog
-from durable_streams_cluster.raft.membership import Membership, Memberships, ReplicaId, decode
-from durable_streams_cluster.raft.messages import Entry, EntryKind, HardState, Message, Outgoing, Room
+from durable_streams_cluster.raft.membership import Membership, MembershipHistory, ReplicaId, decode
+from durable_streams_cluster.raft.messages import DiskPressure, Entry, EntryKind, HardState, Message, Outgoing
 from durable_streams_cluster.raft.progress import Progress
-from durable_streams_cluster.raft.read_index import ReadContext, ReadQueue
+from durable_streams_cluster.raft.read_index import ReadContext, ReadIndexQueue
 from durable_streams_cluster.raft.ready import Event, LeaderChanged, MembershipChanged, SteppedDown
 
 
@@ -25,7 +25,7 @@ class Role(Enum):
     LEADER = "leader"
 
 
-class Settings(msgspec.Struct, frozen=True):
+class RaftConfig(msgspec.Struct, frozen=True):
     """Timeouts and size limits of the core. Times are in ticks, whose duration the caller defines."""
 
     heartbeat_ticks: int = 3
@@ -33,17 +33,17 @@ class Settings(msgspec.Struct, frozen=True):
     """Minimum election timeout. The actual timeout is randomized between this value and twice this value."""
     stall_ticks: int = 60
     """A leader steps down if a disk write takes this long."""
-    message_bytes: int = MAX_ENTRY_BYTES
+    max_message_bytes: int = MAX_ENTRY_BYTES
     """Maximum size of the entries in one message. A larger entry is sent alone."""
-    window_messages: int = 64
-    window_bytes: int = 6 * MIB
+    max_inflight_messages: int = 64
+    max_inflight_bytes: int = 6 * MIB
     """Maximum bytes in flight to one follower; the last message may exceed it.
 
     A connection buffers 8 MiB. With a window larger than that, half of all messages were dropped and resent.
     """
-    apply_bytes: int = 4 * MIB
+    max_apply_bytes: int = 4 * MIB
     """Maximum size of the committed entries in one ``Ready``."""
-    backlog_bytes: int = 32 * MIB
+    max_backlog_bytes: int = 32 * MIB
     """A follower drops new entries while more committed bytes than this wait in memory to be applied."""
     cache_bytes: int = 4 * MIB
     """Size of the cache of applied entries, which serves followers that lag slightly."""
@@ -57,55 +57,55 @@ class RaftState:
 
     def __init__(
         self,
-        own: ReplicaId,
+        replica_id: ReplicaId,
         membership: Membership,
         hard_state: HardState,
         log: RaftLog,
-        settings: Settings,
+        config: RaftConfig,
         random: Callable[[int], int],
     ) -> None:
-        self.node, self._incarnation = own
-        self.memberships = Memberships(membership)
+        self.node, self._instance_id = replica_id
+        self.memberships = MembershipHistory(membership)
         self.voters: tuple[NodeId, ...]
         """The voters of the effective membership."""
         self.peers: tuple[NodeId, ...]
         """All other members, including learners."""
         self.hard_state = hard_state
         self.log = log
-        self.settings = settings
+        self.config = config
         self._random = random
         self.role = Role.FOLLOWER
         self.leader: NodeId | None = None
-        self._led_in = Term(0)
+        self._leader_term = Term(0)
         """The term of ``leader``, tracked because the same node can be elected again in a later term."""
-        self.elapsed = 0
+        self.election_elapsed = 0
         """Ticks since the last message from the leader, the start of an election, or the leader's last quorum check."""
-        self.timeout = self.new_timeout()
+        self.election_timeout = self.random_election_timeout()
         self.votes: dict[NodeId, bool] = {}
-        self.room = Room.PLENTY
+        self.disk_pressure = DiskPressure.NORMAL
         """This node's disk pressure, set by the caller."""
-        self.doubted = False
+        self.is_leader_suspected = False
         """Whether the connection to the leader broke and the leader has sent nothing since."""
         # Leader state.
         self.progress: dict[NodeId, Progress] = {}
-        self.reads = ReadQueue()
-        self.first_of_term = Index(0)
+        self.reads = ReadIndexQueue()
+        self.term_start_index = Index(0)
         """The index of the leader's first entry in its term."""
         self.heartbeat_elapsed = 0
         self.transferee: NodeId | None = None
         self.transfer_elapsed = 0
-        self.leader_has = Index(0)
+        self.leader_durable_index = Index(0)
         """The leader's last durable index, according to its latest heartbeat."""
         self.cluster_ms = 0
         """The highest known cluster time. The caller sets it on the leader, and heartbeats carry it to followers."""
-        self.clocks = Clocks(self.node)
+        self.clock_skew = ClockSkewDetector(self.node)
         # Output for the next Ready.
         self.send_now: list[Outgoing] = []
         self.send_once_durable: list[Outgoing] = []
         self.events: list[Event] = []
         self.failed_reads: list[ReadContext] = []
-        self._read(log.unapplied())
-        self._know_members()
+        self._record_memberships(log.unapplied())
+        self._cache_members()
 
     @property
     def term(self) -> Term:
@@ -115,7 +115,7 @@ class RaftState:
     @property
     def membership(self) -> Membership:
         """The effective membership."""
-        return self.memberships.newest
+        return self.memberships.latest
 
     @property
     def other_voters(self) -> tuple[NodeId, ...]:
@@ -123,99 +123,101 @@ class RaftState:
         return tuple(voter for voter in self.voters if voter != self.node)
 
     @property
-    def may_stand(self) -> bool:
+    def may_campaign(self) -> bool:
         """Whether this node may campaign: it is a voter, or its removal is not known to be committed.
 
         The second case prevents a deadlock (thesis 4.2.2). Suppose that n2, the leader of two, removes itself and
         crashes before n1 has the entry. n1 cannot win the vote of n2, whose log is newer, so only n2 can be elected.
         """
-        return self._counts_in(self.membership) or self._counts_in(self.memberships.at(self.log.committed))
+        return self._is_voter_in(self.membership) or self._is_voter_in(self.memberships.at(self.log.committed))
 
     @property
-    def alone(self) -> bool:
+    def is_sole_voter(self) -> bool:
         """Whether this node is the only voter."""
-        return self.voters == (self.node,) and self._counts_in(self.membership)
+        return self.voters == (self.node,) and self._is_voter_in(self.membership)
 
-    def _counts_in(self, membership: Membership) -> bool:
+    def _is_voter_in(self, membership: Membership) -> bool:
         """Return whether the membership has a voter with this node's name and instance ID.
 
         The name alone is not enough. Suppose that n1 bootstraps a cluster, others join, and n1 is wiped and rejoins.
         While it replays the log, it would reach the membership in which n1 was the only voter, and elect itself.
         """
-        own = membership.member(self.node)
-        return own is not None and own.voter and own.incarnation in (0, self._incarnation)
+        member = membership.member(self.node)
+        return member is not None and member.is_voter and member.instance_id in (0, self._instance_id)
 
     @property
-    def hears_leader(self) -> bool:
+    def has_active_leader(self) -> bool:
         """Whether this node is the leader, or had contact with one within the minimum election timeout."""
         if self.leader is None or self.role is Role.LEADER:
             return self.leader is not None
-        return self.elapsed < self.settings.election_ticks and not self.doubted
+        return self.election_elapsed < self.config.election_ticks and not self.is_leader_suspected
 
     def send(self, to: NodeId, message: Message) -> None:
         """Queue a message that does not depend on pending writes."""
         self.send_now.append(Outgoing(to, message))
 
-    def send_durable(self, to: NodeId, message: Message) -> None:
+    def send_after_persist(self, to: NodeId, message: Message) -> None:
         """Queue a message to be sent once all state changes so far are durable."""
         self.send_once_durable.append(Outgoing(to, message))
 
-    def new_timeout(self) -> int:
+    def random_election_timeout(self) -> int:
         """Return a randomized election timeout in ticks, which makes split votes rare (thesis 3.4)."""
-        return self.settings.election_ticks + self._random(self.settings.election_ticks)
+        return self.config.election_ticks + self._random(self.config.election_ticks)
 
-    def doubt_leader(self) -> None:
+    def suspect_leader(self) -> None:
         """Shorten the election timeout because the connection to the leader broke.
 
         A live leader clears the suspicion with its next heartbeat. Otherwise, its process is probably gone, so this
         node starts a pre-vote early and grants those of others. A new leader is elected only if a majority has lost its
         connections too; a single partitioned node fails the pre-vote.
         """
-        if self.role is Role.FOLLOWER and self.leader is not None and not self.doubted:
-            self.doubted = True
-            spread = self._random(self.settings.election_ticks // 3)
-            self.timeout = min(self.timeout, self.elapsed + self.settings.heartbeat_ticks + 1 + spread)
+        if self.role is Role.FOLLOWER and self.leader is not None and not self.is_leader_suspected:
+            self.is_leader_suspected = True
+            jitter = self._random(self.config.election_ticks // 3)
+            self.election_timeout = min(
+                self.election_timeout, self.election_elapsed + self.config.heartbeat_ticks + 1 + jitter
+            )
 
-    def hear_leader(self) -> None:
+    def record_leader_contact(self) -> None:
         """Reset the election timer after a message from the leader."""
-        self.elapsed = 0
-        if self.doubted:
-            self.doubted = False
-            self.timeout = self.new_timeout()
+        self.election_elapsed = 0
+        if self.is_leader_suspected:
+            self.is_leader_suspected = False
+            self.election_timeout = self.random_election_timeout()
 
     # ---------------------------------------------------------------------------------------------------- membership
 
-    def note_memberships(self, entries: Iterable[Entry]) -> None:
+    def adopt_memberships(self, entries: Iterable[Entry]) -> None:
         """Adopt the memberships in entries that are now in the log. Entries that were seen before are skipped."""
-        if self._read(entries):
-            self._change_members()
+        if self._record_memberships(entries):
+            self._on_membership_changed()
 
-    def forget_memberships(self, cut: Index) -> None:
-        """Roll back the memberships in the entries truncated from ``cut`` onward (thesis 4.1)."""
-        if self.memberships.newest_index >= cut:
-            self.memberships.truncate(cut)
-            self._change_members()
+    def truncate_memberships(self, index: Index) -> None:
+        """Roll back the memberships in the entries truncated from ``index`` onward (thesis 4.1)."""
+        if self.memberships.latest_index >= index:
+            self.memberships.truncate(index)
+            self._on_membership_changed()
 
     def restore_membership(self, membership: Membership) -> None:
         """Adopt the membership of a snapshot."""
         self.memberships.restore(membership)
-        self._change_members()
+        self._on_membership_changed()
 
-    def _read(self, entries: Iterable[Entry]) -> bool:
-        before = self.memberships.newest_index
+    def _record_memberships(self, entries: Iterable[Entry]) -> bool:
+        before = self.memberships.latest_index
         for entry in entries:
-            if entry.kind is EntryKind.MEMBERSHIP and entry.index > self.memberships.newest_index:
+            if entry.kind is EntryKind.MEMBERSHIP and entry.index > self.memberships.latest_index:
                 self.memberships.append(entry.index, decode(entry.data))
-        return self.memberships.newest_index > before
+        return self.memberships.latest_index > before
 
-    def _know_members(self) -> None:
-        self._known = self.membership
+    def _cache_members(self) -> None:
+        self._cached_membership = self.membership
         self.voters = self.membership.voters
         self.peers = tuple(node for node in self.membership.nodes if node != self.node)
 
-    def _change_members(self) -> None:
-        if self.membership != self._known:
-            self._know_members()
+    def _on_membership_changed(self) -> None:
+        if self.membership != self._cached_membership:
+            self._cache_members()
             self.events.append(MembershipChanged(self.membership))
 
     # ---------------------------------------------------------------------------------------------------------- roles
@@ -225,21 +227,21 @@ class RaftState:
         assert term >= self.term
         if self.role is Role.LEADER:
             self.events.append(SteppedDown(self.term, reason))
-            self.failed_reads += self.reads.drop()
+            self.failed_reads += self.reads.drain()
             self.progress = {}
             self.transferee = None
         if term > self.term:
             self.hard_state = HardState(term)
         self.role = Role.FOLLOWER
         self.votes = {}
-        self.doubted = False
-        self.elapsed = 0
-        self.timeout = self.new_timeout()
-        self.know_leader(leader)
+        self.is_leader_suspected = False
+        self.election_elapsed = 0
+        self.election_timeout = self.random_election_timeout()
+        self.set_leader(leader)
 
-    def know_leader(self, leader: NodeId | None) -> None:
+    def set_leader(self, leader: NodeId | None) -> None:
         """Record the leader of the current term, or None if it is unknown, and emit an event if it changed."""
-        self.doubted = self.doubted and leader == self.leader
-        if leader != self.leader or (leader is not None and self._led_in != self.term):
-            self.leader, self._led_in = leader, self.term
+        self.is_leader_suspected = self.is_leader_suspected and leader == self.leader
+        if leader != self.leader or (leader is not None and self._leader_term != self.term):
+            self.leader, self._leader_term = leader, self.term
             self.events.append(LeaderChanged(leader, self.term))

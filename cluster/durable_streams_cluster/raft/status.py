@@ -3,22 +3,22 @@
 import msgspec
 
 from durable_streams_cluster.common.ids import Index, NodeId
-from durable_streams_cluster.raft.messages import EntryId, HardState, Room
-from durable_streams_cluster.raft.progress import State
+from durable_streams_cluster.raft.messages import DiskPressure, EntryId, HardState
+from durable_streams_cluster.raft.progress import ProgressState
 from durable_streams_cluster.raft.state import Role
 
 
-class Follower(msgspec.Struct, frozen=True):
+class FollowerStatus(msgspec.Struct, frozen=True):
     """The leader's view of one member's replication progress."""
 
     match: Index
     next: Index
-    state: State
+    state: ProgressState
     active: bool
     """Whether the member responded in this or the previous quorum check interval, or was added since."""
-    quiet_ticks: int
+    idle_ticks: int
     """Ticks since the last response; very large if there was none in this term."""
-    room: Room = Room.PLENTY
+    disk_pressure: DiskPressure = DiskPressure.NORMAL
     """The disk pressure that the member last reported."""
 
 
@@ -33,4 +33,4 @@ class Status(msgspec.Struct, frozen=True):
     committed: Index
     applied: Index
     transferee: NodeId | None
-    followers: dict[NodeId, Follower]
+    followers: dict[NodeId, FollowerStatus]

@@ -25,150 +25,171 @@ from durable_streams_cluster.common.ids import NodeId
 from durable_streams_cluster.raft import Member
 
 
-class Said(msgspec.Struct, frozen=True):
+class BootstrapInfo(msgspec.Struct, frozen=True):
     """The bootstrap state that a node reports to its peers."""
 
     node: NodeId
-    incarnation: int
+    instance_id: int
     cluster: str = ""
     """The cluster ID; empty if the node has none yet."""
-    record: tuple[Member, ...] = ()
+    founding_members: tuple[Member, ...] = ()
     """The founding members that the node has persisted; empty if it has not done so yet, or if it joined later."""
-    begun: bool = False
+    bootstrapped: bool = False
     """Whether the node knows that all founding members have persisted this list. It then participates in Raft."""
-    initial: tuple[tuple[NodeId, str], ...] = ()
+    initial_cluster: tuple[tuple[NodeId, str], ...] = ()
     """The names and addresses from the node's ``--initial-cluster``."""
     members: tuple[Member, ...] = ()
     """The current members. Sent to a node that was added to the cluster and may not know it yet."""
 
 
-class Wait(msgspec.Struct, frozen=True):
+class WaitForPeers(msgspec.Struct, frozen=True):
     """Action: poll the peers again, because the ``missing`` ones have not sent the required report."""
 
-    whom: tuple[NodeId, ...]
+    missing: tuple[NodeId, ...]
 
 
-class Record(msgspec.Struct, frozen=True):
+class PersistMembers(msgspec.Struct, frozen=True):
     """Action: persist these founding members before sending any further report."""
 
     members: tuple[Member, ...]
 
 
-class Begin(msgspec.Struct, frozen=True):
+class CompleteBootstrap(msgspec.Struct, frozen=True):
     """Action: persist that bootstrap is complete and start Raft. All founding members have the same member list."""
 
 
-class JoinInstead(msgspec.Struct, frozen=True):
+class JoinExisting(msgspec.Struct, frozen=True):
     """Action: join an existing cluster, of which this data directory is not a founding member."""
 
     cluster: str
-    by: NodeId
+    reported_by: NodeId
     """The node that reported the cluster."""
 
 
-class Disagree(msgspec.Struct, frozen=True):
+class BootstrapConflict(msgspec.Struct, frozen=True):
     """Action: report a misconfiguration that blocks bootstrap. ``text`` tells the operator how to fix it."""
 
     text: str
 
 
-Step = Wait | Record | Begin | JoinInstead | Disagree
+BootstrapAction = WaitForPeers | PersistMembers | CompleteBootstrap | JoinExisting | BootstrapConflict
 
 
-def cluster_of(record: tuple[Member, ...]) -> str:
+def derive_cluster_id(founding_members: tuple[Member, ...]) -> str:
     """Return the unique ID of the cluster that has these founding members."""
-    text = "\n".join(f"{each.node} {each.incarnation}" for each in record)
+    text = "\n".join(f"{member.node} {member.instance_id}" for member in founding_members)
     return "c-" + blake2b(text.encode(), digest_size=8).hexdigest()
 
 
 class Bootstrap:
     """State machine that takes one founding member through bootstrap."""
 
-    def __init__(self, own: Member, initial: Mapping[NodeId, str], record: tuple[Member, ...] = ()) -> None:
+    def __init__(
+        self, local: Member, initial_cluster: Mapping[NodeId, str], founding_members: tuple[Member, ...] = ()
+    ) -> None:
         """Start or resume bootstrap.
 
         Args:
-            own: This node.
-            initial: The peer address of each founding member.
-            record: The member list that an earlier run persisted, if any.
+            local: This node.
+            initial_cluster: The peer address of each founding member.
+            founding_members: The member list that an earlier run persisted, if any.
         """
-        assert own.node in initial
-        self._own = own
-        self._initial = dict(sorted(initial.items()))
-        self._record = record
-        self._heard: dict[NodeId, Said] = {}
+        assert local.node in initial_cluster
+        self._local = local
+        self._initial_cluster = dict(sorted(initial_cluster.items()))
+        self._founding_members = founding_members
+        self._reports: dict[NodeId, BootstrapInfo] = {}
 
     @property
-    def said(self) -> Said:
+    def info(self) -> BootstrapInfo:
         """The report to send to the peers."""
-        cluster = cluster_of(self._record) if self._record else ""
-        initial = tuple(self._initial.items())
-        return Said(self._own.node, self._own.incarnation, cluster, self._record, begun=False, initial=initial)
+        cluster = derive_cluster_id(self._founding_members) if self._founding_members else ""
+        initial_cluster = tuple(self._initial_cluster.items())
+        return BootstrapInfo(
+            self._local.node,
+            self._local.instance_id,
+            cluster,
+            self._founding_members,
+            bootstrapped=False,
+            initial_cluster=initial_cluster,
+        )
 
     @property
-    def others(self) -> dict[NodeId, str]:
+    def peers(self) -> dict[NodeId, str]:
         """The addresses of the other founding members, by name."""
-        return {node: address for node, address in self._initial.items() if node != self._own.node}
+        return {node: address for node, address in self._initial_cluster.items() if node != self._local.node}
 
-    def hear(self, said: Said) -> bool:
+    def on_peer_info(self, info: BootstrapInfo) -> bool:
         """Record a peer's report, and return whether it is new. Reports from unknown nodes are ignored."""
-        if said.node not in self.others or self._heard.get(said.node) == said:
+        if info.node not in self.peers or self._reports.get(info.node) == info:
             return False
-        self._heard[said.node] = said
+        self._reports[info.node] = info
         return True
 
-    def recorded(self, members: tuple[Member, ...]) -> None:
+    def on_persisted(self, members: tuple[Member, ...]) -> None:
         """Confirm that a ``PersistMembers`` action is durable, and discard all earlier reports.
 
         Earlier reports are unsafe because two processes may both run as n2. n1 could then start with one of them, based
         on a report that n3 sent before it persisted the other, while n3 starts with the other.
         """
-        self._record = members
-        self._heard.clear()
+        self._founding_members = members
+        self._reports.clear()
 
-    def turned_away(self, by: NodeId) -> None:
+    def on_join_rejected(self, peer: NodeId) -> None:
         """Record that the cluster of ``peer`` rejected the join, so that any other known cluster is tried next."""
-        if by in self._heard:
-            self._heard[by] = self._heard.pop(by)
+        if peer in self._reports:
+            self._reports[peer] = self._reports.pop(peer)
 
-    def step(self) -> Step:
+    def next_action(self) -> BootstrapAction:
         """Return the next action, based on the reports received so far."""
-        for said in self._heard.values():
-            if said.begun:
-                return self._late(said)
-        for said in self._heard.values():
-            if said.initial and said.initial != tuple(self._initial.items()):
-                return Disagree(
-                    f"the initial cluster of {said.node} ({_listed(said.initial)}) differs from that of this node "
-                    f"({_listed(tuple(self._initial.items()))}). Next step: use the same --initial-cluster on all nodes"
+        for info in self._reports.values():
+            if info.bootstrapped:
+                return self._follow_bootstrapped_peer(info)
+        for info in self._reports.values():
+            if info.initial_cluster and info.initial_cluster != tuple(self._initial_cluster.items()):
+                return BootstrapConflict(
+                    f"the initial cluster of {info.node} ({_format_initial_cluster(info.initial_cluster)}) differs from that of this node "
+                    f"({_format_initial_cluster(tuple(self._initial_cluster.items()))}). Next step: use the same --initial-cluster on all nodes"
                 )
-        missing = tuple(node for node in self.others if node not in self._heard)
+        missing = tuple(node for node in self.peers if node not in self._reports)
         if missing:
-            return Wait(missing)
-        everyone = {self._own.node: self._own.incarnation, **{s.node: s.incarnation for s in self._heard.values()}}
-        record = tuple(Member(node, everyone[node], address) for node, address in self._initial.items())
-        if len({each.incarnation for each in record}) < len(record):
-            return Disagree(
+            return WaitForPeers(missing)
+        instance_ids = {
+            self._local.node: self._local.instance_id,
+            **{report.node: report.instance_id for report in self._reports.values()},
+        }
+        founding_members = tuple(
+            Member(node, instance_ids[node], address) for node, address in self._initial_cluster.items()
+        )
+        if len({member.instance_id for member in founding_members}) < len(founding_members):
+            return BootstrapConflict(
                 "two members have the same instance ID, so one data directory is a copy of the other. "
                 "Next step: empty one of them"
             )
-        if record != self._record:
-            return Record(record)
-        waiting = tuple(said.node for said in self._heard.values() if said.record != record)
-        return Wait(waiting) if waiting else Begin()
+        if founding_members != self._founding_members:
+            return PersistMembers(founding_members)
+        waiting = tuple(info.node for info in self._reports.values() if info.founding_members != founding_members)
+        return WaitForPeers(waiting) if waiting else CompleteBootstrap()
 
-    def _late(self, said: Said) -> Step:
+    def _follow_bootstrapped_peer(self, info: BootstrapInfo) -> BootstrapAction:
         """Return the next action when a peer has already completed bootstrap.
 
         The peer did so only after all of its founding members had persisted the list. If this node is on that list, it
         has therefore persisted it too.
         """
-        if not any(each.node == self._own.node and each.incarnation == self._own.incarnation for each in said.record):
-            return JoinInstead(said.cluster, said.node)
+        if not any(
+            member.node == self._local.node and member.instance_id == self._local.instance_id
+            for member in info.founding_members
+        ):
+            return JoinExisting(info.cluster, info.node)
         # This node may have persisted another list since, because a member was wiped. No node has started with that
         # list.
-        return Begin() if said.record == self._record else Record(said.record)
+        return (
+            CompleteBootstrap()
+            if info.founding_members == self._founding_members
+            else PersistMembers(info.founding_members)
+        )
 
 
-def _listed(initial: tuple[tuple[NodeId, str], ...]) -> str:
-    return ", ".join(f"{node}={address}" for node, address in initial)
+def _format_initial_cluster(initial_cluster: tuple[tuple[NodeId, str], ...]) -> str:
+    return ", ".join(f"{node}={address}" for node, address in initial_cluster)

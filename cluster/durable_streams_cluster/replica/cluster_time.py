@@ -6,7 +6,7 @@ from typing import NamedTuple
 class Now(NamedTuple):
     """Readings of the node's clocks at the start of a step, in milliseconds (``common.clock.Clock``)."""
 
-    steady_ms: int
+    monotonic_ms: int
     wall_ms: int
 
 
@@ -19,19 +19,19 @@ class ClusterTime:
 
     def __init__(self, base_ms: int, now: Now) -> None:
         self._base_ms = base_ms
-        self._steady_ms = now.steady_ms
-        self._heard_ms = 0
+        self._monotonic_ms = now.monotonic_ms
+        self._reported_ms = 0
 
     def at(self, now: Now) -> int:
         """Return the cluster time at ``now``, in milliseconds."""
-        return self._base_ms + max(0, now.steady_ms - self._steady_ms)
+        return self._base_ms + max(0, now.monotonic_ms - self._monotonic_ms)
 
-    def begin_at(self, base_ms: int, now: Now) -> None:
+    def reset(self, base_ms: int, now: Now) -> None:
         """Set the cluster time at ``now`` to ``base_ms``."""
-        self._base_ms, self._steady_ms = base_ms, now.steady_ms
+        self._base_ms, self._monotonic_ms = base_ms, now.monotonic_ms
 
-    def hear(self, cluster_ms: int, now: Now) -> None:
+    def observe(self, cluster_ms: int, now: Now) -> None:
         """Adopt a time reported by a leader, if it is newer than all earlier reports."""
-        if cluster_ms > self._heard_ms:
-            self._heard_ms = cluster_ms
-            self.begin_at(cluster_ms, now)
+        if cluster_ms > self._reported_ms:
+            self._reported_ms = cluster_ms
+            self.reset(cluster_ms, now)

@@ -14,36 +14,36 @@ import msgspec
 from durable_streams_cluster.common.ids import Index, NodeId
 from durable_streams_cluster.raft import (
     AddLearner,
-    Change,
+    ConfChange,
+    ConfChangeRejection,
     EntryId,
-    Follower,
+    FollowerStatus,
     Member,
     Membership,
-    Objection,
     Promote,
     RaftCore,
     Remove,
     Role,
-    changed,
+    apply_change,
 )
-from durable_streams_cluster.raft.progress import State
+from durable_streams_cluster.raft.progress import ProgressState
 from durable_streams_cluster.raft.quorum import majority
 from durable_streams_cluster.replica.cluster_time import Now
 
-LAG_TICKS = 20
+MAX_LAG_TICKS = 20
 """A learner is caught up if it has every entry that the leader had this many ticks (one second) ago."""
 CATCH_UP_TICKS = 100
 """A learner must stay caught up for this many ticks (five seconds). Ticks while it is unresponsive do not count."""
-HEARD_TICKS = 10
+RESPONSIVE_TICKS = 10
 """A member is unresponsive after this many ticks (half a second, or three heartbeats) without a response."""
 REPLACE_TIMEOUT_TICKS = 600
 """Ticks (30 seconds) for which a member must be silent before a node at another address may take over its name.
 
 The joining node may be misconfigured while the real member is only restarting.
 """
-PATIENCE_TICKS = 60
+QUORUM_WAIT_TICKS = 60
 """Ticks (three seconds) for which a change waits for unresponsive voters. A new leader hears from them sooner."""
-MAX_ASKED = 32
+MAX_QUEUED_REQUESTS = 32
 """Maximum number of queued requests."""
 
 
@@ -58,10 +58,10 @@ class Join(msgspec.Struct, frozen=True, array_like=True, tag=10):
     member: Member
 
 
-Wish = Change | Join
+ConfChangeRequest = ConfChange | Join
 
 
-Result = Membership | Objection | None
+ConfChangeResult = Membership | ConfChangeRejection | None
 """The committed membership, the reason for a rejection, or None (outcome unknown) if the leader stepped down."""
 
 
@@ -71,174 +71,184 @@ class MembershipApplied(msgspec.Struct, frozen=True):
     membership: Membership
 
 
-ResultCallback: TypeAlias = Callable[[Result], None]
+ResultCallback: TypeAlias = Callable[[ConfChangeResult], None]
 """The token of a configuration change. The replica only returns it; the caller invokes it."""
 
 
-class Answered(msgspec.Struct, frozen=True):
+class ConfChangeCompletion(msgspec.Struct, frozen=True):
     """The result of a configuration change request, with the request's token."""
 
     token: ResultCallback
-    result: Result
+    result: ConfChangeResult
 
 
-class Members:
+class ConfChangeQueue:
     """Queue and validator of configuration changes, which also promotes learners. It is idle on a follower."""
 
     def __init__(self, core: RaftCore) -> None:
         self._core = core
-        self._asked: deque[tuple[Wish, ResultCallback]] = deque()
-        self._proposed: tuple[EntryId, ResultCallback | None] | None = None
+        self._requests: deque[tuple[ConfChangeRequest, ResultCallback]] = deque()
+        self._in_flight: tuple[EntryId, ResultCallback | None] | None = None
         """The change in flight and its token. Intermediate changes and automatic promotions have no token."""
-        self._ends: deque[Index] = deque(maxlen=LAG_TICKS)
+        self._recent_last_indexes: deque[Index] = deque(maxlen=MAX_LAG_TICKS)
         """The log's last index at each of the recent ticks."""
-        self._steady: dict[NodeId, int] = {}
+        self._caught_up_ticks: dict[NodeId, int] = {}
         """The number of ticks for which each learner has been caught up since it last lagged."""
-        self._unheard_ticks = 0
+        self._quorum_wait_ticks = 0
         """The number of ticks for which the first queued request has waited for unresponsive voters."""
-        self._is_held = False
+        self._is_deferred = False
         """Whether that request was already tried since the last tick."""
-        self._led_ticks = 0
+        self._leader_ticks = 0
         """The number of ticks since this node became the leader."""
-        self.answered: list[Answered] = []
+        self.completions: list[ConfChangeCompletion] = []
 
-    def ask(self, wish: Wish, token: ResultCallback) -> None:
+    def submit(self, request: ConfChangeRequest, token: ResultCallback) -> None:
         """Queue a request. Its result will appear in ``completions`` with this token."""
         if self._core.role is not Role.LEADER:
-            self.answered.append(Answered(token, Objection.NOT_LEADER))
-        elif len(self._asked) >= MAX_ASKED:
-            self.answered.append(Answered(token, Objection.IN_FLIGHT))
+            self.completions.append(ConfChangeCompletion(token, ConfChangeRejection.NOT_LEADER))
+        elif len(self._requests) >= MAX_QUEUED_REQUESTS:
+            self.completions.append(ConfChangeCompletion(token, ConfChangeRejection.IN_FLIGHT))
         else:
-            self._asked.append((wish, token))
+            self._requests.append((request, token))
 
     def tick(self) -> None:
         """Update the catch-up progress of the learners by one tick."""
         if self._core.role is not Role.LEADER:
-            self.drop()
+            self.reset()
             return
-        self._is_held = False
-        self._led_ticks += 1
-        goal = self._ends[0] if len(self._ends) == LAG_TICKS else self._core.log.last
+        self._is_deferred = False
+        self._leader_ticks += 1
+        target_index = (
+            self._recent_last_indexes[0] if len(self._recent_last_indexes) == MAX_LAG_TICKS else self._core.log.last
+        )
         followers = self._core.status().followers
-        self._steady = {
-            node: self._steady_for(node, followers[node], goal)
+        self._caught_up_ticks = {
+            node: self._count_caught_up_ticks(node, followers[node], target_index)
             for node in self._core.membership.learners
             if node in followers
         }
-        self._ends.append(self._core.log.last)
+        self._recent_last_indexes.append(self._core.log.last)
 
     @property
     def has_more(self) -> bool:
         """Whether ``step`` has work to do now. A sole member gets no message or tick that would trigger a step."""
-        if not self._has_wishes or self._proposed is not None or self._core.objection() is not None:
+        if not self._may_have_work or self._in_flight is not None or self._core.check_conf_change() is not None:
             return False
-        return (bool(self._asked) and not self._is_held) or self._rising() is not None
+        return (bool(self._requests) and not self._is_deferred) or self._next_auto_promotion() is not None
 
     @property
-    def _has_wishes(self) -> bool:
+    def _may_have_work(self) -> bool:
         """Whether a request is queued or a learner exists. Every step checks this first, and it is rarely true."""
-        return bool(self._asked or self._steady)
+        return bool(self._requests or self._caught_up_ticks)
 
     def step(self, cluster_ms: int, now: Now) -> None:
         """Propose the next queued request or, if there is none, the promotion of a learner that has caught up."""
-        while self._has_wishes and self._proposed is None and self._core.objection() is None:
-            if self._asked and not self._is_held:
-                self._try(*self._asked[0], cluster_ms, now)
-            elif (rising := self._rising()) is not None:
-                self._propose(rising, None, cluster_ms, now)
+        while self._may_have_work and self._in_flight is None and self._core.check_conf_change() is None:
+            if self._requests and not self._is_deferred:
+                self._process(*self._requests[0], cluster_ms, now)
+            elif (promotion := self._next_auto_promotion()) is not None:
+                self._propose(promotion, None, cluster_ms, now)
             else:
                 return
 
-    def applied(self, entry: EntryId, membership: Membership) -> None:
+    def on_applied(self, entry: EntryId, membership: Membership) -> None:
         """Complete the change in flight if ``entry``, which was just applied, contains it."""
-        if self._proposed is not None and self._proposed[0] == entry:
-            token, self._proposed = self._proposed[1], None
+        if self._in_flight is not None and self._in_flight[0] == entry:
+            token, self._in_flight = self._in_flight[1], None
             if token is not None:
-                self.answered.append(Answered(token, membership))
+                self.completions.append(ConfChangeCompletion(token, membership))
 
-    def drop(self) -> None:
+    def reset(self) -> None:
         """Fail all requests and clear the state, because this node is no longer the leader."""
-        if self._proposed is not None and self._proposed[1] is not None:
-            self.answered.append(Answered(self._proposed[1], None))
-        self.answered += [Answered(token, Objection.NOT_LEADER) for _, token in self._asked]
-        self._proposed = None
-        self._asked.clear()
-        self._ends.clear()
-        self._steady.clear()
-        self._unheard_ticks, self._is_held, self._led_ticks = 0, False, 0
+        if self._in_flight is not None and self._in_flight[1] is not None:
+            self.completions.append(ConfChangeCompletion(self._in_flight[1], None))
+        self.completions += [ConfChangeCompletion(token, ConfChangeRejection.NOT_LEADER) for _, token in self._requests]
+        self._in_flight = None
+        self._requests.clear()
+        self._recent_last_indexes.clear()
+        self._caught_up_ticks.clear()
+        self._quorum_wait_ticks, self._is_deferred, self._leader_ticks = 0, False, 0
 
     # Processing of a single request
 
-    def _try(self, wish: Wish, token: ResultCallback, cluster_ms: int, now: Now) -> None:
-        step, last = self._next_step(wish)
-        objection = self._propose(step, token if last else None, cluster_ms, now)
-        if objection is Objection.QUORUM and self._unheard_ticks < PATIENCE_TICKS:
-            self._unheard_ticks, self._is_held = self._unheard_ticks + 1, True
+    def _process(self, request: ConfChangeRequest, token: ResultCallback, cluster_ms: int, now: Now) -> None:
+        change, is_final = self._next_change(request)
+        rejection = self._propose(change, token if is_final else None, cluster_ms, now)
+        if rejection is ConfChangeRejection.QUORUM_AT_RISK and self._quorum_wait_ticks < QUORUM_WAIT_TICKS:
+            self._quorum_wait_ticks, self._is_deferred = self._quorum_wait_ticks + 1, True
             return
-        self._unheard_ticks = 0
-        if last or objection is not None:
-            self._asked.popleft()
-        if objection is Objection.NOTHING:
-            self.answered.append(Answered(token, self._core.membership))
-        elif objection is not None:
-            self.answered.append(Answered(token, objection))
+        self._quorum_wait_ticks = 0
+        if is_final or rejection is not None:
+            self._requests.popleft()
+        if rejection is ConfChangeRejection.NO_CHANGE:
+            self.completions.append(ConfChangeCompletion(token, self._core.membership))
+        elif rejection is not None:
+            self.completions.append(ConfChangeCompletion(token, rejection))
 
-    def _next_step(self, wish: Wish) -> tuple[Change, bool]:
+    def _next_change(self, request: ConfChangeRequest) -> tuple[ConfChange, bool]:
         """Return the next change for a request, and whether that change completes the request."""
-        if not isinstance(wish, Join):
-            return wish, True
-        known = self._core.membership.member(wish.member.node)
-        if known is not None and known.incarnation != wish.member.incarnation and self._is_gone(known, wish.member):
-            return Remove(known.node), False
-        return AddLearner(wish.member), True
+        if not isinstance(request, Join):
+            return request, True
+        existing = self._core.membership.member(request.member.node)
+        if (
+            existing is not None
+            and existing.instance_id != request.member.instance_id
+            and self._can_replace(existing, request.member)
+        ):
+            return Remove(existing.node), False
+        return AddLearner(request.member), True
 
-    def _propose(self, change: Change, token: ResultCallback | None, cluster_ms: int, now: Now) -> Objection | None:
-        made = changed(self._core.membership, change)
-        if isinstance(made, Objection):
-            return made
-        if isinstance(change, Promote) and not self._may_rise(change.node):
-            return Objection.BEHIND
-        if isinstance(change, Promote | Remove) and not self._is_reachable(made, change):
-            return Objection.QUORUM
-        self._proposed = self._core.propose_membership(made, cluster_ms, now.wall_ms), token
+    def _propose(
+        self, change: ConfChange, token: ResultCallback | None, cluster_ms: int, now: Now
+    ) -> ConfChangeRejection | None:
+        new_membership = apply_change(self._core.membership, change)
+        if isinstance(new_membership, ConfChangeRejection):
+            return new_membership
+        if isinstance(change, Promote) and not self._can_promote(change.node):
+            return ConfChangeRejection.NOT_CAUGHT_UP
+        if isinstance(change, Promote | Remove) and not self._has_responsive_quorum(new_membership, change):
+            return ConfChangeRejection.QUORUM_AT_RISK
+        self._in_flight = self._core.propose_membership(new_membership, cluster_ms, now.wall_ms), token
         return None
 
-    def _rising(self) -> Promote | None:
+    def _next_auto_promotion(self) -> Promote | None:
         membership = self._core.membership
         for member in membership.members:
-            if member.rises and not member.voter and self._may_rise(member.node):
+            if member.auto_promote and not member.is_voter and self._can_promote(member.node):
                 change = Promote(member.node)
-                made = changed(membership, change)
-                if isinstance(made, Membership) and self._is_reachable(made, change):
+                new_membership = apply_change(membership, change)
+                if isinstance(new_membership, Membership) and self._has_responsive_quorum(new_membership, change):
                     return change
         return None
 
-    def _steady_for(self, node: NodeId, follower: Follower, goal: Index) -> int:
+    def _count_caught_up_ticks(self, node: NodeId, follower: FollowerStatus, target_index: Index) -> int:
         # Silence pauses the count but does not reset it. Neither node runs steps during a memtable flush, and under
         # load the next flush comes before a learner could reach the required count.
-        if follower.match < goal:
+        if follower.match < target_index:
             return 0
-        return self._steady.get(node, 0) + (follower.quiet_ticks <= HEARD_TICKS)
+        return self._caught_up_ticks.get(node, 0) + (follower.idle_ticks <= RESPONSIVE_TICKS)
 
-    def _may_rise(self, node: NodeId) -> bool:
+    def _can_promote(self, node: NodeId) -> bool:
         """Return whether a learner has caught up and is still responsive."""
-        if self._steady.get(node, 0) < CATCH_UP_TICKS:
+        if self._caught_up_ticks.get(node, 0) < CATCH_UP_TICKS:
             return False
-        return node in self._heard()
+        return node in self._responsive_nodes()
 
-    def _is_gone(self, known: Member, asks: Member) -> bool:
-        follower = self._core.status().followers.get(known.node)
+    def _can_replace(self, existing: Member, joining: Member) -> bool:
+        follower = self._core.status().followers.get(existing.node)
         if follower is None or follower.active:
             return False
-        return known.address == asks.address or min(follower.quiet_ticks, self._led_ticks) >= REPLACE_TIMEOUT_TICKS
+        return (
+            existing.address == joining.address or min(follower.idle_ticks, self._leader_ticks) >= REPLACE_TIMEOUT_TICKS
+        )
 
-    def _heard(self) -> set[NodeId]:
+    def _responsive_nodes(self) -> set[NodeId]:
         """Return this node and the followers that responded recently and have not lost their connection since."""
         followers = self._core.status().followers
-        here = (node for node, each in followers.items() if _answers(each))
-        return {self._core.node, *here}
+        responsive = (node for node, progress in followers.items() if _is_responsive(progress))
+        return {self._core.node, *responsive}
 
-    def _is_reachable(self, made: Membership, change: Promote | Remove) -> bool:
+    def _has_responsive_quorum(self, new_membership: Membership, change: Promote | Remove) -> bool:
         """Return whether a majority of the new voters has actually responded, not merely is presumed to be active.
 
         Example: in a cluster of three, n1 has lost its disk, and n2 is elected and asked to remove itself. If n1
@@ -250,12 +260,12 @@ class Members:
         then need three of n1, n2, n3 and n4. The only exception is growing from one voter to two, where there is no
         alternative.
         """
-        counted = set(made.voters) & self._heard()
+        responsive_voters = set(new_membership.voters) & self._responsive_nodes()
         if isinstance(change, Remove):
-            return len(counted) >= majority(made.voters)
-        others = len(made.voters) - 1
-        return len(counted - {change.node}) >= min(majority(made.voters), others)
+            return len(responsive_voters) >= majority(new_membership.voters)
+        others = len(new_membership.voters) - 1
+        return len(responsive_voters - {change.node}) >= min(majority(new_membership.voters), others)
 
 
-def _answers(follower: Follower) -> bool:
-    return follower.quiet_ticks <= HEARD_TICKS and follower.state is State.REPLICATE
+def _is_responsive(follower: FollowerStatus) -> bool:
+    return follower.idle_ticks <= RESPONSIVE_TICKS and follower.state is ProgressState.REPLICATE

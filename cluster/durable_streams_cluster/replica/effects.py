@@ -6,27 +6,29 @@ import msgspec
 
 from durable_streams_cluster.common.ids import NodeId
 from durable_streams_cluster.raft import Event
-from durable_streams_cluster.replica.conf_change import Answered, MembershipApplied
-from durable_streams_cluster.replica.feature_level import LevelApplied
-from durable_streams_cluster.replica.messages import Addressed, Reason
+from durable_streams_cluster.replica.conf_change import ConfChangeCompletion, MembershipApplied
+from durable_streams_cluster.replica.feature_level import FeatureLevelApplied
+from durable_streams_cluster.replica.messages import Envelope, RejectReason
 from durable_streams_cluster.replica.proposals import W
 from durable_streams_cluster.replica.read_barrier import R
 from durable_streams_cluster.replica.snapshots import SnapshotInstalled, SnapshotSent
-from durable_streams_cluster.replica.state_hash import Differs
+from durable_streams_cluster.replica.state_hash import HashMismatch
 from durable_streams_cluster.storage.kv import WriteBatch
 from durable_streams_cluster.streams.outcomes import Outcome
 
 
-class Asked(msgspec.Struct, frozen=True):
-    """A follower's read index request (``messages.AskRead``) that needs an expiry check on the leader first."""
+class RemoteRead(msgspec.Struct, frozen=True):
+    """A follower's read index request (``messages.ReadIndexRequest``) that needs an expiry check on the leader first."""
 
     sender: NodeId
-    number: int
-    renewed: tuple[str, ...]
-    seen: tuple[str, ...]
+    request_id: int
+    renew_paths: tuple[str, ...]
+    check_paths: tuple[str, ...]
 
 
-ReplicaEvent: TypeAlias = Event | LevelApplied | MembershipApplied | SnapshotSent | SnapshotInstalled | Differs
+ReplicaEvent: TypeAlias = (
+    Event | FeatureLevelApplied | MembershipApplied | SnapshotSent | SnapshotInstalled | HashMismatch
+)
 
 
 class Abandoned(msgspec.Struct, Generic[W, R], kw_only=True):
@@ -47,27 +49,27 @@ class Effects(msgspec.Struct, Generic[W]):
     """The work that one step requires. The package docstring gives the order in which to execute it."""
 
     batch: WriteBatch
-    ticket: int = 0
+    ready_seq: int = 0
     """Sequence number of the newest Ready that becomes durable with ``batch``."""
     must_sync: bool = False
-    outbox: list[Addressed] = []
+    outbox: list[Envelope] = []
     """Messages to send in this order. They may be sent at once, because none depends on state that is not durable."""
     completions: list[tuple[W, Outcome]] = []
     """Tokens of applied writes, with their outcomes."""
-    refusals: list[tuple[W, Reason]] = []
+    rejections: list[tuple[W, RejectReason]] = []
     """Tokens of writes that the leader rejected, with the reasons. They were certainly not stored."""
     unknown: list[W] = []
     """Tokens of applied writes whose outcomes are unknown, because a snapshot replaced their entries."""
-    changes: list[Answered] = []
+    conf_changes: list[ConfChangeCompletion] = []
     """Results of configuration change requests."""
-    asked: list[Asked] = []
-    """Follower reads. The caller must expire or renew their streams, and then call ``Replica.answer_read``."""
-    wakes: list[str] = []
+    remote_reads: list[RemoteRead] = []
+    """Follower reads. The caller must expire or renew their streams, and then call ``Replica.start_remote_read``."""
+    changed_paths: list[str] = []
     """Paths of the streams whose readers must be notified."""
-    all_moved: bool = False
+    state_replaced: bool = False
     """Whether a snapshot replaced the state, so that all readers must be notified."""
     events: list[ReplicaEvent] = []
-    held_ms: int = 0
+    hold_ms: int = 0
     """If nonzero, writes are held for group commit, and a step is due after this long even without new input."""
-    more: bool = False
+    has_more: bool = False
     """Whether work remains, so that another step is due even without new input."""

@@ -17,11 +17,17 @@ import msgspec
 
 from durable_streams_cluster.common.ids import Index, NodeId, Term
 from durable_streams_cluster.common.limits import KIB, MAX_ENTRY_BYTES
-from durable_streams_cluster.replica.messages import AskRead, Forward, ReadAnswer, Reason, Refused
-from durable_streams_cluster.replica.proposals import Proposals, W
-from durable_streams_cluster.replica.read_barrier import Barriers, R
+from durable_streams_cluster.replica.messages import (
+    ForwardedBatch,
+    ForwardRejection,
+    ReadIndexRequest,
+    ReadIndexResponse,
+    RejectReason,
+)
+from durable_streams_cluster.replica.proposals import ProposalQueue, W
+from durable_streams_cluster.replica.read_barrier import R, ReadIndexQueue
 from durable_streams_cluster.storage.codecs import Proposal
-from durable_streams_cluster.streams.commands import grows
+from durable_streams_cluster.streams.commands import consumes_disk_space
 
 RETRANSMIT_TICKS = 60
 """The oldest request is presumed lost after this many ticks.
@@ -51,7 +57,7 @@ class _OldestRequest:
 class ProposalForwarder(Generic[W, R]):
     """Sender of this node's open writes and reads to the current leader."""
 
-    def __init__(self, proposals: Proposals[W], barriers: Barriers[R]) -> None:
+    def __init__(self, proposals: ProposalQueue[W], barriers: ReadIndexQueue[R]) -> None:
         self._proposals = proposals
         self._barriers = barriers
         self._target = _NO_LEADER
@@ -74,11 +80,11 @@ class ProposalForwarder(Generic[W, R]):
         if is_leader:
             self._write, self._read = _OldestRequest(), _OldestRequest()
             return
-        if self._read.tick(self._barriers.oldest) >= RETRANSMIT_TICKS:
+        if self._read.tick(self._barriers.oldest_request_id) >= RETRANSMIT_TICKS:
             self._read.ticks = 0
-            self._barriers.ask_again()
+            self._barriers.requeue_all()
         timeout_ticks = RETRANSMIT_TICKS + self._proposals.oldest_bytes // BYTES_PER_TICK
-        if self._write.tick(self._proposals.oldest) < timeout_ticks:
+        if self._write.tick(self._proposals.oldest_sequence) < timeout_ticks:
             self._lost_after = None
             return
         # If the write arrived, it is in the leader's log by now, so apply that far before retransmitting. Otherwise,
@@ -89,7 +95,7 @@ class ProposalForwarder(Generic[W, R]):
         if applied >= self._lost_after:
             self._target = _NO_LEADER
 
-    def lost(self, peer: NodeId) -> None:
+    def report_unreachable(self, peer: NodeId) -> None:
         """Report that messages to ``peer`` may have been lost."""
         if peer == self._target[1]:
             self._target, self._is_paused = _NO_LEADER, True
@@ -99,51 +105,59 @@ class ProposalForwarder(Generic[W, R]):
         if (term, leader) != self._target:
             self._target = (term, leader)
             self._write.ticks = self._read.ticks = 0
-            self._proposals.give_all_again()
-            self._barriers.ask_again()
+            self._proposals.requeue_all()
+            self._barriers.requeue_all()
 
-    def on_rejection(self, rejection: Refused) -> list[tuple[W, Reason]]:
+    def on_rejection(self, rejection: ForwardRejection) -> list[tuple[W, RejectReason]]:
         """Process a rejection, and return the tokens of the writes that certainly were not stored."""
-        if rejection.incarnation != self._proposals.incarnation:
+        if rejection.run_id != self._proposals.run_id:
             return []  # The writes belong to an earlier run of this node.
-        is_final = rejection.reason in (Reason.OVERLOADED, Reason.FULL)
-        failed = self._proposals.refused(rejection.sequences, rejection.run, for_good=is_final)
-        if rejection.run == self._proposals.run:  # The rest of an older attempt has been requeued already.
-            if rejection.again:
-                self._proposals.give_again(rejection.again)
+        is_final = rejection.reason in (RejectReason.OVERLOADED, RejectReason.FULL)
+        failed = self._proposals.on_rejected(rejection.sequences, rejection.attempt, is_final=is_final)
+        if rejection.attempt == self._proposals.attempt:  # The rest of an older attempt has been requeued already.
+            if rejection.resend_from:
+                self._proposals.requeue_from(rejection.resend_from)
                 if is_final:  # Later writes would be rejected too, so spare them the round trip.
-                    failed += self._proposals.refuse(grows if rejection.reason is Reason.FULL else lambda _: True)
-            self._is_paused |= self._proposals.waits or not is_final  # Do not resend at once.
+                    failed += self._proposals.reject_unsent(
+                        consumes_disk_space if rejection.reason is RejectReason.FULL else lambda _: True
+                    )
+            self._is_paused |= self._proposals.has_unsent or not is_final  # Do not resend at once.
         return [(pending.token, rejection.reason) for pending in failed]
 
-    def on_read_index(self, response: ReadAnswer) -> None:
+    def on_read_index(self, response: ReadIndexResponse) -> None:
         """Process a read index response. It has no index if its sender is not the leader."""
         self._is_paused |= response.index is None
-        self._barriers.answered(response.number, response.index)
+        self._barriers.on_response(response.request_id, response.index)
 
     @property
     def has_more(self) -> bool:
         """Whether ``take_messages`` has a write to send."""
-        return self._proposals.waits and not self._is_paused and not self._proposals.is_held(MAX_ENTRY_BYTES)
+        return self._proposals.has_unsent and not self._is_paused and not self._proposals.must_wait(MAX_ENTRY_BYTES)
 
-    def take_messages(self) -> Iterator[Forward | AskRead]:
+    def take_messages(self) -> Iterator[ForwardedBatch | ReadIndexRequest]:
         """Yield the unsent requests for the leader, which must be another node, and mark them as sent."""
         if self._is_paused:
             return
-        while self._proposals.waits and not self._proposals.is_held(MAX_ENTRY_BYTES):
+        while self._proposals.has_unsent and not self._proposals.must_wait(MAX_ENTRY_BYTES):
             batch = self._proposals.take(MAX_ENTRY_BYTES)
             if batch:
                 proposals = tuple(pending.proposal for pending in batch)
-                yield Forward(proposals, self._target[0], self._proposals.run, self._proposals.letters - 1)
-        asked = self._barriers.ask()
-        if asked is not None:
-            number, barriers = asked
-            renewed = dict.fromkeys(each.path for each in barriers if each.path is not None and each.renews)
-            seen = dict.fromkeys(each.path for each in barriers if each.path is not None and not each.renews)
-            yield AskRead(number, tuple(renewed), tuple(seen))
+                yield ForwardedBatch(
+                    proposals, self._target[0], self._proposals.attempt, self._proposals.batches_sent - 1
+                )
+        request = self._barriers.start_request()
+        if request is not None:
+            request_id, barriers = request
+            renew_paths = dict.fromkeys(
+                barrier.path for barrier in barriers if barrier.path is not None and barrier.renews
+            )
+            check_paths = dict.fromkeys(
+                barrier.path for barrier in barriers if barrier.path is not None and not barrier.renews
+            )
+            yield ReadIndexRequest(request_id, tuple(renew_paths), tuple(check_paths))
 
 
-class _Run(msgspec.Struct):
+class _Attempt(msgspec.Struct):
     """The leader's record of one follower's current forwarding attempt.
 
     Attributes:
@@ -156,8 +170,8 @@ class _Run(msgspec.Struct):
 
     number: int
     batches: int = 0
-    last: int = 0
-    reason: Reason | None = None
+    last_sequence: int = 0
+    reason: RejectReason | None = None
     first_rejected: int = 0
 
 
@@ -165,38 +179,55 @@ class ForwardSequencer:
     """The leader's check that each follower's batches are accepted in order and at most once."""
 
     def __init__(self) -> None:
-        self._runs: dict[int, _Run] = {}
+        self._attempts: dict[int, _Attempt] = {}
 
-    def accept(self, forward: Forward, admit: Callable[[Proposal], Reason | None]) -> list[Refused]:
+    def accept(
+        self, forward: ForwardedBatch, admit: Callable[[Proposal], RejectReason | None]
+    ) -> list[ForwardRejection]:
         """Offer an in-order batch's writes to ``admit``, and return the rejections to send back."""
-        origin = forward.proposals[0].origin.incarnation
-        run = self._runs.get(origin)
-        if run is None or forward.run > run.number:
-            run = self._runs[origin] = _Run(forward.run)
-        if (forward.run, forward.number) < (run.number, run.batches):
+        origin = forward.proposals[0].origin.run_id
+        attempt = self._attempts.get(origin)
+        if attempt is None or forward.attempt > attempt.number:
+            attempt = self._attempts[origin] = _Attempt(forward.attempt)
+        if (forward.attempt, forward.number) < (attempt.number, attempt.batches):
             return []  # A duplicate, or superseded by a newer attempt.
-        if forward.number > run.batches:
-            return [Refused(Reason.GAP, _sequences(forward), origin, run.number, run.first_rejected or run.last + 1)]
-        run.batches += 1
-        run.last = forward.proposals[-1].origin.sequence
-        rejected: dict[Reason, list[int]] = {}
+        if forward.number > attempt.batches:
+            return [
+                ForwardRejection(
+                    RejectReason.GAP,
+                    _sequences(forward),
+                    origin,
+                    attempt.number,
+                    attempt.first_rejected or attempt.last_sequence + 1,
+                )
+            ]
+        attempt.batches += 1
+        attempt.last_sequence = forward.proposals[-1].origin.sequence
+        rejected: dict[RejectReason, list[int]] = {}
         for proposal in forward.proposals:
             # A write that follows a rejected one is rejected for the same reason, however small it is.
-            is_blocked = run.reason is Reason.OVERLOADED or (run.reason is Reason.FULL and grows(proposal.command))
-            reason = run.reason if is_blocked else admit(proposal)
+            is_blocked = attempt.reason is RejectReason.OVERLOADED or (
+                attempt.reason is RejectReason.FULL and consumes_disk_space(proposal.command)
+            )
+            reason = attempt.reason if is_blocked else admit(proposal)
             if reason is not None:
-                run.reason = reason
+                attempt.reason = reason
                 rejected.setdefault(reason, []).append(proposal.origin.sequence)
-        if rejected and not run.first_rejected:
-            run.first_rejected = min(map(min, rejected.values()))
-        return [Refused(why, tuple(each), origin, run.number, run.first_rejected) for why, each in rejected.items()]
+        if rejected and not attempt.first_rejected:
+            attempt.first_rejected = min(map(min, rejected.values()))
+        return [
+            ForwardRejection(cause, tuple(sequences), origin, attempt.number, attempt.first_rejected)
+            for cause, sequences in rejected.items()
+        ]
 
 
-def reject_as_non_leader(forward: Forward) -> Refused:
+def reject_as_non_leader(forward: ForwardedBatch) -> ForwardRejection:
     """Return the rejection from a node that is not the leader in the batch's term."""
     sequences = _sequences(forward)
-    return Refused(Reason.NOT_LEADER, sequences, forward.proposals[0].origin.incarnation, forward.run, sequences[0])
+    return ForwardRejection(
+        RejectReason.NOT_LEADER, sequences, forward.proposals[0].origin.run_id, forward.attempt, sequences[0]
+    )
 
 
-def _sequences(forward: Forward) -> tuple[int, ...]:
-    return tuple(each.origin.sequence for each in forward.proposals)
+def _sequences(forward: ForwardedBatch) -> tuple[int, ...]:
+    return tuple(proposal.origin.sequence for proposal in forward.proposals)

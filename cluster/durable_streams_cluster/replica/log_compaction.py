@@ -11,11 +11,11 @@ RETAINED_LOG_BYTES = 16 * MIB
 """Approximate size of the applied entries to retain, so that a slow follower does not need a snapshot."""
 MAX_PINNED_LOG_BYTES = 16 * RETAINED_LOG_BYTES
 """Limit on the log size retained for a follower that is catching up, since it might never finish."""
-LEAST_BYTES = 250
+MIN_ENTRY_BYTES = 250
 """Minimum accounted size of an entry. An idle cluster appends an empty entry every ten seconds to record time."""
 
 
-class KeptLog:
+class LogRetention:
     """Tracker of log entry sizes, which chooses the compaction index."""
 
     def __init__(self, sizes: Iterable[tuple[Index, int]]) -> None:
@@ -23,15 +23,15 @@ class KeptLog:
         self._sizes = deque(sizes)
         self._bytes = sum(size for _, size in self._sizes)
 
-    def handed_over(
-        self, entries: Iterable[Entry], applied: Index, held: Callable[[], Index | None], snapshot_bytes: int
+    def on_appended(
+        self, entries: Iterable[Entry], applied: Index, oldest_needed: Callable[[], Index | None], snapshot_bytes: int
     ) -> Index | None:
         """Account for newly appended entries, and return the compaction index if compaction is due.
 
         Args:
             entries: The new entries, in order. They replace all entries with the same or a higher index.
             applied: The applied index. Unapplied entries are always retained.
-            held: Returns the oldest index from which a follower will continue, if any. The log is retained
+            oldest_needed: Returns the oldest index from which a follower will continue, if any. The log is retained
                 from there.
             snapshot_bytes: The size of the largest snapshot sent to a follower. The follower then needs the entries
                 after the snapshot, so up to this many bytes of log are retained for it. Otherwise it would need another
@@ -44,15 +44,15 @@ class KeptLog:
         for entry in entries:
             while self._sizes and self._sizes[-1][0] >= entry.index:
                 self._bytes -= self._sizes.pop()[1]
-            size = max(LEAST_BYTES, len(entry.data))
+            size = max(MIN_ENTRY_BYTES, len(entry.data))
             self._sizes.append((entry.index, size))
             self._bytes += size
         if self._bytes <= 2 * RETAINED_LOG_BYTES:
             return None
-        hold = held() if self._bytes <= max(MAX_PINNED_LOG_BYTES, snapshot_bytes) else None
-        upto = applied if hold is None else min(applied, hold)
-        while self._bytes > RETAINED_LOG_BYTES and len(self._sizes) > 1 and self._sizes[0][0] < upto:
+        needed_index = oldest_needed() if self._bytes <= max(MAX_PINNED_LOG_BYTES, snapshot_bytes) else None
+        limit = applied if needed_index is None else min(applied, needed_index)
+        while self._bytes > RETAINED_LOG_BYTES and len(self._sizes) > 1 and self._sizes[0][0] < limit:
             self._bytes -= self._sizes.popleft()[1]
         # The log found at startup is tracked in segments, and the first remaining one may start after the applied
         # index.
-        return min(self._sizes[0][0], upto)
+        return min(self._sizes[0][0], limit)

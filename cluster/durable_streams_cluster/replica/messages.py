@@ -6,12 +6,12 @@ import msgspec
 
 from durable_streams_cluster.common.ids import Index, NodeId, Term
 from durable_streams_cluster.raft import AppendReply, EntryId, HeartbeatReply, Message, VoteReply
-from durable_streams_cluster.replica.state_hash import Hashed
+from durable_streams_cluster.replica.state_hash import WindowHash
 from durable_streams_cluster.storage.codecs import Proposal
 from durable_streams_cluster.storage.snapshot import Pair
 
 
-class Forward(msgspec.Struct, frozen=True, array_like=True, tag=20):
+class ForwardedBatch(msgspec.Struct, frozen=True, array_like=True, tag=20):
     """A batch of writes for the leader, ordered by sequence number. The sender learns their outcomes from the log."""
 
     proposals: tuple[Proposal, ...]
@@ -21,13 +21,13 @@ class Forward(msgspec.Struct, frozen=True, array_like=True, tag=20):
     A leader of a later term rejects the batch, because it may follow writes that were rejected. The sender resends all
     of its writes to that leader in order.
     """
-    run: int
+    attempt: int
     """Incremented whenever the sender retransmits writes that were rejected or may be lost."""
     number: int
     """Position of this batch within the attempt, from 0. The leader accepts batches only in this order."""
 
 
-class Reason(IntEnum):
+class RejectReason(IntEnum):
     """The reason why the leader did not propose a forwarded write. This copy of it is certainly not in the log."""
 
     NOT_LEADER = 1
@@ -37,34 +37,34 @@ class Reason(IntEnum):
     """An earlier batch from the same sender did not arrive."""
 
 
-class Refused(msgspec.Struct, frozen=True, array_like=True, tag=21):
+class ForwardRejection(msgspec.Struct, frozen=True, array_like=True, tag=21):
     """The sequence numbers of forwarded writes that the leader did not propose."""
 
-    reason: Reason
+    reason: RejectReason
     sequences: tuple[int, ...]
-    incarnation: int
+    run_id: int
     """The run of the follower that forwarded the writes. Sequence numbers restart with every run."""
-    run: int
+    attempt: int
     """The attempt to which the rejected batch belongs."""
-    again: int
+    resend_from: int
     """The sequence number from which the sender must start a new attempt; 0 to continue the current attempt."""
 
 
-class AskRead(msgspec.Struct, frozen=True, array_like=True, tag=22):
+class ReadIndexRequest(msgspec.Struct, frozen=True, array_like=True, tag=22):
     """A follower's request for the index that it must apply before a read is linearizable (the read index)."""
 
-    number: int
+    request_id: int
     """Chosen by the follower, and echoed in the response."""
-    renewed: tuple[str, ...] = ()
+    renew_paths: tuple[str, ...] = ()
     """Streams with a sliding TTL that are being read. The leader expires those that are due and renews the others."""
-    seen: tuple[str, ...] = ()
+    check_paths: tuple[str, ...] = ()
     """Streams with a deadline that the read does not renew. The leader expires those that are due."""
 
 
-class ReadAnswer(msgspec.Struct, frozen=True, array_like=True, tag=23):
+class ReadIndexResponse(msgspec.Struct, frozen=True, array_like=True, tag=23):
     """The response to a read index request. ``index`` is None if the responder is not the leader."""
 
-    number: int
+    request_id: int
     index: Index | None
 
 
@@ -84,7 +84,7 @@ class SnapshotChunk(msgspec.Struct, frozen=True, array_like=True, tag=24):
     final: bool = False
 
 
-class ChunkTaken(msgspec.Struct, frozen=True, array_like=True, tag=25):
+class SnapshotChunkAck(msgspec.Struct, frozen=True, array_like=True, tag=25):
     """Acknowledgement that a chunk is written.
 
     The final chunk is acknowledged once the snapshot is installed or turns out to be unnecessary. A ``number`` of -1
@@ -100,17 +100,26 @@ class StateHash(msgspec.Struct, frozen=True, array_like=True, tag=26):
 
     build: str
     """The sender's version and hash encoding. Hashes from different builds are not compared."""
-    hashed: Hashed
+    window_hash: WindowHash
 
 
-PeerMessage = Message | Forward | Refused | AskRead | ReadAnswer | SnapshotChunk | ChunkTaken | StateHash
+PeerMessage = (
+    Message
+    | ForwardedBatch
+    | ForwardRejection
+    | ReadIndexRequest
+    | ReadIndexResponse
+    | SnapshotChunk
+    | SnapshotChunkAck
+    | StateHash
+)
 
 
-PROMISES = (VoteReply, AppendReply, HeartbeatReply, ChunkTaken, Forward, AskRead)
+INSTANCE_BOUND_MESSAGES = (VoteReply, AppendReply, HeartbeatReply, SnapshotChunkAck, ForwardedBatch, ReadIndexRequest)
 """Messages that are valid only from a member's own data directory: they assert durability or follower status."""
 
 
-class Addressed(msgspec.Struct, frozen=True):
+class Envelope(msgspec.Struct, frozen=True):
     """A message with its recipient."""
 
     to: NodeId

@@ -3,8 +3,8 @@
 from collections.abc import Callable
 from typing import Protocol, TypeAlias
 
-from durable_streams_cluster.raft import Room
-from durable_streams_cluster.replica.messages import Reason
+from durable_streams_cluster.raft import DiskPressure
+from durable_streams_cluster.replica.messages import RejectReason
 from durable_streams_cluster.streams.commands import Command
 
 Prepare: TypeAlias = Callable[[Command], tuple[Command, ...]]
@@ -14,10 +14,10 @@ Prepare: TypeAlias = Callable[[Command], tuple[Command, ...]]
 class AdmissionPolicy(Protocol):
     """Limits on the writes that this node accepts from its peers."""
 
-    def check_forwarded(self, command: Command, size: int) -> Reason | None:
+    def check_forwarded(self, command: Command, size: int) -> RejectReason | None:
         """Return why the leader rejects a follower's command, or None to accept it."""
 
-    def disk_pressure(self, incoming_bytes: int) -> Room:
+    def disk_pressure(self, incoming_bytes: int) -> DiskPressure:
         """Return the disk pressure after storing this many more bytes of log entries."""
 
     def has_emergency_space(self, incoming_bytes: int) -> bool:

@@ -8,11 +8,11 @@ from durable_streams_cluster.common.ids import Index, Term
 from durable_streams_cluster.common.limits import KIB, MAX_ENTRY_BYTES, MAX_INFLIGHT_BYTES
 from durable_streams_cluster.raft import EntryKind, RaftCore, Role
 from durable_streams_cluster.replica.cluster_time import ClusterTime, Now
-from durable_streams_cluster.replica.feature_level import MIN_FEATURE_LEVEL, Levels
+from durable_streams_cluster.replica.feature_level import MIN_FEATURE_LEVEL, FeatureLevels
 from durable_streams_cluster.replica.forwarding import ForwardSequencer, reject_as_non_leader
-from durable_streams_cluster.replica.messages import Forward, Reason, Refused
+from durable_streams_cluster.replica.messages import ForwardedBatch, ForwardRejection, RejectReason
 from durable_streams_cluster.replica.policy import AdmissionPolicy, Prepare
-from durable_streams_cluster.replica.proposals import Proposals, W, size_of
+from durable_streams_cluster.replica.proposals import ProposalQueue, W, estimate_size
 from durable_streams_cluster.storage.codecs import Origin, Proposal, encode_proposals
 from durable_streams_cluster.storage.raft_log import RaftLogStore
 from durable_streams_cluster.streams.commands import Append
@@ -95,7 +95,13 @@ class Proposer(Generic[W]):
     """
 
     def __init__(
-        self, *, core: RaftCore, log: RaftLogStore, time: ClusterTime, levels: Levels, proposals: Proposals[W]
+        self,
+        *,
+        core: RaftCore,
+        log: RaftLogStore,
+        time: ClusterTime,
+        levels: FeatureLevels,
+        proposals: ProposalQueue[W],
     ) -> None:
         self.leader_since_ms = 0
         self._local = proposals
@@ -116,7 +122,7 @@ class Proposer(Generic[W]):
         self._is_throttled = False
         """The last ``append`` left local writes queued because too much was unapplied."""
 
-    def accept(self, forward: Forward, policy: AdmissionPolicy) -> list[Refused]:
+    def accept(self, forward: ForwardedBatch, policy: AdmissionPolicy) -> list[ForwardRejection]:
         """Queue a follower's writes, and return the rejections to send back.
 
         Writes are also queued during a leadership transfer. If they were rejected and the transfer then failed, writes
@@ -126,10 +132,10 @@ class Proposer(Generic[W]):
             return [reject_as_non_leader(forward)]
         return self._sequencer.accept(forward, partial(self._admit, policy))
 
-    def _admit(self, policy: AdmissionPolicy, proposal: Proposal) -> Reason | None:
-        size = size_of(proposal.command)
+    def _admit(self, policy: AdmissionPolicy, proposal: Proposal) -> RejectReason | None:
+        size = estimate_size(proposal.command)
         if self._unapplied_bytes and self._unapplied_bytes + size > MAX_INFLIGHT_BYTES:
-            return Reason.OVERLOADED
+            return RejectReason.OVERLOADED
         reason = policy.check_forwarded(proposal.command, size)
         if reason is None:
             self._forwarded.append((proposal, size))
@@ -140,7 +146,7 @@ class Proposer(Generic[W]):
         """Start a leader's step, before any other proposal. ``record_time`` appends an entry with only the time."""
         if self._term != self._core.term:
             self._begin_term(now)
-        self._core.know_time(self._time.at(now))
+        self._core.advance_cluster_time(self._time.at(now))
         if record_time:
             self._core.propose(EntryKind.NOOP, b"", self._time.at(now), now.wall_ms)
 
@@ -152,20 +158,20 @@ class Proposer(Generic[W]):
         """
         last = self._log.entry(self._log.last) if self._log.last else None
         newest = max(self._time.at(now), self._core.cluster_ms, last.cluster_ms + 1 if last is not None else 0)
-        self._time.begin_at(newest, now)
+        self._time.reset(newest, now)
         self._term, self.leader_since_ms = self._core.term, newest
         # The stored log can be empty after a snapshot. The cluster is not new then, so the level must not jump.
-        unknown = MIN_FEATURE_LEVEL if self._core.log.last else None
-        self._levels.begin(last.feature_level if last is not None else unknown)
+        fallback_level = MIN_FEATURE_LEVEL if self._core.log.last else None
+        self._levels.begin_term(last.feature_level if last is not None else fallback_level)
         self.update_feature_level(newest)
         self._core.propose(EntryKind.NOOP, b"", newest, now.wall_ms)
 
     def update_feature_level(self, cluster_ms: int) -> None:
         """Raise the level of new entries once all members support it. Call this periodically."""
         if self._core.role is Role.LEADER:
-            others = [node for node in self._core.membership.nodes if node != self._core.node]
-            self._levels.look(others, cluster_ms)
-            self._core.level = self._levels.used
+            peers = [node for node in self._core.membership.nodes if node != self._core.node]
+            self._levels.maybe_raise(peers, cluster_ms)
+            self._core.feature_level = self._levels.active
 
     @property
     def is_batching(self) -> bool:
@@ -178,15 +184,15 @@ class Proposer(Generic[W]):
 
     @property
     def _waiting(self) -> int:
-        return self._local.waiting + len(self._forwarded)
+        return self._local.unsent_count + len(self._forwarded)
 
     def delay_ms(self, now: Now, *, syncing: bool) -> int | None:
         """Return what ``append`` would return if it only waited, or None if it would act."""
         if self._linger.expected:
-            return self._linger.remaining_ms(self._waiting, now.steady_ms) or None
+            return self._linger.remaining_ms(self._waiting, now.monotonic_ms) or None
         if not self._waiting:
             return 0
-        delay_ms = max(0, self._appended_ms + HOLD_MS - now.steady_ms)
+        delay_ms = max(0, self._appended_ms + HOLD_MS - now.monotonic_ms)
         return delay_ms if self._core.has_uncommitted and (delay_ms or syncing) else None
 
     def append(self, now: Now, prepare: Prepare, *, syncing: bool) -> int:
@@ -203,15 +209,15 @@ class Proposer(Generic[W]):
         """
         local, self._is_throttled = self._local, False
         if not self._core.has_uncommitted:
-            self._linger.on_committed(self._waiting, now.steady_ms)
+            self._linger.on_committed(self._waiting, now.monotonic_ms)
         delay_ms = self.delay_ms(now, syncing=syncing)
         if delay_ms is not None:
             return delay_ms
         self._linger.end(self._waiting)
-        self._appended_ms = now.steady_ms
-        while local.waits and not self._is_full:
-            self._append_entry([each.proposal for each in local.take(MAX_ENTRY_BYTES)], now, prepare)
-        self._is_throttled = local.waits
+        self._appended_ms = now.monotonic_ms
+        while local.has_unsent and not self._is_full:
+            self._append_entry([pending.proposal for pending in local.take(MAX_ENTRY_BYTES)], now, prepare)
+        self._is_throttled = local.has_unsent
         while self._forwarded:
             batch: list[Proposal] = []
             batch_bytes = 0
@@ -228,18 +234,18 @@ class Proposer(Generic[W]):
             return
         prepared: list[Proposal] = []
         prepared_paths: set[str] = set()
-        for each in proposals:
-            if type(each.command) is Append:
-                if each.command.path in prepared_paths:
-                    prepared.append(each)  # Any expiry of this stream is already in the entry.
+        for proposal in proposals:
+            if type(proposal.command) is Append:
+                if proposal.command.path in prepared_paths:
+                    prepared.append(proposal)  # Any expiry of this stream is already in the entry.
                     continue
-                prepared_paths.add(each.command.path)
-            *expiries, command = prepare(each.command)
+                prepared_paths.add(proposal.command.path)
+            *expiries, command = prepare(proposal.command)
             prepared += [Proposal(_NO_ORIGIN, expiry) for expiry in expiries]
-            prepared.append(each if command is each.command else Proposal(each.origin, command))
+            prepared.append(proposal if command is proposal.command else Proposal(proposal.origin, command))
         data = encode_proposals(prepared)
         entry = self._core.propose(EntryKind.COMMANDS, data, self._time.at(now), now.wall_ms)
-        self._linger.on_appended(len(proposals), len(data), now.steady_ms)
+        self._linger.on_appended(len(proposals), len(data), now.monotonic_ms)
         self._unapplied.append((entry.index, len(data)))
         self._unapplied_bytes += len(data)
 

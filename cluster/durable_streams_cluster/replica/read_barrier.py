@@ -15,7 +15,7 @@ R = TypeVar("R")
 """The caller's token for a read, returned when the read may proceed."""
 
 
-class Barrier(msgspec.Struct, Generic[R]):
+class ReadBarrier(msgspec.Struct, Generic[R]):
     """A read that waits at the barrier."""
 
     token: R
@@ -26,66 +26,79 @@ class Barrier(msgspec.Struct, Generic[R]):
     """Whether the read restarts that stream's sliding TTL."""
 
 
-class Barriers(Generic[R]):
+class ReadIndexQueue(Generic[R]):
     """The waiting reads, in three stages: unsent, awaiting a read index, and awaiting the apply of that index."""
 
-    def __init__(self, life: int) -> None:
+    def __init__(self, run_id: int) -> None:
         """Create an empty queue. Request IDs derive from ``run_id``, so responses to an earlier run are ignored."""
-        self._fresh: list[Barrier[R]] = []
-        self._asked: dict[int, list[Barrier[R]]] = {}
-        self._reached: list[tuple[Index, list[Barrier[R]]]] = []
-        self._number = life % (1 << 31) << 32
+        self._unsent: list[ReadBarrier[R]] = []
+        self._requested: dict[int, list[ReadBarrier[R]]] = {}
+        self._awaiting_apply: list[tuple[Index, list[ReadBarrier[R]]]] = []
+        self._last_request_id = run_id % (1 << 31) << 32
 
     def __len__(self) -> int:
-        return len(self._fresh) + sum(map(len, self._asked.values())) + sum(len(each) for _, each in self._reached)
+        return (
+            len(self._unsent)
+            + sum(map(len, self._requested.values()))
+            + sum(len(group) for _, group in self._awaiting_apply)
+        )
 
     @property
-    def oldest(self) -> int:
+    def oldest_request_id(self) -> int:
         """The ID of the oldest unanswered request; 0 if there is none."""
-        return next(iter(self._asked), 0)
+        return next(iter(self._requested), 0)
 
-    def add(self, barrier: Barrier[R]) -> None:
+    def add(self, barrier: ReadBarrier[R]) -> None:
         """Queue a read."""
-        self._fresh.append(barrier)
+        self._unsent.append(barrier)
 
-    def ask(self) -> tuple[int, list[Barrier[R]]] | None:
+    def start_request(self) -> tuple[int, list[ReadBarrier[R]]] | None:
         """Start one request for all unsent reads. Return its ID and the reads, or None if there are none."""
-        if not self._fresh:
+        if not self._unsent:
             return None
-        self._number += 1
-        self._asked[self._number] = self._fresh
-        self._fresh = []
-        return self._number, self._asked[self._number]
+        self._last_request_id += 1
+        self._requested[self._last_request_id] = self._unsent
+        self._unsent = []
+        return self._last_request_id, self._requested[self._last_request_id]
 
-    def answered(self, number: int, index: Index | None) -> None:
+    def on_response(self, request_id: int, index: Index | None) -> None:
         """Record the read index for a request, or requeue its reads if a non-leader responded with None."""
-        asked = self._asked.pop(number, None)
-        if asked is None:
+        requested = self._requested.pop(request_id, None)
+        if requested is None:
             return
         if index is None:
-            self._fresh = asked + self._fresh
+            self._unsent = requested + self._unsent
         else:
-            self._reached.append((index, asked))
+            self._awaiting_apply.append((index, requested))
 
-    def ask_again(self) -> None:
+    def requeue_all(self) -> None:
         """Requeue the reads of all unanswered requests, after a leader change or possible message loss."""
-        again = [barrier for asked in self._asked.values() for barrier in asked]
-        self._asked.clear()
-        self._fresh = again + self._fresh
+        requeued = [barrier for requested in self._requested.values() for barrier in requested]
+        self._requested.clear()
+        self._unsent = requeued + self._unsent
 
     def take_ready(self, index: Index) -> list[R]:
         """Remove the reads that may proceed now that ``index`` is visible to readers, and return their tokens."""
-        if not self._reached:
+        if not self._awaiting_apply:
             return []
-        done = [barrier.token for reached, barriers in self._reached if reached <= index for barrier in barriers]
-        self._reached = [(reached, barriers) for reached, barriers in self._reached if reached > index]
-        return done
+        tokens = [
+            barrier.token
+            for read_index, barriers in self._awaiting_apply
+            if read_index <= index
+            for barrier in barriers
+        ]
+        self._awaiting_apply = [
+            (read_index, barriers) for read_index, barriers in self._awaiting_apply if read_index > index
+        ]
+        return tokens
 
-    def give_up(self, before_ms: int) -> list[R]:
+    def abandon(self, before_ms: int) -> list[R]:
         """Remove the reads that have waited since before ``before_ms``, and return their tokens."""
-        given_up: list[R] = []
-        for barriers in (self._fresh, *self._asked.values(), *(each for _, each in self._reached)):
-            given_up += [barrier.token for barrier in barriers if barrier.since_ms < before_ms]
+        abandoned: list[R] = []
+        for barriers in (self._unsent, *self._requested.values(), *(group for _, group in self._awaiting_apply)):
+            abandoned += [barrier.token for barrier in barriers if barrier.since_ms < before_ms]
             barriers[:] = [barrier for barrier in barriers if barrier.since_ms >= before_ms]
-        self._reached = [each for each in self._reached if each[1]]  # Drop empty groups: every step scans this list.
-        return given_up
+        self._awaiting_apply = [
+            group for group in self._awaiting_apply if group[1]
+        ]  # Drop empty groups: every step scans this list.
+        return abandoned

@@ -7,58 +7,58 @@ from durable_streams_cluster.common.ids import Index, NodeId, Term
 from durable_streams_cluster.raft import (
     AppendEntries,
     AppendReply,
-    Begun,
     Entry,
     EntryId,
     EntryKind,
     InstallSnapshot,
     MembershipChanged,
     Outgoing,
+    RaftConfig,
     RaftCore,
     ReadContext,
     Ready,
     ReplicaId,
     Role,
-    Settings,
     SnapshotMeta,
+    StartupState,
     SteppedDown,
 )
 from durable_streams_cluster.raft.membership import decode
 from durable_streams_cluster.replica.apply import Applier
 from durable_streams_cluster.replica.cluster_time import ClusterTime, Now
-from durable_streams_cluster.replica.conf_change import Members, MembershipApplied
+from durable_streams_cluster.replica.conf_change import ConfChangeQueue, MembershipApplied
 from durable_streams_cluster.replica.consistency_check import ConsistencyChecker
 from durable_streams_cluster.replica.durability_gate import DurabilityGate
-from durable_streams_cluster.replica.effects import Abandoned, Asked, Effects
-from durable_streams_cluster.replica.feature_level import LevelApplied, Levels
+from durable_streams_cluster.replica.effects import Abandoned, Effects, RemoteRead
+from durable_streams_cluster.replica.feature_level import FeatureLevelApplied, FeatureLevels
 from durable_streams_cluster.replica.follower_admission import FollowerAdmission
 from durable_streams_cluster.replica.forwarding import ProposalForwarder
 from durable_streams_cluster.replica.identity import ReplicaIdentity
-from durable_streams_cluster.replica.log_compaction import KeptLog
+from durable_streams_cluster.replica.log_compaction import LogRetention
 from durable_streams_cluster.replica.messages import (
-    PROMISES,
-    Addressed,
-    AskRead,
-    ChunkTaken,
-    Forward,
+    INSTANCE_BOUND_MESSAGES,
+    Envelope,
+    ForwardedBatch,
+    ForwardRejection,
     PeerMessage,
-    ReadAnswer,
-    Refused,
+    ReadIndexRequest,
+    ReadIndexResponse,
     SnapshotChunk,
+    SnapshotChunkAck,
     StateHash,
 )
 from durable_streams_cluster.replica.policy import AdmissionPolicy, Prepare
-from durable_streams_cluster.replica.proposals import Proposals, W, size_of
+from durable_streams_cluster.replica.proposals import ProposalQueue, W, estimate_size
 from durable_streams_cluster.replica.proposer import Proposer
-from durable_streams_cluster.replica.read_barrier import Barrier, Barriers, R
+from durable_streams_cluster.replica.read_barrier import R, ReadBarrier, ReadIndexQueue
 from durable_streams_cluster.replica.snapshot_transfer import SnapshotTransfer
-from durable_streams_cluster.replica.snapshots import Arrived, SnapshotInstalled
+from durable_streams_cluster.replica.snapshots import ReceivedSnapshot, SnapshotInstalled
 from durable_streams_cluster.storage.kv import KvView, WriteBatch
 from durable_streams_cluster.storage.raft_log import RaftLogStore
 from durable_streams_cluster.storage.stream_store import StreamStore
 from durable_streams_cluster.streams.commands import Command
 
-_NEVER_LED_TICKS = 1_000_000
+_INITIAL_LEADERLESS_TICKS = 1_000_000
 """The initial ``leaderless_ticks`` of a node that has peers."""
 
 
@@ -70,7 +70,7 @@ class Replica(Generic[W, R]):
     Attributes:
         store: The stream state. Readers use ``store.committed``.
         startup_state: The term and log position at which this run started (``raft.rollback_detection``).
-        members: Accepts configuration changes; their results appear in ``Effects.changes``.
+        conf_changes: Accepts configuration changes; their results appear in ``Effects.conf_changes``.
         leaderless_ticks: Ticks since a leader was last known.
     """
 
@@ -81,7 +81,7 @@ class Replica(Generic[W, R]):
         now: Now,
         *,
         random: Callable[[int], int],
-        settings: Settings | None = None,
+        settings: RaftConfig | None = None,
     ) -> None:
         self.identity = identity
         self.store = StreamStore(kv)
@@ -94,15 +94,15 @@ class Replica(Generic[W, R]):
             self.log,
             EntryId(Term(applied.term), Index(applied.index)),
             random=random,
-            settings=settings,
+            config=settings,
         )
-        self.startup_state = Begun(identity.run_id, self.core.term, self.core.log.newest)
+        self.startup_state = StartupState(identity.run_id, self.core.term, self.core.log.last_id)
         self.time = ClusterTime(applied.cluster_ms, now)
-        self.levels = Levels(identity.max_feature_level, applied.level)
-        self.members = Members(self.core)
-        self.leaderless_ticks = 0 if self.is_sole_voter else _NEVER_LED_TICKS
-        self._proposals = Proposals[W](identity.run_id)
-        self._barriers = Barriers[R](identity.run_id)
+        self.levels = FeatureLevels(identity.max_feature_level, applied.feature_level)
+        self.conf_changes = ConfChangeQueue(self.core)
+        self.leaderless_ticks = 0 if self.is_sole_voter else _INITIAL_LEADERLESS_TICKS
+        self._proposals = ProposalQueue[W](identity.run_id)
+        self._barriers = ReadIndexQueue[R](identity.run_id)
         self.proposer = Proposer(
             core=self.core, log=self.log, time=self.time, levels=self.levels, proposals=self._proposals
         )
@@ -111,7 +111,7 @@ class Replica(Generic[W, R]):
         self._applier = Applier(self.store, self._proposals, self.levels)
         self._consistency = ConsistencyChecker(self.core, identity.version)
         self._snapshots = SnapshotTransfer(kv=kv, view=self.store.committed, core=self.core, levels=self.levels)
-        self._retention = KeptLog(self.log.sizes())
+        self._retention = LogRetention(self.log.estimate_sizes())
         self._gate = DurabilityGate()
         self._must_record_time = False
         self._inbox: list[tuple[NodeId, PeerMessage]] = []
@@ -136,7 +136,7 @@ class Replica(Generic[W, R]):
     @property
     def is_sole_voter(self) -> bool:
         """Whether this node is the only voter."""
-        return self.core.alone
+        return self.core.is_sole_voter
 
     @property
     def is_sole_member(self) -> bool:
@@ -151,7 +151,7 @@ class Replica(Generic[W, R]):
     @property
     def has_unsent_writes(self) -> bool:
         """Whether some local writes have been neither appended nor forwarded."""
-        return self._proposals.waits
+        return self._proposals.has_unsent
 
     @property
     def queued_messages(self) -> int:
@@ -163,10 +163,12 @@ class Replica(Generic[W, R]):
     def tick(self) -> None:
         """Advance the timers for elections, heartbeats and retransmission by one tick."""
         self.leaderless_ticks = self.leaderless_ticks + 1 if self.core.leader is None else 0
-        self._forwarder.tick(is_leader=self.is_leader, applied=self._visible, leader_last=self.core.leader_has)
+        self._forwarder.tick(
+            is_leader=self.is_leader, applied=self._visible, leader_last=self.core.leader_durable_index
+        )
         self._snapshots.tick()
         self.core.tick()
-        self.members.tick()
+        self.conf_changes.tick()
         self.proposer.update_feature_level(self.core.cluster_ms)
 
     def filter_stale_instance(self, sender: NodeId, instance_id: int, messages: list[PeerMessage]) -> list[PeerMessage]:
@@ -176,10 +178,10 @@ class Replica(Generic[W, R]):
         acknowledgements do not count. Its other messages do: it may have replaced the member and become the leader in
         a configuration that this node has not received yet.
         """
-        known = self.core.membership.member(sender)
-        if known is None or known.incarnation in (0, instance_id):
+        member = self.core.membership.member(sender)
+        if member is None or member.instance_id in (0, instance_id):
             return messages
-        return [message for message in messages if not isinstance(message, PROMISES)]
+        return [message for message in messages if not isinstance(message, INSTANCE_BOUND_MESSAGES)]
 
     def deliver(self, sender: NodeId, messages: list[PeerMessage]) -> None:
         """Queue a peer's messages for the next step."""
@@ -189,31 +191,31 @@ class Replica(Generic[W, R]):
             else:
                 self._inbox.append((sender, message))
 
-    def lost(self, peer: NodeId) -> bool:
+    def report_unreachable(self, peer: NodeId) -> bool:
         """Report that messages to ``peer`` may have been lost. Return whether it was the leadership transferee."""
         was_transferee = self.core.status().transferee == peer
-        self.core.unreachable(peer)
-        self._snapshots.sender.lost(peer)
-        self._forwarder.lost(peer)
+        self.core.report_unreachable(peer)
+        self._snapshots.sender.report_unreachable(peer)
+        self._forwarder.report_unreachable(peer)
         return was_transferee
 
-    def propose(self, command: Command, token: W, steady_ms: int) -> None:
+    def propose(self, command: Command, token: W, monotonic_ms: int) -> None:
         """Queue a command. ``token`` comes back in ``Effects.completions``, ``refusals`` or ``unknown``."""
-        self._proposals.add(command, token, size_of(command), steady_ms)
+        self._proposals.add(command, token, estimate_size(command), monotonic_ms)
 
-    def read(self, barrier: Barrier[R]) -> None:
-        """Queue a read barrier. ``written`` returns its token when the read may proceed."""
+    def read(self, barrier: ReadBarrier[R]) -> None:
+        """Queue a read barrier. ``on_written`` returns its token when the read may proceed."""
         self._barriers.add(barrier)
 
-    def answer_read(self, sender: NodeId, number: int) -> None:
-        """Start the read index round for a follower's request from ``Effects.asked``."""
-        self.core.read_index(ReadContext(sender, number))
+    def start_remote_read(self, sender: NodeId, request_id: int) -> None:
+        """Start the read index round for a follower's request from ``Effects.remote_reads``."""
+        self.core.read_index(ReadContext(sender, request_id))
 
-    def transfer_to(self, node: NodeId) -> bool:
+    def transfer_leadership(self, node: NodeId) -> bool:
         """Start a leadership transfer. Return False unless this node is the leader and ``node`` is another voter."""
         is_valid = self.is_leader and node != self.identity.node and node in self.core.membership.voters
         if is_valid:
-            self.core.transfer_to(node)
+            self.core.transfer_leadership(node)
         return is_valid
 
     def record_time(self, now: Now, *, required: bool) -> bool:
@@ -222,31 +224,31 @@ class Replica(Generic[W, R]):
         The entry is needed only if time has advanced, and either ``required`` is set or a stream has a TTL.
         """
         if self.is_active_leader and self.time.at(now) > self.store.applied.cluster_ms:
-            self._must_record_time = required or self.store.committed.has_windows()
+            self._must_record_time = required or self.store.committed.has_ttl_streams()
         return self._must_record_time
 
-    def give_up(self, before_ms: int, *, sent: bool = True) -> Abandoned[W, R]:
+    def abandon_requests(self, before_ms: int, *, sent: bool = True) -> Abandoned[W, R]:
         """Stop tracking requests that have waited since before ``before_ms`` on the monotonic clock.
 
         With ``sent=False``, keep the writes that a leader may have received.
         """
-        withdrawn, unknown = self._proposals.give_up(before_ms, given=sent)
-        return Abandoned(withdrawn=withdrawn, unknown=unknown, reads=self._barriers.give_up(before_ms))
+        withdrawn, unknown = self._proposals.abandon(before_ms, include_sent=sent)
+        return Abandoned(withdrawn=withdrawn, unknown=unknown, reads=self._barriers.abandon(before_ms))
 
-    def written(self) -> list[R]:
+    def on_written(self) -> list[R]:
         """Report that the step's batch is in the store. Return the tokens of the reads that may now proceed."""
         self.store.commit()
         self._visible = Index(self.store.committed.applied.index)
         return self._barriers.take_ready(self._visible)
 
-    def durable(self, ready_number: int) -> None:
-        """Report that the batches of all Readys up to ``ready_number`` are durable."""
-        self._gate.release(ready_number)
-        self.core.persisted(ready_number)
+    def on_durable(self, ready_seq: int) -> None:
+        """Report that the batches of all Readys up to ``ready_seq`` are durable."""
+        self._gate.release(ready_seq)
+        self.core.persisted(ready_seq)
 
     def close(self) -> None:
         """Release the store's iterators."""
-        self._snapshots.sender.drop()
+        self._snapshots.sender.cancel_all()
 
     # Steps
 
@@ -260,43 +262,43 @@ class Replica(Generic[W, R]):
             syncing: Whether a sync is in flight.
         """
         effects: Effects[W] = Effects(WriteBatch())
-        self.core.clocks.show(now.steady_ms, now.wall_ms)
+        self.core.clock_skew.record_local(now.monotonic_ms, now.wall_ms)
         deferred, self._deferred = self._deferred, ()
         self._apply(effects, deferred)
         snapshot = None if deferred else self._snapshots.take_complete()
         if snapshot is not None:
             meta = SnapshotMeta(snapshot.last, snapshot.membership or self.identity.initial_membership)
             self.core.step(snapshot.sender, InstallSnapshot(snapshot.term, meta))
-        self.core.know_room(self._follower_admission.begin_step(self.core.term, admission))
+        self.core.set_disk_pressure(self._follower_admission.begin_step(self.core.term, admission))
         for sender, message in self._inbox:
             self._receive(effects, sender, message, admission)
         self._inbox.clear()
         if self.core.role is not Role.LEADER:
-            self.time.hear(self.core.cluster_ms, now)
-        self._snapshots.receiver.comes_to(self.core.term)
+            self.time.observe(self.core.cluster_ms, now)
+        self._snapshots.receiver.set_term(self.core.term)
         self._forwarder.set_leader(self.core.term, self.core.leader)
         if self.core.may_propose:
-            self._lead(effects, now, prepare, syncing=syncing)
+            self._step_leader(effects, now, prepare, syncing=syncing)
         elif (leader := self.core.leader) is not None and self.core.role is not Role.LEADER:
-            effects.outbox += [Addressed(leader, message) for message in self._forwarder.take_messages()]
+            effects.outbox += [Envelope(leader, message) for message in self._forwarder.take_messages()]
         ready = self.core.ready()
         if snapshot is not None:
             self._install(effects, ready, snapshot, now)
         if ready is not None:
             self._handle_ready(effects, ready, can_apply=not deferred)
         self._consistency.check(self._applier.hashes, effects)
-        effects.changes, self.members.answered = self.members.answered, []
+        effects.conf_changes, self.conf_changes.completions = self.conf_changes.completions, []
         effects.outbox += self._gate.take_released()
         self._snapshots.advance(effects)
         can_send = (
             self.proposer.has_more if self.is_leader else self.core.leader is not None and self._forwarder.has_more
         )
-        has_more = self.core.has_more or self.members.has_more or self._snapshots.has_more
-        effects.more = has_more or can_send or bool(self._deferred)
+        has_more = self.core.has_more_committed or self.conf_changes.has_more or self._snapshots.has_more
+        effects.has_more = has_more or can_send or bool(self._deferred)
         return effects
 
     def idle_ms(self, now: Now, *, syncing: bool) -> int | None:
-        """Return for how long a step would do no more than the much cheaper ``urgent``.
+        """Return for how long a step would do no more than the much cheaper ``take_urgent``.
 
         This applies to two of a leader's three steps per entry (after its own fsync, and after a reply that commits
         nothing), and to one of a follower's two (after its fsync).
@@ -304,36 +306,40 @@ class Replica(Generic[W, R]):
         Returns:
             The time in milliseconds, 0 if no step is needed until the next input, or None if a step is needed now.
         """
-        if self._inbox or self.core.has_news:
+        if self._inbox or self.core.has_ready:
             return None
         if self.core.may_propose:
-            return None if self.members.has_more else self.proposer.delay_ms(now, syncing=syncing)
-        return None if self._proposals.waits else 0
+            return None if self.conf_changes.has_more else self.proposer.delay_ms(now, syncing=syncing)
+        return None if self._proposals.has_unsent else 0
 
-    def urgent(self) -> Effects[W]:
+    def take_urgent(self) -> Effects[W]:
         """Return only the messages that must not wait, such as heartbeats. The batch is always empty."""
-        return Effects(WriteBatch(), outbox=self._gate.take_released() + _addressed(self.core.take_urgent()))
+        return Effects(
+            WriteBatch(), outbox=self._gate.take_released() + _to_envelopes(self.core.take_urgent_messages())
+        )
 
     def _receive(self, effects: Effects[W], sender: NodeId, message: PeerMessage, admission: AdmissionPolicy) -> None:
         match message:
-            case Forward():
-                effects.outbox += [Addressed(sender, each) for each in self.proposer.accept(message, admission)]
-            case Refused():
-                effects.refusals += self._forwarder.on_rejection(message)
-            case AskRead(number, renewed, seen):
+            case ForwardedBatch():
+                effects.outbox += [
+                    Envelope(sender, rejection) for rejection in self.proposer.accept(message, admission)
+                ]
+            case ForwardRejection():
+                effects.rejections += self._forwarder.on_rejection(message)
+            case ReadIndexRequest(request_id, renew_paths, check_paths):
                 if not self.is_leader:
-                    effects.outbox.append(Addressed(sender, ReadAnswer(number, None)))
-                elif renewed or seen:
-                    effects.asked.append(Asked(sender, number, renewed, seen))
+                    effects.outbox.append(Envelope(sender, ReadIndexResponse(request_id, None)))
+                elif renew_paths or check_paths:
+                    effects.remote_reads.append(RemoteRead(sender, request_id, renew_paths, check_paths))
                 else:
-                    self.answer_read(sender, number)
-            case ReadAnswer():
+                    self.start_remote_read(sender, request_id)
+            case ReadIndexResponse():
                 self._forwarder.on_read_index(message)
             case SnapshotChunk():
                 # A chunk that does not fit is dropped. The sender times out and restarts the transfer later.
-                if self._snapshots.wants(message) and self._follower_admission.admit_chunk(message, admission):
+                if self._snapshots.accepts(message) and self._follower_admission.admit_chunk(message, admission):
                     self._snapshots.on_chunk(effects, sender, message)
-            case ChunkTaken():
+            case SnapshotChunkAck():
                 self._snapshots.on_ack(effects, sender, message)
             case StateHash():
                 self._consistency.on_hash(self._applier.hashes, sender, message)
@@ -344,38 +350,38 @@ class Replica(Generic[W, R]):
             case _:
                 self.core.step(sender, message)
 
-    def _lead(self, effects: Effects[W], now: Now, prepare: Prepare, *, syncing: bool) -> None:
+    def _step_leader(self, effects: Effects[W], now: Now, prepare: Prepare, *, syncing: bool) -> None:
         self.proposer.begin_step(now, record_time=self._must_record_time)
         self._must_record_time = False
-        self.members.step(self.time.at(now), now)
-        asked = self._barriers.ask()
-        if asked is not None:
-            self.core.read_index(ReadContext(None, asked[0]))
-        effects.held_ms = self.proposer.append(now, prepare, syncing=syncing)
+        self.conf_changes.step(self.time.at(now), now)
+        request = self._barriers.start_request()
+        if request is not None:
+            self.core.read_index(ReadContext(None, request[0]))
+        effects.hold_ms = self.proposer.append(now, prepare, syncing=syncing)
 
-    def _install(self, effects: Effects[W], ready: Ready | None, snapshot: Arrived, now: Now) -> None:
+    def _install(self, effects: Effects[W], ready: Ready | None, snapshot: ReceivedSnapshot, now: Now) -> None:
         """Switch to a received snapshot if the core accepted it. Nothing else is applied in that step."""
-        ack = Addressed(snapshot.sender, snapshot.answer)
+        ack = Envelope(snapshot.sender, snapshot.ack)
         if ready is None or ready.snapshot is None:
-            self._snapshots.receiver.forget()
+            self._snapshots.receiver.discard()
             effects.outbox.append(ack)
             return
         self._snapshots.receiver.install(effects.batch, snapshot)
-        self.store.switch(snapshot.applied, snapshot.epoch)
-        self._applier.restart(snapshot.sessions)
-        if snapshot.applied.level > self.levels.applied:
-            self.levels.applied = snapshot.applied.level
-            effects.events.append(LevelApplied(snapshot.applied.level))
+        self.store.switch_epoch(snapshot.applied, snapshot.epoch)
+        self._applier.reset(snapshot.sessions)
+        if snapshot.applied.feature_level > self.levels.applied:
+            self.levels.applied = snapshot.applied.feature_level
+            effects.events.append(FeatureLevelApplied(snapshot.applied.feature_level))
         self._configure_hashing()
-        self.time.begin_at(max(self.time.at(now), snapshot.applied.cluster_ms), now)
-        self._retention = KeptLog([])
+        self.time.reset(max(self.time.at(now), snapshot.applied.cluster_ms), now)
+        self._retention = LogRetention([])
         self._deferred = ready.committed
-        effects.unknown += [pending.token for pending in self._proposals.settled(self._applier.sessions)]
-        effects.all_moved = True
+        effects.unknown += [pending.token for pending in self._proposals.on_snapshot(self._applier.sessions)]
+        effects.state_replaced = True
         effects.events.append(SnapshotInstalled(snapshot.sender, snapshot.last))
         if snapshot.membership is not None:
             effects.events.append(MembershipApplied(snapshot.membership))
-        self._gate.hold(ready.number, [ack])
+        self._gate.hold(ready.ready_seq, [ack])
 
     def _handle_ready(self, effects: Effects[W], ready: Ready, *, can_apply: bool) -> None:
         self.log.stage(effects.batch, ready)
@@ -388,23 +394,23 @@ class Replica(Generic[W, R]):
                 self._configure_hashing()
         if ready.must_sync:
             effects.must_sync = True
-            effects.ticket = ready.number
-        effects.outbox += _addressed(ready.send_now)
+            effects.ready_seq = ready.ready_seq
+        effects.outbox += _to_envelopes(ready.send_now)
         if ready.send_once_durable:
-            self._gate.hold(ready.number, _addressed(ready.send_once_durable))
+            self._gate.hold(ready.ready_seq, _to_envelopes(ready.send_once_durable))
         for context, index in ready.reads:
             self._resolve_read(effects, context, index)
         for context in ready.failed_reads:
             self._resolve_read(effects, context, None)
         if not can_apply:
             # Deleting a stream that the deferred entries created would leave some of its keys in this batch.
-            self.core.take_back()
+            self.core.requeue_unapplied()
         elif ready.snapshot is None:
             self._apply(effects, ready.committed)
-        if not (self.is_leader or self.core.has_more):
-            self.members.drop()  # Only after applying: a leader may have just applied its own removal.
+        if not (self.is_leader or self.core.has_more_committed):
+            self.conf_changes.reset()  # Only after applying: a leader may have just applied its own removal.
         snapshots = self._snapshots
-        keep_from = self._retention.handed_over(
+        keep_from = self._retention.on_appended(
             ready.entries, self.core.log.applied, snapshots.oldest_needed_index, snapshots.sender.sent_bytes
         )
         if keep_from is not None:
@@ -412,28 +418,28 @@ class Replica(Generic[W, R]):
 
     def _resolve_read(self, effects: Effects[W], context: ReadContext, index: Index | None) -> None:
         if context.requester is None:
-            self._barriers.answered(context.number, index)
+            self._barriers.on_response(context.request_id, index)
         else:
-            effects.outbox.append(Addressed(context.requester, ReadAnswer(context.number, index)))
+            effects.outbox.append(Envelope(context.requester, ReadIndexResponse(context.request_id, index)))
 
     def _apply(self, effects: Effects[W], entries: tuple[Entry, ...]) -> None:
         if not entries:
             return
-        done = self._applier.apply(effects, entries)
-        for entry in entries[:done]:
+        applied_count = self._applier.apply(effects, entries)
+        for entry in entries[:applied_count]:
             if entry.kind is EntryKind.MEMBERSHIP:
                 applied = MembershipApplied(decode(entry.data))
                 effects.events.append(applied)
-                self.members.applied(EntryId(entry.term, entry.index), applied.membership)
-        newest = entries[done - 1].index
+                self.conf_changes.on_applied(EntryId(entry.term, entry.index), applied.membership)
+        newest = entries[applied_count - 1].index
         self.core.applied(newest)
         self.proposer.on_applied(newest)
-        if done < len(entries):
-            self.core.take_back()
+        if applied_count < len(entries):
+            self.core.requeue_unapplied()
 
     def _configure_hashing(self) -> None:
-        self._applier.hashes.alone = self.is_sole_member
+        self._applier.hashes.is_disabled = self.is_sole_member
 
 
-def _addressed(messages: tuple[Outgoing, ...]) -> list[Addressed]:
-    return [Addressed(each.to, each.message) for each in messages]
+def _to_envelopes(messages: tuple[Outgoing, ...]) -> list[Envelope]:
+    return [Envelope(outgoing.to, outgoing.message) for outgoing in messages]

@@ -19,62 +19,65 @@ MAX_HOLES = 1024
 """Maximum number of holes per origin. Older holes count as applied, since no origin reorders its writes that far."""
 
 
-class _Known:
+class _MutableSession:
     """A mutable copy of a ``Session``, which avoids an allocation per command."""
 
     __slots__ = ("holes", "index", "newest")
 
     def __init__(self, session: Session) -> None:
-        self.index, self.newest, self.holes = session.index, session.newest, session.holes
+        self.index, self.newest, self.holes = session.index, session.max_sequence, session.missing
 
 
 class Sessions:
     """The table of applied sequence numbers, by origin."""
 
-    def __init__(self, found: dict[int, Session]) -> None:
+    def __init__(self, stored: dict[int, Session]) -> None:
         """Create the table from the ``stored`` sessions, which are keyed by the origin's run ID."""
-        by_age = sorted(found.items(), key=lambda item: item[1].index)
-        self._known = {origin: _Known(session) for origin, session in by_age}
+        by_age = sorted(stored.items(), key=lambda item: item[1].index)
+        self._sessions = {origin: _MutableSession(session) for origin, session in by_age}
         self._changed: set[int] = set()
 
-    def is_new(self, origin: int, number: int) -> bool:
+    def is_new(self, origin: int, sequence: int) -> bool:
         """Return whether this command has not been applied yet. Sequence number 0 is exempt from deduplication."""
-        if not number:
+        if not sequence:
             return True
-        known = self._known.get(origin)
-        return known is None or number > known.newest or number in known.holes
+        session = self._sessions.get(origin)
+        return session is None or sequence > session.newest or sequence in session.holes
 
-    def applied(self, origin: int, number: int, index: Index) -> None:
+    def mark_applied(self, origin: int, sequence: int, index: Index) -> None:
         """Record that the command was applied as part of log entry ``index``."""
-        if not number:
+        if not sequence:
             return
-        known = self._known.get(origin)
-        if known is None or known.index != index:  # Otherwise it is already the newest and marked as changed.
-            known = self._known.pop(origin) if known is not None else _Known(Session(index, 0))
-            self._known[origin] = known
-            known.index = index
+        session = self._sessions.get(origin)
+        if session is None or session.index != index:  # Otherwise it is already the newest and marked as changed.
+            session = self._sessions.pop(origin) if session is not None else _MutableSession(Session(index, 0))
+            self._sessions[origin] = session
+            session.index = index
             self._changed.add(origin)
-        if number == known.newest + 1:
-            known.newest = number
-        elif number > known.newest:
-            skipped = range(max(known.newest + 1, number - MAX_HOLES), number)
-            known.newest, known.holes = number, (*known.holes, *skipped)[-MAX_HOLES:]
+        if sequence == session.newest + 1:
+            session.newest = sequence
+        elif sequence > session.newest:
+            skipped = range(max(session.newest + 1, sequence - MAX_HOLES), sequence)
+            session.newest, session.holes = sequence, (*session.holes, *skipped)[-MAX_HOLES:]
         else:
-            known.holes = tuple(hole for hole in known.holes if hole != number)
-        if len(self._known) > MAX_ORIGINS:
-            self._forget_oldest()
+            session.holes = tuple(hole for hole in session.holes if hole != sequence)
+        if len(self._sessions) > MAX_ORIGINS:
+            self._evict_oldest()
 
-    def changes(self) -> dict[int, Session | None]:
+    def take_changes(self) -> dict[int, Session | None]:
         """Return the sessions that changed since the last call. An evicted session maps to None."""
         changed, self._changed = self._changed, set()
-        known = ((origin, self._known.get(origin)) for origin in sorted(changed))
-        return {origin: Session(each.index, each.newest, each.holes) if each else None for origin, each in known}
+        sessions = ((origin, self._sessions.get(origin)) for origin in sorted(changed))
+        return {
+            origin: Session(session.index, session.newest, session.holes) if session else None
+            for origin, session in sessions
+        }
 
-    def _forget_oldest(self) -> None:
-        oldest = next(iter(self._known.values())).index
+    def _evict_oldest(self) -> None:
+        oldest = next(iter(self._sessions.values())).index
         # Break ties by origin, so that all replicas evict the same session. A restarted replica does not know the order
         # of the origins within one entry.
-        same = takewhile(lambda item: item[1].index == oldest, self._known.items())
-        origin = min(origin for origin, _ in same)
-        del self._known[origin]
+        tied = takewhile(lambda item: item[1].index == oldest, self._sessions.items())
+        origin = min(origin for origin, _ in tied)
+        del self._sessions[origin]
         self._changed.add(origin)

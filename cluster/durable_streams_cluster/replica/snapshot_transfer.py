@@ -3,10 +3,10 @@
 from durable_streams_cluster.common.ids import Index, NodeId
 from durable_streams_cluster.raft import Event, MembershipChanged, RaftCore, SnapshotNeeded, SteppedDown
 from durable_streams_cluster.replica.effects import Effects
-from durable_streams_cluster.replica.feature_level import Levels
-from durable_streams_cluster.replica.messages import Addressed, ChunkTaken, SnapshotChunk
+from durable_streams_cluster.replica.feature_level import FeatureLevels
+from durable_streams_cluster.replica.messages import Envelope, SnapshotChunk, SnapshotChunkAck
 from durable_streams_cluster.replica.proposals import W
-from durable_streams_cluster.replica.snapshots import Arrived, Receiver, Sender
+from durable_streams_cluster.replica.snapshots import ReceivedSnapshot, SnapshotReceiver, SnapshotSender
 from durable_streams_cluster.storage.kv import KvView
 from durable_streams_cluster.storage.stream_reader import StreamReader
 
@@ -14,12 +14,12 @@ from durable_streams_cluster.storage.stream_reader import StreamReader
 class SnapshotTransfer:
     """The snapshots that this node is sending or receiving. The replica installs a received one."""
 
-    def __init__(self, *, kv: KvView, view: StreamReader, core: RaftCore, levels: Levels) -> None:
-        self.sender = Sender(kv, view)
-        self.receiver = Receiver(kv)
+    def __init__(self, *, kv: KvView, view: StreamReader, core: RaftCore, levels: FeatureLevels) -> None:
+        self.sender = SnapshotSender(kv, view)
+        self.receiver = SnapshotReceiver(kv)
         self._core = core
         self._levels = levels
-        self._complete: Arrived | None = None
+        self._complete: ReceivedSnapshot | None = None
         """A fully stored snapshot that waits to be installed."""
 
     @property
@@ -30,27 +30,27 @@ class SnapshotTransfer:
     def tick(self) -> None:
         """Time out stalled transfers. A completely received snapshot never times out."""
         for node in self.sender.tick():
-            self._core.snapshot_sent(node)
+            self._core.report_snapshot_done(node)
         if self._complete is None:
             self.receiver.tick()
 
     def on_event(self, event: Event) -> None:
         """Start or cancel outgoing transfers."""
         if isinstance(event, SnapshotNeeded):
-            self.sender.begin(event.node)
+            self.sender.start(event.node)
         elif isinstance(event, MembershipChanged):
-            self.sender.keep(self._core.membership.nodes)
+            self.sender.retain_members(self._core.membership.nodes)
         elif isinstance(event, SteppedDown):
-            self.sender.drop()
+            self.sender.cancel_all()
 
-    def on_ack(self, effects: Effects[W], follower: NodeId, ack: ChunkTaken) -> None:
+    def on_ack(self, effects: Effects[W], follower: NodeId, ack: SnapshotChunkAck) -> None:
         """Process a follower's acknowledgement of a chunk."""
-        sent = self.sender.taken(follower, ack)
+        sent = self.sender.on_ack(follower, ack)
         if sent is not None:
             effects.events.append(sent)
-            self._core.snapshot_sent(follower)
+            self._core.report_snapshot_done(follower)
 
-    def wants(self, chunk: SnapshotChunk) -> bool:
+    def accepts(self, chunk: SnapshotChunk) -> bool:
         """Return False for a chunk from a deposed leader, or a duplicate of a complete snapshot.
 
         Only the leader of a term sends chunks in it, so this node need not know the leader. After a write stall, the
@@ -60,24 +60,27 @@ class SnapshotTransfer:
 
     def on_chunk(self, effects: Effects[W], leader: NodeId, chunk: SnapshotChunk) -> None:
         """Stage a wanted chunk, and acknowledge it unless it completes the snapshot."""
-        result = self.receiver.take(effects.batch, leader, chunk)
-        if isinstance(result, Arrived):
-            self._levels.check(result.applied.level, f"the snapshot from {leader}")
+        result = self.receiver.on_chunk(effects.batch, leader, chunk)
+        if isinstance(result, ReceivedSnapshot):
+            self._levels.check(result.applied.feature_level, f"the snapshot from {leader}")
             self._complete = result
         elif result is not None:
-            effects.outbox.append(Addressed(leader, result))
+            effects.outbox.append(Envelope(leader, result))
 
-    def take_complete(self) -> Arrived | None:
+    def take_complete(self) -> ReceivedSnapshot | None:
         """Remove and return the snapshot that is ready to be installed."""
         complete, self._complete = self._complete, None
         return complete
 
     def advance(self, effects: Effects[W]) -> None:
         """Send the next chunks, and delete some keys of obsolete snapshots."""
-        for follower, chunk in self.sender.chunks(self._core.term):
-            effects.outbox.append(Addressed(follower, chunk))
+        for follower, chunk in self.sender.take_chunks(self._core.term):
+            effects.outbox.append(Envelope(follower, chunk))
         self.receiver.sweep(effects.batch)
 
     def oldest_needed_index(self) -> Index | None:
         """Return the oldest log index from which a follower continues, now or after its snapshot."""
-        return min((index for index in (self._core.wanted, self.sender.hold) if index is not None), default=None)
+        return min(
+            (index for index in (self._core.min_active_match, self.sender.pinned_index) if index is not None),
+            default=None,
+        )

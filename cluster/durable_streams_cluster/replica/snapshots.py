@@ -18,18 +18,18 @@ from durable_streams_cluster.common.errors import CorruptData
 from durable_streams_cluster.common.ids import Index, NodeId, Term
 from durable_streams_cluster.common.limits import KIB, MIB
 from durable_streams_cluster.raft import EntryId, Membership
-from durable_streams_cluster.replica.messages import ChunkTaken, SnapshotChunk
+from durable_streams_cluster.replica.messages import SnapshotChunk, SnapshotChunkAck
 from durable_streams_cluster.storage import codecs, keys
-from durable_streams_cluster.storage.codecs import AppliedState, Installs, Session
-from durable_streams_cluster.storage.kv import Family, KvView, WriteBatch
-from durable_streams_cluster.storage.snapshot import Export, Pair, Sweep, is_of_group, pairs_crc
+from durable_streams_cluster.storage.codecs import AppliedState, InstallEpochs, Session
+from durable_streams_cluster.storage.kv import ColumnFamily, KvView, WriteBatch
+from durable_streams_cluster.storage.snapshot import Pair, SnapshotEpochGc, SnapshotExport, is_group_key, pairs_crc
 from durable_streams_cluster.storage.stream_reader import StreamReader
 
 CHUNK_BYTES = 256 * KIB
 CHUNK_PAIRS = 250
 """Limits of a chunk, which takes about 2 ms to read or write. A larger value is sent in a chunk of its own."""
-WINDOW = 4
-WINDOW_BYTES = WINDOW * CHUNK_BYTES
+WINDOW_CHUNKS = 4
+WINDOW_BYTES = WINDOW_CHUNKS * CHUNK_BYTES
 """Limits on the chunks in flight to one follower.
 
 Without the byte limit, oversized chunks would queue up on a slow link and in the receiver's memory.
@@ -40,16 +40,16 @@ SEND_TIMEOUT_TICKS = 600
 """An attempt fails after this many ticks without an acknowledgement. This is longer than a write stall lasts."""
 RESEND_TICKS = 200
 """The chunks in flight are presumed lost and are resent after this many ticks without an acknowledgement."""
-SLOW_BYTES = 64 * KIB
+SLOW_LINK_BYTES_PER_TICK = 64 * KIB
 """Both timeouts are extended by one tick per this many bytes in flight.
 
 A chunk may contain one large append, and on a slow link a second copy would only delay the first.
 """
-FORGET_TICKS = SEND_TIMEOUT_TICKS + 64 * MIB // SLOW_BYTES
+RECEIVE_TIMEOUT_TICKS = SEND_TIMEOUT_TICKS + 64 * MIB // SLOW_LINK_BYTES_PER_TICK
 """The receiver's timeout. It does not know the size of the next chunk, so it waits as long as any sender might."""
 SWEEP_KEYS = 64
 """Number of keys that garbage collection examines in one step."""
-MAX_OF_GROUP = 4096
+MAX_METADATA_KEYS = 4096
 """Maximum number of group metadata keys (mostly sessions) in a snapshot. They stay in memory until it is complete."""
 
 
@@ -69,71 +69,73 @@ class SnapshotInstalled(msgspec.Struct, frozen=True):
     last: EntryId
 
 
-class _Sending:
+class _OutgoingSnapshot:
     def __init__(self, kv: KvView, view: StreamReader, attempt: int) -> None:
         self.last = EntryId(Term(view.applied.term), Index(view.applied.index))
         self.attempt = attempt
-        self.export = Export(kv, view.epoch)
-        self.number = 0
-        self.finished = False
-        self.unanswered: deque[SnapshotChunk] = deque()
-        self._under_way = 0
+        self.export = SnapshotExport(kv, view.epoch)
+        self.next_number = 0
+        self.is_exhausted = False
+        self.unacked: deque[SnapshotChunk] = deque()
+        self._inflight_bytes = 0
         """Total size of the unacknowledged chunks."""
-        self._again: deque[SnapshotChunk] = deque()
+        self._resend_queue: deque[SnapshotChunk] = deque()
         """The unacknowledged chunks that may be lost and must be resent."""
         self.size = 0
-        self.quiet_ticks = 0
-        self.rests = False
+        self.idle_ticks = 0
+        self.is_paused = False
         """Whether to wait for the next tick. Sends to an unreachable peer fail at once and would busy-loop."""
 
     @property
     def has_more(self) -> bool:
         """Whether a chunk may be sent now."""
-        has_room = len(self.unanswered) < WINDOW and self._under_way < WINDOW_BYTES
-        return not self.rests and (bool(self._again) or (has_room and not self.finished))
+        is_window_open = len(self.unacked) < WINDOW_CHUNKS and self._inflight_bytes < WINDOW_BYTES
+        return not self.is_paused and (bool(self._resend_queue) or (is_window_open and not self.is_exhausted))
 
-    def chunk(self, term: Term) -> SnapshotChunk | None:
+    def next_chunk(self, term: Term) -> SnapshotChunk | None:
         """Return the next chunk, or None if none may be sent now."""
         if not self.has_more:
             return None
-        if self._again:
-            return self._again.popleft()
-        pairs = self.export.slice(CHUNK_BYTES, CHUNK_PAIRS)
-        self.finished = self.export.done
-        made = SnapshotChunk(term, self.attempt, self.number, self.last, pairs, pairs_crc(pairs), self.finished)
-        self.size += _bytes_of(made)
-        self._under_way += _bytes_of(made)
-        self.number += 1
-        self.unanswered.append(made)
-        return made
+        if self._resend_queue:
+            return self._resend_queue.popleft()
+        pairs = self.export.next_chunk(CHUNK_BYTES, CHUNK_PAIRS)
+        self.is_exhausted = self.export.is_done
+        chunk = SnapshotChunk(
+            term, self.attempt, self.next_number, self.last, pairs, pairs_crc(pairs), self.is_exhausted
+        )
+        self.size += _chunk_size(chunk)
+        self._inflight_bytes += _chunk_size(chunk)
+        self.next_number += 1
+        self.unacked.append(chunk)
+        return chunk
 
-    def taken(self, number: int) -> None:
+    def on_ack(self, number: int) -> None:
         """Record that all chunks up to ``number`` have arrived."""
-        self.quiet_ticks = 0
-        while self.unanswered and self.unanswered[0].number <= number:
-            self._under_way -= _bytes_of(self.unanswered.popleft())
-        while self._again and self._again[0].number <= number:
-            self._again.popleft()
+        self.idle_ticks = 0
+        while self.unacked and self.unacked[0].number <= number:
+            self._inflight_bytes -= _chunk_size(self.unacked.popleft())
+        while self._resend_queue and self._resend_queue[0].number <= number:
+            self._resend_queue.popleft()
 
     @property
-    def answered(self) -> int:
+    def acked_count(self) -> int:
         """The number of acknowledged chunks."""
-        return self.number - len(self.unanswered)
+        return self.next_number - len(self.unacked)
 
-    def quiet_for(self) -> int:
+    def overdue_ticks(self) -> int:
         """Return the ticks since the last acknowledgement, minus the transfer time of the chunks on a slow link."""
-        return self.quiet_ticks - self._under_way // SLOW_BYTES
+        return self.idle_ticks - self._inflight_bytes // SLOW_LINK_BYTES_PER_TICK
 
     def rewind(self) -> None:
         """Queue all unacknowledged chunks for resending."""
-        self._again = deque(self.unanswered)
+        self._resend_queue = deque(self.unacked)
 
 
-def _bytes_of(chunk: SnapshotChunk) -> int:
+def _chunk_size(chunk: SnapshotChunk) -> int:
     return sum(len(key) + len(value) for key, value in chunk.pairs)
 
 
-class Sender:
+class SnapshotSender:
     """The leader's side of snapshot transfers, with at most one per follower."""
 
     def __init__(self, kv: KvView, view: StreamReader) -> None:
@@ -141,100 +143,100 @@ class Sender:
         self._kv = kv
         self._view = view
         self._attempts = 0
-        self._sending: dict[NodeId, _Sending] = {}
-        self._room = BYTES_PER_TICK
+        self._transfers: dict[NodeId, _OutgoingSnapshot] = {}
+        self._budget_bytes = BYTES_PER_TICK
         """Bytes that may still be sent before the next tick."""
-        self._largest = 0
+        self._largest_bytes = 0
         """Size of the largest snapshot sent since this node became the leader."""
 
     @property
-    def hold(self) -> Index | None:
+    def pinned_index(self) -> Index | None:
         """The lowest last index of the snapshots being sent. Their receivers will need the entries after it."""
-        return min((each.last.index for each in self._sending.values()), default=None)
+        return min((transfer.last.index for transfer in self._transfers.values()), default=None)
 
     @property
     def sent_bytes(self) -> int:
         """The most snapshot bytes sent in one transfer since this node became the leader."""
-        return max([self._largest, *(each.size for each in self._sending.values())])
+        return max([self._largest_bytes, *(transfer.size for transfer in self._transfers.values())])
 
-    def begin(self, to: NodeId) -> None:
+    def start(self, to: NodeId) -> None:
         """Start a new attempt to send the store's current state."""
         self._attempts += 1
-        self._sending[to] = _Sending(self._kv, self._view, self._attempts)
+        self._transfers[to] = _OutgoingSnapshot(self._kv, self._view, self._attempts)
 
-    def chunks(self, term: Term) -> list[tuple[NodeId, SnapshotChunk]]:
+    def take_chunks(self, term: Term) -> list[tuple[NodeId, SnapshotChunk]]:
         """Return the next chunk for each follower whose window and the rate limit allow one."""
-        made: list[tuple[NodeId, SnapshotChunk]] = []
-        for to, sending in self._sending.items():
-            if self._room > 0 and (chunk := sending.chunk(term)) is not None:
-                self._room -= _bytes_of(chunk)
-                made.append((to, chunk))
-        return made
+        chunks: list[tuple[NodeId, SnapshotChunk]] = []
+        for to, transfer in self._transfers.items():
+            if self._budget_bytes > 0 and (chunk := transfer.next_chunk(term)) is not None:
+                self._budget_bytes -= _chunk_size(chunk)
+                chunks.append((to, chunk))
+        return chunks
 
     @property
     def has_more(self) -> bool:
         """Whether a chunk can be sent now."""
-        return self._room > 0 and any(each.has_more for each in self._sending.values())
+        return self._budget_bytes > 0 and any(transfer.has_more for transfer in self._transfers.values())
 
-    def taken(self, sender: NodeId, answer: ChunkTaken) -> SnapshotSent | None:
+    def on_ack(self, follower: NodeId, ack: SnapshotChunkAck) -> SnapshotSent | None:
         """Process an acknowledgement. Return an event if it completes the transfer."""
-        sending = self._sending.get(sender)
-        if sending is None or answer.attempt != sending.attempt or not answer.number < sending.number:
+        transfer = self._transfers.get(follower)
+        if transfer is None or ack.attempt != transfer.attempt or not ack.number < transfer.next_number:
             return None
-        if answer.number < 0:
-            self.begin(sender)  # The receiver has lost all chunks of this attempt.
+        if ack.number < 0:
+            self.start(follower)  # The receiver has lost all chunks of this attempt.
             return None
-        sending.taken(answer.number)
-        if not sending.finished or sending.unanswered:
+        transfer.on_ack(ack.number)
+        if not transfer.is_exhausted or transfer.unacked:
             return None
-        del self._sending[sender]
-        self._largest = max(self._largest, sending.size)
-        return SnapshotSent(sender, sending.last, sending.size)
+        del self._transfers[follower]
+        self._largest_bytes = max(self._largest_bytes, transfer.size)
+        return SnapshotSent(follower, transfer.last, transfer.size)
 
     def tick(self) -> list[NodeId]:
         """Advance the timers by one tick, and return the followers whose transfers timed out."""
         # A chunk may overdraw the budget. The debt carries over and delays the following chunks.
-        self._room = min(self._room + BYTES_PER_TICK, BYTES_PER_TICK)
+        self._budget_bytes = min(self._budget_bytes + BYTES_PER_TICK, BYTES_PER_TICK)
         failed = []
-        for to, sending in list(self._sending.items()):
-            sending.quiet_ticks += 1
-            sending.rests = False
-            quiet_ticks = sending.quiet_for()
-            if quiet_ticks > 0 and quiet_ticks % RESEND_TICKS == 0:
-                sending.rewind()
-            if quiet_ticks >= SEND_TIMEOUT_TICKS:
+        for to, transfer in list(self._transfers.items()):
+            transfer.idle_ticks += 1
+            transfer.is_paused = False
+            overdue_ticks = transfer.overdue_ticks()
+            if overdue_ticks > 0 and overdue_ticks % RESEND_TICKS == 0:
+                transfer.rewind()
+            if overdue_ticks >= SEND_TIMEOUT_TICKS:
                 failed.append(to)
-                del self._sending[to]
+                del self._transfers[to]
         return failed
 
-    def keep(self, members: Collection[NodeId]) -> None:
+    def retain_members(self, members: Collection[NodeId]) -> None:
         """Cancel the transfers to nodes that are not in ``members``.
 
         A timeout is not enough: a sole member gets no ticks, so its snapshot would stay pinned in the store.
         """
-        self._sending = {to: sending for to, sending in self._sending.items() if to in members}
+        self._transfers = {to: transfer for to, transfer in self._transfers.items() if to in members}
 
-    def lost(self, to: NodeId) -> None:
+    def report_unreachable(self, to: NodeId) -> None:
         """Report that chunks sent to ``to`` may be lost, or that it has reconnected. Resume at the next tick."""
-        sending = self._sending.get(to)
-        if sending is None:
+        transfer = self._transfers.get(to)
+        if transfer is None:
             return
-        if 0 < sending.answered < WINDOW:
+        if 0 < transfer.acked_count < WINDOW_CHUNKS:
             # Restarting this early is cheap. It is also necessary, because a receiver that restarted does not respond
             # to chunks within the first window.
-            self.begin(to)
-            self._sending[to].quiet_ticks = sending.quiet_ticks
+            self.start(to)
+            self._transfers[to].idle_ticks = transfer.idle_ticks
         else:
-            sending.rewind()
-        self._sending[to].rests = True
+            transfer.rewind()
+        self._transfers[to].is_paused = True
 
-    def drop(self) -> None:
+    def cancel_all(self) -> None:
         """Cancel all transfers and unpin their state, after stepping down or at shutdown."""
-        self._sending.clear()
-        self._largest = 0
+        self._transfers.clear()
+        self._largest_bytes = 0
 
 
-class Arrived(msgspec.Struct, frozen=True):
+class ReceivedSnapshot(msgspec.Struct, frozen=True):
     """A completely received snapshot, stored under ``epoch`` and ready to be installed."""
 
     sender: NodeId
@@ -245,32 +247,34 @@ class Arrived(msgspec.Struct, frozen=True):
     sessions: dict[int, Session]
     membership: Membership | None
     """None if the initial membership was never changed."""
-    answer: ChunkTaken
+    ack: SnapshotChunkAck
 
 
-class _Arriving:
+class _IncomingSnapshot:
     def __init__(self, sender: NodeId, term: Term, attempt: int, epoch: int) -> None:
-        self.of = (sender, term, attempt)
+        self.source = (sender, term, attempt)
         self.epoch = epoch
-        self.expected = 0
-        self.quiet_ticks = 0
+        self.next_number = 0
+        self.idle_ticks = 0
         """Ticks since the last chunk of this attempt arrived, including duplicates."""
-        self.own: list[Pair] = []
+        self.metadata: list[Pair] = []
 
 
-class Receiver:
+class SnapshotReceiver:
     """The follower's side of snapshot transfers, including garbage collection of obsolete epochs."""
 
     def __init__(self, kv: KvView) -> None:
         self._kv = kv
-        value = kv.get(Family.DATA, keys.INSTALLS)
-        self._installs = codecs.decode_installs(value) if value is not None else Installs()
-        self._arriving: _Arriving | None = None
-        self._sweep: Sweep | None = None if self._installs.swept else Sweep(kv)
-        self._took = False
+        value = kv.get(ColumnFamily.DATA, keys.INSTALL_EPOCHS)
+        self._installs = codecs.decode_install_epochs(value) if value is not None else InstallEpochs()
+        self._incoming: _IncomingSnapshot | None = None
+        self._sweep: SnapshotEpochGc | None = None if self._installs.is_gc_done else SnapshotEpochGc(kv)
+        self._staged_chunk = False
         """Whether this step staged a chunk, which is therefore not in the store yet."""
 
-    def take(self, batch: WriteBatch, sender: NodeId, chunk: SnapshotChunk) -> Arrived | ChunkTaken | None:
+    def on_chunk(
+        self, batch: WriteBatch, sender: NodeId, chunk: SnapshotChunk
+    ) -> ReceivedSnapshot | SnapshotChunkAck | None:
         """Stage one chunk from the leader of the current term.
 
         Returns:
@@ -280,44 +284,48 @@ class Receiver:
         Raises:
             CorruptData: The snapshot is invalid.
         """
-        if chunk.number == 0 and self._is_new(sender, chunk):
-            self.forget()  # Free an incomplete attempt now, rather than after this one completes.
-            epoch = self._installs.newest + 1
-            self._note(batch, Installs(self._installs.current, epoch, swept=False))
-            self._arriving = _Arriving(sender, chunk.term, chunk.attempt, epoch)
-        arriving = self._arriving
-        if arriving is None or arriving.of != (sender, chunk.term, chunk.attempt):
+        if chunk.number == 0 and self._is_new_attempt(sender, chunk):
+            self.discard()  # Free an incomplete attempt now, rather than after this one completes.
+            epoch = self._installs.latest + 1
+            self._stage_installs(batch, InstallEpochs(self._installs.current, epoch, is_gc_done=False))
+            self._incoming = _IncomingSnapshot(sender, chunk.term, chunk.attempt, epoch)
+        incoming = self._incoming
+        if incoming is None or incoming.source != (sender, chunk.term, chunk.attempt):
             # The attempt may have started before this node restarted, and its chunks are then discarded. A chunk beyond
             # the first window proves this, because it is sent only after chunk 0 was acknowledged. A chunk within the
             # first window may merely have overtaken chunk 0.
-            lost = chunk.number >= WINDOW and self._is_new(sender, chunk)
-            return ChunkTaken(chunk.attempt, -1) if lost else None
-        arriving.quiet_ticks = 0
-        if arriving.expected != chunk.number:
-            return ChunkTaken(chunk.attempt, arriving.expected - 1) if arriving.expected > chunk.number else None
-        arriving.expected += 1
+            is_lost = chunk.number >= WINDOW_CHUNKS and self._is_new_attempt(sender, chunk)
+            return SnapshotChunkAck(chunk.attempt, -1) if is_lost else None
+        incoming.idle_ticks = 0
+        if incoming.next_number != chunk.number:
+            return (
+                SnapshotChunkAck(chunk.attempt, incoming.next_number - 1)
+                if incoming.next_number > chunk.number
+                else None
+            )
+        incoming.next_number += 1
         for key, value in chunk.pairs:
-            if is_of_group(key):
-                arriving.own.append((key, value))
+            if is_group_key(key):
+                incoming.metadata.append((key, value))
             else:
-                batch.put(Family.DATA, keys.with_epoch(key, arriving.epoch), value)
-        self._took = True
-        if len(arriving.own) > MAX_OF_GROUP:
-            raise CorruptData(f"the snapshot from {sender} has more than {MAX_OF_GROUP} sessions")
-        answer = ChunkTaken(chunk.attempt, chunk.number)
-        return self._whole(arriving, chunk.last, answer) if chunk.final else answer
+                batch.put(ColumnFamily.DATA, keys.with_epoch(key, incoming.epoch), value)
+        self._staged_chunk = True
+        if len(incoming.metadata) > MAX_METADATA_KEYS:
+            raise CorruptData(f"the snapshot from {sender} has more than {MAX_METADATA_KEYS} sessions")
+        ack = SnapshotChunkAck(chunk.attempt, chunk.number)
+        return self._complete(incoming, chunk.last, ack) if chunk.final else ack
 
-    def _is_new(self, sender: NodeId, chunk: SnapshotChunk) -> bool:
-        if self._arriving is None:
+    def _is_new_attempt(self, sender: NodeId, chunk: SnapshotChunk) -> bool:
+        if self._incoming is None:
             return True
-        of_sender, term, attempt = self._arriving.of
-        return of_sender != sender or (chunk.term, chunk.attempt) > (term, attempt)
+        current_sender, term, attempt = self._incoming.source
+        return current_sender != sender or (chunk.term, chunk.attempt) > (term, attempt)
 
-    def _whole(self, arriving: _Arriving, last: EntryId, answer: ChunkTaken) -> Arrived:
+    def _complete(self, incoming: _IncomingSnapshot, last: EntryId, ack: SnapshotChunkAck) -> ReceivedSnapshot:
         sessions: dict[int, Session] = {}
         applied: AppliedState | None = None
         membership: Membership | None = None
-        for key, value in arriving.own:
+        for key, value in incoming.metadata:
             if key == keys.APPLIED_STATE:
                 applied = codecs.decode_applied(value)
             elif key[:1] == b"O":
@@ -325,25 +333,25 @@ class Receiver:
             elif key == keys.MEMBERSHIP:
                 membership = codecs.decode_membership(value)
             else:
-                raise CorruptData(f"the snapshot from {arriving.of[0]} has an unexpected key {key[:16].hex()}")
+                raise CorruptData(f"the snapshot from {incoming.source[0]} has an unexpected key {key[:16].hex()}")
         if applied is None or (applied.term, applied.index) != (last.term, last.index):
             actual = "no applied state" if applied is None else f"entry {applied.index} of term {applied.term}"
             raise CorruptData(
-                f"the snapshot from {arriving.of[0]} should end at entry {last.index} of term {last.term}, "
+                f"the snapshot from {incoming.source[0]} should end at entry {last.index} of term {last.term}, "
                 f"but has {actual}"
             )
-        return Arrived(*arriving.of[:2], last, arriving.epoch, applied, sessions, membership, answer)
+        return ReceivedSnapshot(*incoming.source[:2], last, incoming.epoch, applied, sessions, membership, ack)
 
-    def install(self, batch: WriteBatch, arrived: Arrived) -> None:
+    def install(self, batch: WriteBatch, snapshot: ReceivedSnapshot) -> None:
         """Stage the atomic switch to a received snapshot in ``batch``."""
-        batch.put(Family.DATA, keys.APPLIED_STATE, codecs.encode_applied(arrived.applied))
-        batch.delete_range(Family.DATA, *keys.sessions())
-        for origin, session in arrived.sessions.items():
-            batch.put(Family.DATA, keys.session(origin), codecs.encode_session(session))
-        if arrived.membership is not None:
-            batch.put(Family.DATA, keys.MEMBERSHIP, codecs.encode_membership(arrived.membership))
-        self._note(batch, Installs(arrived.epoch, self._installs.newest, swept=False))
-        self.forget()
+        batch.put(ColumnFamily.DATA, keys.APPLIED_STATE, codecs.encode_applied(snapshot.applied))
+        batch.delete_range(ColumnFamily.DATA, *keys.session_range())
+        for origin, session in snapshot.sessions.items():
+            batch.put(ColumnFamily.DATA, keys.session(origin), codecs.encode_session(session))
+        if snapshot.membership is not None:
+            batch.put(ColumnFamily.DATA, keys.MEMBERSHIP, codecs.encode_membership(snapshot.membership))
+        self._stage_installs(batch, InstallEpochs(snapshot.epoch, self._installs.latest, is_gc_done=False))
+        self.discard()
 
     def tick(self) -> None:
         """Advance the timer by one tick, and discard an incomplete snapshot that has timed out.
@@ -351,40 +359,40 @@ class Receiver:
         The next attempt would discard it too, but may not come for a long time: the incomplete snapshot may occupy the
         very disk space that the next attempt needs.
         """
-        if self._arriving is None:
+        if self._incoming is None:
             return
-        self._arriving.quiet_ticks += 1
-        if self._arriving.quiet_ticks >= FORGET_TICKS:
-            self.forget()
+        self._incoming.idle_ticks += 1
+        if self._incoming.idle_ticks >= RECEIVE_TIMEOUT_TICKS:
+            self.discard()
 
-    def comes_to(self, term: Term) -> None:
+    def set_term(self, term: Term) -> None:
         """Discard an incomplete snapshot whose sender is not the leader of the current ``term``."""
-        if self._arriving is not None and self._arriving.of[1] != term:
-            self.forget()
+        if self._incoming is not None and self._incoming.source[1] != term:
+            self.discard()
 
-    def forget(self) -> None:
+    def discard(self) -> None:
         """Discard the incoming snapshot, if any, and schedule garbage collection."""
-        self._arriving = None
-        if not self._installs.swept:
-            self._sweep = Sweep(self._kv)
+        self._incoming = None
+        if not self._installs.is_gc_done:
+            self._sweep = SnapshotEpochGc(self._kv)
 
     def sweep(self, batch: WriteBatch) -> None:
         """Delete some keys of obsolete epochs. The current epoch and the incoming one are retained."""
-        took, self._took = self._took, False
-        if self._sweep is None or (took and self._arriving is None):
+        staged_chunk, self._staged_chunk = self._staged_chunk, False
+        if self._sweep is None or (staged_chunk and self._incoming is None):
             return  # This step staged a chunk of a discarded snapshot. Only the next step can see and delete it.
-        keep = {self._installs.current} | ({self._arriving.epoch} if self._arriving is not None else set())
-        if self._sweep.slice(batch, frozenset(keep), SWEEP_KEYS):
+        keep = {self._installs.current} | ({self._incoming.epoch} if self._incoming is not None else set())
+        if self._sweep.step(batch, frozenset(keep), SWEEP_KEYS):
             self._sweep = None
-            if self._arriving is None:
-                current, newest = self._installs.current, self._installs.newest
-                self._note(batch, Installs(current, newest, swept=True))
+            if self._incoming is None:
+                current, newest = self._installs.current, self._installs.latest
+                self._stage_installs(batch, InstallEpochs(current, newest, is_gc_done=True))
 
     @property
     def has_more(self) -> bool:
         """Whether ``sweep`` has anything to do."""
         return self._sweep is not None
 
-    def _note(self, batch: WriteBatch, installs: Installs) -> None:
+    def _stage_installs(self, batch: WriteBatch, installs: InstallEpochs) -> None:
         self._installs = installs
-        batch.put(Family.DATA, keys.INSTALLS, codecs.encode_installs(installs))
+        batch.put(ColumnFamily.DATA, keys.INSTALL_EPOCHS, codecs.encode_install_epochs(installs))

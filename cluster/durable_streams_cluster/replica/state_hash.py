@@ -21,80 +21,80 @@ from durable_streams_cluster.raft.quorum import is_majority
 from durable_streams_cluster.streams.outcomes import Outcome
 from durable_streams_cluster.streams.view import Write
 
-WINDOW = 64
+WINDOW_ENTRIES = 64
 """Number of entries per hash."""
-ENCODING = 6
+ENCODING_VERSION = 6
 """Version of the hashed data. Increment it whenever the writes of a command change.
 
 2: consecutive appends are one write. 3: streams have owners. 4: streams have a compacted prefix. 5: the extent of forks
 is tracked. 6: a majority decides which replica is corrupt.
 """
-KEPT = 64
+MAX_RETAINED_HASHES = 64
 """Number of recent hashes retained for comparison. A follower rarely lags by more windows than this."""
 
-Did = tuple[Sequence[Outcome], Iterable[Write]]
+ApplyResult = tuple[Sequence[Outcome], Iterable[Write]]
 """The outcomes and writes of commands that were applied together."""
 
 _encode = msgspec.msgpack.Encoder().encode
 
 
-class Hashed(msgspec.Struct, frozen=True, array_like=True):
+class WindowHash(msgspec.Struct, frozen=True, array_like=True):
     """The hash of one window of log entries."""
 
-    upto: Index
+    last_index: Index
     """Index of the window's last entry."""
     crc: int
     """CRC-32 of the outcomes and writes, in the encoding of the build that computed it."""
 
 
-class Differs(msgspec.Struct, frozen=True):
+class HashMismatch(msgspec.Struct, frozen=True):
     """Event: another member's state hash differs from this node's. Reported once per member."""
 
-    upto: Index
+    last_index: Index
     node: NodeId
 
 
-class Hashes:
+class StateHasher:
     """Calculator and comparer of window hashes. A window that started in an earlier run is skipped."""
 
     def __init__(self) -> None:
-        self.alone = False
+        self.is_disabled = False
         """Whether hashing is off because there is no other member to compare with."""
-        self.differs: list[Differs] = []
+        self.mismatches: list[HashMismatch] = []
         """New mismatches. The consumer clears this list."""
         self._crc: int | None = None
-        self._mine: deque[Hashed] = deque(maxlen=KEPT)
-        self._theirs: deque[tuple[NodeId, Hashed]] = deque(maxlen=4 * KEPT)
-        self._told: deque[Index] = deque(maxlen=KEPT)
-        self._differing: set[NodeId] = set()
-        self._fresh: list[Hashed] = []
+        self._local: deque[WindowHash] = deque(maxlen=MAX_RETAINED_HASHES)
+        self._remote: deque[tuple[NodeId, WindowHash]] = deque(maxlen=4 * MAX_RETAINED_HASHES)
+        self._broadcast_indexes: deque[Index] = deque(maxlen=MAX_RETAINED_HASHES)
+        self._mismatched_nodes: set[NodeId] = set()
+        self._pending: list[WindowHash] = []
         """Local hashes that are due for comparison."""
 
-    def applied(self, did: list[Did]) -> None:
+    def update(self, results: list[ApplyResult]) -> None:
         """Add the results of the entry being applied to the current window's hash."""
         if self._crc is not None:
-            self._crc = crc32(_encode(did), self._crc)
+            self._crc = crc32(_encode(results), self._crc)
 
-    def end_of(self, index: Index) -> None:
+    def finish_entry(self, index: Index) -> None:
         """Mark an entry as applied, and finish the window if this was its last entry."""
-        if index % WINDOW:
+        if index % WINDOW_ENTRIES:
             return
-        crc, self._crc = self._crc, None if self.alone else 0
+        crc, self._crc = self._crc, None if self.is_disabled else 0
         if crc is not None:
-            self._mine.append(Hashed(index, crc))
-            self._fresh.append(self._mine[-1])
+            self._local.append(WindowHash(index, crc))
+            self._pending.append(self._local[-1])
 
-    def heard(self, sender: NodeId, theirs: Hashed) -> None:
+    def on_peer_hash(self, sender: NodeId, remote: WindowHash) -> None:
         """Record another member's hash."""
-        self._theirs.append((sender, theirs))
-        self._fresh += [mine for mine in self._mine if mine.upto == theirs.upto]
+        self._remote.append((sender, remote))
+        self._pending += [local for local in self._local if local.last_index == remote.last_index]
 
     @property
-    def has_news(self) -> bool:
-        """Whether a comparison is due, which happens in about one of every ``WINDOW`` steps."""
-        return bool(self._fresh)
+    def has_pending(self) -> bool:
+        """Whether a comparison is due, which happens in about one of every ``WINDOW_ENTRIES`` steps."""
+        return bool(self._pending)
 
-    def compare(self, voters: Collection[NodeId], *, leads: bool) -> list[Hashed]:
+    def compare(self, voters: Collection[NodeId], *, is_leader: bool) -> list[WindowHash]:
         """Compare the pending local hashes with those of the other members.
 
         Returns:
@@ -103,25 +103,31 @@ class Hashes:
         Raises:
             CorruptData: A majority of ``voters`` agrees on a different hash.
         """
-        tell: list[Hashed] = []
-        fresh, self._fresh = self._fresh, []
-        for mine in fresh:
-            others = {node: each.crc for node, each in self._theirs if each.upto == mine.upto and each.crc != mine.crc}
-            for crc in dict.fromkeys(others.values()):
-                agreed = [node for node in others if others[node] == crc]
-                if is_majority(agreed, voters):
+        to_broadcast: list[WindowHash] = []
+        pending, self._pending = self._pending, []
+        for local in pending:
+            mismatched = {
+                node: remote.crc
+                for node, remote in self._remote
+                if remote.last_index == local.last_index and remote.crc != local.crc
+            }
+            for crc in dict.fromkeys(mismatched.values()):
+                agreeing = [node for node in mismatched if mismatched[node] == crc]
+                if is_majority(agreeing, voters):
                     raise CorruptData(
-                        f"state hash mismatch: the hash of {_window(mine.upto)} differs from that of the majority "
-                        f"({', '.join(sorted(agreed))}): this node has diverged. "
+                        f"state hash mismatch: the hash of {_format_window(local.last_index)} differs from that of the majority "
+                        f"({', '.join(sorted(agreeing))}): this node has diverged. "
                         "Keep a copy of its data directory for a bug report"
                     )
-            self.differs += [Differs(mine.upto, node) for node in others if node not in self._differing]
-            self._differing.update(others)
-            if (leads or others) and mine.upto not in self._told:
-                self._told.append(mine.upto)
-                tell.append(mine)
-        return tell
+            self.mismatches += [
+                HashMismatch(local.last_index, node) for node in mismatched if node not in self._mismatched_nodes
+            ]
+            self._mismatched_nodes.update(mismatched)
+            if (is_leader or mismatched) and local.last_index not in self._broadcast_indexes:
+                self._broadcast_indexes.append(local.last_index)
+                to_broadcast.append(local)
+        return to_broadcast
 
 
-def _window(upto: Index) -> str:
-    return f"log entries {upto - WINDOW + 1} to {upto}"
+def _format_window(last_index: Index) -> str:
+    return f"log entries {last_index - WINDOW_ENTRIES + 1} to {last_index}"

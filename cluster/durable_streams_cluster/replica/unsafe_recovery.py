@@ -18,22 +18,22 @@ from collections.abc import Iterator, Sequence
 import msgspec
 from msgspec.structs import replace
 
-from durable_streams_cluster.common.errors import CorruptData, FromNewerBuild
+from durable_streams_cluster.common.errors import CorruptData, NewerBuildRequired
 from durable_streams_cluster.common.ids import Index, NodeId, Term
 from durable_streams_cluster.raft import FEATURE_LEVEL, Entry, EntryId, EntryKind, HardState, Member, Membership
-from durable_streams_cluster.raft.membership import REMEMBERED, decode
+from durable_streams_cluster.raft.membership import MAX_REMOVED_IDS, decode
 from durable_streams_cluster.raft.messages import entry_crc
 from durable_streams_cluster.raft.quorum import is_majority
 from durable_streams_cluster.storage import codecs, keys
-from durable_streams_cluster.storage.kv import Family, KvView, WriteBatch
+from durable_streams_cluster.storage.kv import ColumnFamily, KvView, WriteBatch
 from durable_streams_cluster.storage.raft_log import RaftLogStore
 from durable_streams_cluster.storage.stream_store import StreamStore
-from durable_streams_cluster.streams.generations import after_loss
+from durable_streams_cluster.streams.generations import skip_lost_generations
 
 # Inspecting data directories
 
 
-class Held(msgspec.Struct, frozen=True):
+class LogSummary(msgspec.Struct, frozen=True):
     """Summary of the Raft state in an intact store."""
 
     term: Term
@@ -46,40 +46,40 @@ class Held(msgspec.Struct, frozen=True):
     """The effective membership, which may be uncommitted."""
 
 
-class Found(msgspec.Struct, frozen=True):
+class DataDirInfo(msgspec.Struct, frozen=True):
     """The result of inspecting a data directory."""
 
     directory: str
     node: NodeId = NodeId("")
     """The node name; empty if it cannot be read."""
-    incarnation: int = 0
+    instance_id: int = 0
     cluster: str = ""
     """The cluster ID; empty if the node never joined a cluster or the ID cannot be read."""
-    held: Held | None = None
+    summary: LogSummary | None = None
     """None if the directory is corrupt or was never used."""
-    damage: str = ""
+    corruption: str = ""
     """A description of the corruption that makes the directory unusable; empty if there is none."""
 
 
-def read_log(kv: KvView, first: Membership) -> Held:
+def inspect_log(kv: KvView, initial_membership: Membership) -> LogSummary:
     """Read the entire log to detect corruption, and return a summary.
 
     Args:
         kv: The store.
-        first: The membership to assume if the store contains none.
+        initial_membership: The membership to assume if the store contains none.
 
     Raises:
         CorruptData: An entry is corrupt or missing.
-        FromNewerBuild: An entry needs a newer build.
+        NewerBuildRequired: An entry needs a newer build.
     """
     log, store = RaftLogStore(kv), StreamStore(kv)
     applied = EntryId(Term(store.applied.term), Index(store.applied.index))
-    membership, last, expected = store.membership() or first, applied, log.first
-    for entry in _entries(kv, Index(0)):
+    membership, last, expected = store.membership() or initial_membership, applied, log.first
+    for entry in _scan_entries(kv, Index(0)):
         if entry.index != expected or (entry.index > last.index + 1 and entry.index > applied.index):
             raise CorruptData(f"the log has a gap: expected entry {expected}, found entry {entry.index}")
         if entry.feature_level > FEATURE_LEVEL:
-            raise FromNewerBuild(
+            raise NewerBuildRequired(
                 f"log entry {entry.index} needs feature level {entry.feature_level}, but this build supports "
                 f"{FEATURE_LEVEL}: use the build that wrote it"
             )
@@ -87,96 +87,96 @@ def read_log(kv: KvView, first: Membership) -> Held:
         if entry.index > applied.index:
             last = EntryId(entry.term, entry.index)
             if entry.kind is EntryKind.MEMBERSHIP:
-                membership = _membership_in(entry)
-    return Held(log.hard_state().term, last, applied, membership)
+                membership = _decode_membership(entry)
+    return LogSummary(log.hard_state().term, last, applied, membership)
 
 
-def _membership_in(entry: Entry) -> Membership:
+def _decode_membership(entry: Entry) -> Membership:
     try:
         return decode(entry.data)
     except ValueError as error:
         raise CorruptData(f"cannot decode the membership in log entry {entry.index}: {error}") from error
 
 
-def read_data(kv: KvView) -> None:
+def verify_data(kv: KvView) -> None:
     """Read all stream data to detect corruption. Raises ``CorruptData`` if there is any."""
-    for _ in kv.scan(Family.DATA, b"", b"\xff"):
+    for _ in kv.scan(ColumnFamily.DATA, b"", b"\xff"):
         pass
 
 
-def _entries(kv: KvView, after: Index) -> Iterator[Entry]:
-    for key, value in kv.scan(Family.LOG, keys.entry(after + 1), keys.entry(keys.MAX_U64)):
+def _scan_entries(kv: KvView, after: Index) -> Iterator[Entry]:
+    for key, value in kv.scan(ColumnFamily.LOG, keys.entry(after + 1), keys.entry(keys.MAX_U64)):
         yield codecs.decode_entry(keys.entry_index(key), value)
 
 
 # Choosing the source directory
 
 
-class Choice(msgspec.Struct, frozen=True):
+class RecoveryPlan(msgspec.Struct, frozen=True):
     """The recovery decision for a set of data directories, with messages for the operator."""
 
-    source: Found | None
+    source: DataDirInfo | None
     """The directory to recover from, or None if recovery is rejected. ``rejection`` then gives the reason."""
-    refusal: str = ""
-    lost: tuple[str, ...] = ()
+    rejection: str = ""
+    possible_losses: tuple[str, ...] = ()
     """Descriptions of the data that may be lost."""
 
 
-def choose(found: Sequence[Found], wanted: str | None = None) -> Choice:
+def plan_recovery(directories: Sequence[DataDirInfo], requested: str | None = None) -> RecoveryPlan:
     """Choose the directory to recover from: ``requested``, or else the one with the most up-to-date log."""
-    sound = [each for each in found if each.held is not None]
-    if refusal := _mixed(found) or _unusable(found, sound):
-        return Choice(None, refusal)
-    best = max(sound, key=_has)
-    assert best.held is not None
-    voters = best.held.membership.voters
-    there = [each.node for each in sound if _is_voter(each, best.held.membership)]
-    if is_majority(there, voters):
-        return Choice(
+    intact = [info for info in directories if info.summary is not None]
+    if rejection := _check_same_cluster(directories) or _check_usable(directories, intact):
+        return RecoveryPlan(None, rejection)
+    best = max(intact, key=_log_position)
+    assert best.summary is not None
+    voters = best.summary.membership.voters
+    intact_voters = [info.node for info in intact if _is_voter(info, best.summary.membership)]
+    if is_majority(intact_voters, voters):
+        return RecoveryPlan(
             None,
-            f"{_listed(there)} {_are(there)} intact, which is a majority of the voters ({_listed(voters)}), so no "
+            f"{_format_names(intact_voters)} {_is_or_are(intact_voters)} intact, which is a majority of the voters ({_format_names(voters)}), so no "
             "recovery is needed. Next step: start these nodes. A corrupt node then restores itself from them. "
             "To replace a lost node, start an empty one under its name with --join",
         )
-    if best.held.last.index == 0:
-        return Choice(None, "the intact directories are empty, so there is nothing to recover")
-    source = best if wanted is None else next((each for each in found if each.directory == wanted), None)
+    if best.summary.last.index == 0:
+        return RecoveryPlan(None, "the intact directories are empty, so there is nothing to recover")
+    source = best if requested is None else next((info for info in directories if info.directory == requested), None)
     if source is None:
-        return Choice(None, f"--from {wanted} is not one of the given directories")
-    if source.held is None:
-        return Choice(None, f"cannot recover from {source.directory} because it is corrupt: {source.damage}")
-    return Choice(source, "", tuple(_may_be_lost(source, source.held, best, found, there)))
+        return RecoveryPlan(None, f"--from {requested} is not one of the given directories")
+    if source.summary is None:
+        return RecoveryPlan(None, f"cannot recover from {source.directory} because it is corrupt: {source.corruption}")
+    return RecoveryPlan(source, "", tuple(_describe_losses(source, source.summary, best, directories, intact_voters)))
 
 
-def _has(found: Found) -> tuple[int, int]:
+def _log_position(info: DataDirInfo) -> tuple[int, int]:
     """Return the sort key for how up to date a log is: its last term, then its last index (thesis 3.6.1)."""
-    assert found.held is not None
-    return found.held.last.term, found.held.last.index
+    assert info.summary is not None
+    return info.summary.last.term, info.summary.last.index
 
 
-def _is_voter(found: Found, membership: Membership) -> bool:
-    member = membership.member(found.node)
-    return member is not None and member.voter and member.incarnation in (0, found.incarnation)
+def _is_voter(info: DataDirInfo, membership: Membership) -> bool:
+    member = membership.member(info.node)
+    return member is not None and member.is_voter and member.instance_id in (0, info.instance_id)
 
 
-def _mixed(found: Sequence[Found]) -> str:
+def _check_same_cluster(directories: Sequence[DataDirInfo]) -> str:
     """Return an error message if the directories are from different clusters or are copies, otherwise ""."""
-    clusters = {each.cluster: each for each in found if each.cluster}
+    clusters = {info.cluster: info for info in directories if info.cluster}
     if len(clusters) > 1:
-        told = ", ".join(f"{each.directory} belongs to {name}" for name, each in sorted(clusters.items()))
-        return f"the directories belong to different clusters: {told}. Next step: pass only those of one cluster"
-    known: dict[int, Found] = {}
-    for each in found:
-        if each.incarnation and (other := known.setdefault(each.incarnation, each)) is not each:
-            return f"{other.directory} and {each.directory} are copies of one directory. Next step: pass only one"
+        listing = ", ".join(f"{info.directory} belongs to {name}" for name, info in sorted(clusters.items()))
+        return f"the directories belong to different clusters: {listing}. Next step: pass only those of one cluster"
+    by_instance_id: dict[int, DataDirInfo] = {}
+    for info in directories:
+        if info.instance_id and (other := by_instance_id.setdefault(info.instance_id, info)) is not info:
+            return f"{other.directory} and {info.directory} are copies of one directory. Next step: pass only one"
     return ""
 
 
-def _unusable(found: Sequence[Found], sound: Sequence[Found]) -> str:
-    for each in found:
-        if not each.cluster and not each.damage:
-            return f"{each.directory} does not belong to a cluster. Next step: omit it"
-    if not sound:
+def _check_usable(directories: Sequence[DataDirInfo], intact: Sequence[DataDirInfo]) -> str:
+    for info in directories:
+        if not info.cluster and not info.corruption:
+            return f"{info.directory} does not belong to a cluster. Next step: omit it"
+    if not intact:
         return (
             "no directory is intact, so recovery is impossible; nothing was changed. Next step: keep the directories, "
             "and restore a copy of one from before the corruption"
@@ -184,42 +184,46 @@ def _unusable(found: Sequence[Found], sound: Sequence[Found]) -> str:
     return ""
 
 
-def _may_be_lost(
-    source: Found, held: Held, best: Found, found: Sequence[Found], there: Sequence[NodeId]
+def _describe_losses(
+    source: DataDirInfo,
+    summary: LogSummary,
+    best: DataDirInfo,
+    directories: Sequence[DataDirInfo],
+    intact_voters: Sequence[NodeId],
 ) -> Iterator[str]:
-    missing = [node for node in held.membership.voters if node not in there]
+    missing = [node for node in summary.membership.voters if node not in intact_voters]
     yield (
-        f"{_listed(missing)} may have stored and acknowledged writes after entry {held.last.index} of term "
-        f"{held.last.term}, the last entry in {source.directory}; any such writes are permanently lost"
+        f"{_format_names(missing)} may have stored and acknowledged writes after entry {summary.last.index} of term "
+        f"{summary.last.term}, the last entry in {source.directory}; any such writes are permanently lost"
     )
-    unseen = [node for node in missing if not any(each.node == node for each in found)]
-    if unseen:
-        yield f"no directory was given for {_listed(unseen)}; if one still exists, pass it too, as it may be newer"
-    if best.held is not None and _has(best) > _has(source):
+    not_given = [node for node in missing if not any(info.node == node for info in directories)]
+    if not_given:
+        yield f"no directory was given for {_format_names(not_given)}; if one still exists, pass it too, as it may be newer"
+    if best.summary is not None and _log_position(best) > _log_position(source):
         yield (
-            f"{best.directory} has a newer log (entry {best.held.last.index} of term {best.held.last.term}) but was "
+            f"{best.directory} has a newer log (entry {best.summary.last.index} of term {best.summary.last.term}) but was "
             "not chosen; writes that exist only there are lost"
         )
-    if held.last.index > held.applied.index:
+    if summary.last.index > summary.applied.index:
         yield (
-            f"entries {held.applied.index + 1} to {held.last.index} are not known to be committed; they are "
+            f"entries {summary.applied.index + 1} to {summary.last.index} are not known to be committed; they are "
             "retained, but their appends get new offsets, which differ from any that clients received"
         )
     yield ("reads at an offset of lost data return 410; any lost creation, deletion or closure of a stream is undone")
 
 
-def _listed(nodes: Sequence[str]) -> str:
+def _format_names(nodes: Sequence[str]) -> str:
     return ", ".join(nodes[:-1]) + (" and " if len(nodes) > 1 else "") + nodes[-1] if nodes else "no node"
 
 
-def _are(nodes: Sequence[str]) -> str:
+def _is_or_are(nodes: Sequence[str]) -> str:
     return "is" if len(nodes) == 1 else "are"
 
 
 # Forcing a new cluster
 
 
-def go_on(kv: KvView, held: Held, member: Member, drawn: int) -> WriteBatch:
+def force_new_cluster(kv: KvView, summary: LogSummary, member: Member, random_offset: int) -> WriteBatch:
     """Return the batch that atomically converts a store into that of a new single-node cluster.
 
     The applied state is treated like an installed snapshot, and the log up to it is deleted. A node that joins later
@@ -227,17 +231,17 @@ def go_on(kv: KvView, held: Held, member: Member, drawn: int) -> WriteBatch:
 
     Args:
         kv: The store.
-        held: The store's Raft state.
+        summary: The store's Raft state.
         member: This node with its new instance ID. It becomes the only member.
-        drawn: A random number that separates the generations of different recoveries (see ``after_loss``).
+        random_offset: A random number that separates the generations of different recoveries (see ``skip_lost_generations``).
 
     Raises:
         CorruptData: An entry is corrupt.
-        ValueError: ``after_loss`` cannot choose a new generation.
+        ValueError: ``skip_lost_generations`` cannot choose a new generation.
     """
     batch = WriteBatch()
     applied = StreamStore(kv).applied
-    for entry in _entries(kv, held.applied.index):
+    for entry in _scan_entries(kv, summary.applied.index):
         if entry.kind is EntryKind.COMMANDS:
             continue
         if entry.index == applied.index + 1:
@@ -245,23 +249,26 @@ def go_on(kv: KvView, held: Held, member: Member, drawn: int) -> WriteBatch:
             # even if nothing was applied.
             applied = replace(applied, index=entry.index, term=entry.term, cluster_ms=entry.cluster_ms)
         elif entry.kind is EntryKind.MEMBERSHIP:
-            batch.put(Family.LOG, keys.entry(entry.index), codecs.encode_entry(_emptied(entry)))
-    batch.delete_range(Family.LOG, keys.entry(0), keys.entry(applied.index + 1))
-    applied = replace(applied, group=after_loss(applied.group, drawn))
-    former = held.membership
-    gone = (*former.removed, *(each.incarnation for each in former.members if each.incarnation))
-    membership = Membership((member,), gone[-REMEMBERED:])
-    batch.put(Family.DATA, keys.APPLIED_STATE, codecs.encode_applied(applied))
-    batch.put(Family.DATA, keys.MEMBERSHIP, codecs.encode_membership(membership))
-    hard_state = HardState(Term(max(held.term, held.last.term) + 1))
-    batch.put(Family.LOG, keys.HARD_STATE, codecs.encode_hard_state(hard_state))
+            batch.put(ColumnFamily.LOG, keys.entry(entry.index), codecs.encode_entry(_as_noop(entry)))
+    batch.delete_range(ColumnFamily.LOG, keys.entry(0), keys.entry(applied.index + 1))
+    applied = replace(applied, group=skip_lost_generations(applied.group, random_offset))
+    old_membership = summary.membership
+    removed = (
+        *old_membership.removed,
+        *(old_member.instance_id for old_member in old_membership.members if old_member.instance_id),
+    )
+    membership = Membership((member,), removed[-MAX_REMOVED_IDS:])
+    batch.put(ColumnFamily.DATA, keys.APPLIED_STATE, codecs.encode_applied(applied))
+    batch.put(ColumnFamily.DATA, keys.MEMBERSHIP, codecs.encode_membership(membership))
+    hard_state = HardState(Term(max(summary.term, summary.last.term) + 1))
+    batch.put(ColumnFamily.LOG, keys.HARD_STATE, codecs.encode_hard_state(hard_state))
     return batch
 
 
-def _emptied(entry: Entry) -> Entry:
+def _as_noop(entry: Entry) -> Entry:
     """Return a no-op entry to replace a membership entry of the old cluster."""
-    return _sealed(replace(entry, kind=EntryKind.NOOP, data=b""))
+    return _with_crc(replace(entry, kind=EntryKind.NOOP, data=b""))
 
 
-def _sealed(entry: Entry) -> Entry:
+def _with_crc(entry: Entry) -> Entry:
     return replace(entry, crc=entry_crc(entry))

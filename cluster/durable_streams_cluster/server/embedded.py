@@ -14,9 +14,9 @@ from typing import Any, Self
 from durable_streams_cluster.admin.service import AdminService
 from durable_streams_cluster.common.clock import SystemClock
 from durable_streams_cluster.common.errors import ConfigError, DataDirLocked, Unavailable
-from durable_streams_cluster.common.write_once import Deferred
+from durable_streams_cluster.common.write_once import WriteOnce
 from durable_streams_cluster.config.node import Config
-from durable_streams_cluster.config.schema import BY_KEY, SETTINGS, Address, unknown_key
+from durable_streams_cluster.config.schema import BY_KEY, SETTINGS, Address, reject_unknown_key
 from durable_streams_cluster.grpc_api.server import SHUTDOWN_GRACE_S
 from durable_streams_cluster.http_api.mount import MountedApp, MountedFrontend
 from durable_streams_cluster.server import open_store
@@ -27,12 +27,12 @@ from durable_streams_cluster.storage.identity import StoredIdentity
 from durable_streams_cluster.storage.kv import Kv
 from durable_streams_cluster.storage.memory import MemoryKv
 from durable_streams_cluster.telemetry.metrics import Metrics
-from durable_streams_cluster.telemetry.tracing import traces
+from durable_streams_cluster.telemetry.tracing import create_traces
 from durable_streams_cluster.transport.broadcast import Broadcaster
 
 log = logging.getLogger(__name__)
 
-TAKEN = (
+SUPPORTED_SETTINGS = (
     *("node", "auth-file", "allow-unauthenticated", "traces"),
     *(setting.key for setting in SETTINGS if setting.group == "limits"),
 )
@@ -75,17 +75,21 @@ class EmbeddedNode:
                 URL cannot be derived from requests.
             settings: Any limit, by its configuration name (``max_append_bytes="16MiB"``, ``sse_lifetime="30s"``). Also
                 ``node`` (the node name), ``auth_file`` (if the application does not authenticate requests itself),
-                ``allow_unauthenticated`` (for a ``grpc`` address that other machines can reach) and ``traces`` (to
+                ``allow_unauthenticated`` (for a ``grpc`` address that other machines can reach) and ``create_traces`` (to
                 record writes as child spans of the application's spans).
 
         Raises:
             ConfigError: A setting is unknown or invalid.
         """
-        given: dict[str, object] = {"public-url": public_url or "", "grpc": grpc or NO_LISTENER, **_keys(settings)}
-        given |= {"in-memory": True} if data_dir is None else {"data-dir": os.fspath(data_dir)}
-        given |= dict.fromkeys(("http", "peer", "ops"), NO_LISTENER)
-        self._config = Config.of(given)
-        self._listens = grpc is not None
+        values: dict[str, object] = {
+            "public-url": public_url or "",
+            "grpc": grpc or NO_LISTENER,
+            **_to_setting_keys(settings),
+        }
+        values |= {"in-memory": True} if data_dir is None else {"data-dir": os.fspath(data_dir)}
+        values |= dict.fromkeys(("http", "peer", "ops"), NO_LISTENER)
+        self._config = Config.from_arguments(values)
+        self._has_grpc_listener = grpc is not None
         self._mount = MountedApp(self._config.limits)
         self._run: _Run | None = None
         self._entered = False
@@ -140,7 +144,7 @@ class EmbeddedNode:
                 config=config, security=security, stored=stored, kv=kv, mount=self._mount, failed=self.failed
             )
             try:
-                await run.start(grpc=self._listens)
+                await run.start(grpc=self._has_grpc_listener)
             except BaseException:
                 await self._stop(run)
                 raise
@@ -150,12 +154,12 @@ class EmbeddedNode:
         return self
 
     async def __aexit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
+        self, exc_type: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
     ) -> None:
         """Drain and stop the node, in bounded time.
 
         Raises:
-            DiskHangs: The store could not be closed. Its threads keep the process alive, so only ``os._exit`` ends it.
+            DiskUnresponsive: The store could not be closed. Its threads keep the process alive, so only ``os._exit`` ends it.
             StorageError: The error that made the node fail, unless another exception is already propagating.
         """
         run = self._run
@@ -171,10 +175,10 @@ class EmbeddedNode:
     async def _open(self) -> tuple[Config, StoredIdentity, Kv]:
         config = self._config
         if config.in_memory:
-            return config, open_store.volatile(config), MemoryKv()
-        opens = asyncio.ensure_future(asyncio.to_thread(open_store.open_alone, config))
+            return config, open_store.create_in_memory_identity(config), MemoryKv()
+        opening = asyncio.ensure_future(asyncio.to_thread(open_store.open_single_node, config))
         try:
-            opened = await asyncio.shield(opens)
+            opened = await asyncio.shield(opening)
         except DataDirLocked as locked:
             raise DataDirLocked(
                 f"{locked}. An embedded node needs exclusive use of its data directory. Next step: run a single worker "
@@ -182,9 +186,9 @@ class EmbeddedNode:
             ) from None
         except asyncio.CancelledError:
             # The thread keeps running. Close the store that it opens, or the next start finds the directory locked.
-            await asyncio.wait({opens})
-            if opens.exception() is None:
-                await asyncio.to_thread(opens.result().kv.close)
+            await asyncio.wait({opening})
+            if opening.exception() is None:
+                await asyncio.to_thread(opening.result().kv.close)
             raise
         return opened.config, opened.stored, opened.kv
 
@@ -219,7 +223,7 @@ class _Run:
         self._mount = mount
         self._failed = failed
         self._tasks: list[asyncio.Task[None]] = []
-        self._services = Deferred[NodeServices[MountedFrontend]]()
+        self._services = WriteOnce[NodeServices[MountedFrontend]]()
         self._metrics = Metrics()
         self._readiness = Readiness({"cluster": lambda: (self._services.value is not None, stored.cluster)})
         self._broadcaster = Broadcaster(None)
@@ -237,7 +241,7 @@ class _Run:
             broadcaster=self._broadcaster,
             readiness=self._readiness,
             metrics=self._metrics,
-            traces=traces(wanted=config.traces),
+            traces=create_traces(enabled=config.traces),
         )
         self.target: str | None = None
 
@@ -255,7 +259,7 @@ class _Run:
             config=self._config,
             kv=self._kv,
             stored=self._stored,
-            authenticator=self._security.guard,
+            authenticator=self._security.authenticator,
             peering=None,
             broadcaster=self._broadcaster,
             grpc_handlers=self._grpc.streams,
@@ -267,7 +271,7 @@ class _Run:
             metrics=self._metrics,
             on_fatal=self._on_fatal,
         )
-        self._services.resolve(services)
+        self._services.set(services)
         await services.start()
         self._tasks.append(asyncio.create_task(self._security.watch(), name="security"))
 
@@ -277,7 +281,7 @@ class _Run:
         if self._services.value is not None:
             self._services.value.app.drain()
         self._grpc.streams.drain()
-        self._grpc.health.look()
+        self._grpc.health.poll()
 
     async def stop(self) -> None:
         """Drain, and close the listener and the store. Raises DiskHangs."""
@@ -293,27 +297,27 @@ class _Run:
 
     def _on_fatal(self, failure: BaseException) -> None:
         self._failed.set()
-        self._mount.refuse(Unavailable(f"the embedded node has failed: {failure}"))
+        self._mount.reject(Unavailable(f"the embedded node has failed: {failure}"))
         self.drain()
         self._tasks.append(asyncio.create_task(self._abort_requests(), name="abort"))
 
     async def _abort_requests(self) -> None:
         """End the requests that a failed store will never answer. Their clients see an unknown outcome."""
         await asyncio.sleep(FAILURE_GRACE_S)
-        await self._mount.cut()
+        await self._mount.cancel_requests()
         await self._grpc.stop(SHUTDOWN_GRACE_S)
 
 
-def _keys(settings: Mapping[str, object]) -> dict[str, object]:
+def _to_setting_keys(settings: Mapping[str, object]) -> dict[str, object]:
     """Convert keyword arguments to setting keys. Raises ConfigError for an unknown or unsupported setting."""
-    found = {}
+    values = {}
     for name, value in settings.items():
         key = name.replace("_", "-")
         if key not in BY_KEY:
-            unknown_key(key, "EmbeddedNode", TAKEN)
-        if key not in TAKEN:
+            reject_unknown_key(key, "EmbeddedNode", SUPPORTED_SETTINGS)
+        if key not in SUPPORTED_SETTINGS:
             raise ConfigError(
-                f"EmbeddedNode: {name} applies only to durable-streams serve; supported settings: {', '.join(TAKEN)}"
+                f"EmbeddedNode: {name} applies only to durable-streams serve; supported settings: {', '.join(SUPPORTED_SETTINGS)}"
             )
-        found[key] = os.fspath(value) if isinstance(value, os.PathLike) else value
-    return found
+        values[key] = os.fspath(value) if isinstance(value, os.PathLike) else value
+    return values

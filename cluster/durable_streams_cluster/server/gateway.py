@@ -26,16 +26,16 @@ from durable_streams_cluster.config.gateway import GatewayConfig
 from durable_streams_cluster.config.node import Addresses
 from durable_streams_cluster.config.schema import Address
 from durable_streams_cluster.features.interface import GatewayContext
-from durable_streams_cluster.gateway.broadcast import SharedWords
-from durable_streams_cluster.gateway.remote import RemoteStreams
-from durable_streams_cluster.http_api.app import GatewayApp
-from durable_streams_cluster.http_api.tracing import Traced
+from durable_streams_cluster.gateway.broadcast import BroadcastClient
+from durable_streams_cluster.gateway.remote import RemoteStreamService
+from durable_streams_cluster.http_api.app import HttpApp
+from durable_streams_cluster.http_api.tracing import TracedApp
 from durable_streams_cluster.http_server.server import HttpServer, connection_collector
 from durable_streams_cluster.server.features import build_gateway_features
 from durable_streams_cluster.server.readiness import Readiness, build_ops_server
 from durable_streams_cluster.server.security import Reloader, Security
 from durable_streams_cluster.telemetry.metrics import Metrics
-from durable_streams_cluster.telemetry.tracing import traces
+from durable_streams_cluster.telemetry.tracing import create_traces
 
 log = logging.getLogger(__name__)
 
@@ -46,9 +46,9 @@ PROBE_TIMEOUT_S = 3.0
 SLOW_START_S = 10.0
 """A start that has waited this long for the cluster logs a warning with the reason."""
 
-CANCEL_S = 1.0
+CANCEL_TIMEOUT_S = 1.0
 """Time for background tasks to end after they are cancelled."""
-TOKEN_S = 3600.0
+TOKEN_TTL_S = 3600.0
 """Lifetime of the tokens that the gateway signs for itself."""
 FINAL_REPLY_S = 3.0
 """Requests that still wait for the cluster this long before the drain deadline receive an error.
@@ -73,9 +73,9 @@ async def run_gateway(
     """
     clock = SystemClock()
     security = Security(config.auth_file, config.tls, clock=clock)
-    token = config.token or (OwnToken(security, clock) if security.signing_key is not None else None)
+    token = config.token or (GatewayTokenProvider(security, clock) if security.signing_key is not None else None)
     try:
-        transport = GrpcTransport(config.target, token, _to_nodes(config), waits_for_room=False)
+        transport = GrpcTransport(config.target, token, _upstream_tls(config), retry_on_overload=False)
     except OSError as error:
         raise ConfigError(f"target-ca: {error}") from None
     gateway = Gateway(config=config, security=security, transport=transport, clock=clock, shares_port=shares_port)
@@ -92,33 +92,33 @@ async def run_gateway(
         await gateway.stop()
 
 
-def _to_nodes(config: GatewayConfig) -> Tls | None:
+def _upstream_tls(config: GatewayConfig) -> Tls | None:
     """Return the TLS settings for connections to nodes. The gateway's certificate is also its client certificate."""
     if config.target_ca is None:
         return None
-    own = config.tls
-    return Tls(config.target_ca, *((own.certificate, own.key) if own is not None else ()))
+    server_tls = config.tls
+    return Tls(config.target_ca, *((server_tls.certificate, server_tls.key) if server_tls is not None else ()))
 
 
-def _renewing(transport: GrpcTransport) -> Reloader:
+def _build_tls_reloader(transport: GrpcTransport) -> Reloader:
     """Return a reloader for the transport's TLS files. It logs a persistent error only once."""
-    said = ""
+    last_error = ""
 
     async def reload() -> None:
-        nonlocal said
-        problem = ""
+        nonlocal last_error
+        error_text = ""
         try:
-            await transport.renew()
+            await transport.reload_tls()
         except OSError as error:
-            problem = f"{error.strerror or error}{f': {error.filename}' if error.filename else ''}"
-        if problem and problem != said:
-            log.error("failed to reload target-ca; keeping the previous files", extra={"fields": {"error": problem}})
-        said = problem
+            error_text = f"{error.strerror or error}{f': {error.filename}' if error.filename else ''}"
+        if error_text and error_text != last_error:
+            log.error("failed to reload target-ca; keeping the previous files", extra={"fields": {"error": error_text}})
+        last_error = error_text
 
     return reload
 
 
-class OwnToken:
+class GatewayTokenProvider:
     """Provider of the gateway's own token, for nodes that share its auth file.
 
     The gateway signs a new token when half of the lifetime has passed or the signing key changes.
@@ -129,14 +129,14 @@ class OwnToken:
         self._clock = clock
         self._token = ""
         self._key: str | None = None
-        self._since_ms = 0
+        self._issued_at_ms = 0
 
     def __call__(self) -> str:
         """Return the current token. If the auth file no longer has a signing key, return the last token."""
-        key, now_ms = self._security.signing_key, self._clock.steady_ms()
-        if key is not None and (key != self._key or now_ms - self._since_ms > TOKEN_S * 1000 / 2):
-            self._token = tokens.mint(key, allow=["all:*", "all:__ds/"], subject="gateway", ttl_s=TOKEN_S)
-            self._key, self._since_ms = key, now_ms
+        key, now_ms = self._security.signing_key, self._clock.monotonic_ms()
+        if key is not None and (key != self._key or now_ms - self._issued_at_ms > TOKEN_TTL_S * 1000 / 2):
+            self._token = tokens.mint(key, allow=["all:*", "all:__ds/"], subject="gateway", ttl_s=TOKEN_TTL_S)
+            self._key, self._issued_at_ms = key, now_ms
         return self._token
 
 
@@ -156,12 +156,12 @@ class Gateway:
         limits = config.limits
         self._config = config
         self._transport = transport
-        self._reach = Reach(transport, ", ".join(config.target))
+        self._probe = ClusterProbe(transport, ", ".join(config.target))
         self.metrics = Metrics()
-        streams = self.streams = RemoteStreams(transport, limits)
+        streams = self.streams = RemoteStreamService(transport, limits)
         self._security = security
         self.metrics.register(security.collect_metrics)
-        words = self._words = SharedWords(transport)
+        broadcasts = self._broadcasts = BroadcastClient(transport)
         features = self._features = build_gateway_features(
             GatewayContext(
                 config=config,
@@ -170,12 +170,12 @@ class Gateway:
                 clock=clock,
                 rng=SystemRandom(),
                 metrics=self.metrics,
-                publish=words.say,
+                publish=broadcasts.publish,
             )
         )
-        app = self.app = GatewayApp(
+        app = self.app = HttpApp(
             streams=streams,
-            authenticator=security.guard,
+            authenticator=security.authenticator,
             budget=ResponseBudget(limits),
             limits=limits,
             clock=clock,
@@ -184,21 +184,25 @@ class Gateway:
             public_url=config.public_url,
             extensions=features.http,
         )
-        spans = traces(wanted=config.traces)
-        served = app if spans is None else Traced(app, spans)
+        tracer = create_traces(enabled=config.traces)
+        asgi_app = app if tracer is None else TracedApp(app, tracer)
         http = self.http = HttpServer(
-            served,
+            asgi_app,
             config.http.host,
             config.http.port,
             limits,
             budget=app.budget,
             origins=config.origins,
             reuse_port=shares_port,
-            tls=security.clients,
+            tls=security.client_certificates,
         )
-        self._readiness = Readiness({"cluster": self._reach.check})
+        self._readiness = Readiness({"cluster": self._probe.check})
         self.ops = build_ops_server(
-            config.ops, readiness=self._readiness, metrics=self.metrics, limits=limits, certificates=security.operators
+            config.ops,
+            readiness=self._readiness,
+            metrics=self.metrics,
+            limits=limits,
+            certificates=security.ops_certificates,
         )
         self.metrics.register(connection_collector(http, self.ops))
         self.metrics.register(streams.collect_metrics)
@@ -208,36 +212,38 @@ class Gateway:
         """Start the listeners and call ``on_ready`` once the cluster responds. Until then, requests get 503."""
         await self.ops.start()
         await self.http.start()
-        self._tasks.append(asyncio.create_task(self._reach.run(), name="cluster-probe"))
+        self._tasks.append(asyncio.create_task(self._probe.run(), name="cluster-probe"))
         self._tasks.append(
-            asyncio.create_task(self._security.watch(reloaders=[_renewing(self._transport)]), name="security")
+            asyncio.create_task(self._security.watch(reloaders=[_build_tls_reloader(self._transport)]), name="security")
         )
-        self._tasks.append(asyncio.create_task(self._words.run(self._features.deliver), name="broadcast"))
+        self._tasks.append(asyncio.create_task(self._broadcasts.run(self._features.deliver), name="broadcast"))
         self._tasks += [asyncio.create_task(task(), name=task.__qualname__) for task in self._features.tasks]
         try:
             async with asyncio.timeout(SLOW_START_S):
-                await self._reach.found.wait()
+                await self._probe.first_success.wait()
         except TimeoutError:
-            log.warning("not serving requests yet", extra={"fields": {"reason": self._reach.check()[1]}})
-            await self._reach.found.wait()
+            log.warning("not serving requests yet", extra={"fields": {"reason": self._probe.check()[1]}})
+            await self._probe.first_success.wait()
         http, ops = (Address(server.host, server.port) for server in (self.http, self.ops))
         on_ready(Addresses(http=http, ops=ops))
 
     async def stop(self) -> None:
         """Report not ready, end live reads with a control event, finish requests in flight, and close everything."""
         self._readiness.draining = True
-        limit_s = self._config.limits.drain_timeout_s
-        answers_s = max(limit_s - FINAL_REPLY_S, limit_s / 2)
-        draining = asyncio.ensure_future(self.http.drain(limit_s))
+        drain_timeout_s = self._config.limits.drain_timeout_s
+        reply_timeout_s = max(drain_timeout_s - FINAL_REPLY_S, drain_timeout_s / 2)
+        draining = asyncio.ensure_future(self.http.drain(drain_timeout_s))
         await asyncio.sleep(0)  # Close the port before ending live reads; see ``NodeServices.drain``.
         self.app.drain()
-        await asyncio.wait([draining, asyncio.ensure_future(self._features.drain(answers_s))], timeout=answers_s)
+        await asyncio.wait(
+            [draining, asyncio.ensure_future(self._features.drain(reply_timeout_s))], timeout=reply_timeout_s
+        )
         for task in self._tasks:
             task.cancel()
         if self._tasks:
             # Wait before closing the transport: it reports a cancelled call as an error once it is closed, and the task
             # would then continue.
-            await asyncio.wait(self._tasks, timeout=CANCEL_S)
+            await asyncio.wait(self._tasks, timeout=CANCEL_TIMEOUT_S)
         await self._features.aclose()
         await self.streams.aclose()
         await self._transport.aclose()
@@ -246,49 +252,49 @@ class Gateway:
 
 
 @dataclass(slots=True)
-class _Seen:
-    reached: bool
-    words: str
+class _ProbeResult:
+    is_reachable: bool
+    detail: str
 
 
-class Reach:
+class ClusterProbe:
     """A periodic check that the cluster is reachable. Without it, an idle gateway would not notice an outage."""
 
     def __init__(self, transport: Transport, target: str) -> None:
         """Create the probe. ``target`` lists the dialed addresses, for messages."""
         self._transport = transport
         self._target = target
-        self._seen = _Seen(False, f"no node has responded yet (target: {target})")
-        self.found = asyncio.Event()
+        self._last_result = _ProbeResult(False, f"no node has responded yet (target: {target})")
+        self.first_success = asyncio.Event()
         """Set after the first successful probe."""
 
     def check(self) -> tuple[bool, str]:
         """Return whether the last probe succeeded, and an explanation. This is a readiness check."""
-        return self._seen.reached, self._seen.words
+        return self._last_result.is_reachable, self._last_result.detail
 
     async def run(self) -> None:
         """Probe the cluster periodically until cancelled."""
         while True:
-            await self.look()
+            await self.probe()
             await asyncio.sleep(PROBE_INTERVAL_S)
 
-    async def look(self) -> None:
+    async def probe(self) -> None:
         """Probe once by listing streams, which succeeds only if the cluster has a leader."""
         try:
             await self._transport.list_streams("", "", 1, PROBE_TIMEOUT_S)
         except (PermissionDeniedError, OverloadedError):
             pass  # The cluster responded. The token may have other scopes, or the cluster is only busy.
         except AuthenticationError as error:
-            words = "the cluster rejected this gateway's token (DURABLE_STREAMS_TOKEN, or the auth-file)"
-            self._seen = _Seen(False, f"{words}: {error}")
+            detail = "the cluster rejected this gateway's token (DURABLE_STREAMS_TOKEN, or the auth-file)"
+            self._last_result = _ProbeResult(False, f"{detail}: {error}")
             return
         except DurableStreamError as error:
             advice = "start a node there (durable-streams serve), or set --target to a node's --grpc address"
-            self._seen = _Seen(False, f"{error}. Next step: {advice}")
+            self._last_result = _ProbeResult(False, f"{error}. Next step: {advice}")
             return
         except Exception as error:  # The probe must keep running for the lifetime of the gateway.
             log.exception("cluster probe failed unexpectedly")
-            self._seen = _Seen(False, f"internal error: {error}")
+            self._last_result = _ProbeResult(False, f"internal error: {error}")
             return
-        self._seen = _Seen(True, f"reachable at {self._target}")
-        self.found.set()
+        self._last_result = _ProbeResult(True, f"reachable at {self._target}")
+        self.first_success.set()

@@ -10,13 +10,13 @@ from durable_streams_cluster.admin.service import AdminService
 from durable_streams_cluster.common.clock import SystemClock
 from durable_streams_cluster.common.errors import CorruptData
 from durable_streams_cluster.common.limits import PeerLimits
-from durable_streams_cluster.common.write_once import Deferred
+from durable_streams_cluster.common.write_once import WriteOnce
 from durable_streams_cluster.config.node import Addresses, Config
 from durable_streams_cluster.config.schema import Address
 from durable_streams_cluster.grpc_api.server import SHUTDOWN_GRACE_S
 from durable_streams_cluster.http_api import paths
-from durable_streams_cluster.http_api.app import GatewayApp
-from durable_streams_cluster.http_api.tracing import Traced
+from durable_streams_cluster.http_api.app import HttpApp
+from durable_streams_cluster.http_api.tracing import TracedApp
 from durable_streams_cluster.http_server.server import HttpServer, connection_collector
 from durable_streams_cluster.membership.endpoint import PeerEndpoint
 from durable_streams_cluster.membership.join import JoinResult
@@ -30,12 +30,12 @@ from durable_streams_cluster.storage.identity import IdentityFile, StoredIdentit
 from durable_streams_cluster.storage.kv import Kv
 from durable_streams_cluster.storage.memory import MemoryKv
 from durable_streams_cluster.telemetry import logs
-from durable_streams_cluster.telemetry.health import shown
+from durable_streams_cluster.telemetry.health import verbose_report
 from durable_streams_cluster.telemetry.metrics import GcPauseMonitor, Metrics
-from durable_streams_cluster.telemetry.tracing import traces
+from durable_streams_cluster.telemetry.tracing import create_traces
 from durable_streams_cluster.transport.broadcast import Broadcaster
-from durable_streams_cluster.transport.handshake import Identity
-from durable_streams_cluster.transport.peers import Handlers, Peers
+from durable_streams_cluster.transport.handshake import PeerIdentity
+from durable_streams_cluster.transport.peers import TcpTransport, TransportHandlers
 from durable_streams_cluster.transport.rpc_client import PeerRpcClient
 
 log = logging.getLogger(__name__)
@@ -58,19 +58,19 @@ async def run_node(config: Config, stopping: asyncio.Event, on_ready: Callable[[
     Raises:
         ConfigError: An address is in use, or a configured file is invalid.
         StorageError: The store failed to open, or failed later. Writes in flight may or may not be stored.
-        DiskHangs: The store could not be closed; see ``close_store``.
+        DiskUnresponsive: The store could not be closed; see ``close_store``.
     """
     security = Security(config.auth_file, config.tls, config.peer_tls, clock=SystemClock())
     node = await open_node(config, security)
     try:
         # Startup may wait indefinitely for a quorum, so it has to be interruptible.
         await node.wait(stopping, asyncio.create_task(node.start(on_ready), name="start"))
-    except CorruptData as damage:
+    except CorruptData as corruption:
         if config.in_memory:
             raise
-        if await asyncio.to_thread(open_store.note_damage, config, damage, others=node.has_peers) is None:
+        if await asyncio.to_thread(open_store.mark_corrupt, config, corruption, has_peers=node.has_peers) is None:
             raise
-        raise CorruptData(f"{damage.finding}. {RESTART_HINT}") from damage
+        raise CorruptData(f"{corruption.diagnosis}. {RESTART_HINT}") from corruption
     finally:
         await node.stop()
 
@@ -78,21 +78,27 @@ async def run_node(config: Config, stopping: asyncio.Event, on_ready: Callable[[
 async def open_node(config: Config, security: Security) -> "Node":
     """Open the store and build a node on it. If the store is corrupt, build a node that rejoins its cluster."""
     if config.in_memory:
-        return Node(config=config, security=security, stored=open_store.volatile(config), file=None, store=MemoryKv())
+        return Node(
+            config=config,
+            security=security,
+            stored=open_store.create_in_memory_identity(config),
+            file=None,
+            store=MemoryKv(),
+        )
     try:
         opened = await asyncio.to_thread(open_store.open_directory, config)
-    except CorruptData as damage:
-        previous = await asyncio.to_thread(open_store.note_damage, config, damage)
+    except CorruptData as corruption:
+        previous = await asyncio.to_thread(open_store.mark_corrupt, config, corruption)
         if previous is None:
             raise
-        log.critical("store is corrupt and needs repair", extra={"fields": {"error": damage.finding}})
-        await asyncio.to_thread(open_store.check_repair, config, previous, damage)
+        log.critical("store is corrupt and needs repair", extra={"fields": {"error": corruption.diagnosis}})
+        await asyncio.to_thread(open_store.check_repairable, config, previous, corruption)
         return Node(
             config=config,
             security=security,
             stored=StoredIdentity(previous.node, SystemRandom().getrandbits(63) or 1),
             file=IdentityFile(Path(config.data_dir)),
-            store=open_store.CorruptStore(previous, damage.finding),
+            store=open_store.CorruptStore(previous, corruption.diagnosis),
         )
     return Node(config=opened.config, security=security, stored=opened.stored, file=opened.file, store=opened.kv)
 
@@ -101,7 +107,7 @@ class Node:
     """The listeners and the lifecycle of a node.
 
     The ops, gRPC and peer listeners are built here and respond before the node has joined a cluster. Everything else is
-    in ``NodeServices``, which they reach through one ``Deferred``.
+    in ``NodeServices``, which they reach through one ``WriteOnce``.
 
     Args:
         config: The node's configuration.
@@ -128,24 +134,24 @@ class Node:
         self._clock = SystemClock()
         self._failed = asyncio.Event()
         self._security_task: asyncio.Task[None] | None = None
-        self._services = Deferred[NodeServices[HttpServer]]()
+        self._services = WriteOnce[NodeServices[HttpServer]]()
         self._readiness = Readiness({"cluster": self._check_cluster})
-        self._traces = traces(wanted=config.traces)
+        self._traces = create_traces(enabled=config.traces)
         self._metrics = Metrics()
         self._metrics.register(security.collect_metrics)
-        self._gc_monitor = GcPauseMonitor(self._clock.steady_ns, self._metrics.gc_pause_seconds)
+        self._gc_monitor = GcPauseMonitor(self._clock.monotonic_ns, self._metrics.gc_pause_seconds)
 
         self._peers = self._create_peer_endpoint(file) if file is not None else None
-        self._broadcaster = Broadcaster(self._peers.transport.tell_all if self._peers is not None else None)
+        self._broadcaster = Broadcaster(self._peers.transport.broadcast if self._peers is not None else None)
         admin = AdminService(
             backend=self._services.map(lambda services: services.admin_backend),
             peers=self._peers,
             standalone_reason="an in-memory node (--in-memory) cannot have peers",
             diagnostics={
                 "settings.toml": config.to_toml,
-                "ready.txt": lambda: shown(self._readiness.checks),
+                "ready.txt": lambda: verbose_report(self._readiness.checks),
                 "metrics.txt": lambda: self._metrics.render().decode(),
-                "log.txt": logs.recent,
+                "log.txt": logs.recent_lines,
             },
         )
         self._grpc = build_grpc_server(
@@ -163,7 +169,7 @@ class Node:
             readiness=self._readiness,
             metrics=self._metrics,
             limits=config.limits,
-            certificates=security.operators,
+            certificates=security.ops_certificates,
         )
 
     async def start(self, on_ready: Callable[[Addresses], None]) -> None:
@@ -181,7 +187,7 @@ class Node:
             config=self._config,
             kv=kv,
             stored=self._stored,
-            authenticator=self._security.guard,
+            authenticator=self._security.authenticator,
             peering=peering,
             broadcaster=self._broadcaster,
             grpc_handlers=self._grpc.streams,
@@ -193,7 +199,7 @@ class Node:
             metrics=self._metrics,
             on_fatal=lambda _: self._failed.set(),
         )
-        self._services.resolve(services)
+        self._services.set(services)
         await services.start()
 
         listen = self._config.listen
@@ -213,12 +219,12 @@ class Node:
 
     async def wait(self, stopping: asyncio.Event, starting: asyncio.Task[None]) -> None:
         """Return when ``stopping`` is set. Raise the error if the node fails to start, or fails later."""
-        waits = [asyncio.create_task(stopping.wait()), asyncio.create_task(self._failed.wait())]
-        done, _ = await asyncio.wait([*waits, starting], return_when=asyncio.FIRST_COMPLETED)
+        waiters = [asyncio.create_task(stopping.wait()), asyncio.create_task(self._failed.wait())]
+        done, _ = await asyncio.wait([*waiters, starting], return_when=asyncio.FIRST_COMPLETED)
         if starting in done and starting.exception() is None:
-            await asyncio.wait(waits, return_when=asyncio.FIRST_COMPLETED)
-        for each in waits:
-            each.cancel()
+            await asyncio.wait(waiters, return_when=asyncio.FIRST_COMPLETED)
+        for waiter in waiters:
+            waiter.cancel()
         services = self._services.value
         if services is not None and services.driver.failure is not None:
             starting.cancel()
@@ -234,7 +240,7 @@ class Node:
         self._gc_monitor.stop()
         if self._security_task is not None:
             self._security_task.cancel()
-        self._grpc.health.look()
+        self._grpc.health.poll()
         if self._services.value is not None:
             await self._services.value.drain()
         await self._ops.stop()
@@ -246,24 +252,24 @@ class Node:
 
     async def _join(self, peers: PeerEndpoint) -> JoinResult:
         """Bootstrap or join a cluster. With a corrupt store, rejoin the previous cluster and quarantine the store."""
-        initial = {member.node: str(member.peer) for member in self._config.initial_cluster}
-        join = [str(each) for each in self._config.join]
+        initial_cluster = {member.node: str(member.peer) for member in self._config.initial_cluster}
+        join = [str(seed) for seed in self._config.join]
         await peers.transport.start()
         if not isinstance(self._store, open_store.CorruptStore):
-            return await peers.bootstrap_or_join(initial, join)
+            return await peers.bootstrap_or_join(initial_cluster, join)
         previous = self._store.identity
         # Try the configured addresses first: the peers may have moved since their addresses were stored.
-        founders = [address for node, address in initial.items() if node != previous.node]
-        seeds = list(dict.fromkeys([*founders, *join, *(address for _, address in previous.others)]))
+        founders = [address for node, address in initial_cluster.items() if node != previous.node]
+        seeds = list(dict.fromkeys([*founders, *join, *(address for _, address in previous.peers)]))
         log.warning(
             "requesting to rejoin the cluster; the corrupt store is left untouched until then",
             extra={"fields": {"cluster": previous.cluster, "seeds": ",".join(seeds), "hint": QUORUM_LOSS_HINT}},
         )
         directory = Path(self._config.data_dir)
-        lock = await asyncio.to_thread(DataDir.hold, directory)
+        lock = await asyncio.to_thread(DataDir.lock, directory)
         try:
             joined = await peers.bootstrap_or_join({}, seeds, previous.cluster)
-            quarantined = await asyncio.to_thread(quarantine.set_aside, directory)
+            quarantined = await asyncio.to_thread(quarantine.move_aside, directory)
         finally:
             lock.close()
         log.warning(
@@ -276,15 +282,15 @@ class Node:
         """Create an empty store in place of the quarantined one."""
         self._config, kv = await asyncio.to_thread(open_store.open_store, self._config)
         self._store = kv
-        await asyncio.to_thread(open_store.own, kv, self._stored)
+        await asyncio.to_thread(open_store.write_instance_id, kv, self._stored)
         return kv
 
     def _create_peer_endpoint(self, file: IdentityFile) -> PeerEndpoint:
-        certificates = self._security.peers
+        certificates = self._security.peer_certificates
 
-        def create_transport(identity: Identity, handlers: Handlers) -> Peers:
+        def create_transport(identity: PeerIdentity, handlers: TransportHandlers) -> TcpTransport:
             listen = self._config.listen.peer
-            return Peers(identity, listen, {}, handlers, metrics=self._metrics, certificates=certificates)
+            return TcpTransport(identity, listen, {}, handlers, metrics=self._metrics, certificates=certificates)
 
         return PeerEndpoint(
             stored=self._stored,
@@ -295,16 +301,16 @@ class Node:
             manager=self._services.map(lambda services: services.membership),
         )
 
-    def _create_http_server(self, app: GatewayApp) -> HttpServer:
+    def _create_http_server(self, app: HttpApp) -> HttpServer:
         config = self._config
         server = HttpServer(
-            app if self._traces is None else Traced(app, self._traces),
+            app if self._traces is None else TracedApp(app, self._traces),
             config.listen.http.host,
             config.listen.http.port,
             config.limits,
             budget=app.budget,
             origins=config.origins,
-            tls=self._security.clients,
+            tls=self._security.client_certificates,
         )
         self._metrics.register(connection_collector(server, self._ops))
         return server
@@ -316,11 +322,13 @@ class Node:
     def _check_cluster(self) -> tuple[bool, str]:
         services = self._services.value
         if services is None:
-            waits_for = self._peers.waits_for if self._peers is not None else "starting"
+            wait_reason = self._peers.wait_reason if self._peers is not None else "starting"
             if isinstance(self._store, open_store.CorruptStore):
-                text = f"waiting to rejoin the cluster ({waits_for}) because the store is corrupt: {self._store.reason}"
+                text = (
+                    f"waiting to rejoin the cluster ({wait_reason}) because the store is corrupt: {self._store.reason}"
+                )
                 return False, f"{text}. {QUORUM_LOSS_HINT}"
-            return False, waits_for
+            return False, wait_reason
         conflict = services.membership.cluster_conflict if services.membership is not None else ""
         problem = services.driver.status().removal_notice or conflict
         return not problem, problem or self._stored.cluster

@@ -10,9 +10,9 @@ from durable_streams_cluster.common.limits import OPS_CONNECTIONS, Limits
 from durable_streams_cluster.config.schema import Address
 from durable_streams_cluster.driver.status import DriverStatus
 from durable_streams_cluster.http_server.server import HttpServer
-from durable_streams_cluster.net.tls import Certificates
-from durable_streams_cluster.raft import Room
-from durable_streams_cluster.telemetry.health import Check, HealthApp, failing
+from durable_streams_cluster.net.tls import TlsReloader
+from durable_streams_cluster.raft import DiskPressure
+from durable_streams_cluster.telemetry.health import Check, HealthApp, failed_checks
 from durable_streams_cluster.telemetry.metrics import Metrics
 
 MAX_LEADERLESS_TICKS = 60
@@ -32,18 +32,18 @@ class Readiness:
 
     def is_ready(self) -> bool:
         """Return whether every check passes."""
-        return not failing(self.checks)
+        return not failed_checks(self.checks)
 
     def status(self) -> ReadinessStatus:
         """Return the failing checks, for the Admin API."""
-        return ReadinessStatus(not_ready=failing(self.checks), draining=self.draining)
+        return ReadinessStatus(not_ready=failed_checks(self.checks), draining=self.draining)
 
     def _check_not_draining(self) -> tuple[bool, str]:
         return not self.draining, "draining" if self.draining else "serving"
 
 
 def build_ops_server(
-    address: Address, *, readiness: Readiness, metrics: Metrics, limits: Limits, certificates: Certificates | None
+    address: Address, *, readiness: Readiness, metrics: Metrics, limits: Limits, certificates: TlsReloader | None
 ) -> HttpServer:
     """Build the listener for ``/livez``, ``/readyz`` and ``/metrics``."""
     limits = replace(limits, max_connections=OPS_CONNECTIONS)
@@ -68,9 +68,9 @@ def check_leader(status: DriverStatus) -> tuple[bool, str]:
 def check_promoted(status: DriverStatus, node: NodeId) -> tuple[bool, str]:
     """Pass unless ``node`` is a learner that is waiting for automatic promotion."""
     member = status.membership.member(node)
-    if member is not None and member.rises and not member.voter:
+    if member is not None and member.auto_promote and not member.is_voter:
         return False, "this learner becomes a voter once it has caught up"
-    return True, "as a voter" if member is not None and member.voter else "as a learner"
+    return True, "as a voter" if member is not None and member.is_voter else "as a learner"
 
 
 def check_disk(status: DriverStatus) -> tuple[bool, str]:
@@ -86,6 +86,6 @@ def check_disk(status: DriverStatus) -> tuple[bool, str]:
         if status.quorum_lacks_space:
             return True, f"{space}; too many other voters are low on disk space: appends are rejected"
         return True, space
-    if status.disk.pressure is Room.NONE:
+    if status.disk.pressure is DiskPressure.FULL:
         return False, f"{space}: not accepting entries from the leader, so new data is not readable here"
     return True, f"{space}: too little to be the leader" if rejects_writes else space

@@ -5,17 +5,17 @@ import logging
 from collections.abc import Awaitable, Callable, Iterator, Sequence
 from dataclasses import replace
 
-from durable_streams_cluster.auth.authenticator import Guard
-from durable_streams_cluster.auth.reloader import AuthFile
+from durable_streams_cluster.auth.authenticator import Authenticator
+from durable_streams_cluster.auth.reloader import AuthFileReloader
 from durable_streams_cluster.common.clock import Clock
 from durable_streams_cluster.config.schema import TlsFiles
-from durable_streams_cluster.net.tls import Certificates
+from durable_streams_cluster.net.tls import TlsReloader
 from durable_streams_cluster.telemetry.metrics import Metric, gauge
 
 log = logging.getLogger(__name__)
 
-POLL_S = 1.0
-"""Together with ``authenticator.SPREAD_S``, this makes a change take effect within five seconds."""
+POLL_INTERVAL_S = 1.0
+"""Together with ``authenticator.RECONNECT_JITTER_S``, this makes a change take effect within five seconds."""
 
 Reloader = Callable[[], Awaitable[object]]
 
@@ -24,24 +24,24 @@ class Security:
     """The authenticator and the certificates of a node or gateway.
 
     This is the only place that decides whether authentication is enabled: it is if an auth file is configured. Every
-    entry point receives :attr:`guard` as a required constructor argument.
+    entry point receives :attr:`authenticator` as a required constructor argument.
     """
 
     def __init__(
         self, auth_file: str | None, tls: TlsFiles | None, peer_tls: TlsFiles | None = None, *, clock: Clock
     ) -> None:
         """Load the files. Raises ConfigError if one is invalid."""
-        self._auth = AuthFile(auth_file, clock) if auth_file is not None else None
-        self.clients = Certificates(tls) if tls is not None else None
+        self._auth = AuthFileReloader(auth_file, clock) if auth_file is not None else None
+        self.client_certificates = TlsReloader(tls) if tls is not None else None
         """Certificates of the HTTP and gRPC listeners. None disables TLS."""
-        self.operators = Certificates(replace(tls, ca=None)) if tls is not None else None
+        self.ops_certificates = TlsReloader(replace(tls, ca=None)) if tls is not None else None
         """The same certificates for the ops listener, without client verification, because probes have none."""
-        self.peers = Certificates(peer_tls) if peer_tls is not None else None
+        self.peer_certificates = TlsReloader(peer_tls) if peer_tls is not None else None
 
     @property
-    def guard(self) -> Guard | None:
+    def authenticator(self) -> Authenticator | None:
         """The authenticator, or None if authentication is disabled."""
-        return self._auth.guard if self._auth is not None else None
+        return self._auth.authenticator if self._auth is not None else None
 
     @property
     def signing_key(self) -> str | None:
@@ -50,21 +50,21 @@ class Security:
 
     def collect_metrics(self) -> Iterator[Metric]:
         """Yield per-principal usage and certificate expiry times."""
-        if self.guard is not None:
-            yield from self.guard.collect_metrics()
-        certificates = {"clients": self.clients, "peers": self.peers}
-        expiry = {name: each.ends_s for name, each in certificates.items() if each is not None}
+        if self.authenticator is not None:
+            yield from self.authenticator.collect_metrics()
+        certificates = {"clients": self.client_certificates, "peers": self.peer_certificates}
+        expiry = {name: certs.expires_at_s for name, certs in certificates.items() if certs is not None}
         yield gauge("certificate_expiry_timestamp_seconds", "Certificate expiry (Unix time).", expiry, "listener")
 
     async def watch(
-        self, pause: Callable[[float], Awaitable[object]] = asyncio.sleep, *, reloaders: Sequence[Reloader] = ()
+        self, sleep: Callable[[float], Awaitable[object]] = asyncio.sleep, *, reloaders: Sequence[Reloader] = ()
     ) -> None:
         """Reload changed files, and call ``reloaders``, once per second until cancelled."""
         while True:
-            await pause(POLL_S)
-            files = (self._auth, self.clients, self.operators, self.peers)
-            for look in (*(each.look for each in files if each is not None), *reloaders):
+            await sleep(POLL_INTERVAL_S)
+            files = (self._auth, self.client_certificates, self.ops_certificates, self.peer_certificates)
+            for reload in (*(file.reload for file in files if file is not None), *reloaders):
                 try:
-                    await look()
+                    await reload()
                 except Exception:  # The watcher must keep running for the lifetime of the process.
                     log.exception("failed to reload an auth or TLS file")

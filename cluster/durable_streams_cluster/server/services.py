@@ -13,40 +13,40 @@ from durable_streams_cluster.admin.checkpoint import CheckpointService
 from durable_streams_cluster.admin.service import AdminBackend, AdminService
 from durable_streams_cluster.admin.status import StatusReporter
 from durable_streams_cluster.api.backpressure import ResponseBudget
-from durable_streams_cluster.auth.authenticator import Guard
+from durable_streams_cluster.auth.authenticator import Authenticator
 from durable_streams_cluster.common.clock import SystemClock
-from durable_streams_cluster.common.errors import DiskHangs
+from durable_streams_cluster.common.errors import DiskUnresponsive
 from durable_streams_cluster.common.limits import GrpcLimits
 from durable_streams_cluster.common.version import __version__
-from durable_streams_cluster.common.write_once import Deferred
+from durable_streams_cluster.common.write_once import WriteOnce
 from durable_streams_cluster.config.node import Config
 from durable_streams_cluster.driver.driver import Driver
 from durable_streams_cluster.driver.metrics import DriverCollector
 from durable_streams_cluster.features.interface import NodeContext
 from durable_streams_cluster.grpc_api.handlers import StreamsBackend, StreamsHandlers
 from durable_streams_cluster.grpc_api.server import GrpcServer
-from durable_streams_cluster.http_api.app import GatewayApp
+from durable_streams_cluster.http_api.app import HttpApp
 from durable_streams_cluster.membership.endpoint import PeerEndpoint
 from durable_streams_cluster.membership.join import JoinResult
 from durable_streams_cluster.membership.manager import MembershipManager
 from durable_streams_cluster.membership.topology import TopologyPublisher
 from durable_streams_cluster.replica.cluster_time import Now
 from durable_streams_cluster.replica.effects import ReplicaEvent
-from durable_streams_cluster.replica.feature_level import LevelApplied
+from durable_streams_cluster.replica.feature_level import FeatureLevelApplied
 from durable_streams_cluster.replica.identity import ReplicaIdentity
 from durable_streams_cluster.replica.replica import Replica
 from durable_streams_cluster.server.features import APPEND_VALIDATORS, GRPC_SERVICES, build_node_features
 from durable_streams_cluster.server.readiness import Readiness, check_disk, check_leader, check_promoted
 from durable_streams_cluster.server.security import Security
-from durable_streams_cluster.service.background import Jobs
-from durable_streams_cluster.service.local import LocalStreams
+from durable_streams_cluster.service.background import BackgroundTasks
+from durable_streams_cluster.service.local import LocalStreamService
 from durable_streams_cluster.storage import data_dir
 from durable_streams_cluster.storage.identity import StoredIdentity
 from durable_streams_cluster.storage.kv import Kv
 from durable_streams_cluster.storage.rocksdb.store import RocksKv
 from durable_streams_cluster.telemetry.metrics import Metrics
 from durable_streams_cluster.transport.broadcast import Broadcaster
-from durable_streams_cluster.transport.interface import Nowhere
+from durable_streams_cluster.transport.interface import NullTransport
 
 if TYPE_CHECKING:
     from durable_streams_cluster.telemetry.otel import Traces
@@ -113,12 +113,12 @@ class NodeServices(Generic[F]):
         config: Config,
         kv: Kv,
         stored: StoredIdentity,
-        authenticator: Guard | None,
+        authenticator: Authenticator | None,
         peering: Peering | None,
         broadcaster: Broadcaster,
         grpc_handlers: StreamsHandlers,
         client_address: str,
-        create_frontend: Callable[[GatewayApp], F],
+        create_frontend: Callable[[HttpApp], F],
         streams_url: Callable[[F], str],
         readiness: Readiness,
         clock: SystemClock,
@@ -136,28 +136,32 @@ class NodeServices(Generic[F]):
         rng = SystemRandom()
         identity = ReplicaIdentity(
             node=stored.node,
-            initial_membership=stored.first_membership,
+            initial_membership=stored.initial_membership,
             run_id=rng.getrandbits(63),
             version=__version__,
-            instance_id=stored.incarnation,
+            instance_id=stored.instance_id,
         )
         driver = self.driver = Driver(
-            replica=Replica(identity, kv, Now(clock.steady_ms(), clock.wall_ms()), random=rng.randrange),
+            replica=Replica(identity, kv, Now(clock.monotonic_ms(), clock.wall_ms()), random=rng.randrange),
             kv=kv,
             clock=clock,
             limits=config.limits,
             metrics=metrics,
-            transport=endpoint.transport if endpoint is not None else Nowhere(),
+            transport=endpoint.transport if endpoint is not None else NullTransport(),
             traces=grpc_handlers.traces,
             data_dir=config.data_dir,
             on_fatal=on_fatal,
         )
         if isinstance(kv, RocksKv):
             driver.subscribe(self._record_feature_level)
-            self._record_feature_level(LevelApplied(driver.status().feature_level))
+            self._record_feature_level(FeatureLevelApplied(driver.status().feature_level))
 
-        streams = self._streams = LocalStreams(
-            driver.group, config.limits, policies=config.policies, guard=authenticator, validators=APPEND_VALIDATORS
+        streams = self._streams = LocalStreamService(
+            driver.group,
+            config.limits,
+            policies=config.policies,
+            authenticator=authenticator,
+            validators=APPEND_VALIDATORS,
         )
         features = self.features = build_node_features(
             NodeContext(
@@ -172,7 +176,7 @@ class NodeServices(Generic[F]):
             )
         )
         broadcaster.subscribe(self, features.deliver)
-        self._background = Jobs(
+        self._background = BackgroundTasks(
             driver.group,
             streams,
             end_live_reads=self._end_live_reads,
@@ -180,7 +184,7 @@ class NodeServices(Generic[F]):
             leader_tasks=features.leader_tasks,
         )
 
-        app = self.app = GatewayApp(
+        app = self.app = HttpApp(
             streams=streams,
             authenticator=authenticator,
             budget=grpc_handlers.budget,
@@ -198,7 +202,7 @@ class NodeServices(Generic[F]):
                 stored=stored,
                 client_address=client_address,
                 driver=driver,
-                peer_client_addresses=lambda: endpoint.transport.clients if endpoint is not None else {},
+                peer_client_addresses=lambda: endpoint.transport.client_addresses if endpoint is not None else {},
             ),
         )
 
@@ -216,7 +220,7 @@ class NodeServices(Generic[F]):
                 persist=peering.endpoint.persist,
                 client_address=client_address,
                 on_payload=broadcaster.intercept(driver.deliver),
-                local_status=status.own,
+                local_status=status.local_status,
             )
             if isinstance(kv, RocksKv):
                 checkpoints = CheckpointService(Path(config.data_dir), kv, driver, stored)
@@ -235,7 +239,7 @@ class NodeServices(Generic[F]):
         """Replay the log and accept HTTP requests. Return once there is a leader and the replica has caught up."""
         if self.membership is not None:
             self.membership.start()
-        await self.driver.start(self._streams.lifetimes)
+        await self.driver.start(self._streams.expiry)
         # The wait for a leader is unbounded. Meanwhile, requests must time out and freed disk space must be noticed.
         self._background_task = asyncio.create_task(self._background.run(), name="background")
         self._background_task.add_done_callback(self._on_background_done)
@@ -251,10 +255,10 @@ class NodeServices(Generic[F]):
 
     async def drain(self) -> None:
         """Transfer leadership, end live reads, and finish the requests in flight within the drain timeout."""
-        deadline_ms = self._clock.steady_ms() + 1000 * self._config.limits.drain_timeout_s
+        deadline_ms = self._clock.monotonic_ms() + 1000 * self._config.limits.drain_timeout_s
 
         def remaining_s() -> float:
-            return max(MIN_DRAIN_STEP_S, (deadline_ms - self._clock.steady_ms()) / 1000)
+            return max(MIN_DRAIN_STEP_S, (deadline_ms - self._clock.monotonic_ms()) / 1000)
 
         await self.driver.transfer_leadership()
         self.driver.begin_shutdown()
@@ -262,7 +266,7 @@ class NodeServices(Generic[F]):
         # Without a quorum, requests would outlast the deadline. Send them an error before their connections close.
         budget_s = remaining_s()
         fail_waiting = asyncio.get_running_loop().call_later(
-            max(budget_s - FINAL_REPLY_S, budget_s / 2), partial(self.driver.give_up_overdue, ends=True)
+            max(budget_s - FINAL_REPLY_S, budget_s / 2), partial(self.driver.fail_overdue_requests, exiting=True)
         )
         pending: list[Awaitable[object]] = []
         if healthy:
@@ -285,16 +289,16 @@ class NodeServices(Generic[F]):
 
     def _record_feature_level(self, event: ReplicaEvent) -> None:
         """Mark the data directory, so that builds that lack the applied feature level refuse to open it."""
-        if isinstance(event, LevelApplied):
+        if isinstance(event, FeatureLevelApplied):
             try:
-                data_dir.know_level(Path(self._config.data_dir), event.level)
+                data_dir.record_feature_level(Path(self._config.data_dir), event.level)
             except OSError as error:  # The next start retries.
                 fields = {"data_dir": self._config.data_dir, "error": str(error)}
                 log.warning("failed to record the feature level", extra={"fields": fields})
 
     def _end_live_reads(self) -> None:
         self.app.live.end()
-        self._grpc_handlers.follows.end()
+        self._grpc_handlers.follow_registry.end_all()
 
     def _on_background_done(self, task: asyncio.Task[None]) -> None:
         if not task.cancelled() and (error := task.exception()) is not None:
@@ -316,7 +320,7 @@ def build_grpc_server(
     *,
     config: Config,
     security: Security,
-    services: Deferred[NodeServices[Any]],
+    services: WriteOnce[NodeServices[Any]],
     admin: AdminService,
     broadcaster: Broadcaster,
     readiness: Readiness,
@@ -326,8 +330,8 @@ def build_grpc_server(
     """Build a node's gRPC listener. It can start before ``services`` is resolved."""
     return GrpcServer(
         config.listen.grpc,
-        authenticator=security.guard,
-        certificates=security.clients,
+        authenticator=security.authenticator,
+        certificates=security.client_certificates,
         streams=StreamsHandlers(
             backend=services.map(lambda built: built.grpc_backend),
             broadcaster=broadcaster,
@@ -340,7 +344,7 @@ def build_grpc_server(
         feature_services=GRPC_SERVICES,
         feature_handlers=services.map(lambda built: built.features.rpc_handlers),
         is_ready=readiness.is_ready,
-        limits=GrpcLimits.of(config.limits),
+        limits=GrpcLimits.from_limits(config.limits),
         metrics=metrics,
     )
 
@@ -349,10 +353,12 @@ async def close_store(services: NodeServices[Any] | None, kv: Kv | None) -> None
     """Close the store, through the driver if there is one.
 
     Raises:
-        DiskHangs: The disk does not respond. RocksDB's threads then block a normal exit; only ``os._exit`` works.
+        DiskUnresponsive: The disk does not respond. RocksDB's threads then block a normal exit; only ``os._exit`` works.
     """
     if services is not None:
         if not await asyncio.to_thread(services.driver.close):
-            raise DiskHangs("cannot close the store: the disk is not responding; all acknowledged writes are durable")
+            raise DiskUnresponsive(
+                "cannot close the store: the disk is not responding; all acknowledged writes are durable"
+            )
     elif kv is not None:
         await asyncio.to_thread(kv.close)

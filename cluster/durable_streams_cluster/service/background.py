@@ -5,19 +5,19 @@ import logging
 from collections.abc import Callable, Coroutine, Sequence
 from typing import Any
 
-from durable_streams_cluster.api.future import Answer
+from durable_streams_cluster.api.future import WriteFuture
 from durable_streams_cluster.common.errors import ClusterError, StorageError
 from durable_streams_cluster.driver.handle import GroupHandle
-from durable_streams_cluster.service.local import LocalStreams
+from durable_streams_cluster.service.local import LocalStreamService
 from durable_streams_cluster.service.retention import COMMAND_BYTES
-from durable_streams_cluster.service.scan import Few
-from durable_streams_cluster.storage.stream_reader import Due
-from durable_streams_cluster.streams.commands import Rearm
+from durable_streams_cluster.service.scan import ProposalLimiter
+from durable_streams_cluster.storage.stream_reader import ExpiryEntry
+from durable_streams_cluster.streams.commands import RescheduleExpiry
 
 log = logging.getLogger(__name__)
 
 INTERVAL_S = 1.0
-BEHIND_S = 5.0
+LAG_CHECK_S = 5.0
 """Seconds between a follower's checks for replication lag, and also the timeout of each check."""
 PER_ROUND = 500
 """Maximum entries per expiry index in one round, so that a burst of expirations cannot starve appends."""
@@ -25,13 +25,13 @@ PER_ROUND = 500
 Task = Callable[[], Coroutine[Any, Any, None]]
 
 
-class Jobs:
+class BackgroundTasks:
     """The runner of a node's background tasks, including the expiry of streams that no client accesses."""
 
     def __init__(
         self,
         group: GroupHandle,
-        streams: LocalStreams,
+        streams: LocalStreamService,
         *,
         end_live_reads: Callable[[], None],
         tasks: Sequence[Task] = (),
@@ -46,72 +46,74 @@ class Jobs:
         self._streams = streams
         self._end_live_reads = end_live_reads
         self._tasks = tasks
-        self._leader_tasks = (self.expire, streams.retention.round, *leader_tasks)
-        self._after: dict[bool, Due | None] = {False: None, True: None}
+        self._leader_tasks = (self.expire_streams, streams.retention.run_round, *leader_tasks)
+        self._expiry_cursors: dict[bool, ExpiryEntry | None] = {False: None, True: None}
 
     async def run(self) -> None:
         """Run all tasks until cancelled. This starts with the driver, before the node serves requests."""
         await asyncio.gather(
-            self._cut_off(),
-            self._behind(),
-            *map(self._every_second, self._leader_tasks),
+            self._monitor_isolation(),
+            self._monitor_lag(),
+            *map(self._run_on_leader, self._leader_tasks),
             *(task() for task in self._tasks),
         )
 
-    async def _cut_off(self) -> None:
+    async def _monitor_isolation(self) -> None:
         while True:
             await asyncio.sleep(INTERVAL_S)
-            if self._group.is_cut_off:
+            if self._group.is_isolated:
                 self._end_live_reads()
 
-    async def _behind(self) -> None:
+    async def _monitor_lag(self) -> None:
         """End live reads while this follower has a leader but cannot catch up with it.
 
         Otherwise its readers would receive nothing while other nodes have new data, for example for as long as its disk
         is full.
         """
         while True:
-            await asyncio.sleep(BEHIND_S)
+            await asyncio.sleep(LAG_CHECK_S)
             if self._group.leader is None or self._group.is_leader:
                 continue
             try:
-                async with asyncio.timeout(BEHIND_S):
+                async with asyncio.timeout(LAG_CHECK_S):
                     await self._group.read_barrier()
             except (TimeoutError, ClusterError):
                 if self._group.leader is not None:
                     self._end_live_reads()
 
-    async def _every_second(self, chore: Task) -> None:
+    async def _run_on_leader(self, task: Task) -> None:
         while True:
             await asyncio.sleep(INTERVAL_S)
             if not self._group.is_active_leader:
                 continue
             try:
-                await chore()
+                await task()
             except StorageError as error:
                 self._group.fail(error)
             except ClusterError as error:
-                log.info("background task postponed", extra={"fields": {"task": chore.__name__, "error": str(error)}})
+                log.info("background task postponed", extra={"fields": {"task": task.__name__, "error": str(error)}})
 
-    async def expire(self) -> None:
+    async def expire_streams(self) -> None:
         """Process one round of due entries from both expiry indexes, and wait for the resulting proposals."""
-        self._streams.lifetimes.tidy()
-        few = Few()
+        self._streams.expiry.prune_renewals()
+        proposals = ProposalLimiter()
         for wall, until_ms in ((False, self._group.cluster_time_ms()), (True, self._group.wall_ms())):
             # Resume where the previous round stopped. Some due entries cannot expire yet, because the stream was read
             # recently or a new leader granted a grace period. They must not block the entries after them.
-            entries = self._group.view.due(wall=wall, until_ms=until_ms, limit=PER_ROUND, after=self._after[wall])
-            self._after[wall] = entries[-1] if len(entries) == PER_ROUND else None
+            entries = self._group.view.due_expiries(
+                wall=wall, until_ms=until_ms, limit=PER_ROUND, after=self._expiry_cursors[wall]
+            )
+            self._expiry_cursors[wall] = entries[-1] if len(entries) == PER_ROUND else None
             for entry in entries:
-                await few.add(self._settle(entry))
-        await few.settled()
+                await proposals.add(self._expire_or_reschedule(entry))
+        await proposals.drain()
 
-    def _settle(self, entry: Due) -> Answer | None:
+    def _expire_or_reschedule(self, entry: ExpiryEntry) -> WriteFuture | None:
         """Propose to expire the stream or to reschedule its index entry. Return None if neither applies."""
-        ended = self._streams.lifetimes.expire_if_due(entry.path)
-        if ended is not None:
-            return ended
+        expiration = self._streams.expiry.expire_if_due(entry.path)
+        if expiration is not None:
+            return expiration
         meta = self._group.view.meta(entry.ref)
         if meta is None or meta.ttl_s is None or meta.touched_at + meta.ttl_s * 1000 <= entry.due_ms:
             return None
-        return self._group.propose(Rearm(entry.path, entry.ref.id), COMMAND_BYTES)
+        return self._group.propose(RescheduleExpiry(entry.path, entry.ref.id), COMMAND_BYTES)

@@ -12,7 +12,7 @@ from itertools import islice
 
 from msgspec.structs import replace
 
-from durable_streams_cluster.api.future import Answer
+from durable_streams_cluster.api.future import WriteFuture
 from durable_streams_cluster.common.errors import ClusterError, Overloaded, StorageError, Unavailable
 from durable_streams_cluster.common.ids import NodeId, Term
 from durable_streams_cluster.config.prefix_policies import Policies
@@ -26,29 +26,29 @@ from durable_streams_cluster.streams.outcomes import NotFound, SoftDeleted
 
 log = logging.getLogger(__name__)
 
-Found = tuple[StreamRef, StreamMeta] | NotFound | SoftDeleted
+LookupResult = tuple[StreamRef, StreamMeta] | NotFound | SoftDeleted
 
-NEVER = -1
+NEVER_TOUCHED = -1
 """A ``touched_at`` value that matches no stream, which makes an ``Expire`` command a no-op for a TTL."""
-TOGETHER = 100
+REMOTE_BATCH_SIZE = 100
 """Number of streams that the leader expires or renews concurrently for a follower's read."""
-TRIES, AGAIN_S = 50, 0.05
+MAX_ATTEMPTS, RETRY_DELAY_S = 50, 0.05
 """Attempts, and seconds between them, while the node is overloaded. A write stall usually ends quickly."""
-SETTLING_MS = 2_000
+NEW_LEADER_GRACE_MS = 2_000
 """Milliseconds during which a new leader expires no stream that was touched before its term (DESIGN: Time)."""
 
 
-class Lifetimes:
+class ExpiryManager:
     """Stream lookup that applies expiry and TTL renewal. Implements ``LeaderHooks``."""
 
     def __init__(self, group: GroupHandle, policies: Policies) -> None:
         self._group = group
         self._policies = policies
         self._view = self._group.view
-        self.needs_cluster_time = policies.ages or bool(policies.compacted)
+        self.needs_cluster_time = policies.has_age_retention or bool(policies.compaction_prefixes)
         self._renewed: dict[StreamRef, int] = {}
         """Cluster time (ms) of each stream's latest read since its last ``Touch``. Held only in the leader's memory."""
-        self._doubted = False
+        self._had_clock_skew = False
         """Whether the last check found clock skew. Used to log the warning only once."""
 
     # -------------------------------------------------------------------------------------------------------- writes
@@ -61,29 +61,29 @@ class Lifetimes:
         """
         match command:
             case Create(path=path):
-                over = self._over(path)
+                expirations = self._expire_commands(path)
                 if command.fork is not None:
-                    over += self._over(command.fork.source)
+                    expirations += self._expire_commands(command.fork.source)
                 if self._policies:
-                    policy = self._policies.of(path)
+                    policy = self._policies.for_path(path)
                     command = replace(command, default_ttl_s=policy.ttl_s, max_bytes=policy.max_bytes)
-                return (*over, command)
+                return (*expirations, command)
             case Append(path=path) | Delete(path=path):
-                return (*self._over(path), command)
+                return (*self._expire_commands(path), command)
             case Expire(path=path):
                 # The command may come from a former leader that did not know of later reads, so decide again.
-                return self._over(path) or (replace(command, touched_at=NEVER),)
+                return self._expire_commands(path) or (replace(command, touched_at=NEVER_TOUCHED),)
             case _:
                 return (command,)
 
-    def _over(self, path: str) -> tuple[Command, ...]:
+    def _expire_commands(self, path: str) -> tuple[Command, ...]:
         ref = self._view.find(path)
         meta = self._view.meta(ref) if ref is not None else None
         if ref is None or meta is None or meta.deleted or not self.is_due(ref, meta):
             return ()
-        return (self._end(path, ref, meta),)
+        return (self._build_expire(path, ref, meta),)
 
-    def _end(self, path: str, ref: StreamRef, meta: StreamMeta) -> Expire:
+    def _build_expire(self, path: str, ref: StreamRef, meta: StreamMeta) -> Expire:
         self._renewed.pop(ref, None)
         return Expire(path, ref.id, meta.touched_at)
 
@@ -91,7 +91,7 @@ class Lifetimes:
         """Discard the in-memory renewal of a deleted stream."""
         self._renewed.pop(ref, None)
 
-    def tidy(self) -> None:
+    def prune_renewals(self) -> None:
         """Discard renewals of streams that were deleted through other nodes, checking one batch per call.
 
         Raises:
@@ -104,7 +104,7 @@ class Lifetimes:
 
     # --------------------------------------------------------------------------------------------------------- reads
 
-    async def living(self, path: str, *, renews: bool = False) -> Found:
+    async def lookup(self, path: str, *, renew: bool = False) -> LookupResult:
         """Look up the stream at ``path`` linearizably, expiring it first if it is due.
 
         Args:
@@ -116,36 +116,39 @@ class Lifetimes:
             StorageError: The store cannot be read.
         """
         if self._group.is_sole_voter:
-            self.check_leads()
-        asked = self._deadline(path)
+            self.require_leadership()
+        has_deadline = self._has_deadline(path)
         if not self._group.is_sole_voter:
-            led, leads_soon = self._leader, self._group.is_leader and not self._group.is_active_leader
-            if asked and self._group.is_active_leader:
-                await self._settle(path, renews=renews)
-            await self._group.read_barrier(path if asked else None, renews=renews)
-            if self._deadline(path) and (not asked or leads_soon or self._leader != led):
+            leadership, is_inactive_leader = (
+                self._leadership,
+                self._group.is_leader and not self._group.is_active_leader,
+            )
+            if has_deadline and self._group.is_active_leader:
+                await self._expire_or_renew(path, renew=renew)
+            await self._group.read_barrier(path if has_deadline else None, renews=renew)
+            if self._has_deadline(path) and (not has_deadline or is_inactive_leader or self._leadership != leadership):
                 # The current leader has not checked this stream's deadline: the stream appeared during the read
                 # barrier, or leadership changed, or this node was not yet an active leader.
-                return await self.living(path, renews=renews)
-        elif asked:
-            await self._settle(path, renews=renews)
-        return self.here(path)
+                return await self.lookup(path, renew=renew)
+        elif has_deadline:
+            await self._expire_or_renew(path, renew=renew)
+        return self.lookup_local(path)
 
-    def living_now(self, path: str) -> Found | None:
-        """Return the result of ``living`` if it needs no wait, otherwise None.
+    def lookup_nowait(self, path: str) -> LookupResult | None:
+        """Return the result of ``lookup`` if it needs no wait, otherwise None.
 
-        No wait is needed for a stream without a deadline in a single-voter group. Raises the same errors as ``living``.
+        No wait is needed for a stream without a deadline in a single-voter group. Raises the same errors as ``lookup``.
         """
-        if not self._group.is_sole_voter or self._deadline(path):
+        if not self._group.is_sole_voter or self._has_deadline(path):
             return None
-        self.check_leads()
-        return self.here(path)
+        self.require_leadership()
+        return self.lookup_local(path)
 
     @property
-    def _leader(self) -> tuple[Term, NodeId | None]:
+    def _leadership(self) -> tuple[Term, NodeId | None]:
         return self._group.term, self._group.leader
 
-    def here(self, path: str) -> Found:
+    def lookup_local(self, path: str) -> LookupResult:
         """Look up the stream at ``path`` in the local state, which may be stale. May raise ``StorageError``."""
         ref = self._view.find(path)
         meta = self._view.meta(ref) if ref is not None else None
@@ -153,63 +156,65 @@ class Lifetimes:
             return NotFound()
         return SoftDeleted() if meta.deleted else (ref, meta)
 
-    def check_leads(self) -> None:
+    def require_leadership(self) -> None:
         """Raise ``Unavailable`` unless this node is the active leader. A sole voter then needs no read barrier."""
         if self._group.has_failed:
             raise Unavailable("this node has failed and is stopping")
         if not self._group.is_active_leader:
             raise Unavailable("no leader yet")
 
-    def _deadline(self, path: str) -> bool:
+    def _has_deadline(self, path: str) -> bool:
         ref = self._view.find(path)
         meta = self._view.meta(ref) if ref is not None else None
         return meta is not None and (meta.ttl_s is not None or meta.expires_at_ms is not None)
 
-    async def _settle(self, path: str, *, renews: bool) -> None:
+    async def _expire_or_renew(self, path: str, *, renew: bool) -> None:
         """On the leader, expire the stream if it is due. Otherwise renew its TTL if ``renew`` is set."""
         while True:
-            ended = self.expire_if_due(path)
-            if ended is not None:
-                await ended
-            ref = self._view.find(path) if renews else None
+            expiration = self.expire_if_due(path)
+            if expiration is not None:
+                await expiration
+            ref = self._view.find(path) if renew else None
             meta = self._view.meta(ref) if ref is not None else None
             if ref is None or meta is None or meta.deleted or meta.ttl_s is None:
                 return
             if not await self._renew(path, ref, meta):
                 return
-            renews = False  # Check again: the stream may have expired or been replaced during the wait.
+            renew = False  # Check again: the stream may have expired or been replaced during the wait.
 
-    def expire_if_due(self, path: str) -> Answer | None:
+    def expire_if_due(self, path: str) -> WriteFuture | None:
         """Propose to expire the stream at ``path`` if it is due. Return None if it is not."""
         try:
-            over = self._over(path)
+            expirations = self._expire_commands(path)
         except StorageError as error:
             self._group.fail(error)
             raise Unavailable("this node has failed and is stopping") from error
-        return self._group.propose(over[0], COMMAND_BYTES) if over else None
+        return self._group.propose(expirations[0], COMMAND_BYTES) if expirations else None
 
-    def _doubts_clock(self) -> bool:
+    def _check_clock_skew(self) -> bool:
         """Return whether other nodes contradict this wall clock, which suspends expiry by date (DESIGN: Time)."""
-        doubts = self._group.has_clock_skew()
-        if doubts and not self._doubted:
+        has_skew = self._group.has_clock_skew()
+        if has_skew and not self._had_clock_skew:
             log.warning(
                 "wall clock differs from other nodes; Stream-Expires-At is not enforced while this node is the leader",
                 extra={"fields": {"hint": "check the host's time synchronization"}},
             )
-        self._doubted = doubts
-        return doubts
+        self._had_clock_skew = has_skew
+        return has_skew
 
     def is_due(self, ref: StreamRef, meta: StreamMeta) -> bool:
         """Return whether the stream has expired, according to the reads that this node knows of."""
         if meta.ttl_s is None and meta.expires_at_ms is None:
             return False
         cluster_ms = self._group.cluster_time_ms()
-        wall_ms = 0 if meta.expires_at_ms is not None and self._doubts_clock() else self._group.wall_ms()
-        led_since = self._group.leader_since_ms
-        if cluster_ms - led_since < SETTLING_MS and meta.touched_at < led_since:
+        wall_ms = 0 if meta.expires_at_ms is not None and self._check_clock_skew() else self._group.wall_ms()
+        leader_since_ms = self._group.leader_since_ms
+        if cluster_ms - leader_since_ms < NEW_LEADER_GRACE_MS and meta.touched_at < leader_since_ms:
             return False
         touched_at = self._renewed.get(ref, 0)
-        return expiry.due(meta, touched_at, cluster_ms, wall_ms, slack=max(touched_at, meta.touched_at) < led_since)
+        return expiry.is_expired(
+            meta, touched_at, cluster_ms, wall_ms, grace=max(touched_at, meta.touched_at) < leader_since_ms
+        )
 
     async def _renew(self, path: str, ref: StreamRef, meta: StreamMeta) -> bool:
         """Restart the stream's TTL. Replicate a ``Touch`` only if the last one is at least a tenth of the TTL old.
@@ -218,15 +223,15 @@ class Lifetimes:
             Whether the call waited for a commit.
         """
         cluster_ms = self._group.cluster_time_ms()
-        if cluster_ms - meta.touched_at < expiry.coalesce_ms(meta):
+        if cluster_ms - meta.touched_at < expiry.touch_interval_ms(meta):
             self._renewed[ref] = cluster_ms
             return False
         try:
-            touched = self._group.propose(Touch(path, ref.id), COMMAND_BYTES)
+            touch = self._group.propose(Touch(path, ref.id), COMMAND_BYTES)
         except Overloaded:
             self._renewed[ref] = cluster_ms  # Serve the read anyway. A later read replicates the renewal.
             return False
-        await touched
+        await touch
         # Discard the in-memory renewal only after the commit, or a failed Touch would lose earlier reads' renewals.
         if self._renewed.get(ref, 0) <= cluster_ms:
             self._renewed.pop(ref, None)
@@ -234,23 +239,23 @@ class Lifetimes:
 
     # ------------------------------------------------------------------------------------------------ follower reads
 
-    async def _settle_all(self, paths: Sequence[str], *, renews: bool) -> None:
+    async def _expire_or_renew_all(self, paths: Sequence[str], *, renew: bool) -> None:
         # Run each batch concurrently, so that its streams share a commit instead of waiting for one each.
-        for first in range(0, len(paths), TOGETHER):
-            settling = (self._settle(path, renews=renews) for path in paths[first : first + TOGETHER])
-            for ended in await asyncio.gather(*settling, return_exceptions=True):
-                if ended is not None:
-                    raise ended
+        for first in range(0, len(paths), REMOTE_BATCH_SIZE):
+            batch = (self._expire_or_renew(path, renew=renew) for path in paths[first : first + REMOTE_BATCH_SIZE])
+            for error in await asyncio.gather(*batch, return_exceptions=True):
+                if error is not None:
+                    raise error
 
-    async def before_remote_read(self, *, renewed: Sequence[str], seen: Sequence[str]) -> bool:
+    async def before_remote_read(self, *, renew_paths: Sequence[str], check_paths: Sequence[str]) -> bool:
         """Expire or renew the streams that a follower is about to read; return whether that succeeded."""
-        for _ in range(TRIES):
+        for _ in range(MAX_ATTEMPTS):
             try:
-                await self._settle_all(seen, renews=False)
-                await self._settle_all(renewed, renews=True)
+                await self._expire_or_renew_all(check_paths, renew=False)
+                await self._expire_or_renew_all(renew_paths, renew=True)
             # Retry here: other reads share this request, and the follower would resend it much later.
             except Overloaded:
-                await asyncio.sleep(AGAIN_S)
+                await asyncio.sleep(RETRY_DELAY_S)
             except ClusterError:
                 return False  # The follower retries, with this leader or the next.
             else:

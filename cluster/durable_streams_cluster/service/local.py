@@ -6,27 +6,27 @@ Every operation applies expiry first. Reads use the committed state, and writes 
 import asyncio
 from collections.abc import Callable, Generator, Sequence
 
-from durable_streams_cluster.api.future import Answer
-from durable_streams_cluster.api.interface import BadOffset, Described, From, OffsetGone, Page, ReadRejected
+from durable_streams_cluster.api.future import WriteFuture
+from durable_streams_cluster.api.interface import BadOffset, OffsetGone, OffsetSentinel, Page, ReadRejected, StreamInfo
 from durable_streams_cluster.api.watch import PathWatch
-from durable_streams_cluster.auth.authenticator import Guard
+from durable_streams_cluster.auth.authenticator import Authenticator
 from durable_streams_cluster.common.errors import StorageError, Unavailable
-from durable_streams_cluster.common.limits import MIB, RESERVED, Limits
+from durable_streams_cluster.common.limits import MIB, RESERVED_PREFIX, Limits
 from durable_streams_cluster.config.prefix_policies import Policies, Policy
 from durable_streams_cluster.driver.handle import GroupHandle
-from durable_streams_cluster.service.expiry import Found, Lifetimes
-from durable_streams_cluster.service.forks import Forking
+from durable_streams_cluster.service.expiry import ExpiryManager, LookupResult
+from durable_streams_cluster.service.forks import ForkResolver
 from durable_streams_cluster.service.page_cache import PageCache, PageKey
-from durable_streams_cluster.service.quotas import Quotas
-from durable_streams_cluster.service.retention import COMMAND_BYTES, Retention
+from durable_streams_cluster.service.quotas import QuotaEnforcer
+from durable_streams_cluster.service.retention import COMMAND_BYTES, RetentionManager
 from durable_streams_cluster.streams import read
 from durable_streams_cluster.streams.commands import Append, Create, Delete
 from durable_streams_cluster.streams.metadata import StreamMeta, StreamRef, media_type
-from durable_streams_cluster.streams.offsets import MAX_PART, Offset
+from durable_streams_cluster.streams.offsets import MAX_OFFSET_PART, Offset
 from durable_streams_cluster.streams.outcomes import NotFound, SoftDeleted
-from durable_streams_cluster.streams.view import Record, fitting
+from durable_streams_cluster.streams.view import Record, limit_records
 
-BEHIND_RESERVED = f"{RESERVED}\U0010ffff"
+AFTER_RESERVED = f"{RESERVED_PREFIX}\U0010ffff"
 """A path that sorts after all internal streams. A listing resumes here to skip them."""
 
 PAGE_CACHE_BYTES = 16 * MIB
@@ -37,10 +37,10 @@ LIST_SLICE = 100
 SLICE_RECORDS = 250
 """Records read between yields to the event loop while a page is built; about two milliseconds of work."""
 
-FIRST_RECORDS = 64
+FIRST_SLICE_RECORDS = 64
 """Records read before the first yield. This bounds the memory of a page that waits for a builder slot."""
 
-MAKERS = 2
+MAX_PAGE_BUILDS = 2
 """Maximum pages built incrementally at once. Each adds one slice of work to every event loop iteration."""
 
 AppendValidator = Callable[[Create | Append, Policy], None]
@@ -50,7 +50,7 @@ Validators run only for writes with a body, and only if the node has prefix poli
 """
 
 
-class LocalStreams:
+class LocalStreamService:
     """The ``StreamService`` of a node that holds a replica."""
 
     def __init__(
@@ -59,53 +59,53 @@ class LocalStreams:
         limits: Limits,
         *,
         policies: Policies,
-        guard: Guard | None,
+        authenticator: Authenticator | None,
         validators: Sequence[AppendValidator],
     ) -> None:
-        """Create the service. ``guard`` supplies per-owner quotas; it is None if authentication is disabled."""
+        """Create the service. ``authenticator`` supplies per-owner quotas; it is None if authentication is disabled."""
         self._group = group
         self._limits = limits
         self._policies = policies
-        self.retention = Retention(group, policies)
-        self.lifetimes = Lifetimes(group, policies)
+        self.retention = RetentionManager(group, policies)
+        self.expiry = ExpiryManager(group, policies)
         self._validators = validators
-        self._forking = Forking(group, self.lifetimes, limits.proposal_timeout_s)
+        self._fork_resolver = ForkResolver(group, self.expiry, limits.proposal_timeout_s)
         self._view = self._group.view
-        self._quotas = Quotas(self._view, guard) if guard is not None else None
+        self._quotas = QuotaEnforcer(self._view, authenticator) if authenticator is not None else None
         self._pages = PageCache(PAGE_CACHE_BYTES)
-        self._making: dict[PageKey, asyncio.Future[Page]] = {}
-        self._makers = asyncio.Semaphore(MAKERS)
+        self._page_builds: dict[PageKey, asyncio.Future[Page]] = {}
+        self._build_slots = asyncio.Semaphore(MAX_PAGE_BUILDS)
 
     # ------------------------------------------------------------------------------------------------------- writes
 
-    def create(self, command: Create) -> Answer:
+    def create(self, command: Create) -> WriteFuture:
         """Create a stream, or confirm that it exists with the same configuration."""
-        return self._begin(command)
+        return self._submit(command)
 
-    def append(self, command: Append) -> Answer:
+    def append(self, command: Append) -> WriteFuture:
         """Append to a stream, close it, or both."""
-        outcome = self._begin(command)
-        if self.retention.applies:
-            outcome.then(lambda _: self.retention.grew(command.path))
-        return outcome
+        future = self._submit(command)
+        if self.retention.is_enabled:
+            future.add_done_callback(lambda _: self.retention.on_append(command.path))
+        return future
 
-    def _begin(self, command: Create | Append | Delete) -> Answer:
+    def _submit(self, command: Create | Append | Delete) -> WriteFuture:
         """Propose a write or queue it after a pending fork. Raise ``BadRequest`` if a prefix policy rejects it."""
-        if type(command) is Create or self._forking.waiting:
+        if type(command) is Create or self._fork_resolver.queues:
             try:
-                waits = self._forking.begin(command, _held(command), self._propose)
+                queued = self._fork_resolver.enqueue_if_needed(command, _memory_size(command), self._propose)
             except StorageError as error:
-                raise self._failed(error) from error
-            if waits is not None:
-                return waits
+                raise self._fail_node(error) from error
+            if queued is not None:
+                return queued
         return self._propose(command)
 
-    def _propose(self, command: Create | Append | Delete) -> Answer:
-        size = _held(command)
+    def _propose(self, command: Create | Append | Delete) -> WriteFuture:
+        size = _memory_size(command)
         if isinstance(command, Delete):
             return self._group.propose(command, size)
         if command.body and self._policies:
-            policy = self._policies.of(command.path)
+            policy = self._policies.for_path(command.path)
             for validate in self._validators:
                 validate(command, policy)
         if self._quotas is None:
@@ -113,169 +113,175 @@ class LocalStreams:
         try:
             return self._quotas.propose(command, lambda: self._group.propose(command, size))
         except StorageError as error:
-            raise self._failed(error) from error
+            raise self._fail_node(error) from error
 
-    def delete(self, command: Delete) -> Answer:
+    def delete(self, command: Delete) -> WriteFuture:
         """Delete a stream."""
         ref = self._view.find(command.path)
-        outcome = self._begin(command)
+        future = self._submit(command)
         if ref is not None:
-            outcome.then(lambda told: None if isinstance(told, Exception) else self.lifetimes.forget(ref))
-        return outcome
+            future.add_done_callback(lambda result: None if isinstance(result, Exception) else self.expiry.forget(ref))
+        return future
 
     # -------------------------------------------------------------------------------------------------------- reads
 
-    async def head(self, path: str) -> Described | NotFound | SoftDeleted:
+    async def head(self, path: str) -> StreamInfo | NotFound | SoftDeleted:
         """Return a stream's metadata without renewing its TTL."""
         try:
-            found = await self.lifetimes.living(path)
+            lookup = await self.expiry.lookup(path)
         except StorageError as error:
-            raise self._failed(error) from error
-        return _described(found[1]) if isinstance(found, tuple) else found
+            raise self._fail_node(error) from error
+        return _stream_info(lookup[1]) if isinstance(lookup, tuple) else lookup
 
-    async def list_streams(self, prefix: str, after: str, limit: int) -> list[Described]:
+    async def list_streams(self, prefix: str, after: str, limit: int) -> list[StreamInfo]:
         """Return up to ``limit`` streams whose paths start with ``prefix`` and sort after ``after``."""
         try:
             return await self._list(prefix, after, limit)
         except StorageError as error:
-            raise self._failed(error) from error
+            raise self._fail_node(error) from error
 
-    async def _fresh(self) -> None:
+    async def _read_barrier(self) -> None:
         if self._group.is_sole_voter:
-            self.lifetimes.check_leads()
+            self.expiry.require_leadership()
         else:
             await self._group.read_barrier()
 
-    async def _list(self, prefix: str, after: str, limit: int) -> list[Described]:
-        await self._fresh()
-        found: list[Described] = []
-        while len(found) < limit:
-            paths = self._view.paths(prefix, after, min(limit - len(found), LIST_SLICE))
+    async def _list(self, prefix: str, after: str, limit: int) -> list[StreamInfo]:
+        await self._read_barrier()
+        infos: list[StreamInfo] = []
+        while len(infos) < limit:
+            paths = self._view.paths(prefix, after, min(limit - len(infos), LIST_SLICE))
             for path in paths:
-                if path.startswith(RESERVED) and not prefix.startswith(RESERVED):
-                    paths = [BEHIND_RESERVED]
+                if path.startswith(RESERVED_PREFIX) and not prefix.startswith(RESERVED_PREFIX):
+                    paths = [AFTER_RESERVED]
                     break
                 ref = self._view.find(path)
                 meta = self._view.meta(ref) if ref is not None else None
                 if ref is None or meta is None or meta.deleted:
                     continue
                 # Only the leader knows of recent TTL renewals. Other nodes list a stream until its expiry is applied.
-                if not (self._group.is_leader and self.lifetimes.is_due(ref, meta)):
-                    found.append(_described(meta))
+                if not (self._group.is_leader and self.expiry.is_due(ref, meta)):
+                    infos.append(_stream_info(meta))
             if not paths:
                 break
             after = paths[-1]
             await asyncio.sleep(0)
-        return found
+        return infos
 
     async def read(
-        self, path: str, at: Offset | From, max_bytes: int | None = None, *, fresh: bool = True
+        self, path: str, at: Offset | OffsetSentinel, max_bytes: int | None = None, *, linearizable: bool = True
     ) -> Page | ReadRejected:
         """Read up to one page of complete appends, starting at ``at``."""
         if self._group.has_failed:
             raise Unavailable("this node has failed and is stopping")
         try:
-            found = await self.lifetimes.living(path, renews=True) if fresh else self.lifetimes.here(path)
-            page = self._here(found, at, min(max_bytes or MAX_PART, self._limits.max_read_bytes))
+            lookup = await self.expiry.lookup(path, renew=True) if linearizable else self.expiry.lookup_local(path)
+            page = self._read_local(lookup, at, min(max_bytes or MAX_OFFSET_PART, self._limits.max_read_bytes))
             return await asyncio.shield(page) if isinstance(page, asyncio.Future) else page
         except StorageError as error:
-            raise self._failed(error) from error
+            raise self._fail_node(error) from error
 
-    def read_now(self, path: str, at: Offset | From, max_bytes: int | None = None) -> Page | ReadRejected | None:
+    def read_nowait(
+        self, path: str, at: Offset | OffsetSentinel, max_bytes: int | None = None
+    ) -> Page | ReadRejected | None:
         """Return the result of a linearizable ``read`` if it is available without waiting, otherwise None."""
         try:
-            found = self.lifetimes.living_now(path)
-            if found is None:
+            lookup = self.expiry.lookup_nowait(path)
+            if lookup is None:
                 return None
-            page = self._here(found, at, min(max_bytes or MAX_PART, self._limits.max_read_bytes))
+            page = self._read_local(lookup, at, min(max_bytes or MAX_OFFSET_PART, self._limits.max_read_bytes))
         except StorageError as error:
-            raise self._failed(error) from error
+            raise self._fail_node(error) from error
         return None if isinstance(page, asyncio.Future) else page
 
-    def _failed(self, error: StorageError) -> Unavailable:
+    def _fail_node(self, error: StorageError) -> Unavailable:
         """Stop the node and return the error for the client. A failed read is as fatal as a failed write."""
         self._group.fail(error)
         return Unavailable("this node has failed and is stopping")
 
-    def _here(self, found: Found, at: Offset | From, max_bytes: int) -> "Page | ReadRejected | asyncio.Future[Page]":
+    def _read_local(
+        self, lookup: LookupResult, at: Offset | OffsetSentinel, max_bytes: int
+    ) -> "Page | ReadRejected | asyncio.Future[Page]":
         """Read from the local state. Return a future if the page is too large to build without yielding."""
-        if not isinstance(found, tuple):
-            return found
-        ref, meta = found
-        if at is From.NOW:
-            return _empty(ref, meta, meta.tail_offset)
-        start = meta.head_offset if at is From.START else at
+        if not isinstance(lookup, tuple):
+            return lookup
+        ref, meta = lookup
+        if at is OffsetSentinel.NOW:
+            return _empty_page(ref, meta, meta.tail_offset)
+        start = meta.head_offset if at is OffsetSentinel.START else at
         assert isinstance(start, Offset)
-        place = read.locate(self._view, ref, meta, start)
-        if place is read.Place.INSIDE:
+        status = read.classify_offset(self._view, ref, meta, start)
+        if status is read.OffsetStatus.INSIDE_APPEND:
             return BadOffset()
-        if place is read.Place.GONE:
+        if status is read.OffsetStatus.GONE:
             return OffsetGone(meta.head_offset)
-        if place is read.Place.BEYOND_TAIL or start.position == meta.tail:
-            return _empty(ref, meta, start)
-        return self._page(ref, meta, start, max_bytes)
+        if status is read.OffsetStatus.BEYOND_TAIL or start.position == meta.tail:
+            return _empty_page(ref, meta, start)
+        return self._get_page(ref, meta, start, max_bytes)
 
     def watch(self, path: str) -> PathWatch:
         """Return a watch on the stream at ``path``."""
         return PathWatch(self._group.notifier, path)
 
-    def _page(self, ref: StreamRef, meta: StreamMeta, start: Offset, max_bytes: int) -> "Page | asyncio.Future[Page]":
+    def _get_page(
+        self, ref: StreamRef, meta: StreamMeta, start: Offset, max_bytes: int
+    ) -> "Page | asyncio.Future[Page]":
         """Return the page at ``start`` from the cache or build it. Concurrent readers share one build."""
-        key = (ref, meta.base_number, start.position, meta.tail, meta.closed, max_bytes)
+        key = (ref, meta.prefix_id, start.position, meta.tail, meta.closed, max_bytes)
         page = self._pages.get(key)
         if page is not None:
             return page
-        making = self._making.get(key)
-        if making is None:
-            slices = self._make_page(ref, meta, start, max_bytes)
+        build = self._page_builds.get(key)
+        if build is None:
+            slices = self._build_page(ref, meta, start, max_bytes)
             try:
                 next(slices)
-            except StopIteration as made:  # The common case: the page fits into the first slice.
-                fresh: Page = made.value
-                self._pages.put(key, fresh)
-                return fresh
-            making = self._making[key] = asyncio.ensure_future(self._go_on_making(key, slices))
-            making.add_done_callback(_seen)
-        return making
+            except StopIteration as stop:  # The common case: the page fits into the first slice.
+                built: Page = stop.value
+                self._pages.put(key, built)
+                return built
+            build = self._page_builds[key] = asyncio.ensure_future(self._finish_page_build(key, slices))
+            build.add_done_callback(_retrieve_exception)
+        return build
 
-    async def _go_on_making(self, key: PageKey, slices: Generator[None, None, Page]) -> Page:
+    async def _finish_page_build(self, key: PageKey, slices: Generator[None, None, Page]) -> Page:
         try:
-            async with self._makers:
+            async with self._build_slots:
                 while True:
                     await asyncio.sleep(0)
                     next(slices)
-        except StopIteration as made:
-            page: Page = made.value
+        except StopIteration as stop:
+            page: Page = stop.value
             self._pages.put(key, page)
             return page
         finally:
-            del self._making[key]
+            del self._page_builds[key]
 
-    def _make_page(
+    def _build_page(
         self, ref: StreamRef, meta: StreamMeta, start: Offset, max_bytes: int
     ) -> Generator[None, None, Page]:
         records: list[Record] = []
         end = start.position
         after_cr = False
-        compacted = read.compacted(self._view, ref, meta)  # Query the view before the first yield.
-        for record in fitting(read.records(self._view, ref, meta, start.position), max_bytes):
+        compacted_upto = read.compacted_upto(self._view, ref, meta)  # Query the view before the first yield.
+        for record in limit_records(read.records(self._view, ref, meta, start.position), max_bytes):
             # Also before the first yield: the stream may be deleted afterwards.
             if not records and record.body[:1] == b"\n":
                 after_cr = self._follows_cr(ref, meta, start)
             records.append(record)
             end = record.end
-            if len(records) == FIRST_RECORDS or len(records) % SLICE_RECORDS == 0:
+            if len(records) == FIRST_SLICE_RECORDS or len(records) % SLICE_RECORDS == 0:
                 yield
-        page = _empty(ref, meta, start)
+        page = _empty_page(ref, meta, start)
         page.records = records
         page.next = meta.offset_at(end)
         page.up_to_date = end == meta.tail
         page.closed = meta.closed and page.up_to_date
-        page.behind = meta.tail - end
+        page.lag_bytes = meta.tail - end
         page.after_cr = after_cr
-        page.compacted = compacted
-        if page.is_json and self._policies.of(meta.path).event_offsets != 0:
-            page.eras = meta.eras_within(start.position, end)
+        page.compacted_upto = compacted_upto
+        if page.is_json and self._policies.for_path(meta.path).event_offsets != 0:
+            page.generation_starts = meta.generation_starts(start.position, end)
         return page
 
     def _follows_cr(self, ref: StreamRef, meta: StreamMeta, at: Offset) -> bool:
@@ -285,19 +291,19 @@ class LocalStreams:
         return next(read.records(self._view, ref, meta, at.position - 1)).body[:1] == b"\r"
 
 
-def _held(command: Create | Append | Delete) -> int:
+def _memory_size(command: Create | Append | Delete) -> int:
     """Return the memory that a command holds, in bytes."""
     return COMMAND_BYTES + (0 if isinstance(command, Delete) else len(command.body))
 
 
-def _seen(made: asyncio.Future[Page]) -> None:
-    """Mark the build's exception as retrieved, because a build started by ``read_now`` may never be awaited."""
-    if not made.cancelled():
-        made.exception()
+def _retrieve_exception(build: asyncio.Future[Page]) -> None:
+    """Mark the build's exception as retrieved, because a build started by ``read_nowait`` may never be awaited."""
+    if not build.cancelled():
+        build.exception()
 
 
-def _described(meta: StreamMeta) -> Described:
-    return Described(
+def _stream_info(meta: StreamMeta) -> StreamInfo:
+    return StreamInfo(
         path=meta.path,
         content_type=meta.content_type,
         first_offset=meta.head_offset,
@@ -308,9 +314,9 @@ def _described(meta: StreamMeta) -> Described:
     )
 
 
-def _empty(ref: StreamRef, meta: StreamMeta, at: Offset) -> Page:
+def _empty_page(ref: StreamRef, meta: StreamMeta, at: Offset) -> Page:
     return Page(
-        stream=f"{ref.slot:x}-{ref.id:x}",
+        stream_id=f"{ref.slot:x}-{ref.id:x}",
         content_type=meta.content_type,
         is_json=meta.is_json,
         start=at,

@@ -20,8 +20,8 @@ class PageCache:
 
     def get(self, key: PageKey) -> Page | None:
         """Return the cached page, or None."""
-        found = self._pages.get(key)
-        return found[0] if found is not None else None
+        entry = self._pages.get(key)
+        return entry[0] if entry is not None else None
 
     def put(self, key: PageKey, page: Page) -> None:
         """Cache a page, evicting the oldest ones. Skip a page that would take more than half of the cache."""

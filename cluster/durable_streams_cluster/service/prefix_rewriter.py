@@ -8,8 +8,8 @@ from durable_streams_cluster.common.errors import ClusterError, Overloaded
 from durable_streams_cluster.common.limits import KIB
 from durable_streams_cluster.driver.handle import GroupHandle
 from durable_streams_cluster.service.retention import COMMAND_BYTES
-from durable_streams_cluster.service.scan import Changed
-from durable_streams_cluster.streams.commands import Compact, Kept
+from durable_streams_cluster.service.scan import ConcurrentChange
+from durable_streams_cluster.streams.commands import Compact, CompactedRecord
 from durable_streams_cluster.streams.metadata import StreamMeta, StreamRef
 
 PART_BYTES = 256 * KIB
@@ -17,23 +17,23 @@ PART_APPENDS = 2_000
 """Limits for one ``Compact`` command, which blocks the event loop while it is applied. A larger append goes alone."""
 PAUSE_S = 0.05
 """Seconds between the parts of a large rewrite, which leaves disk bandwidth for other writers."""
-TRIES = 60
+MAX_ATTEMPTS = 60
 """Attempts to propose a part while the node is overloaded, one per second."""
 
 
-class Beginnings:
+class PrefixRewriter:
     """The leader's writer of compacted prefixes."""
 
     def __init__(self, group: GroupHandle) -> None:
         self._group = group
         self._view = self._group.view
 
-    async def write(
+    async def rewrite(
         self,
         path: str,
         ref: StreamRef,
         meta: StreamMeta,
-        kept: AsyncIterator[Kept],
+        records: AsyncIterator[CompactedRecord],
         upto: int,
         stored_ms: int,
         head: int = 0,
@@ -48,49 +48,57 @@ class Beginnings:
         Raises:
             Changed, ClusterError: The rewrite did not complete.
         """
-        draft = size = 0
-        part: list[Kept] = []
-        base = meta.base_number
-        async for each in kept:
-            if part and (size + len(each.body) > PART_BYTES or len(part) >= PART_APPENDS):
-                draft = await self._propose(ref, Compact(path, ref.id, draft, tuple(part), base=base), size)
+        draft_id = size = 0
+        part: list[CompactedRecord] = []
+        base_prefix_id = meta.prefix_id
+        async for record in records:
+            if part and (size + len(record.body) > PART_BYTES or len(part) >= PART_APPENDS):
+                draft_id = await self._propose(
+                    ref, Compact(path, ref.id, draft_id, tuple(part), base_prefix_id=base_prefix_id), size
+                )
                 part, size = [], 0
-            part.append(each)
-            size += len(each.body)
-        await self._propose(ref, Compact(path, ref.id, draft, tuple(part), upto, stored_ms, head, base), size)
-        now = self._view.meta(ref)
-        if now is None or now.base is None or now.base.upto != upto:
-            raise Changed("stream was forked or modified during the rewrite")
-        return now.base.size
+            part.append(record)
+            size += len(record.body)
+        await self._propose(
+            ref, Compact(path, ref.id, draft_id, tuple(part), upto, stored_ms, head, base_prefix_id), size
+        )
+        current = self._view.meta(ref)
+        if current is None or current.compacted_prefix is None or current.compacted_prefix.upto != upto:
+            raise ConcurrentChange("stream was forked or modified during the rewrite")
+        return current.compacted_prefix.size
 
-    def give_up(self, path: str, ref: StreamRef) -> None:
+    def abort(self, path: str, ref: StreamRef) -> None:
         """Propose to discard the stream's unfinished draft, if it has one."""
         meta = self._view.meta(ref)
         if meta is not None and meta.draft is not None and self._group.is_active_leader:
-            base = meta.base_number
+            base_prefix_id = meta.prefix_id
             with contextlib.suppress(ClusterError):  # On failure, the next rewrite discards the draft.
-                self._group.propose(Compact(path, ref.id, meta.draft.number, (), -1, base=base), COMMAND_BYTES)
+                self._group.propose(
+                    Compact(path, ref.id, meta.draft.id, (), -1, base_prefix_id=base_prefix_id), COMMAND_BYTES
+                )
 
     async def _propose(self, ref: StreamRef, command: Compact, size: int) -> int:
         """Propose one part, and return the ID of the draft that it belongs to."""
-        for _ in range(TRIES):
+        for _ in range(MAX_ATTEMPTS):
             if not self._group.is_active_leader:
-                raise Changed("this node is no longer the leader")
+                raise ConcurrentChange("this node is no longer the leader")
             try:
-                proposed = self._group.propose(command, size + COMMAND_BYTES)
+                future = self._group.propose(command, size + COMMAND_BYTES)
             except Overloaded:
                 await asyncio.sleep(1)
                 continue
-            await proposed
-            now = self._view.meta(ref)
-            draft = now.draft.number if now is not None and now.draft is not None else 0
-            if not command.upto and (not draft or command.draft not in (0, draft)):
-                raise Changed("another leader replaced or discarded the draft")
-            return draft
-        raise Changed("this node is overloaded")
+            await future
+            current = self._view.meta(ref)
+            draft_id = current.draft.id if current is not None and current.draft is not None else 0
+            if not command.upto and (not draft_id or command.draft_id not in (0, draft_id)):
+                raise ConcurrentChange("another leader replaced or discarded the draft")
+            return draft_id
+        raise ConcurrentChange("this node is overloaded")
 
 
-async def at_the_end(parts: Sequence[bytes], begins: int, end: int, joint: bytes = b"") -> AsyncIterator[Kept]:
+async def pack_into_last_append(
+    parts: Sequence[bytes], start: int, end: int, separator: bytes = b""
+) -> AsyncIterator[CompactedRecord]:
     """Yield ``parts`` as records that end inside the last replaced append, which spans ``start`` to ``end``.
 
     The records end at consecutive byte positions, the last one at ``end``. No reader's offset lies inside that append,
@@ -98,9 +106,9 @@ async def at_the_end(parts: Sequence[bytes], begins: int, end: int, joint: bytes
     there are more parts, they are joined with ``separator``.
     """
     count = len(parts)
-    places = min(count, end - begins)
-    for place in range(places):
-        if place:
+    record_count = min(count, end - start)
+    for index in range(record_count):
+        if index:
             await asyncio.sleep(PAUSE_S)
-        part = parts[place * count // places : (place + 1) * count // places]
-        yield Kept(end - places + 1 + place, joint.join(part))
+        part = parts[index * count // record_count : (index + 1) * count // record_count]
+        yield CompactedRecord(end - record_count + 1 + index, separator.join(part))

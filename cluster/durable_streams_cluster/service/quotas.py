@@ -6,54 +6,54 @@ concurrent writes on other nodes, so an owner can exceed a quota slightly.
 
 from collections.abc import Callable
 
-from durable_streams_cluster.api.future import Answer
-from durable_streams_cluster.auth.authenticator import Guard
+from durable_streams_cluster.api.future import WriteFuture
+from durable_streams_cluster.auth.authenticator import Authenticator
 from durable_streams_cluster.common.errors import Overloaded
-from durable_streams_cluster.common.limits import RESERVED
-from durable_streams_cluster.driver.disk_space import only_asks
+from durable_streams_cluster.common.limits import RESERVED_PREFIX
+from durable_streams_cluster.driver.disk_space import is_noop_write
 from durable_streams_cluster.storage.stream_reader import StreamReader
 from durable_streams_cluster.streams.commands import Append, Create
-from durable_streams_cluster.streams.usage import NOTHING, Account
+from durable_streams_cluster.streams.usage import ZERO_USAGE, OwnerUsage
 
-WAIT_S = 60
+RETRY_AFTER_S = 60
 """Retry delay in seconds for an exceeded quota. Only deletion, trimming and expiry free up quota."""
 
 
-class Quotas:
+class QuotaEnforcer:
     """The quota enforcer of a node."""
 
-    def __init__(self, view: StreamReader, guard: Guard) -> None:
+    def __init__(self, view: StreamReader, authenticator: Authenticator) -> None:
         self._view = view
-        self._guard = guard
-        self._under_way: dict[str, Account] = {}
+        self._authenticator = authenticator
+        self._in_flight: dict[str, OwnerUsage] = {}
         """Usage by owner of the writes that this node has proposed and that have no result yet."""
 
-    def propose(self, command: Create | Append, propose: Callable[[], Answer]) -> Answer:
+    def propose(self, command: Create | Append, propose: Callable[[], WriteFuture]) -> WriteFuture:
         """Call ``propose`` unless the command would exceed a quota of the stream's owner.
 
         Raises:
             Overloaded: The command would exceed a quota, or ``propose`` raised this error.
             StorageError: The store cannot be read.
         """
-        owner = self._owner(command) if self._guard.bounds_storage else None
+        owner = self._owner(command) if self._authenticator.has_storage_quotas else None
         if owner is None:
             return propose()
-        adds, stored = Account(int(isinstance(command, Create)), len(command.body)), self._view.account(owner)
-        if only_asks(self._view, command):
+        delta, stored = OwnerUsage(int(isinstance(command, Create)), len(command.body)), self._view.usage(owner)
+        if is_noop_write(self._view, command):
             return propose()
-        if why := self._why_not(owner, stored, adds):
-            raise Overloaded(f"{why}; delete streams to free up quota; nothing was stored", WAIT_S)
-        if self._why_not(owner, stored + self._under_way.get(owner, NOTHING), adds):
+        if violation := self._find_violation(owner, stored, delta):
+            raise Overloaded(f"{violation}; delete streams to free up quota; nothing was stored", RETRY_AFTER_S)
+        if self._find_violation(owner, stored + self._in_flight.get(owner, ZERO_USAGE), delta):
             raise Overloaded("this write and those in flight may exceed the owner's quota; retry later", 1)
-        answer = propose()
-        self._under_way[owner] = self._under_way.get(owner, NOTHING) + adds
-        answer.then(lambda _: self._done(owner, adds))
-        return answer
+        future = propose()
+        self._in_flight[owner] = self._in_flight.get(owner, ZERO_USAGE) + delta
+        future.add_done_callback(lambda _: self._release(owner, delta))
+        return future
 
-    def _done(self, owner: str, adds: Account) -> None:
-        left = self._under_way[owner] = self._under_way[owner] - adds
-        if left == NOTHING:
-            del self._under_way[owner]
+    def _release(self, owner: str, delta: OwnerUsage) -> None:
+        remaining = self._in_flight[owner] = self._in_flight[owner] - delta
+        if remaining == ZERO_USAGE:
+            del self._in_flight[owner]
 
     def _owner(self, command: Create | Append) -> str | None:
         """Return the owner to charge, or None if the command is exempt.
@@ -63,20 +63,20 @@ class Quotas:
         """
         if isinstance(command, Create):
             return command.owner
-        if not command.body or command.path.startswith(RESERVED):
+        if not command.body or command.path.startswith(RESERVED_PREFIX):
             return None
         ref = self._view.find(command.path)
         meta = self._view.meta(ref) if ref is not None else None
         return meta.owner if meta is not None else None
 
-    def _why_not(self, owner: str, account: Account, adds: Account) -> str:
+    def _find_violation(self, owner: str, usage: OwnerUsage, delta: OwnerUsage) -> str:
         """Describe the quota that ``delta`` would exceed, or return an empty string.
 
         An owner at the byte quota cannot create an empty stream either.
         """
-        bounds = self._guard.bounds_of(owner)
-        if adds.streams and bounds.streams is not None and account.streams >= bounds.streams:
-            return f"stream quota exceeded: the owner has {account.streams} of {bounds.streams} streams"
-        if bounds.stored_bytes is None or account.stored + max(1, adds.stored) <= bounds.stored_bytes:
+        limits = self._authenticator.limits_for(owner)
+        if delta.streams and limits.streams is not None and usage.streams >= limits.streams:
+            return f"stream quota exceeded: the owner has {usage.streams} of {limits.streams} streams"
+        if limits.stored_bytes is None or usage.stored_bytes + max(1, delta.stored_bytes) <= limits.stored_bytes:
             return ""
-        return f"storage quota exceeded: the stream's owner uses {account.stored} of {bounds.stored_bytes} bytes"
+        return f"storage quota exceeded: the stream's owner uses {usage.stored_bytes} of {limits.stored_bytes} bytes"

@@ -4,58 +4,60 @@ import asyncio
 import contextlib
 from itertools import islice
 
-from durable_streams_cluster.api.future import Answer
+from durable_streams_cluster.api.future import WriteFuture
 from durable_streams_cluster.common.errors import Overloaded, StorageError
 from durable_streams_cluster.config.prefix_policies import Policies
 from durable_streams_cluster.driver.handle import GroupHandle
-from durable_streams_cluster.service.scan import PER_ROUND, Few, Walk, is_there
+from durable_streams_cluster.service.scan import PER_ROUND, ProposalLimiter, StreamScanner, has_same_records
 from durable_streams_cluster.streams import retention
 from durable_streams_cluster.streams.commands import Trim
 from durable_streams_cluster.streams.metadata import StreamMeta, StreamRef
 
-SLICE = 50
+STREAMS_PER_SLICE = 50
 """Streams checked between yields to the event loop. It also yields after each append it reads, which may be large."""
-REMEMBERED = 20_000
+MAX_CACHED_AGES = 20_000
 """Maximum number of streams for which the time of the oldest append is cached."""
 COMMAND_BYTES = 512
 """Approximate memory held by a command, in bytes."""
 
 
-class Retention:
+class RetentionManager:
     """The trimmer of streams whose prefix policy limits their size or age."""
 
     def __init__(self, group: GroupHandle, policies: Policies) -> None:
         self._group = group
         self._policies = policies
-        self._grown: dict[str, None] = {}
+        self._oversized: dict[str, None] = {}
         self._oldest: dict[StreamRef, tuple[int, int]] = {}
         """Cache for age retention: each stream's head (bytes) and the cluster time (ms) of the append there."""
-        self.applies = bool(policies.trimmed)
+        self.is_enabled = bool(policies.retention_prefixes)
         """Whether any prefix has a retention policy."""
-        self._walk = Walk(group.view, policies.trimmed)
+        self._scanner = StreamScanner(group.view, policies.retention_prefixes)
 
-    def grew(self, path: str) -> None:
+    def on_append(self, path: str) -> None:
         """Queue the stream for trimming if it exceeds its size limit. This runs for every append and must be cheap."""
-        keep = self._policies.of(path).retain_bytes if self.applies else None
+        retain_bytes = self._policies.for_path(path).retain_bytes if self.is_enabled else None
         # Only the leader trims. Its scan finds streams that grew through other nodes.
-        if keep is None or not self._group.is_active_leader:
+        if retain_bytes is None or not self._group.is_active_leader:
             return
         with contextlib.suppress(StorageError):  # Do not fail the append. The scan hits the same error.
-            found = self._find(path)
-            if found is not None and retention.exceeds(found[1], keep):
-                self._grown[path] = None
+            stream = self._find(path)
+            if stream is not None and retention.needs_trim(stream[1], retain_bytes):
+                self._oversized[path] = None
 
-    async def round(self) -> None:
+    async def run_round(self) -> None:
         """Trim the queued streams and the next batch from the scan of all streams with a retention policy."""
-        if not self.applies:
+        if not self.is_enabled:
             return
-        few = Few()
-        for number, path in enumerate(dict.fromkeys([*islice(self._grown, PER_ROUND), *self._walk.next()]), 1):
-            self._grown.pop(path, None)
-            await few.add(await self._trim(path))
-            if number % SLICE == 0:
+        proposals = ProposalLimiter()
+        for count, path in enumerate(
+            dict.fromkeys([*islice(self._oversized, PER_ROUND), *self._scanner.next_batch()]), 1
+        ):
+            self._oversized.pop(path, None)
+            await proposals.add(await self._trim(path))
+            if count % STREAMS_PER_SLICE == 0:
                 await asyncio.sleep(0)
-        await few.settled()
+        await proposals.drain()
 
     def _find(self, path: str) -> tuple[StreamRef, StreamMeta] | None:
         view = self._group.view
@@ -63,52 +65,52 @@ class Retention:
         meta = view.meta(ref) if ref is not None else None
         return (ref, meta) if ref is not None and meta is not None and not meta.deleted else None
 
-    async def _trim(self, path: str) -> Answer | None:
-        found = self._find(path)
-        if found is None:
+    async def _trim(self, path: str) -> WriteFuture | None:
+        stream = self._find(path)
+        if stream is None:
             return None
-        ref, meta = found
-        before = await self._cut(path, ref, meta)
+        ref, meta = stream
+        before = await self._trim_position(path, ref, meta)
         if before <= meta.head:
             return None
         try:
             return self._group.propose(Trim(path, ref.id, before), COMMAND_BYTES)
         except Overloaded:
-            self._grown[path] = None  # Retry in a later round.
+            self._oversized[path] = None  # Retry in a later round.
             return None
 
-    async def _cut(self, path: str, ref: StreamRef, meta: StreamMeta) -> int:
-        policy = self._policies.of(path)
+    async def _trim_position(self, path: str, ref: StreamRef, meta: StreamMeta) -> int:
+        policy = self._policies.for_path(path)
         view = self._group.view
         before = meta.head
         if policy.retain_bytes is not None:
-            before = retention.cut_by_size(view, ref, meta, policy.retain_bytes)
+            before = retention.trim_position_by_size(view, ref, meta, policy.retain_bytes)
         if policy.retain_age_s is not None:
             before_ms = self._group.cluster_time_ms() - policy.retain_age_s * 1000
-            before = max(before, await self._cut_by_age(ref, meta, before_ms))
+            before = max(before, await self._trim_position_by_age(ref, meta, before_ms))
         return before
 
-    async def _cut_by_age(self, ref: StreamRef, meta: StreamMeta, before_ms: int) -> int:
+    async def _trim_position_by_age(self, ref: StreamRef, meta: StreamMeta, before_ms: int) -> int:
         view = self._group.view
         head, oldest_ms = self._oldest.get(ref, (-1, 0))
         if head != meta.head:
-            found_ms = retention.oldest_ms(view, ref, meta)
-            if found_ms is None:
+            stored_ms = retention.oldest_append_ms(view, ref, meta)
+            if stored_ms is None:
                 return meta.head
-            oldest_ms = found_ms
+            oldest_ms = stored_ms
             self._oldest.pop(ref, None)
-            if len(self._oldest) >= REMEMBERED:
+            if len(self._oldest) >= MAX_CACHED_AGES:
                 del self._oldest[next(iter(self._oldest))]
             self._oldest[ref] = meta.head, oldest_ms
             await asyncio.sleep(0)
         if oldest_ms >= before_ms:
             return meta.head
-        looking = retention.cut_by_age(view, ref, meta, before_ms)
+        search = retention.trim_position_by_age(view, ref, meta, before_ms)
         while True:
-            if not is_there(view, ref, meta):
+            if not has_same_records(view, ref, meta):
                 return meta.head
             try:
-                next(looking)
-            except StopIteration as cut:
-                return int(cut.value)
+                next(search)
+            except StopIteration as stop:
+                return int(stop.value)
             await asyncio.sleep(0)

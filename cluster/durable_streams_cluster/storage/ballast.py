@@ -8,29 +8,29 @@ from pathlib import Path
 from typing import Final, NamedTuple
 
 from durable_streams_cluster.common.limits import MIB, DiskPlan
-from durable_streams_cluster.storage.data_dir import named, sync_directory
+from durable_streams_cluster.storage.data_dir import annotate_errors, sync_directory
 
 _log: Final = logging.getLogger(__name__)
 
-_FEW_FILES: Final = 64
+_MIN_FREE_INODES: Final = 64
 """A file system with fewer free inodes counts as full, because RocksDB must be able to create files."""
 
 
-class DiskFree(NamedTuple):
+class DiskStats(NamedTuple):
     """Free and total space of a file system."""
 
-    free: int
+    free_bytes: int
     """Bytes that this process can still write."""
-    size: int
-    few_files: bool = False
+    total_bytes: int
+    is_out_of_inodes: bool = False
     """Whether the file system is out of inodes. If so, it reports no free bytes, and shrinking a file does not help."""
 
 
-Measure = Callable[[Path], DiskFree]
-"""The signature of ``measure``, which tests replace with a fake."""
+StatDisk = Callable[[Path], DiskStats]
+"""The signature of ``stat_disk``, which tests replace with a fake."""
 
 
-def measure(path: Path) -> DiskFree:
+def stat_disk(path: Path) -> DiskStats:
     """Return the statistics of the file system that holds ``path``, or its nearest existing ancestor.
 
     Raises:
@@ -38,36 +38,38 @@ def measure(path: Path) -> DiskFree:
     """
     while not path.exists():
         path = path.parent
-    found = os.statvfs(path)
-    few = bool(found.f_files) and found.f_favail < _FEW_FILES
-    return DiskFree(0 if few else found.f_bavail * found.f_frsize, found.f_blocks * found.f_frsize, few)
+    stats = os.statvfs(path)
+    is_out_of_inodes = bool(stats.f_files) and stats.f_favail < _MIN_FREE_INODES
+    return DiskStats(
+        0 if is_out_of_inodes else stats.f_bavail * stats.f_frsize, stats.f_blocks * stats.f_frsize, is_out_of_inodes
+    )
 
 
 class Ballast:
     """A preallocated file that the node shrinks to free enough space to open the store on a full disk."""
 
-    def __init__(self, path: Path, size: int) -> None:
+    def __init__(self, path: Path, target_bytes: int) -> None:
         self._path = path
-        self._size = size
-        self._gave_up = False
+        self._target_bytes = target_bytes
+        self._is_disabled = False
 
     @property
-    def size(self) -> int:
+    def target_bytes(self) -> int:
         """The configured size of the file, in bytes."""
-        return self._size
+        return self._target_bytes
 
-    def taken(self) -> int:
+    def current_bytes(self) -> int:
         """Return the current size of the file in bytes, or 0 if it does not exist."""
         try:
             return self._path.stat().st_size
         except FileNotFoundError:
             return 0
 
-    def missing(self) -> int:
+    def missing_bytes(self) -> int:
         """Return the number of bytes still to be allocated, or 0 if an earlier allocation has failed."""
-        return 0 if self._gave_up else max(0, self._size - self.taken())
+        return 0 if self._is_disabled else max(0, self._target_bytes - self.current_bytes())
 
-    def make(self) -> None:
+    def allocate(self) -> None:
         """Create the file, or grow it to its configured size.
 
         If the disk is full or the file system cannot preallocate, log one warning and disable the ballast.
@@ -75,34 +77,34 @@ class Ballast:
         Raises:
             OSError: Any other I/O error occurred.
         """
-        handle = os.open(self._path, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o640)
-        before = os.fstat(handle).st_size
+        fd = os.open(self._path, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o640)
+        old_bytes = os.fstat(fd).st_size
         try:
-            with named(self._path):
-                os.posix_fallocate(handle, 0, self._size)
-                os.fsync(handle)
-            taken = os.fstat(handle).st_blocks * 512
+            with annotate_errors(self._path):
+                os.posix_fallocate(fd, 0, self._target_bytes)
+                os.fsync(fd)
+            allocated_bytes = os.fstat(fd).st_blocks * 512
         except OSError as error:
-            os.ftruncate(handle, before)  # Keep the existing part, which is still useful.
-            if not before:
+            os.ftruncate(fd, old_bytes)  # Keep the existing part, which is still useful.
+            if not old_bytes:
                 self._path.unlink()
             if error.errno not in (errno.ENOSPC, errno.EDQUOT, errno.EOPNOTSUPP):
                 raise
-            self._give_up(f"allocation failed: {error.strerror}")
+            self._disable(f"allocation failed: {error.strerror}")
             return
         finally:
-            os.close(handle)
+            os.close(fd)
         sync_directory(self._path.parent)
-        if taken < self._size:
-            self._give_up("the file system is compressed or thinly provisioned")
+        if allocated_bytes < self._target_bytes:
+            self._disable("the file system is compressed or thinly provisioned")
 
-    def give(self, wanted: int, keep: int = 0, *, enough: bool = False) -> int:
-        """Shrink the file by up to ``wanted`` bytes.
+    def release(self, size_bytes: int, keep_bytes: int = 0, *, all_or_nothing: bool = False) -> int:
+        """Shrink the file by up to ``size_bytes`` bytes.
 
         Args:
-            wanted: Number of bytes to release.
-            keep: Minimum size of the file afterwards, in bytes.
-            enough: Release nothing unless the full amount is available.
+            size_bytes: Number of bytes to release.
+            keep_bytes: Minimum size of the file afterwards, in bytes.
+            all_or_nothing: Release nothing unless the full amount is available.
 
         Returns:
             The number of bytes released.
@@ -110,25 +112,25 @@ class Ballast:
         Raises:
             OSError: The file cannot be truncated.
         """
-        there = self.taken()
-        given = min(wanted, there - keep)
-        if given <= 0 or (enough and given < wanted):
+        current = self.current_bytes()
+        released = min(size_bytes, current - keep_bytes)
+        if released <= 0 or (all_or_nothing and released < size_bytes):
             return 0
-        with named(self._path):
-            os.truncate(self._path, there - given)
-        return given
+        with annotate_errors(self._path):
+            os.truncate(self._path, current - released)
+        return released
 
-    def _give_up(self, why: str) -> None:
-        self._gave_up = True
+    def _disable(self, reason: str) -> None:
+        self._is_disabled = True
         _log.warning(
             "cannot reserve disk space with the ballast file; the node may fail to restart on a full disk",
-            extra={"fields": {"path": str(self._path), "reason": why, "required_mib": self._size // MIB}},
+            extra={"fields": {"path": str(self._path), "reason": reason, "required_mib": self._target_bytes // MIB}},
         )
 
 
-class Share(NamedTuple):
+class DiskBudget(NamedTuple):
     """The disk space budget of a store, with its ballast file and the function that measures free space."""
 
     plan: DiskPlan
     ballast: Ballast
-    measure: Measure
+    stat_disk: StatDisk

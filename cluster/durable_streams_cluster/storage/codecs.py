@@ -18,12 +18,12 @@ from durable_streams_cluster.raft import Entry, EntryKind, HardState, Membership
 from durable_streams_cluster.streams.commands import Command
 from durable_streams_cluster.streams.metadata import StreamMeta
 from durable_streams_cluster.streams.producers import ProducerState
-from durable_streams_cluster.streams.usage import Account
+from durable_streams_cluster.streams.usage import OwnerUsage
 from durable_streams_cluster.streams.view import GroupState, Record
 
 FORMAT = 1
 _FORMAT_BYTE = bytes([FORMAT])
-_UNKNOWN = "cannot decode record: unknown format; a newer build wrote it, or the file is corrupt"
+_UNKNOWN_RECORD_FORMAT = "cannot decode record: unknown format; a newer build wrote it, or the file is corrupt"
 
 T = TypeVar("T")
 
@@ -36,7 +36,7 @@ class Origin(msgspec.Struct, frozen=True, array_like=True):
     ``(0, 0)`` marks a command that is never retried and therefore needs no deduplication.
     """
 
-    incarnation: int = 0
+    run_id: int = 0
     sequence: int = 0
 
 
@@ -52,9 +52,9 @@ class Session(msgspec.Struct, frozen=True, array_like=True):
 
     index: Index
     """Index of the log entry with the proposer's latest command. The session with the lowest index is evicted first."""
-    newest: int
+    max_sequence: int
     """The highest sequence number applied."""
-    holes: tuple[int, ...] = ()
+    missing: tuple[int, ...] = ()
     """Lower sequence numbers that have not been applied."""
 
 
@@ -66,18 +66,18 @@ class AppliedState(msgspec.Struct, frozen=True, array_like=True):
     cluster_ms: int = 0
     """Cluster time of the last applied entry."""
     group: GroupState = GroupState()
-    level: int = 0
+    feature_level: int = 0
     """The highest feature level of any applied entry, or 0 before the first entry."""
 
 
-class Installs(msgspec.Struct, frozen=True, array_like=True):
+class InstallEpochs(msgspec.Struct, frozen=True, array_like=True):
     """The install epochs of a group's state on this node. Each incoming snapshot is assigned a new epoch."""
 
     current: int = 0
     """The epoch of the live state."""
-    newest: int = 0
+    latest: int = 0
     """The highest epoch assigned so far. Epochs are never reused."""
-    swept: bool = True
+    is_gc_done: bool = True
     """Whether garbage collection has deleted the keys of all epochs other than the current one."""
 
 
@@ -85,58 +85,62 @@ def _encode(value: object) -> bytes:
     return _FORMAT_BYTE + _encoder.encode(value)
 
 
-def _decoder_of(kind: type[T], what: str) -> Callable[[bytes], T]:
-    decoder = msgspec.msgpack.Decoder(kind)
+def _make_decoder(value_type: type[T], description: str) -> Callable[[bytes], T]:
+    decoder = msgspec.msgpack.Decoder(value_type)
 
     def decode(data: bytes) -> T:
         if data[:1] != _FORMAT_BYTE:
             raise CorruptData(
-                f"cannot decode {what}: unsupported format {data[:1].hex() or '(empty)'}, expected {FORMAT}; "
+                f"cannot decode {description}: unsupported format {data[:1].hex() or '(empty)'}, expected {FORMAT}; "
                 "a newer build may have written it"
             )
         try:
             return decoder.decode(memoryview(data)[1:])
         except (msgspec.DecodeError, UnicodeDecodeError, RecursionError) as error:
-            raise CorruptData(f"cannot decode {what}: {error}") from error
+            raise CorruptData(f"cannot decode {description}: {error}") from error
 
     return decode
 
 
 encode_meta: Callable[[StreamMeta], bytes] = _encode
-decode_meta = _decoder_of(StreamMeta, "stream metadata")
-encode_account: Callable[[Account], bytes] = _encode
-decode_account = _decoder_of(Account, "owner usage")
+decode_meta = _make_decoder(StreamMeta, "stream metadata")
+encode_usage: Callable[[OwnerUsage], bytes] = _encode
+decode_usage = _make_decoder(OwnerUsage, "owner usage")
 encode_producer: Callable[[ProducerState], bytes] = _encode
-decode_producer = _decoder_of(ProducerState, "producer state")
+decode_producer = _make_decoder(ProducerState, "producer state")
 encode_applied: Callable[[AppliedState], bytes] = _encode
-decode_applied = _decoder_of(AppliedState, "applied state")
+decode_applied = _make_decoder(AppliedState, "applied state")
 encode_session: Callable[[Session], bytes] = _encode
-decode_session = _decoder_of(Session, "session")
+decode_session = _make_decoder(Session, "session")
 encode_membership: Callable[[Membership], bytes] = _encode
-decode_membership = _decoder_of(Membership, "membership")
-encode_installs: Callable[[Installs], bytes] = _encode
-decode_installs = _decoder_of(Installs, "install epochs")
+decode_membership = _make_decoder(Membership, "membership")
+encode_install_epochs: Callable[[InstallEpochs], bytes] = _encode
+decode_install_epochs = _make_decoder(InstallEpochs, "install epochs")
 encode_proposals: Callable[[list[Proposal]], bytes] = _encode
-decode_proposals = _decoder_of(list[Proposal], "commands")
+decode_proposals = _make_decoder(list[Proposal], "commands")
 
 # ----------------------------------------------------------------------------------------------------------- records
 
 _RECORD = Struct(">BQ")
-_RUN = Struct(">BQI")
-_RUN_FORMAT = 2
-_RUN_BYTE = bytes([_RUN_FORMAT])
+_MULTI_RECORD = Struct(">BQI")
+_MULTI_RECORD_FORMAT = 2
+_MULTI_RECORD_BYTE = bytes([_MULTI_RECORD_FORMAT])
 
 
-def encode_record(at: int, record: Record) -> bytes:
-    """Encode a record, which holds one or more consecutive appends, stored at cluster time ``at``.
+def encode_record(cluster_ms: int, record: Record) -> bytes:
+    """Encode a record, which holds one or more consecutive appends, stored at cluster time ``cluster_ms``.
 
     The layout is the format byte, the cluster time (u64) and the body. A record with several appends also has, before
     the body, the number of boundaries between them and the offset of each boundary (all u32).
     """
-    cuts = record.cuts
-    if not cuts:
-        return _RECORD.pack(FORMAT, at) + record.body
-    return b"%b%b%b" % (_RUN.pack(_RUN_FORMAT, at, len(cuts)), pack(f">{len(cuts)}I", *cuts), record.body)
+    boundaries = record.boundaries
+    if not boundaries:
+        return _RECORD.pack(FORMAT, cluster_ms) + record.body
+    return b"%b%b%b" % (
+        _MULTI_RECORD.pack(_MULTI_RECORD_FORMAT, cluster_ms, len(boundaries)),
+        pack(f">{len(boundaries)}I", *boundaries),
+        record.body,
+    )
 
 
 def record_time(value: bytes) -> int:
@@ -145,12 +149,12 @@ def record_time(value: bytes) -> int:
     Raises:
         CorruptData: The format is unknown or the value is truncated.
     """
-    if len(value) < _RECORD.size or value[0] not in (FORMAT, _RUN_FORMAT):
-        raise CorruptData(_UNKNOWN)
+    if len(value) < _RECORD.size or value[0] not in (FORMAT, _MULTI_RECORD_FORMAT):
+        raise CorruptData(_UNKNOWN_RECORD_FORMAT)
     return int(_RECORD.unpack_from(value)[1])
 
 
-def record_ends(end: int, value: bytes) -> tuple[int, tuple[int, ...]]:
+def record_boundaries(end: int, value: bytes) -> tuple[int, tuple[int, ...]]:
     """Return the start position of the record that ends at ``end``, and the boundaries between its appends.
 
     The boundaries are byte offsets from the start position.
@@ -160,14 +164,14 @@ def record_ends(end: int, value: bytes) -> tuple[int, tuple[int, ...]]:
     """
     if value[:1] == _FORMAT_BYTE and len(value) >= _RECORD.size:
         return end - (len(value) - _RECORD.size), ()
-    if value[:1] != _RUN_BYTE or len(value) < _RUN.size:
-        raise CorruptData(_UNKNOWN)
-    count = _RUN.unpack_from(value)[2]
-    size = len(value) - _RUN.size - 4 * count
-    cuts = unpack_from(f">{count}I", value, _RUN.size) if size >= 0 else (0,)
-    if not cuts or cuts[0] <= 0 or cuts[-1] >= size or list(cuts) != sorted(cuts):
+    if value[:1] != _MULTI_RECORD_BYTE or len(value) < _MULTI_RECORD.size:
+        raise CorruptData(_UNKNOWN_RECORD_FORMAT)
+    count = _MULTI_RECORD.unpack_from(value)[2]
+    size = len(value) - _MULTI_RECORD.size - 4 * count
+    boundaries = unpack_from(f">{count}I", value, _MULTI_RECORD.size) if size >= 0 else (0,)
+    if not boundaries or boundaries[0] <= 0 or boundaries[-1] >= size or list(boundaries) != sorted(boundaries):
         raise CorruptData("cannot decode record: invalid append boundaries")
-    return end - size, cuts
+    return end - size, boundaries
 
 
 def decode_record(end: int, value: bytes) -> Record:
@@ -176,8 +180,8 @@ def decode_record(end: int, value: bytes) -> Record:
     Raises:
         CorruptData: The format is unknown or the value is corrupt.
     """
-    begins, cuts = record_ends(end, value)
-    return Record(end, value[len(value) - (end - begins) :], cuts)
+    start, boundaries = record_boundaries(end, value)
+    return Record(end, value[len(value) - (end - start) :], boundaries)
 
 
 # ------------------------------------------------------------------------------------------------------------- raft
@@ -219,7 +223,7 @@ def encode_hard_state(state: HardState) -> bytes:
     return _HARD_STATE.pack(FORMAT, len(body), crc32(body)) + body
 
 
-_hard_state = msgspec.msgpack.Decoder(HardState)
+_hard_state_decoder = msgspec.msgpack.Decoder(HardState)
 
 
 def decode_hard_state(value: bytes) -> HardState:
@@ -236,6 +240,6 @@ def decode_hard_state(value: bytes) -> HardState:
     if len(body) != length or crc32(body) != crc:
         raise CorruptData("hard state (term and vote) is corrupt: checksum mismatch. Next step: restore this node")
     try:
-        return _hard_state.decode(body)
+        return _hard_state_decoder.decode(body)
     except (msgspec.DecodeError, UnicodeDecodeError, RecursionError) as error:
         raise CorruptData(f"cannot decode hard state (term and vote): {error}") from error

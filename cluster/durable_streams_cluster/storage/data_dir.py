@@ -11,7 +11,7 @@
     DIR/needs-repair   marks the store as corrupt and gives the reason; see ``quarantine``
     DIR/damaged-1/     a quarantined store
     DIR/restoring/     staging area of a restore in progress
-    DIR/copy/          temporary checkpoint of a backup (``RocksKv.copy``) or restore; removed at startup
+    DIR/copy/          temporary checkpoint of a backup (``RocksKv.create_checkpoint``) or restore; removed at startup
 """
 
 import contextlib
@@ -28,13 +28,13 @@ from durable_streams_cluster.common.errors import CorruptData, DataDirLocked, St
 from durable_streams_cluster.raft import FEATURE_LEVEL
 from durable_streams_cluster.storage import io_errors
 
-FORMATS: Final = range(1, FEATURE_LEVEL + 1)
+SUPPORTED_FORMATS: Final = range(1, FEATURE_LEVEL + 1)
 """The data formats that this build can read. A directory's format is the highest feature level applied in it."""
 
-COPY: Final = "copy"
-RESTORING: Final = "restoring"
+CHECKPOINT_DIR: Final = "copy"
+RESTORE_DIR: Final = "restoring"
 """The subdirectory in which ``admin.restore`` assembles a data directory from a backup."""
-SMALL_FILES: Final = ("format", "identity", "synced-batch")
+METADATA_FILES: Final = ("format", "identity", "synced-batch")
 """The files that a data directory needs in addition to the RocksDB database."""
 
 _COMMENT: Final = "Data of one durable-streams-cluster node. Change nothing here by hand."
@@ -43,17 +43,17 @@ _COMMENT: Final = "Data of one durable-streams-cluster node. Change nothing here
 class DataDir:
     """A data directory that this process has locked until ``close`` is called."""
 
-    def __init__(self, path: Path, lock: int) -> None:
+    def __init__(self, path: Path, lock_fd: int) -> None:
         self.path: Final = path
         self.db: Final = path / "db"
         """The directory of the RocksDB database."""
-        self.durable_turn: Final = path / "synced-batch"
+        self.synced_batch: Final = path / "synced-batch"
         self.ballast: Final = path / "ballast"
-        self.copy: Final = path / COPY
-        self._lock: int | None = lock
+        self.checkpoint: Final = path / CHECKPOINT_DIR
+        self._lock_fd: int | None = lock_fd
 
     @classmethod
-    def hold(cls, path: Path) -> Self:
+    def lock(cls, path: Path) -> Self:
         """Create the directory if necessary and lock it, without validating its contents.
 
         Raises:
@@ -63,9 +63,9 @@ class DataDir:
         path = path.absolute()
         try:
             make_directory(path)
-            return cls(path, _lock(path))
+            return cls(path, _acquire_lock(path))
         except OSError as error:
-            raise StorageError(_explain(path, error)) from error
+            raise StorageError(_describe_error(path, error)) from error
 
     @classmethod
     def open(cls, path: Path) -> Self:
@@ -76,20 +76,20 @@ class DataDir:
             StorageError: The directory cannot be locked, a newer version wrote it, or a restore was interrupted.
             CorruptData: The ``format`` file is corrupt, or is missing although the directory holds data.
         """
-        directory = cls.hold(path)
-        if (directory.path / RESTORING).exists():
+        directory = cls.lock(path)
+        if (directory.path / RESTORE_DIR).exists():
             directory.close()
             raise StorageError(
                 f"a restore into {directory.path} was interrupted. Next step: run the same durable-streams admin "
-                f"restore command again, or remove the subdirectory {RESTORING}"
+                f"restore command again, or remove the subdirectory {RESTORE_DIR}"
             )
         try:
-            if directory.copy.exists():  # Left by a process that exited during a backup.
-                shutil.rmtree(directory.copy)
+            if directory.checkpoint.exists():  # Left by a process that exited during a backup.
+                shutil.rmtree(directory.checkpoint)
             directory._check_format()
         except OSError as error:
             directory.close()
-            raise StorageError(_explain(directory.path, error)) from error
+            raise StorageError(_describe_error(directory.path, error)) from error
         except BaseException:
             directory.close()
             raise
@@ -97,44 +97,46 @@ class DataDir:
 
     def close(self) -> None:
         """Release the lock. This method is idempotent."""
-        if self._lock is not None:
+        if self._lock_fd is not None:
             # Do not remove the lock file: two processes could then lock different files with the same name.
-            if self._lock in _held:  # A forked child has closed the descriptor already and may have reused its number.
-                _held.remove(self._lock)
-                os.close(self._lock)
-            self._lock = None
+            if (
+                self._lock_fd in _lock_fds
+            ):  # A forked child has closed the descriptor already and may have reused its number.
+                _lock_fds.remove(self._lock_fd)
+                os.close(self._lock_fd)
+            self._lock_fd = None
 
     def _check_format(self) -> None:
         path = self.path / "format"
         try:
             text = path.read_bytes()
         except FileNotFoundError:
-            if present := [each.name for each in (self.db, self.durable_turn) if each.exists()]:
+            if present := [entry.name for entry in (self.db, self.synced_batch) if entry.exists()]:
                 raise CorruptData(
                     f"{path} is missing although {self.path} contains {' and '.join(present)}. The file was deleted, "
                     "or the directory is an incomplete copy. Next step: restore the file from the same source as the "
                     "rest of the directory."
                 ) from None
-            _write_format(path, FORMATS[0])
+            _write_format(path, SUPPORTED_FORMATS[0])
             return
         try:
-            found = _parse_format(text)
+            version = _parse_format(text)
         except ValueError as error:
             raise CorruptData(
                 f"{path} is corrupt: {error}. Nothing was changed. Next step: if the rest of {self.path} is intact, "
-                f'write {{"format": {FORMATS[-1]}}} to the file. Otherwise, restore the directory from a backup or, in '
+                f'write {{"format": {SUPPORTED_FORMATS[-1]}}} to the file. Otherwise, restore the directory from a backup or, in '
                 "a cluster, empty the directory so that the node rejoins."
             ) from error
-        if found not in FORMATS:
+        if version not in SUPPORTED_FORMATS:
             raise StorageError(
-                f"{path} specifies data format {found!r}; this version reads up to {FORMATS[-1]}. Nothing was "
+                f"{path} specifies data format {version!r}; this version reads up to {SUPPORTED_FORMATS[-1]}. Nothing was "
                 "changed. Next step: start the version of durable-streams-cluster that wrote it, or a newer one. If no "
                 "other version has used this directory, the file is corrupt: restore the directory from a backup or, "
                 "in a cluster, empty the directory so that the node rejoins."
             )
 
 
-def know_level(directory: Path, level: int) -> None:
+def record_feature_level(directory: Path, level: int) -> None:
     """Record that feature level ``level`` was applied, so that builds with a lower level reject the directory.
 
     Raises:
@@ -145,8 +147,8 @@ def know_level(directory: Path, level: int) -> None:
         _write_format(path, level)
 
 
-def _write_format(path: Path, number: int) -> None:
-    write_file(path, json.dumps({"format": number, "comment": _COMMENT}).encode() + b"\n")
+def _write_format(path: Path, version: int) -> None:
+    write_file_atomic(path, json.dumps({"format": version, "comment": _COMMENT}).encode() + b"\n")
 
 
 def _parse_format(text: bytes) -> int | str:
@@ -159,11 +161,11 @@ def _parse_format(text: bytes) -> int | str:
         document = json.loads(text)
     except RecursionError as error:
         raise ValueError("JSON is nested too deeply") from error
-    found = document.get("format") if isinstance(document, dict) else None
+    version = document.get("format") if isinstance(document, dict) else None
     # Reject True and 1.0, which compare equal to 1, and values that are too long to quote in an error message.
-    if isinstance(found, bool) or not isinstance(found, int | str) or len(str(found)) > 40:
+    if isinstance(version, bool) or not isinstance(version, int | str) or len(str(version)) > 40:
         raise ValueError('the "format" field is missing or invalid')
-    return found
+    return version
 
 
 def make_directory(path: Path) -> None:
@@ -173,24 +175,24 @@ def make_directory(path: Path) -> None:
         OSError: A directory cannot be created or synced.
     """
     missing = []
-    above = path
-    while not above.exists():
-        missing.append(above)
-        above = above.parent
+    ancestor = path
+    while not ancestor.exists():
+        missing.append(ancestor)
+        ancestor = ancestor.parent
     # An earlier process may have created the deepest existing directory and died before syncing its parent.
-    if above.stat().st_dev == above.parent.stat().st_dev:
+    if ancestor.stat().st_dev == ancestor.parent.stat().st_dev:
         with contextlib.suppress(PermissionError):
-            sync_directory(above.parent)
-    for each in reversed(missing):
+            sync_directory(ancestor.parent)
+    for directory in reversed(missing):
         with contextlib.suppress(FileExistsError):  # Another process won the race; the lock picks one of the two.
-            each.mkdir(mode=0o750)
-        sync_directory(each.parent)
+            directory.mkdir(mode=0o750)
+        sync_directory(directory.parent)
     if not path.is_dir():
         raise NotADirectoryError(f"{path} is not a directory")
 
 
 @contextlib.contextmanager
-def named(path: Path) -> Iterator[None]:
+def annotate_errors(path: Path) -> Iterator[None]:
     """Add ``path`` to an ``OSError`` that has no file name, such as one from a call on a file descriptor."""
     try:
         yield
@@ -206,73 +208,76 @@ def sync_directory(path: Path) -> None:
     Raises:
         OSError: The directory cannot be opened or synced.
     """
-    handle = os.open(path, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
+    fd = os.open(path, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
     try:
-        with named(path):
-            os.fsync(handle)
+        with annotate_errors(path):
+            os.fsync(fd)
     finally:
-        os.close(handle)
+        os.close(fd)
 
 
-def write_file(path: Path, content: bytes) -> None:
+def write_file_atomic(path: Path, content: bytes) -> None:
     """Create or replace a small file atomically and durably.
 
     Raises:
         OSError: The file cannot be written, synced or renamed.
     """
-    draft = path.with_name(path.name + ".tmp")
-    with named(draft), draft.open("wb") as file:  # Closing retries a failed write, so it can raise too.
+    temp_path = path.with_name(path.name + ".tmp")
+    with (
+        annotate_errors(temp_path),
+        temp_path.open("wb") as file,
+    ):  # Closing retries a failed write, so it can raise too.
         file.write(content)
         file.flush()
         os.fsync(file.fileno())
-    draft.replace(path)
+    temp_path.replace(path)
     sync_directory(path.parent)
 
 
-def _lock(path: Path) -> int:
-    place = path / "lock"
-    handle = os.open(place, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o640)
+def _acquire_lock(path: Path) -> int:
+    lock_path = path / "lock"
+    fd = os.open(lock_path, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o640)
     try:
-        with named(place):
-            fcntl.flock(handle, fcntl.LOCK_EX | fcntl.LOCK_NB)
-            _say_who(handle)
+        with annotate_errors(lock_path):
+            fcntl.flock(fd, fcntl.LOCK_EX | fcntl.LOCK_NB)
+            _write_pid(fd)
     except BlockingIOError:
-        holder = os.pread(handle, 32, 0).decode("ascii", "replace").strip()
-        os.close(handle)
+        holder = os.pread(fd, 32, 0).decode("ascii", "replace").strip()
+        os.close(fd)
         raise DataDirLocked(
             f"the data directory {path} is in use by another process" + (f" (pid {holder})" if holder else "")
         ) from None
     except BaseException:
-        os.close(handle)
+        os.close(fd)
         raise
-    _held.append(handle)
-    return handle
+    _lock_fds.append(fd)
+    return fd
 
 
-_held: list[int] = []
+_lock_fds: list[int] = []
 """File descriptors of the locks that this process holds."""
 
 
-def _let_go() -> None:
+def _close_inherited_locks() -> None:
     """Close inherited locks after a fork, so that a child such as a pool worker does not keep holding them."""
-    while _held:
-        os.close(_held.pop())
+    while _lock_fds:
+        os.close(_lock_fds.pop())
 
 
-os.register_at_fork(after_in_child=_let_go)
+os.register_at_fork(after_in_child=_close_inherited_locks)
 
 
-def _say_who(handle: int) -> None:
+def _write_pid(fd: int) -> None:
     """Write the PID to the lock file for operators. Ignore a full disk, on which the store may still open."""
     try:
-        os.ftruncate(handle, 0)
-        os.pwrite(handle, f"{os.getpid()}\n".encode(), 0)
+        os.ftruncate(fd, 0)
+        os.pwrite(fd, f"{os.getpid()}\n".encode(), 0)
     except OSError as error:
         if error.errno not in (errno.ENOSPC, errno.EDQUOT):
             raise
 
 
-def _explain(path: Path, error: OSError) -> str:
+def _describe_error(path: Path, error: OSError) -> str:
     match error:
         case NotADirectoryError() | FileExistsError():
             return (
@@ -285,5 +290,5 @@ def _explain(path: Path, error: OSError) -> str:
                 "user write access, or choose another path with --data-dir."
             )
         case _:
-            advice = io_errors.NO_ROOM if io_errors.is_full(error) else io_errors.UNREADABLE
+            advice = io_errors.FREE_SPACE_ADVICE if io_errors.is_disk_full(error) else io_errors.ACCESS_ADVICE
             return f"cannot use the data directory {path}: {error}. {advice}"

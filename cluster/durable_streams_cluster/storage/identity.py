@@ -19,8 +19,8 @@ from durable_streams_cluster.common.errors import ConfigError, CorruptData, Stor
 from durable_streams_cluster.common.ids import NodeId
 from durable_streams_cluster.raft import Member, Membership
 from durable_streams_cluster.storage import keys
-from durable_streams_cluster.storage.data_dir import write_file
-from durable_streams_cluster.storage.kv import Family, KvView
+from durable_streams_cluster.storage.data_dir import write_file_atomic
+from durable_streams_cluster.storage.kv import ColumnFamily, KvView
 
 _COMMENT: Final = "Who this directory is in its cluster. Change nothing here by hand."
 
@@ -29,21 +29,21 @@ class StoredIdentity(msgspec.Struct, frozen=True):
     """The content of the ``identity`` file. Explicit field names are the JSON keys on disk and must not change."""
 
     node: NodeId
-    incarnation: int = msgspec.field(name="incarnation")
+    instance_id: int = msgspec.field(name="incarnation")
     cluster: str = ""
     """The cluster ID, or an empty string if the node has not joined a cluster."""
-    record: tuple[Member, ...] = msgspec.field(default=(), name="record")
+    founding_members: tuple[Member, ...] = msgspec.field(default=(), name="record")
     """The cluster's founding members, if this node is one of them (``replica.bootstrap``)."""
-    begun: bool = msgspec.field(default=False, name="begun")
+    bootstrapped: bool = msgspec.field(default=False, name="begun")
     """Whether the node has finished bootstrapping or joining, and takes part in the cluster."""
 
-    others: tuple[tuple[NodeId, str], ...] = msgspec.field(default=(), name="others")
+    peers: tuple[tuple[NodeId, str], ...] = msgspec.field(default=(), name="others")
     """The last known names and addresses of the other members. The node contacts them if its store is corrupt."""
 
     @property
-    def first_membership(self) -> Membership:
+    def initial_membership(self) -> Membership:
         """The membership before the first log entry. Empty if the node joined later and learns it from the log."""
-        return Membership(self.record)
+        return Membership(self.founding_members)
 
 
 _decoder = msgspec.json.Decoder(StoredIdentity)
@@ -61,14 +61,14 @@ def _decode(content: bytes) -> StoredIdentity:
         ValueError: The content is invalid (``msgspec.DecodeError`` is a subclass).
         RecursionError: The JSON is nested too deeply.
     """
-    found = _decoder.decode(content)
-    for number in (found.incarnation, *(each.incarnation for each in found.record)):
-        if not 0 < number < 2**63:
-            raise ValueError(f"instance ID {number} is not between 1 and 2^63 - 1")
-    return found
+    identity = _decoder.decode(content)
+    for instance_id in (identity.instance_id, *(member.instance_id for member in identity.founding_members)):
+        if not 0 < instance_id < 2**63:
+            raise ValueError(f"instance ID {instance_id} is not between 1 and 2^63 - 1")
+    return identity
 
 
-def recovered(kv: KvView, stored: StoredIdentity) -> StoredIdentity | None:
+def read_recovered_identity(kv: KvView, stored: StoredIdentity) -> StoredIdentity | None:
     """Return the new identity of a store whose unsafe recovery has not yet updated the ``identity`` file.
 
     Unsafe recovery first writes the new identity to the store in one atomic batch, and then updates the file. The batch
@@ -84,24 +84,24 @@ def recovered(kv: KvView, stored: StoredIdentity) -> StoredIdentity | None:
     Raises:
         CorruptData: The identity in the store cannot be decoded.
     """
-    content = kv.get(Family.LOG, keys.RECOVERED)
-    if content is None or kv.get(Family.LOG, keys.REPLICA) == stored.incarnation.to_bytes(8, "big"):
+    content = kv.get(ColumnFamily.LOG, keys.RECOVERED_IDENTITY)
+    if content is None or kv.get(ColumnFamily.LOG, keys.INSTANCE_ID) == stored.instance_id.to_bytes(8, "big"):
         return None
     try:
-        found = _decode(content)
+        identity = _decode(content)
     except (ValueError, RecursionError) as error:
         raise CorruptData(f"cannot decode the identity written by unsafe recovery: {error}") from error
-    return found if kv.get(Family.LOG, keys.REPLICA) == found.incarnation.to_bytes(8, "big") else None
+    return identity if kv.get(ColumnFamily.LOG, keys.INSTANCE_ID) == identity.instance_id.to_bytes(8, "big") else None
 
 
-def _seal(text: bytes) -> bytes:
+def _checksum_line(text: bytes) -> bytes:
     """Return the checksum line that follows ``text`` in the file."""
     return b"%08x\n" % zlib.crc32(text)
 
 
-def _check_seal(text: bytes, sealed: bytes) -> None:
+def _verify_checksum(text: bytes, checksum: bytes) -> None:
     """Raise ``ValueError`` if the checksum line is present and does not match ``text``."""
-    if sealed and sealed != _seal(text):
+    if checksum and checksum != _checksum_line(text):
         raise ValueError("checksum mismatch")
 
 
@@ -124,21 +124,21 @@ class IdentityFile:
             return None
         except OSError as error:
             raise StorageError(f"cannot read {self._path}: {error}") from error
-        text, _, sealed = content.partition(b"\n")
+        text, _, checksum = content.partition(b"\n")
         try:
-            found = _decode(text)
-            _check_seal(text, sealed)
+            identity = _decode(text)
+            _verify_checksum(text, checksum)
         except (ValueError, RecursionError) as error:
             raise CorruptData(
                 f"{self._path} is corrupt: {error}. Nothing was changed. Next step: restore the file or, in a cluster, "
                 "empty the directory so that the node rejoins"
             ) from error
-        if not sealed:
+        if not checksum:
             raise StorageError(
                 f"{self._path} has no checksum: it was truncated or written by an unreleased build. Nothing was "
                 "changed. Next step: remove the file if this is a single-node cluster; otherwise, empty the directory"
             )
-        return found
+        return identity
 
     def write(self, identity: StoredIdentity) -> None:
         """Write the file atomically and durably.
@@ -148,31 +148,31 @@ class IdentityFile:
         """
         try:
             text = encode(identity)
-            write_file(self._path, text + b"\n" + _seal(text))
+            write_file_atomic(self._path, text + b"\n" + _checksum_line(text))
         except OSError as error:
             raise StorageError(f"cannot write {self._path}: {error}") from error
 
-    def open(self, node: NodeId, draw: Callable[[int], int]) -> StoredIdentity:
+    def open(self, node: NodeId, random_bits: Callable[[int], int]) -> StoredIdentity:
         """Return the stored identity. In a new directory, first generate an instance ID and persist it.
 
         Args:
             node: The name of this node.
-            draw: Returns a random integer with the given number of bits.
+            random_bits: Returns a random integer with the given number of bits.
 
         Raises:
             ConfigError: The directory belongs to another node.
             CorruptData: The file is corrupt.
             StorageError: The file cannot be read or written.
         """
-        found = self.read_own(node)
-        if found is None:
-            found = StoredIdentity(node, draw(63) or 1)
-            self.write(found)
-        return found
+        identity = self.read_for_node(node)
+        if identity is None:
+            identity = StoredIdentity(node, random_bits(63) or 1)
+            self.write(identity)
+        return identity
 
-    def read_own(self, node: NodeId) -> StoredIdentity | None:
+    def read_for_node(self, node: NodeId) -> StoredIdentity | None:
         """Return the stored identity like ``read``, but raise ``ConfigError`` if it belongs to another node."""
-        found = self.read()
-        if found is not None and found.node != node:
-            raise ConfigError(f"{self._path.parent} belongs to node {found.node}, but this node is {node} (--node)")
-        return found
+        identity = self.read()
+        if identity is not None and identity.node != node:
+            raise ConfigError(f"{self._path.parent} belongs to node {identity.node}, but this node is {node} (--node)")
+        return identity

@@ -16,7 +16,7 @@ key                                   value
 Column family DATA:
 
 ====================================  =====================================================================
-``I``                                 install epochs (``codecs.Installs``)
+``I``                                 install epochs (``codecs.InstallEpochs``)
 ``C``                                 membership (``codecs.encode_membership``), after the first change
 ``G``                                 applied index and term, cluster time, counters (``codecs.AppliedState``)
 ``O`` origin:u64                      deduplication state of a proposer (``codecs.Session``)
@@ -25,7 +25,7 @@ Column family DATA:
 ``S`` slot epoch id:u64 ``M``         stream metadata (``codecs.encode_meta``)
 ``S`` slot epoch id ``P`` producer    producer state (``codecs.encode_producer``)
 ``S`` slot epoch id ``R`` end:u64     record: consecutive appends up to position ``end`` (``codecs.encode_record``)
-``A`` epoch:u32 owner                 storage usage of an owner (``codecs.encode_account``)
+``A`` epoch:u32 owner                 storage usage of an owner (``codecs.encode_usage``)
 ``W`` due:u64 slot epoch id           path; expiry index of streams with Expires-At (Unix ms)
 ``X`` due:u64 slot epoch id           path; next expiry check of streams with a TTL (cluster ms)
 ====================================  =====================================================================
@@ -46,33 +46,33 @@ from durable_streams_cluster.streams.metadata import StreamRef
 
 SLOTS = 16384
 
-REPLICA = b"N"
-RECOVERED = b"R"
+INSTANCE_ID = b"N"
+RECOVERED_IDENTITY = b"R"
 HARD_STATE = b"H"
 APPLIED_STATE = b"G"
 MEMBERSHIP = b"C"
-INSTALLS = b"I"
+INSTALL_EPOCHS = b"I"
 
 _ENTRY = Struct(">cQ")
 _STREAM = Struct(">cHIQ")
 _RECORD = Struct(">cHIQcQ")
-_DUE = Struct(">cQHIQ")
-_PATH_VALUE = Struct(">HQ")
+_EXPIRY = Struct(">cQHIQ")
+_LISTING_VALUE = Struct(">HQ")
 _U64 = Struct(">Q")
 _U32 = Struct(">I")
 
 MAX_U64 = 2**64 - 1
 
 
-def _unpack(layout: Struct, data: bytes, what: str) -> tuple[Any, ...]:
+def _unpack(layout: Struct, data: bytes, description: str) -> tuple[Any, ...]:
     """Unpack a stored key or value, or raise ``CorruptData`` if it has the wrong length."""
     try:
         return layout.unpack(data)
     except struct.error:
-        raise CorruptData(f"{what} has {len(data)} bytes, expected {layout.size}: {data[:64].hex()}") from None
+        raise CorruptData(f"{description} has {len(data)} bytes, expected {layout.size}: {data[:64].hex()}") from None
 
 
-def path_text(value: bytes) -> str:
+def decode_path(value: bytes) -> str:
     """Decode a stored path, or raise ``CorruptData`` if it is not UTF-8."""
     try:
         return value.decode()
@@ -97,17 +97,17 @@ def entry_index(key: bytes) -> int:
 
 def epoch_of(key: bytes) -> int | None:
     """Return the install epoch in a DATA key, or None if this kind of key has no epoch."""
-    place = _epoch_place(key)
-    return int.from_bytes(key[place : place + 4], "big") if place is not None else None
+    offset = _epoch_offset(key)
+    return int.from_bytes(key[offset : offset + 4], "big") if offset is not None else None
 
 
 def with_epoch(key: bytes, epoch: int) -> bytes:
     """Return ``key`` with its install epoch replaced. A key without an epoch is returned unchanged."""
-    place = _epoch_place(key)
-    return key if place is None else key[:place] + _U32.pack(epoch) + key[place + 4 :]
+    offset = _epoch_offset(key)
+    return key if offset is None else key[:offset] + _U32.pack(epoch) + key[offset + 4 :]
 
 
-def _epoch_place(key: bytes) -> int | None:
+def _epoch_offset(key: bytes) -> int | None:
     match key[:1]:
         case b"S":
             return 3
@@ -126,7 +126,7 @@ def session(origin: int) -> bytes:
     return _ENTRY.pack(b"O", origin)
 
 
-def sessions() -> tuple[bytes, bytes]:
+def session_range() -> tuple[bytes, bytes]:
     """Return the half-open range of all session keys."""
     return session(0), session(MAX_U64) + b"\0"
 
@@ -136,32 +136,32 @@ def session_origin(key: bytes) -> int:
     return int(_unpack(_ENTRY, key, "session key")[1])
 
 
-def path(slot: int, epoch: int, text: str) -> bytes:
+def path(slot: int, epoch: int, stream_path: str) -> bytes:
     """Return the key that maps a path to its stream ID."""
-    return _STREAM.pack(b"S", slot, epoch, 0) + text.encode()
+    return _STREAM.pack(b"S", slot, epoch, 0) + stream_path.encode()
 
 
-def stream_id(value: bytes) -> int:
+def decode_stream_id(value: bytes) -> int:
     """Decode the stream ID stored under a path key, or raise ``CorruptData``."""
     return int(_unpack(_U64, value, "stream ID")[0])
 
 
-def stream_id_value(number: int) -> bytes:
+def encode_stream_id(stream_id: int) -> bytes:
     """Encode a stream ID as the value of a path key."""
-    return _U64.pack(number)
+    return _U64.pack(stream_id)
 
 
-def meta(slot: int, epoch: int, number: int) -> bytes:
+def meta(slot: int, epoch: int, stream_id: int) -> bytes:
     """Return the key of a stream's metadata."""
-    return _STREAM.pack(b"S", slot, epoch, number) + b"M"
+    return _STREAM.pack(b"S", slot, epoch, stream_id) + b"M"
 
 
 def meta_ref(key: bytes) -> StreamRef | None:
     """Return the stream that a metadata key belongs to, or None if ``key`` is of another kind."""
     if len(key) != _STREAM.size + 1 or key[:1] != b"S" or key[-1:] != b"M":
         return None
-    _, slot, _, number = _STREAM.unpack(key[:-1])
-    return StreamRef(slot, number) if number else None
+    _, slot, _, stream_id = _STREAM.unpack(key[:-1])
+    return StreamRef(slot, stream_id) if stream_id else None
 
 
 def slot_end(key: bytes) -> bytes:
@@ -170,14 +170,14 @@ def slot_end(key: bytes) -> bytes:
     return _STREAM.pack(b"S", slot, epoch, MAX_U64) + b"\xff"
 
 
-def producer(slot: int, epoch: int, number: int, producer_id: str) -> bytes:
+def producer(slot: int, epoch: int, stream_id: int, producer_id: str) -> bytes:
     """Return the key of a producer's state in a stream."""
-    return _STREAM.pack(b"S", slot, epoch, number) + b"P" + producer_id.encode()
+    return _STREAM.pack(b"S", slot, epoch, stream_id) + b"P" + producer_id.encode()
 
 
-def record(slot: int, epoch: int, number: int, end: int) -> bytes:
+def record(slot: int, epoch: int, stream_id: int, end: int) -> bytes:
     """Return the key of the record that ends at position ``end``."""
-    return _RECORD.pack(b"S", slot, epoch, number, b"R", end)
+    return _RECORD.pack(b"S", slot, epoch, stream_id, b"R", end)
 
 
 def record_end(key: bytes) -> int:
@@ -185,9 +185,9 @@ def record_end(key: bytes) -> int:
     return int(_unpack(_RECORD, key, "record key")[5])
 
 
-def records(slot: int, epoch: int, number: int, *, after: int, upto: int) -> tuple[bytes, bytes]:
+def record_range(slot: int, epoch: int, stream_id: int, *, after: int, upto: int) -> tuple[bytes, bytes]:
     """Return the half-open key range of a stream's records whose end position is in ``(after, upto]``."""
-    return record(slot, epoch, number, after + 1), record(slot, epoch, number, upto + 1)
+    return record(slot, epoch, stream_id, after + 1), record(slot, epoch, stream_id, upto + 1)
 
 
 def records_start(key: bytes) -> bytes:
@@ -195,27 +195,27 @@ def records_start(key: bytes) -> bytes:
     return key[: _STREAM.size] + b"R"
 
 
-def records_end(slot: int, epoch: int, number: int) -> bytes:
+def records_end(slot: int, epoch: int, stream_id: int) -> bytes:
     """Return the exclusive upper bound of a stream's record keys."""
-    return _STREAM.pack(b"S", slot, epoch, number) + b"S"
+    return _STREAM.pack(b"S", slot, epoch, stream_id) + b"S"
 
 
-def stream_range(slot: int, epoch: int, number: int) -> tuple[bytes, bytes]:
+def stream_range(slot: int, epoch: int, stream_id: int) -> tuple[bytes, bytes]:
     """Return the half-open range of a stream's keys, which excludes its path key and index entries."""
-    return _STREAM.pack(b"S", slot, epoch, number), _STREAM.pack(b"S", slot, epoch, number + 1)
+    return _STREAM.pack(b"S", slot, epoch, stream_id), _STREAM.pack(b"S", slot, epoch, stream_id + 1)
 
 
-def listing(text: str, epoch: int) -> bytes:
+def listing(stream_path: str, epoch: int) -> bytes:
     """Return the listing index key of a path.
 
     Paths never contain NUL, so the NUL terminator makes a path sort before every path that it is a prefix of.
     """
-    return b"L" + text.encode() + b"\0" + _U32.pack(epoch)
+    return b"L" + stream_path.encode() + b"\0" + _U32.pack(epoch)
 
 
-def listing_parts(key: bytes) -> tuple[str, int]:
+def parse_listing(key: bytes) -> tuple[str, int]:
     """Return ``(path, epoch)`` of a listing index key, or raise ``CorruptData``."""
-    return path_text(key[1:-5]), int(_unpack(_U32, key[-4:], "listing key")[0])
+    return decode_path(key[1:-5]), int(_unpack(_U32, key[-4:], "listing key")[0])
 
 
 def listing_range(prefix: str, after: str) -> tuple[bytes, bytes]:
@@ -223,37 +223,37 @@ def listing_range(prefix: str, after: str) -> tuple[bytes, bytes]:
     start = b"L" + prefix.encode()
     # In the key of ``after`` itself, the path is followed by 0x00, so appending 0x01 skips only that key. 0xFF is a
     # safe upper bound because no byte in UTF-8 exceeds 0xF4.
-    behind = b"L" + after.encode() + b"\1"
-    return (max(start, behind) if after else start), start + b"\xff"
+    after_key = b"L" + after.encode() + b"\1"
+    return (max(start, after_key) if after else start), start + b"\xff"
 
 
-def listing_value(slot: int, number: int) -> bytes:
+def listing_value(slot: int, stream_id: int) -> bytes:
     """Encode the value of a listing index entry."""
-    return _PATH_VALUE.pack(slot, number)
+    return _LISTING_VALUE.pack(slot, stream_id)
 
 
-def account(epoch: int, owner: str) -> bytes:
+def usage(epoch: int, owner: str) -> bytes:
     """Return the key of an owner's storage usage."""
     return b"A" + _U32.pack(epoch) + owner.encode()
 
 
-def account_owner(key: bytes) -> str:
+def usage_owner(key: bytes) -> str:
     """Return the owner in a usage key, or raise ``CorruptData``."""
-    return path_text(key[5:])
+    return decode_path(key[5:])
 
 
-def due(wall: bool, at_ms: int, slot: int, epoch: int, number: int) -> bytes:
+def expiry(wall: bool, due_ms: int, slot: int, epoch: int, stream_id: int) -> bytes:
     """Return a key in the wall-clock expiry index if ``wall`` is true, or else in the cluster-time index."""
-    return _DUE.pack(b"W" if wall else b"X", at_ms, slot, epoch, number)
+    return _EXPIRY.pack(b"W" if wall else b"X", due_ms, slot, epoch, stream_id)
 
 
-def due_range(wall: bool, until_ms: int) -> tuple[bytes, bytes]:
+def expiry_range(wall: bool, until_ms: int) -> tuple[bytes, bytes]:
     """Return the half-open range of expiry index keys that are due at or before ``until_ms``."""
     kind = b"W" if wall else b"X"
     return kind, kind + _U64.pack(min(until_ms + 1, MAX_U64))
 
 
-def due_parts(key: bytes) -> tuple[int, int, int]:
+def parse_expiry(key: bytes) -> tuple[int, int, int]:
     """Return ``(due_ms, slot, stream ID)`` of an expiry index key, or raise ``CorruptData``."""
-    _, at_ms, slot, _, number = _unpack(_DUE, key, "expiry index key")
-    return int(at_ms), int(slot), int(number)
+    _, due_ms, slot, _, stream_id = _unpack(_EXPIRY, key, "expiry index key")
+    return int(due_ms), int(slot), int(stream_id)

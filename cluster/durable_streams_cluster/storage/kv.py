@@ -11,7 +11,7 @@ from typing import NamedTuple, Protocol
 import msgspec
 
 
-class Family(IntEnum):
+class ColumnFamily(IntEnum):
     """The two column families. They share one WAL, so one sync covers both."""
 
     LOG = 0
@@ -23,7 +23,7 @@ class Family(IntEnum):
 class Put(msgspec.Struct, frozen=True):
     """An operation that sets ``key`` to ``value``."""
 
-    family: Family
+    family: ColumnFamily
     key: bytes
     value: bytes
 
@@ -31,37 +31,37 @@ class Put(msgspec.Struct, frozen=True):
 class Delete(msgspec.Struct, frozen=True):
     """An operation that removes ``key`` if it exists."""
 
-    family: Family
+    family: ColumnFamily
     key: bytes
 
 
 class DeleteRange(msgspec.Struct, frozen=True):
     """An operation that removes every key with ``start <= key < end``.
 
-    A nonzero ``frees`` estimates the size of the deleted data and asks the store to reclaim its disk space soon
+    A nonzero ``reclaim_bytes`` estimates the size of the deleted data and asks the store to reclaim its disk space soon
     (``Kv.reclaim``). The caller must then never write to or delete from that range again. Otherwise, compacting the
     range could make RocksDB flush a memtable, and therefore switch the WAL, on its own.
     """
 
-    family: Family
+    family: ColumnFamily
     start: bytes
     end: bytes
-    frees: int = 0
+    reclaim_bytes: int = 0
 
 
-class Deleted(msgspec.Struct, frozen=True):
+class ReclaimHint(msgspec.Struct, frozen=True):
     """A request to reclaim the disk space of ``start <= key < end``, which this batch deletes key by key.
 
     As with a reclaimable ``DeleteRange``, the caller must never touch the range again.
     """
 
-    family: Family
+    family: ColumnFamily
     start: bytes
     end: bytes
-    frees: int
+    reclaim_bytes: int
 
 
-Op = Put | Delete | DeleteRange | Deleted
+Op = Put | Delete | DeleteRange | ReclaimHint
 
 
 class WriteBatch:
@@ -74,24 +74,24 @@ class WriteBatch:
         self.size = 0
         """Total bytes of keys and values, used for admission control and to decide when to flush memtables."""
 
-    def put(self, family: Family, key: bytes, value: bytes) -> None:
+    def put(self, family: ColumnFamily, key: bytes, value: bytes) -> None:
         """Add a put."""
         self.ops.append(Put(family, key, value))
         self.size += len(key) + len(value)
 
-    def delete(self, family: Family, key: bytes) -> None:
+    def delete(self, family: ColumnFamily, key: bytes) -> None:
         """Add a deletion."""
         self.ops.append(Delete(family, key))
         self.size += len(key)
 
-    def delete_range(self, family: Family, start: bytes, end: bytes, frees: int = 0) -> None:
-        """Add the deletion of ``start <= key < end``. See ``DeleteRange`` for the meaning of ``frees``."""
-        self.ops.append(DeleteRange(family, start, end, frees))
+    def delete_range(self, family: ColumnFamily, start: bytes, end: bytes, reclaim_bytes: int = 0) -> None:
+        """Add the deletion of ``start <= key < end``. See ``DeleteRange`` for the meaning of ``reclaim_bytes``."""
+        self.ops.append(DeleteRange(family, start, end, reclaim_bytes))
         self.size += len(start) + len(end)
 
-    def deleted(self, family: Family, start: bytes, end: bytes, frees: int) -> None:
-        """Add a ``Deleted`` for the range ``start <= key < end``, which this batch deletes key by key."""
-        self.ops.append(Deleted(family, start, end, frees))
+    def add_reclaim_hint(self, family: ColumnFamily, start: bytes, end: bytes, reclaim_bytes: int) -> None:
+        """Add a ``ReclaimHint`` for the range ``start <= key < end``, which this batch deletes key by key."""
+        self.ops.append(ReclaimHint(family, start, end, reclaim_bytes))
         self.size += len(start) + len(end)
 
     def __bool__(self) -> bool:
@@ -101,15 +101,17 @@ class WriteBatch:
 class KvView(Protocol):
     """The read-only interface of a store."""
 
-    def get(self, family: Family, key: bytes) -> bytes | None:
+    def get(self, family: ColumnFamily, key: bytes) -> bytes | None:
         """Return the value of ``key``, or None if it does not exist."""
         ...
 
-    def first_key(self, family: Family, start: bytes, end: bytes) -> bytes | None:
+    def first_key(self, family: ColumnFamily, start: bytes, end: bytes) -> bytes | None:
         """Return the first key with ``start <= key < end``, or None. Its value may be read but is not copied."""
         ...
 
-    def scan(self, family: Family, start: bytes, end: bytes, *, reverse: bool = False) -> Iterator[tuple[bytes, bytes]]:
+    def scan(
+        self, family: ColumnFamily, start: bytes, end: bytes, *, reverse: bool = False
+    ) -> Iterator[tuple[bytes, bytes]]:
         """Iterate over the pairs with ``start <= key < end`` in key order, or in reverse order.
 
         The iterator reads a snapshot taken at the time of the call and pins its data, so release it when done.
@@ -117,18 +119,18 @@ class KvView(Protocol):
         ...
 
 
-class Space(NamedTuple):
+class SpaceReport(NamedTuple):
     """The disk space of a store."""
 
-    free: int
-    size: int
+    free_bytes: int
+    total_bytes: int
     """The size of the file system."""
-    wanted: int
+    reserve_bytes: int
     """The free space required to accept writes that consume disk space."""
-    unwritten: int
+    memtable_bytes: int
     """Data in memtables. It needs disk space when it is flushed, and again when it is compacted."""
-    covered: int
-    """The amount of memtable data that ``wanted`` already allows for."""
+    memtable_allowance_bytes: int
+    """The amount of memtable data that ``reserve_bytes`` already allows for."""
 
 
 class WriteStalled(Exception):
@@ -180,7 +182,7 @@ class Kv(KvView, Protocol):
         """
         ...
 
-    def tend(self) -> Space | None:
+    def check_health(self) -> SpaceReport | None:
         """Check for background errors and measure free disk space. Runs on the disk thread about once per second.
 
         Returns:

@@ -9,28 +9,28 @@ from pathlib import Path
 from typing import Final
 
 from durable_streams_cluster.common.errors import CorruptData, StorageError
-from durable_streams_cluster.storage.data_dir import sync_directory, write_file
+from durable_streams_cluster.storage.data_dir import sync_directory, write_file_atomic
 
-_MARK: Final = "needs-repair"
-_STORE: Final = ("db", "synced-batch", "format")
-_MOST: Final = 2
+_MARKER_FILE: Final = "needs-repair"
+_STORE_FILES: Final = ("db", "synced-batch", "format")
+_MAX_QUARANTINED: Final = 2
 """Maximum number of quarantined stores. Repeated corruption suggests a faulty disk that an operator must check."""
 
 
-def mark(directory: Path, reason: str) -> None:
+def mark_corrupt(directory: Path, reason: str) -> None:
     """Durably mark the store as corrupt, or raise ``StorageError`` if the marker cannot be written."""
     try:
-        write_file(directory / _MARK, reason.encode() + b"\n")
+        write_file_atomic(directory / _MARKER_FILE, reason.encode() + b"\n")
     except OSError as error:
-        raise StorageError(f"cannot write {directory / _MARK}: {error}") from error
+        raise StorageError(f"cannot write {directory / _MARKER_FILE}: {error}") from error
 
 
-def is_marked(directory: Path) -> bool:
+def is_marked_corrupt(directory: Path) -> bool:
     """Return whether the store is marked as corrupt."""
-    return (directory / _MARK).exists()
+    return (directory / _MARKER_FILE).exists()
 
 
-def check(directory: Path) -> None:
+def check_not_marked(directory: Path) -> None:
     """Verify that the store is not marked as corrupt.
 
     Raises:
@@ -38,26 +38,26 @@ def check(directory: Path) -> None:
         StorageError: The marker file cannot be read.
     """
     try:
-        reason = (directory / _MARK).read_text("utf-8", "replace").strip()
+        reason = (directory / _MARKER_FILE).read_text("utf-8", "replace").strip()
     except FileNotFoundError:
         return
     except OSError as error:
-        raise StorageError(f"cannot read {directory / _MARK}: {error}") from error
+        raise StorageError(f"cannot read {directory / _MARKER_FILE}: {error}") from error
     raise CorruptData(reason)
 
 
-def check_room(directory: Path) -> None:
+def check_limit(directory: Path) -> None:
     """Raise ``StorageError`` if the directory already holds the maximum number of quarantined stores."""
-    found = sorted(each.name for each in directory.glob("damaged-*"))
-    if len(found) >= _MOST:
+    quarantined = sorted(path.name for path in directory.glob("damaged-*"))
+    if len(quarantined) >= _MAX_QUARANTINED:
         raise StorageError(
-            f"{directory} is corrupt again and already contains the quarantined stores {' and '.join(found)}. The "
+            f"{directory} is corrupt again and already contains the quarantined stores {' and '.join(quarantined)}. The "
             "current store was left in place. Next step: check the kernel log (dmesg) for disk errors, remove these "
             "directories and restart the node"
         )
 
 
-def set_aside(directory: Path) -> Path:
+def move_aside(directory: Path) -> Path:
     """Move the store into a new ``damaged-N`` subdirectory and clear the corruption marker.
 
     Returns:
@@ -68,14 +68,14 @@ def set_aside(directory: Path) -> Path:
     """
     try:
         number = next(number for number in range(1, 1000) if not (directory / f"damaged-{number}").exists())
-        place = directory / f"damaged-{number}"
-        place.mkdir()
-        for name in _STORE:
+        destination = directory / f"damaged-{number}"
+        destination.mkdir()
+        for name in _STORE_FILES:
             if (directory / name).exists():
-                (directory / name).rename(place / name)
-        sync_directory(place)
-        (directory / _MARK).unlink(missing_ok=True)
+                (directory / name).rename(destination / name)
+        sync_directory(destination)
+        (directory / _MARKER_FILE).unlink(missing_ok=True)
         sync_directory(directory)
     except OSError as error:
         raise StorageError(f"cannot quarantine the corrupt store in {directory}: {error}") from error
-    return place
+    return destination

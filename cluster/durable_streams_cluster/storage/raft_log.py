@@ -4,9 +4,9 @@ from durable_streams_cluster.common.errors import CorruptData
 from durable_streams_cluster.common.ids import Index, Term
 from durable_streams_cluster.raft import Entry, HardState, Ready
 from durable_streams_cluster.storage import codecs, keys
-from durable_streams_cluster.storage.kv import Family, KvView, WriteBatch
+from durable_streams_cluster.storage.kv import ColumnFamily, KvView, WriteBatch
 
-PIECES = 256
+SIZE_SAMPLES = 256
 """The approximate number of entries sampled to estimate the size of a log."""
 
 
@@ -21,31 +21,31 @@ class RaftLogStore:
         """
         self._kv = kv
         low, high = keys.entry(0), keys.entry(keys.MAX_U64)
-        first = next(iter(kv.scan(Family.LOG, low, high)), None)
-        last = next(iter(kv.scan(Family.LOG, low, high, reverse=True)), None)
+        first = next(iter(kv.scan(ColumnFamily.LOG, low, high)), None)
+        last = next(iter(kv.scan(ColumnFamily.LOG, low, high, reverse=True)), None)
         self.first = Index(keys.entry_index(first[0]) if first else 1)
         self.last = Index(keys.entry_index(last[0]) if last else 0)
 
-    def sizes(self) -> list[tuple[Index, int]]:
+    def estimate_sizes(self) -> list[tuple[Index, int]]:
         """Estimate the size of the log as a few hundred segments, each a pair of first index and bytes.
 
         Reading a whole log of small entries would dominate startup time, so only the first entry of each segment is
         read. The other entries are assumed to have the size of that sample or of the previous one, whichever is
         smaller, because a large entry may be an outlier.
         """
-        pieces: list[tuple[Index, int]] = []
-        step = max(1, (self.last - self.first + 1) // PIECES)
-        before = 0
-        for index in range(self.first, self.last + 1, step):
-            size = len(self._kv.get(Family.LOG, keys.entry(index)) or b"")
-            others = min(step, self.last + 1 - index) - 1
-            pieces.append((Index(index), size + others * min(size, before or size)))
-            before = size
-        return pieces
+        segments: list[tuple[Index, int]] = []
+        stride = max(1, (self.last - self.first + 1) // SIZE_SAMPLES)
+        previous_size = 0
+        for index in range(self.first, self.last + 1, stride):
+            size = len(self._kv.get(ColumnFamily.LOG, keys.entry(index)) or b"")
+            unsampled = min(stride, self.last + 1 - index) - 1
+            segments.append((Index(index), size + unsampled * min(size, previous_size or size)))
+            previous_size = size
+        return segments
 
     def hard_state(self) -> HardState:
         """Return the stored term and vote, or the initial hard state if the store is empty."""
-        value = self._kv.get(Family.LOG, keys.HARD_STATE)
+        value = self._kv.get(ColumnFamily.LOG, keys.HARD_STATE)
         if value is None:
             if self.last:
                 raise CorruptData("the store has log entries but no hard state. Next step: restore this node")
@@ -65,7 +65,7 @@ class RaftLogStore:
         """
         if not self.first <= index <= self.last:
             return None
-        value = self._kv.get(Family.LOG, keys.entry(index))
+        value = self._kv.get(ColumnFamily.LOG, keys.entry(index))
         if value is None:
             raise CorruptData(f"log entry {index} is missing from the middle of the log")
         return codecs.decode_entry(index, value)
@@ -73,24 +73,24 @@ class RaftLogStore:
     def stage(self, batch: WriteBatch, ready: Ready) -> None:
         """Add the writes that persist ``ready`` to ``batch``."""
         if ready.hard_state is not None:
-            batch.put(Family.LOG, keys.HARD_STATE, codecs.encode_hard_state(ready.hard_state))
+            batch.put(ColumnFamily.LOG, keys.HARD_STATE, codecs.encode_hard_state(ready.hard_state))
         if ready.snapshot is not None:
-            batch.delete_range(Family.LOG, keys.entry(0), keys.entry(self.last + 1))
+            batch.delete_range(ColumnFamily.LOG, keys.entry(0), keys.entry(self.last + 1))
             self.last = ready.snapshot.last.index
             self.first = Index(self.last + 1)
         if ready.entries and ready.entries[-1].index < self.last:
             # A new leader's entries replace a longer conflicting suffix, so delete the rest of that suffix.
             start, end = keys.entry(ready.entries[-1].index + 1), keys.entry(self.last + 1)
-            batch.delete_range(Family.LOG, start, end)
+            batch.delete_range(ColumnFamily.LOG, start, end)
             self.last = ready.entries[-1].index
         if ready.entries and self.first > self.last:
             self.first = ready.entries[0].index  # An empty log can start at any index after a snapshot.
         for entry in ready.entries:
-            batch.put(Family.LOG, keys.entry(entry.index), codecs.encode_entry(entry))
+            batch.put(ColumnFamily.LOG, keys.entry(entry.index), codecs.encode_entry(entry))
             self.last = max(self.last, entry.index)
 
     def compact(self, batch: WriteBatch, keep_from: Index) -> None:
         """Delete the entries before ``keep_from``. This is safe because their effects precede this in the same WAL."""
         if keep_from > self.first:
-            batch.delete_range(Family.LOG, keys.entry(self.first), keys.entry(keep_from))
+            batch.delete_range(ColumnFamily.LOG, keys.entry(self.first), keys.entry(keep_from))
             self.first = keep_from

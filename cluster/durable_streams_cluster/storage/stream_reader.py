@@ -8,29 +8,29 @@ from typing import NamedTuple, TypeVar
 
 from durable_streams_cluster.common.limits import MAX_ENTRY_BYTES
 from durable_streams_cluster.storage import codecs, keys
-from durable_streams_cluster.storage.codecs import AppliedState, Installs
-from durable_streams_cluster.storage.kv import Family, KvView
+from durable_streams_cluster.storage.codecs import AppliedState, InstallEpochs
+from durable_streams_cluster.storage.kv import ColumnFamily, KvView
 from durable_streams_cluster.streams.metadata import StreamMeta, StreamRef
 from durable_streams_cluster.streams.producers import ProducerState
-from durable_streams_cluster.streams.usage import NOTHING, Account
+from durable_streams_cluster.streams.usage import ZERO_USAGE, OwnerUsage
 from durable_streams_cluster.streams.view import GroupState, Record
 
-CACHED = 20_000
+MAX_CACHE_ENTRIES = 20_000
 """Maximum entries per cache, each about 1 KiB.
 
 The caches use ``OrderedDict``. To find its oldest key, a plain dict must skip every entry deleted since its last resize
 (12 µs on average with 20,000 entries).
 """
-SWEPT = 10_000
+MAX_STALE_ENTRIES = 10_000
 """Maximum entries of stale install epochs to skip per call, because the scan blocks the event loop."""
 
-_DATA = Family.DATA
+_DATA = ColumnFamily.DATA
 
 K = TypeVar("K")
 V = TypeVar("V")
 
 
-class Due(NamedTuple):
+class ExpiryEntry(NamedTuple):
     """An entry of an expiry index."""
 
     due_ms: int
@@ -39,7 +39,7 @@ class Due(NamedTuple):
 
 
 class _ProducerCache:
-    """A cache of up to ``CACHED`` producer states, grouped by stream so that evicting a stream needs no full scan."""
+    """A cache of up to ``MAX_CACHE_ENTRIES`` producer states, grouped by stream so that evicting a stream needs no full scan."""
 
     def __init__(self) -> None:
         self._streams: OrderedDict[StreamRef, OrderedDict[str, ProducerState]] = OrderedDict()
@@ -57,14 +57,14 @@ class _ProducerCache:
         states[producer_id] = state
         self._streams[ref] = states
         self._count += 1
-        if self._count > CACHED:
+        if self._count > MAX_CACHE_ENTRIES:
             oldest, states = next(iter(self._streams.items()))
             states.popitem(last=False)
             self._count -= 1
             if not states:
                 del self._streams[oldest]
 
-    def forget(self, ref: StreamRef) -> None:
+    def evict_stream(self, ref: StreamRef) -> None:
         self._count -= len(self._streams.pop(ref, ()))
 
 
@@ -73,14 +73,14 @@ class StreamReader:
 
     def __init__(self, kv: KvView) -> None:
         self._kv = kv
-        value = kv.get(_DATA, keys.INSTALLS)
-        self.epoch = (codecs.decode_installs(value) if value is not None else Installs()).current
+        value = kv.get(_DATA, keys.INSTALL_EPOCHS)
+        self.epoch = (codecs.decode_install_epochs(value) if value is not None else InstallEpochs()).current
         """The current install epoch (see ``keys``)."""
         self._slots: OrderedDict[str, int] = OrderedDict()
         self._paths: OrderedDict[str, StreamRef] = OrderedDict()
         self._metas: OrderedDict[StreamRef, StreamMeta] = OrderedDict()
         self._producers = _ProducerCache()
-        self._accounts: OrderedDict[str, Account] = OrderedDict()
+        self._usages: OrderedDict[str, OwnerUsage] = OrderedDict()
         value = kv.get(_DATA, keys.APPLIED_STATE)
         self.applied = codecs.decode_applied(value) if value is not None else AppliedState()
 
@@ -88,7 +88,7 @@ class StreamReader:
         """Return the hash slot of ``path``."""
         slot = self._slots.get(path)
         if slot is None:
-            slot = _bounded(self._slots, path, keys.slot_of(path))
+            slot = _cache_put(self._slots, path, keys.slot_of(path))
         return slot
 
     def group_state(self) -> GroupState:
@@ -103,7 +103,7 @@ class StreamReader:
             value = self._kv.get(_DATA, keys.path(slot, self.epoch, path))
             if value is None:
                 return None
-            ref = _bounded(self._paths, path, StreamRef(slot, keys.stream_id(value)))
+            ref = _cache_put(self._paths, path, StreamRef(slot, keys.decode_stream_id(value)))
         return ref
 
     def meta(self, ref: StreamRef) -> StreamMeta | None:
@@ -113,7 +113,7 @@ class StreamReader:
             value = self._kv.get(_DATA, keys.meta(ref.slot, self.epoch, ref.id))
             if value is None:
                 return None
-            meta = _bounded(self._metas, ref, codecs.decode_meta(value))
+            meta = _cache_put(self._metas, ref, codecs.decode_meta(value))
         return meta
 
     def producer(self, ref: StreamRef, producer_id: str) -> ProducerState | None:
@@ -127,47 +127,47 @@ class StreamReader:
             self._producers.put(ref, producer_id, state)
         return state
 
-    def account(self, owner: str) -> Account:
+    def usage(self, owner: str) -> OwnerUsage:
         """Return the storage usage of an owner."""
-        account = self._accounts.get(owner)
-        if account is None:
-            value = self._kv.get(_DATA, keys.account(self.epoch, owner))
-            account = _bounded(self._accounts, owner, codecs.decode_account(value) if value is not None else NOTHING)
-        return account
+        usage = self._usages.get(owner)
+        if usage is None:
+            value = self._kv.get(_DATA, keys.usage(self.epoch, owner))
+            usage = _cache_put(self._usages, owner, codecs.decode_usage(value) if value is not None else ZERO_USAGE)
+        return usage
 
-    def accounts(self, after: str, limit: int) -> list[tuple[str, Account]]:
+    def list_usage(self, after: str, limit: int) -> list[tuple[str, OwnerUsage]]:
         """Return up to ``limit`` owners with their storage usage, sorted by name and starting after ``after``."""
-        start, end = keys.account(self.epoch, after) + (b"\0" if after else b""), keys.account(self.epoch + 1, "")
-        found = self._kv.scan(_DATA, start, end)
-        return [(keys.account_owner(key), codecs.decode_account(value)) for key, value in islice(found, limit)]
+        start, end = keys.usage(self.epoch, after) + (b"\0" if after else b""), keys.usage(self.epoch + 1, "")
+        pairs = self._kv.scan(_DATA, start, end)
+        return [(keys.usage_owner(key), codecs.decode_usage(value)) for key, value in islice(pairs, limit)]
 
     def records_after(self, ref: StreamRef, position: int, *, whole: bool = False) -> Iterator[Record]:
         """Iterate over the stream's own records after ``position``. Unless ``whole`` is set, the first starts there."""
         # Start the scan here, so that it reads the state at the time of this call. A compacted record can be longer
         # than its end position, which makes its start negative, so 0 is not a safe lower bound.
-        return self._from(-keys.MAX_U64 if whole else position, self._scan_from(ref, position))
+        return self._decode_records(-keys.MAX_U64 if whole else position, self._scan_from(ref, position))
 
     def _scan_from(self, ref: StreamRef, position: int) -> Iterator[tuple[bytes, bytes]]:
         start = keys.record(ref.slot, self.epoch, ref.id, position + 1)
         return self._kv.scan(_DATA, start, keys.records_end(ref.slot, self.epoch, ref.id))
 
     @staticmethod
-    def _from(position: int, found: Iterator[tuple[bytes, bytes]]) -> Iterator[Record]:
-        for key, value in found:
+    def _decode_records(position: int, pairs: Iterator[tuple[bytes, bytes]]) -> Iterator[Record]:
+        for key, value in pairs:
             record = codecs.decode_record(keys.record_end(key), value)
-            yield record if record.begins >= position else record.between(position, record.end)
+            yield record if record.start >= position else record.between(position, record.end)
 
-    def _around(self, ref: StreamRef, position: int) -> tuple[int, tuple[int, ...], int, int] | None:
+    def _record_layout(self, ref: StreamRef, position: int) -> tuple[int, tuple[int, ...], int, int] | None:
         """Return ``(start, append boundaries, end, cluster ms)`` of the first record that ends after ``position``.
 
         The boundaries are offsets from the start. Return None if there is no such record.
         """
         for key, value in self._scan_from(ref, position):
             end = keys.record_end(key)
-            return *codecs.record_ends(end, value), end, codecs.record_time(value)
+            return *codecs.record_boundaries(end, value), end, codecs.record_time(value)
         return None
 
-    def _within(self, ref: StreamRef, position: int, next_end: int) -> tuple[int, ...]:
+    def _inner_boundaries(self, ref: StreamRef, position: int, next_end: int) -> tuple[int, ...]:
         """Return the positions of the inner append boundaries of the record after ``position``.
 
         The record ends at ``next_end``. A record that exceeds the size limit of a multi-command log entry must be a
@@ -175,8 +175,8 @@ class StreamReader:
         """
         if next_end - position > MAX_ENTRY_BYTES:
             return ()
-        found = self._around(ref, position)
-        return tuple(found[0] + cut for cut in found[1]) if found is not None else ()
+        layout = self._record_layout(ref, position)
+        return tuple(layout[0] + boundary for boundary in layout[1]) if layout is not None else ()
 
     def _first_end(self, ref: StreamRef, position: int) -> int | None:
         """Return the first record end at or after ``position``, or None."""
@@ -187,100 +187,102 @@ class StreamReader:
     def record_ends_at(self, ref: StreamRef, position: int) -> bool:
         """Return whether one of the stream's own appends ends exactly at ``position``."""
         end = self._first_end(ref, position)
-        return end is not None and (end == position or position in self._within(ref, position, end))
+        return end is not None and (end == position or position in self._inner_boundaries(ref, position, end))
 
     def last_end(self, ref: StreamRef, position: int) -> int | None:
         """Return the last end position of one of the stream's own appends at or before ``position``, or None."""
-        beyond = self._first_end(ref, position + 1)
-        ends = self._within(ref, position, beyond) if beyond is not None else ()
-        place = bisect_right(ends, position)
-        if place:
-            return ends[place - 1]
-        start, end = keys.records(ref.slot, self.epoch, ref.id, after=0, upto=position)
+        next_end = self._first_end(ref, position + 1)
+        ends = self._inner_boundaries(ref, position, next_end) if next_end is not None else ()
+        index = bisect_right(ends, position)
+        if index:
+            return ends[index - 1]
+        start, end = keys.record_range(ref.slot, self.epoch, ref.id, after=0, upto=position)
         last = next(self._kv.scan(_DATA, start, end, reverse=True), None)
         return keys.record_end(last[0]) if last is not None else None
 
     def end_and_time(self, ref: StreamRef, position: int) -> tuple[int, int] | None:
         """Return the end position and cluster time (ms) of the first own append that ends after ``position``."""
-        found = self._around(ref, position)
-        if found is None:
+        layout = self._record_layout(ref, position)
+        if layout is None:
             return None
-        begins, cuts, end, stored_ms = found
-        beyond = bisect_right(cuts, position - begins)
-        return begins + cuts[beyond] if beyond < len(cuts) else end, stored_ms
+        start, boundaries, end, stored_ms = layout
+        index = bisect_right(boundaries, position - start)
+        return start + boundaries[index] if index < len(boundaries) else end, stored_ms
 
     def paths(self, prefix: str, after: str, limit: int) -> list[str]:
         """Return up to ``limit`` paths that start with ``prefix``, sorted and starting after ``after``."""
         start, end = keys.listing_range(prefix, after)
-        found = (keys.listing_parts(key) for key, _ in self._kv.scan(_DATA, start, end))
-        return list(islice((path for path, epoch in found if epoch == self.epoch), limit))
+        entries = (keys.parse_listing(key) for key, _ in self._kv.scan(_DATA, start, end))
+        return list(islice((path for path, epoch in entries if epoch == self.epoch), limit))
 
-    def switch(self, epoch: int) -> None:
+    def switch_epoch(self, epoch: int) -> None:
         """Switch to the state of install epoch ``epoch`` and clear the caches."""
         self.epoch = epoch
         self._paths.clear()
         self._metas.clear()
         self._producers = _ProducerCache()
-        self._accounts.clear()
+        self._usages.clear()
 
-    def remember(
+    def update_caches(
         self,
         paths: Mapping[str, StreamRef | None],
         metas: Mapping[StreamRef, StreamMeta | None],
         producers: Mapping[StreamRef, Mapping[str, ProducerState]],
-        accounts: Mapping[str, Account],
+        usages: Mapping[str, OwnerUsage],
     ) -> None:
         """Update the caches with the writes of a committed batch. None marks a deletion."""
         for path, ref in paths.items():
             self._paths.pop(path, None)
             if ref is not None:
-                _bounded(self._paths, path, ref)
+                _cache_put(self._paths, path, ref)
         for ref, meta in metas.items():
             self._metas.pop(ref, None)
             if meta is not None:
-                _bounded(self._metas, ref, meta)
+                _cache_put(self._metas, ref, meta)
             else:
-                self._producers.forget(ref)
+                self._producers.evict_stream(ref)
         for ref, states in producers.items():
             for producer_id, state in states.items():
                 self._producers.put(ref, producer_id, state)
-        for owner, account in accounts.items():
-            self._accounts.pop(owner, None)
-            _bounded(self._accounts, owner, account)
+        for owner, usage in usages.items():
+            self._usages.pop(owner, None)
+            _cache_put(self._usages, owner, usage)
 
-    def has_windows(self) -> bool:
+    def has_ttl_streams(self) -> bool:
         """Return whether any stream may have a TTL, which requires cluster time to advance."""
-        start, end = keys.due_range(False, keys.MAX_U64)
-        others = 0
-        for key, _ in islice(self._kv.scan(_DATA, start, end), SWEPT):
+        start, end = keys.expiry_range(False, keys.MAX_U64)
+        stale_count = 0
+        for key, _ in islice(self._kv.scan(_DATA, start, end), MAX_STALE_ENTRIES):
             if keys.epoch_of(key) == self.epoch:
                 return True
-            others += 1
-        return others == SWEPT  # If the scan limit was reached, assume that there is one.
+            stale_count += 1
+        return stale_count == MAX_STALE_ENTRIES  # If the scan limit was reached, assume that there is one.
 
-    def due(self, *, wall: bool, until_ms: int, limit: int, after: Due | None = None) -> list[Due]:
+    def due_expiries(
+        self, *, wall: bool, until_ms: int, limit: int, after: ExpiryEntry | None = None
+    ) -> list[ExpiryEntry]:
         """Return up to ``limit`` due entries of an expiry index, oldest first and starting after ``after``.
 
         After a snapshot is installed, the result may be incomplete or empty until the replaced state is
         garbage-collected.
         """
-        start, end = keys.due_range(wall, until_ms)
+        start, end = keys.expiry_range(wall, until_ms)
         if after is not None:
-            start = keys.due(wall, after.due_ms, after.ref.slot, self.epoch, after.ref.id) + b"\0"
-        found: list[Due] = []
-        for key, value in islice(self._kv.scan(_DATA, start, end), SWEPT + limit):
+            start = keys.expiry(wall, after.due_ms, after.ref.slot, self.epoch, after.ref.id) + b"\0"
+        entries: list[ExpiryEntry] = []
+        for key, value in islice(self._kv.scan(_DATA, start, end), MAX_STALE_ENTRIES + limit):
             if keys.epoch_of(key) != self.epoch:
                 continue
-            due_ms, slot, number = keys.due_parts(key)
-            found.append(Due(due_ms, keys.path_text(value), StreamRef(slot, number)))
-            if len(found) >= limit:
+            due_ms, slot, stream_id = keys.parse_expiry(key)
+            entries.append(ExpiryEntry(due_ms, keys.decode_path(value), StreamRef(slot, stream_id)))
+            if len(entries) >= limit:
                 break
-        return found
+        return entries
 
 
-def _bounded(cache: "OrderedDict[K, V]", key: K, value: V) -> V:
+def _cache_put(cache: "OrderedDict[K, V]", key: K, value: V) -> V:
     """Insert ``value`` into ``cache`` and return it. Evict the oldest entry if the cache is full."""
-    if len(cache) >= CACHED:
+    if len(cache) >= MAX_CACHE_ENTRIES:
         cache.popitem(last=False)
     cache[key] = value
     return value

@@ -17,16 +17,16 @@ from durable_streams_cluster.common.limits import KIB
 from durable_streams_cluster.raft import Membership
 from durable_streams_cluster.storage import codecs, keys
 from durable_streams_cluster.storage.codecs import AppliedState, Session
-from durable_streams_cluster.storage.kv import Family, KvView, WriteBatch
+from durable_streams_cluster.storage.kv import ColumnFamily, KvView, WriteBatch
 from durable_streams_cluster.storage.stream_reader import StreamReader
 from durable_streams_cluster.streams import usage
 from durable_streams_cluster.streams.metadata import Gap, StreamMeta, StreamRef
 from durable_streams_cluster.streams.producers import ProducerState
-from durable_streams_cluster.streams.usage import Account
+from durable_streams_cluster.streams.usage import OwnerUsage
 from durable_streams_cluster.streams.view import (
+    DropPrefix,
     DropRecords,
     DropStream,
-    DropUnnamed,
     GroupState,
     MoveExpiry,
     PutGroup,
@@ -38,19 +38,19 @@ from durable_streams_cluster.streams.view import (
     Write,
 )
 
-FEW_KEYS = 64
+MAX_POINT_DELETE_KEYS = 64
 """A stream with at most this many keys is deleted key by key."""
-FEW_BYTES = 256 * KIB
+MAX_POINT_DELETE_BYTES = 256 * KIB
 """A larger stream is deleted as a range without counting its keys, because reading it would block the event loop."""
-WORTH_A_MARK = 16 * KIB
+MIN_RECLAIM_HINT_BYTES = 16 * KIB
 """The size from which a stream deleted key by key gets a reclaim hint. Below it, the tombstones are sufficient."""
 
-ROW_BYTES = 17
+RECORD_OVERHEAD_BYTES = 17
 """The measured SST overhead of a record in addition to its body. It dominates in token-by-token LLM responses."""
-_FRAME_BYTES = 9
+_RECORD_HEADER_BYTES = 9
 """The part of that overhead that is the record header in the value."""
 
-_DATA = Family.DATA
+_DATA = ColumnFamily.DATA
 _NO_SESSIONS: Mapping[int, Session | None] = {}
 
 
@@ -66,7 +66,7 @@ class StreamStore:
         self._metas: dict[StreamRef, StreamMeta | None] = {}
         self._producers: dict[StreamRef, dict[str, ProducerState]] = {}
         self._records: dict[StreamRef, list[Record]] = {}
-        self._accounts: dict[str, Account] = {}
+        self._usages: dict[str, OwnerUsage] = {}
 
     # ------------------------------------------------------------------------------------------------- StreamView
 
@@ -117,13 +117,13 @@ class StreamStore:
         appends in one batch has its metadata written once.
         """
         staged: list[Record] = []
-        last: StreamRef | None = None
+        last_ref: StreamRef | None = None
         for write in writes:
             # Fast path for the writes of an append: a type check is much faster than pattern matching.
             if type(write) is PutRecord:
                 ref, record = write.ref, write.record
-                if ref is not last:
-                    staged, last = self._records.setdefault(ref, []), ref
+                if ref is not last_ref:
+                    staged, last_ref = self._records.setdefault(ref, []), ref
                 staged.append(record)
                 key = keys.record(ref.slot, self._epoch, ref.id, record.end)
                 batch.put(_DATA, key, codecs.encode_record(write.at, record))
@@ -136,23 +136,23 @@ class StreamStore:
         match write:
             case DropRecords(ref, after, upto):
                 self._drop_records(batch, ref, after, upto)
-            case DropUnnamed(ref, size):
+            case DropPrefix(ref, size):
                 start, end = keys.stream_range(ref.slot, self._epoch, ref.id)
-                _delete(self._kv, batch, start, end, size, staged=ref in self._records)
+                _delete_range(self._kv, batch, start, end, size, has_staged_records=ref in self._records)
                 self._records.pop(ref, None)
             case PutProducer(ref, producer_id, state):
                 self._producers.setdefault(ref, {})[producer_id] = state
             case PutPath(path, ref):
                 self._paths[path] = ref
-                batch.put(_DATA, keys.path(ref.slot, self._epoch, path), keys.stream_id_value(ref.id))
+                batch.put(_DATA, keys.path(ref.slot, self._epoch, path), keys.encode_stream_id(ref.id))
                 batch.put(_DATA, keys.listing(path, self._epoch), keys.listing_value(ref.slot, ref.id))
             case PutGroup(state):
                 self._applied = replace(self._applied, group=state)
             case MoveExpiry(ref, path, wall, old_due, new_due):
                 if old_due is not None:
-                    batch.delete(_DATA, keys.due(wall, old_due, ref.slot, self._epoch, ref.id))
+                    batch.delete(_DATA, keys.expiry(wall, old_due, ref.slot, self._epoch, ref.id))
                 if new_due is not None:
-                    batch.put(_DATA, keys.due(wall, new_due, ref.slot, self._epoch, ref.id), path.encode())
+                    batch.put(_DATA, keys.expiry(wall, new_due, ref.slot, self._epoch, ref.id), path.encode())
             case DropStream(ref, meta):
                 self._drop(batch, ref, meta)
             case PutRecord() | PutMeta():
@@ -160,7 +160,7 @@ class StreamStore:
 
     def sessions(self) -> dict[int, Session]:
         """Return the stored sessions, keyed by the proposer's run ID."""
-        start, end = keys.sessions()
+        start, end = keys.session_range()
         return {
             keys.session_origin(key): codecs.decode_session(value) for key, value in self._kv.scan(_DATA, start, end)
         }
@@ -170,7 +170,7 @@ class StreamStore:
         value = self._kv.get(_DATA, keys.MEMBERSHIP)
         return codecs.decode_membership(value) if value is not None else None
 
-    def know_members(self, batch: WriteBatch, membership: Membership) -> None:
+    def stage_membership(self, batch: WriteBatch, membership: Membership) -> None:
         """Stage a new membership in ``batch``."""
         batch.put(_DATA, keys.MEMBERSHIP, codecs.encode_membership(membership))
 
@@ -181,7 +181,7 @@ class StreamStore:
         term: int,
         cluster_ms: int,
         sessions: Mapping[int, Session | None] = _NO_SESSIONS,
-        level: int = 0,
+        feature_level: int = 0,
     ) -> None:
         """Add the deferred writes and the applied state to ``batch``, so that all of them are stored atomically."""
         for origin, session in sessions.items():
@@ -192,29 +192,29 @@ class StreamStore:
         for ref, meta in self._metas.items():
             if meta is not None:
                 batch.put(_DATA, keys.meta(ref.slot, self._epoch, ref.id), codecs.encode_meta(meta))
-        self._settle(batch)
+        self._stage_usage(batch)
         for ref, states in self._producers.items():
             for producer_id, state in states.items():
                 key = keys.producer(ref.slot, self._epoch, ref.id, producer_id)
                 batch.put(_DATA, key, codecs.encode_producer(state))
-        self._applied = AppliedState(index, term, cluster_ms, self._applied.group, level)
+        self._applied = AppliedState(index, term, cluster_ms, self._applied.group, feature_level)
         batch.put(_DATA, keys.APPLIED_STATE, codecs.encode_applied(self._applied))
 
-    def _settle(self, batch: WriteBatch) -> None:
+    def _stage_usage(self, batch: WriteBatch) -> None:
         """Stage the changes in owner usage that result from the staged metadata."""
         committed = self.committed
         # Most streams have no owner and are skipped. For a deleted stream, the owner must be looked up.
         streams = (
             (committed.meta(ref), meta) for ref, meta in self._metas.items() if meta is None or meta.owner is not None
         )
-        changes = usage.changes(streams)
+        changes = usage.usage_deltas(streams)
         # This can run twice for one batch. A stream created before the first call may have been deleted since, so also
         # recompute the owners that the first call changed.
-        for owner in dict.fromkeys([*self._accounts, *changes]):
-            account = self._accounts[owner] = committed.account(owner) + changes.get(owner, usage.NOTHING)
-            key = keys.account(self._epoch, owner)
-            if account.streams:
-                batch.put(_DATA, key, codecs.encode_account(account))
+        for owner in dict.fromkeys([*self._usages, *changes]):
+            owner_usage = self._usages[owner] = committed.usage(owner) + changes.get(owner, usage.ZERO_USAGE)
+            key = keys.usage(self._epoch, owner)
+            if owner_usage.streams:
+                batch.put(_DATA, key, codecs.encode_usage(owner_usage))
             else:
                 batch.delete(_DATA, key)
 
@@ -222,71 +222,75 @@ class StreamStore:
         """Publish the staged writes to readers. Call this after the batch has been written."""
         committed = self.committed
         if committed.epoch != self._epoch:
-            committed.switch(self._epoch)
+            committed.switch_epoch(self._epoch)
         committed.applied = self._applied
         if self._metas or self._paths or self._producers or self._records:
-            committed.remember(self._paths, self._metas, self._producers, self._accounts)
-            for staged in (self._paths, self._metas, self._producers, self._records, self._accounts):
+            committed.update_caches(self._paths, self._metas, self._producers, self._usages)
+            for staged in (self._paths, self._metas, self._producers, self._records, self._usages):
                 staged.clear()
 
-    def switch(self, applied: AppliedState, epoch: int) -> None:
+    def switch_epoch(self, applied: AppliedState, epoch: int) -> None:
         """Switch to the snapshot installed under ``epoch``. Readers see it after the next ``commit``."""
         assert not any((self._paths, self._metas, self._producers, self._records)), "no writes may be staged"
         self._epoch, self._applied = epoch, applied
 
     def _drop(self, batch: WriteBatch, ref: StreamRef, meta: StreamMeta) -> None:
-        drop_stream(self._kv, batch, self._epoch, ref, meta, staged=ref in self._records)
+        drop_stream(self._kv, batch, self._epoch, ref, meta, has_staged_records=ref in self._records)
         self._paths[meta.path] = None
         self._metas[ref] = None
         self._records.pop(ref, None)
         self._producers.pop(ref, None)
 
     def _drop_records(self, batch: WriteBatch, ref: StreamRef, after: int, upto: int) -> None:
-        start, end = keys.records(ref.slot, self._epoch, ref.id, after=after, upto=upto)
-        _delete(self._kv, batch, start, end, upto - after, staged=ref in self._records)
+        start, end = keys.record_range(ref.slot, self._epoch, ref.id, after=after, upto=upto)
+        _delete_range(self._kv, batch, start, end, upto - after, has_staged_records=ref in self._records)
         staged = self._records.get(ref)
         if staged is not None:
             self._records[ref] = [record for record in staged if not after < record.end <= upto]
 
 
 def drop_stream(
-    kv: KvView, batch: WriteBatch, epoch: int, ref: StreamRef, meta: StreamMeta, *, staged: bool = False
+    kv: KvView, batch: WriteBatch, epoch: int, ref: StreamRef, meta: StreamMeta, *, has_staged_records: bool = False
 ) -> None:
     """Delete all keys of a stream except its expiry index entries.
 
-    Set ``staged`` if ``batch`` holds records of the stream, which a scan of ``kv`` would miss.
+    Set ``has_staged_records`` if ``batch`` holds records of the stream, which a scan of ``kv`` would miss.
     """
     batch.delete(_DATA, keys.path(ref.slot, epoch, meta.path))
     batch.delete(_DATA, keys.listing(meta.path, epoch))
     start, end = keys.stream_range(ref.slot, epoch, ref.id)
-    at = max(meta.own_start, meta.freed)
+    position = max(meta.own_start, meta.freed)
     # Skip the ranges that were deleted earlier, because the store may be compacting them (``kv.DeleteRange``).
-    for gap in (Gap(-1, meta.gone), *meta.gaps) if meta.gone else meta.gaps:
-        records, kept = keys.records(ref.slot, epoch, ref.id, after=gap.after, upto=gap.upto)
-        _delete(kv, batch, start, records, max(0, gap.after - at), staged=staged)
-        start, at = kept, max(at, gap.upto)
-    _delete(kv, batch, start, end, meta.tail - at, staged=staged)
+    for gap in (Gap(-1, meta.dropped_upto), *meta.gaps) if meta.dropped_upto else meta.gaps:
+        gap_start, gap_end = keys.record_range(ref.slot, epoch, ref.id, after=gap.after, upto=gap.upto)
+        _delete_range(kv, batch, start, gap_start, max(0, gap.after - position), has_staged_records=has_staged_records)
+        start, position = gap_end, max(position, gap.upto)
+    _delete_range(kv, batch, start, end, meta.tail - position, has_staged_records=has_staged_records)
 
 
-def _delete(kv: KvView, batch: WriteBatch, start: bytes, end: bytes, size: int, *, staged: bool) -> None:
+def _delete_range(
+    kv: KvView, batch: WriteBatch, start: bytes, end: bytes, size: int, *, has_staged_records: bool
+) -> None:
     """Delete a range of a stream's keys, whose values total about ``size`` bytes."""
-    if staged or size > FEW_BYTES:
-        batch.delete_range(_DATA, start, end, frees=size)
+    if has_staged_records or size > MAX_POINT_DELETE_BYTES:
+        batch.delete_range(_DATA, start, end, reclaim_bytes=size)
         return
-    few = list(islice(kv.scan(_DATA, start, end), FEW_KEYS + 1))
-    if len(few) > FEW_KEYS:
-        batch.delete_range(_DATA, start, end, frees=size + _rows(kv, start, end, size) * ROW_BYTES)
+    pairs = list(islice(kv.scan(_DATA, start, end), MAX_POINT_DELETE_KEYS + 1))
+    if len(pairs) > MAX_POINT_DELETE_KEYS:
+        batch.delete_range(
+            _DATA, start, end, reclaim_bytes=size + _estimate_record_count(kv, start, end, size) * RECORD_OVERHEAD_BYTES
+        )
     else:
         # A range tombstone slows down later reads of nearby keys, so delete a small range key by key.
-        for key, _ in few:
+        for key, _ in pairs:
             batch.delete(_DATA, key)
-        if size >= WORTH_A_MARK:
-            batch.deleted(_DATA, start, end, size)
+        if size >= MIN_RECLAIM_HINT_BYTES:
+            batch.add_reclaim_hint(_DATA, start, end, size)
 
 
-def _rows(kv: KvView, start: bytes, end: bytes, size: int) -> int:
+def _estimate_record_count(kv: KvView, start: bytes, end: bytes, size: int) -> int:
     """Estimate the number of records in ``size`` bytes from a sample of the first ones. Return 0 if there are none."""
     # Seek to the first record, because a thousand producer keys may precede it.
-    some = islice(kv.scan(_DATA, max(start, keys.records_start(start)), end), FEW_KEYS)
-    bodies = [len(value) - _FRAME_BYTES for _, value in some]
-    return size * len(bodies) // max(1, sum(bodies))
+    sample = islice(kv.scan(_DATA, max(start, keys.records_start(start)), end), MAX_POINT_DELETE_KEYS)
+    body_sizes = [len(value) - _RECORD_HEADER_BYTES for _, value in sample]
+    return size * len(body_sizes) // max(1, sum(body_sizes))

@@ -11,8 +11,8 @@ from msgspec.structs import replace
 from durable_streams_cluster.common.limits import MAX_PRODUCERS_PER_STREAM
 from durable_streams_cluster.streams import producers, retention
 from durable_streams_cluster.streams.commands import Append, Producer, Stamp
-from durable_streams_cluster.streams.generations import open_era, opens_era
-from durable_streams_cluster.streams.metadata import Closer, StreamMeta, StreamRef, media_type
+from durable_streams_cluster.streams.generations import needs_new_generation, start_generation
+from durable_streams_cluster.streams.metadata import ClosingBatch, StreamMeta, StreamRef, media_type
 from durable_streams_cluster.streams.offsets import START, Offset
 from durable_streams_cluster.streams.outcomes import (
     Appended,
@@ -39,7 +39,7 @@ from durable_streams_cluster.streams.view import (
 )
 
 
-def append(view: StreamView, commands: Sequence[Append], stamp: Stamp) -> tuple[list[Outcome], list[Write]]:
+def apply_appends(view: StreamView, commands: Sequence[Append], stamp: Stamp) -> tuple[list[Outcome], list[Write]]:
     """Apply one or more appends to the same path, in order.
 
     Returns:
@@ -51,17 +51,17 @@ def append(view: StreamView, commands: Sequence[Append], stamp: Stamp) -> tuple[
         return [NotFound() for _ in commands], []
     if meta.deleted:
         return [SoftDeleted() for _ in commands], []
-    stream = _Stream(view, ref, meta, stamp)
-    outcomes = [stream.take(command) for command in commands]
-    return outcomes, stream.writes()
+    batch = _AppendBatch(view, ref, meta, stamp)
+    outcomes = [batch.apply(command) for command in commands]
+    return outcomes, batch.writes()
 
 
-def same_type(asked: str | None, stored: str) -> bool:
+def content_types_match(requested: str | None, stored: str) -> bool:
     """Return whether a requested content type matches the stream's, ignoring parameters and case (PROTOCOL 9)."""
-    return asked == stored or (asked is not None and media_type(asked) == media_type(stored))
+    return requested == stored or (requested is not None and media_type(requested) == media_type(stored))
 
 
-class _Stream:
+class _AppendBatch:
     """A stream's stored state, overlaid with the appends accepted so far."""
 
     def __init__(self, view: StreamView, ref: StreamRef, meta: StreamMeta, stamp: Stamp) -> None:
@@ -73,16 +73,16 @@ class _Stream:
         self._tail = meta.tail
         self._seq = meta.stream_seq
         self._generation = meta.generation
-        self._opens_era = opens_era(view.group_state(), meta)
-        self._limit = retention.limit(meta)
+        self._needs_generation = needs_new_generation(view.group_state(), meta)
+        self._max_tail = retention.max_tail(meta)
         self._producers: dict[str, ProducerState] = {}
         self._bodies: list[bytes] = []
-        self._cuts: list[int] = []
+        self._boundaries: list[int] = []
         """End positions of the accepted appends, relative to the start of the first."""
         self._group: GroupState | None = None
-        self._taken = False
+        self._has_accepted = False
 
-    def take(self, command: Append) -> Outcome:
+    def apply(self, command: Append) -> Outcome:
         """Validate one append and, if it is accepted, apply it.
 
         The checks run in this order: closed, content type, producer, If-Match, Stream-Seq (PROTOCOL 5.2), limits. The
@@ -91,15 +91,15 @@ class _Stream:
         """
         meta, body, producer = self._meta, command.body, command.producer
         if meta.closed:
-            return _append_to_closed(self._current(), command)
-        if body and not same_type(command.content_type, meta.content_type):
+            return _append_to_closed(self._current_meta(), command)
+        if body and not content_types_match(command.content_type, meta.content_type):
             return TypeMismatch(expected=meta.content_type)
         state = None
         if producer is not None:
             state = self._producers.get(producer.id) or self._view.producer(self._ref, producer.id)
-            verdict = producers.judge(state, producer)
-            if isinstance(verdict, producers.Repeated):
-                return _repeated(self._current(), state, verdict, producer)
+            verdict = producers.check_batch(state, producer)
+            if isinstance(verdict, producers.Duplicate):
+                return _duplicate_outcome(self._current_meta(), state, verdict, producer)
             if not isinstance(verdict, producers.Accepted):
                 return verdict
         if command.if_match is not None and command.if_match != self._offset:
@@ -107,60 +107,60 @@ class _Stream:
         if command.stream_seq is not None and self._seq is not None and command.stream_seq <= self._seq:
             return SeqRegression(last=self._seq)
         if producer is not None and state is None and meta.producers >= MAX_PRODUCERS_PER_STREAM:
-            return TooManyProducers(most=MAX_PRODUCERS_PER_STREAM)
-        if body and self._tail + len(body) > self._limit:
-            return StreamFull(max_bytes=retention.most(meta))
-        self._store(body)
+            return TooManyProducers(max_producers=MAX_PRODUCERS_PER_STREAM)
+        if body and self._tail + len(body) > self._max_tail:
+            return StreamFull(max_bytes=retention.size_limit(meta))
+        self._add_body(body)
         if command.stream_seq is not None:
             self._seq = command.stream_seq
         if producer is not None:
-            self._note(producer, state)
+            self._update_producer(producer, state)
         if command.close:
-            closer = Closer(producer.id, producer.epoch, producer.seq) if producer is not None else None
-            self._meta = replace(self._meta, closed=True, closer=closer)
-        self._taken = True
+            closing_batch = ClosingBatch(producer.id, producer.epoch, producer.seq) if producer is not None else None
+            self._meta = replace(self._meta, closed=True, closing_batch=closing_batch)
+        self._has_accepted = True
         if producer is None:
             return Appended(self._offset, command.close)
         return Appended(self._offset, command.close, producer.epoch, producer.seq)
 
     def writes(self) -> list[Write]:
         """Return the writes for all accepted appends."""
-        if not self._taken:
+        if not self._has_accepted:
             return []
         writes: list[Write] = []
         if self._bodies:
             body = self._bodies[0] if len(self._bodies) == 1 else b"".join(self._bodies)
-            record = Record(self._tail, body, tuple(self._cuts[:-1]))
+            record = Record(self._tail, body, tuple(self._boundaries[:-1]))
             writes.append(PutRecord(self._ref, record, self._stamp.cluster_ms))
         if self._group is not None:
             writes.append(PutGroup(self._group))
         for producer_id, state in self._producers.items():
             writes.append(PutProducer(self._ref, producer_id, state))
-        writes.append(PutMeta(self._ref, self._current()))
+        writes.append(PutMeta(self._ref, self._current_meta()))
         return writes
 
     @property
     def _offset(self) -> Offset:
         return Offset(self._generation, self._tail) if self._generation else START
 
-    def _current(self) -> StreamMeta:
-        touched_at = self._stamp.cluster_ms if self._taken else self._meta.touched_at
+    def _current_meta(self) -> StreamMeta:
+        touched_at = self._stamp.cluster_ms if self._has_accepted else self._meta.touched_at
         return replace(self._meta, tail=self._tail, stream_seq=self._seq, touched_at=touched_at)
 
-    def _store(self, body: bytes) -> None:
+    def _add_body(self, body: bytes) -> None:
         if not body:
             return
-        if self._opens_era:
+        if self._needs_generation:
             before = self._view.group_state()
-            self._meta, after = open_era(before, self._meta)
-            self._opens_era, self._generation = False, self._meta.generation
+            self._meta, after = start_generation(before, self._meta)
+            self._needs_generation, self._generation = False, self._meta.generation
             self._group = after if after is not before else None
         self._tail += len(body)
         self._bodies.append(body)
-        self._cuts.append(self._tail - self._meta.tail)
+        self._boundaries.append(self._tail - self._meta.tail)
 
-    def _note(self, producer: Producer, state: ProducerState | None) -> None:
-        self._producers[producer.id] = producers.after(state, producer, self._tail)
+    def _update_producer(self, producer: Producer, state: ProducerState | None) -> None:
+        self._producers[producer.id] = producers.advance_state(state, producer, self._tail)
         if state is None:
             self._meta = replace(self._meta, producers=self._meta.producers + 1)
 
@@ -169,14 +169,14 @@ def _append_to_closed(meta: StreamMeta, command: Append) -> Outcome:
     if command.producer is None:
         if command.close and not command.body:
             return Appended(meta.tail_offset, closed=True)
-    elif meta.closer == Closer(command.producer.id, command.producer.epoch, command.producer.seq):
+    elif meta.closing_batch == ClosingBatch(command.producer.id, command.producer.epoch, command.producer.seq):
         return Appended(meta.tail_offset, True, command.producer.epoch, command.producer.seq, duplicate=True)
     return StreamClosed(next_offset=meta.tail_offset)
 
 
-def _repeated(
-    meta: StreamMeta, state: ProducerState | None, repeated: producers.Repeated, producer: Producer
+def _duplicate_outcome(
+    meta: StreamMeta, state: ProducerState | None, duplicate: producers.Duplicate, producer: Producer
 ) -> Appended:
     assert state is not None
-    offset = meta.offset_at(repeated.end) if repeated.end is not None else meta.tail_offset
+    offset = meta.offset_at(duplicate.end) if duplicate.end is not None else meta.tail_offset
     return Appended(offset, meta.closed, producer.epoch, state.seq, duplicate=True)

@@ -32,15 +32,15 @@ class Fork(msgspec.Struct, frozen=True, array_like=True):
     """Number of messages (JSON mode) or bytes to inherit after ``offset``."""
 
 
-class Branch(msgspec.Struct, frozen=True, array_like=True):
+class ResolvedFork(msgspec.Struct, frozen=True, array_like=True):
     """A fork point inside an append, resolved by the proposing node."""
 
-    stream: int
+    source_id: int
     """ID of the source. Its path may belong to a different stream by the time the command is applied."""
     anchor: int
     """Start position of the append, in bytes."""
-    cut: int
-    """Number of bytes inherited from the append, or an error value (``forks.PAST``, ``forks.TOO_FAR``)."""
+    inherited_bytes: int
+    """Number of bytes inherited from the append, or an error value (``forks.PAST_END``, ``forks.SCAN_LIMIT_EXCEEDED``)."""
 
 
 class Producer(msgspec.Struct, frozen=True, array_like=True):
@@ -69,7 +69,7 @@ class Create(msgspec.Struct, frozen=True, array_like=True, tag=1):
     """The prefix policy's limit on the stream's size."""
     owner: str | None = None
     """The principal to charge for the stream. An existing stream keeps its owner."""
-    branch: Branch | None = None
+    resolved_fork: ResolvedFork | None = None
     """The position of ``fork``, if the proposing node resolved it."""
 
 
@@ -107,7 +107,7 @@ class Expire(msgspec.Struct, frozen=True, array_like=True, tag=5):
     touched_at: int
 
 
-class Rearm(msgspec.Struct, frozen=True, array_like=True, tag=6):
+class RescheduleExpiry(msgspec.Struct, frozen=True, array_like=True, tag=6):
     """Move the stream's entry in the expiry index to its current deadline."""
 
     path: str
@@ -122,7 +122,7 @@ class Trim(msgspec.Struct, frozen=True, array_like=True, tag=23):
     before: int
 
 
-class Kept(msgspec.Struct, frozen=True, array_like=True):
+class CompactedRecord(msgspec.Struct, frozen=True, array_like=True):
     """The part of an append that survives compaction."""
 
     end: int
@@ -135,9 +135,9 @@ class Compact(msgspec.Struct, frozen=True, array_like=True, tag=24):
 
     path: str
     stream_id: int
-    draft: int
+    draft_id: int
     """ID of the draft to extend, or 0 to start a new draft."""
-    kept: tuple[Kept, ...]
+    records: tuple[CompactedRecord, ...]
     upto: int = 0
     """In the last part, the byte position up to which the draft replaces the stream.
 
@@ -150,18 +150,18 @@ class Compact(msgspec.Struct, frozen=True, array_like=True, tag=24):
 
     0 means that tombstones had to be retained, and -1 that there were none.
     """
-    base: int = 0
+    base_prefix_id: int = 0
     """ID of the compacted prefix that the draft was built from, or 0. The command is ignored if the ID is stale."""
 
 
-Command = Create | Append | Delete | Touch | Expire | Rearm | Trim | Compact
+Command = Create | Append | Delete | Touch | Expire | RescheduleExpiry | Trim | Compact
 
 
-def grows(command: Command) -> TypeGuard[Create | Append | Compact]:
+def consumes_disk_space(command: Command) -> TypeGuard[Create | Append | Compact]:
     """Return whether a command only consumes disk space.
 
     All other commands free space or need almost none, and must proceed on a full disk.
     """
     if isinstance(command, Append):
         return bool(command.body)
-    return bool(command.kept) if isinstance(command, Compact) else isinstance(command, Create)
+    return bool(command.records) if isinstance(command, Compact) else isinstance(command, Create)

@@ -3,7 +3,7 @@
 Positions are preserved. The surviving part of an append ends where the append did, so offsets remain valid, and a
 reader that resumes in the middle reaches the same final state. The surviving records are written in parts to a draft,
 which is stored as a separate stream without a path. The last part atomically installs the draft in place of everything
-before ``Base.upto`` and drops the original records. No key is therefore ever rewritten in a deleted range, which the
+before ``CompactedPrefix.upto`` and drops the original records. No key is therefore ever rewritten in a deleted range, which the
 store may reclaim (``storage.kv``).
 
 The leader decides which changes are superseded (``features.state.superseded``). Forks read their source's records, so
@@ -21,10 +21,10 @@ from collections.abc import Iterable
 from msgspec.structs import replace
 
 from durable_streams_cluster.streams.commands import Compact, Stamp
-from durable_streams_cluster.streams.metadata import Base, Draft, StreamMeta, StreamRef
+from durable_streams_cluster.streams.metadata import CompactedPrefix, PrefixDraft, StreamMeta, StreamRef
 from durable_streams_cluster.streams.view import (
+    DropPrefix,
     DropRecords,
-    DropUnnamed,
     PutGroup,
     PutMeta,
     PutRecord,
@@ -37,29 +37,29 @@ TOMBSTONE_RETENTION_MS = 24 * 3600 * 1000
 """Retention of tombstones in milliseconds. A reader that is absent for longer must restart from the head."""
 
 
-def old_deletions(base: Base | None, now_ms: int) -> int:
+def tombstone_horizon(prefix: CompactedPrefix | None, now_ms: int) -> int:
     """Return the byte position before which tombstones may be dropped at cluster time ``now_ms``, or 0."""
-    if base is None:
+    if prefix is None:
         return 0
-    return base.settled if now_ms - base.settled_ms >= TOMBSTONE_RETENTION_MS else 0
+    return prefix.tombstones_upto if now_ms - prefix.tombstones_ms >= TOMBSTONE_RETENTION_MS else 0
 
 
-def ref_of(ref: StreamRef, part: Base | Draft) -> StreamRef:
+def prefix_ref(ref: StreamRef, prefix: CompactedPrefix | PrefixDraft) -> StreamRef:
     """Return the reference under which a compacted prefix or draft of stream ``ref`` is stored."""
-    return StreamRef(ref.slot, part.number)
+    return StreamRef(ref.slot, prefix.id)
 
 
-def drop(ref: StreamRef, part: Base | Draft) -> Write:
+def drop_prefix(ref: StreamRef, prefix: CompactedPrefix | PrefixDraft) -> Write:
     """Return the write that deletes a compacted prefix or draft."""
-    return DropUnnamed(ref_of(ref, part), part.size)
+    return DropPrefix(prefix_ref(ref, prefix), prefix.size)
 
 
-def drop_all(ref: StreamRef, meta: StreamMeta) -> Iterable[Write]:
+def drop_prefixes(ref: StreamRef, meta: StreamMeta) -> Iterable[Write]:
     """Return the writes that delete the stream's compacted prefix and draft."""
-    return [drop(ref, part) for part in (meta.base, meta.draft) if part is not None]
+    return [drop_prefix(ref, prefix) for prefix in (meta.compacted_prefix, meta.draft) if prefix is not None]
 
 
-def write_down(view: StreamView, ref: StreamRef, meta: StreamMeta, command: Compact, stamp: Stamp) -> tuple[Write, ...]:
+def apply_part(view: StreamView, ref: StreamRef, meta: StreamMeta, command: Compact, stamp: Stamp) -> tuple[Write, ...]:
     """Return the writes that add a part to the draft and, if it is the last part, install the draft.
 
     The command is ignored if another leader has started a new draft or installed another prefix. The draft is discarded
@@ -68,32 +68,32 @@ def write_down(view: StreamView, ref: StreamRef, meta: StreamMeta, command: Comp
     # Counter-example without this check: a leader proposes a single-part compaction and loses leadership. The next
     # leader compacts the stream and moves the surviving records past a new head. The delayed command then installs
     # records at their old positions, before the head, where no reader would ever see them.
-    if command.base != meta.base_number:
+    if command.base_prefix_id != meta.prefix_id:
         return ()
     writes: list[Write] = []
     draft = meta.draft
-    if not command.draft:
+    if not command.draft_id:
         if draft is not None:
-            writes.append(drop(ref, draft))
+            writes.append(drop_prefix(ref, draft))
         state = view.group_state()
-        draft = Draft(state.next_stream_id)
+        draft = PrefixDraft(state.next_stream_id)
         writes.append(PutGroup(replace(state, next_stream_id=state.next_stream_id + 1)))
-    elif draft is None or draft.number != command.draft:
+    elif draft is None or draft.id != command.draft_id:
         return ()
-    stored = ref_of(ref, draft)
-    writes += [PutRecord(stored, Record(each.end, each.body), stamp.cluster_ms) for each in command.kept]
-    draft = replace(draft, size=draft.size + sum(len(each.body) for each in command.kept))
+    draft_ref = prefix_ref(ref, draft)
+    writes += [PutRecord(draft_ref, Record(record.end, record.body), stamp.cluster_ms) for record in command.records]
+    draft = replace(draft, size=draft.size + sum(len(record.body) for record in command.records))
     if not command.upto:
         return (*writes, PutMeta(ref, replace(meta, draft=draft)))
-    begins = max(meta.freed, meta.own_start)
-    if meta.forks or meta.parent is not None or not begins < command.upto < meta.tail:
-        return (*writes, drop(ref, draft), PutMeta(ref, replace(meta, draft=None)))
-    if meta.base is not None:
-        writes.append(drop(ref, meta.base))
-    writes.append(DropRecords(ref, begins, command.upto))
-    settled, settled_ms = command.upto, stamp.cluster_ms
-    if meta.base is not None and not command.head:
-        settled, settled_ms = meta.base.settled, meta.base.settled_ms
-    base = Base(draft.number, command.upto, draft.size, command.stored_ms, settled, settled_ms)
+    start = max(meta.freed, meta.own_start)
+    if meta.forks or meta.parent is not None or not start < command.upto < meta.tail:
+        return (*writes, drop_prefix(ref, draft), PutMeta(ref, replace(meta, draft=None)))
+    if meta.compacted_prefix is not None:
+        writes.append(drop_prefix(ref, meta.compacted_prefix))
+    writes.append(DropRecords(ref, start, command.upto))
+    tombstones_upto, tombstones_ms = command.upto, stamp.cluster_ms
+    if meta.compacted_prefix is not None and not command.head:
+        tombstones_upto, tombstones_ms = meta.compacted_prefix.tombstones_upto, meta.compacted_prefix.tombstones_ms
+    prefix = CompactedPrefix(draft.id, command.upto, draft.size, command.stored_ms, tombstones_upto, tombstones_ms)
     head = max(meta.head, command.head)
-    return (*writes, PutMeta(ref, replace(meta, base=base, draft=None, head=head, freed=head)))
+    return (*writes, PutMeta(ref, replace(meta, compacted_prefix=prefix, draft=None, head=head, freed=head)))

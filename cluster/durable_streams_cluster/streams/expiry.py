@@ -4,7 +4,7 @@ from durable_streams_cluster.streams.commands import Create
 from durable_streams_cluster.streams.metadata import StreamMeta
 
 
-def inherited(command: Create, source: StreamMeta | None) -> tuple[int | None, int | None]:
+def resolve_expiry(command: Create, source: StreamMeta | None) -> tuple[int | None, int | None]:
     """Return the ``(ttl_s, expires_at_ms)`` of a new stream.
 
     The request takes precedence over the fork's source (PROTOCOL 4.2, table), and the source over the prefix policy's
@@ -24,19 +24,19 @@ def deadline(meta: StreamMeta) -> int | None:
     return meta.expires_at_ms
 
 
-def coalesce_ms(meta: StreamMeta) -> int:
+def touch_interval_ms(meta: StreamMeta) -> int:
     """Return the minimum interval between replicated touches of a stream, which is a tenth of its TTL.
 
     The leader tracks the reads in between only in memory. A new leader knows only the replicated touches, so it extends
-    each TTL by this interval (``due`` with ``grace``). No stream therefore expires early after a crash.
+    each TTL by this interval (``is_expired`` with ``grace``). No stream therefore expires early after a crash.
     """
     assert meta.ttl_s is not None
     return meta.ttl_s * 100
 
 
-def due(meta: StreamMeta, touched_at: int, cluster_ms: int, wall_ms: int, *, slack: bool) -> bool:
+def is_expired(meta: StreamMeta, touched_at: int, cluster_ms: int, wall_ms: int, *, grace: bool) -> bool:
     """Return whether the stream has expired. ``touched_at`` is the latest known read or append (cluster ms)."""
     if meta.ttl_s is not None:
-        end = max(touched_at, meta.touched_at) + meta.ttl_s * 1000 + (coalesce_ms(meta) if slack else 0)
+        end = max(touched_at, meta.touched_at) + meta.ttl_s * 1000 + (touch_interval_ms(meta) if grace else 0)
         return cluster_ms >= end
     return meta.expires_at_ms is not None and wall_ms >= meta.expires_at_ms

@@ -2,23 +2,23 @@
 
 from msgspec.structs import replace
 
-from durable_streams_cluster.streams.metadata import Era, StreamMeta
-from durable_streams_cluster.streams.offsets import MAX_PART
+from durable_streams_cluster.streams.metadata import Generation, StreamMeta
+from durable_streams_cluster.streams.offsets import MAX_OFFSET_PART
 from durable_streams_cluster.streams.view import GroupState
 
-LOST_GENERATIONS = 10**12
+MAX_LOST_GENERATIONS = 10**12
 """Upper bound on the generations that lost log entries can have allocated.
 
 At 100,000 per second, reaching it would take four months.
 """
 
 
-def opens_era(state: GroupState, meta: StreamMeta) -> bool:
+def needs_new_generation(state: GroupState, meta: StreamMeta) -> bool:
     """Return whether the next append starts a generation: the stream's first, or its first since an unsafe recovery."""
     return meta.fresh or meta.generation <= state.lost_floor
 
 
-def open_era(state: GroupState, meta: StreamMeta) -> tuple[StreamMeta, GroupState]:
+def start_generation(state: GroupState, meta: StreamMeta) -> tuple[StreamMeta, GroupState]:
     """Start a new generation on the stream, and return the updated stream metadata and group state.
 
     Generations come from one counter per group, so no two streams start the same generation. An offset of one stream is
@@ -27,26 +27,26 @@ def open_era(state: GroupState, meta: StreamMeta) -> tuple[StreamMeta, GroupStat
     # Unique generations for forks and their sources alone would not be enough. If ``a`` and ``b`` shared a generation,
     # ``b`` were deleted and a fork of ``a`` were created at its path, the old offsets of ``b`` would fit the fork.
     generation = state.generation_floor + 1
-    meta = replace(meta, fresh=False, eras=(*meta.eras, Era(generation, start=meta.tail)))
+    meta = replace(meta, fresh=False, generations=(*meta.generations, Generation(generation, start=meta.tail)))
     return meta, replace(state, generation_floor=generation)
 
 
-def after_loss(state: GroupState, drawn: int) -> GroupState:
+def skip_lost_generations(state: GroupState, jitter: int) -> GroupState:
     """Return the group state after an unsafe recovery, which restarts the cluster from a single data directory.
 
     No surviving stream has a generation above the group's floor. Generations allocated by lost entries exceed the floor
-    by less than ``LOST_GENERATIONS``. The new floor is above both.
+    by less than ``MAX_LOST_GENERATIONS``. The new floor is above both.
 
     Args:
         state: The state in the surviving data directory.
-        jitter: A random number below ``LOST_GENERATIONS``. It separates two recoveries from copies of the same
+        jitter: A random number below ``MAX_LOST_GENERATIONS``. It separates two recoveries from copies of the same
             directory, so that an offset from one is almost certainly invalid in the other.
 
     Raises:
         ValueError: The generations are exhausted, which takes thousands of recoveries.
     """
-    assert 0 <= drawn < LOST_GENERATIONS
-    floor = state.generation_floor + 1 + LOST_GENERATIONS + drawn
-    if floor + LOST_GENERATIONS > MAX_PART:
+    assert 0 <= jitter < MAX_LOST_GENERATIONS
+    floor = state.generation_floor + 1 + MAX_LOST_GENERATIONS + jitter
+    if floor + MAX_LOST_GENERATIONS > MAX_OFFSET_PART:
         raise ValueError(f"cannot recover: offset generations are exhausted at generation {state.generation_floor}")
     return replace(state, generation_floor=floor, lost_floor=floor)

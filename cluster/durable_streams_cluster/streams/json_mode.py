@@ -19,15 +19,15 @@ _JSON = msgspec.json.Decoder(msgspec.Raw)
 _MESSAGES = msgspec.json.Decoder(list[msgspec.Raw])
 _SURROGATE = re.compile(rb"\\u[dD][89a-fA-F][0-9a-fA-F]{2}")
 _WHITESPACE = b" \t\r\n"
-_GAP = re.compile(rb"[ \t\r\n,]*")
+_SEPARATOR = re.compile(rb"[ \t\r\n,]*")
 
-MOST_MESSAGES = 3_000_000
+MAX_MESSAGES = 3_000_000
 """Maximum number of messages that a record is split into. 16 MiB of real events never reach it."""
-SLICE_BYTES, AT_A_TIME = 64 * 1024, 500
+BATCH_BYTES, BATCH_MESSAGES = 64 * 1024, 500
 """Bytes and messages per batch; about two milliseconds of work before other tasks can run."""
-STEPS = 2_000
+STEPS_PER_YIELD = 2_000
 """Scan steps between yields; also about two milliseconds of work."""
-_SLICE = 256 * 1024
+_CHUNK_BYTES = 256 * 1024
 # One match skips strings, numbers and literals, and a few objects or arrays that have no nested ones.
 #
 # Invalid JSON may contain an unterminated string. It matches to the end of the input, because searching for its end
@@ -36,12 +36,16 @@ _SLICE = 256 * 1024
 # A possessively repeated group must never fail partway. Python 3.11.2 then resumes after the partial match, so nodes
 # with different Python versions would split at different positions.
 _STRING = rb'"[^"\\]*+(?:\\.[^"\\]*+)*+"?'
-_BESIDE = rb'[^"\[\]{},]*+(?:%b[^"\[\]{},]*+)*+' % _STRING
-_WITHIN = rb'[^"\[\]{}]*+(?:%b[^"\[\]{}]*+)*+' % _STRING
-_FLAT = rb"[\[{]%b[\]}]" % _WITHIN
-_NEXT_TOP_LEVEL = re.compile(rb"%b(?:%b%b)?(?:(,)|([\[{])|([\]}])|\Z)" % (_BESIDE, _FLAT, _BESIDE), re.DOTALL)
+_TOP_LEVEL_TEXT = rb'[^"\[\]{},]*+(?:%b[^"\[\]{},]*+)*+' % _STRING
+_NESTED_TEXT = rb'[^"\[\]{}]*+(?:%b[^"\[\]{}]*+)*+' % _STRING
+_FLAT_CONTAINER = rb"[\[{]%b[\]}]" % _NESTED_TEXT
+_NEXT_TOP_LEVEL = re.compile(
+    rb"%b(?:%b%b)?(?:(,)|([\[{])|([\]}])|\Z)" % (_TOP_LEVEL_TEXT, _FLAT_CONTAINER, _TOP_LEVEL_TEXT), re.DOTALL
+)
 """At the top level: matches through the next comma between messages, or the next bracket or brace."""
-_NEXT_WITHIN = re.compile(rb"%b(?:%b%b){0,8}(?:([\[{])|([\]}])|\Z)" % (_WITHIN, _FLAT, _WITHIN), re.DOTALL)
+_NEXT_NESTED = re.compile(
+    rb"%b(?:%b%b){0,8}(?:([\[{])|([\]}])|\Z)" % (_NESTED_TEXT, _FLAT_CONTAINER, _NESTED_TEXT), re.DOTALL
+)
 """Inside a message: matches through the next bracket or brace."""
 
 
@@ -49,7 +53,7 @@ class InvalidJson(ValueError):
     """The body is not valid JSON text (RFC 8259). The message gives the position of the error."""
 
 
-def record(body: bytes) -> bytes:
+def to_record(body: bytes) -> bytes:
     """Convert a request body to a record, flattening exactly one level of array.
 
     Returns:
@@ -64,89 +68,89 @@ def record(body: bytes) -> bytes:
     except msgspec.DecodeError as error:
         # The parser rejects lone surrogate escapes, which RFC 8259 section 8.2 allows. Retry with each one replaced by
         # an ordinary escape of the same length, which does not affect the validity of the rest.
-        neutral = _without_surrogates(body)
-        if neutral == body:
-            raise InvalidJson(_said(error)) from None
+        sanitized = _without_surrogates(body)
+        if sanitized == body:
+            raise InvalidJson(_describe_error(error)) from None
         try:
-            _JSON.decode(neutral)
-        except (msgspec.DecodeError, RecursionError) as second:
-            raise InvalidJson(_said(second)) from None
+            _JSON.decode(sanitized)
+        except (msgspec.DecodeError, RecursionError) as retry_error:
+            raise InvalidJson(_describe_error(retry_error)) from None
     except RecursionError as error:
-        raise InvalidJson(_said(error)) from None
+        raise InvalidJson(_describe_error(error)) from None
     value = body.strip(_WHITESPACE)
     return value[1:-1].strip(_WHITESPACE) if value[:1] == b"[" else value
 
 
-class TooFar(ValueError):
+class ScanLimitExceeded(ValueError):
     """A scan exceeded its step limit."""
 
 
-def in_one_go(steps: Generator[None, None, T]) -> T:
+def run_to_completion(steps: Generator[None, None, T]) -> T:
     """Run a generator to completion and return its result."""
     while True:
         try:
             next(steps)
-        except StopIteration as ended:
-            found: T = ended.value
-            return found
+        except StopIteration as stop:
+            result: T = stop.value
+            return result
 
 
-def find_message_end(stored: bytes, count: int, most_steps: int) -> Generator[None, None, int | None]:
+def find_message_end(stored: bytes, count: int, max_steps: int) -> Generator[None, None, int | None]:
     """Return the size in bytes of a record's first ``count`` messages, or None if it has fewer.
 
     Each message takes one step, plus about one for each object or array in it that has nested ones. The generator
-    yields every ``STEPS`` steps.
+    yields every ``STEPS_PER_YIELD`` steps.
 
     Raises:
-        TooFar: The scan needs more than ``max_steps`` steps.
+        ScanLimitExceeded: The scan needs more than ``max_steps`` steps.
     """
     if count == 0:
         return 0
-    depth = seen = at = steps = 0
-    while at < len(stored):
-        if steps == most_steps:
-            raise TooFar
+    depth = seen = position = steps = 0
+    while position < len(stored):
+        if steps == max_steps:
+            raise ScanLimitExceeded
         steps += 1
-        if steps % STEPS == 0:
+        if steps % STEPS_PER_YIELD == 0:
             yield
         if depth:
-            found = _NEXT_WITHIN.match(stored, at)
-            assert found is not None, "the pattern matches any input"
-            depth += (0, 1, -1)[found.lastindex or 0]
+            match = _NEXT_NESTED.match(stored, position)
+            assert match is not None, "the pattern matches any input"
+            depth += (0, 1, -1)[match.lastindex or 0]
         else:
-            found = _NEXT_TOP_LEVEL.match(stored, at)
-            assert found is not None, "the pattern matches any input"
-            if found.lastindex == 1:
+            match = _NEXT_TOP_LEVEL.match(stored, position)
+            assert match is not None, "the pattern matches any input"
+            if match.lastindex == 1:
                 seen += 1
                 if seen == count:
-                    return found.start(1)
-            depth = (0, 0, 1, -1)[found.lastindex or 0]
-        at = found.end()
+                    return match.start(1)
+            depth = (0, 0, 1, -1)[match.lastindex or 0]
+        position = match.end()
     return len(stored) if stored and seen + 1 == count else None
 
 
-def messages(stored: bytes) -> Iterator[Sequence[msgspec.Raw | bytes]]:
+def iter_message_batches(stored: bytes) -> Iterator[Sequence[msgspec.Raw | bytes]]:
     """Yield a record's raw messages in batches, so that the caller can let other tasks run in between.
 
     A record with millions of messages is yielded as a single message. Each would cost fifty times its size in memory,
     and they are too small to be JSON objects. The split is deterministic.
     """
-    if len(stored) > MOST_MESSAGES and stored.count(b",") > MOST_MESSAGES:
+    if len(stored) > MAX_MESSAGES and stored.count(b",") > MAX_MESSAGES:
         yield [stored]
         return
-    found = _split(stored)
-    if len(found) <= AT_A_TIME and len(stored) <= SLICE_BYTES:
-        yield found
+    raw_messages = _split(stored)
+    if len(raw_messages) <= BATCH_MESSAGES and len(stored) <= BATCH_BYTES:
+        yield raw_messages
         return
-    part, size = list[msgspec.Raw | bytes](), 0
-    for each in found:
-        part.append(each)
-        size += len(bytes(each))
-        if size >= SLICE_BYTES or len(part) >= AT_A_TIME:
-            yield part
-            part, size = [], 0
-    if part:
-        yield part
+    batch, size = list[msgspec.Raw | bytes](), 0
+    for message in raw_messages:
+        batch.append(message)
+        size += len(bytes(message))
+        if size >= BATCH_BYTES or len(batch) >= BATCH_MESSAGES:
+            yield batch
+            batch, size = [], 0
+    if batch:
+        yield batch
 
 
 def _split(stored: bytes) -> Sequence[msgspec.Raw | bytes]:
@@ -155,15 +159,15 @@ def _split(stored: bytes) -> Sequence[msgspec.Raw | bytes]:
     except (msgspec.DecodeError, RecursionError):
         pass
     try:
-        found = _MESSAGES.decode(b"[%b]" % _without_surrogates(stored))
+        raw_messages = _MESSAGES.decode(b"[%b]" % _without_surrogates(stored))
     except (msgspec.DecodeError, RecursionError):
         return [stored]
     # The substitution preserves lengths and positions, so slice the original bytes.
     split, end = list[bytes](), 0
-    for each in found:
-        begins = _GAP.match(stored, end).end()  # type: ignore[union-attr]
-        end = begins + len(bytes(each))
-        split.append(stored[begins:end])
+    for message in raw_messages:
+        start = _SEPARATOR.match(stored, end).end()  # type: ignore[union-attr]
+        end = start + len(bytes(message))
+        split.append(stored[start:end])
     return split
 
 
@@ -171,24 +175,24 @@ def _check_utf8(body: bytes) -> None:
     # Decode in slices. Decoding 16 MiB at once could take four times that in memory, and would block everything else.
     decoder = codecs.getincrementaldecoder("utf-8")()
     view = memoryview(body)
-    for at in range(0, len(body), _SLICE):
+    for position in range(0, len(body), _CHUNK_BYTES):
         try:
-            decoder.decode(view[at : at + _SLICE], final=at + _SLICE >= len(body))
+            decoder.decode(view[position : position + _CHUNK_BYTES], final=position + _CHUNK_BYTES >= len(body))
         except UnicodeDecodeError as error:
-            raise InvalidJson(f"not UTF-8 near byte {at + error.start}") from None
+            raise InvalidJson(f"not UTF-8 near byte {position + error.start}") from None
 
 
 def _without_surrogates(body: bytes) -> bytes:
     """Replace each surrogate escape in ``body``. Slices end before a backslash, so that no escape is split."""
-    pieces = []
-    at = 0
-    while at < len(body):
-        end = body.find(b"\\", at + _SLICE)
+    chunks = []
+    position = 0
+    while position < len(body):
+        end = body.find(b"\\", position + _CHUNK_BYTES)
         end = len(body) if end < 0 else end
-        pieces.append(_SURROGATE.sub(rb"\\u0041", body[at:end]))
-        at = end
-    return b"".join(pieces)
+        chunks.append(_SURROGATE.sub(rb"\\u0041", body[position:end]))
+        position = end
+    return b"".join(chunks)
 
 
-def _said(error: Exception) -> str:
+def _describe_error(error: Exception) -> str:
     return "nested too deeply" if isinstance(error, RecursionError) else str(error).removeprefix("JSON is malformed: ")

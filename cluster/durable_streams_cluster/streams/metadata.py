@@ -20,14 +20,14 @@ class StreamRef(msgspec.Struct, frozen=True, array_like=True):
     id: int
 
 
-class Era(msgspec.Struct, frozen=True, array_like=True):
+class Generation(msgspec.Struct, frozen=True, array_like=True):
     """An offset generation. Offsets carry its number from byte position ``start`` until the next generation starts."""
 
-    generation: int
+    number: int
     start: int
 
 
-class Parent(msgspec.Struct, frozen=True, array_like=True):
+class ForkParent(msgspec.Struct, frozen=True, array_like=True):
     """A fork's reference to its source. The fork inherits the content of ``ref`` before byte position ``at``."""
 
     ref: StreamRef
@@ -37,7 +37,7 @@ class Parent(msgspec.Struct, frozen=True, array_like=True):
     """Depth in the fork chain: 1 if the source is not itself a fork."""
 
 
-class Requested(msgspec.Struct, frozen=True, array_like=True):
+class RequestedConfig(msgspec.Struct, frozen=True, array_like=True):
     """The original PUT's parameters. A repeated PUT is compared with these, not the resolved values (PROTOCOL 5.1)."""
 
     content_type: str | None
@@ -46,7 +46,7 @@ class Requested(msgspec.Struct, frozen=True, array_like=True):
     fork: Fork | None
 
 
-class Closer(msgspec.Struct, frozen=True, array_like=True):
+class ClosingBatch(msgspec.Struct, frozen=True, array_like=True):
     """The producer batch that closed the stream. Its retry is a duplicate, not a conflict (PROTOCOL 5.2.1)."""
 
     producer_id: str
@@ -54,19 +54,19 @@ class Closer(msgspec.Struct, frozen=True, array_like=True):
     seq: int
 
 
-class Draft(msgspec.Struct, frozen=True, array_like=True):
+class PrefixDraft(msgspec.Struct, frozen=True, array_like=True):
     """A compacted prefix that is still being written (see ``compaction``)."""
 
-    number: int
+    id: int
     """The stream ID under which the draft's records are stored. It has no path."""
     size: int = 0
     """Bytes written so far."""
 
 
-class Base(msgspec.Struct, frozen=True, array_like=True):
+class CompactedPrefix(msgspec.Struct, frozen=True, array_like=True):
     """The installed compacted prefix of a stream (see ``compaction``)."""
 
-    number: int
+    id: int
     """The stream ID under which the prefix's records are stored, taken over from its draft."""
     upto: int
     """The byte position where the prefix ends and the stream's own records start."""
@@ -74,10 +74,10 @@ class Base(msgspec.Struct, frozen=True, array_like=True):
     """Size of the surviving records, in bytes."""
     stored_ms: int
     """A cluster time (ms) before which all replaced records were stored."""
-    settled: int = 0
-    """The byte position up to which the stream had been compacted at ``settled_ms``."""
-    settled_ms: int = 0
-    """The cluster time (ms) from which the age of the tombstones before ``settled`` is measured."""
+    tombstones_upto: int = 0
+    """The byte position up to which the stream had been compacted at ``tombstones_ms``."""
+    tombstones_ms: int = 0
+    """The cluster time (ms) from which the age of the tombstones before ``tombstones_upto`` is measured."""
 
 
 class Gap(msgspec.Struct, frozen=True, array_like=True):
@@ -108,23 +108,23 @@ class StreamMeta(msgspec.Struct, frozen=True, array_like=True):
 
     path: str
     content_type: str
-    requested: Requested
+    requested: RequestedConfig
     created_at: int
     """Cluster time, ms."""
     touched_at: int
     """Cluster time of the newest append or recorded read, ms."""
     tail: int = 0
     """The end position of the stream, in bytes."""
-    eras: tuple[Era, ...] = ()
+    generations: tuple[Generation, ...] = ()
     fresh: bool = True
     """Whether the stream has no append of its own yet. The first one starts a new generation."""
     closed: bool = False
-    closer: Closer | None = None
+    closing_batch: ClosingBatch | None = None
     stream_seq: bytes | None = None
     ttl_s: int | None = None
     expires_at_ms: int | None = None
     """Unix ms."""
-    parent: Parent | None = None
+    parent: ForkParent | None = None
     forks: int = 0
     deleted: bool = False
     producers: int = 0
@@ -138,11 +138,11 @@ class StreamMeta(msgspec.Struct, frozen=True, array_like=True):
     """Size limit. An append that would exceed it is rejected."""
     owner: str | None = None
     """The principal that created the stream, if known (see ``usage``)."""
-    base: Base | None = None
+    compacted_prefix: CompactedPrefix | None = None
     """The compacted prefix, if the stream has been compacted."""
-    draft: Draft | None = None
+    draft: PrefixDraft | None = None
     """The next compacted prefix, while it is being written."""
-    reach: int = 0
+    pinned_upto: int = 0
     """Position (bytes) after which no fork needs the stream's own records. Meaningless without forks."""
     gaps: tuple[Gap, ...] = ()
     """Ranges that were freed although forks still need earlier data."""
@@ -150,7 +150,7 @@ class StreamMeta(msgspec.Struct, frozen=True, array_like=True):
     @property
     def tail_offset(self) -> Offset:
         """The offset after the last byte."""
-        return Offset(self.eras[-1].generation, self.tail) if self.eras else START
+        return Offset(self.generations[-1].number, self.tail) if self.generations else START
 
     @property
     def head_offset(self) -> Offset:
@@ -160,30 +160,30 @@ class StreamMeta(msgspec.Struct, frozen=True, array_like=True):
     @property
     def generation(self) -> int:
         """The newest generation, 0 before the first append."""
-        return self.eras[-1].generation if self.eras else 0
+        return self.generations[-1].number if self.generations else 0
 
     @property
     def own_start(self) -> int:
         """The byte position where the stream's own records start: its fork point, its compacted prefix's end, or 0."""
-        if self.base is not None:
-            return self.base.upto
+        if self.compacted_prefix is not None:
+            return self.compacted_prefix.upto
         return self.parent.at if self.parent is not None else 0
 
     @property
-    def base_number(self) -> int:
+    def prefix_id(self) -> int:
         """The ID of the compacted prefix, or 0 if there is none."""
-        return self.base.number if self.base is not None else 0
+        return self.compacted_prefix.id if self.compacted_prefix is not None else 0
 
     @property
-    def gone(self) -> int:
+    def dropped_upto(self) -> int:
         """The byte position up to which trimming or compaction has deleted the stream's own records."""
-        return max(self.freed, self.base.upto) if self.base is not None else self.freed
+        return max(self.freed, self.compacted_prefix.upto) if self.compacted_prefix is not None else self.freed
 
     @property
-    def stored(self) -> int:
+    def stored_bytes(self) -> int:
         """Bytes that the stream occupies in the store, excluding inherited data."""
-        gone = max(self.freed, self.own_start) + sum(gap.upto - gap.after for gap in self.gaps)
-        return self.tail - gone + (self.base.size if self.base is not None else 0)
+        dropped_bytes = max(self.freed, self.own_start) + sum(gap.upto - gap.after for gap in self.gaps)
+        return self.tail - dropped_bytes + (self.compacted_prefix.size if self.compacted_prefix is not None else 0)
 
     @property
     def is_json(self) -> bool:
@@ -194,21 +194,23 @@ class StreamMeta(msgspec.Struct, frozen=True, array_like=True):
         """Return the offset of a byte position, which must be an append boundary or a fork point."""
         if position == 0:
             return START
-        for era in reversed(self.eras):
-            if era.start < position:
-                return Offset(era.generation, position)
+        for generation in reversed(self.generations):
+            if generation.start < position:
+                return Offset(generation.number, position)
         raise AssertionError("every position after 0 belongs to a generation")
 
-    def eras_within(self, start: int, end: int) -> tuple[Offset, ...]:
+    def generation_starts(self, start: int, end: int) -> tuple[Offset, ...]:
         """Return the start offset of each generation that overlaps the byte range from ``start`` to ``end``."""
-        begins = [Offset(era.generation, era.start) for era in self.eras if era.start < end]
-        return tuple(begins[max(0, sum(each.position <= start for each in begins) - 1) :])
+        starts = [
+            Offset(generation.number, generation.start) for generation in self.generations if generation.start < end
+        ]
+        return tuple(starts[max(0, sum(offset.position <= start for offset in starts) - 1) :])
 
     def check(self) -> None:
         """Assert the invariants."""
-        generations = [era.generation for era in self.eras]
-        starts = [era.start for era in self.eras]
-        assert generations == sorted(set(generations)), generations
+        numbers = [generation.number for generation in self.generations]
+        starts = [generation.start for generation in self.generations]
+        assert numbers == sorted(set(numbers)), numbers
         assert starts == sorted(starts), starts
         assert not starts or starts[-1] <= self.tail
         assert not self.fresh or self.tail == self.own_start
@@ -216,7 +218,9 @@ class StreamMeta(msgspec.Struct, frozen=True, array_like=True):
         assert not self.deleted or self.forks > 0
         assert self.ttl_s is None or self.expires_at_ms is None
         assert 0 <= self.freed <= self.head <= self.tail
-        assert self.base is None or (self.parent is None and self.freed < self.base.upto < self.tail)
+        assert self.compacted_prefix is None or (
+            self.parent is None and self.freed < self.compacted_prefix.upto < self.tail
+        )
         assert not self.gaps or self.forks
         edges = [max(self.freed, self.own_start) - 1, *(edge for gap in self.gaps for edge in (gap.after, gap.upto))]
         assert edges == sorted(set(edges)), self.gaps

@@ -9,9 +9,9 @@ import re
 
 import msgspec
 
-MAX_PART = 10**16 - 1
-FORM = "an offset is two groups of 16 digits joined by '_', as returned in an earlier response"
-_FORM = re.compile(r"([0-9]{16})_([0-9]{16})")
+MAX_OFFSET_PART = 10**16 - 1
+FORMAT_HINT = "an offset is two groups of 16 digits joined by '_', as returned in an earlier response"
+_PATTERN = re.compile(r"([0-9]{16})_([0-9]{16})")
 
 
 class Offset(msgspec.Struct, frozen=True, array_like=True):
@@ -37,7 +37,7 @@ def parse(text: str) -> Offset:
     Raises:
         ValueError: The text is not two groups of 16 digits joined by ``_``. Sentinels are not accepted.
     """
-    match = _FORM.fullmatch(text)
+    match = _PATTERN.fullmatch(text)
     if match is None:
-        raise ValueError(FORM)
+        raise ValueError(FORMAT_HINT)
     return Offset(int(match[1]), int(match[2]))

@@ -86,7 +86,7 @@ class StreamFull(msgspec.Struct, frozen=True):
 class TooManyProducers(msgspec.Struct, frozen=True):
     """The stream already tracks the maximum number of producers."""
 
-    most: int
+    max_producers: int
 
 
 class ProducerFenced(msgspec.Struct, frozen=True):
@@ -117,7 +117,7 @@ class ForkSourceDeleted(msgspec.Struct, frozen=True):
     """The source is soft-deleted."""
 
 
-class ForkRefused(msgspec.Struct, frozen=True):
+class ForkRejected(msgspec.Struct, frozen=True):
     """The fork point is invalid or a fork limit is reached. ``rule`` describes the problem with ``field``."""
 
     field: str
@@ -139,6 +139,6 @@ Rejected = (
     | ProducerGap
     | ForkSourceMissing
     | ForkSourceDeleted
-    | ForkRefused
+    | ForkRejected
 )
 Outcome = Created | Appended | Deleted | Renewed | Rejected

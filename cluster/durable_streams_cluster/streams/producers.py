@@ -23,7 +23,7 @@ class Accepted(msgspec.Struct, frozen=True):
     """The batch is new."""
 
 
-class Repeated(msgspec.Struct, frozen=True):
+class Duplicate(msgspec.Struct, frozen=True):
     """The batch is already stored. ``end`` is its end position in bytes, or None if it is too old to be tracked."""
 
     end: int | None
@@ -32,9 +32,9 @@ class Repeated(msgspec.Struct, frozen=True):
 ACCEPTED = Accepted()
 
 
-def judge(
+def check_batch(
     state: ProducerState | None, producer: Producer
-) -> Accepted | Repeated | ProducerFenced | ProducerBadStart | ProducerGap:
+) -> Accepted | Duplicate | ProducerFenced | ProducerBadStart | ProducerGap:
     """Check a batch's epoch and sequence number. An unknown producer must start at sequence 0, in any epoch."""
     if state is None:
         return ACCEPTED if producer.seq == 0 else ProducerGap(expected=0, received=producer.seq)
@@ -43,14 +43,14 @@ def judge(
     if producer.epoch > state.epoch:
         return ACCEPTED if producer.seq == 0 else ProducerBadStart(epoch=producer.epoch, seq=producer.seq)
     if producer.seq <= state.seq:
-        back = state.seq - producer.seq
-        return Repeated(end=state.ends[-1 - back] if back < len(state.ends) else None)
+        age = state.seq - producer.seq
+        return Duplicate(end=state.ends[-1 - age] if age < len(state.ends) else None)
     if producer.seq == state.seq + 1:
         return ACCEPTED
     return ProducerGap(expected=state.seq + 1, received=producer.seq)
 
 
-def after(state: ProducerState | None, producer: Producer, end: int) -> ProducerState:
+def advance_state(state: ProducerState | None, producer: Producer, end: int) -> ProducerState:
     """Return the producer's state after an accepted batch that ends at byte position ``end``."""
     if state is None or producer.epoch > state.epoch:
         return ProducerState(epoch=producer.epoch, seq=producer.seq, ends=(end,))

@@ -10,7 +10,7 @@ import msgspec
 from msgspec.structs import replace
 
 from durable_streams_cluster.streams import append, compaction, expiry, forks, retention
-from durable_streams_cluster.streams.append import same_type
+from durable_streams_cluster.streams.append import content_types_match
 from durable_streams_cluster.streams.commands import (
     Append,
     Command,
@@ -18,18 +18,24 @@ from durable_streams_cluster.streams.commands import (
     Create,
     Delete,
     Expire,
-    Rearm,
+    RescheduleExpiry,
     Stamp,
     Touch,
     Trim,
 )
-from durable_streams_cluster.streams.generations import open_era
-from durable_streams_cluster.streams.metadata import DEFAULT_CONTENT_TYPE, Parent, Requested, StreamMeta, StreamRef
+from durable_streams_cluster.streams.generations import start_generation
+from durable_streams_cluster.streams.metadata import (
+    DEFAULT_CONTENT_TYPE,
+    ForkParent,
+    RequestedConfig,
+    StreamMeta,
+    StreamRef,
+)
 from durable_streams_cluster.streams.outcomes import (
     ConfigMismatch,
     Created,
     Deleted,
-    ForkRefused,
+    ForkRejected,
     ForkSourceDeleted,
     ForkSourceMissing,
     NotFound,
@@ -70,7 +76,7 @@ class AppliedRun(msgspec.Struct, frozen=True):
 
 def apply_run(view: StreamView, commands: Sequence[Append], stamp: Stamp) -> AppliedRun:
     """Apply one or more appends to the same path. This is equivalent to calling ``apply`` on each in order."""
-    outcomes, writes = append.append(view, commands, stamp)
+    outcomes, writes = append.apply_appends(view, commands, stamp)
     return AppliedRun(outcomes, writes, (Wake(commands[0].path),) if writes else ())
 
 
@@ -88,8 +94,8 @@ def apply(view: StreamView, command: Command, stamp: Stamp) -> Applied:
             return _touch(view, command, stamp)
         case Expire():
             return _expire(view, command)
-        case Rearm():
-            return _rearm(view, command)
+        case RescheduleExpiry():
+            return _reschedule_expiry(view, command)
         case Trim():
             return _trim(view, command)
         case Compact():
@@ -103,7 +109,7 @@ def _create(view: StreamView, command: Create, stamp: Stamp) -> Applied:
     ref = view.find(command.path)
     existing = view.meta(ref) if ref is not None else None
     if existing is not None:
-        return Applied(_confirm(existing, command))
+        return Applied(_compare_existing(existing, command))
     source = source_ref = None
     if command.fork is not None:
         source_ref = view.find(command.fork.source)
@@ -112,28 +118,30 @@ def _create(view: StreamView, command: Create, stamp: Stamp) -> Applied:
             return Applied(ForkSourceMissing())
         if source.deleted:
             return Applied(ForkSourceDeleted())
-        if command.content_type is not None and not same_type(command.content_type, source.content_type):
+        if command.content_type is not None and not content_types_match(command.content_type, source.content_type):
             return Applied(TypeMismatch(expected=source.content_type))
-    parent: Parent | None = None
+    parent: ForkParent | None = None
     writes: list[Write] = []
     if command.fork is not None and source is not None and source_ref is not None:
-        at = forks.branch_point(view, source_ref, source, command.fork, command.branch)
-        made = forks.parent_of(source_ref, source, at) if isinstance(at, int) else at
-        if isinstance(made, ForkRefused):
-            return Applied(made)
-        parent = made
-        writes += forks.joined(view, source_ref, source, parent.at)
-    ttl_s, expires_at_ms = expiry.inherited(command, source)
+        fork_point = forks.resolve_fork_point(view, source_ref, source, command.fork, command.resolved_fork)
+        candidate = (
+            forks.build_fork_parent(source_ref, source, fork_point) if isinstance(fork_point, int) else fork_point
+        )
+        if isinstance(candidate, ForkRejected):
+            return Applied(candidate)
+        parent = candidate
+        writes += forks.register_fork(view, source_ref, source, parent.at)
+    ttl_s, expires_at_ms = expiry.resolve_expiry(command, source)
     state = view.group_state()
     ref = StreamRef(view.slot_of(command.path), state.next_stream_id)
     meta = StreamMeta(
         path=command.path,
         content_type=command.content_type or (source.content_type if source is not None else DEFAULT_CONTENT_TYPE),
-        requested=Requested(command.content_type, command.ttl_s, command.expires_at_ms, command.fork),
+        requested=RequestedConfig(command.content_type, command.ttl_s, command.expires_at_ms, command.fork),
         created_at=stamp.cluster_ms,
         touched_at=stamp.cluster_ms,
         tail=parent.at if parent is not None else 0,
-        eras=forks.inherited_eras(source, parent.at) if source is not None and parent is not None else (),
+        generations=forks.inherited_generations(source, parent.at) if source is not None and parent is not None else (),
         ttl_s=ttl_s,
         expires_at_ms=expires_at_ms,
         parent=parent,
@@ -141,10 +149,10 @@ def _create(view: StreamView, command: Create, stamp: Stamp) -> Applied:
         max_bytes=command.max_bytes,
         owner=command.owner,
     )
-    if command.body and meta.tail + len(command.body) > retention.limit(meta):
-        return Applied(StreamFull(max_bytes=retention.most(meta)))
+    if command.body and meta.tail + len(command.body) > retention.max_tail(meta):
+        return Applied(StreamFull(max_bytes=retention.size_limit(meta)))
     if command.body:
-        meta, state = open_era(state, meta)
+        meta, state = start_generation(state, meta)
         meta = replace(meta, tail=meta.tail + len(command.body))
         writes.append(PutRecord(ref, Record(meta.tail, command.body), stamp.cluster_ms))
     due = expiry.deadline(meta)
@@ -159,13 +167,13 @@ def _create(view: StreamView, command: Create, stamp: Stamp) -> Applied:
     return Applied(_created(meta, existed=False), writes, [Wake(command.path)])
 
 
-def _confirm(existing: StreamMeta, command: Create) -> Outcome:
+def _compare_existing(existing: StreamMeta, command: Create) -> Outcome:
     """Compare a repeated PUT with the existing stream, and report the first mismatch, if any (PROTOCOL 5.1)."""
     if existing.deleted:
         return SoftDeleted()
     requested = existing.requested
     differences = {
-        "Content-Type": not _confirms_type(existing, command),
+        "Content-Type": not _matches_existing_type(existing, command),
         "Stream-TTL": command.ttl_s != requested.ttl_s,
         "Stream-Expires-At": command.expires_at_ms != requested.expires_at_ms,
         "Stream-Closed": command.closed != existing.closed,
@@ -177,10 +185,10 @@ def _confirm(existing: StreamMeta, command: Create) -> Outcome:
     return _created(existing, existed=True)
 
 
-def _confirms_type(existing: StreamMeta, command: Create) -> bool:
+def _matches_existing_type(existing: StreamMeta, command: Create) -> bool:
     if command.content_type is None and command.fork is not None:
         return True
-    return same_type(command.content_type or DEFAULT_CONTENT_TYPE, existing.content_type)
+    return content_types_match(command.content_type or DEFAULT_CONTENT_TYPE, existing.content_type)
 
 
 def _created(meta: StreamMeta, *, existed: bool) -> Created:
@@ -204,12 +212,12 @@ def _delete(view: StreamView, command: Delete) -> Applied:
         return Applied(NotFound())
     if meta.deleted:
         return Applied(SoftDeleted())
-    soft, writes, wakes = forks.remove(view, ref, meta)
+    soft, writes, wakes = forks.delete_stream(view, ref, meta)
     return Applied(Deleted(soft=soft), writes, wakes)
 
 
 def _touch(view: StreamView, command: Touch, stamp: Stamp) -> Applied:
-    ref, meta = _living(view, command.path, command.stream_id)
+    ref, meta = _find_target(view, command.path, command.stream_id)
     if ref is None or meta is None:
         return Applied(NotFound())
     return Applied(Renewed(), (PutMeta(ref, replace(meta, touched_at=stamp.cluster_ms)),))
@@ -217,17 +225,17 @@ def _touch(view: StreamView, command: Touch, stamp: Stamp) -> Applied:
 
 def _expire(view: StreamView, command: Expire) -> Applied:
     """Delete the stream, unless it has a TTL that an append or touch renewed after the leader's check."""
-    ref, meta = _living(view, command.path, command.stream_id)
+    ref, meta = _find_target(view, command.path, command.stream_id)
     if ref is None or meta is None:
         return Applied(NotFound())
     if meta.ttl_s is not None and meta.touched_at != command.touched_at:
         return Applied(Renewed())
-    soft, writes, wakes = forks.remove(view, ref, meta)
+    soft, writes, wakes = forks.delete_stream(view, ref, meta)
     return Applied(Deleted(soft=soft), writes, wakes)
 
 
-def _rearm(view: StreamView, command: Rearm) -> Applied:
-    ref, meta = _living(view, command.path, command.stream_id)
+def _reschedule_expiry(view: StreamView, command: RescheduleExpiry) -> Applied:
+    ref, meta = _find_target(view, command.path, command.stream_id)
     if ref is None or meta is None:
         return Applied(NotFound())
     due = expiry.deadline(meta)
@@ -236,20 +244,20 @@ def _rearm(view: StreamView, command: Rearm) -> Applied:
 
 
 def _trim(view: StreamView, command: Trim) -> Applied:
-    ref, meta = _living(view, command.path, command.stream_id)
+    ref, meta = _find_target(view, command.path, command.stream_id)
     if ref is None or meta is None:
         return Applied(NotFound())
     return Applied(Renewed(), retention.trim(view, ref, meta, command.before))
 
 
 def _compact(view: StreamView, command: Compact, stamp: Stamp) -> Applied:
-    ref, meta = _living(view, command.path, command.stream_id)
+    ref, meta = _find_target(view, command.path, command.stream_id)
     if ref is None or meta is None:
         return Applied(NotFound())
-    return Applied(Renewed(), compaction.write_down(view, ref, meta, command, stamp))
+    return Applied(Renewed(), compaction.apply_part(view, ref, meta, command, stamp))
 
 
-def _living(view: StreamView, path: str, stream_id: int) -> tuple[StreamRef | None, StreamMeta | None]:
+def _find_target(view: StreamView, path: str, stream_id: int) -> tuple[StreamRef | None, StreamMeta | None]:
     """Return the stream that a maintenance command targets, or Nones if it was deleted or replaced."""
     ref = view.find(path)
     if ref is None or ref.id != stream_id:

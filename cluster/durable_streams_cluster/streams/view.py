@@ -20,7 +20,7 @@ class GroupState(msgspec.Struct, frozen=True, array_like=True):
     lost_floor: int = 0
     """The highest generation that may have issued offsets for data that was lost in an unsafe recovery.
 
-    Generations up to this one receive no more appends (see ``generations.after_loss``).
+    Generations up to this one receive no more appends (see ``generations.skip_lost_generations``).
     """
 
 
@@ -29,60 +29,64 @@ class Record(msgspec.Struct, frozen=True, array_like=True):
 
     end: int
     body: bytes
-    cuts: tuple[int, ...] = ()
+    boundaries: tuple[int, ...] = ()
     """Boundaries between the appends, as ascending indexes into ``body``. The end of the last append is implied."""
 
     @property
-    def begins(self) -> int:
+    def start(self) -> int:
         """The start position of the first append, in bytes."""
         return self.end - len(self.body)
 
     @property
     def appends(self) -> list[bytes]:
         """The body of each append."""
-        if not self.cuts:
+        if not self.boundaries:
             return [self.body]
-        return [self.body[begins:ends] for begins, ends in pairwise((0, *self.cuts, len(self.body)))]
+        return [self.body[start:end] for start, end in pairwise((0, *self.boundaries, len(self.body)))]
 
     @property
     def ends(self) -> list[int]:
         """The end position of each append, in bytes."""
-        return [*(self.begins + cut for cut in self.cuts), self.end]
+        return [*(self.start + boundary for boundary in self.boundaries), self.end]
 
     def ends_at(self, position: int) -> bool:
         """Return whether one of the appends ends at byte ``position``."""
-        if position == self.end or not self.cuts:
+        if position == self.end or not self.boundaries:
             return position == self.end
-        place = bisect_left(self.cuts, position - self.begins)
-        return place < len(self.cuts) and self.cuts[place] == position - self.begins
+        index = bisect_left(self.boundaries, position - self.start)
+        return index < len(self.boundaries) and self.boundaries[index] == position - self.start
 
     def between(self, low: int, high: int) -> "Record":
         """Return the part of the record between the byte positions ``low`` and ``high``."""
-        begins = self.begins
-        if low <= begins and self.end <= high:
+        start = self.start
+        if low <= start and self.end <= high:
             return self
-        first, last = max(0, low - begins), min(high, self.end) - begins
-        cuts = self.cuts[bisect_right(self.cuts, first) : bisect_left(self.cuts, last)]
-        return Record(begins + last, self.body[first:last], tuple(cut - first for cut in cuts) if first else cuts)
+        first, last = max(0, low - start), min(high, self.end) - start
+        boundaries = self.boundaries[bisect_right(self.boundaries, first) : bisect_left(self.boundaries, last)]
+        return Record(
+            start + last,
+            self.body[first:last],
+            tuple(boundary - first for boundary in boundaries) if first else boundaries,
+        )
 
-    def first(self, max_bytes: int) -> "Record":
+    def truncate(self, max_bytes: int) -> "Record":
         """Return the leading appends that fit into ``max_bytes``, but at least one."""
-        if len(self.body) <= max_bytes or not self.cuts:
+        if len(self.body) <= max_bytes or not self.boundaries:
             return self
-        fitting = bisect_right(self.cuts, max_bytes)
-        return self.between(self.begins, self.begins + self.cuts[max(0, fitting - 1)])
+        count = bisect_right(self.boundaries, max_bytes)
+        return self.between(self.start, self.start + self.boundaries[max(0, count - 1)])
 
 
-def fitting(records: Iterable[Record], max_bytes: int) -> Iterator[Record]:
+def limit_records(records: Iterable[Record], max_bytes: int) -> Iterator[Record]:
     """Yield records with the leading appends that fit into ``max_bytes``, but at least one append."""
-    left = max_bytes
-    for number, record in enumerate(records):
-        first = record.first(left)
-        if number and len(first.body) > left:
+    remaining = max_bytes
+    for index, record in enumerate(records):
+        truncated = record.truncate(remaining)
+        if index and len(truncated.body) > remaining:
             return
-        yield first
-        left -= len(first.body)
-        if first is not record or left <= 0:
+        yield truncated
+        remaining -= len(truncated.body)
+        if truncated is not record or remaining <= 0:
             return
 
 
@@ -121,7 +125,7 @@ class StreamView(Protocol):
         ...
 
 
-class History(StreamView, Protocol):
+class RetentionView(StreamView, Protocol):
     """A view of the committed streams, with the additional lookups that retention needs."""
 
     def last_end(self, ref: StreamRef, position: int) -> int | None:
@@ -172,7 +176,7 @@ class DropRecords(msgspec.Struct, frozen=True):
     upto: int
 
 
-class DropUnnamed(msgspec.Struct, frozen=True):
+class DropPrefix(msgspec.Struct, frozen=True):
     """Delete all records of a compacted prefix or draft."""
 
     ref: StreamRef
@@ -205,7 +209,7 @@ class DropStream(msgspec.Struct, frozen=True):
     meta: StreamMeta
 
 
-Write = PutGroup | PutPath | PutMeta | PutRecord | DropRecords | DropUnnamed | PutProducer | MoveExpiry | DropStream
+Write = PutGroup | PutPath | PutMeta | PutRecord | DropRecords | DropPrefix | PutProducer | MoveExpiry | DropStream
 
 
 class Wake(msgspec.Struct, frozen=True):

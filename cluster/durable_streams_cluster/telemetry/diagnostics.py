@@ -13,14 +13,14 @@ from collections.abc import Callable, Mapping
 from types import FrameType
 
 DISTRIBUTION = "durable-streams-cluster"
-PART_BYTES = 160 * 1024
+MAX_REPORT_BYTES = 160 * 1024
 """Maximum size of one report. A longer report is truncated from the start."""
 MAX_TASKS = 500
-DEPTH = 6
+STACK_DEPTH = 6
 """Number of stack frames listed per task and thread."""
 
 
-async def gathered(
+async def collect_reports(
     reports: Mapping[str, Callable[[], str]], blocking_reports: Mapping[str, Callable[[], str]]
 ) -> dict[str, str]:
     """Generate each named report, truncated to ``MAX_REPORT_BYTES``. A failed report contains its error instead.
@@ -29,30 +29,30 @@ async def gathered(
         reports: Report generators that run on the event loop.
         blocking_reports: Report generators that run in a worker thread.
     """
-    said = {name: _asked(part) for name, part in reports.items()}
-    for name, part in blocking_reports.items():
-        said[name] = await asyncio.to_thread(_asked, part)
-    return {name: _end(text) for name, text in said.items()}
+    texts = {name: _run_report(generate) for name, generate in reports.items()}
+    for name, generate in blocking_reports.items():
+        texts[name] = await asyncio.to_thread(_run_report, generate)
+    return {name: _truncate(text) for name, text in texts.items()}
 
 
-def _asked(part: Callable[[], str]) -> str:
+def _run_report(generate: Callable[[], str]) -> str:
     try:
-        return part()
+        return generate()
     except Exception as error:  # Diagnostics are requested when something is already broken.
         return f"failed to generate report: {type(error).__name__}: {error}\n"
 
 
-def _end(text: str) -> str:
+def _truncate(text: str) -> str:
     encoded = text.encode("utf-8", "backslashreplace")
-    if len(encoded) <= PART_BYTES:
+    if len(encoded) <= MAX_REPORT_BYTES:
         return encoded.decode()
-    return "...\n" + encoded[-PART_BYTES:].decode("utf-8", "ignore")
+    return "...\n" + encoded[-MAX_REPORT_BYTES:].decode("utf-8", "ignore")
 
 
-def process() -> str:
+def process_report() -> str:
     """Return the process's platform, resource usage and package versions as JSON."""
     usage = resource.getrusage(resource.RUSAGE_SELF)
-    facts = {
+    report = {
         "pid": os.getpid(),
         "python": sys.version,
         "platform": platform.platform(),
@@ -61,47 +61,50 @@ def process() -> str:
         "resident_peak_kib": usage.ru_maxrss,
         "open_files": len(os.listdir("/proc/self/fd")),
         "open_files_limit": resource.getrlimit(resource.RLIMIT_NOFILE)[0],
-        "threads": sorted(each.name for each in threading.enumerate()),
-        "packages": _packages(),
+        "threads": sorted(thread.name for thread in threading.enumerate()),
+        "packages": _package_versions(),
     }
-    return json.dumps(facts, indent=1) + "\n"
+    return json.dumps(report, indent=1) + "\n"
 
 
-def _packages() -> dict[str, str]:
+def _package_versions() -> dict[str, str]:
     """Return the installed versions of this distribution and its dependencies."""
     try:
-        needs = importlib.metadata.requires(DISTRIBUTION) or []
+        requirements = importlib.metadata.requires(DISTRIBUTION) or []
     except importlib.metadata.PackageNotFoundError:  # Running from a source checkout.
         return {}
-    names = {DISTRIBUTION, *(need.split(";")[0].split("[")[0].split("<")[0].split(">")[0].strip() for need in needs)}
-    found = {}
+    names = {
+        DISTRIBUTION,
+        *(requirement.split(";")[0].split("[")[0].split("<")[0].split(">")[0].strip() for requirement in requirements),
+    }
+    versions = {}
     for name in sorted(names):
         try:
-            found[name] = importlib.metadata.version(name)
+            versions[name] = importlib.metadata.version(name)
         except importlib.metadata.PackageNotFoundError:
             continue  # Belongs to an extra that is not installed.
-    return found
+    return versions
 
 
-def tasks() -> str:
+def task_report() -> str:
     """Return the stack traces of up to ``MAX_TASKS`` asyncio tasks, and of all threads."""
-    names = {each.ident: each.name for each in threading.enumerate()}
+    names = {thread.ident: thread.name for thread in threading.enumerate()}
     lines: list[str] = []
-    waiting = asyncio.all_tasks()
-    lines.append(f"{len(waiting)} tasks")
-    for task in itertools.islice(waiting, MAX_TASKS):
-        lines += [f"task {task.get_name()}", *map(_where, task.get_stack(limit=DEPTH))]
-    for ident, newest in sys._current_frames().items():
-        frame: FrameType | None = newest
+    all_tasks = asyncio.all_tasks()
+    lines.append(f"{len(all_tasks)} tasks")
+    for task in itertools.islice(all_tasks, MAX_TASKS):
+        lines += [f"task {task.get_name()}", *map(_format_frame, task.get_stack(limit=STACK_DEPTH))]
+    for ident, top_frame in sys._current_frames().items():
+        frame: FrameType | None = top_frame
         lines.append(f"thread {names.get(ident, ident)}")
-        for _ in range(DEPTH):
+        for _ in range(STACK_DEPTH):
             if frame is not None:
-                lines.append(_where(frame))
+                lines.append(_format_frame(frame))
                 frame = frame.f_back
     return "".join(f"{line}\n" for line in lines)
 
 
-def _where(frame: FrameType) -> str:
+def _format_frame(frame: FrameType) -> str:
     # The traceback module fails on frames that have no line number, so format the frame here.
     code = frame.f_code
     return f"  {code.co_filename}:{frame.f_lineno or '?'} {code.co_qualname}"

@@ -20,7 +20,7 @@ Receive = Callable[[], Awaitable[Message]]
 Send = Callable[[Message], Awaitable[None]]
 
 _TEXT = "text/plain; charset=utf-8"
-_SECURITY = [
+_SECURITY_HEADERS = [
     (b"cache-control", b"no-store"),
     (b"x-content-type-options", b"nosniff"),
     (b"content-security-policy", b"default-src 'none'; frame-ancestors 'none'"),
@@ -40,11 +40,11 @@ class HealthApp:
         """Handle one ASGI request."""
         if scope["type"] != "http":
             raise NotImplementedError(scope["type"])
-        status, content_type, body = self._answer(scope["method"], scope["path"], scope["query_string"])
+        status, content_type, body = self._route(scope["method"], scope["path"], scope["query_string"])
         headers = [
             (b"content-type", content_type.encode("ascii")),
             (b"content-length", str(len(body)).encode("ascii")),
-            *_SECURITY,
+            *_SECURITY_HEADERS,
         ]
         if status == 405:
             headers.append((b"allow", b"GET, HEAD"))
@@ -54,10 +54,10 @@ class HealthApp:
         await send({"type": "http.response.body", "body": body})
 
     def _collect_metrics(self) -> Iterator[Metric]:
-        passing = {name: ok for name, ok, _ in _results(self._checks["/readyz"])}
+        passing = {name: ok for name, ok, _ in _run_checks(self._checks["/readyz"])}
         yield gauge("ready", "1 while this /readyz check passes.", passing, "check")
 
-    def _answer(self, method: str, path: str, query: bytes) -> tuple[int, str, bytes]:
+    def _route(self, method: str, path: str, query: bytes) -> tuple[int, str, bytes]:
         if path not in self._checks and path != "/metrics":
             return 404, _TEXT, b"not found; try /livez, /readyz or /metrics\n"
         if method not in ("GET", "HEAD"):
@@ -68,30 +68,30 @@ class HealthApp:
         return _report(self._checks[path], verbose)
 
 
-def shown(checks: Mapping[str, Check]) -> str:
+def verbose_report(checks: Mapping[str, Check]) -> str:
     """Run the checks and return the text of ``/readyz?verbose``."""
     return _report(checks, verbose=True)[2].decode()
 
 
-def failing(checks: Mapping[str, Check]) -> list[str]:
+def failed_checks(checks: Mapping[str, Check]) -> list[str]:
     """Run the checks and return ``name: detail`` for each one that fails."""
-    return [f"{name}: {detail}" for name, ok, detail in _results(checks) if not ok]
+    return [f"{name}: {detail}" for name, ok, detail in _run_checks(checks) if not ok]
 
 
 def _report(checks: Mapping[str, Check], verbose: bool) -> tuple[int, str, bytes]:
-    results = _results(checks)
+    results = _run_checks(checks)
     healthy = all(ok for _, ok, _ in results)
     lines = [f"[{'+' if ok else '-'}]{name}: {detail}" for name, ok, detail in results if verbose or not ok]
     text = "\n".join([*lines, "ok" if healthy else "not ok"]) + "\n"
     return (200 if healthy else 503), _TEXT, text.encode("utf-8", "backslashreplace")
 
 
-def _results(checks: Mapping[str, Check]) -> list[tuple[str, bool, str]]:
+def _run_checks(checks: Mapping[str, Check]) -> list[tuple[str, bool, str]]:
     """Run every check, even after a failure, so that the operator sees all results."""
-    return [(name, *_run(check)) for name, check in checks.items()]
+    return [(name, *_run_check(check)) for name, check in checks.items()]
 
 
-def _run(check: Check) -> tuple[bool, str]:
+def _run_check(check: Check) -> tuple[bool, str]:
     try:
         return check()
     except Exception as error:  # A check that raises counts as failed; the probe itself must still respond.

@@ -22,7 +22,7 @@ RECENT_LINES, RECENT_CHARS = 2000, 2000
 """Number of lines kept in memory, and the maximum length of each."""
 
 
-class Recent(logging.Handler):
+class RingBufferHandler(logging.Handler):
     """A ring buffer of recent log lines, for ``admin doctor``."""
 
     def __init__(self) -> None:
@@ -37,22 +37,22 @@ class Recent(logging.Handler):
             self.handleError(record)
 
 
-def recent() -> str:
+def recent_lines() -> str:
     """Return the recent log lines, or an empty string if :func:`configure` was not called (embedded node)."""
-    found = [handler.lines for handler in logging.getLogger().handlers if isinstance(handler, Recent)]
+    buffers = [handler.lines for handler in logging.getLogger().handlers if isinstance(handler, RingBufferHandler)]
     # Iterate over a copy, because other threads may log concurrently.
-    return "".join(f"{line}\n" for lines in found for line in list(lines))
+    return "".join(f"{line}\n" for lines in buffers for line in list(lines))
 
 
 def configure(style: str, level: str, stream: TextIO | None = None) -> None:
     """Send every record of the process to ``stream`` (standard error) as ``text`` or ``json`` lines."""
     handler = logging.StreamHandler(sys.stderr if stream is None else stream)
-    kept = Recent()
-    for each in (handler, kept):
-        each.setFormatter(JsonFormatter() if style == "json" else TextFormatter())
+    ring_buffer = RingBufferHandler()
+    for log_handler in (handler, ring_buffer):
+        log_handler.setFormatter(JsonFormatter() if style == "json" else TextFormatter())
     logging.raiseExceptions = False  # A full disk or closed pipe behind stderr must not raise into the node.
     root = logging.getLogger()
-    root.handlers[:] = [handler, kept]
+    root.handlers[:] = [handler, ring_buffer]
     root.setLevel(level.upper())
 
 
@@ -61,7 +61,7 @@ def escape(text: str) -> str:
     return _UNSAFE.sub(lambda match: match[0].encode("unicode_escape").decode("ascii"), text)
 
 
-def _time(record: logging.LogRecord) -> str:
+def _timestamp(record: logging.LogRecord) -> str:
     return datetime.fromtimestamp(record.created, UTC).isoformat(timespec="milliseconds").replace("+00:00", "Z")
 
 
@@ -76,7 +76,7 @@ class JsonFormatter(logging.Formatter):
     def format(self, record: logging.LogRecord) -> str:
         """Format the record as one JSON object."""
         line: dict[str, object] = {
-            "time": _time(record),
+            "time": _timestamp(record),
             "level": record.levelname.lower(),
             "logger": record.name,
             "message": record.getMessage(),
@@ -93,10 +93,14 @@ class TextFormatter(logging.Formatter):
 
     def format(self, record: logging.LogRecord) -> str:
         """Format the record as text."""
-        words = [_time(record), f"{record.levelname:<7}", f"{record.name.removeprefix('durable_streams_cluster.')}:"]
-        words.append(escape(record.getMessage()))
-        words += [f"{escape(str(name))}={escape(str(value))}" for name, value in _fields(record).items()]
-        line = " ".join(words)
+        parts = [
+            _timestamp(record),
+            f"{record.levelname:<7}",
+            f"{record.name.removeprefix('durable_streams_cluster.')}:",
+        ]
+        parts.append(escape(record.getMessage()))
+        parts += [f"{escape(str(name))}={escape(str(value))}" for name, value in _fields(record).items()]
+        line = " ".join(parts)
         if record.exc_info:
             trace = self.formatException(record.exc_info)
             line += "".join(f"\n    {escape(row)}" for row in trace.split("\n"))

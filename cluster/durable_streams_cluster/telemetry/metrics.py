@@ -107,7 +107,7 @@ class Metrics:
         """Completed client calls, by method and status code."""
         self.wal_syncs = 0
         self.wal_sync_seconds = Histogram(SYNC_BUCKETS_S)
-        self.turns = self.appends = self.append_bytes = 0
+        self.replica_steps = self.appends = self.append_bytes = 0
         self.live_readers: dict[str, int] = {"long-poll": 0, "sse": 0}
         self.event_loop_lag_seconds = Histogram(LAG_BUCKETS_S)
         self.gc_pause_seconds = Histogram(LAG_BUCKETS_S)
@@ -117,7 +117,7 @@ class Metrics:
         """Include the collector's families in every scrape. Family names must be unique across collectors."""
         self._collectors.append(collector)
 
-    def request(self, method: str, status: int) -> None:
+    def count_request(self, method: str, status: int) -> None:
         """Count one completed HTTP request. Unknown methods share the label value ``other``."""
         self.http_requests[method if method in METHODS else "other", status] += 1
 
@@ -133,7 +133,7 @@ class Metrics:
         yield counter("grpc_calls", "Completed gRPC calls from clients.", self.grpc_calls, "method", "code")
         yield counter("wal_syncs", "Completed fsyncs of the write-ahead log.", self.wal_syncs)
         yield self.wal_sync_seconds.family("wal_sync_seconds", "Fsync latency of the write-ahead log.")
-        yield counter("replica_steps", "Replica steps; each writes one batch.", self.turns)
+        yield counter("replica_steps", "Replica steps; each writes one batch.", self.replica_steps)
         yield counter("appends", "Acknowledged appends.", self.appends)
         yield counter("append_bytes", "Bytes of acknowledged appends.", self.append_bytes)
         yield gauge("live_readers", "Open live reads.", self.live_readers, "mode")
@@ -146,9 +146,9 @@ class Metrics:
 class GcPauseMonitor:
     """Recorder of the process's garbage collection pauses, active between ``start`` and ``stop``."""
 
-    def __init__(self, steady_ns: Callable[[], int], seconds: Histogram) -> None:
-        self._steady_ns = steady_ns
-        self._seconds = seconds
+    def __init__(self, monotonic_ns: Callable[[], int], histogram: Histogram) -> None:
+        self._monotonic_ns = monotonic_ns
+        self._histogram = histogram
         self._started_ns: int | None = None
 
     def start(self) -> None:
@@ -165,7 +165,7 @@ class GcPauseMonitor:
         if info["generation"] == 0:
             return
         if phase == "start":
-            self._started_ns = self._steady_ns()
+            self._started_ns = self._monotonic_ns()
         elif self._started_ns is not None:
-            self._seconds.observe((self._steady_ns() - self._started_ns) / 1e9)
+            self._histogram.observe((self._monotonic_ns() - self._started_ns) / 1e9)
             self._started_ns = None

@@ -29,26 +29,26 @@ class Traces:
         """Create spans with ``provider``, or with the global tracer provider if it is None."""
         self._tracer = trace.get_tracer("durable-streams-cluster", __version__, provider)
 
-    def request(self, name: str, headers: Iterable[tuple[bytes, bytes]], attributes: Attributes) -> Span:
+    def start_request(self, name: str, headers: Iterable[tuple[bytes, bytes]], attributes: Attributes) -> Span:
         """Start the span of an HTTP request, continuing the trace in its headers if there is one."""
         carrier = {key.decode(): value.decode("latin-1") for key, value in headers if key in HEADERS}
         parent = _propagator.extract(carrier) if carrier else None
         return self._tracer.start_span(name, parent, SpanKind.SERVER, attributes)
 
-    def operation(self, name: str, attributes: Attributes) -> Span | None:
+    def start_operation(self, name: str, attributes: Attributes) -> Span | None:
         """Start the span of an operation in the current context. Return None if the trace is not sampled."""
-        asked = trace.get_current_span().get_span_context()
-        if not asked.trace_flags.sampled:
+        parent_context = trace.get_current_span().get_span_context()
+        if not parent_context.trace_flags.sampled:
             return None
-        kind = SpanKind.SERVER if asked.is_remote else SpanKind.INTERNAL
+        kind = SpanKind.SERVER if parent_context.is_remote else SpanKind.INTERNAL
         return self._tracer.start_span(name, None, kind, attributes)
 
-    def step(self, name: str, of: Span) -> Span:
+    def start_child(self, name: str, parent: Span) -> Span:
         """Start a child span of ``parent``."""
-        return self._tracer.start_span(name, trace.set_span_in_context(of))
+        return self._tracer.start_span(name, trace.set_span_in_context(parent))
 
     @contextlib.contextmanager
-    def below(self, parent: Span | str) -> Iterator[None]:
+    def use_parent(self, parent: Span | str) -> Iterator[None]:
         """Make ``parent``, a span or a remote ``traceparent`` value, the parent of spans started in the block."""
         if isinstance(parent, str):
             token = context.attach(_propagator.extract({"traceparent": parent}))

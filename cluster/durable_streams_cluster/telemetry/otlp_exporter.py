@@ -13,11 +13,11 @@ from opentelemetry.sdk.resources import OTELResourceDetector, Resource
 from opentelemetry.sdk.trace import TracerProvider
 from opentelemetry.sdk.trace.export import BatchSpanProcessor
 
-LAST_S = 1.0
+FLUSH_TIMEOUT_S = 1.0
 """Time allowed for flushing spans at shutdown. It is short because the collector may be down."""
 
 
-def export(service: str) -> Callable[[], None]:
+def start_export(service: str) -> Callable[[], None]:
     """Start exporting spans under the name ``service``, unless the environment overrides that name.
 
     Returns:
@@ -28,11 +28,11 @@ def export(service: str) -> Callable[[], None]:
     provider.add_span_processor(BatchSpanProcessor(exporter))
     trace.set_tracer_provider(provider)
 
-    def end() -> None:
-        ending = threading.Thread(target=provider.shutdown, name="otlp-flush", daemon=True)
-        ending.start()
-        ending.join(LAST_S)
-        if ending.is_alive():
+    def shutdown() -> None:
+        flush_thread = threading.Thread(target=provider.shutdown, name="otlp-flush", daemon=True)
+        flush_thread.start()
+        flush_thread.join(FLUSH_TIMEOUT_S)
+        if flush_thread.is_alive():
             exporter.shutdown()  # Abort the exporter's retries.
 
-    return end
+    return shutdown

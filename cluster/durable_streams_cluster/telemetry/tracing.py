@@ -1,4 +1,4 @@
-"""Optional tracing. OpenTelemetry is imported only if the ``traces`` setting is on."""
+"""Optional tracing. OpenTelemetry is imported only if the ``create_traces`` setting is on."""
 
 import contextlib
 from collections.abc import Iterator
@@ -10,9 +10,9 @@ if TYPE_CHECKING:
     from durable_streams_cluster.telemetry.otel import Traces
 
 
-def traces(*, wanted: bool) -> "Traces | None":
+def create_traces(*, enabled: bool) -> "Traces | None":
     """Return a span factory, or None if tracing is off. Raises ConfigError if OpenTelemetry is not installed."""
-    if not wanted:
+    if not enabled:
         return None
     try:
         from durable_streams_cluster.telemetry.otel import Traces
@@ -22,7 +22,7 @@ def traces(*, wanted: bool) -> "Traces | None":
 
 
 @contextlib.contextmanager
-def exported(service: str) -> Iterator[None]:
+def exporting_spans(service: str) -> Iterator[None]:
     """Export this process's spans over OTLP for the duration of the block. An empty service name exports nothing.
 
     Raises:
@@ -32,10 +32,10 @@ def exported(service: str) -> Iterator[None]:
         yield
         return
     try:
-        from durable_streams_cluster.telemetry.otlp_exporter import export
+        from durable_streams_cluster.telemetry.otlp_exporter import start_export
     except ImportError as error:
         raise _not_installed(error) from error
-    shutdown = export(service)
+    shutdown = start_export(service)
     try:
         yield
     finally:

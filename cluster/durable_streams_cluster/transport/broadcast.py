@@ -16,7 +16,7 @@ from durable_streams_cluster.transport.listener import OnPayload
 
 log = logging.getLogger(__name__)
 
-MARK = b"\xc1"
+BROADCAST_PREFIX = b"\xc1"
 """Prefix of broadcast payloads. No Raft message starts with this byte."""
 LINGER_S = 0.005
 """Messages published within this time are sent in one batch."""
@@ -35,14 +35,14 @@ class Batcher:
     def __init__(self, send: Callable[[list[tuple[str, bytes]]], None]) -> None:
         self._send = send
         self._batch: list[tuple[str, bytes]] = []
-        self._size = 0
+        self._batch_bytes = 0
         self._timer: asyncio.TimerHandle | None = None
 
     def add(self, topic: str, payload: bytes) -> None:
         """Queue a message for the next batch."""
         self._batch.append((topic, payload))
-        self._size += len(payload)
-        if self._size >= MAX_BATCH_BYTES:
+        self._batch_bytes += len(payload)
+        if self._batch_bytes >= MAX_BATCH_BYTES:
             self._flush()
         elif self._timer is None:
             self._timer = asyncio.get_running_loop().call_later(LINGER_S, self._flush)
@@ -50,7 +50,7 @@ class Batcher:
     def _flush(self) -> None:
         if self._timer is not None:
             self._timer.cancel()
-        batch, self._batch, self._size, self._timer = self._batch, [], 0, None
+        batch, self._batch, self._batch_bytes, self._timer = self._batch, [], 0, None
         self._send(batch)
 
 
@@ -60,7 +60,9 @@ class Broadcaster:
     def __init__(self, send_to_peers: Callable[[bytes], None] | None) -> None:
         """``send_to_peers`` is None on a node that cannot have peers."""
         self._subscribers: dict[object, Subscriber] = {}
-        self._outbound = None if send_to_peers is None else Batcher(lambda batch: send_to_peers(MARK + _encode(batch)))
+        self._outbound = (
+            None if send_to_peers is None else Batcher(lambda batch: send_to_peers(BROADCAST_PREFIX + _encode(batch)))
+        )
 
     def subscribe(self, key: object, subscriber: Subscriber) -> None:
         """Deliver to ``subscriber`` every message that is not published under ``key``."""
@@ -79,9 +81,9 @@ class Broadcaster:
     def intercept(self, on_payload: OnPayload) -> OnPayload:
         """Return a payload handler that consumes broadcasts and passes everything else to ``on_payload``."""
 
-        def receive(sender: NodeId, incarnation: int, payload: bytes) -> None:
-            if not payload.startswith(MARK):
-                on_payload(sender, incarnation, payload)
+        def receive(sender: NodeId, instance_id: int, payload: bytes) -> None:
+            if not payload.startswith(BROADCAST_PREFIX):
+                on_payload(sender, instance_id, payload)
                 return
             try:
                 batch = _decode(payload[1:])

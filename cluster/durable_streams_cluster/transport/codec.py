@@ -21,17 +21,24 @@ from durable_streams_cluster.raft import (
     VoteReply,
     entry_crc,
 )
-from durable_streams_cluster.replica.messages import Addressed, AskRead, Forward, PeerMessage, Refused, SnapshotChunk
-from durable_streams_cluster.replica.proposals import size_of as command_size
+from durable_streams_cluster.replica.messages import (
+    Envelope,
+    ForwardedBatch,
+    ForwardRejection,
+    PeerMessage,
+    ReadIndexRequest,
+    SnapshotChunk,
+)
+from durable_streams_cluster.replica.proposals import estimate_size as command_size
 from durable_streams_cluster.storage.snapshot import pairs_crc
-from durable_streams_cluster.transport.send_queue import Kind
+from durable_streams_cluster.transport.send_queue import PayloadKind
 
 FORMAT = 1
-PAYLOAD_BYTES = MIB
+MAX_BATCH_BYTES = MIB
 """Approximate size limit for batching messages to one peer. A larger message gets its own payload."""
-URGENT_BYTES = PeerLimits().heartbeat_bytes
+MAX_URGENT_BATCH_BYTES = PeerLimits().heartbeat_bytes
 """Size limit for a payload of heartbeats and other urgent messages."""
-LARGE_BYTES = MIB + 512 * KIB
+BULK_THRESHOLD_BYTES = MIB + 512 * KIB
 """A message above this size (a single large append) uses the bulk lane, so that it does not delay others."""
 
 
@@ -46,28 +53,30 @@ _encoder = msgspec.msgpack.Encoder()
 _decoder = msgspec.msgpack.Decoder(Packet)
 
 
-def pack(outbox: Iterable[Addressed]) -> Iterator[tuple[NodeId, Kind, bytes]]:
+def pack(outbox: Iterable[Envelope]) -> Iterator[tuple[NodeId, PayloadKind, bytes]]:
     """Batch messages into payloads, and yield the recipient, the kind and the bytes of each payload.
 
     Messages of the same kind to the same peer keep their order. Urgent and bulk messages go into separate payloads.
     """
-    waiting: dict[tuple[NodeId, Kind], tuple[list[PeerMessage], int]] = {}
-    for to, message in ((each.to, each.message) for each in outbox):
-        size = size_of(message)
-        kind = kind_of(message, size)
+    batches: dict[tuple[NodeId, PayloadKind], tuple[list[PeerMessage], int]] = {}
+    for to, message in ((envelope.to, envelope.message) for envelope in outbox):
+        size = estimate_size(message)
+        kind = classify(message, size)
         key = (to, kind)
-        messages, total = waiting.get(key, ([], 0))
+        messages, total_bytes = batches.get(key, ([], 0))
         # Heartbeat payloads need a limit too: a node that was paused answers its whole backlog of heartbeats at once.
-        if messages and total + size > (URGENT_BYTES if kind is Kind.HEARTBEAT else PAYLOAD_BYTES):
-            yield _payload(key, messages)
-            messages, total = [], 0
+        if messages and total_bytes + size > (
+            MAX_URGENT_BATCH_BYTES if kind is PayloadKind.HEARTBEAT else MAX_BATCH_BYTES
+        ):
+            yield _encode_payload(key, messages)
+            messages, total_bytes = [], 0
         messages.append(message)
-        waiting[key] = messages, total + size
-    for key, (messages, _) in waiting.items():
-        yield _payload(key, messages)
+        batches[key] = messages, total_bytes + size
+    for key, (messages, _) in batches.items():
+        yield _encode_payload(key, messages)
 
 
-def _payload(key: tuple[NodeId, Kind], messages: list[PeerMessage]) -> tuple[NodeId, Kind, bytes]:
+def _encode_payload(key: tuple[NodeId, PayloadKind], messages: list[PeerMessage]) -> tuple[NodeId, PayloadKind, bytes]:
     to, kind = key
     return to, kind, _encoder.encode(Packet(FORMAT, messages))
 
@@ -94,18 +103,18 @@ def unpack(payload: bytes) -> Packet:
     return packet
 
 
-def kind_of(message: PeerMessage, size: int) -> Kind:
+def classify(message: PeerMessage, size: int) -> PayloadKind:
     """Classify a message of about ``size`` bytes. Heartbeats and votes are urgent: delays cause elections."""
     match message:
         case Heartbeat() | HeartbeatReply() | RequestVote() | VoteReply() | TimeoutNow():
-            return Kind.HEARTBEAT
+            return PayloadKind.HEARTBEAT
         case SnapshotChunk():
-            return Kind.BULK
+            return PayloadKind.BULK
         case _:
-            return Kind.BULK if size > LARGE_BYTES else Kind.RAFT
+            return PayloadKind.BULK if size > BULK_THRESHOLD_BYTES else PayloadKind.RAFT
 
 
-def size_of(message: PeerMessage) -> int:
+def estimate_size(message: PeerMessage) -> int:
     """Return an upper bound on the encoded size of a message, in bytes.
 
     It must never be too low, because a payload that exceeds the limit of its lane is a fatal error for this node.
@@ -113,13 +122,13 @@ def size_of(message: PeerMessage) -> int:
     match message:
         case AppendEntries():
             return 100 + sum(len(entry.data) + 100 for entry in message.entries)
-        case Forward():
-            return 100 + sum(command_size(each.command) for each in message.proposals)
+        case ForwardedBatch():
+            return 100 + sum(command_size(proposal.command) for proposal in message.proposals)
         case SnapshotChunk():
             return 100 + sum(len(key) + len(value) + 20 for key, value in message.pairs)
-        case AskRead():
-            return 100 + sum(4 * len(path) + 5 for path in (*message.renewed, *message.seen))
-        case Refused():
+        case ReadIndexRequest():
+            return 100 + sum(4 * len(path) + 5 for path in (*message.renew_paths, *message.check_paths))
+        case ForwardRejection():
             return 100 + 9 * len(message.sequences)
         case _:
             return 200

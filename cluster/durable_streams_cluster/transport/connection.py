@@ -1,7 +1,7 @@
 """A framed peer connection over TCP, with size limits and liveness detection.
 
 A frame is a four-byte big-endian length (of the rest of the frame), a one-byte kind, and the body. The dialer sends
-``HELLO`` or an RPC request first. The listener responds, or sends ``REFUSED`` and closes the connection.
+``HELLO`` or an RPC request first. The listener responds, or sends ``REJECTED`` and closes the connection.
 
 Peers do not use gRPC: in Python, each gRPC message costs 50 µs and two wake-ups at each end, and a Raft round needs
 four messages (``benchmarks/README.md``, "Between nodes").
@@ -15,58 +15,58 @@ from typing import TypeVar, cast
 
 from durable_streams_cluster.common.limits import KIB, PeerLimits
 from durable_streams_cluster.config.schema import Address
-from durable_streams_cluster.net.listener import bound_unsent
-from durable_streams_cluster.net.tls import Certificates
+from durable_streams_cluster.net.listener import limit_unsent_bytes
+from durable_streams_cluster.net.tls import TlsReloader
 
 log = logging.getLogger(__name__)
 
-HELLO, REFUSED, PAYLOAD, PING, PONG = range(1, 6)
+HELLO, REJECTED, PAYLOAD, PING, PONG = range(1, 6)
 """Frame kinds: handshake, rejection (the body is the reason), data, and the two keepalive frames."""
-INTRODUCE, CHANGE, REPORT, ANSWER = range(16, 20)
+BOOTSTRAP_REQUEST, MEMBER_CHANGE_REQUEST, STATUS_REQUEST, RPC_RESPONSE = range(16, 20)
 """Frame kinds of one-shot RPCs: three requests and the response. The bodies are messages of peer.proto."""
 
-GREETING_BYTES = 8 * KIB
+MAX_HANDSHAKE_BYTES = 8 * KIB
 """Maximum frame body size until the handshake has succeeded."""
-JOINED_BYTES = 128 * KIB
+MAX_COALESCE_BYTES = 128 * KIB
 """Buffers up to this total size are joined before writing, which is cheaper than a vectored write."""
-MUCH_BYTES = 64 * KIB
+READ_YIELD_BYTES = 64 * KIB
 """After a read of this size, yield to the event loop. Otherwise uvloop reads up to 8 MB at once (measured: 15 ms)."""
-LATE_S = 0.1
+MAX_TIMER_LAG_S = 0.1
 """A keepalive timer that fires this late indicates a stall in this process, not a dead peer."""
-_HEAD = 4
-_PAYLOAD = bytes([PAYLOAD])
+_LENGTH_BYTES = 4
+_PAYLOAD_KIND = bytes([PAYLOAD])
 
 ConnectionT = TypeVar("ConnectionT", bound="Connection")
 
 
-def frame(kind: int, body: bytes = b"") -> bytes:
+def encode_frame(kind: int, body: bytes = b"") -> bytes:
     """Encode one frame."""
-    return b"%b%c%b" % ((len(body) + 1).to_bytes(_HEAD, "big"), kind, body)
+    return b"%b%c%b" % ((len(body) + 1).to_bytes(_LENGTH_BYTES, "big"), kind, body)
 
 
-_PING, _PONG = frame(PING), frame(PONG)
+_PING, _PONG = encode_frame(PING), encode_frame(PONG)
 
 
-def payloads(bodies: Sequence[bytes]) -> list[bytes]:
+def encode_payload_frames(bodies: Sequence[bytes]) -> list[bytes]:
     """Return the buffers that encode ``bodies`` as payload frames, without copying the bodies."""
-    pieces: list[bytes] = []
+    buffers: list[bytes] = []
     for body in bodies:
-        pieces += [(len(body) + 1).to_bytes(_HEAD, "big") + _PAYLOAD, body]
-    return pieces
+        buffers += [(len(body) + 1).to_bytes(_LENGTH_BYTES, "big") + _PAYLOAD_KIND, body]
+    return buffers
 
 
-def said(pairs: Iterable[tuple[str, str]]) -> bytes:
+def encode_hello(fields: Iterable[tuple[str, str]]) -> bytes:
     """Encode handshake fields as the body of a ``HELLO`` frame."""
-    return "\n".join(f"{key} {value}" for key, value in pairs).encode()
+    return "\n".join(f"{key} {value}" for key, value in fields).encode()
 
 
-def heard(body: bytes) -> list[tuple[str, str]]:
+def decode_hello(body: bytes) -> list[tuple[str, str]]:
     """Decode the body of a ``HELLO`` frame. Lines without a value are ignored."""
     lines = (line.partition(" ") for line in body.decode("ascii", "replace").split("\n"))
     return [(key, value) for key, space, value in lines if space]
 
 
-class Frames:
+class FrameDecoder:
     """Incremental decoder that splits a byte stream into frames."""
 
     __slots__ = ("_buffered_bytes", "_needed_bytes", "_parts", "max_bytes")
@@ -92,22 +92,24 @@ class Frames:
                 return []
             data = b"".join(self._parts)
             self._parts.clear()
-        found = []
-        at, end, needs = 0, len(data), _HEAD
-        while end - at >= _HEAD:
-            size = int.from_bytes(data[at : at + _HEAD], "big")
+        frames = []
+        position, end, needed_bytes = 0, len(data), _LENGTH_BYTES
+        while end - position >= _LENGTH_BYTES:
+            size = int.from_bytes(data[position : position + _LENGTH_BYTES], "big")
             if not 1 <= size <= self.max_bytes + 1:
                 raise ValueError(f"invalid frame length {size}")
-            needs = _HEAD + size
-            if end - at < needs:
+            needed_bytes = _LENGTH_BYTES + size
+            if end - position < needed_bytes:
                 break
-            found.append((data[at + _HEAD], data[at + _HEAD + 1 : at + needs]))
-            at += needs
-            needs = _HEAD
-        if at < end:
-            self._parts.append(data[at:])
-            self._buffered_bytes, self._needed_bytes = end - at, needs
-        return found
+            frames.append(
+                (data[position + _LENGTH_BYTES], data[position + _LENGTH_BYTES + 1 : position + needed_bytes])
+            )
+            position += needed_bytes
+            needed_bytes = _LENGTH_BYTES
+        if position < end:
+            self._parts.append(data[position:])
+            self._buffered_bytes, self._needed_bytes = end - position, needed_bytes
+        return frames
 
 
 class Connection(asyncio.Protocol):
@@ -115,48 +117,48 @@ class Connection(asyncio.Protocol):
 
     def __init__(self, limits: PeerLimits) -> None:
         self.limits = limits
-        self.frames = Frames(GREETING_BYTES)
+        self.decoder = FrameDecoder(MAX_HANDSHAKE_BYTES)
         self.transport: asyncio.Transport
-        self.full = False
+        self.is_write_paused = False
         """Whether the socket's send buffer is full. Callers should stop writing until it drains (backpressure)."""
-        self.ended: asyncio.Future[str] = asyncio.get_running_loop().create_future()
+        self.closed: asyncio.Future[str] = asyncio.get_running_loop().create_future()
         """Resolves to the reason when the connection closes."""
         self.closed_by_peer = False
         """Whether the peer closed or reset the connection, as it does when it shuts down."""
         self._loop = asyncio.get_running_loop()
         self._timer: asyncio.TimerHandle | None = None
-        self._heard_s = self._asked_s = 0.0
+        self._last_received_s = self._last_ping_s = 0.0
 
     # ------------------------------------------------------------------------------------------------- subclass hooks
 
-    def take(self, kind: int, body: bytes) -> None:
+    def on_frame(self, kind: int, body: bytes) -> None:
         """Handle a received frame other than ``PING`` and ``PONG``."""
         raise NotImplementedError
 
-    def has_room(self) -> None:
+    def on_writable(self) -> None:
         """Handle the end of backpressure: the send buffer has drained."""
 
     # ----------------------------------------------------------------------------------------------------- operations
 
-    def write(self, pieces: list[bytes]) -> None:
+    def write(self, buffers: list[bytes]) -> None:
         """Write without blocking, regardless of backpressure. Do nothing if the connection is closing."""
         if self.transport.is_closing():
             return  # uvloop would raise, and the caller may not have seen ``ended`` resolve yet.
-        if len(pieces) == 1 or sum(map(len, pieces)) <= JOINED_BYTES:
-            self.transport.write(b"".join(pieces))
+        if len(buffers) == 1 or sum(map(len, buffers)) <= MAX_COALESCE_BYTES:
+            self.transport.write(b"".join(buffers))
         else:
-            self.transport.writelines(pieces)
+            self.transport.writelines(buffers)
 
-    def refuse(self, why: str) -> None:
+    def reject(self, reason: str) -> None:
         """Send the reason for a rejection, then close the connection."""
-        self.write([frame(REFUSED, why.encode())])
-        self.end(why, now=False)
+        self.write([encode_frame(REJECTED, reason.encode())])
+        self.close(reason, abort=False)
 
-    def end(self, why: str, *, now: bool = True) -> None:
-        """Close the connection. If ``now`` is false, flush the buffered data first."""
-        if not self.ended.done():
-            self.ended.set_result(why)
-        if now:
+    def close(self, reason: str, *, abort: bool = True) -> None:
+        """Close the connection. If ``abort`` is false, flush the buffered data first."""
+        if not self.closed.done():
+            self.closed.set_result(reason)
+        if abort:
             self.transport.abort()
         else:
             self.transport.close()
@@ -168,83 +170,87 @@ class Connection(asyncio.Protocol):
         self.transport = cast("asyncio.Transport", transport)  # uvloop's transport is not a subclass.
         # Keep buffers small, so that a heartbeat waits only for ``urgent_bytes`` in the kernel and the data in flight.
         self.transport.set_write_buffer_limits(high=1, low=0)  # Not 0: see ``http_server.connection``.
-        bound_unsent(transport.get_extra_info("socket"), self.limits.urgent_bytes)
-        self._heard_s = self._loop.time()
-        self._look_in(self.limits.keepalive_s)
+        limit_unsent_bytes(transport.get_extra_info("socket"), self.limits.urgent_bytes)
+        self._last_received_s = self._loop.time()
+        self._schedule_keepalive(self.limits.keepalive_s)
 
     def data_received(self, data: bytes) -> None:
         """Decode frames, answer pings, and dispatch all other frames."""
-        self._heard_s = self._loop.time()
-        if len(data) >= MUCH_BYTES:
+        self._last_received_s = self._loop.time()
+        if len(data) >= READ_YIELD_BYTES:
             self.transport.pause_reading()
-            self._loop.call_soon(self._read_on)
+            self._loop.call_soon(self._resume_reading)
         try:
-            for kind, body in self.frames.feed(data):
+            for kind, body in self.decoder.feed(data):
                 if kind == PING:
                     self.write([_PONG])
                 elif kind != PONG:
-                    self.take(kind, body)
-                if self.ended.done():
+                    self.on_frame(kind, body)
+                if self.closed.done():
                     return
         except ValueError as error:
-            self.end(f"protocol error: {error}")
+            self.close(f"protocol error: {error}")
         except Exception as error:  # A bug in this module or in a handler. The peer may reconnect.
             log.exception("unexpected error on peer connection")
-            self.end(f"{type(error).__name__}: {error}")
+            self.close(f"{type(error).__name__}: {error}")
 
-    def _read_on(self) -> None:
+    def _resume_reading(self) -> None:
         if not self.transport.is_closing():
             self.transport.resume_reading()
 
     def pause_writing(self) -> None:
         """Start applying backpressure."""
-        self.full = True
+        self.is_write_paused = True
 
     def resume_writing(self) -> None:
         """Stop applying backpressure."""
-        self.full = False
-        self.has_room()
+        self.is_write_paused = False
+        self.on_writable()
 
     def connection_lost(self, exc: Exception | None) -> None:
         """Stop the keepalive timer and record why the connection closed."""
         if self._timer is not None:
             self._timer.cancel()
-        if not self.ended.done():
+        if not self.closed.done():
             self.closed_by_peer = exc is None or isinstance(exc, ConnectionError)
-            self.ended.set_result(str(exc or "connection closed by peer"))
+            self.closed.set_result(str(exc or "connection closed by peer"))
 
     # ------------------------------------------------------------------------------------------------------ keepalive
 
-    def _look_in(self, seconds: float) -> None:
-        self._timer = self._loop.call_later(seconds, self._look, self._loop.time() + seconds)
+    def _schedule_keepalive(self, delay_s: float) -> None:
+        self._timer = self._loop.call_later(delay_s, self._check_keepalive, self._loop.time() + delay_s)
 
-    def _look(self, due_s: float) -> None:
+    def _check_keepalive(self, due_s: float) -> None:
         """Ping the peer if the connection is idle, and close the connection if the ping goes unanswered."""
         now, limits = self._loop.time(), self.limits
-        if now - self._heard_s < limits.keepalive_s:
-            self._look_in(self._heard_s + limits.keepalive_s - now)
-        elif self._asked_s <= self._heard_s or now - due_s > LATE_S:
+        if now - self._last_received_s < limits.keepalive_s:
+            self._schedule_keepalive(self._last_received_s + limits.keepalive_s - now)
+        elif self._last_ping_s <= self._last_received_s or now - due_s > MAX_TIMER_LAG_S:
             # If the timer fired late, the loop may not have read the reply yet, so ping again.
-            self._asked_s = now
+            self._last_ping_s = now
             self.write([_PING])
-            self._look_in(limits.keepalive_timeout_s)
+            self._schedule_keepalive(limits.keepalive_timeout_s)
         else:
-            self.end(f"keepalive timeout: nothing received for {now - self._heard_s:.1f} s")
+            self.close(f"keepalive timeout: nothing received for {now - self._last_received_s:.1f} s")
 
 
 async def dial(
-    address: Address, timeout_s: float, made: Callable[[], ConnectionT], certificates: Certificates | None
+    address: Address, timeout_s: float, protocol_factory: Callable[[], ConnectionT], certificates: TlsReloader | None
 ) -> ConnectionT:
     """Open a connection, with mutual TLS if ``certificates`` is given. Raises the same errors as ``connect``."""
     loop = asyncio.get_running_loop()
-    dialed = await connect(address, timeout_s)
+    sock = await connect(address, timeout_s)
     if certificates is None:
-        _, end = await loop.create_connection(made, sock=dialed)
-        return end
-    _, end = await loop.create_connection(
-        made, sock=dialed, ssl=certificates.outgoing, server_hostname="", ssl_handshake_timeout=timeout_s
+        _, connection = await loop.create_connection(protocol_factory, sock=sock)
+        return connection
+    _, connection = await loop.create_connection(
+        protocol_factory,
+        sock=sock,
+        ssl=certificates.client_context,
+        server_hostname="",
+        ssl_handshake_timeout=timeout_s,
     )
-    return end
+    return connection
 
 
 async def connect(address: Address, timeout_s: float) -> socket.socket:
@@ -257,18 +263,20 @@ async def connect(address: Address, timeout_s: float) -> socket.socket:
     loop = asyncio.get_running_loop()
     failure = OSError("host name resolves to no address")
     # The lookup has no timeout: it cannot be cancelled, and abandoned lookups would exhaust the resolver's threads.
-    for family, kind, protocol, _, at in await loop.getaddrinfo(address.host, address.port, type=socket.SOCK_STREAM):
-        dialing = socket.socket(family, kind, protocol)
-        dialing.setblocking(False)
+    for family, kind, protocol, _, sockaddr in await loop.getaddrinfo(
+        address.host, address.port, type=socket.SOCK_STREAM
+    ):
+        sock = socket.socket(family, kind, protocol)
+        sock.setblocking(False)
         try:
             async with asyncio.timeout(timeout_s):
-                await loop.sock_connect(dialing, at)
+                await loop.sock_connect(sock, sockaddr)
         except OSError as error:
-            dialing.close()
+            sock.close()
             failure = error
         except BaseException:
-            dialing.close()
+            sock.close()
             raise
         else:
-            return dialing
+            return sock
     raise failure

@@ -5,22 +5,22 @@ from typing import Protocol
 
 from durable_streams_cluster.common.ids import NodeId
 from durable_streams_cluster.config.schema import Address
-from durable_streams_cluster.replica.bootstrap import Said
-from durable_streams_cluster.transport.handshake import Identity
-from durable_streams_cluster.transport.rpc_codec import Asked
-from durable_streams_cluster.transport.send_queue import Kind
+from durable_streams_cluster.replica.bootstrap import BootstrapInfo
+from durable_streams_cluster.transport.handshake import PeerIdentity
+from durable_streams_cluster.transport.rpc_codec import MembershipRequest
+from durable_streams_cluster.transport.send_queue import PayloadKind
 from durable_streams_proto.v1.peer_pb2 import MemberChangeResponse, NodeStatusResponse
 
 
 class Transport(Protocol):
-    """Sender of payloads to peers. Received payloads go to ``Driver.deliver``, losses to ``Driver.lost``."""
+    """Sender of payloads to peers. Received payloads go to ``Driver.deliver``, losses to ``Driver.report_unreachable``."""
 
-    def send(self, to: NodeId, payload: bytes, kind: Kind) -> bool:
+    def send(self, to: NodeId, payload: bytes, kind: PayloadKind) -> bool:
         """Queue a payload without blocking, and return whether it was accepted."""
         ...
 
 
-class Links(Transport, Protocol):
+class PeerTransport(Transport, Protocol):
     """A transport that manages the connections to and from the cluster's members."""
 
     @property
@@ -34,12 +34,12 @@ class Links(Transport, Protocol):
         ...
 
     @property
-    def places(self) -> Mapping[NodeId, Address]:
+    def advertised_addresses(self) -> Mapping[NodeId, Address]:
         """The peer addresses that peers with an inbound connection have advertised."""
         ...
 
     @property
-    def clients(self) -> Mapping[NodeId, str]:
+    def client_addresses(self) -> Mapping[NodeId, str]:
         """The client addresses that peers with an inbound connection have advertised."""
         ...
 
@@ -51,7 +51,7 @@ class Links(Transport, Protocol):
         """Close the listener and all connections."""
         ...
 
-    def belong(self, identity: Identity, addresses: Mapping[NodeId, Address]) -> None:
+    def join_cluster(self, identity: PeerIdentity, addresses: Mapping[NodeId, Address]) -> None:
         """Set this node's identity after it has joined a cluster, and connect to the other members."""
         ...
 
@@ -59,11 +59,11 @@ class Links(Transport, Protocol):
         """Dial these members and all peers with an inbound connection. Disconnect peers that are now rejected."""
         ...
 
-    def found(self, peer: Identity) -> None:
+    def add_discovered_peer(self, peer: PeerIdentity) -> None:
         """Record the advertised address of a validated peer, and dial it there."""
         ...
 
-    def tell_all(self, payload: bytes) -> None:
+    def broadcast(self, payload: bytes) -> None:
         """Send a broadcast payload to every peer. It may be lost."""
         ...
 
@@ -75,22 +75,24 @@ class Links(Transport, Protocol):
 class PeerRpc(Protocol):
     """Client of one-shot peer RPCs. Every method returns in bounded time or raises ConnectionError."""
 
-    async def introduce(self, address: str, said: Said) -> Said:
+    async def exchange_bootstrap_info(self, address: str, info: BootstrapInfo) -> BootstrapInfo:
         """Exchange bootstrap information with the node at ``address``."""
         ...
 
-    async def change(self, address: str, wish: Asked, cluster: str, *, handed_on: bool = False) -> MemberChangeResponse:
+    async def change_membership(
+        self, address: str, request: MembershipRequest, cluster: str, *, forwarded: bool = False
+    ) -> MemberChangeResponse:
         """Request a membership change."""
         ...
 
-    async def report(self, address: str, cluster: str) -> NodeStatusResponse:
+    async def get_status(self, address: str, cluster: str) -> NodeStatusResponse:
         """Return the status of a node of ``cluster``."""
         ...
 
 
-class Nowhere:
+class NullTransport:
     """The transport of a node that cannot have peers."""
 
-    def send(self, to: NodeId, payload: bytes, kind: Kind) -> bool:
+    def send(self, to: NodeId, payload: bytes, kind: PayloadKind) -> bool:
         """Raise AssertionError, because there are no peers."""
         raise AssertionError(f"cannot send to {to}: this node has no peers")

@@ -20,26 +20,26 @@ import msgspec
 from durable_streams_cluster.common.ids import NodeId
 from durable_streams_cluster.common.limits import KIB, MAX_PEERS, PeerLimits
 from durable_streams_cluster.config.schema import Address, parse_address
-from durable_streams_cluster.net.tls import Certificates
+from durable_streams_cluster.net.tls import TlsReloader
 from durable_streams_cluster.telemetry.metrics import Metric, Metrics, counter, gauge
-from durable_streams_cluster.transport.dialer import Backoff, Dialer, Dialing
-from durable_streams_cluster.transport.handshake import Accept, Identity
-from durable_streams_cluster.transport.listener import Listener, OnPayload, PeerRpcHandler
-from durable_streams_cluster.transport.send_queue import Kind, Lane
+from durable_streams_cluster.transport.dialer import Backoff, Dialer, DialerContext
+from durable_streams_cluster.transport.handshake import PeerIdentity, PeerValidator
+from durable_streams_cluster.transport.listener import OnPayload, PeerListener, PeerRpcHandler
+from durable_streams_cluster.transport.send_queue import Lane, PayloadKind
 
 __all__ = [
-    "Accept",
     "Backoff",
-    "Handlers",
-    "Identity",
-    "Kind",
     "Lane",
     "LaneStatus",
-    "Peers",
+    "PayloadKind",
+    "PeerIdentity",
+    "PeerValidator",
+    "TcpTransport",
+    "TransportHandlers",
 ]
 
 
-WORDS_BEHIND = 256 * KIB
+MAX_BROADCAST_BACKLOG_BYTES = 256 * KIB
 """Broadcasts skip a peer whose Raft send queue holds at least this many bytes."""
 
 
@@ -56,7 +56,7 @@ class LaneStatus(msgspec.Struct, frozen=True):
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Handlers:
+class TransportHandlers:
     """Callbacks of the transport. All run on the event loop and must neither block nor raise.
 
     Attributes:
@@ -73,14 +73,14 @@ class Handlers:
     on_payload: OnPayload
     on_lost: Callable[[NodeId], None]
     on_connected: Callable[[NodeId], None]
-    accept: Accept
+    accept: PeerValidator
     on_moved: Callable[[NodeId, str], None]
     rpc: PeerRpcHandler
     on_stale_data_dir: Callable[[NodeId, str], None]
     on_removed: Callable[[NodeId], None]
 
 
-class Peers:
+class TcpTransport:
     """Manager of the TCP connections to all peers. Use it only on the event loop that called ``start``.
 
     Args:
@@ -96,48 +96,48 @@ class Peers:
 
     def __init__(
         self,
-        identity: Identity,
+        identity: PeerIdentity,
         listen: Address,
         addresses: Mapping[NodeId, Address],
-        handlers: Handlers,
+        handlers: TransportHandlers,
         *,
         metrics: Metrics,
         backoff: Backoff | None = None,
         limits: PeerLimits | None = None,
-        certificates: Certificates | None = None,
+        certificates: TlsReloader | None = None,
     ) -> None:
         assert identity.node not in addresses, "a node cannot be its own peer"
         limits, backoff = limits or PeerLimits(), backoff or Backoff()
         self._addresses = dict(addresses)
         self._handlers = handlers
-        self._reports: dict[NodeId, asyncio.Handle] = {}
+        self._pending_loss_reports: dict[NodeId, asyncio.Handle] = {}
         self._stopped = False
-        self._listener = Listener(
+        self._listener = PeerListener(
             identity,
             listen,
             accept=handlers.accept,
             on_payload=handlers.on_payload,
-            on_handshake=self.found,
+            on_handshake=self.add_discovered_peer,
             rpc=handlers.rpc,
             limits=limits,
             certificates=certificates,
         )
-        self._dialing = Dialing(
+        self._dialer_context = DialerContext(
             identity=identity,
             accept=handlers.accept,
             limits=limits,
             backoff=backoff,
-            lost=self._lost,
-            connected=self._connected,
-            told_old=self._told_old,
-            told_removed=self._told_removed,
+            on_lost=self._schedule_loss_report,
+            on_connected=self._on_connected,
+            on_stale_data_dir=self._on_stale_data_dir,
+            on_removed=self._on_removed,
             certificates=certificates,
         )
         self._dialers: dict[tuple[NodeId, Lane], Dialer] = {}
         self._running = False
-        self._ending: set[asyncio.Task[None]] = set()
+        self._stopping_dialers: set[asyncio.Task[None]] = set()
         """Tasks that stop the dialers of former peers."""
-        self._set(self._addresses)
+        self._update_dialers(self._addresses)
         metrics.register(self._collect_metrics)
 
     @property
@@ -149,15 +149,15 @@ class Peers:
         """Start listening and dialing. Raises ConfigError if the address is unavailable."""
         await self._listener.start()
         self._running = True
-        if self._dialing.identity.cluster_id:
+        if self._dialer_context.identity.cluster_id:
             for dialer in self._dialers.values():
                 dialer.start()
 
-    def belong(self, identity: Identity, addresses: Mapping[NodeId, Address]) -> None:
+    def join_cluster(self, identity: PeerIdentity, addresses: Mapping[NodeId, Address]) -> None:
         """Set this node's identity after it has joined a cluster, then dial the other members and accept them."""
         assert not self._dialers, "a node cannot have peers before it joins a cluster"
         self._listener.identity = identity
-        self._dialing = replace(self._dialing, identity=identity)
+        self._dialer_context = replace(self._dialer_context, identity=identity)
         self.set_members(addresses)
 
     def set_members(self, addresses: Mapping[NodeId, Address]) -> None:
@@ -167,58 +167,58 @@ class Peers:
         joining node replays past memberships in order, and the leader that waits for its replies may appear only in the
         last one.
         """
-        assert self._dialing.identity.node not in addresses, "a node cannot be its own peer"
+        assert self._dialer_context.identity.node not in addresses, "a node cannot be its own peer"
         assert len(addresses) <= MAX_PEERS
         if self._stopped:
             return
-        self._listener.judge_again()
-        places = self.places
-        known = {node: places.get(node, address) for node, address in addresses.items()}
-        others = [each for each in places.items() if each[0] not in known]
-        self._set({**known, **dict(others[: MAX_PEERS - len(known)])})
+        self._listener.revalidate_peers()
+        advertised = self.advertised_addresses
+        members = {node: advertised.get(node, address) for node, address in addresses.items()}
+        non_members = [item for item in advertised.items() if item[0] not in members]
+        self._update_dialers({**members, **dict(non_members[: MAX_PEERS - len(members)])})
 
-    def _set(self, addresses: dict[NodeId, Address]) -> None:
+    def _update_dialers(self, addresses: dict[NodeId, Address]) -> None:
         for node in [node for node in self._addresses if node not in addresses]:
             for lane in Lane:
                 task = asyncio.get_running_loop().create_task(self._dialers.pop((node, lane)).stop())
-                self._ending.add(task)
-                task.add_done_callback(self._ending.discard)
-        before, self._addresses = self._addresses, addresses
+                self._stopping_dialers.add(task)
+                task.add_done_callback(self._stopping_dialers.discard)
+        previous, self._addresses = self._addresses, addresses
         for node, address in addresses.items():
-            if node in before and (node, Lane.RAFT) in self._dialers:
-                self._addresses[node] = before[node]
-                self.readdress(node, address)
+            if node in previous and (node, Lane.RAFT) in self._dialers:
+                self._addresses[node] = previous[node]
+                self.update_address(node, address)
                 continue
             for lane in Lane:
-                dialer = self._dialers[node, lane] = Dialer(node, lane, address, self._dialing)
-                if self._running and self._dialing.identity.cluster_id:
+                dialer = self._dialers[node, lane] = Dialer(node, lane, address, self._dialer_context)
+                if self._running and self._dialer_context.identity.cluster_id:
                     dialer.start()
 
-    def found(self, peer: Identity) -> None:
+    def add_discovered_peer(self, peer: PeerIdentity) -> None:
         """Dial a validated peer at its advertised address, so that even an unknown peer receives replies."""
         if self._stopped:
             return
         address = parse_address(peer.address)
         if self._addresses.get(peer.node) == address:
             for lane in Lane:
-                self._dialers[peer.node, lane].hurry()
+                self._dialers[peer.node, lane].skip_backoff()
             return
         if peer.node in self._addresses:
-            self.readdress(peer.node, address)
+            self.update_address(peer.node, address)
         elif len(self._addresses) < MAX_PEERS:
-            self._set(self._addresses | {peer.node: address})
+            self._update_dialers(self._addresses | {peer.node: address})
         self._handlers.on_moved(peer.node, peer.address)
 
     async def stop(self) -> None:
         """Close all connections and release the port. No callback runs after this call."""
         self._stopped = True
-        ending = [*self._ending, *(dialer.stop() for dialer in self._dialers.values())]
-        await asyncio.gather(self._listener.stop(), *ending)
-        for report in self._reports.values():
+        stopping = [*self._stopping_dialers, *(dialer.stop() for dialer in self._dialers.values())]
+        await asyncio.gather(self._listener.stop(), *stopping)
+        for report in self._pending_loss_reports.values():
             report.cancel()
-        self._reports.clear()
+        self._pending_loss_reports.clear()
 
-    def send(self, to: NodeId, payload: bytes, kind: Kind) -> bool:
+    def send(self, to: NodeId, payload: bytes, kind: PayloadKind) -> bool:
         """Queue a payload without blocking.
 
         Returns:
@@ -231,13 +231,13 @@ class Peers:
         dialer = self._dialers.get((to, kind.lane))
         return dialer is not None and dialer.send(payload, kind)
 
-    def tell_all(self, payload: bytes) -> None:
+    def broadcast(self, payload: bytes) -> None:
         """Send a broadcast payload to every peer. Raft has priority, so a peer with a long queue is skipped."""
         for (_, lane), dialer in self._dialers.items():
-            if lane is Lane.RAFT and dialer.connected and dialer.queued_bytes < WORDS_BEHIND:
-                dialer.send(payload, Kind.RAFT)
+            if lane is Lane.RAFT and dialer.is_connected and dialer.queued_bytes < MAX_BROADCAST_BACKLOG_BYTES:
+                dialer.send(payload, PayloadKind.RAFT)
 
-    def readdress(self, node: NodeId, address: Address) -> None:
+    def update_address(self, node: NodeId, address: Address) -> None:
         """Dial ``node`` at a new address. Raises KeyError if the peer is unknown."""
         if self._addresses[node] != address:
             self._addresses[node] = address
@@ -250,18 +250,18 @@ class Peers:
         return dict(self._addresses)
 
     @property
-    def places(self) -> Mapping[NodeId, Address]:
+    def advertised_addresses(self) -> Mapping[NodeId, Address]:
         """The peer addresses that peers with an inbound connection have advertised."""
-        return self._listener.places
+        return self._listener.advertised_addresses
 
     @property
-    def clients(self) -> Mapping[NodeId, str]:
+    def client_addresses(self) -> Mapping[NodeId, str]:
         """The client addresses that peers with an inbound connection have advertised."""
-        return self._listener.clients
+        return self._listener.client_addresses
 
     def is_connected(self, node: NodeId) -> bool:
         """Return whether the Raft connection to ``node`` is open."""
-        return (node, Lane.RAFT) in self._dialers and self._dialers[node, Lane.RAFT].connected
+        return (node, Lane.RAFT) in self._dialers and self._dialers[node, Lane.RAFT].is_connected
 
     def status(self) -> dict[NodeId, dict[Lane, LaneStatus]]:
         """Return the state of every outbound connection, by peer and lane."""
@@ -270,14 +270,14 @@ class Peers:
     def _lane_status(self, node: NodeId, lane: Lane) -> LaneStatus:
         dialer = self._dialers[node, lane]
         address = str(self._addresses[node])
-        return LaneStatus(address, dialer.connected, dialer.queued_bytes, dialer.dropped, dialer.last_error)
+        return LaneStatus(address, dialer.is_connected, dialer.queued_bytes, dialer.dropped, dialer.last_error)
 
     def _collect_metrics(self) -> Iterator[Metric]:
         def by_stream(read: Callable[[Dialer], int]) -> dict[tuple[str, str], int]:
             return {(node, lane.value): read(dialer) for (node, lane), dialer in self._dialers.items()}
 
         for family, name, help_text, samples in (
-            (gauge, "connected", "1 while this stream to the peer is open.", by_stream(lambda d: d.connected)),
+            (gauge, "connected", "1 while this stream to the peer is open.", by_stream(lambda d: d.is_connected)),
             (gauge, "queued_bytes", "Bytes queued for the peer.", by_stream(lambda d: d.queued_bytes)),
             (counter, "sent_bytes", "Payload bytes sent to the peer.", by_stream(lambda d: d.sent_bytes)),
             (counter, "sent_payloads", "Payloads sent to the peer.", by_stream(lambda d: d.sent_payloads)),
@@ -288,23 +288,23 @@ class Peers:
         yield counter("peer_received_bytes", "Payload bytes received from the peer.", received, "peer")
         yield counter("peer_rejected", "Inbound peer streams rejected, by reason.", self._listener.rejected, "reason")
 
-    def _lost(self, node: NodeId) -> None:
+    def _schedule_loss_report(self, node: NodeId) -> None:
         """Schedule ``on_lost`` for the next loop iteration, so that it never re-enters a caller of ``send``."""
-        if node not in self._reports and not self._stopped:
-            self._reports[node] = asyncio.get_running_loop().call_soon(self._report, node)
+        if node not in self._pending_loss_reports and not self._stopped:
+            self._pending_loss_reports[node] = asyncio.get_running_loop().call_soon(self._report_loss, node)
 
-    def _report(self, node: NodeId) -> None:
-        del self._reports[node]
+    def _report_loss(self, node: NodeId) -> None:
+        del self._pending_loss_reports[node]
         self._handlers.on_lost(node)
 
-    def _told_old(self, node: NodeId, why: str) -> None:
+    def _on_stale_data_dir(self, node: NodeId, reason: str) -> None:
         if not self._stopped:
-            self._handlers.on_stale_data_dir(node, why)
+            self._handlers.on_stale_data_dir(node, reason)
 
-    def _told_removed(self, node: NodeId) -> None:
+    def _on_removed(self, node: NodeId) -> None:
         if not self._stopped:
             self._handlers.on_removed(node)
 
-    def _connected(self, node: NodeId) -> None:
+    def _on_connected(self, node: NodeId) -> None:
         if not self._stopped:
             self._handlers.on_connected(node)

@@ -4,64 +4,64 @@ from collections.abc import Iterable
 
 from durable_streams_cluster.common.ids import NodeId
 from durable_streams_cluster.config.schema import parse_address
-from durable_streams_cluster.raft import AddLearner, Member, Promote, Readdress, Remove
-from durable_streams_cluster.replica.bootstrap import Said
-from durable_streams_cluster.replica.conf_change import Join, Wish
-from durable_streams_cluster.transport.handshake import is_cluster, is_node
+from durable_streams_cluster.raft import AddLearner, Member, Promote, Remove, UpdateAddress
+from durable_streams_cluster.replica.bootstrap import BootstrapInfo
+from durable_streams_cluster.replica.conf_change import ConfChangeRequest, Join
+from durable_streams_cluster.transport.handshake import is_valid_cluster_id, is_valid_node_name
 from durable_streams_proto.v1 import peer_pb2 as pb
 
 
-class Transfer(str):
+class TransferLeadership(str):
     """A request to transfer leadership to the named node. If empty, to the most up-to-date voter."""
 
     __slots__ = ()
 
 
-Asked = Wish | Transfer
+MembershipRequest = ConfChangeRequest | TransferLeadership
 
 
-def said_to_wire(said: Said) -> pb.BootstrapStatus:
+def bootstrap_info_to_wire(info: BootstrapInfo) -> pb.BootstrapStatus:
     """Convert bootstrap information to protobuf."""
     return pb.BootstrapStatus(
-        node=said.node,
-        instance_id=said.incarnation,
-        cluster=said.cluster,
-        founding_members=members_to_wire(said.record),
-        bootstrapped=said.begun,
-        initial_members=[pb.Member(node=node, address=address) for node, address in said.initial],
-        members=members_to_wire(said.members),
+        node=info.node,
+        instance_id=info.instance_id,
+        cluster=info.cluster,
+        founding_members=members_to_wire(info.founding_members),
+        bootstrapped=info.bootstrapped,
+        initial_members=[pb.Member(node=node, address=address) for node, address in info.initial_cluster],
+        members=members_to_wire(info.members),
     )
 
 
-def said_from_wire(message: pb.BootstrapStatus) -> Said:
+def bootstrap_info_from_wire(message: pb.BootstrapStatus) -> BootstrapInfo:
     """Convert bootstrap information from protobuf. Raises ValueError if it is invalid."""
-    if message.cluster and not is_cluster(message.cluster):
+    if message.cluster and not is_valid_cluster_id(message.cluster):
         raise ValueError("invalid cluster ID")
-    return Said(
-        _node(message.node),
-        _incarnation(message.instance_id),
+    return BootstrapInfo(
+        _validate_node(message.node),
+        _validate_instance_id(message.instance_id),
         message.cluster,
         members_from_wire(message.founding_members),
         message.bootstrapped,
-        tuple((_node(each.node), _address(each.address)) for each in message.initial_members),
+        tuple((_validate_node(member.node), _validate_address(member.address)) for member in message.initial_members),
         members_from_wire(message.members),
     )
 
 
 def members_to_wire(members: Iterable[Member]) -> list[pb.Member]:
     """Convert members to protobuf."""
-    return [_member_to_wire(each) for each in members]
+    return [_member_to_wire(member) for member in members]
 
 
 def members_from_wire(members: Iterable[pb.Member]) -> tuple[Member, ...]:
     """Convert members from protobuf. Raises ValueError if one is invalid."""
-    return tuple(map(_member, members))
+    return tuple(map(_member_from_wire, members))
 
 
-def wish_to_wire(wish: Asked, cluster: str, *, handed_on: bool = False) -> pb.MemberChangeRequest:
+def request_to_wire(change: MembershipRequest, cluster: str, *, forwarded: bool = False) -> pb.MemberChangeRequest:
     """Convert a membership request to protobuf. ``cluster`` is the caller's cluster ID."""
-    request = pb.MemberChangeRequest(cluster=cluster, forwarded=handed_on)
-    match wish:
+    request = pb.MemberChangeRequest(cluster=cluster, forwarded=forwarded)
+    match change:
         case Join(member):
             request.join.CopyFrom(_member_to_wire(member))
         case AddLearner(member):
@@ -70,28 +70,28 @@ def wish_to_wire(wish: Asked, cluster: str, *, handed_on: bool = False) -> pb.Me
             request.promote = node
         case Remove(node):
             request.remove = node
-        case Readdress(node, address):
+        case UpdateAddress(node, address):
             request.update.CopyFrom(pb.MemberUpdate(node=node, address=address))
-        case Transfer():
-            request.transfer = wish
+        case TransferLeadership():
+            request.transfer = change
     return request
 
 
-def wish_from_wire(request: pb.MemberChangeRequest) -> Asked:
+def request_from_wire(request: pb.MemberChangeRequest) -> MembershipRequest:
     """Convert a membership request from protobuf. Raises ValueError if it is invalid or unsupported."""
     match request.WhichOneof("change"):
         case "join":
-            return Join(_member(request.join))
+            return Join(_member_from_wire(request.join))
         case "add":
-            return AddLearner(_member(request.add))
+            return AddLearner(_member_from_wire(request.add))
         case "promote":
-            return Promote(_node(request.promote))
+            return Promote(_validate_node(request.promote))
         case "remove":
-            return Remove(_node(request.remove))
+            return Remove(_validate_node(request.remove))
         case "update":
-            return Readdress(_node(request.update.node), _address(request.update.address))
+            return UpdateAddress(_validate_node(request.update.node), _validate_address(request.update.address))
         case "transfer":
-            return Transfer(_node(request.transfer) if request.transfer else "")
+            return TransferLeadership(_validate_node(request.transfer) if request.transfer else "")
         case _:
             raise ValueError("unsupported membership change")
 
@@ -99,30 +99,30 @@ def wish_from_wire(request: pb.MemberChangeRequest) -> Asked:
 def _member_to_wire(member: Member) -> pb.Member:
     return pb.Member(
         node=member.node,
-        instance_id=member.incarnation,
+        instance_id=member.instance_id,
         address=member.address,
-        voter=member.voter,
-        auto_promote=member.rises,
+        voter=member.is_voter,
+        auto_promote=member.auto_promote,
     )
 
 
-def _member(message: pb.Member) -> Member:
-    incarnation, address = _incarnation(message.instance_id), _address(message.address)
-    return Member(_node(message.node), incarnation, address, message.voter, message.auto_promote)
+def _member_from_wire(message: pb.Member) -> Member:
+    instance_id, address = _validate_instance_id(message.instance_id), _validate_address(message.address)
+    return Member(_validate_node(message.node), instance_id, address, message.voter, message.auto_promote)
 
 
-def _node(name: str) -> NodeId:
-    if not is_node(name):
+def _validate_node(name: str) -> NodeId:
+    if not is_valid_node_name(name):
         raise ValueError("invalid node name")
     return NodeId(name)
 
 
-def _incarnation(number: int) -> int:
-    if not 0 < number < 2**63:
-        raise ValueError(f"invalid instance ID {number}")
-    return number
+def _validate_instance_id(instance_id: int) -> int:
+    if not 0 < instance_id < 2**63:
+        raise ValueError(f"invalid instance ID {instance_id}")
+    return instance_id
 
 
-def _address(text: str) -> str:
+def _validate_address(text: str) -> str:
     parse_address(text)
     return text

@@ -13,7 +13,7 @@ class Lane(Enum):
     BULK = "bulk"
 
 
-class Kind(Enum):
+class PayloadKind(Enum):
     """The traffic class of a payload, which determines its lane and priority."""
 
     HEARTBEAT = "heartbeat"
@@ -26,10 +26,10 @@ class Kind(Enum):
     @property
     def lane(self) -> Lane:
         """The lane that carries this kind of payload."""
-        return Lane.BULK if self is Kind.BULK else Lane.RAFT
+        return Lane.BULK if self is PayloadKind.BULK else Lane.RAFT
 
 
-class Outbox:
+class SendQueue:
     """The send queue of one connection.
 
     After an overflow, the queue rejects everything except heartbeats until it is half empty. The dropped payloads
@@ -43,10 +43,10 @@ class Outbox:
     __slots__ = ("_heartbeats", "_limits", "_max_bytes", "_max_payload", "_payloads", "dropped", "full", "queued_bytes")
 
     def __init__(self, lane: Lane, limits: PeerLimits) -> None:
-        bulk = lane is Lane.BULK
+        is_bulk = lane is Lane.BULK
         self._limits = limits
-        self._max_bytes = limits.bulk_queue_bytes if bulk else limits.raft_queue_bytes
-        self._max_payload = limits.bulk_payload_bytes if bulk else limits.raft_payload_bytes
+        self._max_bytes = limits.bulk_queue_bytes if is_bulk else limits.raft_queue_bytes
+        self._max_payload = limits.bulk_payload_bytes if is_bulk else limits.raft_payload_bytes
         self._heartbeats: deque[bytes] = deque()
         self._payloads: deque[bytes] = deque()
         self.queued_bytes = 0
@@ -58,7 +58,7 @@ class Outbox:
         """Return the number of queued payloads."""
         return len(self._heartbeats) + len(self._payloads)
 
-    def put(self, payload: bytes, kind: Kind) -> bool:
+    def put(self, payload: bytes, kind: PayloadKind) -> bool:
         """Queue ``payload``, or return False if the queue is full.
 
         The last accepted payload may exceed the queue's capacity. Otherwise a steady flow of small payloads could
@@ -67,15 +67,15 @@ class Outbox:
         Raises:
             ValueError: The payload exceeds the size limit for its kind.
         """
-        self.check(payload, kind)
-        if kind is Kind.HEARTBEAT:
+        self.check_size(payload, kind)
+        if kind is PayloadKind.HEARTBEAT:
             if len(self._heartbeats) == self._limits.heartbeats:
                 self.queued_bytes -= len(self._heartbeats.popleft())
                 self.dropped += 1
             self._heartbeats.append(payload)
         else:
-            over = self.queued_bytes >= self._max_bytes or len(self) >= self._limits.queue_payloads
-            self.full = self.full or (over and len(self._payloads) > 0)
+            is_at_capacity = self.queued_bytes >= self._max_bytes or len(self) >= self._limits.queue_payloads
+            self.full = self.full or (is_at_capacity and len(self._payloads) > 0)
             if self.full:
                 self.dropped += 1
                 return False
@@ -83,26 +83,26 @@ class Outbox:
         self.queued_bytes += len(payload)
         return True
 
-    def check(self, payload: bytes, kind: Kind) -> None:
+    def check_size(self, payload: bytes, kind: PayloadKind) -> None:
         """Raise ValueError if the payload exceeds the size limit for its kind, which is a bug in the caller."""
-        bound = self._limits.heartbeat_bytes if kind is Kind.HEARTBEAT else self._max_payload
-        if len(payload) > bound:
-            raise ValueError(f"{kind.value} payload of {len(payload)} bytes exceeds the limit of {bound} bytes")
+        max_bytes = self._limits.heartbeat_bytes if kind is PayloadKind.HEARTBEAT else self._max_payload
+        if len(payload) > max_bytes:
+            raise ValueError(f"{kind.value} payload of {len(payload)} bytes exceeds the limit of {max_bytes} bytes")
 
-    def take(self) -> list[bytes]:
+    def pop_batch(self) -> list[bytes]:
         """Remove and return the next batch, in send order. The batch is empty if the queue is."""
         limits, payloads = self._limits, self._payloads
-        taken = list(self._heartbeats)
-        room = (limits.urgent_bytes if taken else limits.batch_bytes) - sum(map(len, taken))
+        batch = list(self._heartbeats)
+        remaining_bytes = (limits.urgent_bytes if batch else limits.batch_bytes) - sum(map(len, batch))
         self._heartbeats.clear()
-        while payloads and len(taken) < limits.batch_payloads and (len(payloads[0]) <= room or not taken):
+        while payloads and len(batch) < limits.batch_payloads and (len(payloads[0]) <= remaining_bytes or not batch):
             payload = payloads.popleft()
-            room -= len(payload)
-            taken.append(payload)
-        self.queued_bytes -= sum(map(len, taken))
+            remaining_bytes -= len(payload)
+            batch.append(payload)
+        self.queued_bytes -= sum(map(len, batch))
         if self.full and self.queued_bytes <= self._max_bytes // 2 and len(self) <= limits.queue_payloads // 2:
             self.full = False
-        return taken
+        return batch
 
     def clear(self) -> None:
         """Drop all queued payloads and count them as dropped."""

@@ -6,7 +6,7 @@ from durable_streams_client._internal import lib0 as frames
 
 
 @pytest.mark.parametrize("size", [1, 127, 128, 16_383, 16_384, 3_000_000])
-def test_what_was_framed_is_split(size: int) -> None:
+def test_frames_round_trip(size: int) -> None:
     updates = [b"a" * size, b"c", b"b" * size]
     assert frames.split(b"".join(map(frames.frame, updates))) == updates
 
@@ -15,12 +15,12 @@ def test_what_was_framed_is_split(size: int) -> None:
     ("value", "encoded"),
     [(0, b"\0"), (127, b"\x7f"), (128, b"\x80\x01"), (300, b"\xac\x02"), (1 << 21, b"\x80\x80\x80\x01")],
 )
-def test_numbers_are_those_of_lib0(value: int, encoded: bytes) -> None:
-    assert frames.number(value) == encoded
-    assert frames.read_number(b"-" + encoded + b"-", 1) == (value, 1 + len(encoded))
+def test_varints_match_lib0(value: int, encoded: bytes) -> None:
+    assert frames.encode_varint(value) == encoded
+    assert frames.decode_varint(b"-" + encoded + b"-", 1) == (value, 1 + len(encoded))
 
 
 @pytest.mark.parametrize("body", [b"\0", b"\1", b"\3ab", b"\0\x80", b"\x80" * 9, b"\x80" * 7 + b"\1"])
-def test_what_ends_in_the_middle_is_refused(body: bytes) -> None:
+def test_rejects_truncated_or_empty_frames(body: bytes) -> None:
     with pytest.raises(ValueError, match=r"invalid .* at byte"):
         frames.split(body)

@@ -14,7 +14,7 @@ from tests.support.server_process import LOOPBACK, Server
 Script = Callable[[Client, str], Awaitable[None]]
 
 
-def play(server: Server, script: Script) -> None:
+def run_script(server: Server, script: Script) -> None:
     """Run a script with a client for the node and a unique chat ID."""
 
     async def main() -> None:
@@ -24,33 +24,33 @@ def play(server: Server, script: Script) -> None:
     asyncio.run(main())
 
 
-def page(app: FastAPI) -> httpx.AsyncClient:
+def browser_for(app: FastAPI) -> httpx.AsyncClient:
     """Return an HTTP client that calls the application in-process, in place of a browser."""
     return httpx.AsyncClient(transport=httpx.ASGITransport(app), base_url="http://app")
 
 
-class Answer:
+class FakeResponse:
     """A model response whose chunks the test supplies. An exception is raised, and None ends the response."""
 
     def __init__(self) -> None:
-        self.said: asyncio.Queue[Any] = asyncio.Queue()
+        self.queue: asyncio.Queue[Any] = asyncio.Queue()
         self.ended = asyncio.Event()
         """An event that is set when iteration ends or is abandoned."""
 
     async def __aiter__(self) -> AsyncIterator[Any]:
         try:
-            while (chunk := await self.said.get()) is not None:
+            while (chunk := await self.queue.get()) is not None:
                 if isinstance(chunk, Exception):
                     raise chunk
                 yield chunk
         finally:
             self.ended.set()
 
-    def say(self, *chunks: Any) -> None:
+    def emit(self, *chunks: Any) -> None:
         for chunk in chunks:
-            self.said.put_nowait(chunk)
+            self.queue.put_nowait(chunk)
 
 
-async def messages(client: Client, path: str) -> list[Any]:
+async def read_until_closed(client: Client, path: str) -> list[Any]:
     """Return all messages of a stream, waiting until it is closed."""
-    return [message async for message in client.stream(path).follow().iter_json()]
+    return [message async for message in client.stream(path).consume().iter_json()]

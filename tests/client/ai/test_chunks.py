@@ -10,7 +10,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 from pydantic import BaseModel, Field
 
-from durable_streams_client.ai.chunks import chunks_of
+from durable_streams_client.ai.chunks import iter_chunks
 
 
 class TextDelta(BaseModel):
@@ -20,19 +20,19 @@ class TextDelta(BaseModel):
     provider: str | None = None
 
 
-def read(*items: Any) -> list[Any]:
+def collect_chunks(*items: Any) -> list[Any]:
     async def source() -> AsyncIterator[Any]:
         for item in items:
             yield item
 
     async def main() -> list[Any]:
-        return [chunk async for chunk in chunks_of(source())]
+        return [chunk async for chunk in iter_chunks(source())]
 
     return asyncio.run(main())
 
 
-def test_mappings_and_models_are_taken_as_they_are() -> None:
-    assert read({"a": None}, TextDelta(text="x")) == [{"a": None}, {"delta": "x"}]
+def test_accepts_mappings_and_pydantic_models() -> None:
+    assert collect_chunks({"a": None}, TextDelta(text="x")) == [{"a": None}, {"delta": "x"}]
 
 
 EVENTS = (
@@ -42,14 +42,14 @@ EVENTS = (
 
 
 @given(st.lists(st.integers(0, len(EVENTS)), max_size=9))
-def test_events_may_be_cut_anywhere(cuts: Iterable[int]) -> None:
-    places = [0, *sorted(cuts), len(EVENTS)]
-    pieces = [EVENTS[start:end] for start, end in pairwise(places)]
-    assert read(*pieces) == [{"a": "ä"}, {"b": 1}, {"c": 2}]
+def test_parses_sse_split_at_any_position(cuts: Iterable[int]) -> None:
+    boundaries = [0, *sorted(cuts), len(EVENTS)]
+    fragments = [EVENTS[start:end] for start, end in pairwise(boundaries)]
+    assert collect_chunks(*fragments) == [{"a": "ä"}, {"b": 1}, {"c": 2}]
 
 
-def test_what_is_no_chunk_is_named() -> None:
+def test_rejects_invalid_chunks() -> None:
     with pytest.raises(TypeError, match="not int"):
-        read(1)
+        collect_chunks(1)
     with pytest.raises(ValueError, match="must be a JSON object, not list"):
-        read("data: []\n\n")
+        collect_chunks("data: []\n\n")

@@ -11,7 +11,7 @@ import httpx2
 import pytest
 
 from durable_streams_client.ai import DurableTransport, FileResumeStore, httpx_transport
-from tests.support.fake_llm import Model, answer, model
+from tests.support.fake_llm import FakeLlm, expected_body, running_llm
 from tests.support.server_process import LOOPBACK, Server, running
 
 pytestmark = pytest.mark.integration
@@ -23,21 +23,21 @@ class ProxyServer(Server):
     """A node whose proxy may call any loopback port."""
 
     def environment(self) -> dict[str, str]:
-        told = {"DURABLE_STREAMS_PROXY_SECRET": SECRET, "DURABLE_STREAMS_PROXY_ALLOW": f"http://{LOOPBACK}:*"}
-        return super().environment() | told
+        settings = {"DURABLE_STREAMS_PROXY_SECRET": SECRET, "DURABLE_STREAMS_PROXY_ALLOW": f"http://{LOOPBACK}:*"}
+        return super().environment() | settings
 
 
 @pytest.fixture(scope="module")
 def server(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Server]:
-    with running(ProxyServer(tmp_path_factory.mktemp("node"), ["--in-memory"])) as one:
-        yield one
+    with running(ProxyServer(tmp_path_factory.mktemp("node"), ["--in-memory"])) as node:
+        yield node
 
 
-def play(script: Callable[[Model], Awaitable[None]]) -> None:
+def run_script(script: Callable[[FakeLlm], Awaitable[None]]) -> None:
     async def main() -> None:
-        async with asyncio.timeout(60), model() as asked:
-            asked.pause_s = 0.001
-            await script(asked)
+        async with asyncio.timeout(60), running_llm() as upstream:
+            upstream.pause_s = 0.001
+            await script(upstream)
 
     asyncio.run(main())
 
@@ -49,30 +49,30 @@ def http(request: pytest.FixtureRequest) -> ModuleType:
     return library
 
 
-def client_of(http: ModuleType, server: Server, store: FileResumeStore | None = None, inner: Any = None) -> Any:
+def make_client(http: ModuleType, server: Server, store: FileResumeStore | None = None, inner: Any = None) -> Any:
     proxy = DurableTransport(f"{server.url}/v1/proxy", SECRET, store=store, transport=inner)
     return http.AsyncClient(transport=proxy)
 
 
-def test_an_answer_comes_as_if_nobody_were_in_between(server: Server, http: ModuleType) -> None:
-    async def script(asked: Model) -> None:
-        async with client_of(http, server) as client:
-            found = await client.post(f"{asked.url}/20/chat", json={}, headers={"authorization": "Bearer sk"})
-            assert (found.status_code, found.content) == (200, answer(20))
-            assert found.headers["content-type"] == "text/event-stream"
-            assert asked.headers[b"authorization"] == b"Bearer sk"
-            refused = await client.post(f"{asked.url}/none", json={})
-            assert (refused.status_code, refused.text) == (404, "no such model")
+def test_forwards_response_transparently(server: Server, http: ModuleType) -> None:
+    async def script(upstream: FakeLlm) -> None:
+        async with make_client(http, server) as client:
+            response = await client.post(f"{upstream.url}/20/chat", json={}, headers={"authorization": "Bearer sk"})
+            assert (response.status_code, response.content) == (200, expected_body(20))
+            assert response.headers["content-type"] == "text/event-stream"
+            assert upstream.headers[b"authorization"] == b"Bearer sk"
+            rejected = await client.post(f"{upstream.url}/none", json={})
+            assert (rejected.status_code, rejected.text) == (404, "no such model")
 
-    play(script)
+    run_script(script)
 
 
-def test_a_model_may_think_for_as_long_as_who_asks_wants_to_wait(http: ModuleType) -> None:
+def test_uses_read_timeout_of_request(http: ModuleType) -> None:
     """Regression: the transport timed out after 90 s, so the request was repeated and paid for twice more."""
-    waits: list[float] = []
+    read_timeouts: list[float] = []
 
     def proxy(request: Any) -> Any:
-        waits.append(request.extensions["timeout"]["read"])
+        read_timeouts.append(request.extensions["timeout"]["read"])
         return http.Response(502)
 
     async def main() -> None:
@@ -82,54 +82,52 @@ def test_a_model_may_think_for_as_long_as_who_asks_wants_to_wait(http: ModuleTyp
             await client.post("http://model/", timeout=3600)
 
     asyncio.run(main())
-    assert waits == [3600]
+    assert read_timeouts == [3600]
 
 
-def test_a_request_with_a_name_is_made_once(server: Server, http: ModuleType, tmp_path: Path) -> None:
-    async def script(asked: Model) -> None:
+def test_sends_named_request_only_once(server: Server, http: ModuleType, tmp_path: Path) -> None:
+    async def script(upstream: FakeLlm) -> None:
         for _ in range(2):  # The second iteration simulates a restart.
-            async with client_of(http, server, FileResumeStore(tmp_path)) as client:
-                found = await client.post(f"{asked.url}/20/chat", json={}, headers={"durable-request": "chat/1"})
-                assert found.content == answer(20)
-        assert asked.asked == 1
+            async with make_client(http, server, FileResumeStore(tmp_path)) as client:
+                response = await client.post(f"{upstream.url}/20/chat", json={}, headers={"durable-request": "chat/1"})
+                assert response.content == expected_body(20)
+        assert upstream.request_count == 1
 
-    play(script)
+    run_script(script)
 
 
-def test_an_answer_that_broke_off_is_asked_for_again(server: Server, http: ModuleType, tmp_path: Path) -> None:
-    async def script(asked: Model) -> None:
-        async with client_of(http, server, FileResumeStore(tmp_path)) as client:
+def test_repeats_named_request_after_incomplete_response(server: Server, http: ModuleType, tmp_path: Path) -> None:
+    async def script(upstream: FakeLlm) -> None:
+        async with make_client(http, server, FileResumeStore(tmp_path)) as client:
             for _ in range(2):
                 with pytest.raises(http.RemoteProtocolError):
-                    await client.post(f"{asked.url}/20/broken", json={}, headers={"durable-request": "chat/1"})
-        assert asked.asked == 2
+                    await client.post(f"{upstream.url}/20/broken", json={}, headers={"durable-request": "chat/1"})
+        assert upstream.request_count == 2
 
-    play(script)
+    run_script(script)
 
 
-def test_while_nobody_knows_whether_there_is_an_answer_the_model_is_not_asked(
-    server: Server, http: ModuleType, tmp_path: Path
-) -> None:
-    class Away(http.AsyncHTTPTransport):  # type: ignore[misc, name-defined]
+def test_does_not_repeat_request_when_lookup_fails(server: Server, http: ModuleType, tmp_path: Path) -> None:
+    class FailingReads(http.AsyncHTTPTransport):  # type: ignore[misc, name-defined]
         async def handle_async_request(self, request: Any) -> Any:
             return http.Response(502) if request.method == "GET" else await super().handle_async_request(request)
 
-    async def script(asked: Model) -> None:
-        named = {"headers": {"durable-request": "chat/1"}, "json": {}}
-        async with client_of(http, server, FileResumeStore(tmp_path)) as client:
-            await client.post(f"{asked.url}/20/chat", **named)
-        async with client_of(http, server, FileResumeStore(tmp_path), Away()) as client:
+    async def script(upstream: FakeLlm) -> None:
+        request_options = {"headers": {"durable-request": "chat/1"}, "json": {}}
+        async with make_client(http, server, FileResumeStore(tmp_path)) as client:
+            await client.post(f"{upstream.url}/20/chat", **request_options)
+        async with make_client(http, server, FileResumeStore(tmp_path), FailingReads()) as client:
             with pytest.raises(http.ReadError, match="proxy returned HTTP 502"):
-                await client.post(f"{asked.url}/20/chat", **named)
-        assert asked.asked == 1
+                await client.post(f"{upstream.url}/20/chat", **request_options)
+        assert upstream.request_count == 1
 
-    play(script)
+    run_script(script)
 
 
-def breaking(http: ModuleType, reads: list[str]) -> Any:
+def flaky_transport(http: ModuleType, reads: list[str]) -> Any:
     """Return a transport on which every second GET fails to connect."""
 
-    class Breaking(http.AsyncHTTPTransport):  # type: ignore[misc, name-defined]
+    class FlakyTransport(http.AsyncHTTPTransport):  # type: ignore[misc, name-defined]
         async def handle_async_request(self, request: Any) -> Any:
             if request.method == "GET":
                 reads.append(request.method)
@@ -137,25 +135,25 @@ def breaking(http: ModuleType, reads: list[str]) -> Any:
                     raise http.ConnectError("connection refused")
             return await super().handle_async_request(request)
 
-    return Breaking()
+    return FlakyTransport()
 
 
-def test_a_connection_that_breaks_is_no_end(server: Server, http: ModuleType, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(httpx_transport, "WAIT_S", 0.001)
+def test_resumes_after_connection_failure(server: Server, http: ModuleType, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(httpx_transport, "RETRY_DELAY_S", 0.001)
 
-    async def script(asked: Model) -> None:
+    async def script(upstream: FakeLlm) -> None:
         reads: list[str] = []
-        async with client_of(http, server, inner=breaking(http, reads)) as client:
-            assert (await client.post(f"{asked.url}/200/chat", json={})).content == answer(200)
+        async with make_client(http, server, inner=flaky_transport(http, reads)) as client:
+            assert (await client.post(f"{upstream.url}/200/chat", json={})).content == expected_body(200)
         assert len(reads) > 2
 
-    play(script)
+    run_script(script)
 
 
-def test_an_answer_that_is_not_whole_is_an_error(server: Server, http: ModuleType) -> None:
-    async def script(asked: Model) -> None:
-        async with client_of(http, server) as client:
+def test_raises_for_incomplete_response(server: Server, http: ModuleType) -> None:
+    async def script(upstream: FakeLlm) -> None:
+        async with make_client(http, server) as client:
             with pytest.raises(http.RemoteProtocolError, match="incomplete: error"):
-                await client.post(f"{asked.url}/20/broken", json={})
+                await client.post(f"{upstream.url}/20/broken", json={})
 
-    play(script)
+    run_script(script)

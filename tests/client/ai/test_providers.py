@@ -16,7 +16,7 @@ def completion(finish: str | None = None, **delta: Any) -> Event:
     return Event(choices=[Event(delta=Event(**fields), finish_reason=finish)])
 
 
-def call(index: int, name: str | None, arguments: str, id_: str | None = None) -> Event:
+def tool_call(index: int, name: str | None, arguments: str, id_: str | None = None) -> Event:
     return Event(index=index, id=id_ or (name and f"id-{name}"), function=Event(name=name, arguments=arguments))
 
 
@@ -24,16 +24,16 @@ COMPLETIONS = [
     completion(reasoning_content="hm"),
     completion(content="He"),
     completion(content="llo"),
-    completion(tool_calls=[call(0, "look", "")]),
-    completion(tool_calls=[call(0, None, '{"a"')]),
-    completion(tool_calls=[call(0, None, ":1}", "id-look")]),  # SGLang repeats the ID.
-    completion(tool_calls=[call(1, "wait", "")]),
+    completion(tool_calls=[tool_call(0, "look", "")]),
+    completion(tool_calls=[tool_call(0, None, '{"a"')]),
+    completion(tool_calls=[tool_call(0, None, ":1}", "id-look")]),  # SGLang repeats the ID.
+    completion(tool_calls=[tool_call(1, "wait", "")]),
     completion("tool_calls"),
     Event(choices=[]),  # A usage event.
 ]
 
 
-def added(name: str) -> Event:
+def function_call_added(name: str) -> Event:
     item = Event(type="function_call", id=f"item-{name}", call_id=f"id-{name}", name=name)
     return Event(type="response.output_item.added", item=item)
 
@@ -44,59 +44,59 @@ RESPONSES = [
     Event(type="response.output_item.added", item=Event(type="message")),
     Event(type="response.output_text.delta", item_id="text", delta="He"),
     Event(type="response.output_text.delta", item_id="text", delta="llo"),
-    added("look"),
+    function_call_added("look"),
     Event(type="response.function_call_arguments.delta", item_id="item-look", delta='{"a"'),
     Event(type="response.function_call_arguments.delta", item_id="item-look", delta=":1}"),
-    added("wait"),
+    function_call_added("wait"),
     Event(type="response.completed", response=Event(status="completed")),
 ]
 
 
-def block(index: int, name: str) -> Event:
+def tool_use_start(index: int, name: str) -> Event:
     return Event(
         type="content_block_start", index=index, content_block=Event(type="tool_use", id=f"id-{name}", name=name)
     )
 
 
-def part(index: int, kind: str, **fields: str) -> Event:
+def block_delta(index: int, kind: str, **fields: str) -> Event:
     return Event(type="content_block_delta", index=index, delta=Event(type=kind, **fields))
 
 
 MESSAGES = [
     Event(type="message_start"),
-    part(0, "thinking_delta", thinking="hm"),
-    part(0, "signature_delta", signature="x"),
+    block_delta(0, "thinking_delta", thinking="hm"),
+    block_delta(0, "signature_delta", signature="x"),
     Event(type="content_block_start", index=1, content_block=Event(type="text")),
-    part(1, "text_delta", text="He"),
-    part(1, "text_delta", text="llo"),
-    block(2, "look"),
-    part(2, "input_json_delta", partial_json='{"a"'),
-    part(2, "input_json_delta", partial_json=":1}"),
-    block(3, "wait"),
+    block_delta(1, "text_delta", text="He"),
+    block_delta(1, "text_delta", text="llo"),
+    tool_use_start(2, "look"),
+    block_delta(2, "input_json_delta", partial_json='{"a"'),
+    block_delta(2, "input_json_delta", partial_json=":1}"),
+    tool_use_start(3, "wait"),
     Event(type="message_delta", delta=Event(stop_reason="tool_use")),
     Event(type="message_stop"),
 ]
 
 
-def read(make: Callable[[AsyncIterator[Any]], AsyncIterator[Any]], events: list[Any]) -> list[Any]:
+def convert(converter: Callable[[AsyncIterator[Any]], AsyncIterator[Any]], events: list[Any]) -> list[Any]:
     async def source() -> AsyncIterator[Any]:
         for event in events:
             yield event
 
     async def main() -> list[Any]:
-        return [dict(chunk) async for chunk in make(source())]
+        return [dict(chunk) async for chunk in converter(source())]
 
     return asyncio.run(main())
 
 
 @pytest.mark.parametrize("events", [COMPLETIONS, RESPONSES, MESSAGES], ids=["completions", "responses", "messages"])
-def test_an_answer_for_vercels_sdk(events: list[Any]) -> None:
-    found = read(lambda source: ui_message_chunks(source, "m"), events)
-    names = {each["id"] for each in found if "id" in each}
-    reasoning, text = sorted(names)
-    look = {"toolCallId": "id-look", "toolName": "look"}
-    wait = {"toolCallId": "id-wait", "toolName": "wait"}
-    assert found == [
+def test_converts_to_ui_message_chunks(events: list[Any]) -> None:
+    chunks = convert(lambda source: ui_message_chunks(source, "m"), events)
+    block_ids = {chunk["id"] for chunk in chunks if "id" in chunk}
+    reasoning, text = sorted(block_ids)
+    look_call = {"toolCallId": "id-look", "toolName": "look"}
+    wait_call = {"toolCallId": "id-wait", "toolName": "wait"}
+    assert chunks == [
         {"type": "start", "messageId": "m"},
         {"type": "start-step"},
         {"type": "reasoning-start", "id": reasoning},
@@ -106,43 +106,43 @@ def test_an_answer_for_vercels_sdk(events: list[Any]) -> None:
         {"type": "text-delta", "id": text, "delta": "He"},
         {"type": "text-delta", "id": text, "delta": "llo"},
         {"type": "text-end", "id": text},
-        {"type": "tool-input-start", **look},
+        {"type": "tool-input-start", **look_call},
         {"type": "tool-input-delta", "toolCallId": "id-look", "inputTextDelta": '{"a"'},
         {"type": "tool-input-delta", "toolCallId": "id-look", "inputTextDelta": ":1}"},
-        {"type": "tool-input-available", **look, "input": {"a": 1}},
-        {"type": "tool-input-start", **wait},
-        {"type": "tool-input-available", **wait, "input": {}},
+        {"type": "tool-input-available", **look_call, "input": {"a": 1}},
+        {"type": "tool-input-start", **wait_call},
+        {"type": "tool-input-available", **wait_call, "input": {}},
         {"type": "finish-step"},
         {"type": "finish", "finishReason": "tool-calls"},
     ]
 
 
 @pytest.mark.parametrize("events", [COMPLETIONS, RESPONSES, MESSAGES], ids=["completions", "responses", "messages"])
-def test_an_answer_as_events_of_ag_ui(events: list[Any]) -> None:
-    found = read(lambda source: ag_ui_events(source, "t", "r"), events)
+def test_converts_to_ag_ui_events(events: list[Any]) -> None:
+    chunks = convert(lambda source: ag_ui_events(source, "t", "r"), events)
     run = {"threadId": "t", "runId": "r"}
-    assert (found[0], found[-1]) == (
+    assert (chunks[0], chunks[-1]) == (
         {"type": "RUN_STARTED", **run},
         {"type": "RUN_FINISHED", **run, "finishReason": "tool_calls"},
     )
-    assert [each["type"] for each in found[1:-1]] == [
+    assert [chunk["type"] for chunk in chunks[1:-1]] == [
         *("REASONING_START", "REASONING_MESSAGE_START", "REASONING_MESSAGE_CONTENT"),
         *("REASONING_MESSAGE_END", "REASONING_END"),
         *("TEXT_MESSAGE_START", "TEXT_MESSAGE_CONTENT", "TEXT_MESSAGE_CONTENT", "TEXT_MESSAGE_END"),
         *("TOOL_CALL_START", "TOOL_CALL_ARGS", "TOOL_CALL_ARGS", "TOOL_CALL_END"),
         *("TOOL_CALL_START", "TOOL_CALL_END"),
     ]
-    assert "".join(each["delta"] for each in found if each["type"] == "TEXT_MESSAGE_CONTENT") == "Hello"
-    assert len({each["messageId"] for each in found if each["type"].startswith("TEXT")}) == 1
+    assert "".join(chunk["delta"] for chunk in chunks if chunk["type"] == "TEXT_MESSAGE_CONTENT") == "Hello"
+    assert len({chunk["messageId"] for chunk in chunks if chunk["type"].startswith("TEXT")}) == 1
 
 
-def test_a_model_that_fails_says_so() -> None:
+def test_raises_provider_errors() -> None:
     failed = Event(type="response.failed", response=Event(error="overloaded"))
     for event in (failed, Event(type="error", message="overloaded")):
         with pytest.raises(ModelError, match="overloaded"):
-            read(ui_message_chunks, [event])
+            convert(ui_message_chunks, [event])
 
 
-def test_arguments_that_are_no_json_are_told_as_such() -> None:
-    found = read(ui_message_chunks, [completion(tool_calls=[call(0, "look", '{"a')])])
-    assert next(each for each in found if each["type"] == "tool-input-error")["input"] == '{"a'
+def test_reports_invalid_tool_arguments() -> None:
+    chunks = convert(ui_message_chunks, [completion(tool_calls=[tool_call(0, "look", '{"a')])])
+    assert next(chunk for chunk in chunks if chunk["type"] == "tool-input-error")["input"] == '{"a'

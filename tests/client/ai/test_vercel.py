@@ -10,20 +10,20 @@ from starlette.responses import Response
 
 from durable_streams_client import Client
 from durable_streams_client.ai import UIMessageStreams
-from tests.client.ai.apps import Answer, messages, page, play
+from tests.client.ai.apps import FakeResponse, browser_for, read_until_closed, run_script
 from tests.support.server_process import Server
 
 pytestmark = pytest.mark.integration
 
-READ = "/streams"
+READ_URL = "/streams"
 
 
-def app_of(chats: UIMessageStreams, answers: list[Answer], mode: Any = "immediate") -> FastAPI:
+def make_app(chats: UIMessageStreams, model_responses: list[FakeResponse], mode: Any = "immediate") -> FastAPI:
     app = FastAPI()
 
     @app.post("/api/chat")
     async def chat(body: dict[str, Any]) -> Response:
-        return await chats.ui_message_stream_response(body["id"], answers.pop(0), mode=mode)
+        return await chats.ui_message_stream_response(body["id"], model_responses.pop(0), mode=mode)
 
     @app.get("/api/chat/{chat}/stream")
     async def resume(chat: str) -> Response:
@@ -36,135 +36,155 @@ def app_of(chats: UIMessageStreams, answers: list[Answer], mode: Any = "immediat
     return app
 
 
-def where(response: Any) -> str:
+def stream_path(response: Any) -> str:
     """Return the path of the stream that the response points to."""
     url: str = response.json()["streamUrl"]
     assert response.headers["location"] == url
-    return url.removeprefix(f"{READ}/")
+    return url.removeprefix(f"{READ_URL}/")
 
 
-def test_an_answer_is_found_again_until_it_is_complete(server: Server) -> None:
+def test_response_is_resumable_until_complete(server: Server) -> None:
     async def script(client: Client, chat: str) -> None:
-        answer = Answer()
-        async with UIMessageStreams(client, READ) as chats, page(app_of(chats, [answer, Answer()])) as browser:
+        model_response = FakeResponse()
+        async with (
+            UIMessageStreams(client, READ_URL) as chats,
+            browser_for(make_app(chats, [model_response, FakeResponse()])) as browser,
+        ):
             assert (await browser.get(f"/api/chat/{chat}/stream")).status_code == 204
-            asked = await browser.post("/api/chat", json={"id": chat})
-            assert (asked.status_code, asked.headers["cache-control"]) == (201, "no-store")
-            answer.say({"type": "start"}, 'data: {"type":"finish"}\n\n')
-            again = await browser.get(f"/api/chat/{chat}/stream")
-            assert (again.status_code, where(again)) == (200, where(asked))
-            answer.say({"text": "half an emoji: \ud83d"}, None)
-            assert await messages(client, where(asked)) == [
+            created = await browser.post("/api/chat", json={"id": chat})
+            assert (created.status_code, created.headers["cache-control"]) == (201, "no-store")
+            model_response.emit({"type": "start"}, 'data: {"type":"finish"}\n\n')
+            resumed = await browser.get(f"/api/chat/{chat}/stream")
+            assert (resumed.status_code, stream_path(resumed)) == (200, stream_path(created))
+            model_response.emit({"text": "half an emoji: \ud83d"}, None)
+            assert await read_until_closed(client, stream_path(created)) == [
                 {"type": "start"},
                 {"type": "finish"},
                 {"text": "half an emoji: \ud83d"},
             ]
             assert (await browser.get(f"/api/chat/{chat}/stream")).status_code == 204
             newer = await browser.post("/api/chat", json={"id": chat})
-            assert where(await browser.get(f"/api/chat/{chat}/stream")) == where(newer) != where(asked)
+            assert (
+                stream_path(await browser.get(f"/api/chat/{chat}/stream")) == stream_path(newer) != stream_path(created)
+            )
             await browser.post(f"/api/chat/{chat}/stop")
 
-    play(server, script)
+    run_script(server, script)
 
 
-def test_an_answer_that_breaks_off_says_so_and_not_why(server: Server) -> None:
+def test_error_chunk_hides_exception_text(server: Server) -> None:
     async def script(client: Client, chat: str) -> None:
-        answer = Answer()
-        async with UIMessageStreams(client, READ) as chats, page(app_of(chats, [answer])) as browser:
-            asked = await browser.post("/api/chat", json={"id": chat})
-            answer.say({"type": "start"}, RuntimeError("the key sk-123 is wrong"))
-            start, error = await messages(client, where(asked))
+        model_response = FakeResponse()
+        async with (
+            UIMessageStreams(client, READ_URL) as chats,
+            browser_for(make_app(chats, [model_response])) as browser,
+        ):
+            created = await browser.post("/api/chat", json={"id": chat})
+            model_response.emit({"type": "start"}, RuntimeError("the key sk-123 is wrong"))
+            start, error = await read_until_closed(client, stream_path(created))
             assert (start, error["type"]) == ({"type": "start"}, "error")
             assert "sk-123" not in error["errorText"]
 
-    play(server, script)
+    run_script(server, script)
 
 
 @pytest.mark.parametrize("chunk", [{"at": date(2026, 1, 1)}, {"score": math.nan}])
-def test_a_chunk_that_cannot_be_stored_ends_the_answer(server: Server, chunk: dict[str, Any]) -> None:
+def test_unserializable_chunk_ends_response(server: Server, chunk: dict[str, Any]) -> None:
     """Regression: no error chunk was written, so readers waited forever."""
 
     async def script(client: Client, chat: str) -> None:
-        answer = Answer()
-        async with UIMessageStreams(client, READ) as chats, page(app_of(chats, [answer])) as browser:
-            asked = await browser.post("/api/chat", json={"id": chat})
-            answer.say({"type": "start"}, chunk)
-            start, error = await messages(client, where(asked))
+        model_response = FakeResponse()
+        async with (
+            UIMessageStreams(client, READ_URL) as chats,
+            browser_for(make_app(chats, [model_response])) as browser,
+        ):
+            created = await browser.post("/api/chat", json={"id": chat})
+            model_response.emit({"type": "start"}, chunk)
+            start, error = await read_until_closed(client, stream_path(created))
             assert (start, error["type"]) == ({"type": "start"}, "error")
             assert (await browser.get(f"/api/chat/{chat}/stream")).status_code == 204
 
-    play(server, script)
+    run_script(server, script)
 
 
-def test_what_two_tabs_asked_for_is_stopped_together(server: Server) -> None:
+def test_stop_aborts_older_concurrent_response(server: Server) -> None:
     async def script(client: Client, chat: str) -> None:
-        slow, quick = Answer(), Answer()
-        async with UIMessageStreams(client, READ) as here, page(app_of(here, [slow, quick])) as browser:
+        slow, fast = FakeResponse(), FakeResponse()
+        async with UIMessageStreams(client, READ_URL) as chats, browser_for(make_app(chats, [slow, fast])) as browser:
             first, second = [await browser.post("/api/chat", json={"id": chat}) for _ in range(2)]
-            quick.say(None)
-            assert await messages(client, where(second)) == []
+            fast.emit(None)
+            assert await read_until_closed(client, stream_path(second)) == []
             # The older stream is not resumed: it would stay open forever if its writer had been killed.
             assert (await browser.get(f"/api/chat/{chat}/stream")).status_code == 204
             await browser.post(f"/api/chat/{chat}/stop")
-            assert await messages(client, where(first)) == [{"type": "abort"}]
+            assert await read_until_closed(client, stream_path(first)) == [{"type": "abort"}]
 
-    play(server, script)
+    run_script(server, script)
 
 
-def test_any_process_stops_it(server: Server) -> None:
+def test_any_process_can_stop_response(server: Server) -> None:
     async def script(client: Client, chat: str) -> None:
-        mine, theirs = Answer(), Answer()
+        stopped_locally, stopped_remotely = FakeResponse(), FakeResponse()
         async with (
-            UIMessageStreams(client, READ) as here,
-            UIMessageStreams(client, READ) as elsewhere,
-            page(app_of(here, [mine, theirs])) as browser,
-            page(app_of(elsewhere, [])) as other,
+            UIMessageStreams(client, READ_URL) as chats,
+            UIMessageStreams(client, READ_URL) as other_chats,
+            browser_for(make_app(chats, [stopped_locally, stopped_remotely])) as browser,
+            browser_for(make_app(other_chats, [])) as other_browser,
         ):
-            for answer, stops in ((mine, browser), (theirs, other)):
-                asked = await browser.post("/api/chat", json={"id": chat})
-                answer.say({"type": "start"})
-                async for _ in client.stream(where(asked)).follow():
+            for model_response, stopper in ((stopped_locally, browser), (stopped_remotely, other_browser)):
+                created = await browser.post("/api/chat", json={"id": chat})
+                model_response.emit({"type": "start"})
+                async for _ in client.stream(stream_path(created)).consume():
                     break
-                assert (await stops.post(f"/api/chat/{chat}/stop")).status_code == 204
-                answer.say({"type": "late"})
-                await answer.ended.wait()
-                assert await messages(client, where(asked)) == [{"type": "start"}, {"type": "abort"}]
+                assert (await stopper.post(f"/api/chat/{chat}/stop")).status_code == 204
+                model_response.emit({"type": "late"})
+                await model_response.ended.wait()
+                assert await read_until_closed(client, stream_path(created)) == [{"type": "start"}, {"type": "abort"}]
             assert (await browser.post(f"/api/chat/{chat}/stop")).status_code == 204
 
-    play(server, script)
+    run_script(server, script)
 
 
-def test_the_end_of_the_application_is_no_end_without_a_word(server: Server) -> None:
+def test_shutdown_writes_abort_chunk(server: Server) -> None:
     async def script(client: Client, chat: str) -> None:
-        answer = Answer()
-        async with UIMessageStreams(client, READ, drain_s=0.1) as chats, page(app_of(chats, [answer])) as browser:
-            asked = await browser.post("/api/chat", json={"id": chat})
-            answer.say({"type": "start"})
-        assert answer.ended.is_set()
-        assert await messages(client, where(asked)) == [{"type": "start"}, {"type": "abort"}]
+        model_response = FakeResponse()
+        async with (
+            UIMessageStreams(client, READ_URL, drain_timeout_s=0.1) as chats,
+            browser_for(make_app(chats, [model_response])) as browser,
+        ):
+            created = await browser.post("/api/chat", json={"id": chat})
+            model_response.emit({"type": "start"})
+        assert model_response.ended.is_set()
+        assert await read_until_closed(client, stream_path(created)) == [{"type": "start"}, {"type": "abort"}]
 
-    play(server, script)
+    run_script(server, script)
 
 
-def test_a_response_may_stay_open_until_all_is_written(server: Server) -> None:
+def test_await_mode_returns_final_offset(server: Server) -> None:
     async def script(client: Client, chat: str) -> None:
-        answer = Answer()
-        answer.say({"type": "start"}, {"type": "done"}, None)
-        async with UIMessageStreams(client, READ) as chats, page(app_of(chats, [answer], "await")) as browser:
-            asked = await browser.post("/api/chat", json={"id": chat})
-            assert asked.status_code == 200
-            written = await client.stream(where(asked)).read()
-            assert (written.closed, written.next_offset) == (True, asked.json()["finalOffset"])
-            assert written.json() == [{"type": "start"}]  # pydantic-ai's "done" chunk is dropped.
+        model_response = FakeResponse()
+        model_response.emit({"type": "start"}, {"type": "done"}, None)
+        async with (
+            UIMessageStreams(client, READ_URL) as chats,
+            browser_for(make_app(chats, [model_response], "await")) as browser,
+        ):
+            created = await browser.post("/api/chat", json={"id": chat})
+            assert created.status_code == 200
+            stored = await client.stream(stream_path(created)).read()
+            assert (stored.closed, stored.next_offset) == (True, created.json()["finalOffset"])
+            assert stored.json() == [{"type": "start"}]  # pydantic-ai's "done" chunk is dropped.
 
-    play(server, script)
+    run_script(server, script)
 
 
-def test_ids_of_chats_do_not_meet(server: Server) -> None:
+def test_chat_ids_are_escaped(server: Server) -> None:
     async def script(client: Client, chat: str) -> None:
-        answers = [Answer(), Answer()]
-        async with UIMessageStreams(client, READ, drain_s=0) as chats, page(app_of(chats, answers)) as browser:
+        model_responses = [FakeResponse(), FakeResponse()]
+        async with (
+            UIMessageStreams(client, READ_URL, drain_timeout_s=0) as chats,
+            browser_for(make_app(chats, model_responses)) as browser,
+        ):
             await browser.post("/api/chat", json={"id": f"{chat}/a/../b"})
             assert (await browser.get(f"/api/chat/{chat}/stream")).status_code == 204
 
-    play(server, script)
+    run_script(server, script)

@@ -10,7 +10,7 @@ from durable_streams_client.admin import client as admin_client
 from durable_streams_client.cli import main as command
 from durable_streams_proto.v1.admin_pb2 import OwnerUsage
 from durable_streams_proto.v1.peer_pb2 import Member, MemberChangeRequest, MemberChangeResponse
-from tests.client.fake_admin import N1, N2, N3, Node, listening, status
+from tests.client.fake_admin import N1, N2, N3, FakeAdminNode, serve_nodes, status
 
 DONE, NO_LEADER = MemberChangeResponse.DONE, MemberChangeResponse.NO_LEADER
 
@@ -30,13 +30,13 @@ def closed_address() -> str:
 # --- Storage usage
 
 
-def test_usage_is_gathered_and_the_most_comes_first(capsys: pytest.CaptureFixture[str]) -> None:
-    node = Node()
+def test_usage_is_paginated_and_sorted_by_bytes(capsys: pytest.CaptureFixture[str]) -> None:
+    node = FakeAdminNode()
     node.owners = [OwnerUsage(owner=f"i {number:04}", streams=1, stored_bytes=number) for number in range(2000)]
-    with listening(node) as target:
+    with serve_nodes(node) as target:
         assert run("usage", "--target", target) == 0
-        head, first, *_, last = capsys.readouterr().out.splitlines()
-        assert (head.split(), first.split(), last.split()) == (
+        header, first, *_, last = capsys.readouterr().out.splitlines()
+        assert (header.split(), first.split(), last.split()) == (
             ["OWNER", "STREAMS", "BYTES"],
             ["i", "1999", "1", "1999"],
             ["i", "0000", "1", "0"],
@@ -53,40 +53,47 @@ def test_usage_is_gathered_and_the_most_comes_first(capsys: pytest.CaptureFixtur
 # --- Target selection
 
 
-def test_nodes_are_asked_one_after_the_other(closed_address: str, capsys: pytest.CaptureFixture[str]) -> None:
-    waits, serves, spare = Node(), Node(said=status()), Node(said=status())
-    with listening(waits, serves, spare) as targets:
+def test_tries_targets_in_order(closed_address: str, capsys: pytest.CaptureFixture[str]) -> None:
+    not_joined, healthy, spare = (
+        FakeAdminNode(),
+        FakeAdminNode(status_response=status()),
+        FakeAdminNode(status_response=status()),
+    )
+    with serve_nodes(not_joined, healthy, spare) as targets:
         assert run("status", "--target", f"{closed_address},{targets}") == 0
     assert capsys.readouterr().out.startswith("cluster c-1, leader n1 in term 7; 2 of 3 members reachable\n")
-    assert (len(waits.looked), len(serves.looked), len(spare.looked)) == (1, 1, 0)
+    assert (len(not_joined.status_requests), len(healthy.status_requests), len(spare.status_requests)) == (1, 1, 0)
 
 
-def test_a_node_without_a_leader_is_believed_when_no_other_knows_better(capsys: pytest.CaptureFixture[str]) -> None:
-    outdated, current = Node(said=status(current=False)), Node(said=status())
-    with listening(outdated, current) as targets:
+def test_uses_stale_status_only_as_fallback(capsys: pytest.CaptureFixture[str]) -> None:
+    stale, confirmed = (
+        FakeAdminNode(status_response=status(leader_confirmed=False)),
+        FakeAdminNode(status_response=status()),
+    )
+    with serve_nodes(stale, confirmed) as targets:
         assert run("members", "-o", "json", "--target", targets) == 0
         assert json.loads(capsys.readouterr().out)["leader_confirmed"] is True
-        assert run("members", "-o", "json", "--target", outdated.target) == 0
+        assert run("members", "-o", "json", "--target", stale.target) == 0
         assert json.loads(capsys.readouterr().out)["leader_confirmed"] is False
-    assert [request.members_only for request in outdated.looked] == [True, True]
+    assert [request.members_only for request in stale.status_requests] == [True, True]
 
 
-def test_nobody_answers(closed_address: str, capsys: pytest.CaptureFixture[str]) -> None:
-    waits = Node()
-    with listening(waits) as target:
+def test_fails_when_no_node_is_available(closed_address: str, capsys: pytest.CaptureFixture[str]) -> None:
+    not_joined = FakeAdminNode()
+    with serve_nodes(not_joined) as target:
         for action in (["status"], ["remove", "n2"]):
             assert run(*action, "--target", closed_address) == 1
-            said = capsys.readouterr()
-            assert said.out == ""
-            assert f"no node is available: {closed_address}: " in said.err
-            assert "Next step: pass the --grpc addresses of running nodes" in said.err
+            output = capsys.readouterr()
+            assert output.out == ""
+            assert f"no node is available: {closed_address}: " in output.err
+            assert "Next step: pass the --grpc addresses of running nodes" in output.err
         assert run("status", "--target", target) == 1
     assert "UNAVAILABLE: this node has not joined a cluster yet: waits for n2" in capsys.readouterr().err
 
 
-def test_the_environment_names_the_nodes(capsys: pytest.CaptureFixture[str]) -> None:
-    node = Node(said=status())
-    with listening(node) as target:
+def test_reads_target_from_environment(capsys: pytest.CaptureFixture[str]) -> None:
+    node = FakeAdminNode(status_response=status())
+    with serve_nodes(node) as target:
         assert run("status", environ={"DURABLE_STREAMS_TARGET": target}) == 0
     assert run("status", environ={"DURABLE_STREAMS_TARGET": "https://a/"}) == 2
     assert "environment DURABLE_STREAMS_TARGET: 'https://a/' is not HOST:PORT" in capsys.readouterr().err
@@ -119,15 +126,15 @@ def test_the_environment_names_the_nodes(capsys: pytest.CaptureFixture[str]) -> 
         ),
     ],
 )
-def test_a_change(
+def test_membership_change(
     argv: list[str],
     change: MemberChangeRequest,
     members: list[Member],
     expected: str,
     capsys: pytest.CaptureFixture[str],
 ) -> None:
-    node = Node(MemberChangeResponse(result=DONE, cluster="c-1", members=members))
-    with listening(node) as target:
+    node = FakeAdminNode(MemberChangeResponse(result=DONE, cluster="c-1", members=members))
+    with serve_nodes(node) as target:
         assert run(*argv, "--target", target) == 0
         assert capsys.readouterr().out == expected
         assert run(*argv, "--target", target, "-o", "json") == 0
@@ -138,20 +145,24 @@ def test_a_change(
         "voter": True,
         "auto_promote": False,
     }
-    assert node.asked == [change, change]
+    assert node.change_requests == [change, change]
 
 
-def test_without_a_leader_it_asks_again(monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]) -> None:
-    monkeypatch.setattr(admin_client, "AGAIN_S", 0.01)
+def test_retries_change_while_there_is_no_leader(
+    monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    monkeypatch.setattr(admin_client, "RETRY_INTERVAL_S", 0.01)
     leaderless = MemberChangeResponse(result=NO_LEADER, message="no known leader")
-    one = Node(leaderless)
-    two = Node(leaderless, MemberChangeResponse(result=NO_LEADER), MemberChangeResponse(result=DONE, members=[N1]))
-    with listening(one, two) as targets:
+    first = FakeAdminNode(leaderless)
+    second = FakeAdminNode(
+        leaderless, MemberChangeResponse(result=NO_LEADER), MemberChangeResponse(result=DONE, members=[N1])
+    )
+    with serve_nodes(first, second) as targets:
         assert run("remove", "n2", "--target", targets) == 0
-        assert (len(one.asked), len(two.asked)) == (3, 3)
-        assert run("remove", "n2", "--target", one.target, "--timeout", "200ms") == 1
-    said = capsys.readouterr().err
-    assert "timed out after 0.2 s; nothing was changed: no known leader. Next step: check with" in said
+        assert (len(first.change_requests), len(second.change_requests)) == (3, 3)
+        assert run("remove", "n2", "--target", first.target, "--timeout", "200ms") == 1
+    output = capsys.readouterr().err
+    assert "timed out after 0.2 s; nothing was changed: no known leader. Next step: check with" in output
 
 
 @pytest.mark.parametrize(
@@ -170,28 +181,30 @@ def test_without_a_leader_it_asks_again(monkeypatch: pytest.MonkeyPatch, capsys:
         (grpc.StatusCode.UNIMPLEMENTED, "error: no node is available: "),
     ],
 )
-def test_what_is_not_done_or_not_known_is_asked_of_nobody_else(
+def test_does_not_retry_rejected_or_ambiguous_change(
     reply: MemberChangeResponse | grpc.StatusCode, expected: str, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    node, other = Node(reply), Node(reply)
-    with listening(node, other) as targets:
+    node, other = FakeAdminNode(reply), FakeAdminNode(reply)
+    with serve_nodes(node, other) as targets:
         assert run("promote", "n2", "--target", targets) == 1
-    said = capsys.readouterr()
-    assert expected in said.err
-    assert said.out == ""
-    nothing_was_asked = reply is grpc.StatusCode.UNIMPLEMENTED
-    assert (len(node.asked), len(other.asked)) == (1, int(nothing_was_asked))
+    output = capsys.readouterr()
+    assert expected in output.err
+    assert output.out == ""
+    is_safe_to_retry = reply is grpc.StatusCode.UNIMPLEMENTED
+    assert (len(node.change_requests), len(other.change_requests)) == (1, int(is_safe_to_retry))
 
 
-def test_what_a_node_says_does_not_move_the_cursor(capsys: pytest.CaptureFixture[str]) -> None:
-    with listening(Node(MemberChangeResponse(result=MemberChangeResponse.REJECTED, message="\x1b[2Jno\n"))) as target:
+def test_strips_control_characters_from_errors(capsys: pytest.CaptureFixture[str]) -> None:
+    with serve_nodes(
+        FakeAdminNode(MemberChangeResponse(result=MemberChangeResponse.REJECTED, message="\x1b[2Jno\n"))
+    ) as target:
         assert run("remove", "n2", "--target", target) == 1
     assert capsys.readouterr().err == "durable-streams: error:  [2Jno \n"
 
 
-def test_a_transfer_says_who_leads_then(capsys: pytest.CaptureFixture[str]) -> None:
-    node = Node(MemberChangeResponse(result=DONE), said=status())
-    with listening(node) as target:
+def test_transfer_reports_new_leader(capsys: pytest.CaptureFixture[str]) -> None:
+    node = FakeAdminNode(MemberChangeResponse(result=DONE), status_response=status())
+    with serve_nodes(node) as target:
         assert run("transfer", "--target", target) == 0
         assert capsys.readouterr().out == "n1 is the leader in term 7\n"
         assert run("transfer", "n1", "-o", "json", "--target", target) == 0
@@ -203,7 +216,7 @@ def test_a_transfer_says_who_leads_then(capsys: pytest.CaptureFixture[str]) -> N
         }
         assert run("transfer", "n2", "--target", target) == 1
     assert "the leader in term 7 is n1, not n2. Next step: retry the transfer" in capsys.readouterr().err
-    assert node.asked == [MemberChangeRequest(transfer=to) for to in ("", "n1", "n2")]
+    assert node.change_requests == [MemberChangeRequest(transfer=transferee) for transferee in ("", "n1", "n2")]
 
 
 # --- Command line
@@ -235,14 +248,14 @@ def test_bad_usage(argv: list[str], expected: str, capsys: pytest.CaptureFixture
 @pytest.mark.parametrize("action", [[], ["status"], ["members"], ["add"], ["promote"], ["remove"], ["transfer"]])
 def test_help(action: list[str], capsys: pytest.CaptureFixture[str]) -> None:
     assert command.main(["admin", *action, "--help"]) == 0
-    said = capsys.readouterr().out
-    assert "examples:\n" in said
-    assert "exit codes: 0 success, 1 rejected" in said
+    output = capsys.readouterr().out
+    assert "examples:\n" in output
+    assert "exit codes: 0 success, 1 rejected" in output
     if action:
-        assert "(default DURABLE_STREAMS_TARGET, else" in " ".join(said.split())
+        assert "(default DURABLE_STREAMS_TARGET, else" in " ".join(output.split())
 
 
-def test_the_command_knows_it(capsys: pytest.CaptureFixture[str]) -> None:
+def test_admin_appears_in_help_and_suggestions(capsys: pytest.CaptureFixture[str]) -> None:
     assert command.main(["--help"]) == 0
     assert "durable-streams admin status" in capsys.readouterr().out
     assert command.main(["admni"]) == 2

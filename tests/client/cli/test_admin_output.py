@@ -24,7 +24,7 @@ n1    voter                   10.0.0.1:4439   9223372036854775783
 n2    voter                   10.0.0.2:4439   2
 n3    learner (auto-promote)  [fd00::3]:4439  3
 """
-OUTDATED = "the contacted node could not reach a leader, so this information may be stale\n"
+STALE_NOTICE = "the contacted node could not reach a leader, so this information may be stale\n"
 
 
 def test_status() -> None:
@@ -35,32 +35,32 @@ def test_members() -> None:
     assert admin_output.members_text(status()) == MEMBERS
 
 
-def test_what_may_be_out_of_date_says_so() -> None:
-    assert admin_output.members_text(status(current=False)) == f"{MEMBERS}\n{OUTDATED}"
-    said = status(current=False)
-    said.leader = ""
-    assert admin_output.status_text(said).startswith("cluster c-1, no leader in term 7; 2 of 3 members reachable\n")
-    assert f"\n\n{OUTDATED}n2 is unreachable" in admin_output.status_text(said)
+def test_flags_stale_status() -> None:
+    assert admin_output.members_text(status(leader_confirmed=False)) == f"{MEMBERS}\n{STALE_NOTICE}"
+    response = status(leader_confirmed=False)
+    response.leader = ""
+    assert admin_output.status_text(response).startswith("cluster c-1, no leader in term 7; 2 of 3 members reachable\n")
+    assert f"\n\n{STALE_NOTICE}n2 is unreachable" in admin_output.status_text(response)
 
 
-def test_a_node_that_drains_is_not_only_not_ready() -> None:
-    said = status()
-    said.members[2].report.draining = True
-    assert "  draining  " in admin_output.status_text(said)
+def test_shows_draining_state() -> None:
+    response = status()
+    response.members[2].report.draining = True
+    assert "  draining  " in admin_output.status_text(response)
 
 
-def test_what_a_node_says_does_not_move_the_cursor() -> None:
-    said = status()
-    said.members[0].report.version = "\x1b[2J"
-    said.members[1].error = "no\nanswer"
-    assert admin_output.status_text(said).count("\n") == STATUS.count("\n")
-    assert "\x1b" not in admin_output.status_text(said)
+def test_strips_control_characters() -> None:
+    response = status()
+    response.members[0].report.version = "\x1b[2J"
+    response.members[1].error = "no\nanswer"
+    assert admin_output.status_text(response).count("\n") == STATUS.count("\n")
+    assert "\x1b" not in admin_output.status_text(response)
 
 
-def test_status_for_programs() -> None:
-    said = json.loads(admin_output.status_json(status()))
-    leader, silent, learner = said.pop("members")
-    assert said == {"cluster": "c-1", "leader": "n1", "term": 7, "leader_confirmed": True}
+def test_status_json() -> None:
+    document = json.loads(admin_output.status_json(status()))
+    leader, unreachable, learner = document.pop("members")
+    assert document == {"cluster": "c-1", "leader": "n1", "term": 7, "leader_confirmed": True}
     assert leader == {
         "node": "n1",
         "instance_id": "9223372036854775783",
@@ -84,5 +84,10 @@ def test_status_for_programs() -> None:
         "match_index": None,
         "lag": 0,
     }
-    assert (silent["reachable"], silent["term"], silent["ready"], silent["lag"]) == (False, None, None, 4)
-    assert silent.keys() == learner.keys() == leader.keys()
+    assert (unreachable["reachable"], unreachable["term"], unreachable["ready"], unreachable["lag"]) == (
+        False,
+        None,
+        None,
+        4,
+    )
+    assert unreachable.keys() == learner.keys() == leader.keys()

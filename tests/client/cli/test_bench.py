@@ -14,20 +14,20 @@ import pytest
 from durable_streams_client import errors
 from durable_streams_client.cli import bench as cli_bench
 from durable_streams_client.cli import main
-from durable_streams_client.cli.bench import PHASES, Measured, as_json, as_text, percentile
+from durable_streams_client.cli.bench import PHASES, PhaseResult, format_json, format_table, percentile
 from durable_streams_client.sync import Client
 from durable_streams_client.types import AppendRequest, AppendResult, CreateRequest, CreateResult, Page
-from tests.client.fake_transport import FakeTransport, client_of
+from tests.client.fake_transport import FakeTransport, make_client
 from tests.support.server_process import LOOPBACK, Server
 
-FEW = ("--seconds", "60", "--count", "40")
+SHORT_RUN = ("--seconds", "60", "--count", "40")
 """Options that end each phase by record count, however slow the machine is."""
-EMPTY = f"{0:016d}_{0:016d}"
+EMPTY_OFFSET = f"{0:016d}_{0:016d}"
 
 
-def paths(target: str) -> list[str]:
+def list_paths(target: str) -> list[str]:
     with Client(target) as client:
-        return [each.path for each in client.list()]
+        return [stream.path for stream in client.list()]
 
 
 # --- Report
@@ -47,19 +47,19 @@ def paths(target: str) -> list[str]:
         ([float(number) for number in range(1, 701)], 99, 693.0),
     ],
 )
-def test_a_percentile_is_a_value_that_was_measured(values: list[float], percent: int, expected: float) -> None:
+def test_percentile_uses_nearest_rank(values: list[float], percent: int, expected: float) -> None:
     assert percentile(values, percent) == expected
 
 
-MEASURED = (
-    Measured("produce", 2_000_000, 100, 4.0),
-    Measured("append", 100, 1000, 0.5, tuple(number / 1000 for number in range(100, 0, -1))),
-    Measured("read", 0, 100, 0.0),
+RESULTS = (
+    PhaseResult("produce", 2_000_000, 100, 4.0),
+    PhaseResult("append", 100, 1000, 0.5, tuple(number / 1000 for number in range(100, 0, -1))),
+    PhaseResult("read", 0, 100, 0.0),
 )
 
 
-def test_figures_for_people() -> None:
-    assert as_text(MEASURED) == (
+def test_table_report() -> None:
+    assert format_table(RESULTS) == (
         "PHASE    RECORDS    SECONDS  RECORDS/S  MB/S   P50 MS  P99 MS  MAX MS\n"
         "produce  2,000,000  4.00     500,000    50.00  -       -       -\n"
         "append   100        0.50     200        0.20   50.00   99.00   100.00\n"
@@ -67,12 +67,12 @@ def test_figures_for_people() -> None:
     )
 
 
-def test_figures_for_programs() -> None:
-    said = as_json({"sizeBytes": 100}, MEASURED)
-    assert said.endswith("}\n")
-    found = json.loads(said)
-    assert found["sizeBytes"] == 100
-    assert found["phases"][0] == {
+def test_json_report() -> None:
+    output = format_json({"sizeBytes": 100}, RESULTS)
+    assert output.endswith("}\n")
+    report = json.loads(output)
+    assert report["sizeBytes"] == 100
+    assert report["phases"][0] == {
         "phase": "produce",
         "records": 2_000_000,
         "seconds": 4.0,
@@ -80,42 +80,42 @@ def test_figures_for_programs() -> None:
         "megabytesPerSecond": 50.0,
         "latencyMs": None,
     }
-    assert found["phases"][1]["latencyMs"] == {"p50": 50.0, "p99": 99.0, "max": 100.0}
-    assert found["phases"][2]["recordsPerSecond"] == 0.0
+    assert report["phases"][1]["latencyMs"] == {"p50": 50.0, "p99": 99.0, "max": 100.0}
+    assert report["phases"][2]["recordsPerSecond"] == 0.0
 
 
 # --- With a real node
 
 
 @pytest.mark.integration
-def test_every_phase_is_measured_and_nothing_is_left(target: str, capfd: pytest.CaptureFixture[str]) -> None:
-    assert main.main(["bench", *FEW, "--size", "10", "--target", target, "-o", "json"]) == 0
+def test_runs_all_phases_and_deletes_streams(target: str, capfd: pytest.CaptureFixture[str]) -> None:
+    assert main.main(["bench", *SHORT_RUN, "--size", "10", "--target", target, "-o", "json"]) == 0
     out, err = capfd.readouterr()
     assert err == "", "the progress bar appears only on a terminal"
-    found = json.loads(out)
-    assert (found["sizeBytes"], found["concurrency"], found["target"]) == (10, 32, [target])
-    assert [each["phase"] for each in found["phases"]] == list(PHASES)
-    assert [each["records"] for each in found["phases"]] == [40, 40, 40, 40]
-    times = {each["phase"]: each["latencyMs"] for each in found["phases"]}
-    assert times["produce"] is times["read"] is None
+    report = json.loads(out)
+    assert (report["sizeBytes"], report["concurrency"], report["target"]) == (10, 32, [target])
+    assert [result["phase"] for result in report["phases"]] == list(PHASES)
+    assert [result["records"] for result in report["phases"]] == [40, 40, 40, 40]
+    latencies = {result["phase"]: result["latencyMs"] for result in report["phases"]}
+    assert latencies["produce"] is latencies["read"] is None
     for phase in ("append", "deliver"):
-        assert 0 < times[phase]["p50"] <= times[phase]["p99"] <= times[phase]["max"]
-    assert paths(target) == []
+        assert 0 < latencies[phase]["p50"] <= latencies[phase]["p99"] <= latencies[phase]["max"]
+    assert list_paths(target) == []
 
 
 @pytest.mark.integration
-def test_only_some_phases_in_their_order(target: str, capfd: pytest.CaptureFixture[str]) -> None:
-    argv = ["--phase", "read", "--phase", "append", *FEW, "--concurrency", "1000", "--target", target]
+def test_runs_selected_phases_in_fixed_order(target: str, capfd: pytest.CaptureFixture[str]) -> None:
+    argv = ["--phase", "read", "--phase", "append", *SHORT_RUN, "--concurrency", "1000", "--target", target]
     assert main.main(["bench", *argv]) == 0
-    head, *rows = capfd.readouterr().out.splitlines()
-    assert head.split()[:2] == ["PHASE", "RECORDS"]
+    header, *rows = capfd.readouterr().out.splitlines()
+    assert header.split()[:2] == ["PHASE", "RECORDS"]
     assert [row.split()[:2] for row in rows] == [["append", "40"], ["read", "40"]]
-    assert paths(target) == []
+    assert list_paths(target) == []
 
 
 @pytest.mark.integration
 @pytest.mark.parametrize("phase", ["produce", "append", "deliver"])
-def test_an_interrupt_leaves_nothing(phase: str, server: Server) -> None:
+def test_deletes_streams_after_interrupt(phase: str, server: Server) -> None:
     # A background job inherits an ignored SIGINT from the shell, so restore the default handler.
     program = (
         "import signal, sys; signal.signal(signal.SIGINT, signal.default_int_handler); "
@@ -126,35 +126,40 @@ def test_an_interrupt_leaves_nothing(phase: str, server: Server) -> None:
     with subprocess.Popen([*command, "--target", target], stdout=subprocess.PIPE, stderr=subprocess.PIPE) as process:
         try:
             with Client(target) as client:
-                while not (found := [each.path for each in client.list() if each.next_offset != EMPTY]):
+                while not (
+                    written_paths := [stream.path for stream in client.list() if stream.next_offset != EMPTY_OFFSET]
+                ):
                     assert process.poll() is None, "the benchmark exited before the interrupt"
             process.send_signal(signal.SIGINT)
             out, err = process.communicate(timeout=60)
         finally:
             process.kill()
     assert (process.returncode, out, err) == (130, b"", b"")
-    assert re.fullmatch(f"team/a/bench-[0-9a-f]+/{phase}", *found)
-    assert paths(target) == []
+    assert re.fullmatch(f"team/a/bench-[0-9a-f]+/{phase}", *written_paths)
+    assert list_paths(target) == []
 
 
 @pytest.mark.integration
-def test_a_failure_leaves_nothing(target: str, capfd: pytest.CaptureFixture[str]) -> None:
-    assert main.main(["bench", *FEW, "--size", "17000000", "--target", target]) == 1
+def test_deletes_streams_after_failure(target: str, capfd: pytest.CaptureFixture[str]) -> None:
+    assert main.main(["bench", *SHORT_RUN, "--size", "17000000", "--target", target]) == 1
     out, err = capfd.readouterr()
     assert out == ""
     assert "error: body is larger than " in err
-    assert paths(target) == []
+    assert list_paths(target) == []
 
 
 @pytest.mark.integration
-def test_somebody_who_watches_sees_how_far_it_is(server: Server) -> None:
-    seen, shown = pty.openpty()
-    command = [sys.executable, "-m", "durable_streams_client.cli", "bench", *FEW]
+def test_shows_progress_bar_on_terminal(server: Server) -> None:
+    pty_reader, pty_writer = pty.openpty()
+    command = [sys.executable, "-m", "durable_streams_client.cli", "bench", *SHORT_RUN]
     subprocess.run(
-        [*command, "--target", f"{LOOPBACK}:{server.ports['grpc']}"], stdout=subprocess.PIPE, stderr=shown, check=True
+        [*command, "--target", f"{LOOPBACK}:{server.ports['grpc']}"],
+        stdout=subprocess.PIPE,
+        stderr=pty_writer,
+        check=True,
     )
-    os.close(shown)
-    with open(seen, "rb", buffering=0) as terminal:
+    os.close(pty_writer)
+    with open(pty_reader, "rb", buffering=0) as terminal:
         bars = terminal.read(100_000)
     for phase in PHASES:
         assert f"[==============================] 100%  {phase}: 40 records\r\n".encode() in bars
@@ -163,24 +168,24 @@ def test_somebody_who_watches_sees_how_far_it_is(server: Server) -> None:
 # --- With a fake transport
 
 
-class Shelf(FakeTransport):
-    """A transport that completes every request at once. ``trouble`` maps an operation to the error that it raises."""
+class InstantTransport(FakeTransport):
+    """A transport that completes every request at once. ``failures`` maps an operation to the error that it raises."""
 
-    def __init__(self, **trouble: errors.DurableStreamError) -> None:
+    def __init__(self, **failures: errors.DurableStreamError) -> None:
         super().__init__()
-        self.trouble = trouble
+        self.failures = failures
         self.created: list[CreateRequest] = []
         self.deleted: list[str] = []
 
     async def create(self, request: CreateRequest, timeout_s: float) -> CreateResult:
         self.created.append(request)
-        self._fail("create")
+        self._maybe_fail("create")
         return CreateResult(False, request.content_type or "", "o", False, request.ttl_s, None)
 
     def begin_append(self, request: AppendRequest, timeout_s: float) -> "asyncio.Future[AppendResult]":
         future = super().begin_append(request, timeout_s)
-        if "append" in self.trouble:
-            future.set_exception(self.trouble["append"])
+        if "append" in self.failures:
+            future.set_exception(self.failures["append"])
         else:
             future.set_result(AppendResult("o"))
         return future
@@ -190,46 +195,46 @@ class Shelf(FakeTransport):
 
     async def delete(self, path: str, timeout_s: float) -> bool:
         self.deleted.append(path)
-        self._fail("delete")
+        self._maybe_fail("delete")
         return False
 
-    def _fail(self, what: str) -> None:
-        if what in self.trouble:
-            raise self.trouble[what]
+    def _maybe_fail(self, operation: str) -> None:
+        if operation in self.failures:
+            raise self.failures[operation]
 
 
-async def bench(shelf: Shelf, *phases: str) -> int:
-    argv = [word for phase in phases or ("append",) for word in ("--phase", phase)]
+async def run_bench(transport: InstantTransport, *phases: str) -> int:
+    argv = [argument for phase in phases or ("append",) for argument in ("--phase", phase)]
     parser, _ = main.build_parser().resolve(["bench"])
-    options = parser.parse_args([*argv, *FEW])
+    options = parser.parse_args([*argv, *SHORT_RUN])
     options.target = ["nowhere:1"]
-    return await cli_bench._bench(client_of(shelf), options)
+    return await cli_bench._bench(make_client(transport), options)
 
 
-def test_a_stream_of_its_own_ends_by_itself() -> None:
-    shelf = Shelf()
-    assert asyncio.run(bench(shelf)) == 0
-    assert asyncio.run(bench(shelf)) == 0
-    assert [each.ttl_s for each in shelf.created] == [3600, 3600]
-    assert len({each.path for each in shelf.created}) == 2, "each run uses its own prefix"
-    assert shelf.deleted == [each.path for each in shelf.created]
-    assert len(shelf.appends) == 80
+def test_uses_unique_streams_with_ttl() -> None:
+    transport = InstantTransport()
+    assert asyncio.run(run_bench(transport)) == 0
+    assert asyncio.run(run_bench(transport)) == 0
+    assert [request.ttl_s for request in transport.created] == [3600, 3600]
+    assert len({request.path for request in transport.created}) == 2, "each run uses its own prefix"
+    assert transport.deleted == [request.path for request in transport.created]
+    assert len(transport.appends) == 80
 
 
 @pytest.mark.parametrize("phases", [("produce", "read"), ("read",)])
-def test_what_is_read_is_what_was_produced(phases: tuple[str, ...]) -> None:
-    shelf = Shelf()
-    assert asyncio.run(bench(shelf, *phases)) == 0
-    assert len(shelf.created) == len(shelf.deleted) == 1
-    assert sum(len(request.body) for request, _ in shelf.appends) == 4000, "written once"
+def test_read_phase_reuses_produced_stream(phases: tuple[str, ...]) -> None:
+    transport = InstantTransport()
+    assert asyncio.run(run_bench(transport, *phases)) == 0
+    assert len(transport.created) == len(transport.deleted) == 1
+    assert sum(len(request.body) for request, _ in transport.appends) == 4000, "written once"
 
 
-def test_what_cannot_be_deleted_is_named(capsys: pytest.CaptureFixture[str]) -> None:
-    shelf = Shelf(delete=errors.UnavailableError("no\x1b leader"))
-    assert asyncio.run(bench(shelf)) == 1
+def test_warns_about_stream_that_cannot_be_deleted(capsys: pytest.CaptureFixture[str]) -> None:
+    transport = InstantTransport(delete=errors.UnavailableError("no\x1b leader"))
+    assert asyncio.run(run_bench(transport)) == 1
     out, err = capsys.readouterr()
     assert "append" in out, "the results are still printed"
-    (path,) = shelf.deleted
+    (path,) = transport.deleted
     assert err == (
         f"durable-streams: warning: cannot delete {path}, which will expire an hour after its last use: no  leader\n"
     )
@@ -244,18 +249,18 @@ def test_what_cannot_be_deleted_is_named(capsys: pytest.CaptureFixture[str]) -> 
         ({"append": errors.StreamFullError("full"), "delete": errors.StreamNotFoundError("gone")}, 1),
     ],
 )
-def test_what_may_be_there_is_deleted(
+def test_deletes_stream_that_may_have_been_created(
     failures: dict[str, errors.DurableStreamError], deletes: int, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    shelf = Shelf(**failures)
+    transport = InstantTransport(**failures)
     with pytest.raises(errors.DurableStreamError) as raised:
-        asyncio.run(bench(shelf))
+        asyncio.run(run_bench(transport))
     assert raised.value is next(iter(failures.values()))
-    assert len(shelf.deleted) == deletes
+    assert len(transport.deleted) == deletes
     assert capsys.readouterr() == ("", "")
 
 
-def test_nobody_there_says_how_to_start_one(capsys: pytest.CaptureFixture[str]) -> None:
+def test_unreachable_target_suggests_starting_a_node(capsys: pytest.CaptureFixture[str]) -> None:
     assert main.main(["bench", "--target", f"{LOOPBACK}:1"]) == 1
     assert f"cannot connect to {LOOPBACK}:1. Next step: start a node with durable-streams serve" in (
         capsys.readouterr().err
@@ -278,7 +283,7 @@ def test_bad_usage(argv: list[str], expected: str, capsys: pytest.CaptureFixture
     assert expected in capsys.readouterr().err
 
 
-def test_help_says_that_it_writes(capsys: pytest.CaptureFixture[str]) -> None:
+def test_help_warns_that_bench_writes(capsys: pytest.CaptureFixture[str]) -> None:
     assert main.main(["bench", "--help"]) == 0
     out = capsys.readouterr().out
     assert "IT WRITES TO THE CLUSTER" in out

@@ -31,16 +31,16 @@ def script(tmp_path_factory: pytest.TempPathFactory) -> Path:
     return write_script(tmp_path_factory.mktemp("completion"))
 
 
-def offered(script: Path, *words: str) -> list[str]:
+def complete(script: Path, *words: str) -> list[str]:
     """Return bash's completions of the last word, which may be empty."""
     command = ["bash", "--norc", "-c", COMPLETE, "bash", str(script)]
     typed = "".join(f"{word}\n" for word in ("durable-streams", *words))
-    done = subprocess.run(command, input=typed, cwd=script.parent, capture_output=True, text=True, check=True)
-    assert done.stderr == ""
-    return done.stdout.splitlines()
+    result = subprocess.run(command, input=typed, cwd=script.parent, capture_output=True, text=True, check=True)
+    assert result.stderr == ""
+    return result.stdout.splitlines()
 
 
-IDENTITY = ["--token", "--ca", "--cert", "--key"]
+CREDENTIAL_FLAGS = ["--token", "--ca", "--cert", "--key"]
 
 
 @pytest.mark.parametrize(
@@ -86,30 +86,30 @@ IDENTITY = ["--token", "--ca", "--cert", "--key"]
         ("bench --phase read --phase d", ["deliver"]),
         ("completion ", ["bash", "zsh", "fish"]),
         ("completion --", ["--help"]),
-        ("admin status -", ["-h", "--help", "--target", "-o", "--output", "--timeout", *IDENTITY]),
+        ("admin status -", ["-h", "--help", "--target", "-o", "--output", "--timeout", *CREDENTIAL_FLAGS]),
     ],
 )
-def test_bash_offers(script: Path, line: str, words: list[str]) -> None:
-    assert sorted(offered(script, *line.split(" "))) == sorted(words)
+def test_bash_completions(script: Path, line: str, words: list[str]) -> None:
+    assert sorted(complete(script, *line.split(" "))) == sorted(words)
 
 
 def test_command_without_its_extra_is_completed_by_name(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
     monkeypatch.delattr("durable_streams_cluster.cli.recover", raising=False)
     monkeypatch.setitem(sys.modules, "durable_streams_cluster.cli.recover", None)
     script = write_script(tmp_path)
-    assert offered(script, "admin", "rec") == ["recover"]
-    assert offered(script, "admin", "recover", "--") == ["--help"]
-    assert offered(script, "admin", "add", "--l") == ["--learner"]
+    assert complete(script, "admin", "rec") == ["recover"]
+    assert complete(script, "admin", "recover", "--") == ["--help"]
+    assert complete(script, "admin", "add", "--l") == ["--learner"]
 
 
-def test_bash_calls_it_for_both_names(script: Path) -> None:
-    shown = subprocess.run(
+def test_bash_registers_both_program_names(script: Path) -> None:
+    output = subprocess.run(
         ["bash", "--norc", "-c", 'source "$1"; complete -p', "bash", str(script)],
         capture_output=True,
         text=True,
         check=True,
     )
-    assert sorted(shown.stdout.splitlines()) == [
+    assert sorted(output.stdout.splitlines()) == [
         "complete -o bashdefault -F _shtab_durable_streams durable-streams",
         "complete -o bashdefault -F _shtab_durable_streams durable-streams-cluster",
     ]
@@ -120,9 +120,9 @@ def test_prints_script_and_installation_help(shell: str, capsys: pytest.CaptureF
     assert main.main(["completion", shell]) == 0
     assert capsys.readouterr() == (generate_script(main.build_parser(), shell), "")
     assert main.main(["completion", "--help"]) == 0
-    shown = capsys.readouterr().out
+    output = capsys.readouterr().out
     for line in INSTALL[shell].splitlines():
-        assert f"  {line}\n" in shown
+        assert f"  {line}\n" in output
 
 
 @pytest.mark.parametrize(

@@ -10,7 +10,7 @@ from uuid import uuid4
 import pytest
 
 from durable_streams_client.cli import main
-from durable_streams_client.cli.import_export import Importer, exported
+from durable_streams_client.cli.import_export import RecordDecoder, encode_page
 from durable_streams_client.types import Page
 from tests.support.server_process import LOOPBACK, Server, running_server
 
@@ -18,7 +18,7 @@ BYTES = (b"one\n", b"\xff\x00", "t\u00e9xt".encode())
 MESSAGES = (b'{"a": 1},[2]', b'"x,]\\"y"')
 
 
-def page(bodies: tuple[bytes, ...], content_type: str, stream: str = "1-1") -> Page:
+def make_page(bodies: tuple[bytes, ...], content_type: str, stream: str = "1-1") -> Page:
     return Page(bodies, "a", "b", True, False, content_type, 0, stream)
 
 
@@ -26,18 +26,20 @@ def page(bodies: tuple[bytes, ...], content_type: str, stream: str = "1-1") -> P
 @pytest.mark.parametrize(
     ("format_", "json"), [("jsonl", False), ("jsonl", True), ("delimited", False), ("delimited", True), ("raw", True)]
 )
-def test_what_was_exported_is_imported(format_: str, block: int, *, json: bool) -> None:
-    found = exported(page(MESSAGES if json else BYTES, "application/json" if json else "a/b"), format_)
-    importer = Importer(format_, json_stream=json)
-    records = [record for at in range(0, len(found), block) for record in importer.feed(found[at : at + block])]
-    records += importer.end()
+def test_export_import_round_trip(format_: str, block: int, *, json: bool) -> None:
+    encoded = encode_page(make_page(MESSAGES if json else BYTES, "application/json" if json else "a/b"), format_)
+    decoder = RecordDecoder(format_, json_stream=json)
+    records = [
+        record for start in range(0, len(encoded), block) for record in decoder.feed(encoded[start : start + block])
+    ]
+    records += decoder.finish()
     assert tuple(records) == ((b'{"a": 1}', b"[2]", b'"x,]\\"y"') if json else BYTES)
 
 
-def test_raw_bytes_are_what_they_are() -> None:
-    assert exported(page(BYTES, "a/b"), "raw") == b"".join(BYTES)
-    importer = Importer("raw", json_stream=False)
-    assert [*importer.feed(b"a\n\x00"), *importer.feed(b""), *importer.end()] == [b"a\n\x00"]
+def test_raw_format_passes_bytes_through() -> None:
+    assert encode_page(make_page(BYTES, "a/b"), "raw") == b"".join(BYTES)
+    decoder = RecordDecoder("raw", json_stream=False)
+    assert [*decoder.feed(b"a\n\x00"), *decoder.feed(b""), *decoder.finish()] == [b"a\n\x00"]
 
 
 @pytest.mark.parametrize(
@@ -52,19 +54,19 @@ def test_raw_bytes_are_what_they_are() -> None:
         ("delimited", False, b"\xff\xff\xff\xffabc", "is the file in the delimited format"),
     ],
 )
-def test_what_is_no_such_file_is_told(format_: str, data: bytes, expected: str, *, json: bool) -> None:
-    importer = Importer(format_, json_stream=json)
+def test_rejects_malformed_input(format_: str, data: bytes, expected: str, *, json: bool) -> None:
+    decoder = RecordDecoder(format_, json_stream=json)
     with pytest.raises(ValueError, match=expected):
-        [*importer.feed(data), *importer.end()]
+        [*decoder.feed(data), *decoder.finish()]
 
 
-def test_over_http_nobody_can_tell_appends_from_each_other() -> None:
+def test_rejects_framed_format_without_append_boundaries() -> None:
     with pytest.raises(ValueError, match="format jsonl needs append boundaries, which HTTP does not preserve"):
-        exported(page(BYTES, "a/b", stream=""), "jsonl")
+        encode_page(make_page(BYTES, "a/b", stream=""), "jsonl")
 
 
 @pytest.mark.integration
-def test_a_stream_goes_to_a_file_and_to_another_cluster(
+def test_copies_stream_to_another_cluster_through_a_file(
     server: Server, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capfdbinary: pytest.CaptureFixture[bytes]
 ) -> None:
     monkeypatch.setenv("DURABLE_STREAMS_TARGET", f"{LOOPBACK}:{server.ports['grpc']}")
@@ -75,7 +77,7 @@ def test_a_stream_goes_to_a_file_and_to_another_cluster(
     capfdbinary.readouterr()
     assert main.main(["export", path, "-f", str(file)]) == 0
     assert file.read_bytes() == b'{"n": 0}\n{"n": 1}\n{"n": 2}\n'
-    assert [each.name for each in tmp_path.iterdir()] == ["chat.jsonl"]
+    assert [entry.name for entry in tmp_path.iterdir()] == ["chat.jsonl"]
     assert main.main(["export", path, "--format", "delimited"]) == 0
     assert capfdbinary.readouterr().out.startswith(b'\x00\x00\x00\x08{"n": 0}')
     with running_server("--in-memory") as other:
@@ -91,8 +93,8 @@ def test_a_stream_goes_to_a_file_and_to_another_cluster(
         assert "stream none does not exist: to create it, pass --json or --content-type" in err
     file.write_bytes(b"1\nnonsense\n")
     assert main.main(["import", path, str(file)]) == 1
-    said = b"line 2 is not JSON"
-    assert said in (err_bytes := capfdbinary.readouterr().err)
+    expected_error = b"line 2 is not JSON"
+    assert expected_error in (err_bytes := capfdbinary.readouterr().err)
     assert b"The first 1 record(s) were stored" in err_bytes
     assert main.main(["read", path]) == 0
     assert capfdbinary.readouterr().out.endswith(b'{"n": 2}\n1\n')
@@ -100,18 +102,18 @@ def test_a_stream_goes_to_a_file_and_to_another_cluster(
     assert main.main(["import", path, str(file)]) == 2
 
 
-def test_a_message_with_line_ends_keeps_its_numbers_and_names() -> None:
+def test_multiline_message_keeps_number_precision_and_duplicate_keys() -> None:
     sent = b'{\n "price": 0.1234567890123456789, "a" :1,\r\n"a":2, "big": 1e400, "s": "a  \\" b" }'
-    assert exported(page((sent,), "application/json"), "jsonl") == (
+    assert encode_page(make_page((sent,), "application/json"), "jsonl") == (
         b'{"price":0.1234567890123456789,"a":1,"a":2,"big":1e400,"s":"a  \\" b"}\n'
     )
 
 
 @pytest.mark.integration
-def test_somebody_who_watches_sees_how_far_it_is(server: Server, tmp_path: Path) -> None:
+def test_shows_progress_bar_on_terminal(server: Server, tmp_path: Path) -> None:
     file = tmp_path / "data"
     file.write_bytes(b"x" * 1_000_000)
-    seen, shown = pty.openpty()
+    pty_reader, pty_writer = pty.openpty()
     command = [
         sys.executable,
         "-m",
@@ -122,7 +124,7 @@ def test_somebody_who_watches_sees_how_far_it_is(server: Server, tmp_path: Path)
         "--content-type",
         "a/b",
     ]
-    subprocess.run([*command, "--target", f"{LOOPBACK}:{server.ports['grpc']}"], stderr=shown, check=True)
-    os.close(shown)
-    with open(seen, "rb", buffering=0) as bar:
+    subprocess.run([*command, "--target", f"{LOOPBACK}:{server.ports['grpc']}"], stderr=pty_writer, check=True)
+    os.close(pty_writer)
+    with open(pty_reader, "rb", buffering=0) as bar:
         assert b"[==============================] 100%  1.0 MB of 1.0 MB\r\n" in bar.read(10_000)

@@ -26,25 +26,25 @@ def run(target: str, monkeypatch: pytest.MonkeyPatch, capfdbinary: pytest.Captur
     monkeypatch.setenv("DURABLE_STREAMS_TARGET", target)
 
     def command(*argv: str, stdin: bytes | None = None) -> tuple[int, str, str]:
-        reading, writing = os.pipe()
-        with io.FileIO(reading) as source, io.FileIO(writing, "w") as end:
+        read_fd, write_fd = os.pipe()
+        with io.FileIO(read_fd) as source, io.FileIO(write_fd, "w") as sink:
 
-            def type_it() -> None:
-                end.write(stdin or b"")
-                end.close()
+            def feed_stdin() -> None:
+                sink.write(stdin or b"")
+                sink.close()
 
-            typing = threading.Thread(target=type_it)
-            typing.start()
+            feeder = threading.Thread(target=feed_stdin)
+            feeder.start()
             monkeypatch.setattr(sys, "stdin", SimpleNamespace(buffer=source, isatty=lambda: False))
             code = main.main(argv)
-            typing.join()
+            feeder.join()
         out, err = capfdbinary.readouterr()
         return code, out.decode(), err.decode()
 
     return command
 
 
-def test_a_streams_life(run: Run) -> None:
+def test_stream_lifecycle(run: Run) -> None:
     path = uuid4().hex
     assert run("create", path, "--json", "--ttl", "1h") == (0, f"created: {path} (application/json)\n", "")
     assert run("create", path, "--json", "--ttl", "1h")[1].startswith("already exists")
@@ -77,7 +77,7 @@ def test_a_streams_life(run: Run) -> None:
     assert err.startswith(f"durable-streams: error: {path}: this stream was deleted")
 
 
-def test_bytes_are_what_was_typed_or_piped(run: Run) -> None:
+def test_appends_bytes_from_arguments_or_stdin(run: Run) -> None:
     path = uuid4().hex
     run("append", path, "--create", r"one\ttwo", r"three\n")
     run("append", path, "--close", stdin=b"\\n stays\n")
@@ -88,15 +88,15 @@ def test_bytes_are_what_was_typed_or_piped(run: Run) -> None:
     assert json.loads(run("read", binary, "-o", "json")[1])["base64"] == "/wA="
     assert run("append", path, "x")[0] == 1
     assert run("append", binary, "--if-match", f"{9:016d}_{9:016d}", "x")[0] == 1
-    for other in ("--close", "--lines"):
-        code, _, _ = run("append", binary, "--if-match", f"{9:016d}_{9:016d}", other, stdin=b"")
+    for flag in ("--close", "--lines"):
+        code, _, _ = run("append", binary, "--if-match", f"{9:016d}_{9:016d}", flag, stdin=b"")
         assert code == 2, "--if-match must not be silently ignored"
     assert run("head", binary, "-o", "json")[0] == 0
     assert run("append", binary, "--seq", "b", "x")[0] == 0
     assert run("append", binary, "--seq", "a", "x")[0] == 1
 
 
-def test_each_line_is_a_record(run: Run) -> None:
+def test_lines_option_appends_one_record_per_line(run: Run) -> None:
     numbers, messages = uuid4().hex, uuid4().hex
     text = "".join(f"{number}\n" for number in range(3000)) + "end"
     assert run("append", numbers, "--lines", "--create", "--close", stdin=text.encode())[0] == 0
@@ -126,21 +126,21 @@ def test_each_line_is_a_record(run: Run) -> None:
         (["reed", "x"], 2, "did you mean 'read'?"),
     ],
 )
-def test_what_is_wrong_is_said(run: Run, argv: list[str], code: int, expected: str) -> None:
-    got, out, err = run(*argv)
-    assert (got, out) == (code, "")
+def test_reports_errors_without_traceback(run: Run, argv: list[str], code: int, expected: str) -> None:
+    exit_code, out, err = run(*argv)
+    assert (exit_code, out) == (code, "")
     assert expected in err
     assert "Traceback" not in err
 
 
-def test_what_utf8_cannot_say_is_escaped(run: Run) -> None:
+def test_lone_surrogate_stays_escaped(run: Run) -> None:
     path = uuid4().hex
     run("append", path, "--create", "--json", stdin=b'["\\ud800",\n1]')
     assert run("read", path)[1] == '["\\ud800",1]\n'
     assert json.loads(run("read", path, "-o", "json")[1])["messages"] == [["\ud800", 1]]
 
 
-def test_an_interrupt_ends_it_while_nothing_comes(server: Server) -> None:
+def test_interrupt_exits_while_waiting_for_stdin(server: Server) -> None:
     # A background job inherits an ignored SIGINT from the shell, so restore the default handler.
     program = (
         "import signal, sys; signal.signal(signal.SIGINT, signal.default_int_handler); "
@@ -161,7 +161,7 @@ def test_an_interrupt_ends_it_while_nothing_comes(server: Server) -> None:
         assert process.stderr.read() == b""
 
 
-def test_nobody_there_says_how_to_start_one(run: Run, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_unreachable_target_suggests_starting_a_node(run: Run, monkeypatch: pytest.MonkeyPatch) -> None:
     code, _, err = run("read", "x", "--target", f"{LOOPBACK}:1")
     assert code == 1
     assert f"cannot connect to {LOOPBACK}:1. Next step: start a node with durable-streams serve" in err
@@ -169,7 +169,7 @@ def test_nobody_there_says_how_to_start_one(run: Run, monkeypatch: pytest.Monkey
     assert "environment DURABLE_STREAMS_TARGET" in run("read", "x")[2]
 
 
-def test_what_comes_is_seen_by_a_reader_that_may_leave(server: Server) -> None:
+def test_tail_exits_cleanly_when_pipe_closes(server: Server) -> None:
     path, target = uuid4().hex, f"{LOOPBACK}:{server.ports['grpc']}"
     command = [sys.executable, "-m", "durable_streams_client.cli"]
     subprocess.run([*command, "create", path, "--json", "--target", target], check=True, capture_output=True)

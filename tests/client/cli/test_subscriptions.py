@@ -29,7 +29,7 @@ def run(
     return command
 
 
-def test_work_is_done_by_a_command(run: Run, tmp_path: Path) -> None:
+def test_worker_runs_command_for_each_item(run: Run, tmp_path: Path) -> None:
     name = uuid4().hex
     assert run("sub", "create", name, f"{name}/*", "--lease", "5s")[:2] == (
         0,
@@ -40,37 +40,37 @@ def test_work_is_done_by_a_command(run: Run, tmp_path: Path) -> None:
     run("append", f"{name}/b", "--json", '{"n": 1}')
     run("append", f"{name}/b", "--json", '{"n": 2}')
     assert any(name in row and " pending " in row for row in run("sub", "list")[1].splitlines())
-    found = tmp_path / "found"
-    script = f'echo "$DURABLE_STREAMS_PATH" >> {found}; cat >> {found}'
+    output_file = tmp_path / "found"
+    script = f'echo "$DURABLE_STREAMS_PATH" >> {output_file}; cat >> {output_file}'
     assert run("sub", "work", name, "--idle", "100ms", "--", "sh", "-c", script) == (0, "", "")
-    pieces = found.read_text()
-    assert f"{name}/a\none\n" in pieces
-    assert f'{name}/b\n{{"n": 1}}\n{{"n": 2}}\n' in pieces
+    received = output_file.read_text()
+    assert f"{name}/a\none\n" in received
+    assert f'{name}/b\n{{"n": 1}}\n{{"n": 2}}\n' in received
     run("append", f"{name}/b", "--json", "3")
-    code, _, said = run("sub", "work", name, "--idle", "100ms", "--", "false")
-    assert (code, said) == (1, f"durable-streams: error: false exited with code 1 while processing {name}/b\n")
+    code, _, err = run("sub", "work", name, "--idle", "100ms", "--", "false")
+    assert (code, err) == (1, f"durable-streams: error: false exited with code 1 while processing {name}/b\n")
     retried = run("sub", "work", "--wake-stream", f"wakes/{name}", "--idle", "1s")
     assert retried == (0, "3\n", ""), "the failed item was released"
-    shown = run("sub", "show", name)[1]
-    assert f"{name}/a" in shown
-    assert ", idle; " in shown
+    details = run("sub", "show", name)[1]
+    assert f"{name}/a" in details
+    assert ", idle; " in details
 
 
-def test_one_is_shown_changed_and_deleted(run: Run) -> None:
+def test_link_unlink_show_and_delete(run: Run) -> None:
     name = uuid4().hex
     assert run("sub", "create", name, "--stream", f"{name}-1", "--webhook", "https://worker.test/")[0] == 0
     assert run("sub", "link", name, f"{name}-2", f"{name}-3") == (0, "", "")
     assert run("sub", "unlink", name, f"{name}-1") == (0, "", "")
-    shown = json.loads(run("sub", "show", name, "-o", "json")[1])
-    assert [stream["path"] for stream in shown["streams"]] == [f"{name}-2", f"{name}-3"]
-    assert (shown["webhook"], shown["lease_s"]) == ("https://worker.test/", 30)
-    assert name in [each["id"] for each in json.loads(run("sub", "list", "-o", "json")[1])]
+    details = json.loads(run("sub", "show", name, "-o", "json")[1])
+    assert [stream["path"] for stream in details["streams"]] == [f"{name}-2", f"{name}-3"]
+    assert (details["webhook"], details["lease_s"]) == ("https://worker.test/", 30)
+    assert name in [subscription["id"] for subscription in json.loads(run("sub", "list", "-o", "json")[1])]
     assert run("sub", "delete", name) == (0, "", "")
-    code, _, said = run("sub", "show", name)
-    assert (code, said) == (3, f"durable-streams: error: subscription '{name}' does not exist\n")
+    code, _, err = run("sub", "show", name)
+    assert (code, err) == (3, f"durable-streams: error: subscription '{name}' does not exist\n")
 
 
-def test_what_cannot_be(run: Run) -> None:
+def test_rejects_invalid_arguments(run: Run) -> None:
     assert run("sub", "create", "x", "a*")[0] == 1
     assert "a wildcard must be a whole segment" in run("sub", "create", "x", "a*")[2]
     assert "is not allowed by webhooks.allow" in run("sub", "create", "x", "a", "--webhook", "http://127.0.0.1/")[2]

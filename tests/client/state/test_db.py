@@ -14,14 +14,14 @@ from durable_streams_client.state import (
     Collection,
     InvalidRowError,
     Malformed,
-    NotSeenError,
     StateSchema,
     StreamDB,
+    TxidNotObservedError,
 )
 from durable_streams_client.streams.stream import Stream
 from durable_streams_client.types import Page
-from tests.cluster.auth.factories import looped
-from tests.cluster.grpc_api.harness import served
+from tests.cluster.auth.factories import async_test
+from tests.cluster.grpc_api.harness import grpc_node
 
 
 @dataclass(frozen=True)
@@ -39,16 +39,16 @@ ANN, BOB = User("ann"), User("bob", "blue")
 
 
 @asynccontextmanager
-async def room() -> AsyncIterator[Stream]:
-    async with served() as it, Client(it.target) as client:
+async def room_stream() -> AsyncIterator[Stream]:
+    async with grpc_node() as server, Client(server.target) as client:
         stream = client.stream("room", content_type="application/json")
         await stream.create()
         yield stream
 
 
-@looped
-async def test_what_is_there_and_what_comes() -> None:
-    async with room() as stream:
+@async_test
+async def test_loads_and_follows_changes() -> None:
+    async with room_stream() as stream:
         await stream.append(Room.users.insert(ANN))
         async with StreamDB(stream, Room) as db, StreamDB(stream, Room) as other:
             assert dict(db[Room.users]) == {"ann": ANN}
@@ -56,7 +56,7 @@ async def test_what_is_there_and_what_comes() -> None:
             txid = await db.write(Room.users.insert(BOB), Room.notes.upsert({"id": "1"}), Room.users.delete("ann"))
             assert dict(db[Room.users]) == {"bob": BOB}
             assert dict(teams.items()) == {"blue": [BOB]}
-            await other.seen(txid)
+            await other.wait_for_txid(txid)
             assert dict(other[Room.notes]) == {"1": {"id": "1"}}
             with pytest.raises(BadRequestError):
                 await db.write({**Room.users.insert(ANN), "value": "x" * 400_000})
@@ -66,54 +66,54 @@ async def test_what_is_there_and_what_comes() -> None:
             assert (dict(db[Room.users]), dict(db[Room.notes])) == ({"ann": ANN}, {})
 
 
-@looped
-async def test_what_is_wrong_stops_nothing() -> None:
+@async_test
+async def test_skips_and_reports_malformed_events() -> None:
     problems: list[Malformed] = []
-    async with room() as stream:
+    async with room_stream() as stream:
         await stream.append(b'[1,{"type":"user","key":"x","value":{"team":7},"headers":{"operation":"insert"}}]')
-        async with StreamDB(stream, Room, on_problem=problems.append) as db:
-            assert next(each.why for each in problems) == "event is not a JSON object"
-            assert "insert of user x: " in problems[1].why
+        async with StreamDB(stream, Room, on_malformed=problems.append) as db:
+            assert next(problem.reason for problem in problems) == "event is not a JSON object"
+            assert "insert of user x: " in problems[1].reason
             await db.write({"type": "unknown", "key": "1", "headers": {"operation": "delete"}})
             await db.write(Room.users.insert(ANN))
             assert list(db[Room.users]) == ["ann"]
 
 
-@looped
-async def test_what_is_expected_is_shown_at_once_and_taken_back_if_it_fails() -> None:
-    async with room() as stream, StreamDB(stream, Room) as db:
+@async_test
+async def test_optimistic_write_is_visible_and_rolls_back() -> None:
+    async with room_stream() as stream, StreamDB(stream, Room) as db:
         await db.write(Room.users.insert(ANN))
-        answers: list[int] = []
-        with db.live(lambda: len(db[Room.users]), answers.append):
-            sent, may_go_on = asyncio.Event(), asyncio.Event()
+        row_counts: list[int] = []
+        with db.watch_query(lambda: len(db[Room.users]), row_counts.append):
+            sent, proceed = asyncio.Event(), asyncio.Event()
 
             async def send(events: bytes) -> None:
                 sent.set()
-                await may_go_on.wait()
+                await proceed.wait()
                 if b"bob" in events:
                     await stream.append(events)
                 else:
                     raise PermissionError("rejected by the backend")
 
-            for user, kept in ((BOB, True), (User("eve"), False)):
-                writing = asyncio.create_task(db.expect(Room.users.insert(user), send=send))
+            for user, is_accepted in ((BOB, True), (User("eve"), False)):
+                write_task = asyncio.create_task(db.write_optimistic(Room.users.insert(user), send=send))
                 await sent.wait()
                 assert db[Room.users][user.id] == user
-                may_go_on.set()
-                if kept:
-                    await writing
+                proceed.set()
+                if is_accepted:
+                    await write_task
                 else:
                     with pytest.raises(PermissionError):
-                        await writing
-                assert (user.id in db[Room.users]) is kept
+                        await write_task
+                assert (user.id in db[Room.users]) is is_accepted
                 sent.clear()
-                may_go_on.clear()
-        assert answers == [1, 2, 3, 2]
+                proceed.clear()
+        assert row_counts == [1, 2, 3, 2]
 
 
-@looped
-async def test_it_goes_on_from_a_checkpoint() -> None:
-    async with room() as stream:
+@async_test
+async def test_resumes_from_checkpoint() -> None:
+    async with room_stream() as stream:
         async with StreamDB(stream, Room) as db:
             await db.write(Room.users.insert(ANN))
             checkpoint = db.export()
@@ -124,16 +124,22 @@ async def test_it_goes_on_from_a_checkpoint() -> None:
             assert list(resumed[Room.users]) == ["ann", "bob"]
         await stream.delete()
         await stream.create()
-        async with StreamDB(stream, Room, checkpoint=checkpoint) as anew:
-            assert list(anew[Room.users]) == [], "the checkpoint belongs to the deleted stream"
-    for text in (b"", b"[]", b"{}", b'{"rows":{"user":{"ann":{}}}}', b'{"rows":{"other":{}},"offset":"","stream":""}'):
+        async with StreamDB(stream, Room, checkpoint=checkpoint) as recreated:
+            assert list(recreated[Room.users]) == [], "the checkpoint belongs to the deleted stream"
+    for invalid in (
+        b"",
+        b"[]",
+        b"{}",
+        b'{"rows":{"user":{"ann":{}}}}',
+        b'{"rows":{"other":{}},"offset":"","stream":""}',
+    ):
         with pytest.raises(ValueError, match="invalid checkpoint"):
-            StreamDB(stream, Room, checkpoint=text)
+            StreamDB(stream, Room, checkpoint=invalid)
 
 
-@looped
-async def test_a_stream_that_is_made_anew_is_read_anew() -> None:
-    async with room() as stream, StreamDB(stream, Room) as db:
+@async_test
+async def test_reloads_recreated_stream() -> None:
+    async with room_stream() as stream, StreamDB(stream, Room) as db:
         await db.write(Room.users.insert(ANN))
         await stream.delete()
         await stream.create()
@@ -141,18 +147,18 @@ async def test_a_stream_that_is_made_anew_is_read_anew() -> None:
         assert list(db[Room.users]) == ["bob"]
 
 
-@looped
-async def test_who_waits_in_vain_is_told() -> None:
-    async with room() as stream:
+@async_test
+async def test_waits_fail_on_timeout_and_close() -> None:
+    async with room_stream() as stream:
         async with StreamDB(stream, Room) as db:
-            with pytest.raises(NotSeenError, match="transaction x was not observed within"):
-                await db.seen("x", timeout_s=0.01)
-            waiting = asyncio.create_task(db.seen("y"))
+            with pytest.raises(TxidNotObservedError, match="transaction x was not observed within"):
+                await db.wait_for_txid("x", timeout_s=0.01)
+            wait_task = asyncio.create_task(db.wait_for_txid("y"))
             await asyncio.sleep(0)
-        with pytest.raises(NotSeenError, match="is not reading"):
-            await waiting
-        with pytest.raises(NotSeenError):
-            await db.seen("y")
+        with pytest.raises(TxidNotObservedError, match="is not reading"):
+            await wait_task
+        with pytest.raises(TxidNotObservedError):
+            await db.wait_for_txid("y")
         before = (await stream.head()).offset
         with pytest.raises(ClientClosedError, match="nothing was written"):
             await db.write(Room.users.insert(ANN))
@@ -162,21 +168,21 @@ async def test_who_waits_in_vain_is_told() -> None:
             assert list(db[Room.users]) == ["ann"]
 
 
-@looped
-async def test_a_reading_that_failed_or_was_given_up_loses_nothing(monkeypatch: pytest.MonkeyPatch) -> None:
-    async with room() as stream:
+@async_test
+async def test_preload_can_be_retried_after_failure(monkeypatch: pytest.MonkeyPatch) -> None:
+    async with room_stream() as stream:
         for name in "abc":
             await stream.append(Room.users.insert(User(name)))
         db, reads, read = StreamDB(stream, Room), 0, stream.read
 
-        async def failing(offset: str) -> Page:
+        async def flaky_read(offset: str) -> Page:
             nonlocal reads
             reads += 1
             if reads == 3:
                 raise UnavailableError("no leader")
             return replace(await read(offset, max_bytes=1), up_to_date=reads > 5)
 
-        monkeypatch.setattr(stream, "read", failing)
+        monkeypatch.setattr(stream, "read", flaky_read)
         with pytest.raises(UnavailableError):
             await db.preload()
         assert list(db[Room.users]) == []
@@ -185,26 +191,29 @@ async def test_a_reading_that_failed_or_was_given_up_loses_nothing(monkeypatch: 
         await db.aclose()
 
 
-@looped
-async def test_what_is_expected_has_to_be_a_row() -> None:
-    async with room() as stream, StreamDB(stream, Room) as db:
+@async_test
+async def test_optimistic_write_rejects_invalid_row() -> None:
+    async with room_stream() as stream, StreamDB(stream, Room) as db:
         with pytest.raises(InvalidRowError, match="insert of user x: value is not a JSON object"):
-            await db.expect({"type": "user", "key": "x", "value": 1, "headers": {"operation": "insert"}})
+            await db.write_optimistic({"type": "user", "key": "x", "value": 1, "headers": {"operation": "insert"}})
         assert list(db[Room.users]) == []
         await db.write(Room.users.insert(ANN))
 
 
-@looped
-async def test_a_callback_that_fails_ends_nothing() -> None:
-    failed: list[object] = []
-    asyncio.get_running_loop().set_exception_handler(lambda _, context: failed.append(context["exception"]))
-    async with room() as stream, StreamDB(stream, Room) as db:
+@async_test
+async def test_survives_callback_exception() -> None:
+    reported: list[object] = []
+    asyncio.get_running_loop().set_exception_handler(lambda _, context: reported.append(context["exception"]))
+    async with room_stream() as stream, StreamDB(stream, Room) as db:
         await db.write(Room.users.insert(ANN))
         teams: list[str] = []
-        with db.live(lambda: db[Room.users]["ann"].team, teams.append), db.live(lambda: db[Room.users], failed.append):
+        with (
+            db.watch_query(lambda: db[Room.users]["ann"].team, teams.append),
+            db.watch_query(lambda: db[Room.users], reported.append),
+        ):
             await db.write(Room.users.delete("ann"))
             await db.write(Room.users.insert(replace(ANN, team="blue")))
         assert teams == ["red", "blue"]
-        assert failed[0] == {"ann": ANN}
-        assert isinstance(failed[1], KeyError)
-        assert failed[2:] == [{}, {"ann": replace(ANN, team="blue")}]
+        assert reported[0] == {"ann": ANN}
+        assert isinstance(reported[1], KeyError)
+        assert reported[2:] == [{}, {"ann": replace(ANN, team="blue")}]

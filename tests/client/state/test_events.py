@@ -4,14 +4,14 @@ import json
 
 import pytest
 
-from durable_streams_client.state.events import Change, Control, Malformed, change, read, txid_of
+from durable_streams_client.state.events import Change, Control, Malformed, build_change, get_txid, parse_events
 
 INSERT = {"type": "user", "key": "1", "value": {"n": 1}, "headers": {"operation": "insert", "txid": "t", "from": "x"}}
 
 
-def test_events() -> None:
-    found = read(json.dumps([INSERT, {"headers": {"control": "reset"}}]).encode())
-    assert found == [
+def test_decodes_change_and_control_events() -> None:
+    events = parse_events(json.dumps([INSERT, {"headers": {"control": "reset"}}]).encode())
+    assert events == [
         Change("insert", "user", "1", {"n": 1}, None, INSERT["headers"]),
         Control("reset", {"control": "reset"}),
     ]  # type: ignore[arg-type]
@@ -28,8 +28,8 @@ def test_events() -> None:
         ({"operation": "insert"}, None),
     ],
 )
-def test_each_message_may_be_of_a_transaction(headers: dict[str, object], txid: str | None) -> None:
-    assert [txid_of(each) for each in read(json.dumps([INSERT | {"headers": headers}]).encode())] == [txid]
+def test_extracts_txid_from_any_event(headers: dict[str, object], txid: str | None) -> None:
+    assert [get_txid(event) for event in parse_events(json.dumps([INSERT | {"headers": headers}]).encode())] == [txid]
 
 
 @pytest.mark.parametrize(
@@ -46,28 +46,28 @@ def test_each_message_may_be_of_a_transaction(headers: dict[str, object], txid: 
         ({"headers": {"control": "stop"}}, "unknown operation None"),
     ],
 )
-def test_what_is_no_event_is_told_apart(message: object, reason: str) -> None:
-    bad, good = read(json.dumps([message, INSERT]).encode())
+def test_reports_invalid_message_as_malformed(message: object, reason: str) -> None:
+    bad, good = parse_events(json.dumps([message, INSERT]).encode())
     assert isinstance(bad, Malformed)
-    assert reason in bad.why
+    assert reason in bad.reason
     assert isinstance(good, Change)
 
 
-def test_half_a_character_is_taken_as_javascript_writes_it() -> None:
-    found = read(b'[{"type":"t","key":"1","value":"\\ud83d","more":1,"headers":{"operation":"insert"}},7]')
-    assert isinstance(found[0], Change)
-    assert found[0].value == "\ud83d"
-    assert isinstance(found[1], Malformed)
+def test_accepts_lone_surrogate() -> None:
+    events = parse_events(b'[{"type":"t","key":"1","value":"\\ud83d","more":1,"headers":{"operation":"insert"}},7]')
+    assert isinstance(events[0], Change)
+    assert events[0].value == "\ud83d"
+    assert isinstance(events[1], Malformed)
 
 
-def test_what_is_written_is_read() -> None:
-    made = change("update", "user", "1", {"n": 2}, {"n": 1}, {"operation": "delete", "txid": "t"})
-    (found,) = read(json.dumps([made]).encode())
-    assert found == Change("update", "user", "1", {"n": 2}, {"n": 1}, {"operation": "update", "txid": "t"})
-    assert "value" not in change("delete", "user", "1")
+def test_change_event_round_trips() -> None:
+    built = build_change("update", "user", "1", {"n": 2}, {"n": 1}, {"operation": "delete", "txid": "t"})
+    (decoded,) = parse_events(json.dumps([built]).encode())
+    assert decoded == Change("update", "user", "1", {"n": 2}, {"n": 1}, {"operation": "update", "txid": "t"})
+    assert "value" not in build_change("delete", "user", "1")
 
 
 @pytest.mark.parametrize("data", [b"", b"[", b"1", b"{}", b'"[]"'])
-def test_what_is_no_array_of_messages_is_refused(data: bytes) -> None:
+def test_rejects_non_array(data: bytes) -> None:
     with pytest.raises(ValueError, match=r"must be a JSON array|Expecting"):
-        read(data)
+        parse_events(data)

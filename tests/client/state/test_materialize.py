@@ -11,9 +11,9 @@ from hypothesis import strategies as st
 from pydantic import BaseModel, ConfigDict, Field
 
 from durable_streams_client.state import Change, Collection, Control, Malformed
-from durable_streams_client.state.events import Event, read
-from durable_streams_client.state.materialize import Fold
-from durable_streams_client.state.rows import GONE
+from durable_streams_client.state.events import Event, parse_events
+from durable_streams_client.state.materialize import ChangeBatch
+from durable_streams_client.state.rows import MISSING
 
 
 @dataclass(frozen=True)
@@ -23,13 +23,13 @@ class User:
     b: int = 0
 
 
-class Model(BaseModel):
+class AliasedModel(BaseModel):
     model_config = ConfigDict(strict=True)
     user_id: int = Field(alias="userId")
     b: int = 0
 
 
-class Whole(msgspec.Struct):
+class AllRequired(msgspec.Struct):
     """A model whose fields are all required."""
 
     id: str
@@ -37,7 +37,7 @@ class Whole(msgspec.Struct):
     b: dict[int, float] | None
 
 
-class Short(msgspec.Struct, omit_defaults=True, rename="camel"):
+class OmitsDefaults(msgspec.Struct, omit_defaults=True, rename="camel"):
     user_id: str
     is_on: bool = False
 
@@ -46,64 +46,68 @@ def change(operation: Any, key: str, value: Any = None) -> Change:
     return Change(operation, "user", key, value, headers={"operation": operation})
 
 
-def folded(events: list[Event], stored: dict[str, Any] | None = None, collection: Any = None) -> dict[str, Any]:
+def materialize(events: list[Event], stored: dict[str, Any] | None = None, collection: Any = None) -> dict[str, Any]:
     """Return the rows of one collection after applying the events."""
-    fold = Fold({"user": collection or Collection("user", key="id")}, {"user": stored or {}}, lambda _: None)
-    fold.take(events)
-    rows = ({} if fold.anew else stored or {}) | fold.changed["user"]
-    return {key: row for key, row in rows.items() if row is not GONE}
+    batch = ChangeBatch({"user": collection or Collection("user", key="id")}, {"user": stored or {}}, lambda _: None)
+    batch.apply_events(events)
+    rows = ({} if batch.is_reset else stored or {}) | batch.changed["user"]
+    return {key: row for key, row in rows.items() if row is not MISSING}
 
 
 @pytest.mark.parametrize("operation", ["insert", "update", "upsert"])
-def test_fields_that_an_event_does_not_name_stay(operation: str) -> None:
+def test_keeps_omitted_fields(operation: str) -> None:
     first = change("insert", "1", {"id": "1", "a": 1, "b": 2})
-    assert folded([first, change(operation, "1", {"a": 9})]) == {"1": {"id": "1", "a": 9, "b": 2}}
+    assert materialize([first, change(operation, "1", {"a": 9})]) == {"1": {"id": "1", "a": 9, "b": 2}}
     users = Collection("user", User, key="id")
-    assert folded([first, change(operation, "1", {"a": 9})], collection=users) == {"1": User("1", 9, 2)}
-    assert folded([first, change("delete", "1"), change(operation, "1", {"a": 9})]) == {"1": {"id": "1", "a": 9}}
+    assert materialize([first, change(operation, "1", {"a": 9})], collection=users) == {"1": User("1", 9, 2)}
+    assert materialize([first, change("delete", "1"), change(operation, "1", {"a": 9})]) == {"1": {"id": "1", "a": 9}}
 
 
-def test_the_key_of_an_event_is_that_of_its_row() -> None:
-    assert folded([change("insert", "1", {"n": 1})]) == {"1": {"n": 1, "id": "1"}}
-    assert folded([change("insert", "1", {"id": "2"})]) == {"1": {"id": "1"}}
-    assert folded([change("insert", "1", {"id": 1})]) == {"1": {"id": 1}}
+def test_event_key_overrides_key_field() -> None:
+    assert materialize([change("insert", "1", {"n": 1})]) == {"1": {"n": 1, "id": "1"}}
+    assert materialize([change("insert", "1", {"id": "2"})]) == {"1": {"id": "1"}}
+    assert materialize([change("insert", "1", {"id": 1})]) == {"1": {"id": 1}}
 
 
-def test_fields_may_have_other_names_in_json() -> None:
-    for model, row in ((Model, Model(userId=7, b=1)), (Short, Short("7", is_on=True))):
+def test_supports_field_aliases() -> None:
+    for model, row in ((AliasedModel, AliasedModel(userId=7, b=1)), (OmitsDefaults, OmitsDefaults("7", is_on=True))):
         users: Any = Collection("user", model, key="user_id")
-        made = users.insert(row)
-        assert made["key"] == "7"
-        assert "userId" in made["value"]
-        assert folded([change("insert", "7", made["value"])], collection=users) == {"7": row}
+        event = users.insert(row)
+        assert event["key"] == "7"
+        assert "userId" in event["value"]
+        assert materialize([change("insert", "7", event["value"])], collection=users) == {"7": row}
 
 
-def test_a_row_is_written_with_all_its_fields() -> None:
-    users = Collection("user", Short, key="user_id")
-    off = users.update(Short("7"))["value"]
-    assert off == {"userId": "7", "isOn": False}
-    assert folded([change("update", "7", off)], {"7": Short("7", is_on=True)}, users) == {"7": Short("7")}
+def test_writes_default_values() -> None:
+    users = Collection("user", OmitsDefaults, key="user_id")
+    value = users.update(OmitsDefaults("7"))["value"]
+    assert value == {"userId": "7", "isOn": False}
+    assert materialize([change("update", "7", value)], {"7": OmitsDefaults("7", is_on=True)}, users) == {
+        "7": OmitsDefaults("7")
+    }
 
 
-def test_what_is_no_row_changes_nothing_and_is_told() -> None:
-    told: list[Malformed] = []
+def test_skips_and_reports_invalid_rows() -> None:
+    malformed: list[Malformed] = []
     users = Collection("user", User, key="id")
-    fold = Fold({"user": users}, {"user": {"1": User("1")}}, told.append)
+    batch = ChangeBatch({"user": users}, {"user": {"1": User("1")}}, malformed.append)
     bad = [change("update", "1", value) for value in (None, 1, [], {"a": "x"})]
-    fold.take([*bad, Malformed("not an object", 1), Change("insert", "other", "1", 1), change("update", "1", {"a": 2})])
-    assert fold.changed == {"user": {"1": User("1", 2)}}
-    assert [each.why.partition(": ")[2] or each.why for each in told] == [
+    batch.apply_events(
+        [*bad, Malformed("not an object", 1), Change("insert", "other", "1", 1), change("update", "1", {"a": 2})]
+    )
+    assert batch.changed == {"user": {"1": User("1", 2)}}
+    assert [problem.reason.partition(": ")[2] or problem.reason for problem in malformed] == [
         *["value is not a JSON object"] * 3,
         "Expected `int`, got `str` - at `$.a`",
         "not an object",
     ]
 
 
-def test_a_snapshot_repeats_what_is_known() -> None:
-    fold = Fold({"user": Collection("user", key="id")}, {"user": {"1": {"id": "1"}}}, lambda _: None)
+def test_snapshot_skips_unchanged_rows() -> None:
+    batch = ChangeBatch({"user": Collection("user", key="id")}, {"user": {"1": {"id": "1"}}}, lambda _: None)
     snapshot = [change("upsert", key, {"id": key}) for key in "12"]
-    fold.take([Control("snapshot-start"), *snapshot, Control("snapshot-end")])
-    assert fold.changed == {"user": {"2": {"id": "2"}}}
+    batch.apply_events([Control("snapshot-start"), *snapshot, Control("snapshot-end")])
+    assert batch.changed == {"user": {"2": {"id": "2"}}}
 
 
 KEYS = st.sampled_from("12")
@@ -114,8 +118,8 @@ CONTROLS = st.sampled_from([Control("reset"), Control("snapshot-start"), Control
 
 
 @given(st.lists(WRITES | DELETES | CONTROLS, max_size=12), st.integers(0, 12))
-def test_pages_may_end_anywhere(events: list[Event], split: int) -> None:
-    assert folded(events[split:], folded(events[:split])) == folded(events)
+def test_result_is_independent_of_page_boundaries(events: list[Event], split: int) -> None:
+    assert materialize(events[split:], materialize(events[:split])) == materialize(events)
 
 
 JSON = st.recursive(
@@ -134,11 +138,11 @@ VALUES = st.fixed_dictionaries(
 HEADERS = st.fixed_dictionaries(
     {"operation": st.sampled_from(["insert", "update", "upsert", "delete"])}, optional={"txid": st.text(max_size=1)}
 )
-USUAL = st.builds(
+WELL_FORMED = st.builds(
     lambda key, value, headers: {"type": "user", "key": key, "value": {"id": key, **value}, "headers": headers},
     *(KEYS, FIELDS | VALUES, HEADERS),
 )
-ODD = st.fixed_dictionaries(
+IRREGULAR = st.fixed_dictionaries(
     {},
     optional={
         "type": st.sampled_from(["user", "other", "", 1]),
@@ -150,14 +154,14 @@ ODD = st.fixed_dictionaries(
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(("model", "key"), [(None, "id"), (User, "id"), (Whole, "id"), (Model, "user_id")])
-@given(st.lists(USUAL | USUAL | ODD | JSON, max_size=8))
-def test_pages_are_read_fast_as_they_are_with_patience(model: Any, key: str, messages: list[Any]) -> None:
+@pytest.mark.parametrize(("model", "key"), [(None, "id"), (User, "id"), (AllRequired, "id"), (AliasedModel, "user_id")])
+@given(st.lists(WELL_FORMED | WELL_FORMED | IRREGULAR | JSON, max_size=8))
+def test_fast_path_matches_slow_path(model: Any, key: str, messages: list[Any]) -> None:
     page = json.dumps(messages).encode()
-    found = []
-    for take in (Fold.read, lambda fold, page: fold.take(read(page))):
-        told: list[Malformed] = []
-        fold = Fold({"user": Collection("user", model, key=key)}, {"user": {}}, told.append)
-        take(fold, page)
-        found.append((fold.changed, fold.anew, list(fold.txids), told))
-    assert found[0] == found[1]
+    results = []
+    for apply in (ChangeBatch.apply_page, lambda batch, page: batch.take(parse_events(page))):
+        malformed: list[Malformed] = []
+        batch = ChangeBatch({"user": Collection("user", model, key=key)}, {"user": {}}, malformed.append)
+        apply(batch, page)
+        results.append((batch.changed, batch.is_reset, list(batch.txids), malformed))
+    assert results[0] == results[1]

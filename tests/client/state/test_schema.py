@@ -11,69 +11,69 @@ from durable_streams_client.state import Collection, InvalidRowError, StateSchem
 
 
 @dataclass
-class Plain:
+class DataclassRow:
     id: str
     n: int = 0
 
 
-class Struct(msgspec.Struct):
+class StructRow(msgspec.Struct):
     id: str
     n: int = 0
 
 
-class Model(BaseModel):
+class PydanticRow(BaseModel):
     id: str
     n: int = 0
 
 
-class Typed(TypedDict):
+class TypedDictRow(TypedDict):
     id: str
     n: int
 
 
-def even(value: Any) -> Any:
+def require_even(value: Any) -> Any:
     if value["n"] % 2:
         raise ValueError("odd")
     return value
 
 
-@pytest.mark.parametrize("model", [Plain, Struct, Model])
-def test_rows_of_a_class(model: Any) -> None:
+@pytest.mark.parametrize("model", [DataclassRow, StructRow, PydanticRow])
+def test_builds_events_for_class_models(model: Any) -> None:
     users = Collection("user", model, key="id")
-    made = users.insert(model(id="a", n=2), headers={"txid": "t"})
-    assert made == {
+    event = users.insert(model(id="a", n=2), headers={"txid": "t"})
+    assert event == {
         "type": "user",
         "key": "a",
         "value": {"id": "a", "n": 2},
         "headers": {"txid": "t", "operation": "insert"},
     }
-    assert users.read(made["value"]) == model(id="a", n=2)
+    assert users.parse_row(event["value"]) == model(id="a", n=2)
     with pytest.raises(InvalidRowError, match=r"n|int"):
-        users.read({"id": "a", "n": "many"})
+        users.parse_row({"id": "a", "n": "many"})
     changed = users.update(model(id="a", n=4), old=model(id="a", n=2))
     assert changed["old_value"] == {"id": "a", "n": 2}
     assert users.delete("a") == {"type": "user", "key": "a", "headers": {"operation": "delete"}}
     assert users.delete(model(id="b"))["old_value"] == {"id": "b", "n": 0}
 
 
-def test_rows_that_are_dictionaries() -> None:
-    for model in (None, Typed, even):
+def test_builds_events_for_dict_rows() -> None:
+    for model in (None, TypedDictRow, require_even):
         users: Collection[Any] = Collection("user", model, key="id")
-        assert users.upsert({"id": 7, "n": 2} if model is not Typed else {"id": "7", "n": 2})["key"] == "7"
+        assert users.upsert({"id": 7, "n": 2} if model is not TypedDictRow else {"id": "7", "n": 2})["key"] == "7"
         with pytest.raises(InvalidRowError, match="pass key="):
             users.insert({"id": "", "n": 2})
         assert users.insert({"id": "", "n": 2}, key="k")["key"] == "k"
     with pytest.raises(InvalidRowError, match="insert of user: odd"):
-        Collection("user", even, key="id").insert({"id": "1", "n": 1})
+        Collection("user", require_even, key="id").insert({"id": "1", "n": 1})
 
 
-def test_a_schema_has_each_type_once() -> None:
+def test_schema_inherits_collections_and_rejects_duplicate_types() -> None:
     class Base(StateSchema):
         users = Collection[Any]("user", key="id")
 
-    class More(Base):
+    class Derived(Base):
         rooms = Collection[Any]("room", key="id")
 
-    assert list(More.collections) == ["users", "rooms"]
+    assert list(Derived.collections) == ["users", "rooms"]
     with pytest.raises(TypeError, match="more than one collection of type user"):
         type("Twice", (Base,), {"again": Collection[Any]("user", key="id")})

@@ -24,24 +24,26 @@ class Room(StateSchema):
     users = Collection("user", User, key="id")
 
 
-def test_rows_in_a_thread() -> None:
-    heard: queue.SimpleQueue[tuple[list[str], int]] = queue.SimpleQueue()
+def test_blocking_stream_db() -> None:
+    notifications: queue.SimpleQueue[tuple[list[str], int]] = queue.SimpleQueue()
     with running_server() as server, Client(f"127.0.0.1:{server.ports['grpc']}") as client:
         stream = client.stream("room", content_type="application/json")
         stream.create()
         with StreamDB(stream, Room) as db:
 
-            def told(changes: Sequence[RowChange[User]]) -> None:
-                heard.put(([each.key for each in changes], len(db[Room.users])))  # A callback may read the rows.
+            def on_changes(changes: Sequence[RowChange[User]]) -> None:
+                notifications.put(
+                    ([change.key for change in changes], len(db[Room.users]))
+                )  # A callback may read the rows.
 
-            with db[Room.users].subscribe(told), db.live(lambda: 1, lambda _: None):
+            with db[Room.users].subscribe(on_changes), db.watch_query(lambda: 1, lambda _: None):
                 txid = db.write(Room.users.insert(User("ann")), Room.users.insert(User("bob", "blue")))
-                assert heard.get(timeout=10) == (["ann", "bob"], 2)
-            db.seen(txid)
+                assert notifications.get(timeout=10) == (["ann", "bob"], 2)
+            db.wait_for_txid(txid)
             users = db[Room.users]
             assert (users["ann"], "eve" in users, len(users)) == (User("ann"), False, 2)
             assert dict(users.items()) == {key: users[key] for key in users}
             assert users.where(lambda user: user.team == "blue") == [User("bob", "blue")]
             assert b'"ann"' in db.export()
             db.write(Room.users.delete("ann"))
-            assert heard.empty(), "the listener was unregistered"
+            assert notifications.empty(), "the listener was unregistered"

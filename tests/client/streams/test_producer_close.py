@@ -4,66 +4,66 @@ import asyncio
 
 import pytest
 
-from durable_streams_client import ProducerLimits
+from durable_streams_client import ProducerConfig
 from durable_streams_client import errors as e
 from durable_streams_client.types import AppendResult
 from tests.client.fake_transport import FakeTransport, settle
-from tests.client.streams.test_producer import begun, made, put
+from tests.client.streams.test_producer import append_all, commit_first_batch, make_producer
 from tests.support.virtual_time_node import simulate
 
 
-def test_a_flush_waits_for_what_was_there_and_not_for_what_others_bring_since() -> None:
+def test_flush_ignores_later_records() -> None:
     async def main() -> None:
         fake = FakeTransport()
-        producer = made(fake)
-        await begun(fake, producer)
-        await put(producer, "a")
+        producer = make_producer(fake)
+        await commit_first_batch(fake, producer)
+        await append_all(producer, "a")
         flushing = asyncio.ensure_future(producer.flush())
         await settle()
-        await put(producer, "b")
-        fake.answer(0, "1")
+        await append_all(producer, "b")
+        fake.respond(0, "1")
         await settle()
         assert flushing.done()
         closing = asyncio.ensure_future(producer.close_stream())
         await settle()
-        fake.answer(1, "2")
+        fake.respond(1, "2")
         await settle()
-        fake.answer(2, AppendResult("2", closed=True))
+        fake.respond(2, AppendResult("2", closed=True))
         assert (await closing).closed
 
     simulate(main)
 
 
-def test_whatever_gathers_while_the_stream_is_to_be_closed_is_in_it() -> None:
+def test_close_includes_records_appended_during_flush() -> None:
     async def main() -> None:
         fake = FakeTransport()
-        producer = made(fake, ProducerLimits(linger_s=9))
-        await put(producer, "a")
+        producer = make_producer(fake, ProducerConfig(linger_s=9))
+        await append_all(producer, "a")
         closing = asyncio.ensure_future(producer.close_stream())
         await settle()
-        (late,) = await put(producer, "b")
-        fake.answer(0, "1")
+        (late,) = await append_all(producer, "b")
+        fake.respond(0, "1")
         await settle()
-        fake.answer(1, "2")
+        fake.respond(1, "2")
         await settle()
         sent = [(request.body, request.close) for request, _ in fake.appends]
         assert sent == [(b"a", False), (b"b", False), (b"", True)]
         assert late.done()
-        fake.answer(2, AppendResult("2", closed=True))
+        fake.respond(2, AppendResult("2", closed=True))
         assert (await closing).closed
 
     simulate(main)
 
 
-def test_it_closes_the_stream_behind_everything_that_it_took() -> None:
+def test_closes_stream_once_after_all_records() -> None:
     async def main() -> None:
         fake = FakeTransport()
-        producer = made(fake, ProducerLimits(linger_s=9))
-        await put(producer, "a", "b")
+        producer = make_producer(fake, ProducerConfig(linger_s=9))
+        await append_all(producer, "a", "b")
         closing = [asyncio.ensure_future(producer.close_stream()) for _ in range(2)]
         await settle()
         assert [(request.body, request.close) for request, _ in fake.appends] == [(b"ab", False)]
-        fake.answer(0, "2")
+        fake.respond(0, "2")
         await settle()
         request = fake.appends[1][0]
         assert (request.body, request.close, request.content_type, fake.seqs()) == (b"", True, None, [0, 1])
@@ -71,24 +71,24 @@ def test_it_closes_the_stream_behind_everything_that_it_took() -> None:
             await producer.append("c")
         closing.append(asyncio.ensure_future(producer.close_stream()))
         await settle()
-        fake.answer(1, AppendResult("2", closed=True))
-        assert [(await each).closed for each in closing] == [True, True, True]
+        fake.respond(1, AppendResult("2", closed=True))
+        assert [(await call).closed for call in closing] == [True, True, True]
         await producer.aclose()
         assert len(fake.appends) == 2, "the close must be sent only once"
 
     simulate(main)
 
 
-def test_one_that_was_fenced_off_closes_nothing() -> None:
+def test_fenced_producer_cannot_close_stream() -> None:
     async def main() -> None:
         fake = FakeTransport()
-        producer = made(fake)
-        await begun(fake, producer)
+        producer = make_producer(fake)
+        await commit_first_batch(fake, producer)
         closing = asyncio.ensure_future(producer.close_stream())
         await settle()
-        fake.answer(0, e.ProducerFencedError("", 4))
-        for each in (closing, producer.close_stream(), producer.flush()):
+        fake.respond(0, e.ProducerFencedError("", 4))
+        for call in (closing, producer.close_stream(), producer.flush()):
             with pytest.raises(e.ProducerFencedError):
-                await each
+                await call
 
     simulate(main)

@@ -6,24 +6,24 @@ from random import Random
 
 import pytest
 
-from durable_streams_client import ProducerLimits
+from durable_streams_client import ProducerConfig
 from durable_streams_client import errors as e
 from durable_streams_client.types import AppendRequest, AppendResult
-from tests.client.fake_transport import FakeTransport, client_of, settle
-from tests.client.streams.test_producer import put
+from tests.client.fake_transport import FakeTransport, make_client, settle
+from tests.client.streams.test_producer import append_all
 from tests.support.virtual_time_node import simulate
 
 
-class Server:
+class ServerModel:
     """A model of a stream's state for one producer, and of an unreliable transport in front of it."""
 
-    def __init__(self, fake: FakeTransport, chance: Random, epoch: int, last: int) -> None:
-        self.fake, self.chance = fake, chance
-        self.epoch, self.last = epoch, last
+    def __init__(self, fake: FakeTransport, rng: Random, epoch: int, last_seq: int) -> None:
+        self.fake, self.rng = fake, rng
+        self.epoch, self.last_seq = epoch, last_seq
         self.stored: list[bytes] = []
         self.resent: dict[int, bool] = {}
 
-    def take(self, request: AppendRequest) -> AppendResult | e.DurableStreamError:
+    def apply(self, request: AppendRequest) -> AppendResult | e.DurableStreamError:
         batch = request.producer
         assert batch is not None
         if batch.epoch < self.epoch:
@@ -31,51 +31,51 @@ class Server:
         if batch.epoch > self.epoch:
             if batch.seq:
                 return e.SequenceGapError("", 0, batch.seq)
-            self.epoch, self.last = batch.epoch, -1
-        if batch.seq <= self.last:
+            self.epoch, self.last_seq = batch.epoch, -1
+        if batch.seq <= self.last_seq:
             return AppendResult("d", duplicate=True)
-        if batch.seq > self.last + 1:
-            return e.SequenceGapError("", self.last + 1, batch.seq)
-        self.last = batch.seq
+        if batch.seq > self.last_seq + 1:
+            return e.SequenceGapError("", self.last_seq + 1, batch.seq)
+        self.last_seq = batch.seq
         self.stored.append(request.body)
         return AppendResult(str(len(self.stored)))
 
     def step(self) -> bool:
         """Advance a random request in flight by one step. Return False if there is none."""
-        open_ = [number for number, (_, future) in enumerate(self.fake.appends) if not future.done()]
-        if not open_:
+        in_flight = [index for index, (_, future) in enumerate(self.fake.appends) if not future.done()]
+        if not in_flight:
             return False
-        number = self.chance.choice(open_)
-        what = self.chance.random()
-        if what < 0.3:
+        index = self.rng.choice(in_flight)
+        roll = self.rng.random()
+        if roll < 0.3:
             return True  # A transient rejection, which the transport retries.
-        if what < 0.5:
-            self.resent[number] = True
-            if self.chance.random() < 0.5:
-                self.take(self.fake.appends[number][0])  # The request arrived, but its response was lost.
+        if roll < 0.5:
+            self.resent[index] = True
+            if self.rng.random() < 0.5:
+                self.apply(self.fake.appends[index][0])  # The request arrived, but its response was lost.
             return True
-        answer = self.take(self.fake.appends[number][0])
-        if self.resent.get(number):
-            if isinstance(answer, AppendResult):
-                answer = replace(answer, resent=True)
+        response = self.apply(self.fake.appends[index][0])
+        if self.resent.get(index):
+            if isinstance(response, AppendResult):
+                response = replace(response, resent=True)
             else:
-                answer.resent = True
-        self.fake.answer(number, answer)
+                response.resent = True
+        self.fake.respond(index, response)
         return True
 
 
 @pytest.mark.parametrize("case", range(200))
-def test_each_record_is_stored_once_and_in_order_or_it_is_told(case: int) -> None:
+def test_stores_records_once_in_order_or_raises(case: int) -> None:
     async def main() -> None:
-        chance, fake = Random(case), FakeTransport()
-        before = chance.choice([-1, -1, 0, 3])
-        server = Server(fake, chance, 0, before)
-        fresh = before < 0 and chance.random() < 0.5
-        stream = client_of(fake).stream("s", content_type="text/plain")
-        limits = ProducerLimits(batch_records=1, in_flight=chance.choice([1, 2, 4]))
-        producer = stream.producer(None if fresh else "me", auto_claim=chance.random() < 0.5, limits=limits)
-        records = [b"%d;" % each for each in range(12)]
-        acks = await put(producer, *records)
+        rng, fake = Random(case), FakeTransport()
+        previous_seq = rng.choice([-1, -1, 0, 3])
+        server = ServerModel(fake, rng, 0, previous_seq)
+        is_new_id = previous_seq < 0 and rng.random() < 0.5
+        stream = make_client(fake).stream("s", content_type="text/plain")
+        config = ProducerConfig(batch_records=1, max_in_flight=rng.choice([1, 2, 4]))
+        producer = stream.producer(None if is_new_id else "me", auto_claim=rng.random() < 0.5, config=config)
+        records = [b"%d;" % index for index in range(12)]
+        acks = await append_all(producer, *records)
         flushing = asyncio.ensure_future(producer.flush())
         while not flushing.done():
             await settle()
@@ -86,7 +86,7 @@ def test_each_record_is_stored_once_and_in_order_or_it_is_told(case: int) -> Non
             assert server.stored == records
         else:
             assert isinstance(error, e.ProducerFencedError | e.OutcomeUnknownError)
-            assert not fresh
+            assert not is_new_id
             stored = [ack for ack in acks if ack.exception() is None]
             assert len(stored) <= len(server.stored)
             if isinstance(error, e.ProducerFencedError) and not error.resent:

@@ -32,7 +32,7 @@ def test_the_others(durable_streams_node):
 """
 
 
-def test_a_node_for_the_run_and_a_path_for_each_test(tmp_path: Path) -> None:
+def test_provides_session_node_and_unique_prefixes(tmp_path: Path) -> None:
     (tmp_path / "test_mine.py").write_text(TESTS)
     # Load the plugin explicitly: pytest discovers it in an installed package, but not in a source tree.
     environment = os.environ | {"PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1"}
@@ -46,8 +46,8 @@ def test_a_node_for_the_run_and_a_path_for_each_test(tmp_path: Path) -> None:
         "-W",
         "error",
     ]
-    done = subprocess.run(
+    process = subprocess.run(
         [*command, "-p", "no:cacheprovider"], cwd=tmp_path, env=environment, capture_output=True, text=True, check=False
     )
-    assert done.returncode == 0, done.stdout + done.stderr
-    assert "3 passed" in done.stdout
+    assert process.returncode == 0, process.stdout + process.stderr
+    assert "3 passed" in process.stdout

@@ -8,7 +8,7 @@ import pytest
 
 from durable_streams_client import Claim, Client
 from durable_streams_client.types import LeaseGrant, LeaseRef
-from tests.client.fake_transport import client_of
+from tests.client.fake_transport import make_client
 
 Call = Callable[[Client, float | None], Awaitable[object]]
 
@@ -57,10 +57,10 @@ CALLS: dict[str, Call] = {
 @pytest.mark.parametrize("name", CALLS)
 def test_only_none_selects_the_default_timeout(name: str) -> None:
     async def main() -> None:
-        client = client_of(Interceptor())
-        for given, expected in ((None, 30), (0, 0), (1.5, 1.5)):
+        client = make_client(Interceptor())
+        for timeout_s, expected in ((None, 30), (0, 0), (1.5, 1.5)):
             with pytest.raises(Called) as called:
-                await CALLS[name](client, given)
+                await CALLS[name](client, timeout_s)
             assert called.value.args == (expected,)
 
     asyncio.run(main())

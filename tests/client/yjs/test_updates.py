@@ -8,45 +8,45 @@ import pytest
 from pycrdt import Doc, Text
 
 from durable_streams_client.yjs import updates as updates_module
-from durable_streams_client.yjs.updates import Placing, joined, missing
-from tests.client.yjs.writers import Writer, seen, written
+from durable_streams_client.yjs.updates import UpdateApplier, diff_update, merge_all
+from tests.client.yjs.writers import Writer, contents, generate_updates
 
-NUMBERS = range(40)
+CASES = range(40)
 
 
-def placed(*parts: Sequence[bytes]) -> Doc[Any]:
+def apply_batches(*batches: Sequence[bytes]) -> Doc[Any]:
     doc: Doc[Any] = Doc()
-    placing = Placing(doc)
-    for updates in parts:
-        placing.place(updates)
+    applier = UpdateApplier(doc)
+    for updates in batches:
+        applier.apply(updates)
     return doc
 
 
-@pytest.mark.parametrize("case", NUMBERS)
-def test_placed_one_by_one_in_any_order(case: int) -> None:
-    updates, wanted = written(case)
+@pytest.mark.parametrize("case", CASES)
+def test_applies_updates_in_any_order(case: int) -> None:
+    updates, expected = generate_updates(case)
     Random(case).shuffle(updates)
-    assert seen(placed(*([each] for each in updates))) == wanted
+    assert contents(apply_batches(*([update] for update in updates))) == expected
 
 
-def test_joining_goes_in_steps(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(updates_module, "AT_A_TIME", 3)
-    updates, wanted = written(7)
-    assert seen(placed([joined(updates)])) == wanted
+def test_merges_in_several_rounds(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(updates_module, "MERGE_BATCH_SIZE", 3)
+    updates, expected = generate_updates(7)
+    assert contents(apply_batches([merge_all(updates)])) == expected
 
 
-def test_what_another_document_lacks() -> None:
+def test_diff_contains_missing_changes() -> None:
     updates = list[bytes]()
-    mine, theirs = Writer(1, updates), Writer(2, [])
-    assert missing(mine.doc, theirs.doc) is None
-    mine.text += "abc"
-    theirs.hear(updates)
-    assert missing(mine.doc, theirs.doc) is None
-    del mine.text[0:1]
-    lacks = missing(mine.doc, theirs.doc)
-    assert lacks is not None
-    theirs.hear([lacks])
-    assert seen(theirs.doc) == seen(mine.doc)
-    assert missing(mine.doc, theirs.doc) is None
-    theirs.doc.get("text", type=Text).insert(0, "more")
-    assert missing(mine.doc, theirs.doc) is None, "the remote document is ahead, so it lacks nothing"
+    local, remote = Writer(1, updates), Writer(2, [])
+    assert diff_update(local.doc, remote.doc) is None
+    local.text += "abc"
+    remote.apply(updates)
+    assert diff_update(local.doc, remote.doc) is None
+    del local.text[0:1]
+    diff = diff_update(local.doc, remote.doc)
+    assert diff is not None
+    remote.apply([diff])
+    assert contents(remote.doc) == contents(local.doc)
+    assert diff_update(local.doc, remote.doc) is None
+    remote.doc.get("text", type=Text).insert(0, "more")
+    assert diff_update(local.doc, remote.doc) is None, "the remote document is ahead, so it lacks nothing"

@@ -12,105 +12,103 @@ from durable_streams_cluster.admin.checkpoint import CheckpointService
 from durable_streams_cluster.api.validation import BadRequest
 from durable_streams_cluster.common.errors import Overloaded, Unavailable
 from durable_streams_cluster.common.ids import NodeId
-from durable_streams_cluster.service.local import LocalStreams
+from durable_streams_cluster.service.local import LocalStreamService
 from durable_streams_cluster.storage.identity import IdentityFile, StoredIdentity
 from durable_streams_cluster.streams.outcomes import Appended
 from durable_streams_proto.v1.admin_pb2 import CheckpointRequest, CheckpointResponse
-from tests.cluster.auth.factories import looped
-from tests.compat.content import append, create, streams_in
+from tests.cluster.auth.factories import async_test
+from tests.compat.content import append, create, serve_directory
 
-STORED = StoredIdentity(NodeId("n1"), 7, "c-1", begun=True)
+STORED = StoredIdentity(NodeId("n1"), 7, "c-1", bootstrapped=True)
 
 
 @asynccontextmanager
-async def node(folder: Path) -> AsyncIterator[tuple[CheckpointService, LocalStreams]]:
-    async with streams_in(folder) as (streams, driver):
-        IdentityFile(folder).write(STORED)
+async def checkpoint_service(directory: Path) -> AsyncIterator[tuple[CheckpointService, LocalStreamService]]:
+    async with serve_directory(directory) as (streams, driver):
+        IdentityFile(directory).write(STORED)
         await streams.create(create("s", body=b"x" * 100_000))
-        yield CheckpointService(folder, driver._ready_loop._kv, driver, STORED), streams  # type: ignore[arg-type]
+        yield CheckpointService(directory, driver._ready_loop._kv, driver, STORED), streams  # type: ignore[arg-type]
 
 
-class Taker:
+class FakeClient:
     """A client that requests the given file indexes and records the responses."""
 
-    def __init__(self, *wanted: int) -> None:
-        self.wanted = wanted
-        self.got: list[CheckpointResponse] = []
-        self.may_go_on = asyncio.Event()
+    def __init__(self, *file_indexes: int) -> None:
+        self.file_indexes = file_indexes
+        self.responses: list[CheckpointResponse] = []
+        self.can_request = asyncio.Event()
 
     async def read(self) -> object:
-        await self.may_go_on.wait()
-        return CheckpointRequest(file_indexes=self.wanted)
+        await self.can_request.wait()
+        return CheckpointRequest(file_indexes=self.file_indexes)
 
-    async def send(self, reply: CheckpointResponse) -> None:
-        self.got.append(reply)
+    async def send(self, response: CheckpointResponse) -> None:
+        self.responses.append(response)
 
 
-@looped
-async def test_one_at_a_time_while_appends_go_on(tmp_path: Path) -> None:
-    async with node(tmp_path) as (copies, streams):
-        first = Taker()
-        giving = asyncio.create_task(copies.give(first.read, first.send))
-        while not first.got:
+@async_test
+async def test_serves_one_checkpoint_at_a_time_without_blocking_appends(tmp_path: Path) -> None:
+    async with checkpoint_service(tmp_path) as (checkpoints, streams):
+        first = FakeClient()
+        serve_task = asyncio.create_task(checkpoints.serve(first.read, first.send))
+        while not first.responses:
             assert isinstance(await streams.append(append("s", b"y")), Appended)
         with pytest.raises(Overloaded, match="already in progress"):
-            await copies.give(first.read, first.send)
+            await checkpoints.serve(first.read, first.send)
         assert (tmp_path / "copy" / "db" / "CURRENT").exists()
-        first.wanted = tuple(range(len(first.got[0].manifest.files)))
-        first.may_go_on.set()
-        await giving
-        assert sum(len(response.chunk) for response in first.got) == sum(
-            file.size for file in first.got[0].manifest.files
+        first.file_indexes = tuple(range(len(first.responses[0].manifest.files)))
+        first.can_request.set()
+        await serve_task
+        assert sum(len(response.chunk) for response in first.responses) == sum(
+            file.size for file in first.responses[0].manifest.files
         )
         assert not (tmp_path / "copy").exists()
 
 
-@looped
-async def test_whoever_falls_silent_or_asks_for_nonsense_is_left(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+@async_test
+async def test_rejects_idle_client_and_invalid_file_index(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(module, "IDLE_TIMEOUT_S", 0.01)
-    async with node(tmp_path) as (copies, _):
-        silent, strange = Taker(), Taker(10_000)
+    async with checkpoint_service(tmp_path) as (checkpoints, _):
+        idle_client, invalid_client = FakeClient(), FakeClient(10_000)
         with pytest.raises(Unavailable, match="the client was idle"):
-            await copies.give(silent.read, silent.send)
+            await checkpoints.serve(idle_client.read, idle_client.send)
         assert not (tmp_path / "copy").exists()
-        strange.may_go_on.set()
+        invalid_client.can_request.set()
         with pytest.raises(BadRequest, match="is out of range"):
-            await copies.give(strange.read, strange.send)
+            await checkpoints.serve(invalid_client.read, invalid_client.send)
 
 
-@looped
-async def test_a_copy_that_fails_costs_the_node_nothing(tmp_path: Path) -> None:
-    async with node(tmp_path) as (copies, streams):
+@async_test
+async def test_node_keeps_serving_after_failed_checkpoint(tmp_path: Path) -> None:
+    async with checkpoint_service(tmp_path) as (checkpoints, streams):
         (tmp_path / "copy").write_bytes(b"in the way")
-        taker = Taker()
+        client = FakeClient()
         with pytest.raises(Unavailable, match="cannot create checkpoint"):
-            await copies.give(taker.read, taker.send)
+            await checkpoints.serve(client.read, client.send)
         assert isinstance(await streams.append(append("s", b"y")), Appended)
 
 
-@looped
-async def test_what_an_earlier_life_left_is_removed(tmp_path: Path) -> None:
+@async_test
+async def test_removes_leftover_checkpoint_at_startup(tmp_path: Path) -> None:
     (tmp_path / "copy" / "db").mkdir(parents=True)
-    async with node(tmp_path):
+    async with checkpoint_service(tmp_path):
         assert not (tmp_path / "copy").exists()
 
 
-@looped
-async def test_who_goes_in_the_midst_leaves_nothing_behind(tmp_path: Path) -> None:
-    async with node(tmp_path) as (copies, _):
-        for turns in range(0, 60, 3):
-            taker = Taker()
-            giving = asyncio.create_task(copies.give(taker.read, taker.send))
-            for _turn in range(turns):
+@async_test
+async def test_cleans_up_after_cancellation_at_any_point(tmp_path: Path) -> None:
+    async with checkpoint_service(tmp_path) as (checkpoints, _):
+        for iterations in range(0, 60, 3):
+            client = FakeClient()
+            serve_task = asyncio.create_task(checkpoints.serve(client.read, client.send))
+            for _iteration in range(iterations):
                 await asyncio.sleep(0)
-            giving.cancel()
-            await asyncio.wait({giving})
-            giving.cancel()
-            if copies._ending is not None:
-                await copies._ending
+            serve_task.cancel()
+            await asyncio.wait({serve_task})
+            serve_task.cancel()
+            if checkpoints._cleanup_task is not None:
+                await checkpoints._cleanup_task
             assert not (tmp_path / "copy").exists()
-        taker = Taker()
-        taker.may_go_on.set()
-        await copies.give(taker.read, taker.send)
+        client = FakeClient()
+        client.can_request.set()
+        await checkpoints.serve(client.read, client.send)

@@ -5,52 +5,52 @@ import logging
 
 import pytest
 
-from durable_streams_cluster.api.future import Answer, Told
+from durable_streams_cluster.api.future import WriteFuture, WriteResult
 from durable_streams_cluster.common.errors import Unavailable
 from durable_streams_cluster.streams.outcomes import Deleted, NotFound
 
-GONE = Deleted(soft=False)
+DELETED = Deleted(soft=False)
 
 
-def test_listeners_are_told_at_once_and_once() -> None:
-    answer, heard = Answer(), list[Told]()
-    answer.then(heard.append)
-    answer.then(heard.append)
-    assert not heard
-    answer.tell(GONE)
-    answer.tell(NotFound())
-    assert heard == [GONE, GONE]
-    answer.then(heard.append)
-    assert heard == [GONE] * 3
+def test_callbacks_run_synchronously_and_once() -> None:
+    future, results = WriteFuture(), list[WriteResult]()
+    future.add_done_callback(results.append)
+    future.add_done_callback(results.append)
+    assert not results
+    future.set_result(DELETED)
+    future.set_result(NotFound())
+    assert results == [DELETED, DELETED]
+    future.add_done_callback(results.append)
+    assert results == [DELETED] * 3
 
 
-def test_a_listener_that_fails_keeps_it_from_nobody(caplog: pytest.LogCaptureFixture) -> None:
-    answer, heard = Answer(), list[Told]()
+def test_failing_callback_does_not_block_others(caplog: pytest.LogCaptureFixture) -> None:
+    future, results = WriteFuture(), list[WriteResult]()
 
-    def fails(told: Told) -> None:
-        raise ValueError(told)
+    def failing_callback(result: WriteResult) -> None:
+        raise ValueError(result)
 
-    answer.then(fails)
-    answer.then(heard.append)
+    future.add_done_callback(failing_callback)
+    future.add_done_callback(results.append)
     with caplog.at_level(logging.ERROR):
-        answer.tell(GONE)
-    assert heard == [GONE]
+        future.set_result(DELETED)
+    assert results == [DELETED]
     assert [record.message for record in caplog.records] == ["write result callback failed"]
 
 
-def test_it_can_be_awaited_by_many_before_and_after() -> None:
+def test_can_be_awaited_before_and_after_completion() -> None:
     async def wait() -> None:
-        answer, failed = Answer(), Answer()
-        waiting = [asyncio.ensure_future(answer), asyncio.ensure_future(answer), asyncio.ensure_future(failed)]
+        future, failed = WriteFuture(), WriteFuture()
+        waiting = [asyncio.ensure_future(future), asyncio.ensure_future(future), asyncio.ensure_future(failed)]
         await asyncio.sleep(0)
         cancelled = waiting.pop(0)
         cancelled.cancel()
-        answer.tell(GONE)
-        failed.tell(Unavailable("no leader"))
-        assert await waiting[0] == await answer == GONE
-        for each in (waiting[1], failed):
+        future.set_result(DELETED)
+        failed.set_result(Unavailable("no leader"))
+        assert await waiting[0] == await future == DELETED
+        for awaitable in (waiting[1], failed):
             with pytest.raises(Unavailable, match="no leader"):
-                await each
+                await awaitable
         assert cancelled.cancelled()
 
     asyncio.run(wait())

@@ -12,8 +12,8 @@ from cryptography.hazmat.primitives.asymmetric import ec, ed25519, rsa
 from jwt.algorithms import ECAlgorithm, OKPAlgorithm, RSAAlgorithm
 
 NOW_S = 1_750_000_000
-SIGNING = "the key that signs our own tokens, which is long"
-FIXED = "a-fixed-token"
+SIGNING_KEY = "the key that signs our own tokens, which is long"
+STATIC_TOKEN = "a-fixed-token"
 ISSUER, AUDIENCE = "https://login.test/", "streams"
 
 RSA = rsa.generate_private_key(65537, 2048)
@@ -22,14 +22,14 @@ ED = ed25519.Ed25519PrivateKey.generate()
 
 POLICY = f"""
 [signing]
-keys = ["{SIGNING}"]
+keys = ["{SIGNING_KEY}"]
 
 [anonymous]
 allow = ["read:public/"]
 
 [[token]]
 name = "billing"
-sha256 = "{sha256(FIXED.encode()).hexdigest()}"
+sha256 = "{sha256(STATIC_TOKEN.encode()).hexdigest()}"
 allow = ["read+append:billing/"]
 
 [[issuer]]
@@ -46,7 +46,7 @@ allow = ["append:jobs/"]
 """
 
 
-def looped(test: Callable[..., Coroutine[Any, Any, None]]) -> Callable[..., None]:
+def async_test(test: Callable[..., Coroutine[Any, Any, None]]) -> Callable[..., None]:
     """Run an async test in its own event loop."""
 
     @functools.wraps(test)
@@ -58,28 +58,28 @@ def looped(test: Callable[..., Coroutine[Any, Any, None]]) -> Callable[..., None
 
 def jwks(**keys: Any) -> str:
     """Return a JWK set of the public keys. The keyword names are the key IDs."""
-    makers: dict[type, Any] = {
+    algorithms: dict[type, Any] = {
         rsa.RSAPrivateKey: RSAAlgorithm,
         ec.EllipticCurvePrivateKey: ECAlgorithm,
         ed25519.Ed25519PrivateKey: OKPAlgorithm,
     }
-    found = []
+    entries = []
     for kid, key in keys.items():
-        maker = next(made for kind, made in makers.items() if isinstance(key, kind))
-        found.append({**json.loads(maker.to_jwk(key.public_key())), "kid": kid, "use": "sig"})
-    return json.dumps({"keys": found})
+        algorithm = next(candidate for kind, candidate in algorithms.items() if isinstance(key, kind))
+        entries.append({**json.loads(algorithm.to_jwk(key.public_key())), "kid": kid, "use": "sig"})
+    return json.dumps({"keys": entries})
 
 
-def minted(scope: str, key: str = SIGNING, **claims: Any) -> str:
+def mint_token(scope: str, key: str = SIGNING_KEY, **claims: Any) -> str:
     """Return a token of the built-in issuer. Claims set to None are omitted."""
-    return _signed({"iss": "durable-streams", "scope": scope, "exp": NOW_S + 60, **claims}, key, "HS256")
+    return _sign({"iss": "durable-streams", "scope": scope, "exp": NOW_S + 60, **claims}, key, "HS256")
 
 
-def issued(key: Any = RSA, algorithm: str = "RS256", kid: str | None = "rsa", **claims: Any) -> str:
+def external_token(key: Any = RSA, algorithm: str = "RS256", kid: str | None = "rsa", **claims: Any) -> str:
     """Return a token of the external issuer. Claims set to None are omitted."""
-    said = {"iss": ISSUER, "aud": AUDIENCE, "sub": "ann", "exp": NOW_S + 60, **claims}
-    return _signed(said, key, algorithm, None if kid is None else {"kid": kid})
+    payload = {"iss": ISSUER, "aud": AUDIENCE, "sub": "ann", "exp": NOW_S + 60, **claims}
+    return _sign(payload, key, algorithm, None if kid is None else {"kid": kid})
 
 
-def _signed(claims: dict[str, Any], key: Any, algorithm: str, headers: dict[str, Any] | None = None) -> str:
+def _sign(claims: dict[str, Any], key: Any, algorithm: str, headers: dict[str, Any] | None = None) -> str:
     return jwt.encode({name: value for name, value in claims.items() if value is not None}, key, algorithm, headers)

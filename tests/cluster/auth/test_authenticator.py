@@ -4,21 +4,31 @@ import asyncio
 
 import pytest
 
-from durable_streams_cluster.auth.authenticator import Guard, Shown
-from durable_streams_cluster.auth.jwks import AGAIN_MS, FRESH_MS, Keys
+from durable_streams_cluster.auth.authenticator import Authenticator, Credentials
+from durable_streams_cluster.auth.jwks import MAX_AGE_MS, MIN_REFRESH_INTERVAL_MS, JwksCache
 from durable_streams_cluster.auth.policy import parse
 from durable_streams_cluster.common.errors import Forbidden, Overloaded, Unauthenticated, Unavailable
-from tests.cluster.auth.factories import EC, FIXED, NOW_S, POLICY, RSA, issued, jwks, looped, minted
+from tests.cluster.auth.factories import (
+    EC,
+    NOW_S,
+    POLICY,
+    RSA,
+    STATIC_TOKEN,
+    async_test,
+    external_token,
+    jwks,
+    mint_token,
+)
 
 
-class Clock:
+class FakeClock:
     def __init__(self) -> None:
         self.now_ms = 1000 * NOW_S
 
-    def steady_ms(self) -> int:
+    def monotonic_ms(self) -> int:
         return self.now_ms
 
-    def steady_ns(self) -> int:
+    def monotonic_ns(self) -> int:
         return 1_000_000 * self.now_ms
 
     def wall_ms(self) -> int:
@@ -27,14 +37,14 @@ class Clock:
 
 class World:
     def __init__(self, policy: str = POLICY) -> None:
-        self.clock = Clock()
-        self.asked: list[str] = []
+        self.clock = FakeClock()
+        self.fetches: list[str] = []
         self.jwks = jwks(rsa=RSA)
-        self.keys = Keys(self.read, self.clock)
-        self.guard = Guard(parse(policy), self.keys, self.clock)
+        self.jwks_cache = JwksCache(self.read, self.clock)
+        self.authenticator = Authenticator(parse(policy), self.jwks_cache, self.clock)
 
-    async def read(self, where: str) -> bytes:
-        self.asked.append(where)
+    async def read(self, location: str) -> bytes:
+        self.fetches.append(location)
         for _ in range(9):
             await asyncio.sleep(0)
         if not self.jwks:
@@ -42,175 +52,188 @@ class World:
         return self.jwks.encode()
 
 
-@looped
-async def test_each_way_to_say_who_one_is() -> None:
+@async_test
+async def test_authenticates_each_kind_of_credentials() -> None:
     world = World()
-    for shown, operation, path in (
-        (Shown(FIXED), "append", "billing/1"),
-        (Shown(minted("read:chats/42")), "read", "chats/42"),
-        (Shown(issued()), "delete", "users/ann/1"),
-        (Shown(None, ("cn", "worker.test")), "append", "jobs/1"),
-        (Shown(), "read", "public/1"),
+    for credentials, operation, path in (
+        (Credentials(STATIC_TOKEN), "append", "billing/1"),
+        (Credentials(mint_token("read:chats/42")), "read", "chats/42"),
+        (Credentials(external_token()), "delete", "users/ann/1"),
+        (Credentials(None, ("cn", "worker.test")), "append", "jobs/1"),
+        (Credentials(), "read", "public/1"),
     ):
-        assert world.guard.known(shown) is None
-        principal = await world.guard.identify(shown)
+        assert world.authenticator.cached_principal(credentials) is None
+        principal = await world.authenticator.authenticate(credentials)
         principal.check(operation, path)  # type: ignore[arg-type]
-        assert world.guard.known(shown) is principal
+        assert world.authenticator.cached_principal(credentials) is principal
         with pytest.raises((Forbidden, Unauthenticated)):
             principal.check("read", "another")
         with pytest.raises((Forbidden, Unauthenticated)):
             principal.check_admin()
 
 
-@looped
-async def test_who_shows_nothing_is_told_to_and_who_may_not_is_told_what_it_takes() -> None:
+@async_test
+async def test_errors_name_the_required_scope() -> None:
     world = World()
-    with pytest.raises(Unauthenticated, match=r"no token was sent; required scope: read:a%20b$") as nobody:
-        (await world.guard.identify(Shown())).check("read", "a b")
-    assert not nobody.value.shown
+    with pytest.raises(Unauthenticated, match=r"no token was sent; required scope: read:a%20b$") as anonymous:
+        (await world.authenticator.authenticate(Credentials())).check("read", "a b")
+    assert not anonymous.value.has_credentials
     with pytest.raises(Forbidden, match="lacks the required scope: list:\\*") as forbidden:
-        (await world.guard.identify(Shown(FIXED))).check_list("")
-    assert forbidden.value.needed == "list:*"
-    with pytest.raises(Unauthenticated, match="issuer is not trusted") as wrong:
-        await world.guard.identify(Shown(minted("read:a", iss="x")))
-    assert wrong.value.shown
+        (await world.authenticator.authenticate(Credentials(STATIC_TOKEN))).check_list("")
+    assert forbidden.value.required_scope == "list:*"
+    with pytest.raises(Unauthenticated, match="issuer is not trusted") as untrusted:
+        await world.authenticator.authenticate(Credentials(mint_token("read:a", iss="x")))
+    assert untrusted.value.has_credentials
     with pytest.raises(Unauthenticated, match="no token was sent"):
-        await World("").guard.identify(Shown())
+        await World("").authenticator.authenticate(Credentials())
 
 
-@looped
-async def test_a_token_ends() -> None:
+@async_test
+async def test_principal_expires_with_token() -> None:
     world = World()
-    principal = await world.guard.identify(Shown(token := minted("read:a")))
+    principal = await world.authenticator.authenticate(Credentials(token := mint_token("read:a")))
     world.clock.now_ms += 70_000
-    assert not principal.holds(world.clock.wall_ms())
-    assert world.guard.known(Shown(token)) is None
+    assert not principal.is_valid(world.clock.wall_ms())
+    assert world.authenticator.cached_principal(Credentials(token)) is None
     with pytest.raises(Unauthenticated, match="has expired"):
-        await world.guard.identify(Shown(token))
+        await world.authenticator.authenticate(Credentials(token))
 
 
-@looped
-async def test_a_change_of_the_policy_holds_for_those_who_are_here() -> None:
+@async_test
+async def test_policy_change_invalidates_principals() -> None:
     world = World()
-    told: list[None] = []
-    world.guard.on_change.append(lambda: told.append(None))
-    fixed = await world.guard.identify(Shown(FIXED))
-    world.guard.adopt(parse(""))
-    assert told == [None]
-    assert not fixed.holds(world.clock.wall_ms())
+    notifications: list[None] = []
+    world.authenticator.on_change.append(lambda: notifications.append(None))
+    principal = await world.authenticator.authenticate(Credentials(STATIC_TOKEN))
+    world.authenticator.set_policy(parse(""))
+    assert notifications == [None]
+    assert not principal.is_valid(world.clock.wall_ms())
     with pytest.raises(Unauthenticated):
-        await world.guard.identify(Shown(FIXED))
+        await world.authenticator.authenticate(Credentials(STATIC_TOKEN))
 
 
-@looped
-async def test_a_change_while_an_issuer_is_asked_for_its_keys() -> None:
+@async_test
+async def test_policy_change_during_jwks_fetch_applies() -> None:
     world = World()
-    identifying = asyncio.ensure_future(world.guard.identify(Shown(issued())))
+    pending = asyncio.ensure_future(world.authenticator.authenticate(Credentials(external_token())))
     for _ in range(5):
         await asyncio.sleep(0)
-    assert world.asked
-    world.guard.adopt(parse(""))
+    assert world.fetches
+    world.authenticator.set_policy(parse(""))
     with pytest.raises(Unauthenticated, match="issuer is not trusted"):
-        await identifying
+        await pending
 
 
-@looped
-async def test_a_new_key_is_asked_for_when_a_token_names_it_and_not_for_every_such_token() -> None:
+@async_test
+async def test_unknown_key_triggers_rate_limited_jwks_fetch() -> None:
     world = World()
-    await world.guard.identify(Shown(issued()))
+    await world.authenticator.authenticate(Credentials(external_token()))
     world.jwks = jwks(new=EC)
-    new = Shown(issued(EC, "ES256", "new"))
+    new = Credentials(external_token(EC, "ES256", "new"))
     with pytest.raises(Unauthenticated, match="not in the issuer's JWKS"):
-        await world.guard.identify(new)  # The last fetch was too recent.
-    world.clock.now_ms += AGAIN_MS
-    both = await asyncio.gather(world.guard.identify(new), world.guard.identify(Shown(issued(EC, "ES256", "new", a=1))))
+        await world.authenticator.authenticate(new)  # The last fetch was too recent.
+    world.clock.now_ms += MIN_REFRESH_INTERVAL_MS
+    both = await asyncio.gather(
+        world.authenticator.authenticate(new),
+        world.authenticator.authenticate(Credentials(external_token(EC, "ES256", "new", a=1))),
+    )
     assert len(both) == 2
-    assert len(world.asked) == 2, "concurrent requests share one fetch"
+    assert len(world.fetches) == 2, "concurrent requests share one fetch"
     for _ in range(100):
         with pytest.raises(Unauthenticated):
-            await world.guard.identify(Shown(issued(kid="unknown")))
-    assert len(world.asked) == 2
+            await world.authenticator.authenticate(Credentials(external_token(kid="unknown")))
+    assert len(world.fetches) == 2
 
 
-@looped
-async def test_an_issuer_that_cannot_be_asked() -> None:
+@async_test
+async def test_unreachable_issuer_is_unavailable_unless_keys_are_cached() -> None:
     world = World()
     world.jwks = ""
     with pytest.raises(Unavailable, match=r"failed to load the JWKS of issuer 'https://login.test/'"):
-        await world.guard.identify(Shown(issued()))
-    assert world.keys.problems == {"keys.json": "issuer is down"}
+        await world.authenticator.authenticate(Credentials(external_token()))
+    assert world.jwks_cache.errors == {"keys.json": "issuer is down"}
     world.jwks = jwks(rsa=RSA)
-    world.clock.now_ms += AGAIN_MS
-    await world.guard.identify(Shown(issued()))
+    world.clock.now_ms += MIN_REFRESH_INTERVAL_MS
+    await world.authenticator.authenticate(Credentials(external_token()))
     world.jwks = ""
-    world.clock.now_ms += FRESH_MS
-    await world.guard.identify(Shown(issued(exp=NOW_S + 9999)))  # The cached keys stay valid.
+    world.clock.now_ms += MAX_AGE_MS
+    await world.authenticator.authenticate(Credentials(external_token(exp=NOW_S + 9999)))  # The cached keys stay valid.
 
 
-@looped
-async def test_what_is_asked_for_is_counted_by_entry() -> None:
+@async_test
+async def test_counts_usage_by_policy_entry() -> None:
     world = World()
-    for shown in (Shown(FIXED), Shown(minted("read:a", sub="ann")), Shown(minted("read:a", sub="bob"))):
-        (await world.guard.identify(shown)).spend(world.clock.steady_ms, requests=1, appended=5)
-    counted = {name: (each.requests, each.appended) for name, each in world.guard.counted.items()}
-    assert counted == {"token billing": (1, 5), "durable-streams": (2, 10)}
+    for credentials in (
+        Credentials(STATIC_TOKEN),
+        Credentials(mint_token("read:a", sub="ann")),
+        Credentials(mint_token("read:a", sub="bob")),
+    ):
+        (await world.authenticator.authenticate(credentials)).charge(
+            world.clock.monotonic_ms, requests=1, append_bytes=5
+        )
+    totals = {
+        name: (counters.requests, counters.append_bytes) for name, counters in world.authenticator.counters.items()
+    }
+    assert totals == {"token billing": (1, 5), "durable-streams": (2, 10)}
 
 
-@looped
-async def test_a_gateway_is_not_bounded_for_all_whom_it_asks_for() -> None:
+@async_test
+async def test_gateway_is_not_rate_limited() -> None:
     world = World(POLICY + "[limits]\nrequests-per-second = 1\n")
-    assert (await world.guard.identify(Shown(minted("all:* all:__ds/")))).usage is None
-    assert (await world.guard.identify(Shown(minted("all:*")))).usage is not None
+    assert (await world.authenticator.authenticate(Credentials(mint_token("all:* all:__ds/")))).rate_limiter is None
+    assert (await world.authenticator.authenticate(Credentials(mint_token("all:*")))).rate_limiter is not None
 
 
-@looped
-async def test_whoever_comes_with_another_token_has_used_what_they_used() -> None:
+@async_test
+async def test_tokens_of_one_subject_share_a_rate_limit() -> None:
     world = World(POLICY + "[limits]\nrequests-per-second = 1\n")
     for number in range(2):
-        principal = await world.guard.identify(Shown(minted("read:a", sub="ann", jti=str(number))))
-        assert principal.usage is not None
+        principal = await world.authenticator.authenticate(
+            Credentials(mint_token("read:a", sub="ann", jti=str(number)))
+        )
+        assert principal.rate_limiter is not None
         if number:
             with pytest.raises(Overloaded):
-                principal.usage.spend(world.clock.steady_ms(), requests=1)
+                principal.rate_limiter.charge(world.clock.monotonic_ms(), requests=1)
         else:
-            principal.usage.spend(world.clock.steady_ms(), requests=1)
+            principal.rate_limiter.charge(world.clock.monotonic_ms(), requests=1)
 
 
-@looped
-async def test_a_look_finds_what_a_request_had_read_again() -> None:
+@async_test
+async def test_poll_reports_key_change_found_by_request() -> None:
     """Regression: if a request fetched the new keys before the poll, principals of the old key stayed valid."""
     world = World()
-    (issuer,) = (each for each in parse(POLICY).issuers.values() if each.jwks)
-    await world.guard.identify(Shown(issued()))
+    (issuer,) = (candidate for candidate in parse(POLICY).issuers.values() if candidate.jwks)
+    await world.authenticator.authenticate(Credentials(external_token()))
     world.jwks = jwks(new=EC)
-    world.clock.now_ms += AGAIN_MS
-    await world.guard.identify(Shown(issued(EC, "ES256", "new")))
-    assert await world.keys.look(issuer)
-    assert not await world.keys.look(issuer)
+    world.clock.now_ms += MIN_REFRESH_INTERVAL_MS
+    await world.authenticator.authenticate(Credentials(external_token(EC, "ES256", "new")))
+    assert await world.jwks_cache.poll(issuer)
+    assert not await world.jwks_cache.poll(issuer)
 
 
-@looped
-async def test_keys_that_were_read_first_do_not_take_the_place_of_newer_ones() -> None:
+@async_test
+async def test_slow_load_does_not_overwrite_newer_keys() -> None:
     """Regression: a load that started before a key rotation finished last and briefly removed the new key."""
     world = World()
-    (issuer,) = (each for each in parse(POLICY).issuers.values() if each.jwks)
-    held, reads = asyncio.Event(), list[str]()
+    (issuer,) = (candidate for candidate in parse(POLICY).issuers.values() if candidate.jwks)
+    release, reads = asyncio.Event(), list[str]()
 
     async def read(_: str) -> bytes:
         reads.append(world.jwks)
-        found = world.jwks.encode()
+        body = world.jwks.encode()
         if len(reads) == 2:
-            await held.wait()
-        return found
+            await release.wait()
+        return body
 
-    keys = Keys(read, world.clock)
-    await keys.of(issuer)
-    slow = asyncio.create_task(keys.look(issuer))
+    keys = JwksCache(read, world.clock)
+    await keys.get(issuer)
+    slow = asyncio.create_task(keys.poll(issuer))
     await asyncio.sleep(0)
     world.jwks = jwks(rsa=RSA, new=EC)
-    fast = asyncio.create_task(keys.look(issuer))
+    fast = asyncio.create_task(keys.poll(issuer))
     for _ in range(5):
         await asyncio.sleep(0)
-    held.set()
+    release.set()
     await asyncio.gather(slow, fast)
-    assert len(await keys.of(issuer)) == 2
+    assert len(await keys.get(issuer)) == 2

@@ -8,11 +8,11 @@ from typing import Any
 
 import pytest
 
-from durable_streams_cluster.auth.authenticator import Shown
-from durable_streams_cluster.auth.reloader import AuthFile
+from durable_streams_cluster.auth.authenticator import Credentials
+from durable_streams_cluster.auth.reloader import AuthFileReloader
 from durable_streams_cluster.common.errors import ConfigError, Unauthenticated
-from tests.cluster.auth.factories import EC, FIXED, POLICY, RSA, issued, jwks, looped
-from tests.cluster.auth.test_authenticator import Clock
+from tests.cluster.auth.factories import EC, POLICY, RSA, STATIC_TOKEN, async_test, external_token, jwks
+from tests.cluster.auth.test_authenticator import FakeClock
 
 
 @pytest.fixture
@@ -23,38 +23,38 @@ def path(tmp_path: Path) -> Path:
     return path
 
 
-@looped
-async def test_changes_count_and_mistakes_do_not(path: Path, caplog: pytest.LogCaptureFixture) -> None:
-    auth = AuthFile(str(path), Clock())
-    await auth.guard.identify(Shown(FIXED))
+@async_test
+async def test_applies_valid_changes_and_ignores_invalid_files(path: Path, caplog: pytest.LogCaptureFixture) -> None:
+    auth = AuthFileReloader(str(path), FakeClock())
+    await auth.authenticator.authenticate(Credentials(STATIC_TOKEN))
     path.write_text(POLICY.replace("billing", "=") + "x")
     for _ in range(2):
-        await auth.look()
-    assert auth.problem
-    assert len([each for each in caplog.records if each.levelname == "ERROR"]) == 1, "the error is logged once"
-    await auth.guard.identify(Shown(FIXED))
+        await auth.reload()
+    assert auth.last_error
+    assert len([record for record in caplog.records if record.levelname == "ERROR"]) == 1, "the error is logged once"
+    await auth.authenticator.authenticate(Credentials(STATIC_TOKEN))
     path.unlink()
-    await auth.look()
-    await auth.guard.identify(Shown(FIXED))
+    await auth.reload()
+    await auth.authenticator.authenticate(Credentials(STATIC_TOKEN))
     path.write_text("[anonymous]\nallow = []")
-    await auth.look()
-    assert not auth.problem
+    await auth.reload()
+    assert not auth.last_error
     with pytest.raises(Unauthenticated):
-        await auth.guard.identify(Shown(FIXED))
+        await auth.authenticator.authenticate(Credentials(STATIC_TOKEN))
 
 
-@looped
-async def test_so_do_keys_in_a_file(path: Path) -> None:
-    auth = AuthFile(str(path), Clock())
-    await auth.guard.identify(Shown(issued()))
+@async_test
+async def test_reloads_jwks_file(path: Path) -> None:
+    auth = AuthFileReloader(str(path), FakeClock())
+    await auth.authenticator.authenticate(Credentials(external_token()))
     (path.parent / "keys.json").write_text(jwks(ec=EC))
-    await auth.look()
-    await auth.guard.identify(Shown(issued(EC, "ES256", "ec")))
+    await auth.reload()
+    await auth.authenticator.authenticate(Credentials(external_token(EC, "ES256", "ec")))
     with pytest.raises(Unauthenticated):
-        await auth.guard.identify(Shown(issued()))
+        await auth.authenticator.authenticate(Credentials(external_token()))
 
 
-class _Issuer(http.server.BaseHTTPRequestHandler):
+class _JwksHandler(http.server.BaseHTTPRequestHandler):
     def do_GET(self) -> None:
         self.send_response(200 if self.path == "/keys" else 404)
         self.end_headers()
@@ -64,76 +64,74 @@ class _Issuer(http.server.BaseHTTPRequestHandler):
         pass
 
 
-@looped
-async def test_an_issuer_that_takes_its_time_keeps_no_withdrawn_token_working(
-    path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+@async_test
+async def test_slow_issuer_does_not_delay_token_revocation(path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """Regression: an issuer that sent its keys byte by byte blocked policy reloads indefinitely."""
     monkeypatch.setattr("durable_streams_cluster.auth.reloader.JWKS_WAIT_S", 0.01)
-    auth = AuthFile(str(path), Clock())
+    auth = AuthFileReloader(str(path), FakeClock())
     never = asyncio.Event()
 
     async def hang(_: object) -> bool:
         return await never.wait()
 
-    monkeypatch.setattr(auth._keys, "look", hang)
-    await auth.look()
+    monkeypatch.setattr(auth._jwks, "poll", hang)
+    await auth.reload()
     path.write_text("[anonymous]\nallow = []")
-    await auth.look()
+    await auth.reload()
     with pytest.raises(Unauthenticated):
-        await auth.guard.identify(Shown(FIXED))
+        await auth.authenticator.authenticate(Credentials(STATIC_TOKEN))
     never.set()
-    await auth.look()
+    await auth.reload()
 
 
-@looped
-async def test_keys_come_from_a_url(path: Path) -> None:
-    with http.server.ThreadingHTTPServer(("127.0.0.1", 0), _Issuer) as server:
+@async_test
+async def test_fetches_jwks_from_url(path: Path) -> None:
+    with http.server.ThreadingHTTPServer(("127.0.0.1", 0), _JwksHandler) as server:
         threading.Thread(target=server.serve_forever, daemon=True).start()
         url = f"http://127.0.0.1:{server.server_port}/keys"
         path.write_text(POLICY.replace("keys.json", url))
-        await AuthFile(str(path), Clock()).guard.identify(Shown(issued()))
+        await AuthFileReloader(str(path), FakeClock()).authenticator.authenticate(Credentials(external_token()))
         server.shutdown()
 
 
-@looped
-async def test_an_issuer_has_so_long_for_all_of_its_keys(path: Path) -> None:
+@async_test
+async def test_jwks_timeout_covers_whole_response(path: Path) -> None:
     """Regression: the timeout applied per read, so an issuer that trickled bytes held a thread indefinitely."""
 
-    class FastClock(Clock):
-        def steady_ms(self) -> int:
+    class FastClock(FakeClock):
+        def monotonic_ms(self) -> int:
             self.ms = getattr(self, "ms", 0) + 3_600_000
             return self.ms
 
-    with http.server.ThreadingHTTPServer(("127.0.0.1", 0), _Issuer) as server:
+    with http.server.ThreadingHTTPServer(("127.0.0.1", 0), _JwksHandler) as server:
         threading.Thread(target=server.serve_forever, daemon=True).start()
         url = f"http://127.0.0.1:{server.server_port}/keys"
         with pytest.raises(TimeoutError, match="within 5 s"):
-            await AuthFile(str(path), FastClock())._load(url)
+            await AuthFileReloader(str(path), FastClock())._load_jwks(url)
         server.shutdown()
 
 
-def test_a_start_with_a_file_that_cannot_be_used_is_refused(path: Path) -> None:
+def test_startup_fails_on_unusable_file(path: Path) -> None:
     with pytest.raises(ConfigError, match=r"auth-file .*elsewhere: No such file"):
-        AuthFile(f"{path}.elsewhere", Clock())
+        AuthFileReloader(f"{path}.elsewhere", FakeClock())
     path.write_text("[signing]\nkeys = 1")
     with pytest.raises(ConfigError, match=r"auth-file .*auth.toml: Expected `array`"):
-        AuthFile(str(path), Clock())
+        AuthFileReloader(str(path), FakeClock())
     path.write_bytes(b"\xff")
     with pytest.raises(ConfigError, match="auth-file"):
-        AuthFile(str(path), Clock())
+        AuthFileReloader(str(path), FakeClock())
 
 
-@looped
-async def test_a_file_that_is_empty_while_it_is_written_shuts_nobody_out(tmp_path: Path) -> None:
+@async_test
+async def test_empty_file_keeps_previous_policy(tmp_path: Path) -> None:
     path = tmp_path / "auth.toml"
     path.write_text(POLICY)
-    auth = AuthFile(str(path), Clock())
+    auth = AuthFileReloader(str(path), FakeClock())
     path.write_text("")
-    await auth.look()
-    assert "file is empty" in auth.problem
-    await auth.guard.identify(Shown(FIXED))
+    await auth.reload()
+    assert "file is empty" in auth.last_error
+    await auth.authenticator.authenticate(Credentials(STATIC_TOKEN))
     path.write_text("[anonymous]\nallow = []")
-    await auth.look()
+    await auth.reload()
     with pytest.raises(Unauthenticated):
-        await auth.guard.identify(Shown(FIXED))
+        await auth.authenticator.authenticate(Credentials(STATIC_TOKEN))

@@ -2,7 +2,7 @@
 
 import pytest
 
-from durable_streams_cluster.auth.scopes import Grants, Operation
+from durable_streams_cluster.auth.scopes import Operation, Scopes
 
 
 @pytest.mark.parametrize(
@@ -25,18 +25,18 @@ from durable_streams_cluster.auth.scopes import Grants, Operation
         ("read:%2A", "read", "a", False),
     ],
 )
-def test_what_may_be_done_where(text: str, operation: Operation, path: str, allowed: bool) -> None:
-    assert Grants([text]).allow(operation, path) is allowed
+def test_matches_operation_and_path(text: str, operation: Operation, path: str, allowed: bool) -> None:
+    assert Scopes([text]).allows(operation, path) is allowed
 
 
-def test_several_add_up() -> None:
-    grants = Grants(["read:a", "append:b/", "admin"])
-    assert grants.allow("read", "a")
-    assert grants.allow("append", "b/1")
-    assert not grants.allow("append", "a")
-    assert grants.is_admin
-    assert not Grants([]).is_admin
-    assert str(grants) == "Scopes(read:a append:b/ admin)"
+def test_scopes_are_additive() -> None:
+    scopes = Scopes(["read:a", "append:b/", "admin"])
+    assert scopes.allows("read", "a")
+    assert scopes.allows("append", "b/1")
+    assert not scopes.allows("append", "a")
+    assert scopes.is_admin
+    assert not Scopes([]).is_admin
+    assert str(scopes) == "Scopes(read:a append:b/ admin)"
 
 
 @pytest.mark.parametrize(
@@ -52,8 +52,8 @@ def test_several_add_up() -> None:
         ("read:*", "", False),
     ],
 )
-def test_a_list_shows_no_more_than_is_granted(text: str, prefix: str, allowed: bool) -> None:
-    assert Grants([text]).allow_list(prefix) is allowed
+def test_listing_requires_scope_for_whole_prefix(text: str, prefix: str, allowed: bool) -> None:
+    assert Scopes([text]).allows_listing(prefix) is allowed
 
 
 @pytest.mark.parametrize(
@@ -74,6 +74,6 @@ def test_a_list_shows_no_more_than_is_granted(text: str, prefix: str, allowed: b
         ("read:/", "not a valid stream path"),
     ],
 )
-def test_what_is_no_grant_says_why(text: str, message: str) -> None:
+def test_rejects_invalid_scope(text: str, message: str) -> None:
     with pytest.raises(ValueError, match=message):
-        Grants([text])
+        Scopes([text])

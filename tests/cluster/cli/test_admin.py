@@ -21,12 +21,12 @@ def admin(targets: list[str], *argv: str, code: int = 0) -> str:
     """Run an admin command and check its exit code. Return standard output on success, else standard error."""
     out, err = io.StringIO(), io.StringIO()
     with contextlib.redirect_stdout(out), contextlib.redirect_stderr(err):
-        ended = command.main(["admin", *argv, "--target", ",".join(targets)])
-    assert ended == code, out.getvalue() + err.getvalue()
+        exit_code = command.main(["admin", *argv, "--target", ",".join(targets)])
+    assert exit_code == code, out.getvalue() + err.getvalue()
     return out.getvalue() if code == 0 else err.getvalue()
 
 
-def test_members_are_seen_go_come_and_lead(tmp_path: Path) -> None:
+def test_status_remove_transfer_and_add(tmp_path: Path) -> None:
     with running_cluster(folder=tmp_path) as cluster:
         targets, leader = cluster.targets, cluster.leader()
         status = json.loads(admin(targets, "status", "-o", "json"))
@@ -36,41 +36,43 @@ def test_members_are_seen_go_come_and_lead(tmp_path: Path) -> None:
         assert [row["role"] for row in status["members"]].count("leader") == 1
         assert all(0 < row["disk_free_bytes"] <= row["disk_size_bytes"] for row in status["members"])
         assert f"leader {leader} in term " in admin(targets, "status")
-        report_is_for_the_same_cluster_only(f"{LOOPBACK}:{cluster.base_port + 2}", status["cluster"])
+        assert_node_status_checks_cluster_id(f"{LOOPBACK}:{cluster.base_port + 2}", status["cluster"])
 
         # The leader transfers leadership before it is removed.
         assert admin(targets, "remove", leader).startswith(f"{leader} was removed from the cluster")
-        left = [name for name in cluster.names if name != leader]
-        rest = [target for name, target in zip(cluster.names, targets, strict=True) if name != leader]
-        assert "no member has this name. Next step: list the members" in admin(rest, "remove", leader, code=1)
+        remaining = [name for name in cluster.names if name != leader]
+        remaining_targets = [target for name, target in zip(cluster.names, targets, strict=True) if name != leader]
+        assert "no member has this name. Next step: list the members" in admin(
+            remaining_targets, "remove", leader, code=1
+        )
         members = json.loads(admin(targets, "members", "-o", "json"))
-        assert [row["node"] for row in members["members"]] == left
+        assert [row["node"] for row in members["members"]] == remaining
         assert members["cluster"] == status["cluster"]
 
-        leads = json.loads(admin(rest, "status", "-o", "json"))["leader"]
-        (other,) = set(left) - {leads}
-        assert admin(rest, "transfer", other).startswith(f"{other} is the leader in term ")
-        assert admin(rest, "transfer").startswith(f"{leads} is the leader in term ")
-        said = admin(rest, "transfer", leader, code=1)
-        assert f"leadership transfer to {leader} failed: the transferee must be a reachable voter" in said
+        new_leader = json.loads(admin(remaining_targets, "status", "-o", "json"))["leader"]
+        (other,) = set(remaining) - {new_leader}
+        assert admin(remaining_targets, "transfer", other).startswith(f"{other} is the leader in term ")
+        assert admin(remaining_targets, "transfer").startswith(f"{new_leader} is the leader in term ")
+        error = admin(remaining_targets, "transfer", leader, code=1)
+        assert f"leadership transfer to {leader} failed: the transferee must be a reachable voter" in error
 
-        a_node_that_cannot_ask_is_taken_in(rest, tmp_path / "n4")
+        add_node_that_cannot_join_by_itself(remaining_targets, tmp_path / "n4")
 
 
-def report_is_for_the_same_cluster_only(peer: str, cluster: str) -> None:
-    contacts = PeerRpcClient(PeerLimits())
-    assert asyncio.run(contacts.report(peer, cluster)).node == "n1"
+def assert_node_status_checks_cluster_id(peer: str, cluster: str) -> None:
+    client = PeerRpcClient(PeerLimits())
+    assert asyncio.run(client.get_status(peer, cluster)).node == "n1"
     with pytest.raises(ConnectionError, match=f"this node belongs to cluster {cluster}"):
-        asyncio.run(contacts.report(peer, "c-2"))
+        asyncio.run(client.get_status(peer, "c-2"))
 
 
-def a_node_that_cannot_ask_is_taken_in(targets: list[str], folder: Path) -> None:
+def add_node_that_cannot_join_by_itself(targets: list[str], folder: Path) -> None:
     waiting = Server(folder, ["--node", "n4", "--join", f"{LOOPBACK}:1"])
     address = f"{LOOPBACK}:{waiting.ports['peer']}"
     assert f"cannot reach n4: {address}: " in admin(targets, "add", f"n4={address}", code=1)
     process = waiting.launch()
     try:
-        until_it_waits(waiting)
+        wait_until_joining(waiting)
         assert f"at {address}: its name is n4, not n5" in admin(targets, "add", f"n5={address}", code=1)
         assert admin(targets, "add", "--learner", f"n4={address}").startswith("n4 is a learner. To promote it")
         process.wait_ready()
@@ -84,7 +86,7 @@ def a_node_that_cannot_ask_is_taken_in(targets: list[str], folder: Path) -> None
             process.kill()
 
 
-def until_it_waits(server: Server) -> None:
+def wait_until_joining(server: Server) -> None:
     """Wait until the node's gRPC listener reports that it has not joined a cluster."""
     target = f"{LOOPBACK}:{server.ports['grpc']}"
     while "this node has not joined a cluster yet: cannot join via" not in admin([target], "status", code=1):
@@ -92,7 +94,7 @@ def until_it_waits(server: Server) -> None:
         assert server.process.running
 
 
-def test_a_node_in_memory_says_how_it_is_and_stays_alone() -> None:
+def test_in_memory_node_reports_status_and_rejects_changes() -> None:
     with running_server("--in-memory") as server:
         target = f"{LOOPBACK}:{server.ports['grpc']}"
         (row,) = json.loads(admin([target], "status", "-o", "json"))["members"]

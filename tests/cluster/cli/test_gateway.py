@@ -12,14 +12,22 @@ import httpx
 import pytest
 
 from durable_streams_client.cli import main as command
-from tests.support.cluster_process import kill, until_gone
+from tests.support.cluster_process import kill, wait_for_exit
 from tests.support.gateway_process import GatewayServer
-from tests.support.server_process import LOOPBACK, STOP_LIMIT, Server, free_ports, running, running_server, until
+from tests.support.server_process import (
+    LOOPBACK,
+    STOP_TIMEOUT_S,
+    Server,
+    free_ports,
+    running,
+    running_server,
+    wait_until,
+)
 
 pytestmark = pytest.mark.integration
 
 TEXT = {"Content-Type": "text/plain"}
-ANY = f"{LOOPBACK}:0"
+ANY_PORT = f"{LOOPBACK}:0"
 
 
 # --- Usage
@@ -27,7 +35,7 @@ ANY = f"{LOOPBACK}:0"
 
 def test_help(capsys: pytest.CaptureFixture[str]) -> None:
     assert command.main(["gateway", "--help"]) == 0
-    said = capsys.readouterr().out
+    output = capsys.readouterr().out
     for text in (
         "durable-streams gateway --target 10.0.0.1:4438",
         "--workers N",
@@ -37,9 +45,9 @@ def test_help(capsys: pytest.CaptureFixture[str]) -> None:
         "examples:",
         "exit codes: 0 clean shutdown, 1 failure, 2 usage or configuration error",
     ):
-        assert text in said
+        assert text in output
     for text in ("--data-dir DIR", "--worker NUMBER", "--worker WORKER", "--token"):
-        assert text not in said
+        assert text not in output
     assert command.main(["--help"]) == 0
     assert "durable-streams gateway" in capsys.readouterr().out
 
@@ -83,36 +91,36 @@ def node() -> Iterator[Server]:
         yield server
 
 
-def gateway(node: Server, folder: Path, *arguments: str) -> GatewayServer:
+def make_gateway(node: Server, folder: Path, *arguments: str) -> GatewayServer:
     return GatewayServer(folder, [f"{LOOPBACK}:{node.ports['grpc']}"], arguments)
 
 
-class Said:
+class ReadyLine:
     """The parsed ready line of a gateway."""
 
     def __init__(self, server: GatewayServer) -> None:
         assert server.process is not None
-        found = re.fullmatch(r"ready http=(\S+) ops=(\S+?)(?: pids=(\S+))?", server.process.ready_line)
-        assert found, server.process.ready_line
-        self.http = f"http://{found[1]}"
-        self.ops = [f"http://{each}" for each in found[2].split(",")]
-        self.pids = list(map(int, found[3].split(","))) if found[3] else []
+        match = re.fullmatch(r"ready http=(\S+) ops=(\S+?)(?: pids=(\S+))?", server.process.ready_line)
+        assert match, server.process.ready_line
+        self.http = f"http://{match[1]}"
+        self.ops = [f"http://{address}" for address in match[2].split(",")]
+        self.pids = list(map(int, match[3].split(","))) if match[3] else []
 
     @property
     def stream(self) -> str:
         return f"{self.http}/v1/stream/s?offset=-1"
 
 
-def test_one(node: Server, tmp_path: Path) -> None:
-    with running(gateway(node, tmp_path)) as server:
+def test_single_process_serves_streams(node: Server, tmp_path: Path) -> None:
+    with running(make_gateway(node, tmp_path)) as server:
         assert isinstance(server, GatewayServer)
-        said = Said(server)
-        assert (said.http, said.ops, said.pids) == (server.url, [server.ops_url], [])
-        assert httpx.get(said.stream).text == "one"
-        assert httpx.get(f"{said.ops[0]}/readyz").text == "ok\n"
+        ready = ReadyLine(server)
+        assert (ready.http, ready.ops, ready.pids) == (server.url, [server.ops_url], [])
+        assert httpx.get(ready.stream).text == "one"
+        assert httpx.get(f"{ready.ops[0]}/readyz").text == "ok\n"
 
 
-def test_what_it_is_told_by_file_and_environment(node: Server, tmp_path: Path) -> None:
+def test_reads_settings_from_file_and_environment(node: Server, tmp_path: Path) -> None:
     target = f"{LOOPBACK}:{node.ports['grpc']}"
     (tmp_path / "gateway.toml").write_text(
         f'target = ["{target}"]\nsse-lifetime = "200ms"\nworkers = "2"\n[log]\nformat = "json"\n'
@@ -121,38 +129,38 @@ def test_what_it_is_told_by_file_and_environment(node: Server, tmp_path: Path) -
     class ConfiguredGateway(GatewayServer):
         def command(self) -> list[str]:
             before, after = super().command(), ["--config", str(tmp_path / "gateway.toml")]
-            at = before.index("--target")
-            return [*before[:at], *before[at + 2 :], *after]
+            position = before.index("--target")
+            return [*before[:position], *before[position + 2 :], *after]
 
         def environment(self) -> dict[str, str]:
-            told = {"WORKERS": "1", "PUBLIC_URL": "https://a.example/b", "TYPO": "1"}
-            return super().environment() | {f"DURABLE_STREAMS_{name}": value for name, value in told.items()}
+            variables = {"WORKERS": "1", "PUBLIC_URL": "https://a.example/b", "TYPO": "1"}
+            return super().environment() | {f"DURABLE_STREAMS_{name}": value for name, value in variables.items()}
 
     with running(ConfiguredGateway(tmp_path, [])) as server:
         assert httpx.put(server.stream("new"), headers=TEXT).headers["location"].startswith("https://a.example/b/v1")
-        answer = httpx.get(server.stream("s"), params={"offset": "-1", "live": "sse"})
-        assert answer.text.endswith("}\n\n"), "sse-lifetime ended the response"
+        response = httpx.get(server.stream("s"), params={"offset": "-1", "live": "sse"})
+        assert response.text.endswith("}\n\n"), "sse-lifetime ended the response"
         assert server.process is not None
-        assert '"ignored unknown environment variables: DURABLE_STREAMS_TYPO' in server.process.errors
+        assert '"ignored unknown environment variables: DURABLE_STREAMS_TYPO' in server.process.stderr
 
 
-def test_without_a_cluster_it_waits_and_says_so(tmp_path: Path) -> None:
-    (nowhere,) = free_ports(1)
-    server = GatewayServer(tmp_path, [f"{LOOPBACK}:{nowhere}"])
+def test_is_not_ready_without_a_cluster(tmp_path: Path) -> None:
+    (unused_port,) = free_ports(1)
+    server = GatewayServer(tmp_path, [f"{LOOPBACK}:{unused_port}"])
     process = server.launch()
     try:
         responses: list[httpx.Response] = []
 
-        def answers() -> bool:
+        def explains_problem() -> bool:
             with contextlib.suppress(httpx.TransportError):
                 responses.append(httpx.get(f"{server.ops_url}/readyz"))
             return bool(responses) and "Next step" in responses[-1].text
 
-        until(answers, "/readyz did not explain the problem")
+        wait_until(explains_problem, "/readyz did not explain the problem")
         assert {response.status_code for response in responses} == {503}
-        assert f"{LOOPBACK}:{nowhere}" in responses[-1].text
+        assert f"{LOOPBACK}:{unused_port}" in responses[-1].text
         assert process.terminate() == 0
-        assert process.said == []
+        assert process.stdout_lines == []
     finally:
         if process.running:
             process.kill()
@@ -160,23 +168,27 @@ def test_without_a_cluster_it_waits_and_says_so(tmp_path: Path) -> None:
 
 @pytest.mark.parametrize("first", ["1", "2"])
 @pytest.mark.parametrize("second", ["1", "2"])
-def test_a_port_that_another_gateway_has_is_refused(first: str, second: str, node: Server, tmp_path: Path) -> None:
-    with running(gateway(node, tmp_path / "first", "--workers", first)) as one:
-        other = gateway(node, tmp_path / "second", "--workers", second, "--http", f"{LOOPBACK}:{one.ports['http']}")
-        process = other.launch()
+def test_rejects_port_of_another_gateway(first: str, second: str, node: Server, tmp_path: Path) -> None:
+    with running(make_gateway(node, tmp_path / "first", "--workers", first)) as first_gateway:
+        second_gateway = make_gateway(
+            node, tmp_path / "second", "--workers", second, "--http", f"{LOOPBACK}:{first_gateway.ports['http']}"
+        )
+        process = second_gateway.launch()
         assert process.wait() == 2
-        assert f"http: cannot listen on {LOOPBACK}:{one.ports['http']}: the address is in use" in process.errors
-        assert process.said == []
-        assert httpx.get(one.stream("s") + "?offset=-1").text == "one"
+        assert (
+            f"http: cannot listen on {LOOPBACK}:{first_gateway.ports['http']}: the address is in use" in process.stderr
+        )
+        assert process.stdout_lines == []
+        assert httpx.get(first_gateway.stream("s") + "?offset=-1").text == "one"
 
 
-def test_an_ops_port_of_one_worker_that_is_in_use_ends_all(node: Server, tmp_path: Path) -> None:
-    server = gateway(node, tmp_path, "--workers", "2")
+def test_busy_ops_port_stops_all_workers(node: Server, tmp_path: Path) -> None:
+    server = make_gateway(node, tmp_path, "--workers", "2")
     with socket.create_server((LOOPBACK, server.ports["ops"] + 1)):
         process = server.launch()
         assert process.wait() == 2
-    assert f"ops: cannot listen on {LOOPBACK}:{server.ports['ops'] + 1}: the address is in use" in process.errors
-    assert "worker 1 could not start (exit code 2): see its last log line" in process.errors.splitlines()[-1]
+    assert f"ops: cannot listen on {LOOPBACK}:{server.ports['ops'] + 1}: the address is in use" in process.stderr
+    assert "worker 1 could not start (exit code 2): see its last log line" in process.stderr.splitlines()[-1]
     for name in ("http", "ops"):
         socket.create_server((LOOPBACK, server.ports[name])).close()
 
@@ -184,102 +196,104 @@ def test_an_ops_port_of_one_worker_that_is_in_use_ends_all(node: Server, tmp_pat
 # --- Multiple workers
 
 
-def requests(ops: str) -> int:
+def count_requests(ops: str) -> int:
     """Return the number of requests that one worker has served."""
-    said = httpx.get(f"{ops}/metrics").text
-    return int(sum(map(float, re.findall(r"^durable_streams_http_requests_total{.*} (\S+)$", said, re.MULTILINE))))
+    metrics = httpx.get(f"{ops}/metrics").text
+    return int(sum(map(float, re.findall(r"^durable_streams_http_requests_total{.*} (\S+)$", metrics, re.MULTILINE))))
 
 
-def test_two_share_the_port(node: Server, tmp_path: Path) -> None:
-    with running(gateway(node, tmp_path, "--workers", "2", "--http", ANY, "--ops", ANY)) as server:
+def test_workers_share_http_port(node: Server, tmp_path: Path) -> None:
+    with running(make_gateway(node, tmp_path, "--workers", "2", "--http", ANY_PORT, "--ops", ANY_PORT)) as server:
         assert isinstance(server, GatewayServer)
-        said = Said(server)
-        assert len({*said.ops, said.http}) == 3
-        assert len(set(said.pids)) == 2
+        ready = ReadyLine(server)
+        assert len({*ready.ops, ready.http}) == 3
+        assert len(set(ready.pids)) == 2
 
-        def both() -> bool:
-            assert httpx.get(said.stream).text == "one"  # Each request opens a new connection.
-            return all(requests(ops) for ops in said.ops)
+        def both_served_requests() -> bool:
+            assert httpx.get(ready.stream).text == "one"  # Each request opens a new connection.
+            return all(count_requests(ops) for ops in ready.ops)
 
-        until(both, "one worker received no requests")
-    until_gone(said.pids)
+        wait_until(both_served_requests, "one worker received no requests")
+    wait_for_exit(ready.pids)
 
 
-def test_their_ops_ports_follow_each_other(node: Server, tmp_path: Path) -> None:
-    with running(gateway(node, tmp_path, "--workers", "3")) as server:
+def test_workers_have_consecutive_ops_ports(node: Server, tmp_path: Path) -> None:
+    with running(make_gateway(node, tmp_path, "--workers", "3")) as server:
         assert isinstance(server, GatewayServer)
         first = server.ports["ops"]
-        assert Said(server).ops == [f"http://{LOOPBACK}:{first + number}" for number in range(3)]
-        assert [httpx.get(f"{ops}/readyz").status_code for ops in Said(server).ops] == [200] * 3
+        assert ReadyLine(server).ops == [f"http://{LOOPBACK}:{first + number}" for number in range(3)]
+        assert [httpx.get(f"{ops}/readyz").status_code for ops in ReadyLine(server).ops] == [200] * 3
 
 
-def test_one_that_is_killed_is_started_again(node: Server, tmp_path: Path) -> None:
-    with running(gateway(node, tmp_path, "--workers", "2")) as server:
+def test_restarts_killed_worker(node: Server, tmp_path: Path) -> None:
+    with running(make_gateway(node, tmp_path, "--workers", "2")) as server:
         assert isinstance(server, GatewayServer)
-        said = Said(server)
-        kill(said.pids[0])
-        until_gone([said.pids[0]])
+        ready = ReadyLine(server)
+        kill(ready.pids[0])
+        wait_for_exit([ready.pids[0]])
 
-        def is_back() -> bool:
+        def is_restarted() -> bool:
             # Connections queued for the killed worker are lost. New ones go to the other worker.
-            assert httpx.get(said.stream).text == "one"
-            assert httpx.get(f"{said.ops[1]}/readyz").status_code == 200
+            assert httpx.get(ready.stream).text == "one"
+            assert httpx.get(f"{ready.ops[1]}/readyz").status_code == 200
             with contextlib.suppress(httpx.TransportError):
-                return requests(said.ops[0]) > 0
+                return count_requests(ready.ops[0]) > 0
             return False
 
-        until(is_back, "the worker was not restarted")
+        wait_until(is_restarted, "the worker was not restarted")
         assert server.process is not None
-        assert "worker exited; restarting worker=0 status=signal 9" in server.process.errors
-        assert os.path.exists(f"/proc/{said.pids[1]}")
+        assert "worker exited; restarting worker=0 status=signal 9" in server.process.stderr
+        assert os.path.exists(f"/proc/{ready.pids[1]}")
 
 
-def test_no_worker_outlives_a_process_that_is_killed(node: Server, tmp_path: Path) -> None:
-    server = gateway(node, tmp_path, "--workers", "2")
+def test_workers_exit_when_supervisor_is_killed(node: Server, tmp_path: Path) -> None:
+    server = make_gateway(node, tmp_path, "--workers", "2")
     server.start()
-    pids = Said(server).pids
+    pids = ReadyLine(server).pids
     server.kill()
-    until_gone(pids)
+    wait_for_exit(pids)
     for name in ("http", "ops"):
         socket.create_server((LOOPBACK, server.ports[name])).close()
 
 
 @pytest.mark.parametrize("workers", ["1", "2"])
-def test_a_stop_ends_live_reads_with_a_control_event(workers: str, node: Server, tmp_path: Path) -> None:
-    server = gateway(node, tmp_path, "--workers", workers, "--sse-lifetime", "1h")
+def test_shutdown_ends_live_reads_with_control_event(workers: str, node: Server, tmp_path: Path) -> None:
+    server = make_gateway(node, tmp_path, "--workers", workers, "--sse-lifetime", "1h")
     with running(server):
-        pids = Said(server).pids
+        pids = ReadyLine(server).pids
         url = server.stream("s") + "?offset=-1&live=sse"
         with contextlib.ExitStack() as stack:
             reads = []
             for _ in range(4):
-                answer = stack.enter_context(httpx.stream("GET", url, timeout=STOP_LIMIT))
-                lines = answer.iter_text()
-                said = next(lines)
-                while '"upToDate":true' not in said:
-                    said += next(lines)
+                response = stack.enter_context(httpx.stream("GET", url, timeout=STOP_TIMEOUT_S))
+                lines = response.iter_text()
+                received = next(lines)
+                while '"upToDate":true' not in received:
+                    received += next(lines)
                 reads.append(lines)
             assert server.process is not None
             os.kill(server.process.pid, signal.SIGTERM)
             for lines in reads:
                 assert "event: control" in "".join(lines), "the response must end with a control event"
             assert server.process.wait() == 0
-    until_gone(pids)
-    assert server.process.errors.count("draining") >= int(workers)
+    wait_for_exit(pids)
+    assert server.process.stderr.count("draining") >= int(workers)
 
 
-def test_two_signals_end_it_at_once(tmp_path: Path, node: Server) -> None:
-    server = gateway(node, tmp_path, "--workers", "2")
+def test_second_signal_exits_immediately(tmp_path: Path, node: Server) -> None:
+    server = make_gateway(node, tmp_path, "--workers", "2")
     process = server.start()
-    pids = Said(server).pids
+    pids = ReadyLine(server).pids
     for pid in pids:
         os.kill(pid, signal.SIGSTOP)
     os.kill(process.pid, signal.SIGTERM)
-    until(lambda: "draining; a second signal exits immediately" in process.errors, "the gateway did not start draining")
+    wait_until(
+        lambda: "draining; a second signal exits immediately" in process.stderr, "the gateway did not start draining"
+    )
     os.kill(process.pid, signal.SIGTERM)
     try:
         assert process.wait() == 1
     finally:
         for pid in pids:
             kill(pid)
-    until_gone(pids)
+    wait_for_exit(pids)

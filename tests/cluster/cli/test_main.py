@@ -22,7 +22,7 @@ from durable_streams_cluster.config.node import Addresses, Config
 from durable_streams_cluster.config.schema import Address
 from tests.support.server_process import clean_environment
 
-Ready = Callable[[Addresses], None]
+OnReady = Callable[[Addresses], None]
 
 
 @pytest.fixture(autouse=True)
@@ -35,20 +35,20 @@ def _process_logging() -> Iterator[None]:
 
 
 class FakeNode:
-    """A node that is ready at once, then sends itself ``signals`` and raises ``end``, if given."""
+    """A node that is ready at once, then sends itself ``signals`` and raises ``error``, if given."""
 
-    def __init__(self, end: BaseException | None = None, signals: tuple[int, ...] = ()) -> None:
-        self.end, self.signals = end, signals
+    def __init__(self, error: BaseException | None = None, signals: tuple[int, ...] = ()) -> None:
+        self.error, self.signals = error, signals
         self.config: Config | None = None
         self.drained = False
 
-    async def run_node(self, config: Config, stopping: asyncio.Event, on_ready: Ready) -> None:
+    async def run_node(self, config: Config, stopping: asyncio.Event, on_ready: OnReady) -> None:
         self.config = config
         on_ready(Addresses(Address("127.0.0.1", 1111), ops=Address("::1", 2222)))
         for number in self.signals:
             os.kill(os.getpid(), number)
-        if self.end is not None:
-            raise self.end
+        if self.error is not None:
+            raise self.error
         if self.signals:
             await stopping.wait()
         self.drained = True
@@ -64,7 +64,7 @@ def run(*argv: str, node: FakeNode | None = None, environ: dict[str, str] | None
 
 
 @pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGINT])
-def test_a_signal_drains_and_ends_cleanly(number: int, capsys: pytest.CaptureFixture[str]) -> None:
+def test_signal_drains_and_exits_cleanly(number: int, capsys: pytest.CaptureFixture[str]) -> None:
     node = FakeNode(signals=(number,))
     assert run("serve", "--node", "n7", "--data-dir", "/tmp/my data", node=node) == 0
     assert node.drained
@@ -73,7 +73,7 @@ def test_a_signal_drains_and_ends_cleanly(number: int, capsys: pytest.CaptureFix
     assert f"draining; a second signal exits immediately signal={signal.Signals(number).name}" in err
 
 
-def test_the_ready_line_names_every_open_listener() -> None:
+def test_ready_line_lists_every_listener() -> None:
     addresses = Addresses(*(Address("127.0.0.1", port) for port in (4437, 4438, 4439, 4440)))
     config = Config.load({}, {}, None)
     assert serve.ready_line(config, addresses) == (
@@ -93,12 +93,14 @@ def test_the_ready_line_names_every_open_listener() -> None:
         (AssertionError(), 1, "error: AssertionError"),
     ],
 )
-def test_a_node_that_fails(error: Exception, code: int, expected: str, capsys: pytest.CaptureFixture[str]) -> None:
+def test_node_failure_sets_exit_code_and_message(
+    error: Exception, code: int, expected: str, capsys: pytest.CaptureFixture[str]
+) -> None:
     assert run("serve", node=FakeNode(error)) == code
     assert capsys.readouterr().err == f"durable-streams: {expected}\n"
 
 
-def test_a_failure_has_its_traceback_at_debug_only(capsys: pytest.CaptureFixture[str]) -> None:
+def test_logs_traceback_at_debug_level(capsys: pytest.CaptureFixture[str]) -> None:
     environ = {"DURABLE_STREAMS_LOG_LEVEL": "debug", "DURABLE_STREAMS_LOG_FORMAT": "json"}
     assert run("serve", node=FakeNode(CorruptData("bad")), environ=environ) == 1
     rows = capsys.readouterr().err.splitlines()
@@ -106,14 +108,14 @@ def test_a_failure_has_its_traceback_at_debug_only(capsys: pytest.CaptureFixture
     assert '"message": "fatal error", "error": "CorruptData: bad"' in rows[-1]
 
 
-def test_warnings_reach_the_log(capsys: pytest.CaptureFixture[str]) -> None:
+def test_logs_configuration_warnings(capsys: pytest.CaptureFixture[str]) -> None:
     assert run("serve", environ={"DURABLE_STREAMS_HTPP": "x"}) == 0
     err = capsys.readouterr().err
     assert "WARNING cli.process: configuration warning detail=ignored unknown environment variables: " in err
     assert "DURABLE_STREAMS_HTPP" in err
 
 
-def test_flags_win_over_the_environment_and_that_over_the_file(tmp_path: Path) -> None:
+def test_flags_override_environment_which_overrides_file(tmp_path: Path) -> None:
     file = tmp_path / "node.toml"
     file.write_text('node = "f"\nsse-lifetime = "1s"\nhttp = "127.0.0.1:1"\n')
     node = FakeNode()
@@ -145,7 +147,7 @@ def test_bad_usage(argv: list[str], expected: str, capsys: pytest.CaptureFixture
     assert out == ""
 
 
-def test_config_check_prints_what_would_run(capsys: pytest.CaptureFixture[str]) -> None:
+def test_config_check_prints_effective_configuration(capsys: pytest.CaptureFixture[str]) -> None:
     environ = {"DURABLE_STREAMS_NODE": "n3", "DURABLE_STREAMS_ZZZ": "1"}
     assert run("config", "check", "--in-memory", environ=environ) == 0
     out, err = capsys.readouterr()
@@ -163,22 +165,24 @@ def test_help_shows_settings_defaults_and_examples(argv: list[str], capsys: pyte
         assert text in out
 
 
-def test_nobody_reads_the_ready_line(monkeypatch: pytest.MonkeyPatch, capfd: pytest.CaptureFixture[str]) -> None:
+def test_keeps_serving_when_stdout_is_closed(
+    monkeypatch: pytest.MonkeyPatch, capfd: pytest.CaptureFixture[str]
+) -> None:
     class Closed(io.StringIO):
         def flush(self) -> None:
             raise BrokenPipeError(32, "Broken pipe")
 
     monkeypatch.setattr(sys, "stdout", Closed())
-    kept = os.dup(1)
+    saved_stdout = os.dup(1)
     try:
         assert run("serve", node=FakeNode(signals=(signal.SIGTERM,))) == 0
     finally:
-        os.dup2(kept, 1)
-        os.close(kept)
+        os.dup2(saved_stdout, 1)
+        os.close(saved_stdout)
     assert "cannot write the ready line" in capfd.readouterr().err
 
 
-STUCK = """
+HUNG_NODE_SCRIPT = """
 import asyncio, sys
 from durable_streams_client.cli.main import main
 from durable_streams_cluster.config.node import Addresses
@@ -193,9 +197,9 @@ sys.exit(main(["serve"]))
 
 
 @pytest.mark.integration
-def test_a_second_signal_ends_at_once() -> None:
+def test_second_signal_exits_immediately() -> None:
     with subprocess.Popen(
-        [sys.executable, "-c", STUCK],
+        [sys.executable, "-c", HUNG_NODE_SCRIPT],
         env=clean_environment(),
         stdout=subprocess.PIPE,
         stderr=subprocess.PIPE,
@@ -211,37 +215,37 @@ def test_a_second_signal_ends_at_once() -> None:
         assert "exiting immediately" in process.stderr.read()
 
 
-class Gone(io.StringIO):
+class ClosedTerminal(io.StringIO):
     """A stream whose terminal has been closed."""
 
     def write(self, _: str) -> int:
         raise OSError(5, "Input/output error")
 
 
-def test_who_reads_no_errors_holds_up_no_end(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(sys, "stderr", Gone())
-    assert process.say("it is broken", 2) == 2
+def test_closed_stderr_does_not_prevent_exit(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(sys, "stderr", ClosedTerminal())
+    assert process.report("it is broken", 2) == 2
 
 
 @pytest.mark.integration
-def test_what_is_closed_at_the_start_gets_no_other_file() -> None:
+def test_closed_standard_descriptors_are_not_reused() -> None:
     script = (
         "import os, sys; from durable_streams_client.cli.main import main; main(['-V']); "
         "print(os.dup(2), file=sys.stderr)"
     )
-    begun = subprocess.run(
+    result = subprocess.run(
         ["/bin/sh", "-c", 'exec "$0" -c "$1" <&- >&-', sys.executable, script],
         env=clean_environment(),
         stderr=subprocess.PIPE,
         check=True,
     )
-    assert int(begun.stderr) > 2
+    assert int(result.stderr) > 2
 
 
 # --- Open-file limit
 
 
-class System:
+class FakeRlimits:
     """A stand-in for the process's resource limits. If ``fixed`` is set, they cannot be changed."""
 
     def __init__(self, soft: int, hard: int, *, fixed: bool = False) -> None:
@@ -256,7 +260,7 @@ class System:
         self.limits = limits
 
 
-def serve_within(monkeypatch: pytest.MonkeyPatch, rlimits: System, *argv: str) -> tuple[int, int | None]:
+def serve_with_limits(monkeypatch: pytest.MonkeyPatch, rlimits: FakeRlimits, *argv: str) -> tuple[int, int | None]:
     """Run ``serve`` under the given limits. Return the exit code and the node's connection limit."""
     monkeypatch.setattr(resource, "getrlimit", rlimits.getrlimit)
     monkeypatch.setattr(resource, "setrlimit", rlimits.setrlimit)
@@ -268,16 +272,16 @@ def serve_within(monkeypatch: pytest.MonkeyPatch, rlimits: System, *argv: str) -
 @pytest.mark.parametrize(
     ("rlimits", "expected"),
     [
-        (System(1024, 524_288), (12_104, 524_288)),
-        (System(1024, resource.RLIM_INFINITY), (12_104, resource.RLIM_INFINITY)),
-        (System(65_536, 65_536), (65_536, 65_536)),
-        (System(resource.RLIM_INFINITY, resource.RLIM_INFINITY), (resource.RLIM_INFINITY, resource.RLIM_INFINITY)),
+        (FakeRlimits(1024, 524_288), (12_104, 524_288)),
+        (FakeRlimits(1024, resource.RLIM_INFINITY), (12_104, resource.RLIM_INFINITY)),
+        (FakeRlimits(65_536, 65_536), (65_536, 65_536)),
+        (FakeRlimits(resource.RLIM_INFINITY, resource.RLIM_INFINITY), (resource.RLIM_INFINITY, resource.RLIM_INFINITY)),
     ],
 )
-def test_the_limit_of_open_files_is_raised_to_what_is_needed(
-    rlimits: System, expected: tuple[int, int], monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+def test_raises_open_file_limit(
+    rlimits: FakeRlimits, expected: tuple[int, int], monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    assert serve_within(monkeypatch, rlimits) == (0, 10_000)
+    assert serve_with_limits(monkeypatch, rlimits) == (0, 10_000)
     assert rlimits.limits == expected
     assert capsys.readouterr().err == ""
 
@@ -286,35 +290,35 @@ def test_the_limit_of_open_files_is_raised_to_what_is_needed(
     ("rlimits", "argv", "connections", "expected"),
     [
         (
-            System(1024, 4096),
+            FakeRlimits(1024, 4096),
             (),
             2660,
             "WARNING cli.process: open-file limit is too low; reducing max connections and rejecting the excess with "
             "503 open_file_limit=4096 reserved_files=848 max_connections=2660 configured_connections=10000 "
             "hint=raise the limit to 12104 (ulimit -n in a shell, LimitNOFILE= in a systemd unit) and restart\n",
         ),
-        (System(1024, 524_288, fixed=True), (), 142, " open_file_limit=1024 "),
-        (System(1024, 1024), ("--in-memory",), 551, " reserved_files=336 "),
+        (FakeRlimits(1024, 524_288, fixed=True), (), 142, " open_file_limit=1024 "),
+        (FakeRlimits(1024, 1024), ("--in-memory",), 551, " reserved_files=336 "),
     ],
 )
-def test_fewer_open_files_are_fewer_connections(
-    rlimits: System,
+def test_low_open_file_limit_reduces_connections(
+    rlimits: FakeRlimits,
     argv: tuple[str, ...],
     connections: int,
     expected: str,
     monkeypatch: pytest.MonkeyPatch,
     capsys: pytest.CaptureFixture[str],
 ) -> None:
-    assert serve_within(monkeypatch, rlimits, *argv) == (0, connections)
+    assert serve_with_limits(monkeypatch, rlimits, *argv) == (0, connections)
     err = capsys.readouterr().err
     assert expected in err
     assert err.count("\n") == 1
 
 
-def test_too_few_open_files_for_any_use_are_refused(
+def test_rejects_unusably_low_open_file_limit(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    assert serve_within(monkeypatch, System(256, 900)) == (2, None)
+    assert serve_with_limits(monkeypatch, FakeRlimits(256, 900)) == (2, None)
     assert capsys.readouterr().err == (
         "durable-streams: error: the open-file limit of 900 is too low: 848 files are reserved for internal use, "
         "which leaves 20 of 10000 connections, and at least 64 are required; raise the limit to 12104 (ulimit -n "
@@ -334,12 +338,12 @@ def test_help_and_version(capsys: pytest.CaptureFixture[str]) -> None:
     assert "usage: durable-streams COMMAND" in capsys.readouterr().err
 
 
-def test_an_unknown_command(capsys: pytest.CaptureFixture[str]) -> None:
+def test_unknown_command_suggests_closest_match(capsys: pytest.CaptureFixture[str]) -> None:
     assert command.main(["srve"]) == 2
     assert "unknown command 'srve'; did you mean 'serve'?" in capsys.readouterr().err
 
 
-def test_commands_of_the_cluster_are_handed_on(capsys: pytest.CaptureFixture[str]) -> None:
+def test_dispatches_server_commands(capsys: pytest.CaptureFixture[str]) -> None:
     assert command.main(["config", "check", "--node", "n9"]) == 0
     assert 'node = "n9"' in capsys.readouterr().out
 
@@ -365,17 +369,17 @@ sys.exit(main(sys.argv[1:]))
         (["completion", "zsh"], 0, "#compdef durable-streams"),
     ],
 )
-def test_the_base_install(argv: list[str], code: int, expected: str) -> None:
+def test_base_install(argv: list[str], code: int, expected: str) -> None:
     """The base install has both packages, but none of the dependencies of the ``[cluster]`` extra."""
-    done = subprocess.run(
+    result = subprocess.run(
         [sys.executable, "-c", BASE_INSTALL, *argv],
         env=clean_environment(),
         capture_output=True,
         text=True,
         check=False,
     )
-    assert (done.returncode, "Traceback" in done.stderr) == (code, False)
-    assert expected in done.stdout + done.stderr
+    assert (result.returncode, "Traceback" in result.stderr) == (code, False)
+    assert expected in result.stdout + result.stderr
 
 
 @pytest.mark.integration
@@ -388,7 +392,7 @@ def test_light_commands_import_no_heavy_packages(argv: list[str]) -> None:
     subprocess.run([sys.executable, "-c", script, *argv], env=clean_environment(), capture_output=True, check=True)
 
 
-def test_a_missing_module_of_ours_is_no_missing_extra(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_missing_project_module_is_not_reported_as_missing_extra(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setitem(sys.modules, "durable_streams_cluster.server.node", None)
     with pytest.raises(ModuleNotFoundError):
         command.main(["serve"])
@@ -397,18 +401,18 @@ def test_a_missing_module_of_ours_is_no_missing_extra(monkeypatch: pytest.Monkey
 @pytest.mark.integration
 @pytest.mark.parametrize("module", ["durable_streams_client.cli", "durable_streams_cluster"])
 def test_runs_as_a_module(module: str) -> None:
-    done = subprocess.run(
+    result = subprocess.run(
         [sys.executable, "-m", module, "--version"], env=clean_environment(), capture_output=True, text=True, check=True
     )
-    assert done.stdout.startswith("durable-streams ")
+    assert result.stdout.startswith("durable-streams ")
 
 
-def test_the_collector_leaves_alone_what_the_start_made() -> None:
+def test_gc_tuning_freezes_startup_objects() -> None:
     before = gc.get_threshold()
     gc.unfreeze()
     gc.set_threshold(700, 10, 10)
     try:
-        process._spare_collector()
+        process._tune_gc()
         assert gc.get_freeze_count() > 1000
         assert gc.isenabled()
         assert gc.get_threshold() > (700, 10, 10), "collections are rarer, but still enabled"

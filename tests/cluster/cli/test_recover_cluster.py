@@ -13,7 +13,7 @@ import pytest
 from durable_streams_client.cli import main as command
 from durable_streams_cluster.storage.identity import IdentityFile
 from tests.support.cluster_process import LocalCluster, running_cluster
-from tests.support.server_process import LOOPBACK, READY_LIMIT, Server
+from tests.support.server_process import LOOPBACK, READY_TIMEOUT_S, Server
 
 TEXT = {"Content-Type": "text/plain"}
 WORDS = [f"word {number}; " for number in range(40)]
@@ -23,8 +23,8 @@ def recover(*argv: str, code: int = 0) -> tuple[str, str]:
     """Run ``admin recover``, check its exit code, and return its standard output and standard error."""
     out, err = io.StringIO(), io.StringIO()
     with contextlib.redirect_stdout(out), contextlib.redirect_stderr(err):
-        ended = command.main(["admin", "recover", *argv])
-    assert ended == code, out.getvalue() + err.getvalue()
+        exit_code = command.main(["admin", "recover", *argv])
+    assert exit_code == code, out.getvalue() + err.getvalue()
     return out.getvalue(), err.getvalue()
 
 
@@ -33,9 +33,9 @@ def recover(*argv: str, code: int = 0) -> tuple[str, str]:
 
 def test_help(capsys: pytest.CaptureFixture[str]) -> None:
     assert command.main(["admin", "recover", "--help"]) == 0
-    said = capsys.readouterr().out
+    message = capsys.readouterr().out
     for text in ("--unsafe", "--from DIR", "--yes CLUSTER", "examples:", "exit codes:", "Nothing", "permanently"):
-        assert text.lower() in said.lower(), text
+        assert text.lower() in message.lower(), text
     assert command.main(["admin", "--help"]) == 0
     assert "recover" in capsys.readouterr().out
 
@@ -57,17 +57,17 @@ def test_bad_usage(argv: list[str], expected: str, capsys: pytest.CaptureFixture
 # --- Recovery of a three-node cluster
 
 
-def damage(data: Path) -> None:
+def corrupt_store(data: Path) -> None:
     """Flip a bit in the middle of every WAL, SST and MANIFEST file, so that the store fails to open."""
-    for each in [*(data / "db").glob("*.log"), *(data / "db").glob("*.sst"), *(data / "db").glob("MANIFEST-*")]:
-        content = bytearray(each.read_bytes())
+    for file in [*(data / "db").glob("*.log"), *(data / "db").glob("*.sst"), *(data / "db").glob("MANIFEST-*")]:
+        content = bytearray(file.read_bytes())
         if content:
             content[len(content) // 2] ^= 4
-            each.write_bytes(content)
+            file.write_bytes(content)
 
 
 @contextlib.contextmanager
-def serving(server: Server) -> Iterator[Server]:
+def launched(server: Server) -> Iterator[Server]:
     """Launch a node without waiting for readiness, and kill it on exit."""
     process = server.launch()
     try:
@@ -77,99 +77,99 @@ def serving(server: Server) -> Iterator[Server]:
             process.kill()
 
 
-def not_ready(server: Server) -> str:
+def not_ready_reason(server: Server) -> str:
     """Wait until startup is over and return the reason that /readyz gives for being not ready."""
     assert server.process is not None
-    for _ in range(int(READY_LIMIT * 10)):
+    for _ in range(int(READY_TIMEOUT_S * 10)):
         with contextlib.suppress(httpx.TransportError):
-            answer = httpx.get(f"{server.ops_url}/readyz")
-            assert answer.status_code == 503, answer.text
-            if "cluster: starting" not in answer.text:
-                return answer.text
+            response = httpx.get(f"{server.ops_url}/readyz")
+            assert response.status_code == 503, response.text
+            if "cluster: starting" not in response.text:
+                return response.text
         with contextlib.suppress(AssertionError):
             server.process.wait_line("ready ", 0.1)
             raise AssertionError("the node became ready")
-    raise AssertionError(server.process.errors[-2000:])
+    raise AssertionError(server.process.stderr[-2000:])
 
 
-def members(folder: Path, base: LocalCluster) -> dict[str, Server]:
+def standalone_servers(folder: Path, base: LocalCluster) -> dict[str, Server]:
     """Return a standalone server for each node of a stopped cluster, with the same data and arguments."""
     servers = {}
     for number, name in enumerate(base.names):
-        each = servers[name] = Server(folder / name, ["--node", name])
+        server = servers[name] = Server(folder / name, ["--node", name])
         shutil.move(base.folder / "data" / name, folder / name / "data")
         first = base.base_port + 10 * number
-        each.ports = {"http": first, "grpc": first + 1, "peer": first + 2, "ops": first + 3}
-    told = ",".join(f"{name}={LOOPBACK}:{each.ports['peer']}" for name, each in servers.items())
-    for each in servers.values():
-        each.arguments += ["--initial-cluster", told]
+        server.ports = {"http": first, "grpc": first + 1, "peer": first + 2, "ops": first + 3}
+    initial_cluster = ",".join(f"{name}={LOOPBACK}:{server.ports['peer']}" for name, server in servers.items())
+    for server in servers.values():
+        server.arguments += ["--initial-cluster", initial_cluster]
     return servers
 
 
 @pytest.mark.integration
-def test_two_of_three_are_damaged_and_the_third_goes_on(tmp_path: Path) -> None:
+def test_recovers_from_the_only_intact_node(tmp_path: Path) -> None:
     stream = "/v1/stream/kept"
     with running_cluster(folder=tmp_path) as cluster:
         httpx.put(cluster.url + stream, headers=TEXT).raise_for_status()
         for number, word in enumerate(WORDS):
-            answer = httpx.post(cluster.urls[number % 3] + stream, headers=TEXT, content=word)
-            assert answer.status_code == 204
-        acknowledged = answer.headers["stream-next-offset"]
+            response = httpx.post(cluster.urls[number % 3] + stream, headers=TEXT, content=word)
+            assert response.status_code == 204
+        acknowledged = response.headers["stream-next-offset"]
         assert [httpx.get(url + stream).text for url in cluster.urls] == ["".join(WORDS)] * 3
-        _, said = recover(str(tmp_path / "data" / "n1"), code=2)
-        assert "is in use by another process" in said
-        assert "Next step: stop that node" in said
+        _, message = recover(str(tmp_path / "data" / "n1"), code=2)
+        assert "is in use by another process" in message
+        assert "Next step: stop that node" in message
     before = IdentityFile(tmp_path / "data" / "n1").read()
     assert before is not None
     generation, position = acknowledged.split("_")
-    beyond = f"{generation}_{int(position) + 7:016d}"
+    lost_offset = f"{generation}_{int(position) + 7:016d}"
 
-    servers = members(tmp_path, cluster)
-    places = [str(each.folder / "data") for each in servers.values()]
-    _, said = recover(*places, code=1)
-    assert "n1, n2 and n3 are intact, which is a majority of the voters" in said
+    servers = standalone_servers(tmp_path, cluster)
+    data_dirs = [str(server.folder / "data") for server in servers.values()]
+    _, message = recover(*data_dirs, code=1)
+    assert "n1, n2 and n3 are intact, which is a majority of the voters" in message
     for name in ("n2", "n3"):
-        damage(servers[name].folder / "data")
+        corrupt_store(servers[name].folder / "data")
 
-    nobody_invents_anything(servers)
-    is_looked_at_and_recovered(places, before.cluster)
+    assert_no_node_serves(servers)
+    inspect_and_recover(data_dirs, before.cluster)
 
     first = servers["n1"]
     assert "--initial-cluster" in first.arguments, "the stale flag must be harmless"
-    with serving(first):
+    with launched(first):
         assert first.process is not None
         first.process.wait_ready()
         url = first.url + stream
         assert httpx.get(url).text == "".join(WORDS)
         assert httpx.get(url, params={"offset": acknowledged}).status_code == 200
-        assert httpx.get(url, params={"offset": beyond}).status_code == 410
-        answer = httpx.post(url, headers=TEXT, content="another")
-        assert answer.status_code == 204
-        assert answer.headers["stream-next-offset"] > beyond
-        assert httpx.get(url, params={"offset": beyond}).status_code == 410
+        assert httpx.get(url, params={"offset": lost_offset}).status_code == 410
+        response = httpx.post(url, headers=TEXT, content="another")
+        assert response.status_code == 204
+        assert response.headers["stream-next-offset"] > lost_offset
+        assert httpx.get(url, params={"offset": lost_offset}).status_code == 410
         assert httpx.get(url, params={"offset": acknowledged}).text == "another"
-        two_join_with_empty_directories(servers, stream, beyond)
+        rejoin_with_empty_directories(servers, stream, lost_offset)
 
 
-def nobody_invents_anything(servers: dict[str, Server]) -> None:
+def assert_no_node_serves(servers: dict[str, Server]) -> None:
     """Check that the intact node waits for a quorum, and the corrupt nodes ask to rejoin and keep their data."""
     with contextlib.ExitStack() as stack:
-        for each in servers.values():
-            stack.enter_context(serving(each))
+        for server in servers.values():
+            stack.enter_context(launched(server))
         for name in ("n2", "n3"):
-            said = not_ready(servers[name])
-            assert "[-]cluster: waiting to rejoin the cluster (" in said
-            assert "because the store is corrupt: " in said
-            assert "see durable-streams admin recover" in said
-            assert said.count("Next step: ") == 1, "the advice for a standalone node would harm a cluster member"
+            message = not_ready_reason(servers[name])
+            assert "[-]cluster: waiting to rejoin the cluster (" in message
+            assert "because the store is corrupt: " in message
+            assert "see durable-streams admin recover" in message
+            assert message.count("Next step: ") == 1, "the advice for a standalone node would harm a cluster member"
             process = servers[name].process
             assert process is not None
-            assert "store is corrupt and needs repair error=" in process.errors
-            assert "preserve this directory" not in process.errors
-            assert f"seeds={LOOPBACK}:{servers['n1'].ports['peer']}" in process.errors
-        said = not_ready(servers["n1"])
-        assert "no leader (a majority of n1, n2, n3 is needed). Next step: " in said
-        assert "see durable-streams admin recover" in said
+            assert "store is corrupt and needs repair error=" in process.stderr
+            assert "preserve this directory" not in process.stderr
+            assert f"seeds={LOOPBACK}:{servers['n1'].ports['peer']}" in process.stderr
+        message = not_ready_reason(servers["n1"])
+        assert "no leader (a majority of n1, n2, n3 is needed). Next step: " in message
+        assert "see durable-streams admin recover" in message
     for name in ("n2", "n3"):
         data = servers[name].folder / "data"
         assert (data / "needs-repair").exists()
@@ -177,30 +177,30 @@ def nobody_invents_anything(servers: dict[str, Server]) -> None:
         assert not list(data.glob("damaged-*"))
 
 
-def is_looked_at_and_recovered(places: list[str], cluster: str) -> None:
-    found = json.loads(recover(*places, "-o", "json")[0])
-    assert [bool(each["corruption"]) for each in found["directories"]] == [False, True, True]
-    assert [each["node"] for each in found["directories"]] == ["n1", "n2", "n3"]
-    assert (found["chosen"], found["recovered"]) == (places[0], None)
-    out, said = recover(*places)
+def inspect_and_recover(data_dirs: list[str], cluster: str) -> None:
+    report = json.loads(recover(*data_dirs, "-o", "json")[0])
+    assert [bool(directory["corruption"]) for directory in report["directories"]] == [False, True, True]
+    assert [directory["node"] for directory in report["directories"]] == ["n1", "n2", "n3"]
+    assert (report["chosen"], report["recovered"]) == (data_dirs[0], None)
+    out, message = recover(*data_dirs)
     assert "chosen" in out
-    assert f"WARNING: this would replace cluster {cluster}" in said
-    assert "n2 and n3 may have stored and acknowledged writes" in said
-    assert "nothing was changed" in said
-    _, said = recover("--unsafe", *places, code=2)
-    assert f"cannot prompt for confirmation without a terminal. Next step: add --yes {cluster}" in said
-    _, said = recover("--unsafe", "--yes", "c-other", *places, code=1)
-    assert "Nothing was changed" in said
-    _, said = recover("--unsafe", "--from", places[1], "--yes", cluster, *places, code=1)
-    assert "because it is corrupt" in said
-    out, said = recover("--unsafe", "--yes", cluster, *places)
-    assert "WARNING: this replaces cluster" in said
+    assert f"WARNING: this would replace cluster {cluster}" in message
+    assert "n2 and n3 may have stored and acknowledged writes" in message
+    assert "nothing was changed" in message
+    _, message = recover("--unsafe", *data_dirs, code=2)
+    assert f"cannot prompt for confirmation without a terminal. Next step: add --yes {cluster}" in message
+    _, message = recover("--unsafe", "--yes", "c-other", *data_dirs, code=1)
+    assert "Nothing was changed" in message
+    _, message = recover("--unsafe", "--from", data_dirs[1], "--yes", cluster, *data_dirs, code=1)
+    assert "because it is corrupt" in message
+    out, message = recover("--unsafe", "--yes", cluster, *data_dirs)
+    assert "WARNING: this replaces cluster" in message
     assert "with n1 as its only member" in out
-    _, said = recover(places[0], code=1)
-    assert "n1 is intact, which is a majority of the voters (n1)" in said
+    _, message = recover(data_dirs[0], code=1)
+    assert "n1 is intact, which is a majority of the voters (n1)" in message
 
 
-def two_join_with_empty_directories(servers: dict[str, Server], stream: str, beyond: str) -> None:
+def rejoin_with_empty_directories(servers: dict[str, Server], stream: str, lost_offset: str) -> None:
     first = servers["n1"]
     join = ["--join", f"{LOOPBACK}:{first.ports['peer']}"]
     for name in ("n2", "n3"):
@@ -209,27 +209,27 @@ def two_join_with_empty_directories(servers: dict[str, Server], stream: str, bey
     servers["n2"].arguments = ["--node", "n2", *join]
     with contextlib.ExitStack() as stack:
         for name in ("n2", "n3"):
-            stack.enter_context(serving(servers[name]))
+            stack.enter_context(launched(servers[name]))
         for name in ("n2", "n3"):
             process = servers[name].process
             assert process is not None
             process.wait_ready()
             url = servers[name].url + stream
             assert httpx.get(url).text == "".join(WORDS) + "another"
-            assert httpx.get(url, params={"offset": beyond}).status_code == 410
+            assert httpx.get(url, params={"offset": lost_offset}).status_code == 410
             assert httpx.post(url, headers=TEXT, content="").status_code == 400
-        an_old_directory_is_of_another_cluster(servers)
+        assert_old_directory_cannot_rejoin(servers)
     for name in ("n2", "n3"):
         assert (servers[name].folder / "old" / "needs-repair").exists(), "the corrupt data is preserved"
 
 
-def an_old_directory_is_of_another_cluster(servers: dict[str, Server]) -> None:
+def assert_old_directory_cannot_rejoin(servers: dict[str, Server]) -> None:
     old = Server(servers["n2"].folder / "again", servers["n2"].arguments)
     shutil.copytree(servers["n2"].folder / "old", old.folder / "data")
-    with serving(old):
-        said = not_ready(old)
-        while "this is cluster" not in said:
-            said = not_ready(old)
-        assert "because the store is corrupt: " in said
+    with launched(old):
+        message = not_ready_reason(old)
+        while "this is cluster" not in message:
+            message = not_ready_reason(old)
+        assert "because the store is corrupt: " in message
     assert (old.folder / "data" / "needs-repair").exists()
     assert not list((old.folder / "data").glob("damaged-*"))

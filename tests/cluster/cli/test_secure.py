@@ -11,12 +11,12 @@ from durable_streams_client.cli import main
 from durable_streams_client.client import Client
 from durable_streams_client.errors import AuthenticationError
 from durable_streams_cluster.config.node import Config
-from durable_streams_cluster.net.pki import hosts_of
+from durable_streams_cluster.net.pki import subject_alt_names
 from durable_streams_cluster.server.node import run_node
-from tests.cluster.auth.factories import looped
+from tests.cluster.auth.factories import async_test
 
 
-def test_the_folder_is_what_a_node_takes(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_generates_and_renews_valid_node_configuration(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     folder = tmp_path / "secure"
     assert main.main(["secure", str(folder), "--host", "a.example", "--host", "*.b.example", "--host", "10.0.0.1"]) == 0
     assert f"durable-streams serve --config {folder}/node.toml" in capsys.readouterr().out
@@ -33,13 +33,13 @@ def test_the_folder_is_what_a_node_takes(tmp_path: Path, capsys: pytest.CaptureF
     assert main.main(["secure", str(folder), "--renew", "--host", "c.example"]) == 0
     assert (folder / "node.crt").read_bytes() != before
     hosts = ["localhost", "127.0.0.1", "::1", "c.example", "a.example", "*.b.example", "10.0.0.1"]
-    assert hosts_of((folder / "node.crt").read_bytes()) == hosts
+    assert subject_alt_names((folder / "node.crt").read_bytes()) == hosts
     assert main.main(["secure", str(tmp_path / "none"), "--renew"]) == 2
     assert main.main(["secure", str(folder), "--host", "a b"]) == 2
 
 
-@looped
-async def test_a_node_that_knows_who_asks(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+@async_test
+async def test_secured_node_requires_token_over_tls(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     folder = tmp_path / "secure"
     assert main.main(["secure", str(folder)]) == 0
     flags = dict.fromkeys(("http", "grpc", "peer", "ops"), "127.0.0.1:0")

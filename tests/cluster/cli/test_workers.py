@@ -14,7 +14,7 @@ import pytest
 import uvloop
 
 from durable_streams_cluster.cli import workers as module
-from durable_streams_cluster.cli.workers import Workers
+from durable_streams_cluster.cli.workers import WorkerPool
 from durable_streams_cluster.common.errors import ConfigError, Unavailable
 from durable_streams_cluster.config.schema import Address
 from tests.support.cluster_process import kill
@@ -23,8 +23,8 @@ from tests.support.virtual_time_node import settle
 
 pytestmark = pytest.mark.integration
 
-PATIENCE_S = 20.0
-PLACE = Address(LOOPBACK, 0)
+TIMEOUT_S = 20.0
+ANY_PORT = Address(LOOPBACK, 0)
 
 SCRIPT = """
 import pathlib, signal, sys
@@ -51,16 +51,16 @@ class World:
         self.program = folder / "python"
         self.program.symlink_to(sys.executable)
         for number, kind in enumerate(kinds):
-            self.set(number, kind)
+            self.set_behavior(number, kind)
         program = [str(self.program), "-S", "-E", "-c", SCRIPT, str(folder)]
-        self.workers = Workers(PLACE, len(kinds), program, drain_s=0.1)
+        self.workers = WorkerPool(ANY_PORT, len(kinds), program, drain_timeout_s=0.1)
         self.stopping = asyncio.Event()
 
-    def set(self, number: int, kind: str) -> None:
+    def set_behavior(self, number: int, kind: str) -> None:
         """Set a worker's behavior: ``good``, ``ignore-sigterm``, ``slow`` (never ready), or an exit code."""
         (self.folder / f"kind-{number}").write_text(kind)
 
-    def lives(self, number: int) -> int:
+    def start_count(self, number: int) -> int:
         return len((self.folder / str(number)).read_text())
 
     async def until(self, condition: Callable[[], bool]) -> None:
@@ -68,43 +68,43 @@ class World:
             await asyncio.sleep(0.01)
 
 
-def children() -> set[int]:
+def child_pids() -> set[int]:
     """Return the process IDs of this process's children."""
-    found = Path(f"/proc/{os.getpid()}/task").glob("*/children")
-    return {int(pid) for each in found for pid in each.read_text().split()}
+    files = Path(f"/proc/{os.getpid()}/task").glob("*/children")
+    return {int(pid) for file in files for pid in file.read_text().split()}
 
 
 @contextlib.asynccontextmanager
-async def world(folder: Path, *kinds: str) -> AsyncIterator[World]:
+async def open_world(folder: Path, *kinds: str) -> AsyncIterator[World]:
     """Yield a world. On exit, stop its workers and check that no process remains."""
-    one = World(folder, *kinds)
+    world = World(folder, *kinds)
     try:
-        yield one
-        await one.workers.stop()
-        assert one.workers.pids() == []
-        assert children() == set()
+        yield world
+        await world.workers.stop()
+        assert world.workers.pids() == []
+        assert child_pids() == set()
     finally:
-        for pid in children():
+        for pid in child_pids():
             kill(pid)
         # uvloop cannot close a loop that has an unreaped process.
-        await asyncio.gather(*(process.wait() for process in tuple(one.workers._processes.values())))
+        await asyncio.gather(*(process.wait() for process in tuple(world.workers._processes.values())))
 
 
 @contextlib.asynccontextmanager
-async def watched(one: World) -> AsyncIterator[None]:
+async def supervised(world: World) -> AsyncIterator[None]:
     """Start all workers and restart any that exit."""
-    await one.workers.start(one.stopping)
-    watching = asyncio.ensure_future(one.workers.watch(one.stopping))
+    await world.workers.start(world.stopping)
+    watching = asyncio.ensure_future(world.workers.watch(world.stopping))
     try:
         yield
     finally:
-        one.stopping.set()
+        world.stopping.set()
         await watching
 
 
 def run(test: Callable[[], Awaitable[None]]) -> None:
     async def main() -> None:
-        async with asyncio.timeout(PATIENCE_S):
+        async with asyncio.timeout(TIMEOUT_S):
             await test()
         await settle()
         assert asyncio.all_tasks() == {asyncio.current_task()}
@@ -115,7 +115,7 @@ def run(test: Callable[[], Awaitable[None]]) -> None:
 
 @pytest.fixture(autouse=True)
 def _short_restart_delay(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(module, "AGAIN_S", 0.01)
+    monkeypatch.setattr(module, "RESTART_DELAY_S", 0.01)
 
 
 def logged_fields(caplog: pytest.LogCaptureFixture, message: str) -> list[dict[str, object]]:
@@ -126,30 +126,30 @@ def logged_fields(caplog: pytest.LogCaptureFixture, message: str) -> list[dict[s
 # --- Port reservation
 
 
-def test_the_port_is_theirs_alone() -> None:
+def test_reserves_port_exclusively() -> None:
     async def main() -> None:
-        first = Workers(PLACE, 1, [])
+        first = WorkerPool(ANY_PORT, 1, [])
         assert first.address.port != 0
         with pytest.raises(ConfigError, match=f"http: cannot listen on {first.address}: the address is in use"):
-            Workers(first.address, 1, [])
+            WorkerPool(first.address, 1, [])
         with pytest.raises(OSError, match="in use"):
             socket.create_server((LOOPBACK, first.address.port))
         with pytest.raises(ConnectionRefusedError):
             socket.create_connection((LOOPBACK, first.address.port))
         with socket.create_server((LOOPBACK, first.address.port), reuse_port=True) as listener:
             with pytest.raises(ConfigError):
-                Workers(first.address, 1, [])
+                WorkerPool(first.address, 1, [])
             for _ in range(20):
                 socket.create_connection((LOOPBACK, first.address.port)).close()
                 listener.accept()[0].close()
         await first.stop()
-        again = Workers(first.address, 1, [])
-        await again.stop()
+        second = WorkerPool(first.address, 1, [])
+        await second.stop()
 
     run(main)
 
 
-def test_a_port_that_somebody_else_has_is_refused() -> None:
+def test_rejects_unavailable_address() -> None:
     async def main() -> None:
         (port,) = free_ports(1)
         for reuse in (False, True):
@@ -157,11 +157,11 @@ def test_a_port_that_somebody_else_has_is_refused() -> None:
                 socket.create_server((LOOPBACK, port), reuse_port=reuse),
                 pytest.raises(ConfigError, match="is in use"),
             ):
-                Workers(Address(LOOPBACK, port), 1, [])
+                WorkerPool(Address(LOOPBACK, port), 1, [])
         with pytest.raises(ConfigError, match=r"cannot listen on 192\.0\.2\.1:5"):
-            Workers(Address("192.0.2.1", 5), 1, [])
+            WorkerPool(Address("192.0.2.1", 5), 1, [])
         with pytest.raises(ConfigError, match=r"cannot listen on nowhere\.invalid:5"):
-            Workers(Address("nowhere.invalid", 5), 1, [])
+            WorkerPool(Address("nowhere.invalid", 5), 1, [])
 
     run(main)
 
@@ -169,60 +169,60 @@ def test_a_port_that_somebody_else_has_is_refused() -> None:
 # --- Startup
 
 
-def test_each_is_told_where_to_listen_and_which_one_it_is(tmp_path: Path) -> None:
+def test_passes_address_and_number_to_each_worker(tmp_path: Path) -> None:
     async def main() -> None:
-        async with world(tmp_path, "good", "good", "good") as one:
-            lines = await one.workers.start(one.stopping)
-            http = one.workers.address
+        async with open_world(tmp_path, "good", "good", "good") as world:
+            lines = await world.workers.start(world.stopping)
+            http = world.workers.address
             assert lines == [f"ready http={http} ops=127.0.0.1:{5000 + number}" for number in range(3)]
-            assert len(set(one.workers.pids())) == 3
+            assert len(set(world.workers.pids())) == 3
 
     run(main)
 
 
 @pytest.mark.parametrize(("code", "error"), [("2", ConfigError), ("1", Unavailable)])
-def test_one_that_does_not_start_ends_all(
+def test_startup_fails_if_one_worker_fails(
     code: str, error: type[Exception], tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     async def main() -> None:
-        async with world(tmp_path, "good", code, "slow") as one:
-            starting = asyncio.ensure_future(one.workers.start(one.stopping))
+        async with open_world(tmp_path, "good", code, "slow") as world:
+            starting = asyncio.ensure_future(world.workers.start(world.stopping))
             with pytest.raises(error, match=rf"worker 1 could not start \(exit code {code}\)"):
                 await starting
 
     run(main)
 
 
-def test_a_stop_ends_a_start_that_waits(tmp_path: Path) -> None:
+def test_stop_interrupts_slow_startup(tmp_path: Path) -> None:
     async def main() -> None:
-        async with world(tmp_path, "good", "slow") as one:
-            starting = asyncio.ensure_future(one.workers.start(one.stopping))
-            await one.until(lambda: len(one.workers.pids()) == 2)
-            one.stopping.set()
+        async with open_world(tmp_path, "good", "slow") as world:
+            starting = asyncio.ensure_future(world.workers.start(world.stopping))
+            await world.until(lambda: len(world.workers.pids()) == 2)
+            world.stopping.set()
             assert len(await starting) <= 1
 
     run(main)
 
 
 @pytest.mark.parametrize("iterations", range(8))
-def test_a_stop_ends_a_start_wherever_it_is(iterations: int, tmp_path: Path) -> None:
+def test_stop_interrupts_startup_at_any_point(iterations: int, tmp_path: Path) -> None:
     async def main() -> None:
-        async with world(tmp_path, "good", "good") as one:
-            starting = asyncio.ensure_future(one.workers.start(one.stopping))
+        async with open_world(tmp_path, "good", "good") as world:
+            starting = asyncio.ensure_future(world.workers.start(world.stopping))
             for _ in range(iterations):
                 await asyncio.sleep(0)
-            one.stopping.set()
+            world.stopping.set()
             await starting
 
     run(main)
 
 
-def test_a_program_that_is_not_there_is_said(tmp_path: Path) -> None:
+def test_missing_program_raises(tmp_path: Path) -> None:
     async def main() -> None:
-        async with world(tmp_path, "good", "good") as one:
-            one.program.unlink()
+        async with open_world(tmp_path, "good", "good") as world:
+            world.program.unlink()
             with pytest.raises(FileNotFoundError):
-                await one.workers.start(one.stopping)
+                await world.workers.start(world.stopping)
 
     run(main)
 
@@ -230,18 +230,18 @@ def test_a_program_that_is_not_there_is_said(tmp_path: Path) -> None:
 # --- Restarts
 
 
-def test_one_that_dies_is_started_again_and_the_others_stay(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
+def test_restarts_only_the_worker_that_exited(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
     caplog.set_level(logging.INFO)
 
     async def main() -> None:
-        async with world(tmp_path, "good", "good") as one, watched(one):
-            first, second = one.workers.pids()
+        async with open_world(tmp_path, "good", "good") as world, supervised(world):
+            first, second = world.workers.pids()
             for count in range(1, 4):
-                os.kill(one.workers.pids()[0], signal.SIGKILL)
-                await one.until(lambda: len(logged_fields(caplog, "worker restarted")) == count)  # noqa: B023
-            assert one.workers.pids()[1] == second
-            assert one.workers.pids()[0] != first
-            assert (one.lives(0), one.lives(1)) == (4, 1)
+                os.kill(world.workers.pids()[0], signal.SIGKILL)
+                await world.until(lambda: len(logged_fields(caplog, "worker restarted")) == count)  # noqa: B023
+            assert world.workers.pids()[1] == second
+            assert world.workers.pids()[0] != first
+            assert (world.start_count(0), world.start_count(1)) == (4, 1)
 
     run(main)
     assert logged_fields(caplog, "worker exited; restarting") == [{"worker": 0, "status": "signal 9"}] * 3
@@ -250,33 +250,33 @@ def test_one_that_dies_is_started_again_and_the_others_stay(tmp_path: Path, capl
         assert str(fields["ready_line"]).startswith("ready http=")
 
 
-def test_both_die_at_once(tmp_path: Path) -> None:
+def test_restarts_workers_that_exit_together(tmp_path: Path) -> None:
     async def main() -> None:
-        async with world(tmp_path, "good", "good") as one, watched(one):
-            before = set(one.workers.pids())
+        async with open_world(tmp_path, "good", "good") as world, supervised(world):
+            before = set(world.workers.pids())
             for pid in before:
                 os.kill(pid, signal.SIGKILL)
-            await one.until(lambda: len(set(one.workers.pids()) - before) == 2)
+            await world.until(lambda: len(set(world.workers.pids()) - before) == 2)
 
     run(main)
 
 
-def test_one_that_cannot_start_again_is_tried_until_it_can(tmp_path: Path) -> None:
+def test_retries_failed_restart(tmp_path: Path) -> None:
     """Restarts are retried even if spawning fails, because the system may be temporarily out of resources."""
 
     async def main() -> None:
-        async with world(tmp_path, "good", "good") as one, watched(one):
-            first, second = one.workers.pids()
-            one.set(0, "1")
+        async with open_world(tmp_path, "good", "good") as world, supervised(world):
+            first, second = world.workers.pids()
+            world.set_behavior(0, "1")
             os.kill(first, signal.SIGKILL)
-            await one.until(lambda: one.lives(0) > 3)
-            one.program.unlink()
-            await one.until(lambda: one.workers.pids() == [second])
+            await world.until(lambda: world.start_count(0) > 3)
+            world.program.unlink()
+            await world.until(lambda: world.workers.pids() == [second])
             await asyncio.sleep(0.1)
-            one.set(0, "good")
-            one.program.symlink_to(sys.executable)
-            await one.until(lambda: len(one.workers.pids()) == 2)
-            assert one.workers.pids()[1] == second
+            world.set_behavior(0, "good")
+            world.program.symlink_to(sys.executable)
+            await world.until(lambda: len(world.workers.pids()) == 2)
+            assert world.workers.pids()[1] == second
 
     run(main)
 
@@ -284,30 +284,28 @@ def test_one_that_cannot_start_again_is_tried_until_it_can(tmp_path: Path) -> No
 # --- Shutdown
 
 
-def test_one_that_does_not_end_is_ended(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(module, "MORE_S", 0.1)
+def test_kills_worker_that_ignores_sigterm(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(module, "STOP_GRACE_S", 0.1)
 
     async def main() -> None:
-        async with world(tmp_path, "ignore-sigterm", "good", "ignore-sigterm") as one, watched(one):
+        async with open_world(tmp_path, "ignore-sigterm", "good", "ignore-sigterm") as world, supervised(world):
             pass
 
     run(main)
 
 
 @pytest.mark.parametrize("when", ["before restart", "during restart"])
-def test_an_end_while_one_starts_again_leaves_nobody(
-    when: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_stop_during_restart_leaves_no_process(when: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     async def main() -> None:
-        async with world(tmp_path, "good", "good") as one, watched(one):
-            first = one.workers.pids()[0]
-            one.set(0, "slow")
+        async with open_world(tmp_path, "good", "good") as world, supervised(world):
+            first = world.workers.pids()[0]
+            world.set_behavior(0, "slow")
             if when == "before restart":
-                monkeypatch.setattr(module, "AGAIN_S", PATIENCE_S)
+                monkeypatch.setattr(module, "RESTART_DELAY_S", TIMEOUT_S)
             os.kill(first, signal.SIGKILL)
             if when == "during restart":
-                await one.until(lambda: one.lives(0) == 2)
+                await world.until(lambda: world.start_count(0) == 2)
             else:
-                await one.until(lambda: len(one.workers.pids()) == 1)
+                await world.until(lambda: len(world.workers.pids()) == 1)
 
     run(main)

@@ -16,29 +16,29 @@ from durable_streams_cluster.common.limits import (
 
 @pytest.mark.parametrize("connections", [64, 1_000, Limits().max_connections])
 @pytest.mark.parametrize("in_memory", [False, True])
-def test_as_many_connections_as_the_files_allow(in_memory: bool, connections: int) -> None:
-    wanted = FilePlan.wanted(connections, in_memory=in_memory)
-    assert wanted.within(wanted.files) == wanted
-    before = 0
-    for files in range(wanted.reserved + 2 * max_lingering(0), wanted.files):
-        plan = wanted.within(files)
+def test_connection_limit_shrinks_to_fit_descriptor_limit(in_memory: bool, connections: int) -> None:
+    full_plan = FilePlan.for_connections(connections, in_memory=in_memory)
+    assert full_plan.limited_to(full_plan.files) == full_plan
+    previous = 0
+    for files in range(full_plan.reserved + 2 * max_lingering(0), full_plan.files):
+        plan = full_plan.limited_to(files)
         assert plan.files <= files
-        assert before <= plan.connections < connections
+        assert previous <= plan.connections < connections
         assert files - plan.files <= max_lingering(files) // 8 + 1, "too many descriptors are left unused"
-        before = plan.connections
-    assert wanted.within(wanted.reserved).connections == wanted.within(0).connections == 0
+        previous = plan.connections
+    assert full_plan.limited_to(full_plan.reserved).connections == full_plan.limited_to(0).connections == 0
 
 
-def test_what_shells_and_containers_begin_with_is_enough_for_some() -> None:
-    assert FilePlan.wanted(10_000, in_memory=False).within(1024).connections > 2 * MIN_CONNECTIONS
+def test_default_ulimit_of_1024_is_enough_to_start() -> None:
+    assert FilePlan.for_connections(10_000, in_memory=False).limited_to(1024).connections > 2 * MIN_CONNECTIONS
 
 
-def test_a_store_in_memory_opens_no_tables() -> None:
-    stored, held = (FilePlan.wanted(100, in_memory=in_memory) for in_memory in (False, True))
-    assert stored.files - held.files == STORE_OPEN_FILES
+def test_in_memory_store_reserves_no_sst_descriptors() -> None:
+    on_disk, in_memory_plan = (FilePlan.for_connections(100, in_memory=in_memory) for in_memory in (False, True))
+    assert on_disk.files - in_memory_plan.files == STORE_OPEN_FILES
 
 
-def test_connections_of_peers_are_set_aside() -> None:
-    alone, three, most = (FilePlan.wanted(100, in_memory=False, peers=peers) for peers in (0, 2, MAX_PEERS))
+def test_reserves_descriptors_for_peers() -> None:
+    alone, three, largest = (FilePlan.for_connections(100, in_memory=False, peers=peers) for peers in (0, 2, MAX_PEERS))
     assert three.files - alone.files == PEER_CONNECTIONS + 2 * PEER_STREAMS
-    assert most.files - alone.files == PEER_CONNECTIONS + MAX_PEERS * PEER_STREAMS
+    assert largest.files - alone.files == PEER_CONNECTIONS + MAX_PEERS * PEER_STREAMS

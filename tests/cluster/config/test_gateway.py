@@ -23,11 +23,17 @@ def test_defaults() -> None:
     assert config.limits.max_append_bytes <= config.limits.max_inflight_bytes
 
 
-def test_every_setting_has_one_name_in_four_spellings() -> None:
+def test_flag_environment_and_file_are_equivalent() -> None:
     texts = {"switch": "true", "duration": "7s", "size": "4MiB"}
-    own = {"memory-budget": "1GiB", "workers": "3", "token": "secret", "public-url": "http://a", "log.level": "debug"}
+    overrides = {
+        "memory-budget": "1GiB",
+        "workers": "3",
+        "token": "secret",
+        "public-url": "http://a",
+        "log.level": "debug",
+    }
     for setting in GATEWAY_SETTINGS:
-        text = own.get(setting.key) or texts.get(setting.kind) or setting.default
+        text = overrides.get(setting.key) or texts.get(setting.kind) or setting.default
         section, _, name = setting.key.rpartition(".")
         quoted = text if setting.kind == "switch" else f'"{text}"'
         file = f"[{section}]\n{name} = {quoted}" if section else f"{name} = {quoted}"
@@ -36,25 +42,25 @@ def test_every_setting_has_one_name_in_four_spellings() -> None:
         assert (by_flag != load()) == (text != setting.default and setting.key != "allow-unauthenticated"), setting.key
 
 
-def test_what_has_the_name_of_a_nodes_setting_is_the_same_thing() -> None:
+def test_shared_settings_match_node_definitions() -> None:
     nodes = {setting.key: setting for setting in SETTINGS}
     for setting in GATEWAY_SETTINGS:
         node = nodes.get(setting.key)
         assert node is None or (node.kind, node.metavar, node.flag) == (setting.kind, setting.metavar, setting.flag)
 
 
-def test_a_list_may_be_one_in_the_file() -> None:
+def test_target_accepts_toml_array_or_comma_list() -> None:
     assert load('target = ["a:1", "b:2"]').target == ("a:1", "b:2")
     assert load(target=" a:1, [::1]:2 ,a:1").target == ("a:1", "[::1]:2")
 
 
-def test_of_several_that_say_it_the_nearest_wins() -> None:
+def test_source_precedence() -> None:
     file, environ = 'workers = "2"', {"DURABLE_STREAMS_WORKERS": "3"}
     assert [load(file).workers, load(file, environ).workers, load(file, environ, workers="4").workers] == [2, 3, 4]
     assert load(file, {"DURABLE_STREAMS_WORKERS": ""}).workers == 2
 
 
-def test_the_environment_of_a_node_beside_it_is_no_mistake() -> None:
+def test_node_variables_cause_no_warning() -> None:
     environ = {"DURABLE_STREAMS_DATA_DIR": "/data", "DURABLE_STREAMS_CONFIG": "x", "DURABLE_STREAMS_WORKER": "3"}
     (warning,) = load(environ=environ).warnings
     assert "DURABLE_STREAMS_WORKER (did you mean DURABLE_STREAMS_WORKERS?)" in warning
@@ -97,10 +103,10 @@ def test_the_environment_of_a_node_beside_it_is_no_mistake() -> None:
         ({"target": "a:1", "targets": "b:1"}, "did you mean 'target'?"),
     ],
 )
-def test_what_is_refused(flags: dict[str, str], message: str) -> None:
-    with pytest.raises(ConfigError) as refused:
+def test_rejects_invalid_settings(flags: dict[str, str], message: str) -> None:
+    with pytest.raises(ConfigError) as raised:
         GatewayConfig.load(flags, {}, None)
-    assert message in str(refused.value)
+    assert message in str(raised.value)
 
 
 @pytest.mark.parametrize(
@@ -116,19 +122,19 @@ def test_what_is_refused(flags: dict[str, str], message: str) -> None:
         {"http": "0.0.0.0:9", "allow-unauthenticated": "true"},
     ],
 )
-def test_what_is_taken(flags: dict[str, str]) -> None:
+def test_accepts_valid_settings(flags: dict[str, str]) -> None:
     GatewayConfig.load(flags, {}, None)
 
 
 @pytest.mark.parametrize("token", ["sec ret", "secret\n", "\tsecret", "sécret", "sec\x00ret"])
-def test_a_token_that_is_none_is_not_shown(token: str) -> None:
+def test_invalid_token_is_not_leaked_in_error(token: str) -> None:
     """A token read from a file often ends in a newline. The error is logged, so it must not leak the token."""
-    with pytest.raises(ConfigError, match=r"token \(environment DURABLE_STREAMS_TOKEN\): must be printable") as refused:
+    with pytest.raises(ConfigError, match=r"token \(environment DURABLE_STREAMS_TOKEN\): must be printable") as raised:
         load(environ={"DURABLE_STREAMS_TOKEN": token})
-    assert "cret" not in str(refused.value)
+    assert "cret" not in str(raised.value)
     assert load(environ={"DURABLE_STREAMS_TOKEN": "abc.DEF-123_~+/="}).token == "abc.DEF-123_~+/="
 
 
-def test_a_file_for_a_node_is_not_taken_for_one_of_a_gateway() -> None:
+def test_rejects_node_config_file() -> None:
     with pytest.raises(ConfigError, match=r"file gateway.toml: unknown setting 'node'"):
         load('node = "n1"')

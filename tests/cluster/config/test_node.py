@@ -60,7 +60,7 @@ def test_precedence(
     assert (config.node, source(config, "node")) == (node, expected_source)
 
 
-def test_every_setting_has_one_name_in_four_spellings() -> None:
+def test_flag_environment_and_file_are_equivalent() -> None:
     for setting in SETTINGS:
         text = {"switch": "true", "duration": "7s", "size": "4MiB"}.get(setting.kind, setting.default)
         text = "1GiB" if setting.key == "memory-budget" else text
@@ -70,11 +70,11 @@ def test_every_setting_has_one_name_in_four_spellings() -> None:
         quoted = text if setting.kind == "switch" else f'"{text}"'
         file = f"[{section}]\n{name} = {quoted}" if section else f"{name} = {quoted}"
         loaded = [load({setting.key: text}), load({}, {setting.env: text}), load({}, {}, file)]
-        one, *others = [(config.limits, config.listen, config.log, config.in_memory) for config in loaded]
-        assert all(other == one for other in others), setting.key
+        first, *others = [(config.limits, config.listen, config.log, config.in_memory) for config in loaded]
+        assert all(other == first for other in others), setting.key
 
 
-def test_prefixes_are_tables_in_the_file_and_text_elsewhere() -> None:
+def test_prefixes_accept_toml_tables_and_text() -> None:
     text = "logs/ retain-age=7d retain-bytes=1GiB, * ttl=30d"
     file = '[prefixes."logs/"]\nretain-age = "7d"\nretain-bytes = "1GiB"\n[prefixes."*"]\nttl = "30d"\n'
     configs = [
@@ -87,7 +87,7 @@ def test_prefixes_are_tables_in_the_file_and_text_elsewhere() -> None:
     assert load({}, {}, configs[2].to_toml()).policies == configs[2].policies
 
 
-def test_no_setting_has_a_name_that_kubernetes_injects() -> None:
+def test_env_names_do_not_collide_with_service_links() -> None:
     for setting in SETTINGS:
         assert not setting.env.endswith("_PORT")
         assert "_SERVICE_" not in setting.env
@@ -124,7 +124,7 @@ def test_unknown_environment_gives_one_warning() -> None:
 
 
 @pytest.mark.parametrize("service", ["", "_GATEWAY", "_HTTP", "_MY_2ND"])
-def test_service_links_of_kubernetes_are_nothing(service: str) -> None:
+def test_ignores_kubernetes_service_links(service: str) -> None:
     name = "DURABLE_STREAMS" + service
     links = {
         f"{name}_SERVICE_HOST": "10.0.0.1",
@@ -140,7 +140,7 @@ def test_service_links_of_kubernetes_are_nothing(service: str) -> None:
     assert config == load()
 
 
-def test_a_port_that_a_person_set_is_told() -> None:
+def test_warns_about_user_set_port_variable() -> None:
     (warning,) = load({}, {"DURABLE_STREAMS_PORT": "8080"}).warnings
     assert "DURABLE_STREAMS_PORT" in warning
 
@@ -159,7 +159,7 @@ def test_durations(text: str, seconds: float) -> None:
 @pytest.mark.parametrize(
     "text", ["", "30", "s", "-1s", "0s", "2d", "30 s", "1m30s", "25h", "٣s", "1e3s", "nans", "30s\n"]
 )
-def test_no_durations(text: str) -> None:
+def test_rejects_invalid_durations(text: str) -> None:
     with pytest.raises(ValueError, match=r"duration|zero"):
         parse_duration(text)
 
@@ -173,7 +173,7 @@ def test_sizes(text: str, size: int) -> None:
 
 
 @pytest.mark.parametrize("text", ["", "0", "0MiB", "-1", "1.5GiB", "16M", "16mib", "MiB", "1PiB", "1 2"])
-def test_no_sizes(text: str) -> None:
+def test_rejects_invalid_sizes(text: str) -> None:
     with pytest.raises(ValueError, match=r"size|zero"):
         parse_size(text)
 
@@ -216,7 +216,7 @@ def test_addresses(text: str, address: Address) -> None:
         ("http://a:1", "brackets"),
     ],
 )
-def test_no_addresses(text: str, message: str) -> None:
+def test_rejects_invalid_addresses(text: str, message: str) -> None:
     with pytest.raises(ValueError, match=message if "|" in message else re.escape(message)):
         parse_address(text)
 
@@ -235,13 +235,13 @@ def test_no_addresses(text: str, message: str) -> None:
         ("localhost.example.com", False, False),
     ],
 )
-def test_what_an_address_reaches(host: str, loopback: bool, wildcard: bool) -> None:
+def test_classifies_loopback_and_wildcard_addresses(host: str, loopback: bool, wildcard: bool) -> None:
     assert (Address(host, 1).is_loopback, Address(host, 1).is_wildcard) == (loopback, wildcard)
 
 
 # --- Validation. Every error names the setting and its source.
 
-ANYONE = {"allow-unauthenticated": "true"}
+UNAUTHENTICATED = {"allow-unauthenticated": "true"}
 
 
 @pytest.mark.parametrize(
@@ -259,8 +259,8 @@ ANYONE = {"allow-unauthenticated": "true"}
             "peer (flag --peer): 0.0.0.0:1 can be reached by other",
         ),
         ({"http": "127.0.0.1:4438"}, "grpc (default): 127.0.0.1:4438 is already used by http"),
-        (ANYONE | {"peer": "0.0.0.0:1"}, "advertise (default): is required, because peer listens on every"),
-        (ANYONE | {"grpc": "[::]:1"}, "advertise (default): is required, because grpc listens on every"),
+        (UNAUTHENTICATED | {"peer": "0.0.0.0:1"}, "advertise (default): is required, because peer listens on every"),
+        (UNAUTHENTICATED | {"grpc": "[::]:1"}, "advertise (default): is required, because grpc listens on every"),
         ({"advertise": "0.0.0.0"}, "advertise (flag --advertise): 0.0.0.0 is a wildcard"),
         ({"advertise": "a:1"}, "advertise (flag --advertise): 'a:1' is not a host name"),
         ({"in-memory": "maybe"}, "in-memory (flag --in-memory): 'maybe' is not true or false"),
@@ -305,7 +305,7 @@ ANYONE = {"allow-unauthenticated": "true"}
         ({"sse-lifetime": "60"}, "sse-lifetime (flag --sse-lifetime): '60' is not a duration"),
     ],
 )
-def test_rules(flags: dict[str, str], message: str) -> None:
+def test_rejects_invalid_settings(flags: dict[str, str], message: str) -> None:
     with pytest.raises(ConfigError, match="^" + re.escape(message)):
         load(flags)
 
@@ -337,26 +337,26 @@ def test_rules(flags: dict[str, str], message: str) -> None:
         ("[prefixes.'a/']\nttl.a = 1", "file node.toml: prefixes must be tables"),
     ],
 )
-def test_types_in_the_file(file: str, message: str) -> None:
-    with pytest.raises(ConfigError, match="^" + re.escape(message)) as refused:
+def test_rejects_invalid_file_values(file: str, message: str) -> None:
+    with pytest.raises(ConfigError, match="^" + re.escape(message)) as raised:
         load({}, {}, file)
-    assert len(str(refused.value)) < 500, "the message must not repeat the whole file"
+    assert len(str(raised.value)) < 500, "the message must not repeat the whole file"
 
 
-def test_a_cluster_of_one_is_fine() -> None:
+def test_accepts_single_member_initial_cluster() -> None:
     config = load({}, {}, 'initial-cluster = ["n1=10.0.0.1:4439"]')
     assert config.initial_cluster == (Member(NodeId("n1"), Address("10.0.0.1", 4439)),)
 
 
-def test_any_port_may_be_picked_by_the_system() -> None:
+def test_all_listeners_accept_ephemeral_ports() -> None:
     config = load(dict.fromkeys(("http", "grpc", "peer", "ops"), "127.0.0.1:0"))
     assert config.listen.http == config.listen.ops == Address("127.0.0.1", 0)
 
 
-def test_a_listener_for_everyone_when_that_is_accepted() -> None:
-    config = load(ANYONE | {"http": "0.0.0.0:4437"})
+def test_allow_unauthenticated_permits_wildcard_listeners() -> None:
+    config = load(UNAUTHENTICATED | {"http": "0.0.0.0:4437"})
     assert config.advertise == "127.0.0.1"
-    config = load(ANYONE | {"peer": "[::]:4439", "advertise": "n1.example.com"})
+    config = load(UNAUTHENTICATED | {"peer": "[::]:4439", "advertise": "n1.example.com"})
     assert config.advertise == "n1.example.com"
 
 
@@ -369,12 +369,12 @@ def test_a_listener_for_everyone_when_that_is_accepted() -> None:
         ("64MiB", "768MiB", 64 * MIB),
     ],
 )
-def test_bytes_in_flight_follow(append: str, budget: str, inflight: int) -> None:
+def test_inflight_limit_derives_from_memory_budget(append: str, budget: str, inflight: int) -> None:
     limits = load({"max-append-bytes": append, "memory-budget": budget}).limits
     assert limits.max_inflight_bytes == inflight
 
 
-def test_what_is_in_flight_fits_in_one_write_to_the_store() -> None:
+def test_inflight_limit_fits_one_write_batch() -> None:
     largest = replace(Limits(), max_inflight_bytes=MAX_INFLIGHT_BYTES)
     assert 2 * largest.max_inflight_bytes + BATCH_SLACK_BYTES <= MAX_BATCH_BYTES
     with pytest.raises(AssertionError, match="a step must fit in one write batch"):
@@ -383,7 +383,7 @@ def test_what_is_in_flight_fits_in_one_write_to_the_store() -> None:
         replace(largest, max_append_bytes=64 * MIB + 1)
 
 
-def test_the_reserve_on_disk_follows_from_the_disk_unless_it_is_given() -> None:
+def test_disk_reserve_defaults_to_auto() -> None:
     assert load({}).limits.disk_reserve == 0
     assert load({}, {"DURABLE_STREAMS_DISK_RESERVE": "3GiB"}).limits.disk_reserve == 3 * 1024 * MIB
     assert load({}, {}, 'disk-reserve = "auto"').limits.disk_reserve == 0
@@ -391,15 +391,15 @@ def test_the_reserve_on_disk_follows_from_the_disk_unless_it_is_given() -> None:
         load({}, {"DURABLE_STREAMS_DISK_RESERVE": "half"})
 
 
-def test_how_many_may_be_connected() -> None:
+def test_max_connections_range() -> None:
     assert load({}).limits.max_connections == Limits().max_connections
     assert load({}, {"DURABLE_STREAMS_MAX_CONNECTIONS": "64"}).limits.max_connections == 64
-    for wrong in ("63", "100001", "many"):
+    for invalid in ("63", "100001", "many"):
         with pytest.raises(ConfigError, match=r"max-connections .* is not a number from 64 to 100000"):
-            load({}, {}, f'max-connections = "{wrong}"')
+            load({}, {}, f'max-connections = "{invalid}"')
 
 
-def test_times_reach_the_limits() -> None:
+def test_timeouts_are_copied_to_limits() -> None:
     limits = load({"long-poll-timeout": "500ms", "sse-lifetime": "2m"}).limits
     assert (limits.long_poll_timeout_s, limits.sse_lifetime_s) == (0.5, 120)
 
@@ -407,19 +407,19 @@ def test_times_reach_the_limits() -> None:
 # --- Output of `config check`.
 
 
-def test_the_effective_configuration_can_be_loaded_again() -> None:
+def test_effective_config_round_trips() -> None:
     config = load(
         {"data-dir": 'a "quoted" \\ dir', "max-append-bytes": "1048576"},
         {"DURABLE_STREAMS_IN_MEMORY": "1", "DURABLE_STREAMS_LOG_FORMAT": "json"},
         'public-url = "https://streams.example.com/base/"\ninitial-cluster = ["n1=a:1"]',
     )
-    again = Config.load({}, {}, config.to_toml())
+    reloaded = Config.load({}, {}, config.to_toml())
     for name in ("data_dir", "in_memory", "listen", "advertise", "public_url", "initial_cluster", "log", "limits"):
-        assert getattr(again, name) == getattr(config, name), name
+        assert getattr(reloaded, name) == getattr(config, name), name
     assert config.public_url == "https://streams.example.com/base"
 
 
-def test_the_effective_configuration_says_where_from() -> None:
+def test_effective_config_lists_sources() -> None:
     text = load({"http": "[::1]:1"}, {"DURABLE_STREAMS_NODE": "e"}, "in-memory = true").to_toml()
     rows = [re.sub("  +", "  ", row) for row in text.splitlines()]
     assert 'http = "[::1]:1"  # flag --http' in rows
@@ -433,10 +433,10 @@ def test_the_effective_configuration_says_where_from() -> None:
 # --- Settings passed from Python.
 
 
-def test_arguments_are_values_of_the_file_by_setting() -> None:
-    assert replace(Config.of({}), warnings=()) == load()
+def test_arguments_are_equivalent_to_file_values() -> None:
+    assert replace(Config.from_arguments({}), warnings=()) == load()
     arguments = {"in-memory": True, "max-append-bytes": 2 * MIB, "sse-lifetime": "5s", "node": "e"}
-    config = Config.of(arguments)
+    config = Config.from_arguments(arguments)
     file = 'in-memory = true\nmax-append-bytes = "2MiB"\nsse-lifetime = "5s"\nnode = "e"'
     assert replace(config, raw_values=()) == replace(load(file=file), raw_values=())
     assert source(config, "max-append-bytes") == "argument max_append_bytes"
@@ -455,6 +455,6 @@ def test_arguments_are_values_of_the_file_by_setting() -> None:
         ({"node": None}, "argument node: node must be a string, not None"),
     ],
 )
-def test_a_wrong_argument(arguments: dict[str, object], message: str) -> None:
+def test_rejects_invalid_argument(arguments: dict[str, object], message: str) -> None:
     with pytest.raises(ConfigError, match=re.escape(message)):
-        Config.of(arguments)
+        Config.from_arguments(arguments)

@@ -6,43 +6,43 @@ from urllib.parse import quote
 import pytest
 
 from durable_streams_cluster.common.limits import MIB
-from durable_streams_cluster.config.prefix_policies import NO_POLICY, Policies, Policy, parse_policies, write_policies
+from durable_streams_cluster.config.prefix_policies import NO_POLICY, Policies, Policy, format_policies, parse_policies
 from durable_streams_cluster.http_api import paths
 
 
-def test_the_longest_prefix_decides_alone() -> None:
+def test_only_longest_prefix_applies() -> None:
     policies = parse_policies("* ttl=30d, logs/ retain-age=7d retain-bytes=100MiB,logs/audit/ max-bytes=1GiB")
-    assert policies.of("chat") == Policy(ttl_s=30 * 86400)
-    assert policies.of("logs/a") == Policy(retain_age_s=7 * 86400, retain_bytes=100 * MIB)
-    assert policies.of("logs/audit/a") == Policy(max_bytes=2**30)
-    assert policies.of("logs") == policies.of("chat")
-    assert policies.trimmed == ("logs/",)
+    assert policies.for_path("chat") == Policy(ttl_s=30 * 86400)
+    assert policies.for_path("logs/a") == Policy(retain_age_s=7 * 86400, retain_bytes=100 * MIB)
+    assert policies.for_path("logs/audit/a") == Policy(max_bytes=2**30)
+    assert policies.for_path("logs") == policies.for_path("chat")
+    assert policies.retention_prefixes == ("logs/",)
 
 
-def test_no_policy_is_no_rule() -> None:
+def test_unmatched_path_has_no_policy() -> None:
     assert not parse_policies(" ")
-    assert parse_policies("").of("a") == NO_POLICY
-    assert parse_policies("a ttl=1s").of("b") == NO_POLICY
+    assert parse_policies("").for_path("a") == NO_POLICY
+    assert parse_policies("a ttl=1s").for_path("b") == NO_POLICY
 
 
-def test_a_prefix_is_written_as_in_a_url() -> None:
+def test_prefix_is_percent_decoded() -> None:
     policies = parse_policies("a%2Cb%20c/ ttl=1s")
-    assert policies.of("a,b c/x").ttl_s == 1
+    assert policies.for_path("a,b c/x").ttl_s == 1
 
 
-def test_more_paths_than_the_cache_holds_are_answered_all_the_same() -> None:
+def test_lookup_is_correct_when_cache_overflows() -> None:
     policies = Policies({"1": Policy(ttl_s=1)})
     for _ in range(2):
-        found = [policies.of(str(number)).ttl_s for number in range(12_000)]
-        assert found.count(1) == sum(str(number).startswith("1") for number in range(12_000))
+        ttls = [policies.for_path(str(number)).ttl_s for number in range(12_000)]
+        assert ttls.count(1) == sum(str(number).startswith("1") for number in range(12_000))
 
 
-def test_every_beginning_of_a_path_is_a_prefix() -> None:
+def test_accepts_every_prefix_of_a_valid_path() -> None:
     """Validation rejects only prefixes that can match no path."""
     for path in ("a/b", "..a/.b/...", "__dsx/y", "a%b", "*", "a*/b", "?#+&", " a", "ä/\u3042 ,=", "x" * 1024):
         assert paths.stream_path(quote(path).encode(), 1024) == path, "the test path must be valid"
         for end in range(1, len(path) + 1):
-            assert parse_policies(f"{quote(path[:end])} ttl=1s").of(path).ttl_s == 1
+            assert parse_policies(f"{quote(path[:end])} ttl=1s").for_path(path).ttl_s == 1
 
 
 @pytest.mark.parametrize(
@@ -60,10 +60,10 @@ def test_every_beginning_of_a_path_is_a_prefix() -> None:
         ("a/", {"max-bytes": "1 GiB"}, "'a/': max-bytes: '1 GiB' contains ' '; use one value without spaces"),
     ],
 )
-def test_what_the_tables_of_a_file_cannot_hold(prefix: str, rules: dict[str, object], message: str) -> None:
+def test_rejects_tables_that_are_ambiguous_as_text(prefix: str, rules: dict[str, object], message: str) -> None:
     """In the text form, these would parse as different prefixes or rules."""
     with pytest.raises(ValueError, match="^" + re.escape(message)):
-        write_policies({prefix: rules})
+        format_policies({prefix: rules})
 
 
 @pytest.mark.parametrize(
@@ -98,6 +98,6 @@ def test_what_the_tables_of_a_file_cannot_hold(prefix: str, rules: dict[str, obj
         ("a/ ttl=1s, a%2F ttl=2s", "duplicate prefix 'a%2F'"),
     ],
 )
-def test_what_is_no_policy_is_told(text: str, message: str) -> None:
+def test_rejects_invalid_policy(text: str, message: str) -> None:
     with pytest.raises(ValueError, match="^" + re.escape(message)):
         parse_policies(text)

@@ -10,11 +10,11 @@ from durable_streams_cluster.config.proxy import ProxyConfig
 SECRET = "a-secret-of-some-length"
 
 
-def test_there_is_none_unless_it_has_a_secret() -> None:
+def test_proxy_is_disabled_by_default() -> None:
     assert Config.load({}, {}, None).proxy == ProxyConfig()
 
 
-def test_nodes_and_gateways_are_told_alike() -> None:
+def test_node_and_gateway_parse_the_same_settings() -> None:
     text = f"""
         [proxy]
         secret = "{SECRET}"
@@ -26,19 +26,19 @@ def test_nodes_and_gateways_are_told_alike() -> None:
     """
     patterns = ("https://api.openai.com/**", "http://localhost:*")
     routes = (("openai", "https://api.openai.com"),)
-    wanted = ProxyConfig((SECRET,), patterns, routes, 7200, 1 << 20, 7)
-    assert Config.load({}, {}, text).proxy == wanted
-    assert GatewayConfig.load({}, {}, text).proxy == wanted
+    expected = ProxyConfig((SECRET,), patterns, routes, 7200, 1 << 20, 7)
+    assert Config.load({}, {}, text).proxy == expected
+    assert GatewayConfig.load({}, {}, text).proxy == expected
 
 
-def test_the_secret_is_shown_nowhere() -> None:
+def test_secret_is_redacted() -> None:
     config = Config.load({}, {"DURABLE_STREAMS_PROXY_SECRET": SECRET}, None)
     assert config.proxy.secrets == (SECRET,)
     assert SECRET not in config.to_toml()
     assert "secret is set (redacted)" in config.to_toml()
-    for wrong in ("too-short", f"{SECRET} x", f"{SECRET},short"):
+    for invalid in ("too-short", f"{SECRET} x", f"{SECRET},short"):
         with pytest.raises(ConfigError, match="16 characters") as error:
-            Config.load({}, {"DURABLE_STREAMS_PROXY_SECRET": wrong}, None)
+            Config.load({}, {"DURABLE_STREAMS_PROXY_SECRET": invalid}, None)
         assert "short" not in str(error.value)
         assert SECRET not in str(error.value)
 
@@ -56,13 +56,13 @@ def test_the_secret_is_shown_nowhere() -> None:
         ("max-bytes", "0", "more than zero"),
     ],
 )
-def test_what_is_wrong_is_named(key: str, value: str, message: str) -> None:
+def test_error_names_the_invalid_setting(key: str, value: str, message: str) -> None:
     environ = {"DURABLE_STREAMS_PROXY_SECRET": SECRET, f"DURABLE_STREAMS_PROXY_{key.upper().replace('-', '_')}": value}
     with pytest.raises(ConfigError, match=message) as error:
         Config.load({}, environ, None)
     assert f"proxy.{key}" in str(error.value)
 
 
-def test_whom_to_ask_without_a_secret_is_a_mistake() -> None:
+def test_allowlist_requires_secret() -> None:
     with pytest.raises(ConfigError, match=r"needs proxy\.secret"):
         Config.load({}, {"DURABLE_STREAMS_PROXY_ALLOW": "http://localhost"}, None)

@@ -12,19 +12,19 @@ from durable_streams_cluster.driver.disk_io import Disk
 Outcome = BaseException | None
 
 
-class Store:
+class FakeKv:
     """The part of ``Kv`` that the disk thread calls. ``sync`` and ``reclaim`` block until ``unblocked`` is set."""
 
     def __init__(self, failure: Exception | None = None) -> None:
         self.calls: list[str] = []
-        self.begun = threading.Event()
-        self.working = threading.Event()
-        self.working.set()
+        self.started = threading.Event()
+        self.unblocked = threading.Event()
+        self.unblocked.set()
         self.failure = failure
 
     def sync(self) -> int:
-        self.begun.set()
-        self.working.wait(30)
+        self.started.set()
+        self.unblocked.wait(30)
         self.calls.append("sync")
         if self.failure is not None:
             raise self.failure
@@ -34,14 +34,14 @@ class Store:
         self.calls.append("flush")
 
     def reclaim(self) -> None:
-        self.begun.set()
-        self.working.wait(30)
+        self.started.set()
+        self.unblocked.wait(30)
         self.calls.append("reclaim")
         if self.failure is not None:
             raise self.failure
 
 
-def disk_of(store: Store, loop: asyncio.AbstractEventLoop) -> Disk:
+def make_disk(store: FakeKv, loop: asyncio.AbstractEventLoop) -> Disk:
     return Disk(cast("Any", store), loop)
 
 
@@ -49,10 +49,10 @@ def disk_threads() -> list[threading.Thread]:
     return [thread for thread in threading.enumerate() if thread.name == "disk"]
 
 
-def test_close_waits_for_what_is_queued() -> None:
+def test_close_waits_for_queued_work() -> None:
     async def main() -> None:
-        store, outcomes = Store(), list[Outcome]()
-        disk = disk_of(store, asyncio.get_running_loop())
+        store, outcomes = FakeKv(), list[Outcome]()
+        disk = make_disk(store, asyncio.get_running_loop())
         disk.sync(outcomes.append)
         disk.sync(outcomes.append, then_flush=True)
         assert disk.close()
@@ -64,11 +64,11 @@ def test_close_waits_for_what_is_queued() -> None:
     asyncio.run(main())
 
 
-def test_a_failure_is_handed_on_and_nothing_is_flushed() -> None:
+def test_sync_failure_is_reported_and_skips_flush() -> None:
     async def main() -> None:
         failure = OSError("no disk")
-        store, outcomes = Store(failure), list[Outcome]()
-        disk = disk_of(store, asyncio.get_running_loop())
+        store, outcomes = FakeKv(failure), list[Outcome]()
+        disk = make_disk(store, asyncio.get_running_loop())
         disk.sync(outcomes.append, then_flush=True)
         assert disk.close()
         await asyncio.sleep(0)
@@ -78,70 +78,70 @@ def test_a_failure_is_handed_on_and_nothing_is_flushed() -> None:
 
 
 @pytest.mark.filterwarnings("error::pytest.PytestUnhandledThreadExceptionWarning")
-def test_close_gives_up_on_a_sync_that_hangs() -> None:
-    store, outcomes = Store(), list[Outcome]()
+def test_close_times_out_on_hung_sync() -> None:
+    store, outcomes = FakeKv(), list[Outcome]()
 
     async def main() -> None:
-        store.working.clear()
-        disk = disk_of(store, asyncio.get_running_loop())
+        store.unblocked.clear()
+        disk = make_disk(store, asyncio.get_running_loop())
         disk.sync(outcomes.append)
-        assert store.begun.wait(10)
-        began = time.monotonic()
+        assert store.started.wait(10)
+        started_s = time.monotonic()
         assert not disk.close(timeout_s=0.05)
-        assert time.monotonic() - began < 5
+        assert time.monotonic() - started_s < 5
 
     before = disk_threads()
     asyncio.run(main())
-    (thread,) = (one for one in disk_threads() if one not in before)
+    (thread,) = (candidate for candidate in disk_threads() if candidate not in before)
     assert thread.daemon, "the thread must not block process exit"
     # If the disk recovers after the loop has closed, no callback runs and the thread ends.
-    store.working.set()
+    store.unblocked.set()
     thread.join(10)
     assert not thread.is_alive()
     assert (store.calls, outcomes) == (["sync"], [])
 
 
-def test_a_store_that_does_not_close_is_given_up() -> None:
-    class Hung(Store):
+def test_close_store_times_out_on_hung_store() -> None:
+    class Hung(FakeKv):
         def close(self) -> None:
-            self.begun.set()
-            self.working.wait(30)
+            self.started.set()
+            self.unblocked.wait(30)
             if self.failure is not None:
                 raise self.failure
 
     async def main() -> None:
         store = Hung()
-        disk = disk_of(store, asyncio.get_running_loop())
+        disk = make_disk(store, asyncio.get_running_loop())
         assert disk.close()
-        store.working.clear()
-        assert not disk.release(timeout_s=0.05)
-        (thread,) = (one for one in threading.enumerate() if one.name == "close")
+        store.unblocked.clear()
+        assert not disk.close_store(timeout_s=0.05)
+        (thread,) = (candidate for candidate in threading.enumerate() if candidate.name == "close")
         assert thread.daemon, "the thread must not block process exit"
-        store.working.set()
+        store.unblocked.set()
         thread.join(10)
-        assert disk.release()
+        assert disk.close_store()
         store.failure = OSError("no disk")
         with pytest.raises(OSError, match="no disk"):
-            disk.release()
+            disk.close_store()
 
     asyncio.run(main())
 
 
-def test_a_sync_does_not_wait_for_a_reclaim() -> None:
+def test_sync_does_not_wait_for_reclaim() -> None:
     async def main() -> None:
-        store, outcomes = Store(), list[Outcome]()
-        disk = disk_of(store, asyncio.get_running_loop())
-        store.working.clear()
+        store, outcomes = FakeKv(), list[Outcome]()
+        disk = make_disk(store, asyncio.get_running_loop())
+        store.unblocked.clear()
         reclaimed = asyncio.get_running_loop().create_future()
         disk.reclaim(reclaimed.set_result)
-        assert await asyncio.to_thread(store.begun.wait, 30)
+        assert await asyncio.to_thread(store.started.wait, 30)
         flushed = asyncio.get_running_loop().create_future()
         store.sync = lambda: 0  # type: ignore[method-assign]
         disk.sync(flushed.set_result, then_flush=True)
         assert await flushed is None
         assert store.calls == ["flush"]
         store.failure = OSError("no")
-        store.working.set()
+        store.unblocked.set()
         assert await reclaimed is store.failure
         disk.close()
         assert outcomes == []

@@ -9,26 +9,36 @@ from hypothesis import given
 from hypothesis import strategies as st
 from msgspec.structs import replace
 
-from durable_streams_cluster.api.interface import From, Page
+from durable_streams_cluster.api.interface import OffsetSentinel, Page
 from durable_streams_cluster.common.errors import StorageError, StorageFull
 from durable_streams_cluster.common.limits import MIB, Limits
 from durable_streams_cluster.driver.disk_space import DiskSpace
-from durable_streams_cluster.raft import Room
-from durable_streams_cluster.storage.kv import Space
+from durable_streams_cluster.raft import DiskPressure
+from durable_streams_cluster.storage.kv import SpaceReport
 from durable_streams_cluster.streams.commands import Append, Delete, Producer
 from durable_streams_cluster.streams.outcomes import Appended, Created, Deleted, ProducerFenced
 from tests.support.asgi import parse
-from tests.support.virtual_time_node import StallingKv, World, alive, append, content, create, settle, simulate, started
+from tests.support.virtual_time_node import (
+    StallingKv,
+    World,
+    append,
+    content,
+    create,
+    settle,
+    simulate,
+    start_node,
+    stream_exists,
+)
 
-WANTED = 100 * MIB
+RESERVE = 100 * MIB
 
 
-def room(free: int, wanted: int = WANTED, *, unwritten: int = 0, covered: int = 1000 * MIB) -> Space:
-    return Space(free, 1000 * MIB, wanted, unwritten, covered)
+def make_space(free: int, reserve: int = RESERVE, *, unwritten: int = 0, covered: int = 1000 * MIB) -> SpaceReport:
+    return SpaceReport(free, 1000 * MIB, reserve, unwritten, covered)
 
 
-async def look(world: World, free: int) -> None:
-    world.kv.space = room(free)
+async def set_free_space(world: World, free: int) -> None:
+    world.kv.space = make_space(free)
     world.driver._ready_loop.check_disk()
     await settle()
 
@@ -36,120 +46,126 @@ async def look(world: World, free: int) -> None:
 # --- Free space accounting
 
 
-def test_it_refuses_below_what_is_wanted_and_takes_a_quarter_above() -> None:
+def test_rejects_below_reserve_until_125_percent_is_free() -> None:
     space = DiskSpace()
-    assert space.has(2**60), "space should be unlimited before the first measurement"
-    for free, refusing in ((101, False), (100, False), (99, True), (124, True), (125, False), (99, True), (500, False)):
-        space.see(room(free * MIB))
-        assert space.refusing == refusing, free
+    assert space.can_fit(2**60), "space should be unlimited before the first measurement"
+    for free, rejects_writes in (
+        (101, False),
+        (100, False),
+        (99, True),
+        (124, True),
+        (125, False),
+        (99, True),
+        (500, False),
+    ):
+        space.record_measurement(make_space(free * MIB))
+        assert space.rejects_writes == rejects_writes, free
 
 
 @given(st.integers(0, 900), st.integers(0, 300), st.integers(0, 300), st.integers(0, 300), st.integers(0, 400))
-def test_what_is_let_in_at_a_glance_is_let_in_by_the_rule(
-    free: int, unwritten: int, covered: int, written: int, incoming: int
-) -> None:
+def test_fast_path_agrees_with_full_check(free: int, unwritten: int, covered: int, written: int, incoming: int) -> None:
     space = DiskSpace()
-    space.see(room(free * MIB, unwritten=unwritten * MIB, covered=covered * MIB))
-    space.spend(written * MIB)
-    beyond = max(0, unwritten + written + incoming - covered)
-    assert space.has(incoming * MIB) == (free >= 100 and free - written - incoming - 2 * beyond >= 100)
+    space.record_measurement(make_space(free * MIB, unwritten=unwritten * MIB, covered=covered * MIB))
+    space.record_write(written * MIB)
+    excess = max(0, unwritten + written + incoming - covered)
+    assert space.can_fit(incoming * MIB) == (free >= 100 and free - written - incoming - 2 * excess >= 100)
 
 
-def test_what_others_are_told_does_not_change_with_every_byte() -> None:
+def test_disk_pressure_has_hysteresis() -> None:
     space = DiskSpace()
-    assert space.room(2**60) is Room.PLENTY, "in memory"
+    assert space.pressure(2**60) is DiskPressure.NORMAL, "in memory"
     steps = (
-        (125, Room.PLENTY),
-        (124, Room.ENOUGH),
-        (137, Room.ENOUGH),
-        (138, Room.PLENTY),
-        (100, Room.ENOUGH),
-        (99, Room.LOW),
-        (124, Room.LOW),
-        (50, Room.LOW),
-        (49, Room.NONE),
-        (62, Room.NONE),
-        (63, Room.LOW),
-        (500, Room.PLENTY),
+        (125, DiskPressure.NORMAL),
+        (124, DiskPressure.MODERATE),
+        (137, DiskPressure.MODERATE),
+        (138, DiskPressure.NORMAL),
+        (100, DiskPressure.MODERATE),
+        (99, DiskPressure.HIGH),
+        (124, DiskPressure.HIGH),
+        (50, DiskPressure.HIGH),
+        (49, DiskPressure.FULL),
+        (62, DiskPressure.FULL),
+        (63, DiskPressure.HIGH),
+        (500, DiskPressure.NORMAL),
     )
-    for free, told in steps:
-        space.see(room(free * MIB))
-        assert space.room() is told, free
+    for free, expected in steps:
+        space.record_measurement(make_space(free * MIB))
+        assert space.pressure() is expected, free
 
 
-def test_what_is_taken_from_a_leader_is_written_twice() -> None:
+def test_replicated_bytes_count_twice() -> None:
     space = DiskSpace()
-    space.see(room(WANTED // 2 + 20))
-    assert space.room(10) is Room.LOW
-    assert space.room(11) is Room.NONE
-    space.spend(20)
-    assert space.room() is Room.LOW
-    assert space.room(1) is Room.NONE
+    space.record_measurement(make_space(RESERVE // 2 + 20))
+    assert space.pressure(10) is DiskPressure.HIGH
+    assert space.pressure(11) is DiskPressure.FULL
+    space.record_write(20)
+    assert space.pressure() is DiskPressure.HIGH
+    assert space.pressure(1) is DiskPressure.FULL
 
 
-def test_a_little_is_spared_as_long_as_all_that_memtables_hold_can_be_written_out() -> None:
+def test_emergency_space_requires_that_memtables_can_be_flushed() -> None:
     space = DiskSpace()
-    assert space.spares(WANTED)
-    space.see(room(WANTED // 8 + 300, unwritten=100, covered=WANTED))
-    assert space.spares(50)
-    assert not space.spares(51)
-    space.spend(20)  # Reduces free space and adds to the next flush.
-    assert space.spares(40)
-    assert not space.spares(41)
+    assert space.has_emergency_space(RESERVE)
+    space.record_measurement(make_space(RESERVE // 8 + 300, unwritten=100, covered=RESERVE))
+    assert space.has_emergency_space(50)
+    assert not space.has_emergency_space(51)
+    space.record_write(20)  # Reduces free space and adds to the next flush.
+    assert space.has_emergency_space(40)
+    assert not space.has_emergency_space(41)
 
 
-def test_what_is_coming_must_not_touch_what_is_wanted() -> None:
+def test_incoming_write_must_not_use_reserve() -> None:
     space = DiskSpace()
-    space.see(room(WANTED + 10))
-    assert space.has(10)
-    assert not space.has(11)
-    assert not space.refusing, "smaller writes should still be accepted"
+    space.record_measurement(make_space(RESERVE + 10))
+    assert space.can_fit(10)
+    assert not space.can_fit(11)
+    assert not space.rejects_writes, "smaller writes should still be accepted"
 
 
-def test_what_was_written_since_the_look_counts() -> None:
+def test_counts_writes_since_last_measurement() -> None:
     space = DiskSpace()
-    space.see(room(WANTED + 100))
-    space.spend(60)
-    space.begin_look()
-    space.spend(30)
-    assert space.has(10)
-    assert not space.has(11)
-    space.see(room(WANTED + 40))  # The measurement includes the 60 bytes but not the 30.
-    assert space.free == WANTED + 10
-    assert space.has(10)
-    assert not space.has(11)
+    space.record_measurement(make_space(RESERVE + 100))
+    space.record_write(60)
+    space.begin_measurement()
+    space.record_write(30)
+    assert space.can_fit(10)
+    assert not space.can_fit(11)
+    space.record_measurement(make_space(RESERVE + 40))  # The measurement includes the 60 bytes but not the 30.
+    assert space.free_bytes == RESERVE + 10
+    assert space.can_fit(10)
+    assert not space.can_fit(11)
 
 
-def test_what_memtables_hold_beyond_what_is_usual_takes_room_twice_more() -> None:
+def test_excess_memtable_bytes_count_three_times() -> None:
     space = DiskSpace()
-    space.see(room(WANTED + 100, unwritten=30, covered=50))
-    assert space.has(40)  # 20 of these 70 bytes exceed what the reserve covers.
-    assert space.has(46)
-    assert not space.has(47)
-    space.spend(20)
-    assert space.has(26)
-    assert not space.has(27)
+    space.record_measurement(make_space(RESERVE + 100, unwritten=30, covered=50))
+    assert space.can_fit(40)  # 20 of these 70 bytes exceed what the reserve covers.
+    assert space.can_fit(46)
+    assert not space.can_fit(47)
+    space.record_write(20)
+    assert space.can_fit(26)
+    assert not space.can_fit(27)
 
 
-def test_what_does_not_stay_may_have_half_of_what_is_wanted() -> None:
+def test_transient_writes_may_use_half_of_reserve() -> None:
     space = DiskSpace()
-    space.see(room(WANTED - 1, covered=10 * MIB))
-    assert not space.has(1)
-    assert space.has(20 * MIB, stays=False)
-    assert not space.has(30 * MIB, stays=False)
-    space.see(room(WANTED // 2 - 1))
-    assert not space.has(1, stays=False)
+    space.record_measurement(make_space(RESERVE - 1, covered=10 * MIB))
+    assert not space.can_fit(1)
+    assert space.can_fit(20 * MIB, persistent=False)
+    assert not space.can_fit(30 * MIB, persistent=False)
+    space.record_measurement(make_space(RESERVE // 2 - 1))
+    assert not space.can_fit(1, persistent=False)
 
 
-def test_it_says_what_it_sees() -> None:
+def test_reports_summary_and_metrics() -> None:
     space = DiskSpace()
     assert (str(space), dict(space.metrics())) == ("in memory", {})
-    space.see(room(70 * MIB))
+    space.record_measurement(make_space(70 * MIB))
     assert str(space) == "70 of 1000 MiB free, 100 MiB reserve"
     assert space.metrics() == {
         "free_bytes": 70 * MIB,
         "size_bytes": 1000 * MIB,
-        "reserve_bytes": WANTED,
+        "reserve_bytes": RESERVE,
         "writes_rejected": 1,
     }
 
@@ -157,28 +173,30 @@ def test_it_says_what_it_sees() -> None:
 # --- A node with low disk space
 
 
-def test_a_full_disk_refuses_what_grows_and_does_the_rest(caplog: pytest.LogCaptureFixture) -> None:
+def test_full_disk_rejects_only_writes_that_consume_space(caplog: pytest.LogCaptureFixture) -> None:
     async def main() -> None:
-        world = await started()
+        world = await start_node()
         for path in ("s", "t"):
             await world.streams.create(create(path, ttl_s=100))
         await world.streams.append(append("s", b"kept"))
-        await look(world, WANTED - 1)
+        await set_free_space(world, RESERVE - 1)
         with pytest.raises(StorageFull, match="nothing was stored"):
             await world.streams.append(append("s"))
         with pytest.raises(StorageFull, match="nothing was stored"):
             await world.streams.create(create("new"))
         assert await content(world, "s") == b"kept"
-        assert not await alive(world, "new")
+        assert not await stream_exists(world, "new")
         assert isinstance(await world.streams.create(create("s", ttl_s=100)), Created), "the stream already exists"
         closed = await world.streams.append(Append("t", "text/plain", b"", True, None, None))
         assert isinstance(closed, Appended)
         assert closed.closed
         assert isinstance(await world.streams.delete(Delete("t")), Deleted)
         await asyncio.sleep(50)
-        assert isinstance(await world.streams.read("s", From.START), Page)  # Renews the TTL, which appends a log entry.
+        assert isinstance(
+            await world.streams.read("s", OffsetSentinel.START), Page
+        )  # Renews the TTL, which appends a log entry.
         await asyncio.sleep(200)
-        assert not await alive(world, "s"), "streams should still expire"
+        assert not await stream_exists(world, "s"), "streams should still expire"
         assert len(caplog.records) == 1
         assert "below the reserve; rejecting appends and new streams with 507" in caplog.text
 
@@ -186,19 +204,19 @@ def test_a_full_disk_refuses_what_grows_and_does_the_rest(caplog: pytest.LogCapt
         simulate(main)
 
 
-def test_a_batch_that_is_there_is_answered_on_a_full_disk() -> None:
+def test_full_disk_acknowledges_duplicate_batch() -> None:
     async def main() -> None:
-        world = await started()
+        world = await start_node()
         await world.streams.create(create("s"))
 
         async def batch(epoch: int, seq: int) -> object:
             return await world.streams.append(Append("s", "text/plain", b"x", False, None, Producer("p", epoch, seq)))
 
         await batch(1, 0)
-        await look(world, WANTED - 1)
-        again = await batch(1, 0)
-        assert isinstance(again, Appended)
-        assert again.duplicate
+        await set_free_space(world, RESERVE - 1)
+        duplicate = await batch(1, 0)
+        assert isinstance(duplicate, Appended)
+        assert duplicate.duplicate
         assert isinstance(await batch(0, 7), ProducerFenced)
         for epoch, seq in ((1, 1), (1, 2), (2, 0), (2, 1)):  # A write in flight could close a sequence gap.
             with pytest.raises(StorageFull):
@@ -207,34 +225,34 @@ def test_a_batch_that_is_there_is_answered_on_a_full_disk() -> None:
     simulate(main)
 
 
-def test_what_only_asks_is_refused_before_its_entries_fill_the_disk() -> None:
+def test_rejects_noop_writes_before_they_fill_the_disk() -> None:
     """A duplicate batch stores nothing, but each copy becomes a log entry with the full body."""
 
     async def main() -> None:
-        world = await started()
+        world = await start_node()
         await world.streams.create(create("s"))
         batch = Append("s", "text/plain", b"x" * MIB, False, None, Producer("p", 0, 0))
         assert isinstance(await world.streams.append(batch), Appended)
-        await look(world, WANTED // 2 + MIB)
+        await set_free_space(world, RESERVE // 2 + MIB)
         with pytest.raises(StorageFull):
             await world.streams.append(batch)
         with pytest.raises(StorageFull):
             await world.streams.create(replace(create("s"), body=b"x" * MIB))
         assert isinstance(await world.streams.create(create("s")), Created), "a create without a body should fit"
-        await look(world, WANTED // 2 + 3 * MIB)
+        await set_free_space(world, RESERVE // 2 + 3 * MIB)
         assert isinstance(await world.streams.append(batch), Appended)
 
     simulate(main)
 
 
-def test_room_again_is_used_without_a_restart(caplog: pytest.LogCaptureFixture) -> None:
+def test_accepts_appends_after_space_is_freed(caplog: pytest.LogCaptureFixture) -> None:
     async def main() -> None:
-        world = await started()
+        world = await start_node()
         await world.streams.create(create("s"))
-        await look(world, WANTED - 1)
+        await set_free_space(world, RESERVE - 1)
         with pytest.raises(StorageFull):
             await world.streams.append(append("s"))
-        await look(world, WANTED * 5 // 4)
+        await set_free_space(world, RESERVE * 5 // 4)
         assert isinstance(await world.streams.append(append("s")), Appended)
         assert "free disk space recovered; accepting appends" in caplog.text
 
@@ -242,11 +260,11 @@ def test_room_again_is_used_without_a_restart(caplog: pytest.LogCaptureFixture) 
         simulate(main)
 
 
-def test_what_is_in_flight_counts_twice() -> None:
+def test_inflight_bytes_count_twice() -> None:
     async def main() -> None:
-        world = await started(limits=Limits(max_inflight_bytes=64 * MIB))
+        world = await start_node(limits=Limits(max_inflight_bytes=64 * MIB))
         await world.streams.create(create("s"))
-        await look(world, WANTED + 5 * MIB)
+        await set_free_space(world, RESERVE + 5 * MIB)
         world.disk.hold = True
         first = asyncio.ensure_future(world.streams.append(append("s", b"x" * MIB)))
         await settle()
@@ -258,25 +276,25 @@ def test_what_is_in_flight_counts_twice() -> None:
     simulate(main)
 
 
-def test_a_node_looks_before_it_serves() -> None:
+def test_measures_free_space_before_serving() -> None:
     async def main() -> None:
         kv = StallingKv()
-        kv.space = room(1)
-        world = await started(kv)
+        kv.space = make_space(1)
+        world = await start_node(kv)
         with pytest.raises(StorageFull):
             await world.streams.create(create("s"))
 
     simulate(main)
 
 
-def test_over_http_it_is_507_with_the_next_step() -> None:
+def test_full_disk_returns_507_with_remedy() -> None:
     async def main() -> None:
-        world = await started()
+        world = await start_node()
         await world.streams.create(create("s"))
-        await look(world, WANTED - 1)
+        await set_free_space(world, RESERVE - 1)
         for request in ("POST /v1/stream/s", "PUT /v1/stream/new"):
             exchange = parse(f"{request}\nContent-Type: text/plain\n\nx")
-            exchange.begin(world.app)
+            exchange.start(world.app)
             await exchange.finish()
             assert (exchange.status, exchange.header(b"retry-after")) == (507, b"5")
             error = json.loads(exchange.body)["error"]
@@ -286,9 +304,9 @@ def test_over_http_it_is_507_with_the_next_step() -> None:
     simulate(main)
 
 
-def test_a_fault_that_a_look_finds_ends_the_node() -> None:
+def test_failed_health_check_stops_node() -> None:
     async def main() -> None:
-        world = await started()
+        world = await start_node()
         world.disk.failure = StorageError("compaction failed in 000012.sst")
         world.driver._ready_loop.check_disk()
         world.driver._ready_loop.check_disk()  # Ignored, because a check is in flight.
@@ -298,9 +316,9 @@ def test_a_fault_that_a_look_finds_ends_the_node() -> None:
     simulate(main)
 
 
-def test_a_stall_that_only_a_flush_ends_is_ended_by_one() -> None:
+def test_write_stall_triggers_flush() -> None:
     async def main() -> None:
-        world = await started()
+        world = await start_node()
         await world.streams.create(create("s"))
         world.kv.stalls, world.kv.flushable = 3, True
         before = world.disk.flushes

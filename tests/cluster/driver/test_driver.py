@@ -4,37 +4,37 @@ import asyncio
 
 import pytest
 
-from durable_streams_cluster.api.future import Told
+from durable_streams_cluster.api.future import WriteResult
 from durable_streams_cluster.driver.ready_loop import MAX_EAGER_COMPLETIONS
 from durable_streams_cluster.raft import AppendEntries
 from tests.cluster.replica.harness import create
-from tests.support.fake_followers import Followers, leading
+from tests.support.fake_followers import FakeFollowers, start_leader
 from tests.support.virtual_time_node import simulate
 
 
-def news(followers: Followers, path: str) -> int:
+def count_commit_updates(followers: FakeFollowers, path: str) -> int:
     """Count the empty AppendEntries messages whose commit index covers the entry that contains ``path``."""
-    sent = [message for _, message in followers.heard if isinstance(message, AppendEntries)]
-    index = next(each.index for message in sent for each in message.entries if path.encode() in each.data)
+    sent = [message for _, message in followers.received if isinstance(message, AppendEntries)]
+    index = next(entry.index for message in sent for entry in message.entries if path.encode() in entry.data)
     return sum(1 for message in sent if message.commit >= index and not message.entries)
 
 
 @pytest.mark.parametrize(
     ("writes", "updates_before"), [(1, 0), (MAX_EAGER_COMPLETIONS, 0), (MAX_EAGER_COMPLETIONS + 1, 2)]
 )
-def test_few_are_answered_before_news_is_sent_and_many_after(writes: int, updates_before: int) -> None:
+def test_only_small_batches_complete_before_commit_is_broadcast(writes: int, updates_before: int) -> None:
     async def main() -> None:
-        driver, followers = await leading()
-        heard: list[int] = []
+        driver, followers = await start_leader()
+        update_counts: list[int] = []
 
-        def told(_: Told) -> None:
-            heard.append(news(followers, "stream-0"))
+        def on_result(_: WriteResult) -> None:
+            update_counts.append(count_commit_updates(followers, "stream-0"))
 
         for number in range(writes):
-            driver.group.propose(create(f"stream-{number}"), 100).then(told)
+            driver.group.propose(create(f"stream-{number}"), 100).add_done_callback(on_result)
         await asyncio.sleep(0.001)
-        assert len(heard) == writes
-        assert set(heard) == {updates_before}
-        assert news(followers, "stream-0") == 2
+        assert len(update_counts) == writes
+        assert set(update_counts) == {updates_before}
+        assert count_commit_updates(followers, "stream-0") == 2
 
     simulate(main)

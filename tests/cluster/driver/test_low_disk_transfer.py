@@ -12,137 +12,139 @@ from durable_streams_cluster.common.limits import MIB
 from durable_streams_cluster.driver.driver import Driver
 from durable_streams_cluster.driver.leader_transfer import COOLDOWN_MS, LOW_DISK_CHECKS, DiskPressureMonitor
 from durable_streams_cluster.raft import (
-    SCANT_BYTES,
+    FULL_DISK_MESSAGE_BYTES,
     AppendEntries,
+    DiskPressure,
     Entry,
     EntryKind,
     Heartbeat,
     HeartbeatReply,
-    Room,
     entry_crc,
 )
-from durable_streams_cluster.replica.messages import Forward, Reason
-from durable_streams_cluster.storage.kv import Space
+from durable_streams_cluster.replica.messages import ForwardedBatch, RejectReason
+from durable_streams_cluster.storage.kv import SpaceReport
 from durable_streams_cluster.streams.commands import Delete
-from tests.support.fake_followers import NEXT, OTHER, Followers, leading
+from tests.support.fake_followers import FIRST_PEER, SECOND_PEER, FakeFollowers, start_leader
 from tests.support.virtual_time_node import append, create, settle, simulate
 
-WANTED = 100 * MIB
+RESERVE = 100 * MIB
 
 
-async def look(driver: Driver, free_mib: int) -> None:
-    driver._ready_loop._kv.space = Space(free_mib * MIB, 1000 * MIB, WANTED, 0, 1000 * MIB)  # type: ignore[attr-defined]
+async def set_free_space(driver: Driver, free_mib: int) -> None:
+    driver._ready_loop._kv.space = SpaceReport(free_mib * MIB, 1000 * MIB, RESERVE, 0, 1000 * MIB)  # type: ignore[attr-defined]
     driver._ready_loop.check_disk()
     await asyncio.sleep(0.5)  # Allow a round of heartbeats and replies.
 
 
-def making_way(driver: Driver) -> DiskPressureMonitor:
+def make_monitor(driver: Driver) -> DiskPressureMonitor:
     return DiskPressureMonitor(driver.replica, driver._transfer, driver.clock)
 
 
-async def looks(way: DiskPressureMonitor, count: int = LOW_DISK_CHECKS) -> None:
+async def run_checks(monitor: DiskPressureMonitor, count: int = LOW_DISK_CHECKS) -> None:
     for _ in range(count):
-        way.check()
+        monitor.check()
         await settle()
 
 
-def told(followers: Followers) -> list[NodeId]:
+def transferees(followers: FakeFollowers) -> list[NodeId]:
     """Return the distinct followers that received TimeoutNow."""
-    return list(dict.fromkeys(followers.told))
+    return list(dict.fromkeys(followers.transferees))
 
 
 @pytest.mark.parametrize(("free", "checks"), [(124, LOW_DISK_CHECKS), (100, LOW_DISK_CHECKS), (99, 1), (10, 1)])
-def test_a_leader_whose_disk_runs_full_lets_one_with_room_lead(free: int, checks: int) -> None:
+def test_low_disk_leader_transfers_to_healthy_voter(free: int, checks: int) -> None:
     async def main() -> None:
-        driver, followers = await leading()
-        way = making_way(driver)
-        followers.rooms = {NEXT: Room.ENOUGH, OTHER: Room.PLENTY}
-        await look(driver, free)
-        await looks(way, checks - 1)
-        assert not followers.told, "followers on the same disk may not have reported low space yet"
-        await looks(way, 1)
-        assert told(followers) == [OTHER]
+        driver, followers = await start_leader()
+        monitor = make_monitor(driver)
+        followers.disk_pressure = {FIRST_PEER: DiskPressure.MODERATE, SECOND_PEER: DiskPressure.NORMAL}
+        await set_free_space(driver, free)
+        await run_checks(monitor, checks - 1)
+        assert not followers.transferees, "followers on the same disk may not have reported low space yet"
+        await run_checks(monitor, 1)
+        assert transferees(followers) == [SECOND_PEER]
         driver.close()
 
     simulate(main)
 
 
-def test_it_goes_on_where_nobody_has_plenty() -> None:
+def test_no_transfer_without_healthier_voter() -> None:
     async def main() -> None:
-        driver, followers = await leading()
-        way = making_way(driver)
-        await look(driver, 125)
-        await looks(way)
-        assert not followers.told, "the leader's own disk is healthy"
-        followers.rooms = {NEXT: Room.ENOUGH, OTHER: Room.LOW}
-        await look(driver, 99)
-        await looks(way)
-        assert not followers.told
+        driver, followers = await start_leader()
+        monitor = make_monitor(driver)
+        await set_free_space(driver, 125)
+        await run_checks(monitor)
+        assert not followers.transferees, "the leader's own disk is healthy"
+        followers.disk_pressure = {FIRST_PEER: DiskPressure.MODERATE, SECOND_PEER: DiskPressure.HIGH}
+        await set_free_space(driver, 99)
+        await run_checks(monitor)
+        assert not followers.transferees
         driver.close()
 
     simulate(main)
 
 
-def test_it_makes_way_once_in_a_while() -> None:
+def test_low_disk_transfer_is_retried_only_after_cooldown() -> None:
     async def main() -> None:
-        driver, followers = await leading()
-        way = making_way(driver)
-        await look(driver, 99)
-        await looks(way)
+        driver, followers = await start_leader()
+        monitor = make_monitor(driver)
+        await set_free_space(driver, 99)
+        await run_checks(monitor)
         await asyncio.sleep(10)  # The transferee never campaigns.
-        followers.told.clear()
-        await looks(way, 3 * LOW_DISK_CHECKS)
-        assert not followers.told
+        followers.transferees.clear()
+        await run_checks(monitor, 3 * LOW_DISK_CHECKS)
+        assert not followers.transferees
         await asyncio.sleep(COOLDOWN_MS / 1000)
-        await looks(way)
-        assert followers.told
+        await run_checks(monitor)
+        assert followers.transferees
         driver.close()
 
     simulate(main)
 
 
-def test_a_follower_gives_the_leader_what_its_own_disk_has_no_room_for() -> None:
+def test_full_follower_still_forwards_writes() -> None:
     async def main() -> None:
-        driver, followers = await leading()
-        await look(driver, 10)
+        driver, followers = await start_leader()
+        await set_free_space(driver, 10)
         with pytest.raises(StorageFull):
             driver.group.propose(create("s"), 1)
         term = driver.replica.core.term
-        followers.deliver(OTHER, Heartbeat(Term(term + 1), Index(0), 0))
+        followers.deliver(SECOND_PEER, Heartbeat(Term(term + 1), Index(0), 0))
         await settle()
         driver.group.propose(create("s"), 1)
         await settle()
-        given = [each for to, each in followers.heard if to == OTHER and isinstance(each, Forward)]
-        assert [proposal.command for each in given for proposal in each.proposals] == [create("s")]
-        way = making_way(driver)
-        await looks(way)
-        assert not followers.told, "a follower should not start a transfer"
+        batches = [
+            message for to, message in followers.received if to == SECOND_PEER and isinstance(message, ForwardedBatch)
+        ]
+        assert [proposal.command for message in batches for proposal in message.proposals] == [create("s")]
+        monitor = make_monitor(driver)
+        await run_checks(monitor)
+        assert not followers.transferees, "a follower should not start a transfer"
         driver.close()
 
     simulate(main)
 
 
-def test_a_majority_without_room_refuses_what_only_takes_room(caplog: pytest.LogCaptureFixture) -> None:
+def test_rejects_appends_when_quorum_is_low_on_space(caplog: pytest.LogCaptureFixture) -> None:
     async def main() -> None:
-        driver, followers = await leading()
-        way = making_way(driver)
+        driver, followers = await start_leader()
+        monitor = make_monitor(driver)
         await driver.group.propose(create("s"), 1)
-        await look(driver, 500)
-        followers.rooms = {NEXT: Room.LOW}
+        await set_free_space(driver, 500)
+        followers.disk_pressure = {FIRST_PEER: DiskPressure.HIGH}
         await asyncio.sleep(1)
         await driver.group.propose(append("s"), 1)
-        followers.rooms = {NEXT: Room.LOW, OTHER: Room.NONE}
+        followers.disk_pressure = {FIRST_PEER: DiskPressure.HIGH, SECOND_PEER: DiskPressure.FULL}
         await asyncio.sleep(1)
-        way.check()
+        monitor.check()
         with pytest.raises(StorageFull):
             driver.group.propose(append("s"), 1)
-        assert driver.admission.check_forwarded(append("s"), 1) is Reason.FULL
+        assert driver.admission.check_forwarded(append("s"), 1) is RejectReason.FULL
         await driver.group.propose(create("s"), 1)
         await driver.group.propose(Delete("s"), 1)
         await driver.group.read_barrier()
-        followers.rooms = {NEXT: Room.LOW}
+        followers.disk_pressure = {FIRST_PEER: DiskPressure.HIGH}
         await asyncio.sleep(1)
-        way.check()
+        monitor.check()
         await driver.group.propose(create("s"), 1)
         assert [record.getMessage() for record in caplog.records if record.name.endswith("leader_transfer")] == [
             "too many members are low on disk space; rejecting appends and new streams with 507",
@@ -154,29 +156,29 @@ def test_a_majority_without_room_refuses_what_only_takes_room(caplog: pytest.Log
         simulate(main)
 
 
-def test_a_follower_that_takes_nothing_says_so_once_and_tells_its_leader(caplog: pytest.LogCaptureFixture) -> None:
+def test_full_follower_logs_once_and_reports_to_leader(caplog: pytest.LogCaptureFixture) -> None:
     async def main() -> None:
-        driver, followers = await leading()
-        way = making_way(driver)
+        driver, followers = await start_leader()
+        monitor = make_monitor(driver)
         term = Term(driver.replica.core.term + 1)
-        await look(driver, 40)
-        followers.deliver(OTHER, Heartbeat(term, Index(0), 0))
+        await set_free_space(driver, 40)
+        followers.deliver(SECOND_PEER, Heartbeat(term, Index(0), 0))
         await settle()
-        await looks(way)
+        await run_checks(monitor)
         before = driver.replica.core.log.last
-        followers.heard.clear()
-        message = AppendEntries(term, driver.replica.core.log.newest, (entry(term, Index(before + 1)),), Index(0))
-        followers.deliver(OTHER, message)
+        followers.received.clear()
+        message = AppendEntries(term, driver.replica.core.log.last_id, (make_entry(term, Index(before + 1)),), Index(0))
+        followers.deliver(SECOND_PEER, message)
         await settle()
-        to, answer = followers.heard[-1]
-        assert isinstance(answer, HeartbeatReply)
-        assert (to, answer.term, answer.room) == (OTHER, term, Room.NONE)
+        to, reply = followers.received[-1]
+        assert isinstance(reply, HeartbeatReply)
+        assert (to, reply.term, reply.disk_pressure) == (SECOND_PEER, term, DiskPressure.FULL)
         assert driver.replica.core.log.last == before
-        await look(driver, 100)
-        followers.deliver(OTHER, message)
+        await set_free_space(driver, 100)
+        followers.deliver(SECOND_PEER, message)
         await settle()
         assert driver.replica.core.log.last == before + 1
-        await looks(way)
+        await run_checks(monitor)
         assert [record.getMessage() for record in caplog.records if record.name.endswith("leader_transfer")] == [
             "disk full; rejecting entries from the leader",
             "disk space recovered; accepting entries from the leader",
@@ -187,6 +189,6 @@ def test_a_follower_that_takes_nothing_says_so_once_and_tells_its_leader(caplog:
         simulate(main)
 
 
-def entry(term: Term, index: Index) -> Entry:
-    bare = Entry(term, index, EntryKind.COMMANDS, 1, 0, 0, bytes(SCANT_BYTES + 1))
+def make_entry(term: Term, index: Index) -> Entry:
+    bare = Entry(term, index, EntryKind.COMMANDS, 1, 0, 0, bytes(FULL_DISK_MESSAGE_BYTES + 1))
     return replace(bare, crc=entry_crc(bare))

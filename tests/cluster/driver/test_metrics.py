@@ -8,22 +8,22 @@ from durable_streams_cluster.common.ids import Index, NodeId, Term
 from durable_streams_cluster.driver.metrics import DriverCollector
 from durable_streams_cluster.raft import EntryId, LeaderChanged
 from durable_streams_cluster.replica.snapshots import SnapshotInstalled, SnapshotSent
-from durable_streams_cluster.replica.state_hash import Differs
+from durable_streams_cluster.replica.state_hash import HashMismatch
 from durable_streams_cluster.telemetry.metrics import Metrics
-from tests.support.fake_followers import NEXT, OTHER, leading
+from tests.support.fake_followers import FIRST_PEER, SECOND_PEER, start_leader
 from tests.support.metrics import scrape
-from tests.support.virtual_time_node import SimulatedClock, StallingKv, World, append, create, simulate, started
+from tests.support.virtual_time_node import SimulatedClock, StallingKv, World, append, create, simulate, start_node
 
 
-def registered(world: World) -> Metrics:
+def register_collector(world: World) -> Metrics:
     world.metrics.register(DriverCollector(world.driver, kv=world.kv, clock=world.clock, cluster="c-1").collect)
     return world.metrics
 
 
 def test_single_node_reports_leadership_and_advancing_indexes() -> None:
     async def main() -> None:
-        world = await started()
-        metrics = registered(world)
+        world = await start_node()
+        metrics = register_collector(world)
         before = scrape(metrics)
         assert [before[f"raft_{name}{{}}"] for name in ("is_leader", "has_leader", "is_voter", "voters")] == [1] * 4
         assert (before["cluster_info{cluster=c-1,node=n1}"], before["storage_durable{}"]) == (1, 0)
@@ -41,46 +41,46 @@ def test_single_node_reports_leadership_and_advancing_indexes() -> None:
 
 def test_reports_disk_space(monkeypatch: pytest.MonkeyPatch) -> None:
     async def main() -> None:
-        world = await started()
+        world = await start_node()
         disk = {"free_bytes": 7, "size_bytes": 9, "reserve_bytes": 8, "writes_rejected": 1}
         monkeypatch.setattr(world.driver.space, "metrics", lambda: disk)
-        found = scrape(registered(world))
-        assert {name: found[f"disk_{name}{{}}"] for name in disk} == disk
+        samples = scrape(register_collector(world))
+        assert {name: samples[f"disk_{name}{{}}"] for name in disk} == disk
 
     simulate(main)
 
 
-def test_a_leader_shows_how_far_behind_each_follower_is() -> None:
+def test_leader_reports_follower_lag() -> None:
     async def main() -> None:
-        driver, others = await leading()
+        driver, followers = await start_leader()
         metrics = Metrics()
         metrics.register(DriverCollector(driver, kv=StallingKv(), clock=SimulatedClock(), cluster="c-1").collect)
-        others.leave(OTHER)
+        followers.disconnect(SECOND_PEER)
         await asyncio.sleep(10)
         for number in range(3):
             driver.group.propose(create(f"s{number}"), 10)
             await asyncio.sleep(1)
-        found = scrape(metrics)
-        assert [found[f"raft_follower_lag_entries{{peer={peer}}}"] for peer in (NEXT, OTHER)] == [0, 3]
-        assert [found[f"raft_follower_active{{peer={peer}}}"] for peer in (NEXT, OTHER)] == [1, 0]
+        samples = scrape(metrics)
+        assert [samples[f"raft_follower_lag_entries{{peer={peer}}}"] for peer in (FIRST_PEER, SECOND_PEER)] == [0, 3]
+        assert [samples[f"raft_follower_active{{peer={peer}}}"] for peer in (FIRST_PEER, SECOND_PEER)] == [1, 0]
 
     simulate(main)
 
 
-def test_what_happens_is_counted() -> None:
+def test_counts_replica_events() -> None:
     async def main() -> None:
-        world = await started()
-        metrics = registered(world)
+        world = await start_node()
+        metrics = register_collector(world)
         last = EntryId(Term(1), Index(9))
         for event in (
             LeaderChanged(NodeId("n2"), Term(2)),
             LeaderChanged(None, Term(3)),
             SnapshotSent(NodeId("n2"), last, 1000),
             SnapshotInstalled(NodeId("n3"), last),
-            Differs(Index(64), NodeId("n3")),
+            HashMismatch(Index(64), NodeId("n3")),
         ):
-            for watch in world.driver._ready_loop._listeners:
-                watch(event)
+            for listener in world.driver._ready_loop._listeners:
+                listener(event)
         expected = {
             "leader_changes": 2,
             "snapshots_sent": 1,
@@ -88,7 +88,7 @@ def test_what_happens_is_counted() -> None:
             "snapshots_installed": 1,
             "state_hash_mismatches": 1,
         }
-        found = scrape(metrics)
-        assert {name: found[f"raft_{name}_total{{}}"] for name in expected} == expected
+        samples = scrape(metrics)
+        assert {name: samples[f"raft_{name}_total{{}}"] for name in expected} == expected
 
     simulate(main)

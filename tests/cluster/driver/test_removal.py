@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 from msgspec.structs import replace
 
-from durable_streams_cluster.api.future import Answer
+from durable_streams_cluster.api.future import WriteFuture
 from durable_streams_cluster.common.errors import OutcomeUnknown, Unavailable
 from durable_streams_cluster.common.ids import Index, NodeId, Term
 from durable_streams_cluster.common.limits import Limits
@@ -16,65 +16,65 @@ from durable_streams_cluster.driver.driver import Driver
 from durable_streams_cluster.driver.removal import REMOVED
 from durable_streams_cluster.raft import Entry, EntryId, EntryKind, Member, Membership, Remove
 from durable_streams_cluster.raft.membership import encode
-from durable_streams_cluster.raft.messages import NOTHING, AppendEntries, Heartbeat, entry_crc
-from durable_streams_cluster.replica.messages import Forward
-from durable_streams_cluster.service.background import Jobs
+from durable_streams_cluster.raft.messages import ZERO_ENTRY_ID, AppendEntries, Heartbeat, entry_crc
+from durable_streams_cluster.replica.messages import ForwardedBatch
+from durable_streams_cluster.service.background import BackgroundTasks
 from durable_streams_cluster.streams.commands import Delete
-from tests.cluster.membership.harness import N1, N2, N3, place
+from tests.cluster.membership.harness import N1, N2, N3, running_member
 from tests.cluster.transport.harness import run
-from tests.support.fake_followers import HERE, NEXT, OTHER, Followers, leading, one_of
-from tests.support.virtual_time_node import StallingKv, settle, simulate, start_driver, started
+from tests.support.fake_followers import FIRST_PEER, LOCAL_NODE, SECOND_PEER, FakeFollowers, new_member, start_leader
+from tests.support.virtual_time_node import StallingKv, settle, simulate, start_driver, start_node
 
-THREE = Membership((Member(HERE, 1), Member(NEXT), Member(OTHER)))
+THREE = Membership((Member(LOCAL_NODE, 1), Member(FIRST_PEER), Member(SECOND_PEER)))
 TERM = Term(1)
 
 
-def membership(index: int, members: Membership) -> Entry:
+def membership_entry(index: int, members: Membership) -> Entry:
     entry = Entry(TERM, Index(index), EntryKind.MEMBERSHIP, 1, 0, 0, encode(members))
     return replace(entry, crc=entry_crc(entry))
 
 
-async def following(kv: StallingKv | None = None) -> tuple[Driver, Followers]:
-    """Start one node of three as a follower of ``NEXT``, which sends a single heartbeat."""
-    driver, others = one_of(THREE, kv)
+async def start_follower(kv: StallingKv | None = None) -> tuple[Driver, FakeFollowers]:
+    """Start one node of three as a follower of ``FIRST_PEER``, which sends a single heartbeat."""
+    driver, peers = new_member(THREE, kv)
     await start_driver(driver)
-    others.deliver(NEXT, Heartbeat(TERM, Index(0), 0))
+    peers.deliver(FIRST_PEER, Heartbeat(TERM, Index(0), 0))
     await settle()
-    assert driver.replica.core.leader == NEXT
-    return driver, others
+    assert driver.replica.core.leader == FIRST_PEER
+    return driver, peers
 
 
-def forwarded(others: Followers) -> int:
-    return sum(len(message.proposals) for _, message in others.heard if isinstance(message, Forward))
+def count_forwarded(peers: FakeFollowers) -> int:
+    return sum(len(message.proposals) for _, message in peers.received if isinstance(message, ForwardedBatch))
 
 
-async def refused_with(waits: Coroutine[Any, Any, object] | asyncio.Future[Any]) -> str:
+async def unavailable_message(request: Coroutine[Any, Any, object] | asyncio.Future[Any]) -> str:
     with pytest.raises(Unavailable) as error:
-        await waits
+        await request
     return str(error.value)
 
 
-def got(answer: Answer) -> list[object]:
-    told: list[object] = []
-    answer.then(told.append)
-    return told
+def results_of(future: WriteFuture) -> list[object]:
+    results: list[object] = []
+    future.add_done_callback(results.append)
+    return results
 
 
-def test_what_waits_for_a_leader_is_sent_elsewhere_at_once() -> None:
+def test_removal_fails_unsent_requests_immediately() -> None:
     async def main() -> None:
-        driver, _ = one_of(THREE)
+        driver, _ = new_member(THREE)
         await start_driver(driver)
         reading = asyncio.ensure_future(driver.group.read_barrier())
         writing = driver.group.propose(Delete("s"), 100)
         await settle()
         assert not reading.done()
-        assert got(writing) == []
+        assert results_of(writing) == []
         driver.mark_removed("n2")
-        (error,) = got(writing)
+        (error,) = results_of(writing)
         assert isinstance(error, Unavailable)
-        assert await refused_with(reading) == str(error) == REMOVED
-        assert (driver.admission.waiting, driver.admission.inflight_bytes) == (0, 0)
-        assert await refused_with(driver.group.read_barrier()) == REMOVED
+        assert await unavailable_message(reading) == str(error) == REMOVED
+        assert (driver.admission.pending_writes, driver.admission.inflight_bytes) == (0, 0)
+        assert await unavailable_message(driver.group.read_barrier()) == REMOVED
         with pytest.raises(Unavailable, match="this node was removed from its cluster"):
             driver.group.propose(Delete("s"), 100)
         driver.close()
@@ -82,148 +82,151 @@ def test_what_waits_for_a_leader_is_sent_elsewhere_at_once() -> None:
     simulate(main)
 
 
-def test_what_a_leader_was_given_may_be_stored_and_nobody_hears_that_it_is_not() -> None:
+def test_forwarded_write_times_out_with_unknown_outcome() -> None:
     async def main() -> None:
-        driver, others = await following()
+        driver, peers = await start_follower()
         writing = driver.group.propose(Delete("s"), 100)
         await settle()
-        assert forwarded(others) == 1
+        assert count_forwarded(peers) == 1
         driver.mark_removed("n2")
-        for peer in (NEXT, OTHER):
-            others.leave(peer)
+        for peer in (FIRST_PEER, SECOND_PEER):
+            peers.disconnect(peer)
         await asyncio.sleep(Limits().proposal_timeout_s - 1)
-        driver.give_up_overdue()
-        assert got(writing) == [], "the outcome may still arrive"
+        driver.fail_overdue_requests()
+        assert results_of(writing) == [], "the outcome may still arrive"
         await asyncio.sleep(2)
-        driver.give_up_overdue()
-        (error,) = got(writing)
+        driver.fail_overdue_requests()
+        (error,) = results_of(writing)
         assert isinstance(error, OutcomeUnknown)
         driver.close()
 
     simulate(main)
 
 
-def test_its_end_waits_for_nobody() -> None:
+def test_removed_node_shuts_down_without_waiting() -> None:
     async def main() -> None:
-        driver, others = await following()
+        driver, peers = await start_follower()
         writing = driver.group.propose(Delete("s"), 100)
         await settle()
-        assert forwarded(others) == 1
+        assert count_forwarded(peers) == 1
         driver.mark_removed("n2")
-        began = asyncio.get_running_loop().time()
+        started_s = asyncio.get_running_loop().time()
         driver.begin_shutdown()
-        (error,) = got(writing)
+        (error,) = results_of(writing)
         assert isinstance(error, OutcomeUnknown)
         await driver.drain()
-        assert asyncio.get_running_loop().time() - began < 0.5
+        assert asyncio.get_running_loop().time() - started_s < 0.5
         driver.close()
 
     simulate(main)
 
 
-def test_who_is_told_while_it_ends_waits_no_longer() -> None:
+def test_removal_during_shutdown_ends_drain() -> None:
     async def main() -> None:
-        driver, others = await following()
+        driver, peers = await start_follower()
         writing = driver.group.propose(Delete("s"), 100)
         await settle()
-        assert forwarded(others) == 1
+        assert count_forwarded(peers) == 1
         driver.begin_shutdown()
-        ending = asyncio.ensure_future(driver.drain())
+        draining = asyncio.ensure_future(driver.drain())
         await settle()
-        assert got(writing) == [], "a member should wait for its leader"
-        assert not ending.done()
+        assert results_of(writing) == [], "a member should wait for its leader"
+        assert not draining.done()
         driver.mark_removed("n2")
-        (error,) = got(writing)
+        (error,) = results_of(writing)
         assert isinstance(error, OutcomeUnknown)
         await settle()
-        assert ending.done()
+        assert draining.done()
         driver.close()
 
     simulate(main)
 
 
-def test_one_that_led_hands_over_to_nobody() -> None:
+def test_removed_leader_does_not_transfer_leadership() -> None:
     async def main() -> None:
-        driver, followers = await leading()
+        driver, followers = await start_leader()
         driver.mark_removed("n2")
         assert not await driver.transfer_leadership()
-        assert followers.told == []
+        assert followers.transferees == []
         driver.close()
 
     simulate(main)
 
 
-def test_its_own_log_says_so_once_that_is_committed_and_again_at_the_next_start() -> None:
+def test_detects_committed_removal_in_log_and_after_restart() -> None:
     async def main() -> None:
         kv = StallingKv()
-        driver, others = await following(kv)
-        left = Membership(THREE.members[1:], removed=(1,))
-        others.deliver(NEXT, AppendEntries(TERM, NOTHING, (membership(1, THREE), membership(2, left)), Index(1)))
+        driver, peers = await start_follower(kv)
+        remaining = Membership(THREE.members[1:], removed=(1,))
+        peers.deliver(
+            FIRST_PEER,
+            AppendEntries(TERM, ZERO_ENTRY_ID, (membership_entry(1, THREE), membership_entry(2, remaining)), Index(1)),
+        )
         await settle()
-        assert driver.replica.core.membership == left
+        assert driver.replica.core.membership == remaining
         assert not driver.status().removal_notice, "an uncommitted removal may still be reverted"
         assert driver.status().removal_notice == ""
-        others.deliver(NEXT, AppendEntries(TERM, EntryId(TERM, Index(2)), (), Index(2)))
+        peers.deliver(FIRST_PEER, AppendEntries(TERM, EntryId(TERM, Index(2)), (), Index(2)))
         await settle()
         assert driver.status().removal_notice.startswith(
             "removed from the cluster (reported by the local log); its data is kept"
         )
         driver.close()
 
-        again, _ = one_of(THREE, kv)
-        starting = asyncio.ensure_future(start_driver(again))
+        restarted, _ = new_member(THREE, kv)
+        starting = asyncio.ensure_future(start_driver(restarted))
         await settle()
-        assert again.status().removal_notice
+        assert restarted.status().removal_notice
         assert starting.done()
-        serving = asyncio.ensure_future(again.wait_until_serving())
+        serving = asyncio.ensure_future(restarted.wait_until_serving())
         await asyncio.sleep(60)
         assert not serving.done(), "a removed node should keep running but never serve"
         serving.cancel()
-        again.close()
+        restarted.close()
 
     simulate(main)
 
 
-def test_the_removal_of_another_one_is_nothing_to_it() -> None:
+def test_ignores_removal_of_other_member() -> None:
     async def main() -> None:
-        driver, others = await following()
-        left = Membership(THREE.members[:2], removed=(3,))
-        others.deliver(NEXT, AppendEntries(TERM, NOTHING, (membership(1, left),), Index(1)))
+        driver, peers = await start_follower()
+        remaining = Membership(THREE.members[:2], removed=(3,))
+        peers.deliver(FIRST_PEER, AppendEntries(TERM, ZERO_ENTRY_ID, (membership_entry(1, remaining),), Index(1)))
         await settle()
-        assert driver.replica.core.applied_membership == left
+        assert driver.replica.core.applied_membership == remaining
         assert not driver.status().removal_notice
         driver.close()
 
     simulate(main)
 
 
-def test_its_live_reads_end() -> None:
+def test_removal_ends_live_reads() -> None:
     async def main() -> None:
-        world = await started()
+        world = await start_node()
         ended = 0
 
         def end() -> None:
             nonlocal ended
             ended += 1
 
-        jobs = Jobs(world.driver.group, world.streams, end_live_reads=end)
-        chores = asyncio.ensure_future(jobs.run())
+        tasks = BackgroundTasks(world.driver.group, world.streams, end_live_reads=end)
+        task = asyncio.ensure_future(tasks.run())
         await asyncio.sleep(3)
         assert ended == 0
         world.driver.mark_removed("n2")
         await asyncio.sleep(2)
         assert ended
-        chores.cancel()
+        task.cancel()
 
     simulate(main)
 
 
-def test_operators_are_told_once_and_what_to_do(caplog: pytest.LogCaptureFixture) -> None:
+def test_removal_is_logged_once_with_remedy(caplog: pytest.LogCaptureFixture) -> None:
     async def main() -> None:
-        driver, _ = one_of(THREE)
+        driver, _ = new_member(THREE)
         with caplog.at_level(logging.WARNING):
-            for by in ("n2", "n3", "n2"):
-                driver.mark_removed(by)
+            for peer in ("n2", "n3", "n2"):
+                driver.mark_removed(peer)
         text = (
             "removed from the cluster (reported by n2); its data is kept. Next step: stop this node; "
             "to let it join again, empty /somewhere and start it with --join"
@@ -237,14 +240,14 @@ def test_operators_are_told_once_and_what_to_do(caplog: pytest.LogCaptureFixture
     simulate(main)
 
 
-def test_a_peer_says_so_and_whoever_asks_for_a_change_hears_of_it() -> None:
-    async def play() -> None:
-        async with place(None) as made:
-            assert "retry shortly" in (await made.change(Remove(N2))).message
-            made.node.transport._told_removed(N3)
-            assert made.driver.removed_by == [NodeId("n3")]
-            assert (await made.change(Remove(N1))).message == "removed according to n3"
-        made.node.transport._told_removed(N2)
-        assert made.driver.removed_by == [N3], "reports after shutdown should be ignored"
+def test_removal_reported_by_peer_rejects_membership_changes() -> None:
+    async def main() -> None:
+        async with running_member(None) as harness:
+            assert "retry shortly" in (await harness.change(Remove(N2))).message
+            harness.endpoint.transport._on_removed(N3)
+            assert harness.driver.removed_by == [NodeId("n3")]
+            assert (await harness.change(Remove(N1))).message == "removed according to n3"
+        harness.endpoint.transport._on_removed(N2)
+        assert harness.driver.removed_by == [N3], "reports after shutdown should be ignored"
 
-    run(play())
+    run(main())

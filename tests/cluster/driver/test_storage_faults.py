@@ -6,62 +6,64 @@ from collections.abc import Iterator
 
 import pytest
 
-from durable_streams_cluster.api.interface import From, Page
+from durable_streams_cluster.api.interface import OffsetSentinel, Page
 from durable_streams_cluster.common.errors import OutcomeUnknown, StorageError, Unavailable
 from durable_streams_cluster.common.ids import Index
 from durable_streams_cluster.common.limits import Limits
 from durable_streams_cluster.driver import driver as driver_module
 from durable_streams_cluster.driver.ready_loop import STALL_RETRY_S
-from durable_streams_cluster.storage.kv import Family
+from durable_streams_cluster.storage.kv import ColumnFamily
 from durable_streams_cluster.streams.commands import Append, Delete
 from tests.support.virtual_time_node import (
     StallingKv,
     World,
-    alive,
     append,
     background_tasks,
     content,
     create,
     settle,
     simulate,
-    started,
+    start_node,
+    stream_exists,
 )
 
 
 class UnreadableKv(StallingKv):
     """A store whose reads also fail once ``broken`` is set."""
 
-    def get(self, family: Family, key: bytes) -> bytes | None:
+    def get(self, family: ColumnFamily, key: bytes) -> bytes | None:
         if self.broken:
             raise StorageError("block checksum mismatch in 000012.sst")
         return super().get(family, key)
 
-    def scan(self, family: Family, start: bytes, end: bytes, *, reverse: bool = False) -> Iterator[tuple[bytes, bytes]]:
+    def scan(
+        self, family: ColumnFamily, start: bytes, end: bytes, *, reverse: bool = False
+    ) -> Iterator[tuple[bytes, bytes]]:
         if self.broken:
             raise StorageError("block checksum mismatch in 000012.sst")
         return super().scan(family, start, end, reverse=reverse)
 
 
 @pytest.mark.parametrize("operation", ["read", "head"])
-def test_a_store_that_cannot_be_read_ends_the_node_and_its_words_stay_inside(operation: str) -> None:
+def test_read_error_stops_node_without_leaking_details(operation: str) -> None:
     async def main() -> None:
-        world = await started(UnreadableKv())
+        world = await start_node(UnreadableKv())
         world.kv.broken = True
-        asked = {
-            "read": lambda: world.streams.read("s", From.START),
+        request = {
+            "read": lambda: world.streams.read("s", OffsetSentinel.START),
             "head": lambda: world.streams.head("s"),
         }[operation]
-        with pytest.raises(Unavailable) as refused:
-            await asked()
-        assert "checksum" not in str(refused.value)
+        with pytest.raises(Unavailable) as raised:
+            await request()
+        assert "checksum" not in str(raised.value)
         assert len(world.fatal) == 1
 
     simulate(main)
 
 
-def test_a_write_that_meets_a_store_that_cannot_be_read_is_not_answered() -> None:
+def test_write_to_unreadable_store_gets_no_response() -> None:
     async def main() -> None:
-        world = await started(UnreadableKv())
+        world = await start_node(UnreadableKv())
         world.kv.broken = True
         appended = asyncio.ensure_future(world.streams.append(append("s")))
         await settle()
@@ -72,9 +74,9 @@ def test_a_write_that_meets_a_store_that_cannot_be_read_is_not_answered() -> Non
     simulate(main)
 
 
-def test_a_stall_that_lasts_is_said_once_and_answered(caplog: pytest.LogCaptureFixture) -> None:
+def test_long_stall_warns_once_and_times_out_writes(caplog: pytest.LogCaptureFixture) -> None:
     async def main() -> None:
-        world = await started(limits=Limits(proposal_timeout_s=2.0, drain_timeout_s=3.0))
+        world = await start_node(limits=Limits(proposal_timeout_s=2.0, drain_timeout_s=3.0))
         await world.streams.create(create("s"))
         world.disk.hold = True
         appended = asyncio.ensure_future(world.streams.append(append("s")))
@@ -82,10 +84,10 @@ def test_a_stall_that_lasts_is_said_once_and_answered(caplog: pytest.LogCaptureF
         world.kv.stalls = 1_000_000
         world.disk.release()
         await asyncio.sleep(1)
-        world.driver.give_up_overdue()
+        world.driver.fail_overdue_requests()
         assert not appended.done()
         await asyncio.sleep(1.5)
-        world.driver.give_up_overdue()
+        world.driver.fail_overdue_requests()
         with pytest.raises(OutcomeUnknown):
             await appended
         assert sum(record.levelno == logging.WARNING for record in caplog.records) == 1
@@ -94,13 +96,13 @@ def test_a_stall_that_lasts_is_said_once_and_answered(caplog: pytest.LogCaptureF
     simulate(main)
 
 
-def test_a_watch_wakes_for_a_stream_made_again_at_its_path_during_the_read() -> None:
+def test_watch_wakes_for_stream_recreated_during_read() -> None:
     async def main() -> None:
-        world = await started()
+        world = await start_node()
         await world.streams.create(create("s", ttl_s=1))
         await asyncio.sleep(5)
         with world.streams.watch("s") as watch:
-            reading = asyncio.ensure_future(world.streams.read("s", From.NOW))
+            reading = asyncio.ensure_future(world.streams.read("s", OffsetSentinel.NOW))
             await world.streams.create(create("s"))
             page = await reading
             await watch.wait(0)
@@ -111,24 +113,24 @@ def test_a_watch_wakes_for_a_stream_made_again_at_its_path_during_the_read() -> 
     simulate(main)
 
 
-def test_a_window_ends_although_an_idle_node_is_killed_again_and_again() -> None:
+def test_ttl_expires_despite_repeated_crashes() -> None:
     async def main() -> None:
         kv = StallingKv()
-        world = await started(kv)
+        world = await start_node(kv)
         await world.streams.create(create("s", ttl_s=60))
         for _ in range(9):
-            chores = asyncio.ensure_future(background_tasks(world).run())
+            task = asyncio.ensure_future(background_tasks(world).run())
             await asyncio.sleep(driver_module.RECORD_TIME_INTERVAL_S + 2)
-            chores.cancel()
+            task.cancel()
             await settle()
-            world = await started(kv)
+            world = await start_node(kv)
         await asyncio.sleep(STALL_RETRY_S + 2)
-        assert not await alive(world, "s")
+        assert not await stream_exists(world, "s")
 
     simulate(main)
 
 
-def test_no_time_is_kept_while_nothing_counts_on_it() -> None:
+def test_time_is_recorded_only_while_a_ttl_exists() -> None:
     async def entries(world: World) -> Index:
         before = world.driver.replica.core.log.last
         await asyncio.sleep(30)
@@ -137,7 +139,7 @@ def test_no_time_is_kept_while_nothing_counts_on_it() -> None:
         return Index(world.driver.replica.core.log.last - before)
 
     async def main() -> None:
-        world = await started()
+        world = await start_node()
         await world.streams.create(create("s"))
         assert await entries(world) == 0
         await world.streams.create(create("t", ttl_s=1_000))
@@ -148,27 +150,27 @@ def test_no_time_is_kept_while_nothing_counts_on_it() -> None:
     simulate(main)
 
 
-def test_draining_keeps_the_time_that_passed() -> None:
+def test_drain_records_cluster_time() -> None:
     async def main() -> None:
         kv = StallingKv()
-        world = await started(kv)
+        world = await start_node(kv)
         await world.streams.create(create("s", ttl_s=60))
         await asyncio.sleep(59)
         await world.driver.drain()
         world.driver.close()
-        again = await started(kv)
+        restarted = await start_node(kv)
         await asyncio.sleep(6)
-        assert await alive(again, "s"), "a new leader should extend the TTL by 10%"
+        assert await stream_exists(restarted, "s"), "a new leader should extend the TTL by 10%"
         await asyncio.sleep(2)
-        assert not await alive(again, "s")
+        assert not await stream_exists(restarted, "s")
 
     simulate(main)
 
 
 @pytest.mark.parametrize("stage", ["append", "apply"])
-def test_a_stall_that_ends_in_a_failure_acknowledges_and_shows_nothing(stage: str) -> None:
+def test_stall_ending_in_failure_acknowledges_and_exposes_nothing(stage: str) -> None:
     async def main() -> None:
-        world = await started()
+        world = await start_node()
         await world.streams.create(create("s"))
         world.disk.hold = stage == "apply"
         if stage == "append":
@@ -196,9 +198,9 @@ def test_a_stall_that_ends_in_a_failure_acknowledges_and_shows_nothing(stage: st
     simulate(main)
 
 
-def test_a_node_that_was_closed_during_a_stall_tries_nothing_again(caplog: pytest.LogCaptureFixture) -> None:
+def test_close_during_stall_stops_retries(caplog: pytest.LogCaptureFixture) -> None:
     async def main() -> None:
-        world = await started(limits=Limits(drain_timeout_s=1.0))
+        world = await start_node(limits=Limits(drain_timeout_s=1.0))
         await world.streams.create(create("s"))
         world.kv.stalls = 1_000_000
         appended = asyncio.ensure_future(world.streams.append(append("s")))
@@ -215,43 +217,45 @@ def test_a_node_that_was_closed_during_a_stall_tries_nothing_again(caplog: pytes
     assert not [record for record in caplog.records if record.levelno > logging.WARNING]
 
 
-def test_a_read_that_fails_takes_back_no_earlier_renewal() -> None:
+def test_failed_read_preserves_earlier_ttl_renewal() -> None:
     async def main() -> None:
-        world = await started()
+        world = await start_node()
         for path in ("s", "other"):
             await world.streams.create(create(path, ttl_s=100 if path == "s" else None))
         await asyncio.sleep(9)
-        assert isinstance(await world.streams.read("s", From.NOW), Page), "this read renews the TTL until 109 s"
+        assert isinstance(await world.streams.read("s", OffsetSentinel.NOW), Page), (
+            "this read renews the TTL until 109 s"
+        )
         await asyncio.sleep(41)
         world.disk.hold = True
-        held = asyncio.ensure_future(world.streams.append(append("other")))
+        blocked = asyncio.ensure_future(world.streams.append(append("other")))
         await settle()
-        failing = asyncio.ensure_future(world.streams.read("s", From.NOW))
+        failing = asyncio.ensure_future(world.streams.read("s", OffsetSentinel.NOW))
         await asyncio.sleep(world.limits.proposal_timeout_s + 1)
-        world.driver.give_up_overdue()
+        world.driver.fail_overdue_requests()
         with pytest.raises(Unavailable):
             await failing
         with pytest.raises(OutcomeUnknown):
-            await held
+            await blocked
         world.disk.release()
         await settle()
         await asyncio.sleep(108 - 9 - 41 - world.limits.proposal_timeout_s - 1)
-        assert await alive(world, "s")
+        assert await stream_exists(world, "s")
         await asyncio.sleep(1)
-        assert not await alive(world, "s")
+        assert not await stream_exists(world, "s")
 
     simulate(main)
 
 
-def test_an_expiry_index_that_cannot_be_read_ends_the_node() -> None:
+def test_unreadable_expiry_index_stops_node() -> None:
     """Otherwise an idle node would keep running without ever reporting the failure."""
 
     async def main() -> None:
-        world = await started(UnreadableKv())
-        chores = asyncio.ensure_future(background_tasks(world).run())
+        world = await start_node(UnreadableKv())
+        task = asyncio.ensure_future(background_tasks(world).run())
         world.kv.broken = True
         await asyncio.sleep(2)
         assert len(world.fatal) == 1
-        chores.cancel()
+        task.cancel()
 
     simulate(main)

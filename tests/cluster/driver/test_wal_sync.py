@@ -10,19 +10,19 @@ from durable_streams_cluster.telemetry.metrics import Metrics
 from tests.support.virtual_time_node import SimulatedClock, SimulatedDisk, StallingKv, simulate
 
 
-def scheduler(disk: Any, on_synced: Callable[[int | None, bool], None]) -> SyncScheduler:
+def make_scheduler(disk: Any, on_synced: Callable[[int | None, bool], None]) -> SyncScheduler:
     clock = NodeClock(SimulatedClock())
     return SyncScheduler(
         kv=disk._kv, disk=disk, clock=clock, metrics=Metrics(), on_synced=on_synced, on_error=lambda _: None
     )
 
 
-def test_one_at_a_time_and_it_covers_what_was_written_before() -> None:
+def test_sync_covers_only_writes_before_its_start() -> None:
     async def main() -> None:
         kv = StallingKv()
         disk = SimulatedDisk(kv, asyncio.get_running_loop())
-        ended: list[int | None] = []
-        syncs = scheduler(disk, lambda durable, _: ended.append(durable))
+        durable_seqs: list[int | None] = []
+        syncs = make_scheduler(disk, lambda durable, _: durable_seqs.append(durable))
         syncs.start_if_due(defer=False)
         assert not syncs.in_flight, "no sync was requested"
         syncs.request(1)
@@ -34,21 +34,21 @@ def test_one_at_a_time_and_it_covers_what_was_written_before() -> None:
         assert (disk.waiting, syncs.in_flight) == (1, True)
         disk.release()
         await asyncio.sleep(0)
-        assert (ended, syncs.in_flight) == ([2], False), "Ready 3 may have been written after the sync started"
+        assert (durable_seqs, syncs.in_flight) == ([2], False), "Ready 3 may have been written after the sync started"
         syncs.start_if_due(defer=False)
         await asyncio.sleep(0)
         syncs.start(flush=False)
         await asyncio.sleep(0)
-        assert ended == [2, 3, None], "the last sync covered no new Ready"
+        assert durable_seqs == [2, 3, None], "the last sync covered no new Ready"
 
     simulate(main)
 
 
-def test_one_that_begins_later_is_under_way_at_once() -> None:
+def test_deferred_sync_counts_as_in_flight() -> None:
     async def main() -> None:
         kv = StallingKv()
         disk = SimulatedDisk(kv, asyncio.get_running_loop())
-        syncs = scheduler(disk, lambda *_: None)
+        syncs = make_scheduler(disk, lambda *_: None)
         syncs.request(1)
         syncs.start_if_due(defer=True)
         assert (syncs.in_flight, disk.syncs) == (True, 0)
@@ -58,11 +58,11 @@ def test_one_that_begins_later_is_under_way_at_once() -> None:
     simulate(main)
 
 
-def test_work_that_is_asked_for_while_one_is_under_way_is_done_behind_the_next() -> None:
+def test_quiesced_work_runs_after_next_sync() -> None:
     async def main() -> None:
         disk = SimulatedDisk(StallingKv(), asyncio.get_running_loop())
         done: list[str] = []
-        syncs = scheduler(disk, lambda *_: None)
+        syncs = make_scheduler(disk, lambda *_: None)
         disk.hold = True
         syncs.start(flush=False)
         syncs.run_quiesced(lambda: done.append("work"))

@@ -4,14 +4,14 @@ from ipaddress import ip_address
 
 import pytest
 
-from durable_streams_cluster.egress.allowlist import Allowed, is_public
+from durable_streams_cluster.egress.allowlist import Allowlist, is_public
 
 PATTERNS = (
     *("https://api.openai.com/**", "https://api.anthropic.com/v1/*", "https://*.example.com/api/**"),
     *("http://localhost:*/**", "http://10.0.0.5:8000", "http://models:8000/v1/chat/*/tokens", "http://[::1]:90"),
 )
 
-ASKED = [
+URL_CASES = [
     ("https://api.openai.com/v1/chat", "https://api.openai.com/v1/chat"),
     ("HTTPS://API.OpenAI.com:443/v1/chat?a=b#c", "https://api.openai.com/v1/chat?a=b"),
     ("https://api.openai.com", "https://api.openai.com/"),
@@ -54,34 +54,34 @@ ASKED = [
 ]
 
 
-@pytest.mark.parametrize(("url", "expected"), ASKED)
-def test_a_url_is_let_in_as_what_it_is_to_servers(url: str, expected: str | None) -> None:
-    target = Allowed(PATTERNS).target(url)
+@pytest.mark.parametrize(("url", "expected"), URL_CASES)
+def test_matches_and_normalizes_urls(url: str, expected: str | None) -> None:
+    target = Allowlist(PATTERNS).match(url)
     assert (target and target.url) == expected
 
 
-def test_a_wildcard_lets_in_no_private_address() -> None:
-    anyone = Allowed(["http://*/**", "http://*:*/**"])
-    assert anyone.target("http://93.184.215.14/") is not None
-    assert anyone.target("http://example.com/") is not None  # The resolver checks its addresses later.
+def test_wildcard_rejects_private_addresses() -> None:
+    wildcard = Allowlist(["http://*/**", "http://*:*/**"])
+    assert wildcard.match("http://93.184.215.14/") is not None
+    assert wildcard.match("http://example.com/") is not None  # The resolver checks its addresses later.
     for host in ("127.0.0.1", "169.254.169.254", "2852039166", "0", "[::ffff:10.0.0.1]", "[fd00::1]", "192.168.1.1"):
-        assert anyone.target(f"http://{host}/") is None
+        assert wildcard.match(f"http://{host}/") is None
 
 
-def test_a_host_that_is_named_for_one_thing_is_anywhere_for_that_only() -> None:
+def test_private_access_is_limited_to_exact_pattern() -> None:
     """Regression: an unrelated wildcard pattern allowed every port and path of a named private host."""
-    allowed = Allowed(["https://*:*", "http://agents.default.svc/hooks"])
+    allowlist = Allowlist(["https://*:*", "http://agents.default.svc/hooks"])
     named, other = (
-        allowed.target("http://agents.default.svc/hooks"),
-        allowed.target("https://agents.default.svc:8443/x"),
+        allowlist.match("http://agents.default.svc/hooks"),
+        allowlist.match("https://agents.default.svc:8443/x"),
     )
     assert named is not None
     assert other is not None
-    assert (named.anywhere, other.anywhere) == (True, False)
+    assert (named.allow_private, other.allow_private) == (True, False)
 
 
-def test_nothing_is_let_in_without_a_pattern() -> None:
-    assert Allowed([]).target("https://api.openai.com/") is None
+def test_empty_allowlist_rejects_everything() -> None:
+    assert Allowlist([]).match("https://api.openai.com/") is None
 
 
 @pytest.mark.parametrize(
@@ -92,7 +92,7 @@ def test_nothing_is_let_in_without_a_pattern() -> None:
         *(("64:ff9b::a00:1", False), ("2002:a00:1::", False), ("::ffff:127.0.0.1", False)),
     ],
 )
-def test_an_address_is_public_if_what_is_inside_of_it_is(address: str, public: bool) -> None:
+def test_classifies_addresses_including_embedded_ipv4(address: str, public: bool) -> None:
     assert is_public(ip_address(address)) is public
 
 
@@ -109,6 +109,6 @@ def test_an_address_is_public_if_what_is_inside_of_it_is(address: str, public: b
         "",
     ],
 )
-def test_a_pattern_that_is_none_is_named(pattern: str) -> None:
+def test_rejects_invalid_pattern(pattern: str) -> None:
     with pytest.raises(ValueError, match="is not http"):
-        Allowed([pattern])
+        Allowlist([pattern])

@@ -9,66 +9,66 @@ import pytest
 
 from durable_streams_cluster.egress import client
 from durable_streams_cluster.egress.allowlist import Target
-from durable_streams_cluster.egress.client import HttpUpstreams, Reply, UpstreamError, UpstreamTimeout
-from tests.cluster.http_server.harness import run
+from durable_streams_cluster.egress.client import HttpUpstreamClient, UpstreamError, UpstreamResponse, UpstreamTimeout
+from tests.cluster.http_server.harness import async_test
 
-Server = Callable[[asyncio.StreamReader, asyncio.StreamWriter], Awaitable[None]]
-Ask = Callable[[], Awaitable[Reply]]
+Handler = Callable[[asyncio.StreamReader, asyncio.StreamWriter], Awaitable[None]]
+SendRequest = Callable[[], Awaitable[UpstreamResponse]]
 OK = b"HTTP/1.1 200 OK\r\n"
 CHUNKED = OK + b"transfer-encoding: chunked\r\n\r\n"
 
 
-def saying(said: bytes, *, ends: bool = True) -> Server:
-    """Return a handler that sends fixed bytes. Unless ``ends`` is true, it then waits for the client to close."""
+def respond_with(raw_response: bytes, *, closes: bool = True) -> Handler:
+    """Return a handler that sends fixed bytes. Unless ``closes`` is true, it then waits for the client to close."""
 
     async def serve(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         await reader.readuntil(b"\r\n\r\nbody")
-        writer.write(said)
-        if not ends:
+        writer.write(raw_response)
+        if not closes:
             await reader.read()
 
     return serve
 
 
 @asynccontextmanager
-async def asking(server: Server, *, anywhere: bool = True) -> AsyncIterator[Ask]:
+async def serving(handler: Handler, *, allow_private: bool = True) -> AsyncIterator[SendRequest]:
     """Start a server that runs a handler and closes the connection. Yield a function that sends it a request."""
-    ended: set[asyncio.Event] = set()
+    done_events: set[asyncio.Event] = set()
 
     async def serve(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        end = asyncio.Event()
-        ended.add(end)
+        done = asyncio.Event()
+        done_events.add(done)
         try:
-            await server(reader, writer)
+            await handler(reader, writer)
             writer.close()
             await writer.wait_closed()
         except ConnectionError:
             pass
         finally:
-            end.set()
+            done.set()
 
     listener = await asyncio.start_server(serve, "127.0.0.1", 0)
     port = listener.sockets[0].getsockname()[1]
-    upstreams = HttpUpstreams(10)
-    target = Target(f"http://localhost:{port}/a%2Fb?c=%20", "localhost", anywhere)
+    upstream_client = HttpUpstreamClient(10)
+    target = Target(f"http://localhost:{port}/a%2Fb?c=%20", "localhost", allow_private)
     try:
-        yield lambda: upstreams.ask("POST", target, [(b"x-a", b"1"), (b"x-a", b"2")], b"body")
+        yield lambda: upstream_client.request("POST", target, [(b"x-a", b"1"), (b"x-a", b"2")], b"body")
     finally:
-        await upstreams.aclose()
+        await upstream_client.aclose()
         listener.close()
-        for end in ended:
-            await end.wait()
+        for done in done_events:
+            await done.wait()
 
 
-async def whole(reply: Reply) -> bytes:
+async def read_body(response: UpstreamResponse) -> bytes:
     try:
-        return b"".join([piece async for piece in reply.pieces()])
+        return b"".join([chunk async for chunk in response.iter_chunks()])
     finally:
-        reply.close()
+        response.close()
 
 
-@run
-async def test_a_request_is_what_was_given_and_no_more() -> None:
+@async_test
+async def test_sends_no_extra_headers_or_cookies() -> None:
     heads: list[bytes] = []
 
     async def serve(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
@@ -77,11 +77,11 @@ async def test_a_request_is_what_was_given_and_no_more() -> None:
             assert await reader.readexactly(4) == b"body"
             writer.write(OK + b"Content-Length: 2\r\nSet-Cookie: a=b\r\nX-B: \xc3\xa4\r\n\r\nok")
 
-    async with asking(serve) as ask:
+    async with serving(serve) as send_request:
         for _ in range(2):
-            reply = await ask()
-            assert (reply.status, b"".join([piece async for piece in reply.pieces()])) == (200, b"ok")
-            assert (b"x-b", b"\xc3\xa4") in reply.headers
+            response = await send_request()
+            assert (response.status, b"".join([chunk async for chunk in response.iter_chunks()])) == (200, b"ok")
+            assert (b"x-b", b"\xc3\xa4") in response.headers
     lines = heads[0].decode().split("\r\n")
     assert lines[0] == "POST /a%2Fb?c=%20 HTTP/1.1"
     names = sorted(line.partition(":")[0].lower() for line in lines[1:] if line)
@@ -91,7 +91,7 @@ async def test_a_request_is_what_was_given_and_no_more() -> None:
 
 TEXT = "a\rb\r\nc\n\n: ä\x00€".encode()
 BODIES = {
-    TEXT: CHUNKED + b"".join(b"1\r\n%c\r\n" % each for each in TEXT) + b"0\r\n\r\n",
+    TEXT: CHUNKED + b"".join(b"1\r\n%c\r\n" % byte for byte in TEXT) + b"0\r\n\r\n",
     b"x" * 100_000: OK + b"content-length: 100000\r\n\r\n" + b"x" * 100_000,
     b"until the end": OK + b"connection: close\r\n\r\nuntil the end",
     b"": b"HTTP/1.1 204 No Content\r\n\r\n",
@@ -99,29 +99,29 @@ BODIES = {
 }
 
 
-@run
-async def test_bodies_come_as_they_are() -> None:
-    for body, said in BODIES.items():
-        async with asking(saying(said)) as ask:
-            assert await whole(await ask()) == body
+@async_test
+async def test_decodes_all_body_framings() -> None:
+    for body, raw_response in BODIES.items():
+        async with serving(respond_with(raw_response)) as send_request:
+            assert await read_body(await send_request()) == body
 
 
-@run
-async def test_what_breaks_off_or_lies_is_no_whole_answer() -> None:
-    for said in (
+@async_test
+async def test_raises_for_truncated_or_malformed_body() -> None:
+    for raw_response in (
         CHUNKED + b"3\r\nabc\r\n",
         CHUNKED + b"3\r\nabc\r\nzz\r\n",
         OK + b"content-length: 10\r\n\r\nabc",
         OK + b"content-encoding: gzip\r\ncontent-length: 3\r\n\r\nabc",
     ):
-        async with asking(saying(said)) as ask:
+        async with serving(respond_with(raw_response)) as send_request:
             with pytest.raises(UpstreamError):
-                await whole(await ask())
+                await read_body(await send_request())
 
 
-def test_what_is_no_piece_is_found_whenever_it_comes(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_raises_for_late_malformed_chunk(monkeypatch: pytest.MonkeyPatch) -> None:
     """Regression: after a malformed chunk, aiohttp closed the connection without waking the reader."""
-    monkeypatch.setattr(client, "SILENCE_S", 1.0)
+    monkeypatch.setattr(client, "READ_TIMEOUT_S", 1.0)
 
     async def serve(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         await reader.readuntil(b"\r\n\r\n")
@@ -130,38 +130,38 @@ def test_what_is_no_piece_is_found_whenever_it_comes(monkeypatch: pytest.MonkeyP
         writer.write(b"<html>an error</html>")
         await reader.read()
 
-    @run
+    @async_test
     async def test() -> None:
-        async with asking(serve) as ask:
+        async with serving(serve) as send_request:
             with pytest.raises(UpstreamError):
-                await whole(await ask())
+                await read_body(await send_request())
 
     test()
 
 
-@run
-async def test_who_does_not_answer_is_named() -> None:
-    for said in (b"", b"nonsense\r\n\r\n", OK + b"x: " + b"y" * 100_000 + b"\r\n\r\n"):
-        async with asking(saying(said)) as ask:
+@async_test
+async def test_invalid_response_error_names_host() -> None:
+    for raw_response in (b"", b"nonsense\r\n\r\n", OK + b"x: " + b"y" * 100_000 + b"\r\n\r\n"):
+        async with serving(respond_with(raw_response)) as send_request:
             with pytest.raises(UpstreamError, match="request to localhost failed: "):
-                await ask()
+                await send_request()
 
 
-def test_silence_has_an_end(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(client, "SILENCE_S", 0.1)
+def test_times_out_on_idle_server(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(client, "READ_TIMEOUT_S", 0.1)
 
-    @run
+    @async_test
     async def test() -> None:
-        for said in (b"", CHUNKED + b"1\r\na\r\n"):
-            async with asking(saying(said, ends=False)) as ask:
+        for raw_response in (b"", CHUNKED + b"1\r\na\r\n"):
+            async with serving(respond_with(raw_response, closes=False)) as send_request:
                 with pytest.raises(UpstreamTimeout):
-                    await whole(await ask())
+                    await read_body(await send_request())
 
     test()
 
 
-@run
-async def test_a_name_that_no_pattern_gives_in_full_leads_to_no_private_address() -> None:
-    async with asking(saying(OK + b"\r\n"), anywhere=False) as ask:
+@async_test
+async def test_wildcard_host_cannot_resolve_to_private_address() -> None:
+    async with serving(respond_with(OK + b"\r\n"), allow_private=False) as send_request:
         with pytest.raises(UpstreamError, match="not on the public internet"):
-            await ask()
+            await send_request()

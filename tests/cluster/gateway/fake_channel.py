@@ -11,17 +11,22 @@ from grpc.aio import AioRpcError, Metadata
 from durable_streams_client.errors import ClientClosedError
 from durable_streams_client.transport.grpc.transport import GrpcTransport
 from durable_streams_cluster.api.validation import BadRequest
-from durable_streams_cluster.auth.authenticator import Shown
+from durable_streams_cluster.auth.authenticator import Credentials
 from durable_streams_cluster.common.clock import SystemClock
 from durable_streams_cluster.common.errors import ClusterError
 from durable_streams_cluster.common.limits import Limits
-from durable_streams_cluster.common.write_once import Deferred
-from durable_streams_cluster.gateway.remote import RemoteStreams
+from durable_streams_cluster.common.write_once import WriteOnce
+from durable_streams_cluster.gateway.remote import RemoteStreamService
 from durable_streams_cluster.grpc_api.auth import Caller
-from durable_streams_cluster.grpc_api.errors import STATUS, Failed, broken, refused
+from durable_streams_cluster.grpc_api.errors import (
+    GRPC_STATUS_NAMES,
+    RpcFailure,
+    encode_bad_request,
+    encode_cluster_error,
+)
 from durable_streams_cluster.grpc_api.handlers import StreamsBackend, StreamsHandlers
-from durable_streams_cluster.grpc_api.runner import ERROR
-from durable_streams_cluster.grpc_api.streams_servicer import MOST_BYTES
+from durable_streams_cluster.grpc_api.runner import ERROR_TRAILER
+from durable_streams_cluster.grpc_api.streams_servicer import MAX_APPEND_BYTES_KEY
 from durable_streams_cluster.telemetry.metrics import Metrics
 from durable_streams_proto.v1 import streams_pb2 as pb
 from tests.cluster.grpc_api.harness import handlers_for, join
@@ -31,160 +36,160 @@ from tests.support.virtual_time_node import World
 T = TypeVar("T")
 
 
-def status_of(error: pb.Error) -> AioRpcError:
+def to_rpc_error(error: pb.Error) -> AioRpcError:
     """Return the gRPC exception that a client receives for this error."""
-    trailers = Metadata((ERROR, error.SerializeToString()))
-    return AioRpcError(getattr(grpc.StatusCode, STATUS[error.code]), Metadata(), trailers, error.message)
+    trailers = Metadata((ERROR_TRAILER, error.SerializeToString()))
+    return AioRpcError(getattr(grpc.StatusCode, GRPC_STATUS_NAMES[error.code]), Metadata(), trailers, error.message)
 
 
-def broken_off() -> AioRpcError:
+def connection_reset() -> AioRpcError:
     return AioRpcError(grpc.StatusCode.UNAVAILABLE, Metadata(), Metadata(), "reset")
 
 
-class Open:
+class FakeCall:
     """An open Follow or Write call, which delivers the node's messages until it ends or is aborted."""
 
-    def __init__(self, node: "Node", name: str, run: Callable[["Open"], Coroutine[Any, Any, None]]) -> None:
+    def __init__(self, node: "FakeStub", name: str, run: Callable[["FakeCall"], Coroutine[Any, Any, None]]) -> None:
         self._node = node
         self._name = name
-        self._sent: asyncio.Queue[Any] = asyncio.Queue()
-        self._asked: asyncio.Queue[Any] = asyncio.Queue()
+        self._responses: asyncio.Queue[Any] = asyncio.Queue()
+        self._requests: asyncio.Queue[Any] = asyncio.Queue()
         self._task = asyncio.ensure_future(self._run(run))
-        node.open.append(self)
+        node.open_calls.append(self)
 
-    async def _run(self, run: Callable[["Open"], Coroutine[Any, Any, None]]) -> None:
+    async def _run(self, run: Callable[["FakeCall"], Coroutine[Any, Any, None]]) -> None:
         try:
-            await self._node.answer(run(self))
+            await self._node.run_handler(run(self))
         except AioRpcError as error:
-            self._sent.put_nowait(error)
+            self._responses.put_nowait(error)
         else:
-            self._sent.put_nowait(grpc.aio.EOF)
+            self._responses.put_nowait(grpc.aio.EOF)
 
     async def send(self, message: Any) -> None:
         """Send a message from the node to the client."""
-        await asyncio.sleep(self._node.delay_of.get(f"reply to {self._name}", 0))
-        await self._node.travel()
-        self._sent.put_nowait(message)
+        await asyncio.sleep(self._node.method_delays.get(f"reply to {self._name}", 0))
+        await self._node.transmit()
+        self._responses.put_nowait(message)
 
-    async def asked(self) -> Any:
+    async def receive(self) -> Any:
         """Return the client's next message, on the node's side."""
-        return await self._asked.get()
+        return await self._requests.get()
 
     async def write(self, message: Any) -> None:
-        await self._node.travel()
-        self._asked.put_nowait(message)
+        await self._node.transmit()
+        self._requests.put_nowait(message)
 
     async def read(self) -> Any:
-        found = await self._sent.get()
-        if isinstance(found, AioRpcError):
-            raise found
-        return found
+        message = await self._responses.get()
+        if isinstance(message, AioRpcError):
+            raise message
+        return message
 
     async def initial_metadata(self) -> Metadata:
-        await self._node.travel()
-        return Metadata((MOST_BYTES, str(self._node.calls.max_append_bytes)))
+        await self._node.transmit()
+        return Metadata((MAX_APPEND_BYTES_KEY, str(self._node.handlers.max_append_bytes)))
 
     async def __aiter__(self) -> Any:
-        while (found := await self.read()) is not grpc.aio.EOF:
-            yield found
+        while (message := await self.read()) is not grpc.aio.EOF:
+            yield message
 
     def cancel(self) -> None:
         self._task.cancel()
-        if self in self._node.open:
-            self._node.open.remove(self)
+        if self in self._node.open_calls:
+            self._node.open_calls.remove(self)
 
-    def break_off(self) -> None:
+    def abort(self) -> None:
         """Fail the call and discard the messages that the client has not read yet."""
         self.cancel()
-        while not self._sent.empty():
-            self._sent.get_nowait()
-        self._sent.put_nowait(broken_off())
+        while not self._responses.empty():
+            self._responses.get_nowait()
+        self._responses.put_nowait(connection_reset())
 
 
-ANYBODY = Caller(None, SystemClock(), Shown())
+ANONYMOUS = Caller(None, SystemClock(), Credentials())
 
 
-class Node:
+class FakeStub:
     """A fake gRPC stub that calls a node's handlers directly."""
 
-    def __init__(self, calls: StreamsHandlers) -> None:
-        self.calls = calls
-        self.asked: Counter[str] = Counter()
+    def __init__(self, handlers: StreamsHandlers) -> None:
+        self.handlers = handlers
+        self.call_counts: Counter[str] = Counter()
         """Number of calls of each method."""
-        self.followed: list[str] = []
+        self.follow_offsets: list[str] = []
         """The start offset of each Follow call."""
-        self.open: list[Open] = []
-        self.reaches = True
+        self.open_calls: list[FakeCall] = []
+        self.is_reachable = True
         """If False, every call fails with UNAVAILABLE."""
         self.delay: Callable[[], float] | None = None
         """Returns the network delay of a message, in seconds."""
-        self.delay_of: dict[str, float] = {}
+        self.method_delays: dict[str, float] = {}
         """Additional delay in seconds for a method's requests (key "Read") or responses (key "reply to Read")."""
 
-    async def travel(self) -> None:
+    async def transmit(self) -> None:
         if self.delay is not None:
             await asyncio.sleep(self.delay())
-        if not self.reaches:
-            raise broken_off()
+        if not self.is_reachable:
+            raise connection_reset()
 
-    async def answer(self, call: Awaitable[T]) -> T:
+    async def run_handler(self, call: Awaitable[T]) -> T:
         """Await a handler and convert its exceptions to gRPC errors, like ``RpcRunner.run``."""
         try:
             return await call
-        except Failed as failed:
-            raise status_of(failed.error) from None
+        except RpcFailure as failure:
+            raise to_rpc_error(failure.error) from None
         except BadRequest as error:
-            raise status_of(broken(error)) from None
+            raise to_rpc_error(encode_bad_request(error)) from None
         except ClusterError as error:
-            raise status_of(refused(error)) from None
+            raise to_rpc_error(encode_cluster_error(error)) from None
 
-    def break_off(self) -> None:
+    def abort_calls(self) -> None:
         """Abort all open calls."""
-        for each in tuple(self.open):
-            each.break_off()
+        for call in tuple(self.open_calls):
+            call.abort()
 
     async def _unary(self, name: str, call: Callable[[], Awaitable[T]]) -> T:
-        self.asked[name] += 1
-        await asyncio.sleep(self.delay_of.get(name, 0))
-        await self.travel()
-        reply = await self.answer(call())
-        await asyncio.sleep(self.delay_of.get(f"reply to {name}", 0))
-        await self.travel()
-        return reply
+        self.call_counts[name] += 1
+        await asyncio.sleep(self.method_delays.get(name, 0))
+        await self.transmit()
+        response = await self.run_handler(call())
+        await asyncio.sleep(self.method_delays.get(f"reply to {name}", 0))
+        await self.transmit()
+        return response
 
     async def Head(self, request: pb.HeadRequest, **_: Any) -> pb.HeadResponse:  # noqa: N802
-        return await self._unary("Head", lambda: self.calls.head(ANYBODY, request))
+        return await self._unary("Head", lambda: self.handlers.head(ANONYMOUS, request))
 
     async def List(self, request: pb.ListRequest, **_: Any) -> pb.ListResponse:  # noqa: N802
-        return await self._unary("List", lambda: self.calls.list_streams(ANYBODY, request))
+        return await self._unary("List", lambda: self.handlers.list_streams(ANONYMOUS, request))
 
     async def Read(self, request: pb.ReadRequest, **_: Any) -> pb.Page:  # noqa: N802
-        return await self._unary("Read", lambda: self.calls.read(ANYBODY, request))
+        return await self._unary("Read", lambda: self.handlers.read(ANONYMOUS, request))
 
-    def Follow(self, request: pb.FollowRequest, **_: Any) -> Open:  # noqa: N802
-        self.asked["Follow"] += 1
-        self.followed.append(request.offset)
+    def Follow(self, request: pb.FollowRequest, **_: Any) -> FakeCall:  # noqa: N802
+        self.call_counts["Follow"] += 1
+        self.follow_offsets.append(request.offset)
 
-        async def run(call: Open) -> None:
-            await self.travel()
-            await self.calls.follow(ANYBODY, request, call.send)
+        async def run(call: FakeCall) -> None:
+            await self.transmit()
+            await self.handlers.follow(ANONYMOUS, request, call.send)
 
-        return Open(self, "Follow", run)
+        return FakeCall(self, "Follow", run)
 
-    def Write(self, **_: Any) -> Open:  # noqa: N802
-        self.asked["Write"] += 1
-        return Open(self, "Write", lambda call: self.calls.write(ANYBODY, call.asked, call.send))
+    def Write(self, **_: Any) -> FakeCall:  # noqa: N802
+        self.call_counts["Write"] += 1
+        return FakeCall(self, "Write", lambda call: self.handlers.write(ANONYMOUS, call.receive, call.send))
 
 
-def listening(world: World) -> Node:
+def make_stub(world: World) -> FakeStub:
     """Return a fake stub that is connected to the world's node."""
-    backend = Deferred[StreamsBackend]()
+    backend = WriteOnce[StreamsBackend]()
     join(backend, world, "node:1")
-    return Node(handlers_for(world, backend))
+    return FakeStub(handlers_for(world, backend))
 
 
-def transport_to(node: Node) -> GrpcTransport:
-    transport = GrpcTransport(["node:1"], waits_for_room=False)
+def make_transport(node: FakeStub) -> GrpcTransport:
+    transport = GrpcTransport(["node:1"], retry_on_overload=False)
 
     def stub(*_: Any) -> Any:
         if transport._closed.is_set():
@@ -195,14 +200,14 @@ def transport_to(node: Node) -> GrpcTransport:
     return transport
 
 
-class Gateway:
+class GatewayFixture:
     """A standalone gateway that is connected to a single in-process node."""
 
     def __init__(self, world: World, limits: Limits | None = None) -> None:
         limits = limits or world.limits
-        self.world, self.node, self.metrics = world, listening(world), Metrics()
-        self.transport = transport_to(self.node)
-        self.streams = RemoteStreams(self.transport, limits)
+        self.world, self.node, self.metrics = world, make_stub(world), Metrics()
+        self.transport = make_transport(self.node)
+        self.streams = RemoteStreamService(self.transport, limits)
         self.app = http_app(self.streams, limits, world.clock, self.metrics)
 
     async def aclose(self) -> None:

@@ -7,55 +7,55 @@ from typing import Any
 
 from durable_streams_cluster.common.limits import Limits
 from durable_streams_cluster.streams.commands import Append, Create, Delete
-from tests.cluster.gateway.fake_channel import Gateway
-from tests.cluster.gateway.readers import Watcher
-from tests.support.virtual_time_node import settle, simulate, started
+from tests.cluster.gateway.fake_channel import GatewayFixture
+from tests.cluster.gateway.readers import LiveReader
+from tests.support.virtual_time_node import settle, simulate, start_node
 
 
-def play(script: Callable[[Gateway], Awaitable[None]], limits: Limits | None = None) -> None:
+def run_with_gateway(script: Callable[[GatewayFixture], Awaitable[None]], limits: Limits | None = None) -> None:
     """Run a script against a gateway, then check that nothing leaked and no exception went unhandled."""
 
     async def main() -> None:
-        unseen: list[dict[str, Any]] = []
-        asyncio.get_running_loop().set_exception_handler(lambda _, context: unseen.append(context))
-        gateway = Gateway(await started(), limits)
+        unhandled: list[dict[str, Any]] = []
+        asyncio.get_running_loop().set_exception_handler(lambda _, context: unhandled.append(context))
+        gateway = GatewayFixture(await start_node(), limits)
         await create(gateway)
         await script(gateway)
         await gateway.aclose()
         await settle()
         streams = gateway.streams
-        assert streams.tails._size == sum(tail.recent.size for tail in streams.tails._tails.values())
-        assert (streams.waiting, streams.inflight_bytes) == (0, 0)
-        assert (streams._running, streams._following, gateway.node.open) == ({}, {}, [])
+        assert streams.tailers._size == sum(tailer.cache.size for tailer in streams.tailers._tailers.values())
+        assert (streams.pending_writes, streams.inflight_bytes) == (0, 0)
+        assert (streams._inflight_reads, streams._queued_reads, gateway.node.open_calls) == ({}, {}, [])
         gc.collect()
-        assert unseen == []
+        assert unhandled == []
 
     simulate(main)
 
 
-async def create(gateway: Gateway, path: str = "s", ttl_s: int | None = None) -> None:
+async def create(gateway: GatewayFixture, path: str = "s", ttl_s: int | None = None) -> None:
     await gateway.world.streams.create(Create(path, "text/plain", ttl_s, None, False, b"", None))
 
 
-async def append(gateway: Gateway, body: bytes, path: str = "s") -> None:
+async def append(gateway: GatewayFixture, body: bytes, path: str = "s") -> None:
     await gateway.world.streams.append(Append(path, "text/plain", body, False, None, None))
 
 
-async def close(gateway: Gateway, body: bytes = b"") -> None:
+async def close(gateway: GatewayFixture, body: bytes = b"") -> None:
     await gateway.world.streams.append(Append("s", "text/plain" if body else None, body, True, None, None))
 
 
-async def delete(gateway: Gateway) -> None:
+async def delete(gateway: GatewayFixture) -> None:
     await gateway.world.streams.delete(Delete("s"))
 
 
-async def watched(gateway: Gateway, count: int = 1, path: str = "s") -> list[Watcher]:
+async def start_readers(gateway: GatewayFixture, count: int = 1, path: str = "s") -> list[LiveReader]:
     """Start ``count`` live readers and wait until they are idle at the tail."""
-    watchers = [Watcher(gateway.streams, path) for _ in range(count)]
-    await asyncio.gather(*(each.is_open.wait() for each in watchers))
+    readers = [LiveReader(gateway.streams, path) for _ in range(count)]
+    await asyncio.gather(*(reader.opened.wait() for reader in readers))
     await settle()
-    return watchers
+    return readers
 
 
-async def gone(*watchers: Watcher) -> None:
-    await asyncio.gather(*(each.leave() for each in watchers))
+async def stop_readers(*readers: LiveReader) -> None:
+    await asyncio.gather(*(reader.stop() for reader in readers))

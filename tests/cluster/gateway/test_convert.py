@@ -13,35 +13,35 @@ from msgspec.structs import replace
 from durable_streams_client import types
 from durable_streams_client.errors import DurableStreamError
 from durable_streams_client.transport.grpc import codec
-from durable_streams_client.transport.grpc.codec import failure_of
-from durable_streams_cluster.api.interface import BadOffset, Described, OffsetGone, Page, ReadRejected
-from durable_streams_cluster.api.validation import INVALID_JSON, TOO_LARGE, BadRequest, record
+from durable_streams_client.transport.grpc.codec import decode_status
+from durable_streams_cluster.api.interface import BadOffset, OffsetGone, Page, ReadRejected, StreamInfo
+from durable_streams_cluster.api.validation import INVALID_JSON, TOO_LARGE, BadRequest, encode_body
 from durable_streams_cluster.common import errors
 from durable_streams_cluster.common.errors import ClusterError
 from durable_streams_cluster.common.limits import MAX_SAFE_INTEGER, MAX_TTL_S, Limits
 from durable_streams_cluster.gateway import convert
 from durable_streams_cluster.grpc_api import codec as streams_wire
 from durable_streams_cluster.grpc_api import errors as grpc_status
-from durable_streams_cluster.grpc_api.runner import ERROR
+from durable_streams_cluster.grpc_api.runner import ERROR_TRAILER
 from durable_streams_cluster.http_api import responses
 from durable_streams_cluster.http_api.responses import Response
 from durable_streams_cluster.streams import outcomes as o
 from durable_streams_cluster.streams.commands import Append, Create, Fork, Producer
 from durable_streams_cluster.streams.metadata import is_json
-from durable_streams_cluster.streams.offsets import MAX_PART, START, Offset
+from durable_streams_cluster.streams.offsets import MAX_OFFSET_PART, START, Offset
 from durable_streams_proto.v1 import streams_pb2 as pb
-from tests.support.records import together
+from tests.support.records import merged_record
 
 NUMBERS = st.integers(0, MAX_SAFE_INTEGER)
-OFFSETS = st.builds(Offset, st.integers(0, MAX_PART), st.integers(0, MAX_PART)) | st.just(START)
+OFFSETS = st.builds(Offset, st.integers(0, MAX_OFFSET_PART), st.integers(0, MAX_OFFSET_PART)) | st.just(START)
 TYPES = st.sampled_from(["text/plain", "application/json", "text/plain; charset=utf-8", "Application/JSON;a=b", "x/y"])
 TTLS = st.none() | st.integers(0, MAX_TTL_S)
-ENDS = st.none() | st.integers(0, 253_402_300_799_999)
-WORDS = st.text(st.characters(codec="ascii", exclude_categories=["C"]), min_size=1).map(str.strip).filter(bool)
+EXPIRY_TIMES = st.none() | st.integers(0, 253_402_300_799_999)
+TEXTS = st.text(st.characters(codec="ascii", exclude_categories=["C"]), min_size=1).map(str.strip).filter(bool)
 FIELDS = st.sampled_from(["Content-Type", "Stream-TTL", "Stream-Fork-Offset", "fork"])
 SEQS = st.binary(min_size=1, max_size=256)
 
-REJECTED: Mapping[type, st.SearchStrategy[Any]] = {
+WRITE_REJECTIONS: Mapping[type, st.SearchStrategy[Any]] = {
     o.NotFound: st.builds(o.NotFound),
     o.SoftDeleted: st.builds(o.SoftDeleted),
     o.ConfigMismatch: st.builds(o.ConfigMismatch, FIELDS),
@@ -57,25 +57,25 @@ REJECTED: Mapping[type, st.SearchStrategy[Any]] = {
     o.ProducerGap: st.builds(o.ProducerGap, NUMBERS, NUMBERS),
     o.ForkSourceMissing: st.builds(o.ForkSourceMissing),
     o.ForkSourceDeleted: st.builds(o.ForkSourceDeleted),
-    o.ForkRefused: st.builds(o.ForkRefused, FIELDS, WORDS),
+    o.ForkRejected: st.builds(o.ForkRejected, FIELDS, TEXTS),
 }
-DONE: Mapping[type, st.SearchStrategy[Any]] = {
-    o.Created: st.builds(o.Created, st.booleans(), TYPES, OFFSETS, st.booleans(), TTLS, ENDS),
+SUCCESSES: Mapping[type, st.SearchStrategy[Any]] = {
+    o.Created: st.builds(o.Created, st.booleans(), TYPES, OFFSETS, st.booleans(), TTLS, EXPIRY_TIMES),
     o.Appended: st.builds(o.Appended, OFFSETS, st.booleans(), st.none() | NUMBERS, st.none() | NUMBERS, st.booleans()),
     o.Deleted: st.builds(o.Deleted, st.booleans()),
 }
-UNREAD: Mapping[type, st.SearchStrategy[Any]] = {
-    o.NotFound: REJECTED[o.NotFound],
-    o.SoftDeleted: REJECTED[o.SoftDeleted],
+READ_REJECTIONS: Mapping[type, st.SearchStrategy[Any]] = {
+    o.NotFound: WRITE_REJECTIONS[o.NotFound],
+    o.SoftDeleted: WRITE_REJECTIONS[o.SoftDeleted],
     BadOffset: st.builds(BadOffset),
     OffsetGone: st.builds(OffsetGone, OFFSETS),
 }
 SECONDS = st.integers(1, 3600)
-REFUSED: Mapping[type, st.SearchStrategy[ClusterError]] = {
-    errors.Overloaded: st.builds(errors.Overloaded, WORDS, SECONDS),
-    errors.StorageFull: st.builds(errors.StorageFull, WORDS, SECONDS),
+CLUSTER_ERRORS: Mapping[type, st.SearchStrategy[ClusterError]] = {
+    errors.Overloaded: st.builds(errors.Overloaded, TEXTS, SECONDS),
+    errors.StorageFull: st.builds(errors.StorageFull, TEXTS, SECONDS),
 } | {
-    kind: st.builds(kind, WORDS)
+    kind: st.builds(kind, TEXTS)
     for kind in [
         errors.Unavailable,
         errors.ShuttingDown,
@@ -83,25 +83,25 @@ REFUSED: Mapping[type, st.SearchStrategy[ClusterError]] = {
         errors.StorageError,
         errors.DataDirLocked,
         errors.CorruptData,
-        errors.FromNewerBuild,
-        errors.DiskHangs,
+        errors.NewerBuildRequired,
+        errors.DiskUnresponsive,
         errors.ConfigError,
     ]
 }
 CODES = ["bad_request", INVALID_JSON, TOO_LARGE, "path_too_long"]
 """Codes of invalid requests, except ``not_found`` (reported as a missing stream) and ``body_timeout`` (HTTP only)."""
-BROKEN = st.builds(BadRequest, FIELDS, WORDS, st.sampled_from(CODES))
+BAD_REQUESTS = st.builds(BadRequest, FIELDS, TEXTS, st.sampled_from(CODES))
 
 
-def test_there_is_a_case_for_every_kind() -> None:
-    assert set(REJECTED) == set(get_args(o.Rejected))
-    assert {*REJECTED, *DONE, o.Renewed} == set(get_args(o.Outcome))
-    assert set(UNREAD) == set(get_args(ReadRejected))
+def test_strategies_cover_every_outcome_and_error_type() -> None:
+    assert set(WRITE_REJECTIONS) == set(get_args(o.Rejected))
+    assert {*WRITE_REJECTIONS, *SUCCESSES, o.Renewed} == set(get_args(o.Outcome))
+    assert set(READ_REJECTIONS) == set(get_args(ReadRejected))
     # These errors reject the gateway's credentials, not its client's, so they are not passed through.
-    of_gateways = {errors.Unauthenticated, errors.Forbidden}
-    assert set(REFUSED) | of_gateways == {kind for kind in vars(errors).values() if _is_error(kind)}
+    auth_errors = {errors.Unauthenticated, errors.Forbidden}
+    assert set(CLUSTER_ERRORS) | auth_errors == {kind for kind in vars(errors).values() if _is_error(kind)}
     with pytest.raises(AssertionError):
-        streams_wire.reply_of(o.Renewed())
+        streams_wire.encode_outcome(o.Renewed())
 
 
 def _is_error(kind: object) -> bool:
@@ -111,42 +111,42 @@ def _is_error(kind: object) -> bool:
 # --- A write's result is one response in a batch. A read's error is a gRPC status with a trailer.
 
 
-def written(reply: streams_wire.Reply) -> codec.Written:
-    match reply:
+def round_trip_to_sdk(outcome: streams_wire.EncodedOutcome) -> codec.WriteOutcome:
+    match outcome:
         case pb.AppendResponse():
-            made = pb.WriteResponse(request_id=1, append=reply)
+            message = pb.WriteResponse(request_id=1, append=outcome)
         case pb.CreateResponse():
-            made = pb.WriteResponse(request_id=1, create=reply)
+            message = pb.WriteResponse(request_id=1, create=outcome)
         case pb.DeleteResponse():
-            made = pb.WriteResponse(request_id=1, delete=reply)
+            message = pb.WriteResponse(request_id=1, delete=outcome)
         case pb.Error():
-            made = pb.WriteResponse(request_id=1, error=reply)
-    return codec.written(pb.WriteResponse.FromString(made.SerializeToString()))
+            message = pb.WriteResponse(request_id=1, error=outcome)
+    return codec.decode_write(pb.WriteResponse.FromString(message.SerializeToString()))
 
 
-def told(reply: streams_wire.Reply) -> o.Outcome | BadRequest | ClusterError:
-    found = written(reply)
-    if isinstance(found, DurableStreamError):
-        return convert.told_of(found)
-    return convert.outcome_of(found)
+def round_trip_write(outcome: streams_wire.EncodedOutcome) -> o.Outcome | BadRequest | ClusterError:
+    result = round_trip_to_sdk(outcome)
+    if isinstance(result, DurableStreamError):
+        return convert.to_write_failure(result)
+    return convert.to_outcome(result)
 
 
-def raised(error: pb.Error) -> DurableStreamError:
+def to_sdk_error(error: pb.Error) -> DurableStreamError:
     """Return the exception that the SDK raises when a read fails with this error."""
-    status_ = getattr(grpc.StatusCode, grpc_status.STATUS[error.code])
-    return failure_of(
-        "n:1", AioRpcError(status_, Metadata(), Metadata((ERROR, error.SerializeToString())), error.message)
+    status_ = getattr(grpc.StatusCode, grpc_status.GRPC_STATUS_NAMES[error.code])
+    return decode_status(
+        "n:1", AioRpcError(status_, Metadata(), Metadata((ERROR_TRAILER, error.SerializeToString())), error.message)
     )
 
 
-def response(told: object, location: bytes, append: Append | None) -> Response:
+def http_response(result: object, location: bytes, append: Append | None) -> Response:
     """Return the HTTP response for a write result, as the HTTP API builds it."""
-    if isinstance(told, BadRequest):
-        return responses.bad_request(told)
-    if isinstance(told, ClusterError):
+    if isinstance(result, BadRequest):
+        return responses.bad_request(result)
+    if isinstance(result, ClusterError):
         plain = append is not None and append.producer is None and bool(append.body)
-        return responses.refused(told, append.producer if append is not None else None, plain_append=plain)
-    return responses.of(told, location, append)  # type: ignore[arg-type]
+        return responses.from_error(result, append.producer if append is not None else None, plain_append=plain)
+    return responses.from_outcome(result, location, append)  # type: ignore[arg-type]
 
 
 APPENDS = st.builds(
@@ -162,99 +162,99 @@ APPENDS = st.builds(
 CONTEXT = {"location": st.sampled_from([b"", b"http://h/v1/stream/s"]), "append": st.none() | APPENDS}
 
 
-@given(outcome=st.one_of([*DONE.values(), *REJECTED.values()]), **CONTEXT)
-def test_an_outcome_is_what_it_was(outcome: o.Outcome, location: bytes, append: Append | None) -> None:
-    found = told(streams_wire.reply_of(outcome))
-    if isinstance(outcome, o.ForkRefused):  # The SDK reports this as an invalid request.
-        assert isinstance(found, BadRequest)
-        assert (found.field, found.rule) == (outcome.field, outcome.rule)
+@given(outcome=st.one_of([*SUCCESSES.values(), *WRITE_REJECTIONS.values()]), **CONTEXT)
+def test_outcome_round_trips(outcome: o.Outcome, location: bytes, append: Append | None) -> None:
+    result = round_trip_write(streams_wire.encode_outcome(outcome))
+    if isinstance(outcome, o.ForkRejected):  # The SDK reports this as an invalid request.
+        assert isinstance(result, BadRequest)
+        assert (result.field, result.rule) == (outcome.field, outcome.rule)
     else:
-        assert found == outcome
-        assert type(found) is type(outcome)
-    assert response(found, location, append) == responses.of(outcome, location, append)
+        assert result == outcome
+        assert type(result) is type(outcome)
+    assert http_response(result, location, append) == responses.from_outcome(outcome, location, append)
 
 
-@given(error=st.one_of([*REFUSED.values()]), **CONTEXT)
-def test_a_refusal_is_what_it_was(error: ClusterError, location: bytes, append: Append | None) -> None:
-    sent = grpc_status.refused(error)
-    found = told(sent)
-    assert isinstance(found, ClusterError)
-    assert (found.maybe_applied, str(found)) == (error.maybe_applied, str(error))
-    assert response(found, location, append) == response(error, location, append)
-    with pytest.raises(ClusterError) as unread:
-        convert.unread_of(raised(sent))
-    assert responses.refused(unread.value) == responses.refused(error)
-    with pytest.raises(ClusterError) as undescribed:
-        convert.undescribed_of(raised(sent))
-    assert responses.refused(undescribed.value) == responses.refused(error)
+@given(error=st.one_of([*CLUSTER_ERRORS.values()]), **CONTEXT)
+def test_cluster_error_round_trips(error: ClusterError, location: bytes, append: Append | None) -> None:
+    sent = grpc_status.encode_cluster_error(error)
+    result = round_trip_write(sent)
+    assert isinstance(result, ClusterError)
+    assert (result.maybe_applied, str(result)) == (error.maybe_applied, str(error))
+    assert http_response(result, location, append) == http_response(error, location, append)
+    with pytest.raises(ClusterError) as read_error:
+        convert.to_read_rejection(to_sdk_error(sent))
+    assert responses.from_error(read_error.value) == responses.from_error(error)
+    with pytest.raises(ClusterError) as head_failure:
+        convert.to_head_rejection(to_sdk_error(sent))
+    assert responses.from_error(head_failure.value) == responses.from_error(error)
 
 
-@given(error=BROKEN, append=st.none() | APPENDS)
-def test_a_rule_that_is_broken_is_named(error: BadRequest, append: Append | None) -> None:
-    sent = grpc_status.broken(error)
-    found = told(sent)
-    assert isinstance(found, BadRequest)
-    assert (found.field, found.rule, found.code) == (error.field, error.rule, error.code)
-    assert response(found, b"", append) == responses.bad_request(error)
-    for read in (convert.unread_of, convert.undescribed_of):
-        with pytest.raises(BadRequest) as unread:
-            read(raised(sent))
-        assert responses.bad_request(unread.value) == responses.bad_request(error)
+@given(error=BAD_REQUESTS, append=st.none() | APPENDS)
+def test_bad_request_round_trips(error: BadRequest, append: Append | None) -> None:
+    sent = grpc_status.encode_bad_request(error)
+    result = round_trip_write(sent)
+    assert isinstance(result, BadRequest)
+    assert (result.field, result.rule, result.code) == (error.field, error.rule, error.code)
+    assert http_response(result, b"", append) == responses.bad_request(error)
+    for read in (convert.to_read_rejection, convert.to_head_rejection):
+        with pytest.raises(BadRequest) as read_error:
+            read(to_sdk_error(sent))
+        assert responses.bad_request(read_error.value) == responses.bad_request(error)
 
 
-@given(rejected=st.one_of([*UNREAD.values()]))
-def test_why_a_read_has_no_page_is_what_it_was(rejected: ReadRejected) -> None:
-    found = convert.unread_of(raised(grpc_status.unread(rejected)))
-    assert found == rejected
-    assert type(found) is type(rejected)
-    assert responses.of_read(found) == responses.of_read(rejected)
+@given(rejected=st.one_of([*READ_REJECTIONS.values()]))
+def test_read_rejection_round_trips(rejected: ReadRejected) -> None:
+    result = convert.to_read_rejection(to_sdk_error(grpc_status.encode_read_rejection(rejected)))
+    assert result == rejected
+    assert type(result) is type(rejected)
+    assert responses.from_read_rejection(result) == responses.from_read_rejection(rejected)
     if isinstance(rejected, o.NotFound | o.SoftDeleted):
-        undescribed = convert.undescribed_of(raised(grpc_status.unread(rejected)))
-        assert type(undescribed) is type(rejected)
+        head_failure = convert.to_head_rejection(to_sdk_error(grpc_status.encode_read_rejection(rejected)))
+        assert type(head_failure) is type(rejected)
 
 
 @pytest.mark.parametrize("code", grpc.StatusCode)
-def test_a_status_that_no_node_of_ours_gave_is_a_refusal(code: grpc.StatusCode) -> None:
+def test_plain_grpc_status_becomes_cluster_error(code: grpc.StatusCode) -> None:
     """A status from a proxy or from gRPC itself becomes an error that does not claim a possible write."""
-    failure = failure_of("n:1", AioRpcError(code, Metadata(), Metadata(), "status details"))
-    for told_ in (convert.told_of(failure), convert.refused_of(failure)):
-        assert isinstance(told_, ClusterError)
-        assert "status details" in str(told_)
-        assert not told_.maybe_applied
+    failure = decode_status("n:1", AioRpcError(code, Metadata(), Metadata(), "status details"))
+    for converted in (convert.to_write_failure(failure), convert.to_cluster_error(failure)):
+        assert isinstance(converted, ClusterError)
+        assert "status details" in str(converted)
+        assert not converted.maybe_applied
     with pytest.raises(ClusterError):
-        convert.unread_of(failure)
+        convert.to_read_rejection(failure)
 
 
 @pytest.mark.parametrize("maybe_applied", [False, True])
 @pytest.mark.parametrize("retryable", [False, True])
-def test_a_code_of_a_newer_node_is_taken_by_what_may_be_done_about_it(retryable: bool, maybe_applied: bool) -> None:
+def test_unknown_error_code_is_classified_by_its_flags(retryable: bool, maybe_applied: bool) -> None:
     error = pb.Error(message="news", retryable=retryable, maybe_applied=maybe_applied and not retryable)
     error.code = 99  # type: ignore[assignment]
-    found = told(error)
-    assert isinstance(found, ClusterError)
-    assert found.maybe_applied is error.maybe_applied
-    assert type(told(pb.Error(code=pb.Error.OVERLOADED))) is errors.Overloaded
-    assert isinstance(told_of_nothing(), errors.OutcomeUnknown)
+    result = round_trip_write(error)
+    assert isinstance(result, ClusterError)
+    assert result.maybe_applied is error.maybe_applied
+    assert type(round_trip_write(pb.Error(code=pb.Error.OVERLOADED))) is errors.Overloaded
+    assert isinstance(convert_empty_response(), errors.OutcomeUnknown)
 
 
-def told_of_nothing() -> object:
-    return convert.told_of(codec.written(pb.WriteResponse(request_id=1)))  # type: ignore[arg-type]
+def convert_empty_response() -> object:
+    return convert.to_write_failure(codec.decode_write(pb.WriteResponse(request_id=1)))  # type: ignore[arg-type]
 
 
 # --- Pages and stream metadata.
 
 PAGES = st.builds(
     Page,
-    stream=WORDS,
+    stream=TEXTS,
     content_type=st.shared(TYPES, key="type"),
     is_json=st.shared(TYPES, key="type").map(is_json),
     start=OFFSETS,
     next=OFFSETS,
-    records=st.lists(st.binary(min_size=1), max_size=3).map(lambda bodies: [together(*bodies)] if bodies else []),
+    records=st.lists(st.binary(min_size=1), max_size=3).map(lambda bodies: [merged_record(*bodies)] if bodies else []),
     up_to_date=st.booleans(),
     closed=st.booleans(),
     ttl_s=TTLS,
-    expires_at_ms=ENDS,
+    expires_at_ms=EXPIRY_TIMES,
     encoded=st.builds(dict),
     behind=NUMBERS,
     after_cr=st.booleans(),
@@ -263,23 +263,23 @@ PAGES = st.builds(
 
 
 @given(PAGES)
-def test_a_page_is_what_it_was(page: Page) -> None:
+def test_page_round_trips(page: Page) -> None:
     page.encoded["sse"] = b"cached by another process"
-    sent = pb.Page.FromString(streams_wire.page_of(page).SerializeToString())
-    found = convert.page_of(codec.page(sent))
-    assert found.bodies == page.bodies
-    assert not found.records or found.is_whole or found.ends == page.ends
-    assert not found.records or not found.is_whole or found.records[-1].end == found.next.position
-    assert replace(found, records=[]) == replace(page, records=[], encoded={})
+    sent = pb.Page.FromString(streams_wire.encode_page(page).SerializeToString())
+    result = convert.to_page(codec.decode_page(sent))
+    assert result.bodies == page.bodies
+    assert not result.records or result.is_contiguous or result.end_positions == page.end_positions
+    assert not result.records or not result.is_contiguous or result.records[-1].end == result.next.position
+    assert replace(result, records=[]) == replace(page, records=[], encoded={})
 
 
-@given(st.lists(st.builds(Described, WORDS, TYPES, OFFSETS, OFFSETS, st.booleans(), TTLS, ENDS), max_size=3))
-def test_what_is_known_of_a_stream_is_what_it_was(infos: list[Described]) -> None:
-    listed = pb.ListResponse.FromString(streams_wire.list_of(infos, 3).SerializeToString())
-    assert [convert.described_of(stream.path, stream) for stream in codec.listed(listed)] == infos
+@given(st.lists(st.builds(StreamInfo, TEXTS, TYPES, OFFSETS, OFFSETS, st.booleans(), TTLS, EXPIRY_TIMES), max_size=3))
+def test_stream_info_round_trips(infos: list[StreamInfo]) -> None:
+    listed = pb.ListResponse.FromString(streams_wire.encode_list(infos, 3).SerializeToString())
+    assert [convert.to_stream_info(stream.path, stream) for stream in codec.decode_list(listed)] == infos
     for info in infos:
-        head = pb.HeadResponse.FromString(streams_wire.head_of(info).SerializeToString())
-        assert convert.described_of(info.path, codec.head(head)) == info
+        head = pb.HeadResponse.FromString(streams_wire.encode_head(info).SerializeToString())
+        assert convert.to_stream_info(info.path, codec.decode_head(head)) == info
 
 
 # --- Commands reach the node unchanged.
@@ -290,17 +290,17 @@ JSON = st.recursive(
 )
 
 
-def body_of(content_type: str | None) -> st.SearchStrategy[bytes]:
+def stored_bodies(content_type: str | None) -> st.SearchStrategy[bytes]:
     """Return a strategy for bodies in their stored form."""
     if content_type is not None and is_json(content_type):
-        return JSON.map(lambda sent: record(sent, content_type)).filter(bool)
+        return JSON.map(lambda sent: encode_body(sent, content_type)).filter(bool)
     return st.binary(min_size=1)
 
 
 @st.composite
 def commands(draw: st.DrawFn) -> Append | Create:
     content_type = draw(TYPES)
-    body = draw(st.just(b"") | body_of(content_type))
+    body = draw(st.just(b"") | stored_bodies(content_type))
     if draw(st.booleans()):
         producer = st.builds(Producer, st.text(st.characters(codec="latin-1"), min_size=1), NUMBERS, NUMBERS)
         condition = draw(st.none() | producer | OFFSETS)
@@ -319,42 +319,44 @@ def commands(draw: st.DrawFn) -> Append | Create:
         "s",
         content_type,
         ttl_s,
-        draw(ENDS) if ttl_s is None else None,
+        draw(EXPIRY_TIMES) if ttl_s is None else None,
         draw(st.booleans()),
         body,
         fork,
-        owner=draw(st.none() | WORDS),
+        owner=draw(st.none() | TEXTS),
     )
 
 
-def arrived(request: pb.CreateRequest, source_type: str) -> Create:
+def decode_on_node(request: pb.CreateRequest, source_type: str) -> Create:
     """Decode a gateway's create request as a node does."""
-    fork, owner = streams_wire.fork_of(request, Limits()), streams_wire.owner_of(request) or None
-    return streams_wire.create_of(request, fork, source_type, owner, Limits())
+    fork, owner = streams_wire.decode_fork(request, Limits()), streams_wire.decode_owner(request) or None
+    return streams_wire.decode_create(request, fork, source_type, owner, Limits())
 
 
 @given(commands(), TYPES)
-def test_what_is_asked_arrives(command: Append | Create, source_type: str) -> None:
+def test_command_round_trips(command: Append | Create, source_type: str) -> None:
     if isinstance(command, Append):
-        asked = pb.AppendRequest.FromString(codec.append(convert.append_of(command)).SerializeToString())
-        assert streams_wire.append_of(asked, Limits()) == command
+        request = pb.AppendRequest.FromString(
+            codec.encode_append(convert.to_append_request(command)).SerializeToString()
+        )
+        assert streams_wire.decode_append(request, Limits()) == command
         return
-    sent = codec.create(convert.create_of(command))
-    made = pb.CreateRequest.FromString(sent.SerializeToString())
-    assert arrived(made, source_type) == command
+    sent = codec.encode_create(convert.to_create_request(command))
+    message = pb.CreateRequest.FromString(sent.SerializeToString())
+    assert decode_on_node(message, source_type) == command
 
 
 @given(TYPES, JSON)
-def test_the_body_of_a_fork_whose_source_was_not_found_is_as_it_was_sent(source_type: str, body: bytes) -> None:
+def test_fork_body_without_content_type_is_forwarded_verbatim(source_type: str, body: bytes) -> None:
     """The node looks up the source again and interprets the body by the source's current content type."""
     command = Create("s", None, None, None, False, body, Fork("source", None, 0))
-    made = codec.create(convert.create_of(command))
-    taken = Create("s", source_type, None, None, False, record(body, source_type), command.fork)
-    assert arrived(made, source_type) == taken
+    message = codec.encode_create(convert.to_create_request(command))
+    expected = Create("s", source_type, None, None, False, encode_body(body, source_type), command.fork)
+    assert decode_on_node(message, source_type) == expected
 
 
-def test_json_messages_are_an_array_again() -> None:
-    sent = convert.append_of(Append("s", "application/json", b'1,[2],"3"', False, None, None))
+def test_json_messages_are_sent_as_array() -> None:
+    sent = convert.to_append_request(Append("s", "application/json", b'1,[2],"3"', False, None, None))
     assert sent == types.AppendRequest("s", b'[1,[2],"3"]', "application/json")
-    assert convert.append_of(Append("s", None, b"", True, None, None)).body == b""
-    assert convert.append_of(Append("s", "application/jsonx", b"1,2", False, None, None)).body == b"1,2"
+    assert convert.to_append_request(Append("s", None, b"", True, None, None)).body == b""
+    assert convert.to_append_request(Append("s", "application/jsonx", b"1,2", False, None, None)).body == b"1,2"

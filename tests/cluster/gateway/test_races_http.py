@@ -5,149 +5,149 @@ from dataclasses import replace
 from random import Random
 
 from durable_streams_cluster.common.limits import Limits
-from tests.cluster.gateway.fake_channel import Gateway
+from tests.cluster.gateway.fake_channel import GatewayFixture
 from tests.cluster.gateway.test_races import RACES, Race
-from tests.regression.http_helpers import control, events, offset
+from tests.regression.http_helpers import last_control_event, response_offset, sse_events
 from tests.support import asgi
 from tests.support.asgi import Exchange
-from tests.support.virtual_time_node import simulate, started
+from tests.support.virtual_time_node import simulate, start_node
 
 
-class Client:
+class HttpReader:
     """An HTTP client that reads the stream from its start until it is closed or deleted."""
 
     def __init__(self, race: "HttpRace") -> None:
         self.race = race
-        self.got = b""
+        self.data = b""
         self.deletes = race.deletes
         """Number of deletions before this client started."""
-        self.was_there = race.present
-        self.before = race.written[race.stream] if race.present else b""
-        self.ended = ""
+        self.stream_existed = race.stream_exists
+        self.initial_data = race.written[race.stream_id] if race.stream_exists else b""
+        self.end_reason = ""
         self.task = asyncio.ensure_future(self.run())
 
     async def run(self) -> None:
         raise NotImplementedError
 
-    async def finished(self, exchange: Exchange) -> None:
+    async def wait_for_response(self, exchange: Exchange) -> None:
         """Wait until the response is complete or this client is cancelled."""
         assert exchange._task is not None
         try:
             await asyncio.wait({exchange._task})
         finally:
-            exchange.leave()
+            exchange.disconnect()
             await exchange.finish()
 
-    async def leave(self) -> None:
+    async def stop(self) -> None:
         self.task.cancel()
         await asyncio.wait({self.task})
 
-    def absent(self) -> None:
+    def on_missing(self) -> None:
         """Handle a 404 or 410 response."""
-        assert not self.was_there or self.race.deletes > self.deletes, "an existing stream was reported as missing"
-        self.ended = "absent"
+        assert not self.stream_existed or self.race.deletes > self.deletes, "an existing stream was reported as missing"
+        self.end_reason = "absent"
 
-    def up_to_date(self) -> None:
+    def on_up_to_date(self) -> None:
         """Handle the first response that reports the client as up to date."""
-        if self.race.deletes == self.deletes and self.was_there:
-            assert self.got.startswith(self.before), "missed data that was acknowledged before the read started"
+        if self.race.deletes == self.deletes and self.stream_existed:
+            assert self.data.startswith(self.initial_data), "missed data that was acknowledged before the read started"
 
     def check(self) -> None:
         assert not self.task.done() or self.task.cancelled() or self.task.result() is None
         if self.task.cancelled():
             return
-        all_of_it = [written for written in self.race.written.values() if written.startswith(self.got)]
-        assert all_of_it, self.got
-        if not self.ended:
-            assert self.race.present, "client is still waiting on a deleted stream"
-            assert self.got == self.race.written[self.race.stream]
-        elif self.ended == "closed":
-            assert self.got in all_of_it
+        candidates = [written for written in self.race.written.values() if written.startswith(self.data)]
+        assert candidates, self.data
+        if not self.end_reason:
+            assert self.race.stream_exists, "client is still waiting on a deleted stream"
+            assert self.data == self.race.written[self.race.stream_id]
+        elif self.end_reason == "closed":
+            assert self.data in candidates
 
 
-class Sse(Client):
+class SseReader(HttpReader):
     async def run(self) -> None:
         self.exchange = asgi.parse("GET /v1/stream/s?offset=-1&live=sse")
-        self.exchange.begin(self.race.gateway.app)
-        await self.finished(self.exchange)
+        self.exchange.start(self.race.gateway.app)
+        await self.wait_for_response(self.exchange)
         if self.exchange.status in (404, 410):
-            self.absent()
+            self.on_missing()
             return
         assert self.exchange.status == 200, self.exchange.body
-        if control(self.exchange).get("streamClosed"):
-            self.ended = "closed"
+        if last_control_event(self.exchange).get("streamClosed"):
+            self.end_reason = "closed"
         else:
             assert self.race.deletes > self.deletes, "SSE response ended although the stream was not deleted"
-            self.ended = "deleted"
+            self.end_reason = "deleted"
 
     def check(self) -> None:
-        told = False
-        for kind, what in events(self.exchange) if self.exchange.status == 200 else ():
+        was_up_to_date = False
+        for kind, payload in sse_events(self.exchange) if self.exchange.status == 200 else ():
             if kind == "data":
-                self.got += what.encode()
-            elif what.get("upToDate") and not told:
-                told = True
-                self.up_to_date()
+                self.data += payload.encode()
+            elif payload.get("upToDate") and not was_up_to_date:
+                was_up_to_date = True
+                self.on_up_to_date()
         super().check()
 
 
-class Poller(Client):
+class LongPollReader(HttpReader):
     async def run(self) -> None:
-        at, told = "-1", False
-        while not self.ended:
-            exchange = asgi.parse(f"GET /v1/stream/s?offset={at}&live=long-poll")
-            exchange.begin(self.race.gateway.app)
-            await self.finished(exchange)
+        next_offset, was_up_to_date = "-1", False
+        while not self.end_reason:
+            exchange = asgi.parse(f"GET /v1/stream/s?offset={next_offset}&live=long-poll")
+            exchange.start(self.race.gateway.app)
+            await self.wait_for_response(exchange)
             if exchange.status in (404, 410):
-                self.absent()
+                self.on_missing()
                 return
             assert exchange.status in (200, 204), exchange.body
-            self.got += exchange.body
-            at = offset(exchange)
-            if exchange.header(b"stream-up-to-date") and not told:
-                told = True
-                self.up_to_date()
+            self.data += exchange.body
+            next_offset = response_offset(exchange)
+            if exchange.header(b"stream-up-to-date") and not was_up_to_date:
+                was_up_to_date = True
+                self.on_up_to_date()
             if exchange.header(b"stream-closed"):
-                self.ended = "closed"
+                self.end_reason = "closed"
 
 
 class HttpRace(Race):
-    def __init__(self, gateway: Gateway, chance: Random) -> None:
-        super().__init__(gateway, chance)
-        self.clients: list[Client] = []
+    def __init__(self, gateway: GatewayFixture, rng: Random) -> None:
+        super().__init__(gateway, rng)
+        self.clients: list[HttpReader] = []
         self.deletes = 0
-        self.present = False
+        self.stream_exists = False
 
     async def create(self) -> None:
         await super().create()
-        self.present = True
+        self.stream_exists = True
 
     async def delete(self) -> None:
-        self.deletes += self.present
-        self.present = False
+        self.deletes += self.stream_exists
+        self.stream_exists = False
         await super().delete()
 
-    async def arrive(self) -> None:
-        self.clients.append(self.chance.choice([Sse, Poller])(self))
+    async def add_reader(self) -> None:
+        self.clients.append(self.rng.choice([SseReader, LongPollReader])(self))
 
-    async def leave(self) -> None:
+    async def stop_reader(self) -> None:
         if self.clients:
-            await self.chance.choice(self.clients).leave()
+            await self.rng.choice(self.clients).stop()
 
-    async def end(self) -> None:
+    async def verify(self) -> None:
         await asyncio.sleep(60)
         for client in self.clients:
             client.check()
-            await client.leave()
-        await super().end()
+            await client.stop()
+        await super().verify()
         assert self.gateway.metrics.live_readers == {"long-poll": 0, "sse": 0}
 
 
-def test_race(seed: int) -> None:
+def test_http_readers_miss_nothing_under_random_faults(seed: int) -> None:
     limits = replace(Limits(), sse_lifetime_s=1e6)
 
     async def main() -> None:
         for number in range(RACES // 2):
-            await HttpRace(Gateway(await started(), limits), Random(f"{seed} {number}")).run()
+            await HttpRace(GatewayFixture(await start_node(), limits), Random(f"{seed} {number}")).run()
 
     simulate(main)

@@ -11,160 +11,162 @@ from grpc.aio import AioRpcError, Metadata
 
 from durable_streams_client import errors
 from durable_streams_client.types import Page
-from durable_streams_cluster.api.interface import From
+from durable_streams_cluster.api.interface import OffsetSentinel
 from durable_streams_cluster.common.errors import Unavailable
 from durable_streams_cluster.common.limits import MIB, Limits
 from durable_streams_cluster.gateway import tailer
-from durable_streams_cluster.gateway.remote import LATER_S
-from durable_streams_cluster.gateway.tailer import CUT_OFF_S, LINGER_S, TAIL_BYTES, Tail, Tails
+from durable_streams_cluster.gateway.remote import TIMEOUT_MARGIN_S
+from durable_streams_cluster.gateway.tailer import LINGER_S, MAX_CACHE_BYTES, UNREACHABLE_TIMEOUT_S, Tailer, TailerPool
 from durable_streams_cluster.streams.offsets import START
 from durable_streams_cluster.streams.outcomes import NotFound
-from tests.cluster.gateway.fake_channel import Gateway, broken_off
-from tests.cluster.gateway.harness import append, close, create, delete, gone, play, watched
-from tests.cluster.gateway.readers import Watcher
+from tests.cluster.gateway.fake_channel import GatewayFixture, connection_reset
+from tests.cluster.gateway.harness import append, close, create, delete, run_with_gateway, start_readers, stop_readers
+from tests.cluster.gateway.readers import LiveReader
 from tests.support.virtual_time_node import settle, simulate
 
 # --- Sharing.
 
 
-def test_however_many_read_one_stream_it_is_read_once() -> None:
-    async def script(gateway: Gateway) -> None:
+def test_readers_share_one_upstream_read() -> None:
+    async def script(gateway: GatewayFixture) -> None:
         await append(gateway, b"first.")
-        watchers = await watched(gateway, 200)
-        reads = gateway.node.asked["Read"]
+        readers = await start_readers(gateway, 200)
+        reads = gateway.node.call_counts["Read"]
         for number in range(20):
             await append(gateway, b"%d." % number)
             await settle()
-        assert {each.got for each in watchers} == {b"first." + b"".join(b"%d." % number for number in range(20))}
-        assert (gateway.node.asked["Follow"], gateway.node.asked["Read"] - reads) == (1, 0)
-        assert len(gateway.streams.tails) == 1
-        pages = {id(page) for each in watchers for page in each.pages if page.bodies}
+        assert {live_reader.data for live_reader in readers} == {
+            b"first." + b"".join(b"%d." % number for number in range(20))
+        }
+        assert (gateway.node.call_counts["Follow"], gateway.node.call_counts["Read"] - reads) == (1, 0)
+        assert len(gateway.streams.tailers) == 1
+        pages = {id(page) for live_reader in readers for page in live_reader.pages if page.bodies}
         assert len(pages) == 1 + 1 + 20, "readers must share page objects, and with them the cached encodings"
-        await gone(*watchers)
+        await stop_readers(*readers)
 
-    play(script)
+    run_with_gateway(script)
 
 
-def test_each_stream_has_its_own() -> None:
-    async def script(gateway: Gateway) -> None:
+def test_each_stream_has_its_own_tailer() -> None:
+    async def script(gateway: GatewayFixture) -> None:
         await create(gateway, "t")
-        one, other = await watched(gateway), await watched(gateway, path="t")
+        one, other = await start_readers(gateway), await start_readers(gateway, path="t")
         await append(gateway, b"one")
         await append(gateway, b"other", "t")
         await settle()
-        assert (one[0].got, other[0].got, gateway.node.asked["Follow"]) == (b"one", b"other", 2)
-        await gone(*one, *other)
+        assert (one[0].data, other[0].data, gateway.node.call_counts["Follow"]) == (b"one", b"other", 2)
+        await stop_readers(*one, *other)
 
-    play(script)
+    run_with_gateway(script)
 
 
 # --- Reconnection.
 
 
-def test_it_goes_on_where_it_was() -> None:
-    async def script(gateway: Gateway) -> None:
-        (watcher,) = await watched(gateway)
+def test_resumes_at_last_offset_after_failure() -> None:
+    async def script(gateway: GatewayFixture) -> None:
+        (reader,) = await start_readers(gateway)
         await append(gateway, b"one")
         await settle()
         for number in range(5):
-            gateway.node.break_off()
+            gateway.node.abort_calls()
             await append(gateway, b"%d" % number)
             await asyncio.sleep(3)
-        assert watcher.got == b"one01234"
+        assert reader.data == b"one01234"
         starts = [f"{1:016d}_{position:016d}" for position in range(3, 8)]
-        assert gateway.node.followed == ["now", *starts]
-        assert gateway.streams.tails.broken == 5
-        await gone(watcher)
+        assert gateway.node.follow_offsets == ["now", *starts]
+        assert gateway.streams.tailers.follow_errors == 5
+        await stop_readers(reader)
 
-    play(script)
+    run_with_gateway(script)
 
 
-def test_it_is_not_tried_in_a_loop() -> None:
-    async def script(gateway: Gateway) -> None:
-        (watcher,) = await watched(gateway)
-        gateway.node.reaches = False
-        gateway.node.break_off()
+def test_backs_off_between_attempts() -> None:
+    async def script(gateway: GatewayFixture) -> None:
+        (reader,) = await start_readers(gateway)
+        gateway.node.is_reachable = False
+        gateway.node.abort_calls()
         await asyncio.sleep(10)
-        assert gateway.node.asked["Follow"] < 17
-        gateway.node.reaches = True
+        assert gateway.node.call_counts["Follow"] < 17
+        gateway.node.is_reachable = True
         await append(gateway, b"x")
         await asyncio.sleep(1.1)
-        assert (watcher.got, watcher.ended) == (b"x", None)
-        await gone(watcher)
+        assert (reader.data, reader.end_reason) == (b"x", None)
+        await stop_readers(reader)
 
-    play(script)
+    run_with_gateway(script)
 
 
-def test_cut_off_for_long_readers_are_sent_away_and_taken_again_afterwards() -> None:
-    async def script(gateway: Gateway) -> None:
-        watchers = await watched(gateway, 3)
-        gateway.node.reaches = False
-        gateway.node.break_off()
-        await asyncio.sleep(CUT_OFF_S - 0.1)
-        assert [each.ended for each in watchers] == [None] * 3
+def test_long_partition_fails_readers_until_it_heals() -> None:
+    async def script(gateway: GatewayFixture) -> None:
+        readers = await start_readers(gateway, 3)
+        gateway.node.is_reachable = False
+        gateway.node.abort_calls()
+        await asyncio.sleep(UNREACHABLE_TIMEOUT_S - 0.1)
+        assert [live_reader.end_reason for live_reader in readers] == [None] * 3
         await asyncio.sleep(2)
-        assert [type(each.ended) for each in watchers] == [Unavailable] * 3
-        gateway.node.reaches = True
-        again = await watched(gateway)
+        assert [type(live_reader.end_reason) for live_reader in readers] == [Unavailable] * 3
+        gateway.node.is_reachable = True
+        reconnected = await start_readers(gateway)
         await append(gateway, b"x")
         await asyncio.sleep(2)
-        assert (again[0].got, again[0].ended) == (b"x", None)
-        await gone(*again)
+        assert (reconnected[0].data, reconnected[0].end_reason) == (b"x", None)
+        await stop_readers(*reconnected)
 
-    play(script)
+    run_with_gateway(script)
 
 
-def test_that_there_is_no_stream_any_more_is_an_answer() -> None:
-    async def script(gateway: Gateway) -> None:
-        await watched(gateway)
-        gateway.node.reaches = False
-        gateway.node.break_off()
+def test_not_found_clears_unavailable_error() -> None:
+    async def script(gateway: GatewayFixture) -> None:
+        await start_readers(gateway)
+        gateway.node.is_reachable = False
+        gateway.node.abort_calls()
         await delete(gateway)
-        await asyncio.sleep(CUT_OFF_S + 2)
+        await asyncio.sleep(UNREACHABLE_TIMEOUT_S + 2)
         with pytest.raises(Unavailable):
-            await gateway.streams.read("s", START, fresh=False)
-        gateway.node.reaches = True
+            await gateway.streams.read("s", START, linearizable=False)
+        gateway.node.is_reachable = True
         await asyncio.sleep(1.1)
-        assert await gateway.streams.read("s", START, fresh=False) == NotFound()
+        assert await gateway.streams.read("s", START, linearizable=False) == NotFound()
 
-    play(script)
-
-
-def test_who_comes_while_it_is_cut_off_is_sent_away_when_it_still_is() -> None:
-    async def script(gateway: Gateway) -> None:
-        (first,) = await watched(gateway)
-        gateway.node.reaches = False
-        gateway.node.break_off()
-        late = Watcher(gateway.streams)
-        await asyncio.sleep(CUT_OFF_S + LATER_S + 2)
-        assert isinstance(first.ended, Unavailable)
-        assert isinstance(late.ended, Unavailable)
-
-    play(script)
+    run_with_gateway(script)
 
 
-def test_a_token_that_is_refused_is_said_and_tried_again() -> None:
-    async def script(gateway: Gateway) -> None:
-        (watcher,) = await watched(gateway)
-        refused = AioRpcError(grpc.StatusCode.UNAUTHENTICATED, Metadata(), Metadata(), "expired")
+def test_reader_that_joins_during_partition_fails() -> None:
+    async def script(gateway: GatewayFixture) -> None:
+        (first,) = await start_readers(gateway)
+        gateway.node.is_reachable = False
+        gateway.node.abort_calls()
+        late = LiveReader(gateway.streams)
+        await asyncio.sleep(UNREACHABLE_TIMEOUT_S + TIMEOUT_MARGIN_S + 2)
+        assert isinstance(first.end_reason, Unavailable)
+        assert isinstance(late.end_reason, Unavailable)
+
+    run_with_gateway(script)
+
+
+def test_reports_rejected_token_and_retries() -> None:
+    async def script(gateway: GatewayFixture) -> None:
+        (reader,) = await start_readers(gateway)
+        rejection = AioRpcError(grpc.StatusCode.UNAUTHENTICATED, Metadata(), Metadata(), "expired")
         follow = gateway.node.Follow
-        gateway.node.Follow = _raising(refused)  # type: ignore[method-assign]
-        gateway.node.break_off()
+        gateway.node.Follow = _failing_follow(rejection)  # type: ignore[method-assign]
+        gateway.node.abort_calls()
         await asyncio.sleep(1)
-        assert isinstance(watcher.ended, Unavailable)
-        assert "rejected this gateway's token" in str(watcher.ended)
+        assert isinstance(reader.end_reason, Unavailable)
+        assert "rejected this gateway's token" in str(reader.end_reason)
         gateway.node.Follow = follow  # type: ignore[method-assign]
-        (again,) = await watched(gateway)
+        (reconnected,) = await start_readers(gateway)
         await asyncio.sleep(1.5)
         await append(gateway, b"x")
         await settle()
-        assert again.got == b"x"
-        await gone(again)
+        assert reconnected.data == b"x"
+        await stop_readers(reconnected)
 
-    play(script)
+    run_with_gateway(script)
 
 
-def _raising(error: Exception) -> Any:
+def _failing_follow(error: Exception) -> Any:
     class Call:
         async def __aiter__(self) -> Any:
             raise error
@@ -179,231 +181,231 @@ def _raising(error: Exception) -> Any:
 # --- Stream lifecycle.
 
 
-def test_readers_of_a_closed_stream_are_told_and_nothing_is_left() -> None:
-    async def script(gateway: Gateway) -> None:
+def test_close_notifies_readers_and_stops_tailer() -> None:
+    async def script(gateway: GatewayFixture) -> None:
         for body in (b"", b"last"):
-            watchers = await watched(gateway, 3)
+            readers = await start_readers(gateway, 3)
             await close(gateway, body)
             await settle()
-            assert [(each.got, each.pages[-1].closed) for each in watchers] == [(body, True)] * 3
+            assert [(live_reader.data, live_reader.pages[-1].closed) for live_reader in readers] == [(body, True)] * 3
             await asyncio.sleep(0.1)
-            assert len(gateway.streams.tails) == 0
+            assert len(gateway.streams.tailers) == 0
             await delete(gateway)
             await create(gateway)
 
-    play(script)
+    run_with_gateway(script)
 
 
-def test_a_stream_that_is_closed_after_its_readers_left() -> None:
-    async def script(gateway: Gateway) -> None:
-        await gone(*await watched(gateway))
-        assert len(gateway.streams.tails) == 1
+def test_close_stops_lingering_tailer() -> None:
+    async def script(gateway: GatewayFixture) -> None:
+        await stop_readers(*await start_readers(gateway))
+        assert len(gateway.streams.tailers) == 1
         await close(gateway)
         await settle()
-        assert len(gateway.streams.tails) == 0
+        assert len(gateway.streams.tailers) == 0
 
-    play(script)
+    run_with_gateway(script)
 
 
-def test_readers_of_a_stream_that_is_deleted_are_told() -> None:
-    async def script(gateway: Gateway) -> None:
-        watchers = await watched(gateway, 3)
+def test_delete_notifies_readers_and_stops_tailer() -> None:
+    async def script(gateway: GatewayFixture) -> None:
+        readers = await start_readers(gateway, 3)
         await delete(gateway)
         await settle()
-        assert [each.ended for each in watchers] == [NotFound()] * 3
-        assert len(gateway.streams.tails) == 0
+        assert [live_reader.end_reason for live_reader in readers] == [NotFound()] * 3
+        assert len(gateway.streams.tailers) == 0
 
-    play(script)
+    run_with_gateway(script)
 
 
 @pytest.mark.parametrize("before", [b"", b"before"])
-def test_another_stream_in_its_place_is_not_taken_for_it(before: bytes) -> None:
+def test_recreated_stream_ends_old_readers(before: bytes) -> None:
     """If both streams are empty, they have the same tail offset."""
 
-    async def script(gateway: Gateway) -> None:
+    async def script(gateway: GatewayFixture) -> None:
         await append(gateway, before) if before else None
-        (watcher,) = await watched(gateway)
-        gateway.node.break_off()
+        (reader,) = await start_readers(gateway)
+        gateway.node.abort_calls()
         await delete(gateway)
         await create(gateway)
-        (other,) = await watched(gateway)
+        (other,) = await start_readers(gateway)
         await append(gateway, b"new stream")
         await asyncio.sleep(3)
-        assert watcher.ended is not None
-        assert watcher.got == before
-        assert (other.got, other.ended) == (b"new stream", None)
-        await gone(other)
+        assert reader.end_reason is not None
+        assert reader.data == before
+        assert (other.data, other.end_reason) == (b"new stream", None)
+        await stop_readers(other)
 
-    play(script)
+    run_with_gateway(script)
 
 
-def test_a_stream_that_is_created_while_somebody_asks() -> None:
-    async def script(gateway: Gateway) -> None:
-        assert await gateway.streams.read("t", From.START) == NotFound()
+def test_follows_stream_created_after_watch_started() -> None:
+    async def script(gateway: GatewayFixture) -> None:
+        assert await gateway.streams.read("t", OffsetSentinel.START) == NotFound()
         with gateway.streams.watch("t"):
             await asyncio.sleep(3)
             await create(gateway, "t")
-            (watcher,) = await watched(gateway, path="t")
+            (reader,) = await start_readers(gateway, path="t")
             await append(gateway, b"x", "t")
             await asyncio.sleep(2)
-            assert watcher.got == b"x"
-            await gone(watcher)
+            assert reader.data == b"x"
+            await stop_readers(reader)
 
-    play(script)
+    run_with_gateway(script)
 
 
-def test_who_finds_another_stream_where_one_was_closed_is_told_what_comes_there() -> None:
+def test_follows_new_stream_that_replaces_closed_one() -> None:
     """The reader registered with the closed stream's tailer, whose upstream read ended during the first read."""
 
-    async def script(gateway: Gateway) -> None:
+    async def script(gateway: GatewayFixture) -> None:
         await close(gateway)
-        gateway.node.delay_of["Read"] = 0.5
-        watcher = Watcher(gateway.streams)
+        gateway.node.method_delays["Read"] = 0.5
+        reader = LiveReader(gateway.streams)
         await asyncio.sleep(0.3)
         await delete(gateway)
         await create(gateway)
-        await watcher.is_open.wait()
-        gateway.node.delay_of.clear()
+        await reader.opened.wait()
+        gateway.node.method_delays.clear()
         await asyncio.sleep(2)
-        assert watcher.ended is None
+        assert reader.end_reason is None
         await append(gateway, b"x")
         await asyncio.sleep(2)
-        assert watcher.got == b"x"
-        await gone(watcher)
-        assert len(gateway.streams.tails) in (0, 1)
+        assert reader.data == b"x"
+        await stop_readers(reader)
+        assert len(gateway.streams.tailers) in (0, 1)
 
-    play(script)
+    run_with_gateway(script)
 
 
-def test_a_closed_stream_that_somebody_is_slow_to_leave_is_not_read_in_a_loop() -> None:
-    async def script(gateway: Gateway) -> None:
+def test_backs_off_while_reader_stays_on_closed_stream() -> None:
+    async def script(gateway: GatewayFixture) -> None:
         with gateway.streams.watch("s") as watch:
             await settle()
             await close(gateway, b"last")
             await asyncio.sleep(20)
             assert await watch.wait(1)
-            assert gateway.node.asked["Follow"] < 25
-        assert len(gateway.streams.tails) == 0
+            assert gateway.node.call_counts["Follow"] < 25
+        assert len(gateway.streams.tailers) == 0
 
-    play(script)
+    run_with_gateway(script)
 
 
 # --- Lingering.
 
 
-def test_the_next_reader_finds_it() -> None:
-    async def script(gateway: Gateway) -> None:
+def test_lingering_tailer_is_reused() -> None:
+    async def script(gateway: GatewayFixture) -> None:
         for _ in range(3):
-            await gone(*await watched(gateway, 2))
+            await stop_readers(*await start_readers(gateway, 2))
             await asyncio.sleep(LINGER_S - 0.1)
-        assert gateway.node.asked["Follow"] == 1
+        assert gateway.node.call_counts["Follow"] == 1
         await asyncio.sleep(0.2)
         await settle()
-        assert (len(gateway.streams.tails), gateway.node.open) == (0, [])
+        assert (len(gateway.streams.tailers), gateway.node.open_calls) == (0, [])
 
-    play(script)
+    run_with_gateway(script)
 
 
-def test_of_many_none_stays(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_limits_number_of_lingering_tailers(monkeypatch: pytest.MonkeyPatch) -> None:
     """A client that reads many streams in sequence does not leave an open call for each."""
-    monkeypatch.setattr(tailer, "MANY", 20)
+    monkeypatch.setattr(tailer, "MAX_LINGERING_TAILERS", 20)
 
-    async def script(gateway: Gateway) -> None:
+    async def script(gateway: GatewayFixture) -> None:
         for number in range(50):
             await create(gateway, f"p{number}")
-            await gone(*await watched(gateway, path=f"p{number}"))
-        assert len(gateway.streams.tails) == len(gateway.node.open) == 20
+            await stop_readers(*await start_readers(gateway, path=f"p{number}"))
+        assert len(gateway.streams.tailers) == len(gateway.node.open_calls) == 20
 
-    play(script)
+    run_with_gateway(script)
 
 
-def test_it_renews_no_window_once_nobody_reads() -> None:
-    async def script(gateway: Gateway) -> None:
+def test_does_not_linger_on_stream_with_ttl() -> None:
+    async def script(gateway: GatewayFixture) -> None:
         await create(gateway, "t", ttl_s=4)
-        (watcher,) = await watched(gateway, path="t")
+        (reader,) = await start_readers(gateway, path="t")
         await asyncio.sleep(20)
-        assert watcher.ended is None, "an open read must renew the TTL"
-        await gone(watcher)
-        assert len(gateway.streams.tails) == 0
+        assert reader.end_reason is None, "an open read must renew the TTL"
+        await stop_readers(reader)
+        assert len(gateway.streams.tailers) == 0
         await asyncio.sleep(6)
-        assert await gateway.streams.read("t", From.START) == NotFound()
+        assert await gateway.streams.read("t", OffsetSentinel.START) == NotFound()
 
-    play(script)
+    run_with_gateway(script)
 
 
-def test_who_leaves_twice_ends_no_other_reader() -> None:
+def test_removing_unknown_reader_has_no_effect() -> None:
     """A reader of an earlier, closed stream may unregister late, when the path has a new tailer."""
 
-    async def script(gateway: Gateway) -> None:
-        kept = gateway.streams.tails
-        await gone(*await watched(gateway))
+    async def script(gateway: GatewayFixture) -> None:
+        pool = gateway.streams.tailers
+        await stop_readers(*await start_readers(gateway))
         await asyncio.sleep(5)
-        kept.remove("s", "unknown reader")
-        (watcher,) = await watched(gateway)
+        pool.remove("s", "unknown reader")
+        (reader,) = await start_readers(gateway)
         await asyncio.sleep(LINGER_S)
-        assert len(kept) == 1
+        assert len(pool) == 1
         await append(gateway, b"x")
         await settle()
-        assert watcher.got == b"x"
-        await gone(watcher)
+        assert reader.data == b"x"
+        await stop_readers(reader)
 
-    play(script)
+    run_with_gateway(script)
 
 
 # --- Cache limits.
 
 
-def test_all_of_them_keep_no_more_than_they_may() -> None:
+def test_caches_stay_within_shared_budget() -> None:
     limits = Limits()
-    most = limits.memory_budget // 8
+    budget_bytes = limits.memory_budget // 8
 
-    async def script(gateway: Gateway) -> None:
-        kept = gateway.streams.tails
+    async def script(gateway: GatewayFixture) -> None:
+        pool = gateway.streams.tailers
         paths = [f"p{number}" for number in range(60)]
-        watchers = []
+        readers = []
         for path in paths:
             await create(gateway, path)
-            watchers += await watched(gateway, path=path)
+            readers += await start_readers(gateway, path=path)
         for path in paths:
             for _ in range(3):
                 await append(gateway, b"x" * MIB, path)
                 await settle()
-            sizes = {name: kept.of(name).recent.size for name in paths}  # type: ignore[union-attr]
-            assert sum(sizes.values()) == kept._size <= most
-            assert sizes[path] == TAIL_BYTES
+            sizes = {name: pool.get(name).cache.size for name in paths}  # type: ignore[union-attr]
+            assert sum(sizes.values()) == pool._size <= budget_bytes
+            assert sizes[path] == MAX_CACHE_BYTES
         full = [path for path in paths if sizes[path]]
-        assert full == paths[-(most // TAIL_BYTES) :]
+        assert full == paths[-(budget_bytes // MAX_CACHE_BYTES) :]
         for path in (full[0], paths[0]):
             await append(gateway, b"x" * MIB, path)
             await settle()
-        sizes = {name: kept.of(name).recent.size for name in paths}  # type: ignore[union-attr]
+        sizes = {name: pool.get(name).cache.size for name in paths}  # type: ignore[union-attr]
         evicted = [path for path in paths if not sizes[path]]
         assert evicted == [*paths[1 : -len(full)], full[1]], "the least recently updated cache must be evicted"
-        assert {len(each.got) for each in watchers} == {3 * MIB, 4 * MIB}
-        await gone(*watchers)
+        assert {len(live_reader.data) for live_reader in readers} == {3 * MIB, 4 * MIB}
+        await stop_readers(*readers)
 
-    play(script, limits)
+    run_with_gateway(script, limits)
 
 
-def test_an_append_that_is_larger_than_what_one_keeps_is_read_all_the_same() -> None:
-    async def script(gateway: Gateway) -> None:
+def test_delivers_append_larger_than_cache() -> None:
+    async def script(gateway: GatewayFixture) -> None:
         await append(gateway, b"first")
-        watchers = await watched(gateway, 5)
-        await append(gateway, b"x" * (TAIL_BYTES + 1))
+        readers = await start_readers(gateway, 5)
+        await append(gateway, b"x" * (MAX_CACHE_BYTES + 1))
         await append(gateway, b"y")
         await settle()
-        assert {each.got[-2:] for each in watchers} == {b"xy"}
-        assert gateway.streams.tails._size == 1
-        assert gateway.node.asked["Read"] <= 2 + 4, "the readers must share their upstream reads"
-        await gone(*watchers)
+        assert {live_reader.data[-2:] for live_reader in readers} == {b"xy"}
+        assert gateway.streams.tailers._size == 1
+        assert gateway.node.call_counts["Read"] <= 2 + 4, "the readers must share their upstream reads"
+        await stop_readers(*readers)
 
-    play(script)
+    run_with_gateway(script)
 
 
 # --- Unexpected input.
 
 
-class Odd:
+class ScriptedTransport:
     """A transport whose successive ``follow`` calls yield or raise the scripted items."""
 
     def __init__(self, *calls: list[Any]) -> None:
@@ -412,43 +414,43 @@ class Odd:
 
     async def follow(self, path: str, offset: str, max_bytes: int) -> AsyncGenerator[Page, None]:
         try:
-            for each in self.calls.pop(0) if self.calls else ():
-                if isinstance(each, Exception):
-                    raise each
-                yield each
+            for item in self.calls.pop(0) if self.calls else ():
+                if isinstance(item, Exception):
+                    raise item
+                yield item
             await asyncio.get_running_loop().create_future()
         finally:
             self.closed += 1
 
 
-GOOD = Page((b"x",), f"{1:016d}_{0:016d}", f"{1:016d}_{1:016d}", True, False, "text/plain", 0, "1")
+VALID_PAGE = Page((b"x",), f"{1:016d}_{0:016d}", f"{1:016d}_{1:016d}", True, False, "text/plain", 0, "1")
 
 
 @pytest.mark.parametrize(
     "failure",
     [
-        replace(GOOD, next_offset="invalid"),
+        replace(VALID_PAGE, next_offset="invalid"),
         ValueError("injected failure"),
-        broken_off(),
+        connection_reset(),
         errors.OverloadedError("too many calls"),
     ],
     ids=["invalid offset", "unexpected exception", "raw gRPC error", "overloaded"],
 )
-def test_nothing_that_comes_leaves_readers_behind(failure: Any, caplog: pytest.LogCaptureFixture) -> None:
+def test_tailer_survives_unexpected_failure(failure: Any, caplog: pytest.LogCaptureFixture) -> None:
     """A tailer whose task died would stay in the pool, and its readers would wait forever."""
 
     async def main() -> None:
-        transport = Odd([GOOD, failure], [GOOD])
-        all_of_them = Tails(transport, MIB)  # type: ignore[arg-type]
+        transport = ScriptedTransport([VALID_PAGE, failure], [VALID_PAGE])
+        pool = TailerPool(transport, MIB)  # type: ignore[arg-type]
         wakes = []
-        all_of_them.register("s", "reader", lambda: wakes.append(1))
+        pool.register("s", "reader", lambda: wakes.append(1))
         await asyncio.sleep(5)
-        tail = all_of_them.of("s")
-        assert isinstance(tail, Tail)
-        assert not tail.task.done()
-        assert tail.recent.end is not None
+        stream_tailer = pool.get("s")
+        assert isinstance(stream_tailer, Tailer)
+        assert not stream_tailer.task.done()
+        assert stream_tailer.cache.end is not None
         assert len(wakes) >= 1
-        await all_of_them.aclose()
+        await pool.aclose()
         await settle()
         assert transport.closed == 2
 

@@ -10,42 +10,42 @@ import pytest
 
 from durable_streams_cluster.admin.service import AdminService
 from durable_streams_cluster.api.backpressure import ResponseBudget
-from durable_streams_cluster.auth.authenticator import Guard
+from durable_streams_cluster.auth.authenticator import Authenticator
 from durable_streams_cluster.common.ids import NodeId
 from durable_streams_cluster.common.limits import KIB, GrpcLimits, Limits
-from durable_streams_cluster.common.write_once import Deferred
+from durable_streams_cluster.common.write_once import WriteOnce
 from durable_streams_cluster.config.prefix_policies import Policies
 from durable_streams_cluster.config.schema import Address
 from durable_streams_cluster.grpc_api.handlers import StreamsBackend, StreamsHandlers
-from durable_streams_cluster.grpc_api.runner import ERROR
+from durable_streams_cluster.grpc_api.runner import ERROR_TRAILER
 from durable_streams_cluster.grpc_api.server import GrpcServer
 from durable_streams_cluster.membership.topology import TopologyPublisher
-from durable_streams_cluster.net.tls import Certificates
-from durable_streams_cluster.service.local import LocalStreams
+from durable_streams_cluster.net.tls import TlsReloader
+from durable_streams_cluster.service.local import LocalStreamService
 from durable_streams_cluster.storage.identity import StoredIdentity
 from durable_streams_cluster.telemetry.metrics import Metrics
 from durable_streams_cluster.telemetry.otel import Traces
 from durable_streams_cluster.transport.broadcast import Broadcaster
 from durable_streams_proto.v1 import streams_pb2 as pb
 from durable_streams_proto.v1.streams_pb2_grpc import StreamsStub
-from tests.support.virtual_time_node import World, started
+from tests.support.virtual_time_node import World, start_node
 
 ANY_PORT = Address("127.0.0.1", 0)
 START = "0000000000000000_0000000000000000"
 LIMITS = replace(Limits(), max_append_bytes=300 * KIB, max_inflight_bytes=600 * KIB)
 
 
-def join(backend: Deferred[StreamsBackend], world: World, client_address: str) -> None:
+def join(backend: WriteOnce[StreamsBackend], world: World, client_address: str) -> None:
     """Resolve ``backend``, as a node does when it has joined a cluster."""
     stored = StoredIdentity(world.driver.identity.node, 1, "c-1")
-    others = {stored.node: "stale", NodeId("n9"): "not of this cluster"}
+    peer_addresses = {stored.node: "stale", NodeId("n9"): "not of this cluster"}
     topology = TopologyPublisher(
-        stored=stored, client_address=client_address, driver=world.driver, peer_client_addresses=lambda: others
+        stored=stored, client_address=client_address, driver=world.driver, peer_client_addresses=lambda: peer_addresses
     )
-    backend.resolve(StreamsBackend(streams=world.streams, topology=topology))
+    backend.set(StreamsBackend(streams=world.streams, topology=topology))
 
 
-def handlers_for(world: World, backend: Deferred[StreamsBackend], traces: Traces | None = None) -> StreamsHandlers:
+def handlers_for(world: World, backend: WriteOnce[StreamsBackend], traces: Traces | None = None) -> StreamsHandlers:
     return StreamsHandlers(
         backend=backend,
         broadcaster=Broadcaster(None),
@@ -58,7 +58,7 @@ def handlers_for(world: World, backend: Deferred[StreamsBackend], traces: Traces
 
 def unjoined_handlers() -> StreamsHandlers:
     return StreamsHandlers(
-        backend=Deferred(),
+        backend=WriteOnce(),
         broadcaster=Broadcaster(None),
         budget=ResponseBudget(Limits()),
         limits=Limits(),
@@ -68,7 +68,7 @@ def unjoined_handlers() -> StreamsHandlers:
 
 
 def unjoined_admin() -> AdminService:
-    return AdminService(backend=Deferred(), peers=None, standalone_reason="--in-memory", diagnostics={})
+    return AdminService(backend=WriteOnce(), peers=None, standalone_reason="--in-memory", diagnostics={})
 
 
 def grpc_server(address: Address = ANY_PORT, **overrides: Any) -> GrpcServer:
@@ -79,7 +79,7 @@ def grpc_server(address: Address = ANY_PORT, **overrides: Any) -> GrpcServer:
         "streams": unjoined_handlers(),
         "admin": unjoined_admin(),
         "feature_services": (),
-        "feature_handlers": Deferred(),
+        "feature_handlers": WriteOnce(),
         "is_ready": lambda: True,
         "limits": GrpcLimits(),
         "metrics": Metrics(),
@@ -87,47 +87,53 @@ def grpc_server(address: Address = ANY_PORT, **overrides: Any) -> GrpcServer:
     return GrpcServer(address, **defaults | overrides)
 
 
-class Served:
+class GrpcNode:
     """A running node and a client stub connected to it."""
 
-    def __init__(self, world: World, calls: StreamsHandlers, stub: Any, target: str) -> None:
-        self.world, self.calls, self.stub, self.target = world, calls, stub, target
+    def __init__(self, world: World, handlers: StreamsHandlers, stub: Any, target: str) -> None:
+        self.world, self.handlers, self.stub, self.target = world, handlers, stub, target
 
-    async def create(self, path: str = "s", content_type: str | None = "text/plain", **more: Any) -> pb.CreateResponse:
-        made: pb.CreateResponse = await self.stub.Create(pb.CreateRequest(path=path, content_type=content_type, **more))
-        return made
+    async def create(
+        self, path: str = "s", content_type: str | None = "text/plain", **fields: Any
+    ) -> pb.CreateResponse:
+        response: pb.CreateResponse = await self.stub.Create(
+            pb.CreateRequest(path=path, content_type=content_type, **fields)
+        )
+        return response
 
-    async def append(self, body: bytes, path: str = "s", content_type: str = "text/plain", **more: Any) -> Any:
-        return await self.stub.Append(pb.AppendRequest(path=path, content_type=content_type, body=body, **more))
+    async def append(self, body: bytes, path: str = "s", content_type: str = "text/plain", **fields: Any) -> Any:
+        return await self.stub.Append(pb.AppendRequest(path=path, content_type=content_type, body=body, **fields))
 
-    async def read(self, path: str = "s", **more: Any) -> pb.Page:
-        page: pb.Page = await self.stub.Read(pb.ReadRequest(path=path, **more))
+    async def read(self, path: str = "s", **fields: Any) -> pb.Page:
+        page: pb.Page = await self.stub.Read(pb.ReadRequest(path=path, **fields))
         return page
 
 
 @asynccontextmanager
-async def served(
+async def grpc_node(
     limits: Limits = LIMITS,
-    guard: Guard | None = None,
-    certificates: Certificates | None = None,
+    authenticator: Authenticator | None = None,
+    certificates: TlsReloader | None = None,
     *,
     traces: Traces | None = None,
     joined: bool = True,
     **overrides: Any,
-) -> AsyncIterator[Served]:
+) -> AsyncIterator[GrpcNode]:
     """Start a node with a gRPC listener. The stub uses plaintext, so it is unusable if ``certificates`` is set."""
-    world = await started(limits=limits, traces=traces)
-    if guard is not None:
+    world = await start_node(limits=limits, traces=traces)
+    if authenticator is not None:
         world.replace_streams(
-            LocalStreams(world.driver.group, limits, policies=Policies({}), guard=guard, validators=())
+            LocalStreamService(
+                world.driver.group, limits, policies=Policies({}), authenticator=authenticator, validators=()
+            )
         )
-    backend = Deferred[StreamsBackend]()
-    calls = handlers_for(world, backend, traces)
+    backend = WriteOnce[StreamsBackend]()
+    handlers = handlers_for(world, backend, traces)
     listener = grpc_server(
-        authenticator=guard,
+        authenticator=authenticator,
         certificates=certificates,
-        streams=calls,
-        limits=GrpcLimits.of(limits),
+        streams=handlers,
+        limits=GrpcLimits.from_limits(limits),
         metrics=world.metrics,
         **overrides,
     )
@@ -137,28 +143,28 @@ async def served(
         if joined:
             join(backend, world, target)
         async with grpc.aio.insecure_channel(target) as channel:
-            yield Served(world, calls, StreamsStub(channel), target)
+            yield GrpcNode(world, handlers, StreamsStub(channel), target)
     finally:
-        calls.drain()
+        handlers.drain()
         await listener.stop(1.0)
 
 
-def append(number: int, body: bytes, path: str = "s", **more: Any) -> pb.WriteRequest:
-    asked = pb.AppendRequest(path=path, content_type="text/plain", body=body, **more)
-    return pb.WriteRequest(request_id=number, append=asked)
+def append_request(request_id: int, body: bytes, path: str = "s", **fields: Any) -> pb.WriteRequest:
+    request = pb.AppendRequest(path=path, content_type="text/plain", body=body, **fields)
+    return pb.WriteRequest(request_id=request_id, append=request)
 
 
-async def replies(call: Any, count: int) -> dict[int, pb.WriteResponse]:
-    found: dict[int, pb.WriteResponse] = {}
-    while len(found) < count:
-        found |= {response.request_id: response for response in (await call.read()).responses}
-    return found
+async def read_responses(call: Any, count: int) -> dict[int, pb.WriteResponse]:
+    responses: dict[int, pb.WriteResponse] = {}
+    while len(responses) < count:
+        responses |= {response.request_id: response for response in (await call.read()).responses}
+    return responses
 
 
-async def error_of(call: Any) -> tuple[grpc.StatusCode, pb.Error]:
+async def expect_error(call: Any) -> tuple[grpc.StatusCode, pb.Error]:
     with pytest.raises(grpc.aio.AioRpcError) as raised:
         await call
     trailers = dict(raised.value.trailing_metadata() or ())
-    error = pb.Error.FromString(trailers[ERROR])  # type: ignore[arg-type]
+    error = pb.Error.FromString(trailers[ERROR_TRAILER])  # type: ignore[arg-type]
     assert raised.value.details() == error.message
     return raised.value.code(), error

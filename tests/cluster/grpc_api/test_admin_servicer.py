@@ -16,19 +16,19 @@ from tests.cluster.grpc_api.harness import grpc_server, unjoined_admin
 from tests.cluster.transport.harness import run
 
 
-class Answers:
+class FakeAdmin:
     """A fake ``Admin`` implementation that records its calls and can be set to fail."""
 
     def __init__(self) -> None:
         self.members_only: list[bool] = []
-        self.reply = StatusResponse(cluster="c-1")
+        self.response = StatusResponse(cluster="c-1")
         self.failure: Exception | None = None
 
     async def status(self, *, members_only: bool) -> StatusResponse:
         self.members_only.append(members_only)
         if self.failure is not None:
             raise self.failure
-        return self.reply
+        return self.response
 
     async def change(self, request: MemberChangeRequest) -> MemberChangeResponse:
         if self.failure is not None:
@@ -36,51 +36,51 @@ class Answers:
         return MemberChangeResponse(result=MemberChangeResponse.DONE, message=request.remove)
 
 
-def test_answers_and_refusals() -> None:
+def test_maps_responses_and_errors_to_statuses() -> None:
     async def scenario() -> None:
-        answers = Answers()
-        listener = grpc_server(admin=answers)
+        admin = FakeAdmin()
+        listener = grpc_server(admin=admin)
         await listener.start()
         try:
             async with grpc.aio.insecure_channel(f"127.0.0.1:{listener.port}") as channel:
                 stub = AdminStub(channel)
                 assert (await stub.Status(StatusRequest(members_only=True))).cluster == "c-1"
                 assert (await stub.ChangeMembership(MemberChangeRequest(remove="n2"))).message == "n2"
-                answers.failure = Unavailable("this node has not joined a cluster yet: starting up")
-                with pytest.raises(grpc.aio.AioRpcError, match="starting up") as refused:
+                admin.failure = Unavailable("this node has not joined a cluster yet: starting up")
+                with pytest.raises(grpc.aio.AioRpcError, match="starting up") as unavailable:
                     await stub.Status(StatusRequest())
-                assert refused.value.code() is grpc.StatusCode.UNAVAILABLE
-                answers.failure = ValueError("a node has no name")
-                with pytest.raises(grpc.aio.AioRpcError, match="a node has no name") as meant:
+                assert unavailable.value.code() is grpc.StatusCode.UNAVAILABLE
+                admin.failure = ValueError("a node has no name")
+                with pytest.raises(grpc.aio.AioRpcError, match="a node has no name") as invalid:
                     await stub.ChangeMembership(MemberChangeRequest())
-                assert meant.value.code() is grpc.StatusCode.INVALID_ARGUMENT
+                assert invalid.value.code() is grpc.StatusCode.INVALID_ARGUMENT
                 too_long = MemberChangeRequest(remove="x" * GrpcLimits().message_bytes)
-                with pytest.raises(grpc.aio.AioRpcError) as large:
+                with pytest.raises(grpc.aio.AioRpcError) as oversized:
                     await stub.ChangeMembership(too_long)
-                assert large.value.code() is grpc.StatusCode.RESOURCE_EXHAUSTED
+                assert oversized.value.code() is grpc.StatusCode.RESOURCE_EXHAUSTED
         finally:
             await listener.stop()
-        assert answers.members_only == [True, False]
+        assert admin.members_only == [True, False]
 
     run(scenario())
 
 
-def test_an_address_in_use_is_a_matter_of_configuration() -> None:
+def test_address_in_use_raises_config_error() -> None:
     async def scenario() -> None:
-        with socket.create_server(("127.0.0.1", 0)) as taken:
-            address = Address("127.0.0.1", taken.getsockname()[1])
+        with socket.create_server(("127.0.0.1", 0)) as occupied:
+            address = Address("127.0.0.1", occupied.getsockname()[1])
             with pytest.raises(ConfigError, match=f"grpc: cannot listen on {address}: the address is in use"):
                 await grpc_server(address).start()
 
     run(scenario())
 
 
-def test_a_node_that_stays_alone_changes_nothing() -> None:
+def test_standalone_node_rejects_membership_changes() -> None:
     async def scenario() -> None:
-        operating = unjoined_admin()
-        reply = await operating.change(MemberChangeRequest(remove="n1"))
-        assert (reply.result, "--in-memory" in reply.message) == (MemberChangeResponse.REJECTED, True)
+        admin = unjoined_admin()
+        response = await admin.change_membership(MemberChangeRequest(remove="n1"))
+        assert (response.result, "--in-memory" in response.message) == (MemberChangeResponse.REJECTED, True)
         with pytest.raises(Unavailable, match="this node has not joined a cluster yet: starting up"):
-            await operating.status(members_only=False)
+            await admin.status(members_only=False)
 
     asyncio.run(scenario())

@@ -12,30 +12,30 @@ from durable_streams_client import Tls, tokens
 from durable_streams_client.admin.client import Admin
 from durable_streams_client.client import Client
 from durable_streams_client.errors import AdminError, AuthenticationError, PermissionDeniedError
-from durable_streams_cluster.auth.authenticator import Guard
-from durable_streams_cluster.auth.jwks import Keys
+from durable_streams_cluster.auth.authenticator import Authenticator
+from durable_streams_cluster.auth.jwks import JwksCache
 from durable_streams_cluster.auth.policy import parse
 from durable_streams_cluster.common.clock import SystemClock
-from durable_streams_cluster.net.tls import Certificates
+from durable_streams_cluster.net.tls import TlsReloader
 from durable_streams_proto.v1 import streams_pb2 as pb
-from tests.cluster.auth.factories import POLICY, SIGNING, looped
-from tests.cluster.grpc_api.harness import served
-from tests.support.certificates import Office
+from tests.cluster.auth.factories import POLICY, SIGNING_KEY, async_test
+from tests.cluster.grpc_api.harness import grpc_node
+from tests.support.certificates import CertificateAuthority
 from tests.support.virtual_time_node import create
 
 START = "-1"
 
 
-async def nothing(_: str) -> bytes:
+async def fail_fetch(_: str) -> bytes:
     raise OSError("unexpected JWKS fetch")
 
 
-def guard() -> Guard:
-    return Guard(parse(POLICY), Keys(nothing, SystemClock()), SystemClock())
+def make_authenticator() -> Authenticator:
+    return Authenticator(parse(POLICY), JwksCache(fail_fetch, SystemClock()), SystemClock())
 
 
-def token(*allow: str, ttl_s: float = 60) -> tuple[tuple[str, str], ...]:
-    return (("authorization", f"Bearer {tokens.mint(SIGNING, allow=allow, ttl_s=ttl_s)}"),)
+def token_metadata(*allow: str, ttl_s: float = 60) -> tuple[tuple[str, str], ...]:
+    return (("authorization", f"Bearer {tokens.mint(SIGNING_KEY, allow=allow, ttl_s=ttl_s)}"),)
 
 
 CALLS: dict[str, tuple[Callable[[Any], Any], Any]] = {
@@ -48,52 +48,52 @@ CALLS: dict[str, tuple[Callable[[Any], Any], Any]] = {
 }
 
 
-@looped
-async def test_each_call_takes_its_grant() -> None:
-    async with served(guard=guard()) as it:
-        await it.world.streams.create(create("a"))
-        for grant, (of, request) in CALLS.items():
-            for shown, code in (((), "UNAUTHENTICATED"), (token("append:other"), "PERMISSION_DENIED")):
-                with pytest.raises(AioRpcError) as refused:
-                    await of(it.stub)(request, metadata=shown)
-                assert refused.value.code().name == code
-            await of(it.stub)(request, metadata=token(grant.strip()))
+@async_test
+async def test_each_rpc_requires_its_scope() -> None:
+    async with grpc_node(authenticator=make_authenticator()) as node:
+        await node.world.streams.create(create("a"))
+        for scope, (get_method, request) in CALLS.items():
+            for metadata, code in (((), "UNAUTHENTICATED"), (token_metadata("append:other"), "PERMISSION_DENIED")):
+                with pytest.raises(AioRpcError) as raised:
+                    await get_method(node.stub)(request, metadata=metadata)
+                assert raised.value.code().name == code
+            await get_method(node.stub)(request, metadata=token_metadata(scope.strip()))
 
 
-@looped
-async def test_a_fork_takes_that_its_source_may_be_read() -> None:
-    async with served(guard=guard()) as it:
-        await it.world.streams.create(create("a"))
+@async_test
+async def test_fork_requires_read_scope_on_source() -> None:
+    async with grpc_node(authenticator=make_authenticator()) as node:
+        await node.world.streams.create(create("a"))
         request = pb.CreateRequest(path="b", fork=pb.Fork(source="a"))
         with pytest.raises(AioRpcError, match="required scope: read:a"):
-            await it.stub.Create(request, metadata=token("create:b"))
-        await it.stub.Create(request, metadata=token("create:b", "read:a"))
+            await node.stub.Create(request, metadata=token_metadata("create:b"))
+        await node.stub.Create(request, metadata=token_metadata("create:b", "read:a"))
 
 
-@looped
-async def test_what_gateways_keep_for_themselves_takes_a_grant_of_its_own() -> None:
-    async with served(guard=guard()) as it:
+@async_test
+async def test_internal_streams_require_explicit_scope() -> None:
+    async with grpc_node(authenticator=make_authenticator()) as node:
         request = pb.CreateRequest(path="__ds/proxy/1", content_type="text/plain")
         with pytest.raises(AioRpcError, match="required scope: create:__ds/proxy/1"):
-            await it.stub.Create(request, metadata=token("all:*"))
-        await it.stub.Create(request, metadata=token("all:__ds/"))
+            await node.stub.Create(request, metadata=token_metadata("all:*"))
+        await node.stub.Create(request, metadata=token_metadata("all:__ds/"))
 
 
 @pytest.mark.slow
-@looped
-async def test_a_client_gets_a_new_token_before_the_old_one_ends() -> None:
+@async_test
+async def test_client_refreshes_token_before_expiry() -> None:
     """The client reopens its long-lived calls with the new token, and no request is rejected."""
     minted: list[str] = []
 
     def fresh() -> str:
-        minted.append(tokens.mint(SIGNING, allow=["all:*"], ttl_s=0.5))
+        minted.append(tokens.mint(SIGNING_KEY, allow=["all:*"], ttl_s=0.5))
         return minted[-1]
 
-    async with served(guard=guard()) as it, Client(it.target, token=fresh) as client:
+    async with grpc_node(authenticator=make_authenticator()) as node, Client(node.target, token=fresh) as client:
         stream = client.stream("s", content_type="text/plain")
         await stream.create()
         seen = 0
-        async with stream.producer() as producer, stream.follow() as pages:
+        async with stream.producer() as producer, stream.consume() as pages:
             for number in range(30):
                 await producer.append(b"%d," % number)
                 await asyncio.sleep(0.1)
@@ -106,91 +106,94 @@ async def test_a_client_gets_a_new_token_before_the_old_one_ends() -> None:
         assert b"".join((await stream.read()).bodies) == b"".join(b"%d," % number for number in range(30))
 
 
-@looped
-async def test_a_client_whose_token_is_not_believed_any_more_is_told() -> None:
-    known = guard()
-    async with served(guard=known) as it:
-        async with Client(it.target, token=tokens.mint(SIGNING, allow=["all:*"])) as client:
+@async_test
+async def test_client_raises_on_untrusted_token_or_missing_scope() -> None:
+    authenticator = make_authenticator()
+    async with grpc_node(authenticator=authenticator) as node:
+        async with Client(node.target, token=tokens.mint(SIGNING_KEY, allow=["all:*"])) as client:
             stream = client.stream("s", content_type="text/plain")
             await stream.create()
             await stream.append(b"x")
-            known.adopt(parse(""))
+            authenticator.set_policy(parse(""))
             with pytest.raises(AuthenticationError, match="issuer is not trusted"):
                 await stream.append(b"x")
-            known.adopt(parse(POLICY))
+            authenticator.set_policy(parse(POLICY))
             await stream.append(b"x")
-        async with Client(it.target, token=tokens.mint(SIGNING, read="s")) as client:
+        async with Client(node.target, token=tokens.mint(SIGNING_KEY, read="s")) as client:
             assert b"".join((await client.stream("s").read()).bodies) == b"xx"
             with pytest.raises(PermissionDeniedError, match="required scope: append:s"):
                 await client.stream("s", content_type="text/plain").append(b"x")
 
 
-@looped
-async def test_a_client_whose_key_is_withdrawn_goes_on_with_its_new_one() -> None:
+@async_test
+async def test_client_survives_signing_key_rotation() -> None:
     """This includes requests sent on the old call before the client learns that it is draining."""
-    known, new = guard(), SIGNING[::-1]
-    signing = [SIGNING]
+    authenticator, new_key = make_authenticator(), SIGNING_KEY[::-1]
+    signing_keys = [SIGNING_KEY]
 
     def current() -> str:
-        return tokens.mint(signing[0], allow=["all:*"])
+        return tokens.mint(signing_keys[0], allow=["all:*"])
 
-    async with served(guard=known) as it, Client(it.target, token=current) as client:
+    async with grpc_node(authenticator=authenticator) as node, Client(node.target, token=current) as client:
         stream = client.stream("s", content_type="text/plain")
         await stream.create()
         await stream.append(b"x")
-        signing[0] = new
-        known.adopt(parse(POLICY.replace(SIGNING, new)))
+        signing_keys[0] = new_key
+        authenticator.set_policy(parse(POLICY.replace(SIGNING_KEY, new_key)))
         await stream.append(b"x")
 
 
-@looped
-async def test_rules_that_change_again_and_again_harm_no_append() -> None:
+@async_test
+async def test_repeated_policy_reloads_lose_no_appends() -> None:
     """These appends are never retried, so a request that a draining call leaves unanswered would fail."""
-    known = guard()
-    async with served(guard=known) as it, Client(it.target, token=tokens.mint(SIGNING, allow=["all:*"])) as client:
+    authenticator = make_authenticator()
+    async with (
+        grpc_node(authenticator=authenticator) as node,
+        Client(node.target, token=tokens.mint(SIGNING_KEY, allow=["all:*"])) as client,
+    ):
         stream = client.stream("s", content_type="text/plain")
         await stream.create()
-        changing = True
+        is_reloading = True
 
         async def append() -> int:
             count = 0
-            while changing:
+            while is_reloading:
                 await stream.append(b"x")
                 count += 1
             return count
 
-        appending = [asyncio.create_task(append()) for _ in range(20)]
+        append_tasks = [asyncio.create_task(append()) for _ in range(20)]
         for _ in range(100):
-            known.adopt(parse(POLICY))
+            authenticator.set_policy(parse(POLICY))
             await asyncio.sleep(0.01)
-        changing = False
-        count = sum(await asyncio.gather(*appending))
+        is_reloading = False
+        count = sum(await asyncio.gather(*append_tasks))
         assert len(b"".join((await stream.read()).bodies)) == count
 
 
-@looped
-async def test_operators_are_known_and_probes_need_not_be(tmp_path: Path) -> None:
-    office = Office(tmp_path)
+@async_test
+async def test_admin_rpcs_require_admin_scope(tmp_path: Path) -> None:
+    office = CertificateAuthority(tmp_path)
     tls = Tls(str(office.ca))
-    async with served(guard=guard(), certificates=Certificates(office.files("node"))) as it:
+    async with grpc_node(authenticator=make_authenticator(), certificates=TlsReloader(office.files("node"))) as node:
         with pytest.raises(AdminError, match="lacks the required scope: admin"):
-            await Admin([it.target], 5, tokens.mint(SIGNING, allow=["all:*"]), tls).status()
+            await Admin([node.target], 5, tokens.mint(SIGNING_KEY, allow=["all:*"]), tls).status()
         with pytest.raises(AdminError, match="no token was sent; required scope: admin"):
-            await Admin([it.target], 5, None, tls).status()
+            await Admin([node.target], 5, None, tls).status()
         with pytest.raises(AdminError, match="has not joined a cluster yet"):
-            await Admin([it.target], 5, tokens.mint(SIGNING, allow=["admin"]), tls).status()
-        async with Client(it.target, token=tokens.mint(SIGNING, allow=["all:*"]), tls=tls) as client:
+            await Admin([node.target], 5, tokens.mint(SIGNING_KEY, allow=["admin"]), tls).status()
+        async with Client(node.target, token=tokens.mint(SIGNING_KEY, allow=["all:*"]), tls=tls) as client:
             await client.stream("s", content_type="text/plain").create()
 
 
-@looped
-async def test_who_shows_a_certificate_needs_no_token(tmp_path: Path) -> None:
-    office = Office(tmp_path)
-    certificates = Certificates(office.files("node", asks=True))
+@async_test
+async def test_client_certificate_authenticates_without_token(tmp_path: Path) -> None:
+    office = CertificateAuthority(tmp_path)
+    certificates = TlsReloader(office.files("node", verify_peers=True))
     worker = office.files("worker.test")
-    async with served(guard=guard(), certificates=certificates) as it:
-        await it.world.streams.create(create("jobs/1"))
-        async with Client(it.target, tls=Tls(str(office.ca), worker.certificate, worker.key)) as client:
+    async with grpc_node(authenticator=make_authenticator(), certificates=certificates) as node:
+        await node.world.streams.create(create("jobs/1"))
+        async with Client(node.target, tls=Tls(str(office.ca), worker.certificate, worker.key)) as client:
             await client.stream("jobs/1", content_type="text/plain").append(b"x")
             with pytest.raises(PermissionDeniedError):
                 await client.stream("jobs/1").read()

@@ -9,13 +9,13 @@ from grpc_reflection.v1alpha.reflection_pb2 import ServerReflectionRequest
 from grpc_reflection.v1alpha.reflection_pb2_grpc import ServerReflectionStub
 
 from durable_streams_cluster.api.validation import BadRequest
-from durable_streams_cluster.common.write_once import Deferred
+from durable_streams_cluster.common.write_once import WriteOnce
 from durable_streams_cluster.grpc_api.auth import Caller
 from durable_streams_cluster.grpc_api.extensions import RpcHandlers
 from durable_streams_proto.v1 import streams_pb2 as pb
-from tests.cluster.auth.factories import looped
-from tests.cluster.grpc_api.harness import error_of, served
-from tests.cluster.grpc_api.test_auth import guard, token
+from tests.cluster.auth.factories import async_test
+from tests.cluster.grpc_api.harness import expect_error, grpc_node
+from tests.cluster.grpc_api.test_auth import make_authenticator, token_metadata
 
 MESSAGE = f".{pb.HeadRequest.DESCRIPTOR.full_name}"
 FILE = FileDescriptorProto(name="echo.proto", package="test", dependency=[pb.DESCRIPTOR.name])
@@ -29,37 +29,37 @@ async def echo(_: Caller, request: pb.HeadRequest) -> pb.HeadRequest:
     return request
 
 
-@looped
+@async_test
 async def test_feature_service_gets_authentication_error_mapping_and_reflection() -> None:
-    handlers, request, valid = Deferred[RpcHandlers](), pb.HeadRequest(path="a"), token("read:a")
+    handlers, request, valid = WriteOnce[RpcHandlers](), pb.HeadRequest(path="a"), token_metadata("read:a")
     async with (
-        served(guard=guard(), feature_services=[ECHO], feature_handlers=handlers) as node,
+        grpc_node(authenticator=make_authenticator(), feature_services=[ECHO], feature_handlers=handlers) as node,
         grpc.aio.insecure_channel(node.target) as channel,
     ):
-        say = channel.unary_unary("/test.Echo/Say", pb.HeadRequest.SerializeToString, pb.HeadRequest.FromString)
-        assert (await error_of(say(request, metadata=valid)))[0] is grpc.StatusCode.UNAVAILABLE
-        handlers.resolve({"test.Echo.Say": echo})
-        assert await say(request, metadata=valid) == request
+        call_echo = channel.unary_unary("/test.Echo/Say", pb.HeadRequest.SerializeToString, pb.HeadRequest.FromString)
+        assert (await expect_error(call_echo(request, metadata=valid)))[0] is grpc.StatusCode.UNAVAILABLE
+        handlers.set({"test.Echo.Say": echo})
+        assert await call_echo(request, metadata=valid) == request
         forged = (("authorization", "Bearer forged"),)
-        assert (await error_of(say(request, metadata=forged)))[0] is grpc.StatusCode.UNAUTHENTICATED
-        assert (await error_of(say(pb.HeadRequest(), metadata=valid)))[1].field == "path"
+        assert (await expect_error(call_echo(request, metadata=forged)))[0] is grpc.StatusCode.UNAUTHENTICATED
+        assert (await expect_error(call_echo(pb.HeadRequest(), metadata=valid)))[1].field == "path"
         reflection: Any = ServerReflectionStub(channel)
-        reply = await reflection.ServerReflectionInfo(iter([ServerReflectionRequest(list_services="")])).read()
-        assert "test.Echo" in [service.name for service in reply.list_services_response.service]
+        response = await reflection.ServerReflectionInfo(iter([ServerReflectionRequest(list_services="")])).read()
+        assert "test.Echo" in [service.name for service in response.list_services_response.service]
 
 
-@looped
+@async_test
 async def test_oversized_error_message_is_truncated_and_keeps_its_code() -> None:
     async def reject(_: Caller, request: pb.HeadRequest) -> pb.HeadRequest:
         raise BadRequest("path", f"is invalid: {request.path}")
 
-    handlers = Deferred[RpcHandlers]()
-    handlers.resolve({"test.Echo.Say": reject})
+    handlers = WriteOnce[RpcHandlers]()
+    handlers.set({"test.Echo.Say": reject})
     async with (
-        served(feature_services=[ECHO], feature_handlers=handlers) as node,
+        grpc_node(feature_services=[ECHO], feature_handlers=handlers) as node,
         grpc.aio.insecure_channel(node.target) as channel,
     ):
-        say = channel.unary_unary("/test.Echo/Say", pb.HeadRequest.SerializeToString, pb.HeadRequest.FromString)
-        status, error = await error_of(say(pb.HeadRequest(path="€" * 25_000)))
+        call_echo = channel.unary_unary("/test.Echo/Say", pb.HeadRequest.SerializeToString, pb.HeadRequest.FromString)
+        status, error = await expect_error(call_echo(pb.HeadRequest(path="€" * 25_000)))
         assert (status, error.code) == (grpc.StatusCode.INVALID_ARGUMENT, pb.Error.BAD_REQUEST)
         assert error.message.endswith("€...")

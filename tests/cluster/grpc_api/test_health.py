@@ -14,25 +14,25 @@ from grpc_reflection.v1alpha.reflection_pb2 import ServerReflectionRequest
 from grpc_reflection.v1alpha.reflection_pb2_grpc import ServerReflectionStub
 
 from tests.cluster.grpc_api.harness import grpc_server
-from tests.cluster.http_server.harness import until
+from tests.cluster.http_server.harness import wait_until
 from tests.cluster.transport.harness import run
 
 STREAMS, ADMIN = "durable_streams.v1.Streams", "durable_streams.v1.Admin"
 SERVING, NOT_SERVING = HealthCheckResponse.SERVING, HealthCheckResponse.NOT_SERVING
 
 
-class Probed:
+class HealthFixture:
     """A gRPC listener whose readiness and poll timing the test controls."""
 
     def __init__(self) -> None:
         self.ready = False
-        self.looks = asyncio.Semaphore(0)
-        self.listener = grpc_server(is_ready=lambda: self.ready, sleep=self._pause)
+        self.polls = asyncio.Semaphore(0)
+        self.listener = grpc_server(is_ready=lambda: self.ready, sleep=self._wait_for_poll)
         self.channel: Any = None
         self.stub: Any = None
 
-    async def _pause(self, _: float) -> None:
-        await self.looks.acquire()
+    async def _wait_for_poll(self, _: float) -> None:
+        await self.polls.acquire()
 
     async def check(self, service: str = "") -> int:
         return int((await self.stub.Check(HealthCheckRequest(service=service))).status)
@@ -42,90 +42,92 @@ class Probed:
 
 
 @asynccontextmanager
-async def probed() -> AsyncIterator[Probed]:
-    it = Probed()
-    await it.listener.start()
+async def health_fixture() -> AsyncIterator[HealthFixture]:
+    node = HealthFixture()
+    await node.listener.start()
     try:
-        async with grpc.aio.insecure_channel(f"127.0.0.1:{it.listener.port}") as it.channel:
-            it.stub = HealthStub(it.channel)
-            yield it
+        async with grpc.aio.insecure_channel(f"127.0.0.1:{node.listener.port}") as node.channel:
+            node.stub = HealthStub(node.channel)
+            yield node
     finally:
-        await it.listener.stop()
+        await node.listener.stop()
 
 
 @pytest.mark.parametrize("service", ["", STREAMS])
-def test_a_check_says_how_it_is_now(service: str) -> None:
+def test_check_returns_current_readiness(service: str) -> None:
     async def scenario() -> None:
-        async with probed() as it:
-            for it.ready in (False, True, False):
-                assert await it.check(service) == (SERVING if it.ready else NOT_SERVING)
+        async with health_fixture() as node:
+            for node.ready in (False, True, False):
+                assert await node.check(service) == (SERVING if node.ready else NOT_SERVING)
 
     run(scenario())
 
 
-def test_what_has_no_health_is_not_found_and_not_forgotten() -> None:
+def test_unknown_service_fails_check_but_can_be_watched() -> None:
     async def scenario() -> None:
-        async with probed() as it:
+        async with health_fixture() as node:
             with pytest.raises(grpc.aio.AioRpcError) as unknown:
-                await it.check(ADMIN)
+                await node.check(ADMIN)
             assert unknown.value.code() is grpc.StatusCode.NOT_FOUND
-            watch = it.watch("unknown")
+            watch = node.watch("unknown")
             assert (await watch.read()).status == HealthCheckResponse.SERVICE_UNKNOWN
-            await it.listener.stop(1.0)
+            await node.listener.stop(1.0)
             assert await watch.read() is grpc.aio.EOF
 
     run(scenario())
 
 
-def test_who_watches_is_told_of_each_change_by_the_next_look() -> None:
+def test_watch_reports_each_change_at_next_poll() -> None:
     async def scenario() -> None:
-        async with probed() as it:
-            watches = [it.watch(), it.watch(STREAMS)]
-            for it.ready in (False, True, False):
-                it.looks.release()
-                assert [(await watch.read()).status for watch in watches] == [SERVING if it.ready else NOT_SERVING] * 2
+        async with health_fixture() as node:
+            watches = [node.watch(), node.watch(STREAMS)]
+            for node.ready in (False, True, False):
+                node.polls.release()
+                assert [(await watch.read()).status for watch in watches] == [
+                    SERVING if node.ready else NOT_SERVING
+                ] * 2
 
     run(scenario())
 
 
-def test_one_that_leaves_takes_nothing_from_the_others() -> None:
+def test_cancelled_watch_does_not_affect_other_watchers() -> None:
     """In grpcio-health-checking 1.76, the remaining watchers stop receiving updates."""
 
     async def scenario() -> None:
-        async with probed() as it:
-            stays, leaves = it.watch(), it.watch()
-            for watch in (stays, leaves):
+        async with health_fixture() as node:
+            remaining, cancelled = node.watch(), node.watch()
+            for watch in (remaining, cancelled):
                 assert (await watch.read()).status == NOT_SERVING
-            leaves.cancel()
-            await until(lambda: len(it.listener.health._watchers) == 1)
-            it.ready = True
-            it.looks.release()
-            assert (await stays.read()).status == SERVING
+            cancelled.cancel()
+            await wait_until(lambda: len(node.listener.health._watchers) == 1)
+            node.ready = True
+            node.polls.release()
+            assert (await remaining.read()).status == SERVING
 
     run(scenario())
 
 
-def test_a_change_that_a_check_saw_first_is_told_to_who_watches() -> None:
+def test_watch_reports_change_first_seen_by_check() -> None:
     """The next poll sees no change, so ``Check`` itself must notify the watchers."""
 
     async def scenario() -> None:
-        async with probed() as it:
-            watch = it.watch()
+        async with health_fixture() as node:
+            watch = node.watch()
             assert (await watch.read()).status == NOT_SERVING
-            it.ready = True
-            assert await it.check() == SERVING
+            node.ready = True
+            assert await node.check() == SERVING
             assert (await watch.read()).status == SERVING
 
     run(scenario())
 
 
-def test_who_watches_is_told_the_end_and_does_not_hold_it_up() -> None:
+def test_watch_reports_shutdown_without_delaying_it() -> None:
     async def scenario() -> None:
-        async with probed() as it:
-            it.ready = True
-            watch = it.watch()
+        async with health_fixture() as node:
+            node.ready = True
+            watch = node.watch()
             assert (await watch.read()).status == SERVING
-            await it.listener.stop(3600)
+            await node.listener.stop(3600)
             assert (await watch.read()).status == NOT_SERVING
             assert await watch.read() is grpc.aio.EOF
             assert await watch.code() is grpc.StatusCode.OK
@@ -133,11 +135,11 @@ def test_who_watches_is_told_the_end_and_does_not_hold_it_up() -> None:
     run(scenario())
 
 
-def test_reflection_lists_the_services_and_describes_their_messages() -> None:
+def test_reflection_lists_services() -> None:
     async def scenario() -> None:
-        async with probed() as it:
-            asks: Any = ServerReflectionStub(it.channel)
-            call = asks.ServerReflectionInfo(iter([ServerReflectionRequest(list_services="")]))
+        async with health_fixture() as node:
+            stub: Any = ServerReflectionStub(node.channel)
+            call = stub.ServerReflectionInfo(iter([ServerReflectionRequest(list_services="")]))
             listed = (await call.read()).list_services_response.service
             health, reflection = "grpc.health.v1.Health", "grpc.reflection.v1alpha.ServerReflection"
             assert sorted(service.name for service in listed) == [ADMIN, STREAMS, health, reflection]
@@ -145,15 +147,15 @@ def test_reflection_lists_the_services_and_describes_their_messages() -> None:
     run(scenario())
 
 
-def test_a_tool_finds_out_by_reflection_how_to_ask() -> None:
+def test_reflection_describes_methods() -> None:
     async def scenario() -> None:
-        async with probed() as it:
-            target = f"127.0.0.1:{it.listener.port}"
+        async with health_fixture() as node:
+            target = f"127.0.0.1:{node.listener.port}"
 
             def list_methods() -> set[str]:
                 with grpc.insecure_channel(target) as channel:
-                    found = ProtoReflectionDescriptorDatabase(channel)
-                    file = found.FindFileContainingSymbol(STREAMS)
+                    database = ProtoReflectionDescriptorDatabase(channel)
+                    file = database.FindFileContainingSymbol(STREAMS)
                     return {method.name for method in file.service[0].method}
 
             assert {"Create", "Append", "Follow", "Write"} <= await asyncio.to_thread(list_methods)

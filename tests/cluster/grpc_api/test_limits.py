@@ -9,19 +9,19 @@ import grpc
 import pytest
 
 from durable_streams_cluster.grpc_api import limits
-from durable_streams_cluster.grpc_api.limits import Bounds
+from durable_streams_cluster.grpc_api.limits import SlowClientInterceptor
 from durable_streams_proto.v1 import streams_pb2 as pb
-from tests.cluster.http_server.harness import until
+from tests.cluster.http_server.harness import wait_until
 from tests.cluster.transport.harness import run
 
 REQUEST = pb.HeadRequest(path="s")
 
 
-class Ended(Exception):
+class Aborted(Exception):
     """Raised by the fake context's ``abort``."""
 
 
-class Context:
+class FakeContext:
     """A fake call context. The request arrives when the test resolves its future."""
 
     def __init__(self) -> None:
@@ -35,84 +35,86 @@ class Context:
         self.sent.append(message)
 
     async def abort(self, code: grpc.StatusCode, details: str) -> None:
-        raise Ended(code)
+        raise Aborted(code)
 
 
-async def reply_to(request: pb.HeadRequest, context: Context) -> pb.Page:
+async def echo_path(request: pb.HeadRequest, context: FakeContext) -> pb.Page:
     return pb.Page(next_offset=request.path)
 
 
-async def at_once(size: int, sending: Awaitable[None]) -> bool:
+async def send_immediately(size: int, sending: Awaitable[None]) -> bool:
     await sending
     return True
 
 
-async def handler_of(bounds: Bounds, method: str = "/x/Head") -> Any:
-    handler = grpc.unary_unary_rpc_method_handler(reply_to)  # type: ignore[arg-type]
+async def intercept(interceptor: SlowClientInterceptor, method: str = "/x/Head") -> Any:
+    handler = grpc.unary_unary_rpc_method_handler(echo_path)  # type: ignore[arg-type]
 
     async def continuation(details: object) -> Any:
         return handler
 
-    return await bounds.intercept_service(continuation, SimpleNamespace(method=method))  # type: ignore[arg-type]
+    return await interceptor.intercept_service(continuation, SimpleNamespace(method=method))  # type: ignore[arg-type]
 
 
-def test_requests_that_arrive_slowly_are_few(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_limits_number_and_duration_of_slow_requests(monkeypatch: pytest.MonkeyPatch) -> None:
     """Otherwise an unauthenticated client could exhaust the node's memory with many half-sent large requests."""
     monkeypatch.setattr(limits, "SLOW_REQUEST_THRESHOLD_S", 0)
 
     async def scenario() -> None:
-        bounds = Bounds(2, (), at_once)
-        call = (await handler_of(bounds)).stream_unary
-        contexts = [Context() for _ in range(2)]
+        interceptor = SlowClientInterceptor(2, (), send_immediately)
+        call = (await intercept(interceptor)).stream_unary
+        contexts = [FakeContext() for _ in range(2)]
         slow = [asyncio.create_task(call(None, context)) for context in contexts]
-        await until(lambda: bounds._arriving == 2)
-        with pytest.raises(Ended, match="RESOURCE_EXHAUSTED"):
-            await call(None, Context())
+        await wait_until(lambda: interceptor._slow_requests == 2)
+        with pytest.raises(Aborted, match="RESOURCE_EXHAUSTED"):
+            await call(None, FakeContext())
         for context in contexts:
             context.request.set_result(REQUEST)
         assert [page.next_offset for page in await asyncio.gather(*slow)] == ["s", "s"]
-        assert bounds._arriving == 0
+        assert interceptor._slow_requests == 0
         monkeypatch.setattr(limits, "SLOW_REQUEST_TIMEOUT_S", 0)
-        late = Context()
-        with pytest.raises(Ended, match="DEADLINE_EXCEEDED"):
+        late = FakeContext()
+        with pytest.raises(Aborted, match="DEADLINE_EXCEEDED"):
             await call(None, late)
         assert late.request.cancelled()
 
     run(scenario())
 
 
-def test_a_call_without_a_request_ends() -> None:
+def test_aborts_call_without_request() -> None:
     async def scenario() -> None:
-        context = Context()
+        context = FakeContext()
         context.request.set_result(grpc.aio.EOF)
-        with pytest.raises(Ended, match="INTERNAL"):
-            await (await handler_of(Bounds(1, (), at_once))).stream_unary(None, context)
+        with pytest.raises(Aborted, match="INTERNAL"):
+            await (await intercept(SlowClientInterceptor(1, (), send_immediately))).stream_unary(None, context)
 
     run(scenario())
 
 
-def test_a_large_reply_counts_until_it_is_taken() -> None:
+def test_large_response_is_charged_until_sent() -> None:
     async def scenario() -> None:
-        counted = []
+        sizes = []
 
-        def make_sender(taken: bool) -> Callable[[int, Awaitable[None]], Awaitable[bool]]:
+        def make_sender(succeeds: bool) -> Callable[[int, Awaitable[None]], Awaitable[bool]]:
             async def send(size: int, sending: Awaitable[None]) -> bool:
-                counted.append(size)
+                sizes.append(size)
                 await sending
-                return taken
+                return succeeds
 
             return send
 
-        for taken in (True, False):
-            context = Context()
+        for succeeds in (True, False):
+            context = FakeContext()
             context.request.set_result(REQUEST)
-            call = (await handler_of(Bounds(1, ("/x/Read",), make_sender(taken)), "/x/Read")).stream_stream
-            if taken:
+            call = (
+                await intercept(SlowClientInterceptor(1, ("/x/Read",), make_sender(succeeds)), "/x/Read")
+            ).stream_stream
+            if succeeds:
                 await call(None, context)
             else:
-                with pytest.raises(Ended, match="UNAVAILABLE"):
+                with pytest.raises(Aborted, match="UNAVAILABLE"):
                     await call(None, context)
             assert context.sent == [pb.Page(next_offset="s")]
-        assert counted == [pb.Page(next_offset="s").ByteSize()] * 2
+        assert sizes == [pb.Page(next_offset="s").ByteSize()] * 2
 
     run(scenario())

@@ -1,23 +1,23 @@
 """Metrics of gRPC calls."""
 
 from durable_streams_proto.v1 import streams_pb2 as pb
-from tests.cluster.grpc_api.harness import START, error_of, served
-from tests.cluster.http_server.harness import until
+from tests.cluster.grpc_api.harness import START, expect_error, grpc_node
+from tests.cluster.http_server.harness import wait_until
 from tests.cluster.transport.harness import run
 
 
-def test_calls_are_counted_by_how_they_ended() -> None:
+def test_counts_calls_by_method_and_status() -> None:
     async def scenario() -> None:
-        async with served() as it:
-            await it.create()
-            await error_of(it.stub.Read(pb.ReadRequest(path="elsewhere")))
-            await error_of(it.stub.Read(pb.ReadRequest(path="a//b")))
-            follow = it.stub.Follow(pb.FollowRequest(path="s", offset=START))
+        async with grpc_node() as node:
+            await node.create()
+            await expect_error(node.stub.Read(pb.ReadRequest(path="elsewhere")))
+            await expect_error(node.stub.Read(pb.ReadRequest(path="a//b")))
+            follow = node.stub.Follow(pb.FollowRequest(path="s", offset=START))
             await follow.read()
             follow.cancel()
-            counted = it.world.metrics.grpc_calls
-            await until(lambda: ("Follow", "CANCELLED") in counted)
-            assert counted == {
+            counts = node.world.metrics.grpc_calls
+            await wait_until(lambda: ("Follow", "CANCELLED") in counts)
+            assert counts == {
                 ("Create", "OK"): 1,
                 ("Read", "NOT_FOUND"): 1,
                 ("Read", "INVALID_ARGUMENT"): 1,

@@ -9,94 +9,99 @@ import pytest
 
 from durable_streams_cluster.common.ids import Term
 from durable_streams_cluster.common.limits import KIB, MIB, Limits
-from durable_streams_cluster.grpc_api.runner import ERROR
+from durable_streams_cluster.grpc_api.runner import ERROR_TRAILER
 from durable_streams_cluster.raft import LeaderChanged
 from durable_streams_proto.v1 import streams_pb2 as pb
-from tests.cluster.grpc_api.harness import LIMITS, START, append, error_of, replies, served
-from tests.cluster.http_server.harness import until
+from tests.cluster.grpc_api.harness import LIMITS, START, append_request, expect_error, grpc_node, read_responses
+from tests.cluster.http_server.harness import wait_until
 from tests.cluster.transport.harness import run
 
 
-def test_the_life_of_a_stream() -> None:
+def test_stream_lifecycle() -> None:
     async def scenario() -> None:
-        async with served() as it:
-            made = await it.create(ttl_s=60)
-            assert (made.existed, made.content_type, made.next_offset, made.ttl_s) == (False, "text/plain", START, 60)
-            assert (await it.create(ttl_s=60)).existed
-            first = await it.append(b"one")
-            last = await it.append(b"two", close=True)
+        async with grpc_node() as node:
+            created = await node.create(ttl_s=60)
+            assert (created.existed, created.content_type, created.next_offset, created.ttl_s) == (
+                False,
+                "text/plain",
+                START,
+                60,
+            )
+            assert (await node.create(ttl_s=60)).existed
+            first = await node.append(b"one")
+            last = await node.append(b"two", close=True)
             assert (first.closed, last.closed, first.HasField("producer_seq")) == (False, True, False)
-            page = await it.read()
+            page = await node.read()
             assert list(page.bodies) == [b"one", b"two"]
             assert (page.offset, page.next_offset) == (START, last.next_offset)
             assert (page.up_to_date, page.closed, page.lag_bytes) == (True, True, 0)
-            small = await it.read(offset="-1", max_bytes=1)
+            small = await node.read(offset="-1", max_bytes=1)
             assert (list(small.bodies), small.next_offset, small.lag_bytes) == ([b"one"], first.next_offset, 3)
             assert (small.up_to_date, small.closed) == (False, False)
-            assert list((await it.read(offset=first.next_offset)).bodies) == [b"two"]
-            assert list((await it.read(offset="now")).bodies) == []
-            head = await it.stub.Head(pb.HeadRequest(path="s"))
+            assert list((await node.read(offset=first.next_offset)).bodies) == [b"two"]
+            assert list((await node.read(offset="now")).bodies) == []
+            head = await node.stub.Head(pb.HeadRequest(path="s"))
             assert (head.next_offset, head.first_offset, head.closed, head.ttl_s) == (last.next_offset, START, True, 60)
-            assert not (await it.stub.Delete(pb.DeleteRequest(path="s"))).soft
-            code, error = await error_of(it.read())
+            assert not (await node.stub.Delete(pb.DeleteRequest(path="s"))).soft
+            code, error = await expect_error(node.read())
             assert (code, error.code) == (grpc.StatusCode.NOT_FOUND, pb.Error.NOT_FOUND)
-            assert it.world.metrics.appends == 2
+            assert node.world.metrics.appends == 2
 
     run(scenario())
 
 
-def test_json_is_flattened_and_forks_inherit() -> None:
+def test_flattens_json_arrays_and_forks_inherit_data() -> None:
     async def scenario() -> None:
-        async with served() as it:
-            await it.create("j", "application/json", body=b"[1, 2]")
-            await it.append(b'{"a": 3}', "j", "application/json")
-            fork = await it.create("f", None, fork=pb.Fork(source="j", offset=START, sub_offset=1), body=b"[]")
+        async with grpc_node() as node:
+            await node.create("j", "application/json", body=b"[1, 2]")
+            await node.append(b'{"a": 3}', "j", "application/json")
+            fork = await node.create("f", None, fork=pb.Fork(source="j", offset=START, sub_offset=1), body=b"[]")
             assert fork.content_type == "application/json"
-            await it.append(b"[4,5]", "f", "application/json")
-            assert list((await it.read("f")).bodies) == [b"1", b"4,5"]
-            whole = await it.create("g", None, fork=pb.Fork(source="j"))
-            assert list((await it.read("g")).bodies) == [b"1, 2", b'{"a": 3}']
-            assert whole.next_offset == (await it.read("j")).next_offset
-            assert (await it.stub.Delete(pb.DeleteRequest(path="j"))).soft
-            assert (await error_of(it.read("j")))[1].code == pb.Error.DELETED
+            await node.append(b"[4,5]", "f", "application/json")
+            assert list((await node.read("f")).bodies) == [b"1", b"4,5"]
+            full_fork = await node.create("g", None, fork=pb.Fork(source="j"))
+            assert list((await node.read("g")).bodies) == [b"1, 2", b'{"a": 3}']
+            assert full_fork.next_offset == (await node.read("j")).next_offset
+            assert (await node.stub.Delete(pb.DeleteRequest(path="j"))).soft
+            assert (await expect_error(node.read("j")))[1].code == pb.Error.DELETED
 
     run(scenario())
 
 
-def test_streams_are_listed_by_path() -> None:
+def test_lists_streams_by_path() -> None:
     async def scenario() -> None:
-        async with served() as it:
+        async with grpc_node() as node:
             for path in ("b/2", "a/1", "b/1", "b/3"):
-                await it.create(path)
-            listed = await it.stub.List(pb.ListRequest(prefix="b/", limit=2))
+                await node.create(path)
+            listed = await node.stub.List(pb.ListRequest(prefix="b/", limit=2))
             assert ([stream.path for stream in listed.streams], listed.next) == (["b/1", "b/2"], "b/2")
-            rest = await it.stub.List(pb.ListRequest(prefix="b/", limit=2, after=listed.next))
-            assert ([stream.path for stream in rest.streams], rest.next) == (["b/3"], "")
-            assert len((await it.stub.List(pb.ListRequest())).streams) == 4
+            next_page = await node.stub.List(pb.ListRequest(prefix="b/", limit=2, after=listed.next))
+            assert ([stream.path for stream in next_page.streams], next_page.next) == (["b/3"], "")
+            assert len((await node.stub.List(pb.ListRequest())).streams) == 4
 
     run(scenario())
 
 
-def test_a_producers_batch_is_stored_once() -> None:
+def test_producer_appends_are_idempotent() -> None:
     async def scenario() -> None:
-        async with served() as it:
-            await it.create()
-            first = await it.append(b"x", producer=pb.Producer(id="me", epoch=1, seq=0))
-            again = await it.append(b"x", producer=pb.Producer(id="me", epoch=1, seq=0))
-            assert (first.duplicate, again.duplicate) == (False, True)
-            assert again.next_offset == first.next_offset
-            assert (again.producer_epoch, again.producer_seq) == (1, 0)
-            _, gap = await error_of(it.append(b"x", producer=pb.Producer(id="me", epoch=1, seq=5)))
+        async with grpc_node() as node:
+            await node.create()
+            first = await node.append(b"x", producer=pb.Producer(id="me", epoch=1, seq=0))
+            retry = await node.append(b"x", producer=pb.Producer(id="me", epoch=1, seq=0))
+            assert (first.duplicate, retry.duplicate) == (False, True)
+            assert retry.next_offset == first.next_offset
+            assert (retry.producer_epoch, retry.producer_seq) == (1, 0)
+            _, gap = await expect_error(node.append(b"x", producer=pb.Producer(id="me", epoch=1, seq=5)))
             assert (gap.code, gap.expected_seq, gap.received_seq) == (pb.Error.SEQUENCE_GAP, 1, 5)
-            _, fenced = await error_of(it.append(b"x", producer=pb.Producer(id="me", epoch=0, seq=0)))
+            _, fenced = await expect_error(node.append(b"x", producer=pb.Producer(id="me", epoch=0, seq=0)))
             assert (fenced.code, fenced.epoch) == (pb.Error.PRODUCER_FENCED, 1)
-            _, start = await error_of(it.append(b"x", producer=pb.Producer(id="me", epoch=2, seq=3)))
+            _, start = await expect_error(node.append(b"x", producer=pb.Producer(id="me", epoch=2, seq=3)))
             assert (start.code, start.expected_seq, start.received_seq) == (pb.Error.SEQUENCE_GAP, 0, 3)
 
     run(scenario())
 
 
-BAD = [
+INVALID_REQUESTS = [
     (pb.AppendRequest(path="s", body=b"x"), pb.Error.BAD_REQUEST, "content_type is missing"),
     (pb.AppendRequest(path="s", body=b"x", content_type="text"), pb.Error.BAD_REQUEST, "content_type must be"),
     (pb.AppendRequest(path="s"), pb.Error.BAD_REQUEST, "body must not be empty unless close is set"),
@@ -163,37 +168,39 @@ BAD = [
 ]
 
 
-@pytest.mark.parametrize(("request_", "code", "expected"), BAD, ids=[str(number) for number in range(len(BAD))])
-def test_bad_input_gets_a_precise_error(request_: Any, code: int, expected: str) -> None:
+@pytest.mark.parametrize(
+    ("request_", "code", "expected"), INVALID_REQUESTS, ids=[str(number) for number in range(len(INVALID_REQUESTS))]
+)
+def test_rejects_invalid_request_with_specific_error(request_: Any, code: int, expected: str) -> None:
     async def scenario() -> None:
-        async with served() as it:
-            await it.create()
-            await it.create("j", "application/json")
-            await it.create("c", "application/json", closed=True)
-            method = getattr(it.stub, type(request_).__name__.removesuffix("Request"))
+        async with grpc_node() as node:
+            await node.create()
+            await node.create("j", "application/json")
+            await node.create("c", "application/json", closed=True)
+            method = getattr(node.stub, type(request_).__name__.removesuffix("Request"))
             call = method(request_)
-            status, error = await error_of(call.read() if isinstance(request_, pb.FollowRequest) else call)
+            status, error = await expect_error(call.read() if isinstance(request_, pb.FollowRequest) else call)
             assert error.code == code, error
             assert expected in error.message
             assert not error.retryable
             assert status not in (grpc.StatusCode.UNAVAILABLE, grpc.StatusCode.UNKNOWN)
             if isinstance(request_, pb.AppendRequest):
-                assert list((await it.read()).bodies) == []
-                written = it.stub.Write(
+                assert list((await node.read()).bodies) == []
+                write_call = node.stub.Write(
                     iter([pb.WriteRequestBatch(requests=[pb.WriteRequest(request_id=7, append=request_)])])
                 )
-                (reply,) = (await written.read()).responses
-                assert (reply.request_id, reply.error) == (7, error)
+                (response,) = (await write_call.read()).responses
+                assert (response.request_id, response.error) == (7, error)
 
     run(scenario())
 
 
-def test_a_node_that_is_of_no_cluster_yet_says_so() -> None:
+def test_unavailable_before_joining_cluster() -> None:
     async def scenario() -> None:
-        async with served(joined=False) as it:
+        async with grpc_node(joined=False) as node:
             with pytest.raises(grpc.aio.AioRpcError, match="has not joined a cluster yet"):
-                await it.stub.WatchTopology(pb.TopologyRequest()).read()
-            code, error = await error_of(it.create())
+                await node.stub.WatchTopology(pb.TopologyRequest()).read()
+            code, error = await expect_error(node.create())
             assert (code, error.code) == (grpc.StatusCode.UNAVAILABLE, pb.Error.UNAVAILABLE)
             assert (error.retryable, error.maybe_applied) == (True, False)
             assert "has not joined a cluster yet" in error.message
@@ -204,151 +211,153 @@ def test_a_node_that_is_of_no_cluster_yet_says_so() -> None:
 # --- Follow.
 
 
-async def pages(call: Any, count: int) -> list[tuple[list[bytes], bool, bool]]:
-    found = []
+async def read_pages(call: Any, count: int) -> list[tuple[list[bytes], bool, bool]]:
+    results = []
     for _ in range(count):
         page = await call.read()
-        found.append((list(page.bodies), page.up_to_date, page.closed))
-    return found
+        results.append((list(page.bodies), page.up_to_date, page.closed))
+    return results
 
 
-def test_a_follower_gets_what_is_there_and_then_what_comes() -> None:
+def test_follow_sends_existing_then_new_appends() -> None:
     async def scenario() -> None:
-        async with served() as it:
-            await it.create()
-            await it.append(b"1")
-            await it.append(b"2")
-            call = it.stub.Follow(pb.FollowRequest(path="s", max_bytes=1))
-            assert await pages(call, 2) == [([b"1"], False, False), ([b"2"], True, False)]
-            await it.append(b"3")
-            assert await pages(call, 1) == [([b"3"], True, False)]
-            assert it.world.metrics.live_readers["follow"] == 1
-            await it.append(b"", close=True)
-            assert await pages(call, 1) == [([], True, True)]
+        async with grpc_node() as node:
+            await node.create()
+            await node.append(b"1")
+            await node.append(b"2")
+            call = node.stub.Follow(pb.FollowRequest(path="s", max_bytes=1))
+            assert await read_pages(call, 2) == [([b"1"], False, False), ([b"2"], True, False)]
+            await node.append(b"3")
+            assert await read_pages(call, 1) == [([b"3"], True, False)]
+            assert node.world.metrics.live_readers["follow"] == 1
+            await node.append(b"", close=True)
+            assert await read_pages(call, 1) == [([], True, True)]
             assert await call.read() is grpc.aio.EOF
             assert await call.code() is grpc.StatusCode.OK
-            assert it.world.metrics.live_readers["follow"] == 0
+            assert node.world.metrics.live_readers["follow"] == 0
 
     run(scenario())
 
 
-def test_a_follower_of_what_is_new_is_told_where_that_begins() -> None:
+def test_follow_from_now_reports_tail_offset() -> None:
     async def scenario() -> None:
-        async with served() as it:
-            await it.create()
-            before = await it.append(b"1")
-            call = it.stub.Follow(pb.FollowRequest(path="s", offset="now"))
+        async with grpc_node() as node:
+            await node.create()
+            before = await node.append(b"1")
+            call = node.stub.Follow(pb.FollowRequest(path="s", offset="now"))
             page = await call.read()
             assert (list(page.bodies), page.up_to_date, page.next_offset) == ([], True, before.next_offset)
-            await it.append(b"2")
-            assert await pages(call, 1) == [([b"2"], True, False)]
+            await node.append(b"2")
+            assert await read_pages(call, 1) == [([b"2"], True, False)]
 
     run(scenario())
 
 
-def test_a_follower_is_told_that_the_stream_is_gone_also_if_another_takes_its_place() -> None:
+def test_follow_fails_if_stream_is_deleted_and_recreated() -> None:
     async def scenario() -> None:
-        async with served() as it:
-            await it.create()
-            call = it.stub.Follow(pb.FollowRequest(path="s"))
-            await pages(call, 1)
-            await asyncio.gather(it.stub.Delete(pb.DeleteRequest(path="s")), it.create())
-            assert (await error_of(call.read()))[1].code == pb.Error.NOT_FOUND
+        async with grpc_node() as node:
+            await node.create()
+            call = node.stub.Follow(pb.FollowRequest(path="s"))
+            await read_pages(call, 1)
+            await asyncio.gather(node.stub.Delete(pb.DeleteRequest(path="s")), node.create())
+            assert (await expect_error(call.read()))[1].code == pb.Error.NOT_FOUND
 
     run(scenario())
 
 
-def test_a_node_that_drains_sends_followers_and_writers_away_with_all_there_is() -> None:
+def test_drain_ends_follow_and_write_calls_without_losing_data() -> None:
     async def scenario() -> None:
-        async with served() as it:
-            await it.create()
-            call = it.stub.Follow(pb.FollowRequest(path="s"))
-            await pages(call, 1)
-            writes = it.stub.Write()
-            await writes.write(pb.WriteRequestBatch(requests=[append(1, b"1")]))
+        async with grpc_node() as node:
+            await node.create()
+            call = node.stub.Follow(pb.FollowRequest(path="s"))
+            await read_pages(call, 1)
+            writes = node.stub.Write()
+            await writes.write(pb.WriteRequestBatch(requests=[append_request(1, b"1")]))
             await writes.read()
-            assert await pages(call, 1) == [([b"1"], True, False)]
-            it.calls.drain()
-            assert (await error_of(call.read()))[1].code == pb.Error.UNAVAILABLE
+            assert await read_pages(call, 1) == [([b"1"], True, False)]
+            node.handlers.drain()
+            assert (await expect_error(call.read()))[1].code == pb.Error.UNAVAILABLE
             assert (await writes.read()).draining
             # Sent before the client saw the notice.
-            await writes.write(pb.WriteRequestBatch(requests=[append(2, b"2")]))
+            await writes.write(pb.WriteRequestBatch(requests=[append_request(2, b"2")]))
             assert [response.request_id for response in (await writes.read()).responses] == [2]
             await writes.done_writing()
             assert await writes.read() is grpc.aio.EOF
-            late = it.stub.Follow(pb.FollowRequest(path="s"))
-            assert await pages(late, 1) == [([b"1", b"2"], True, False)]
-            assert (await error_of(late.read()))[1].code == pb.Error.UNAVAILABLE
-            assert (await error_of(it.stub.Write().read()))[1].code == pb.Error.UNAVAILABLE
+            late = node.stub.Follow(pb.FollowRequest(path="s"))
+            assert await read_pages(late, 1) == [([b"1", b"2"], True, False)]
+            assert (await expect_error(late.read()))[1].code == pb.Error.UNAVAILABLE
+            assert (await expect_error(node.stub.Write().read()))[1].code == pb.Error.UNAVAILABLE
 
     run(scenario())
 
 
-def test_a_reader_that_takes_nothing_is_sent_away() -> None:
+def test_disconnects_stalled_reader() -> None:
     limits = replace(LIMITS, max_unsent_bytes=400 * KIB, write_timeout_s=5.0)
 
     async def scenario() -> None:
-        async with served(limits) as it:
-            budget = it.world.app.budget
-            await it.create()
+        async with grpc_node(limits) as node:
+            budget = node.world.app.budget
+            await node.create()
             for _ in range(40):
-                await it.append(b"x" * 250 * KIB)
-            stalled = [it.stub.Follow(pb.FollowRequest(path="s")) for _ in range(3)]
-            await until(lambda: budget.unsent_bytes > 0)
-            await until(lambda: budget.unsent_bytes == 0)
-            assert list((await it.read(max_bytes=1)).bodies) == [b"x" * 250 * KIB]
+                await node.append(b"x" * 250 * KIB)
+            stalled = [node.stub.Follow(pb.FollowRequest(path="s")) for _ in range(3)]
+            await wait_until(lambda: budget.unsent_bytes > 0)
+            await wait_until(lambda: budget.unsent_bytes == 0)
+            assert list((await node.read(max_bytes=1)).bodies) == [b"x" * 250 * KIB]
             for call in stalled:
-                while isinstance(got := await taken(call), pb.Page):
+                while isinstance(result := await read_page_or_error(call), pb.Page):
                     pass
-                assert got.code in (pb.Error.UNAVAILABLE, pb.Error.OVERLOADED)
-                assert got.retryable
+                assert result.code in (pb.Error.UNAVAILABLE, pb.Error.OVERLOADED)
+                assert result.retryable
 
     run(scenario())
 
 
-async def taken(call: Any) -> pb.Page | pb.Error:
+async def read_page_or_error(call: Any) -> pb.Page | pb.Error:
     try:
         page: pb.Page = await call.read()
     except grpc.aio.AioRpcError as error:
-        return pb.Error.FromString(dict(error.trailing_metadata() or ())[ERROR])  # type: ignore[arg-type]
+        return pb.Error.FromString(dict(error.trailing_metadata() or ())[ERROR_TRAILER])  # type: ignore[arg-type]
     return page
 
 
 @pytest.mark.slow
-def test_many_small_appends_make_a_page_that_is_larger_than_its_data() -> None:
+def test_reads_page_whose_message_exceeds_its_payload_limit() -> None:
     limits = replace(Limits(), max_append_bytes=MIB)
 
     async def scenario() -> None:
-        async with served(limits) as it:
-            await it.create()
-            call = it.stub.Write()
+        async with grpc_node(limits) as node:
+            await node.create()
+            call = node.stub.Write()
             for batch in range(110):
                 await call.write(
-                    pb.WriteRequestBatch(requests=[append(500 * batch + index, b"x" * 20) for index in range(500)])
+                    pb.WriteRequestBatch(
+                        requests=[append_request(500 * batch + index, b"x" * 20) for index in range(500)]
+                    )
                 )
-            await replies(call, 55_000)
-            assert len((await it.read()).bodies) > 50_000
+            await read_responses(call, 55_000)
+            assert len((await node.read()).bodies) > 50_000
 
     run(scenario())
 
 
-def test_clients_are_told_which_nodes_there_are_and_who_leads_until_the_node_goes() -> None:
+def test_watch_topology_sends_changes_until_drain() -> None:
     async def scenario() -> None:
-        async with served() as it:
-            group = it.world.driver.replica
-            own = group.core.membership.nodes[0]
-            call = it.stub.WatchTopology(pb.TopologyRequest())
-            told = await call.read()
-            assert (told.cluster, told.node, told.leader) == ("c-1", own, own)
-            assert [(member.name, member.target) for member in told.nodes] == [(own, it.target)]
+        async with grpc_node() as node:
+            group = node.world.driver.replica
+            node_name = group.core.membership.nodes[0]
+            call = node.stub.WatchTopology(pb.TopologyRequest())
+            topology = await call.read()
+            assert (topology.cluster, topology.node, topology.leader) == ("c-1", node_name, node_name)
+            assert [(member.name, member.target) for member in topology.nodes] == [(node_name, node.target)]
             # An unchanged topology is not sent again. A change is sent immediately.
-            for watch in it.world.driver._ready_loop._listeners:
-                watch(LeaderChanged(None, Term(9)))
-            it.calls._joined.topology._client_address = "10.0.0.1:2"
-            for watch in it.world.driver._ready_loop._listeners:
-                watch(LeaderChanged(None, Term(9)))
+            for listener in node.world.driver._ready_loop._listeners:
+                listener(LeaderChanged(None, Term(9)))
+            node.handlers._joined.topology._client_address = "10.0.0.1:2"
+            for listener in node.world.driver._ready_loop._listeners:
+                listener(LeaderChanged(None, Term(9)))
             assert [member.target for member in (await call.read()).nodes] == ["10.0.0.1:2"]
-            it.calls.drain()
+            node.handlers.drain()
             with pytest.raises(grpc.aio.AioRpcError, match="retry on another node"):
                 await call.read()
 
@@ -356,14 +365,14 @@ def test_clients_are_told_which_nodes_there_are_and_who_leads_until_the_node_goe
 
 
 @pytest.mark.slow
-def test_a_gateway_may_follow_thousands_of_streams_on_one_connection() -> None:
+def test_follows_over_a_thousand_streams_on_one_connection() -> None:
     async def scenario() -> None:
-        async with served() as it:
-            await it.create()
-            calls = [it.stub.Follow(pb.FollowRequest(path="s", offset="now")) for _ in range(1_200)]
+        async with grpc_node() as node:
+            await node.create()
+            calls = [node.stub.Follow(pb.FollowRequest(path="s", offset="now")) for _ in range(1_200)]
             for page in await asyncio.gather(*(call.read() for call in calls)):
                 assert page.up_to_date
-            await it.append(body=b"x", path="s")
+            await node.append(body=b"x", path="s")
             for page in await asyncio.gather(*(call.read() for call in calls)):
                 assert list(page.bodies) == [b"x"]
 

@@ -7,29 +7,29 @@ from typing import Any, cast
 
 import pytest
 
-from durable_streams_cluster.api.future import Answer
+from durable_streams_cluster.api.future import WriteFuture
 from durable_streams_cluster.common.errors import ClusterError, OutcomeUnknown, Overloaded
 from durable_streams_cluster.common.limits import Limits
 from durable_streams_cluster.streams.commands import Append
 from durable_streams_cluster.streams.offsets import Offset
 from durable_streams_cluster.streams.outcomes import Appended, NotFound, Outcome
 from durable_streams_cluster.telemetry.metrics import Metrics
-from tests.cluster.http_server.harness import Client, Clock, World, run, serving, until
+from tests.cluster.http_server.harness import ManualClock, RawClient, World, async_test, serving, wait_until
 from tests.support.http_stack import http_app
 
 
-class Streams:
+class FakeStreamService:
     """A stream service whose appends stay pending until the test completes them."""
 
     def __init__(self) -> None:
-        self.waiting: list[tuple[Append, Answer]] = []
-        self.refuses: Exception | None = None
+        self.pending: list[tuple[Append, WriteFuture]] = []
+        self.error: Exception | None = None
 
-    def append(self, command: Append) -> Answer:
-        if self.refuses is not None:
-            raise self.refuses
-        self.waiting.append((command, Answer()))
-        return self.waiting[-1][1]
+    def append(self, command: Append) -> WriteFuture:
+        if self.error is not None:
+            raise self.error
+        self.pending.append((command, WriteFuture()))
+        return self.pending[-1][1]
 
     def read_now(self, path: str, at: Any, max_bytes: int | None = None) -> None:
         """Never serve a read synchronously."""
@@ -37,54 +37,54 @@ class Streams:
     async def head(self, path: str) -> NotFound:
         return NotFound()
 
-    def answer(self, outcome: Outcome | None = None) -> None:
+    def complete(self, outcome: Outcome | None = None) -> None:
         """Complete the oldest pending append."""
-        _, answer = self.waiting.pop(0)
-        answer.tell(outcome or Appended(Offset(1, 5), closed=False))
+        _, future = self.pending.pop(0)
+        future.set_result(outcome or Appended(Offset(1, 5), closed=False))
 
 
-class Served(World):
-    streams: Streams
+class FastPathWorld(World):
+    streams: FakeStreamService
     metrics: Metrics
 
 
 @contextlib.asynccontextmanager
-async def served(origins: frozenset[bytes] | None = None) -> AsyncIterator[Served]:
+async def serve_fast_path(origins: frozenset[bytes] | None = None) -> AsyncIterator[FastPathWorld]:
     """Serve an application that has cached the stream path. The first request to a path always uses ASGI."""
-    streams, metrics = Streams(), Metrics()
-    app = http_app(cast("Any", streams), Limits(), Clock(), metrics)
+    streams, metrics = FakeStreamService(), Metrics()
+    app = http_app(cast("Any", streams), Limits(), ManualClock(), metrics)
     async with serving(app, Limits(), origins) as world:
-        found = cast("Served", world)
-        found.streams, found.metrics = streams, metrics
+        fast_path_world = cast("FastPathWorld", world)
+        fast_path_world.streams, fast_path_world.metrics = streams, metrics
         client = await world.connect()
         client.send(post(b"first"))
-        await until(lambda: bool(streams.waiting))
+        await wait_until(lambda: bool(streams.pending))
         assert world.server.state.tasks
-        streams.answer()
+        streams.complete()
         assert await client.status() == 204
-        yield found
+        yield fast_path_world
 
 
-def post(body: bytes, more: bytes = b"") -> bytes:
+def post(body: bytes, extra_headers: bytes = b"") -> bytes:
     head = b"POST /v1/stream/s HTTP/1.1\r\nhost: a\r\ncontent-type: text/plain\r\n"
-    return head + more + b"content-length: %d\r\n\r\n%s" % (len(body), body)
+    return head + extra_headers + b"content-length: %d\r\n\r\n%s" % (len(body), body)
 
 
-async def begun(world: Served, request: bytes) -> Client:
+async def start_append(world: FastPathWorld, request: bytes) -> RawClient:
     """Send an append on a new connection and return the client once the append is pending."""
     client = await world.connect()
     client.send(request)
-    await until(lambda: bool(world.streams.waiting))
+    await wait_until(lambda: bool(world.streams.pending))
     return client
 
 
-@run
-async def test_a_small_append_has_no_task_and_is_counted() -> None:
-    async with served() as world:
-        client = await begun(world, post(b"hello"))
+@async_test
+async def test_small_append_needs_no_task_and_is_counted() -> None:
+    async with serve_fast_path() as world:
+        client = await start_append(world, post(b"hello"))
         assert not world.server.state.tasks
-        assert world.streams.waiting[0][0] == Append("s", "text/plain", b"hello", False, None, None)
-        world.streams.answer(Appended(Offset(3, 7), closed=True))
+        assert world.streams.pending[0][0] == Append("s", "text/plain", b"hello", False, None, None)
+        world.streams.complete(Appended(Offset(3, 7), closed=True))
         status, headers, body = await client.response()
         assert (status, body) == (204, b"")
         assert headers["stream-next-offset"] == f"{3:016d}_{7:016d}"
@@ -94,121 +94,126 @@ async def test_a_small_append_has_no_task_and_is_counted() -> None:
         assert world.metrics.http_requests["POST", 204] == 2
 
 
-@run
-async def test_the_answer_is_that_of_the_long_way() -> None:
-    for more in (b"", b"connection: close\r\n", b"if-match: %016d_%016d\r\n" % (1, 4), b"origin: https://a\r\n"):
+@async_test
+async def test_response_matches_asgi_path() -> None:
+    for extra_headers in (
+        b"",
+        b"connection: close\r\n",
+        b"if-match: %016d_%016d\r\n" % (1, 4),
+        b"origin: https://a\r\n",
+    ):
         for origins in (None, frozenset({b"https://a"})):
-            await both_ways_agree(post(b"x", more), origins)
+            await assert_paths_agree(post(b"x", extra_headers), origins)
 
 
-async def both_ways_agree(request: bytes, origins: frozenset[bytes] | None) -> None:
-    async with served(origins) as world:
-        whole, late = await world.connect(), await world.connect()
-        late.send(request[:-1])
-        await until(lambda: bool(world.server.state.tasks))
-        answers = []
-        for client, rest in ((whole, request), (late, b"x")):
+async def assert_paths_agree(request: bytes, origins: frozenset[bytes] | None) -> None:
+    async with serve_fast_path(origins) as world:
+        fast_client, asgi_client = await world.connect(), await world.connect()
+        asgi_client.send(request[:-1])
+        await wait_until(lambda: bool(world.server.state.tasks))
+        responses = []
+        for client, rest in ((fast_client, request), (asgi_client, b"x")):
             client.send(rest)
-            await until(lambda: bool(world.streams.waiting))
-            world.streams.answer()
-            answers.append(await client.response())
-        assert answers[0] == answers[1]
+            await wait_until(lambda: bool(world.streams.pending))
+            world.streams.complete()
+            responses.append(await client.response())
+        assert responses[0] == responses[1]
 
 
-@run
-async def test_pipelined_requests_are_answered_in_their_order() -> None:
-    async with served() as world:
+@async_test
+async def test_pipelined_responses_keep_request_order() -> None:
+    async with serve_fast_path() as world:
         client = await world.connect()
         missing = b"GET /v1/nothing HTTP/1.1\r\nhost: a\r\n\r\n"
         client.send(post(b"1") + post(b"2") + missing + post(b"3"))
         for _ in range(3):
-            await until(lambda: bool(world.streams.waiting))
-            assert len(world.streams.waiting) == 1
-            world.streams.answer()
+            await wait_until(lambda: bool(world.streams.pending))
+            assert len(world.streams.pending) == 1
+            world.streams.complete()
         assert [await client.status() for _ in range(4)] == [204, 204, 404, 204]
 
 
-@run
-async def test_pipelined_appends_have_no_tasks_either() -> None:
-    async with served() as world:
+@async_test
+async def test_pipelined_appends_need_no_tasks() -> None:
+    async with serve_fast_path() as world:
         client = await world.connect()
         client.send(b"".join(post(b"%d" % number) for number in range(5)) + post(b"last")[:-1])
         for number in range(5):
-            await until(lambda: bool(world.streams.waiting))
+            await wait_until(lambda: bool(world.streams.pending))
             assert not world.server.state.tasks
-            assert world.streams.waiting[0][0].body == b"%d" % number
-            world.streams.answer()
+            assert world.streams.pending[0][0].body == b"%d" % number
+            world.streams.complete()
         assert [await client.status() for _ in range(5)] == [204] * 5
-        await until(lambda: bool(world.server.state.tasks))  # The last body is incomplete, so it uses ASGI.
+        await wait_until(lambda: bool(world.server.state.tasks))  # The last body is incomplete, so it uses ASGI.
         client.send(b"t")
-        await until(lambda: bool(world.streams.waiting))
-        assert world.streams.waiting[0][0].body == b"last"
-        world.streams.answer()
+        await wait_until(lambda: bool(world.streams.pending))
+        assert world.streams.pending[0][0].body == b"last"
+        world.streams.complete()
         assert await client.status() == 204
 
 
-@run
-async def test_what_is_refused_behind_an_append_comes_behind_its_answer() -> None:
-    async with served() as world:
-        client = await begun(world, post(b"1"))
-        (connection,) = (each for each in world.connections if each.busy)
-        world.streams.answer()
-        assert not connection.busy
+@async_test
+async def test_rejection_is_sent_after_coalesced_response() -> None:
+    async with serve_fast_path() as world:
+        client = await start_append(world, post(b"1"))
+        (connection,) = (each for each in world.connections if each.is_busy)
+        world.streams.complete()
+        assert not connection.is_busy
         connection.data_received(b"nonsense\r\n\r\n")  # In the same event loop iteration as the response.
         assert [await client.status() for _ in range(2)] == [204, 400]
 
 
-@run
-async def test_an_answer_leaves_before_its_connection_is_closed() -> None:
-    async with served() as world:
-        client = await begun(world, post(b"1"))
-        (connection,) = (each for each in world.connections if each.busy)
-        world.streams.answer()
-        assert not connection.busy
+@async_test
+async def test_coalesced_response_is_flushed_before_close() -> None:
+    async with serve_fast_path() as world:
+        client = await start_append(world, post(b"1"))
+        (connection,) = (each for each in world.connections if each.is_busy)
+        world.streams.complete()
+        assert not connection.is_busy
         connection.shutdown()
-        assert (await client.ended()).startswith(b"HTTP/1.1 204")
+        assert (await client.read_until_closed()).startswith(b"HTTP/1.1 204")
 
 
-@run
-async def test_who_takes_no_answers_waits_the_long_way_and_is_not_read_from() -> None:
-    async with served() as world:
-        client = await world.accepted()
+@async_test
+async def test_stalled_client_uses_asgi_path_and_gets_backpressure() -> None:
+    async with serve_fast_path() as world:
+        client = await world.connect_and_wait()
         (connection,) = (each for each in world.connections if each.cycle is None)
         connection.pause_writing()  # As the transport does when the client stops reading.
         client.send(post(b"1"))
-        await until(lambda: bool(world.streams.waiting))
+        await wait_until(lambda: bool(world.streams.pending))
         assert world.server.state.tasks
-        world.streams.answer()
+        world.streams.complete()
         client.send(post(b"2"))
-        await until(lambda: connection.flow.read_paused)
-        assert not world.streams.waiting, "the second append must wait for the first response"
+        await wait_until(lambda: connection.flow.read_paused)
+        assert not world.streams.pending, "the second append must wait for the first response"
         connection.resume_writing()
-        await until(lambda: bool(world.streams.waiting))
-        world.streams.answer()
+        await wait_until(lambda: bool(world.streams.pending))
+        world.streams.complete()
         assert [await client.status() for _ in range(2)] == [204, 204]
 
 
-@run
-async def test_the_last_answer_of_a_connection_says_so() -> None:
-    async with served() as world:
-        client = await begun(world, post(b"1", b"connection: close\r\n"))
-        world.streams.answer()
+@async_test
+async def test_last_response_has_connection_close() -> None:
+    async with serve_fast_path() as world:
+        client = await start_append(world, post(b"1", b"connection: close\r\n"))
+        world.streams.complete()
         assert (await client.response())[1]["connection"] == "close"
-        assert await client.ended() == b""
+        assert await client.read_until_closed() == b""
 
 
-@run
-async def test_a_client_that_left_is_not_answered() -> None:
-    async with served() as world:
-        client = await world.accepted()
+@async_test
+async def test_drops_response_to_disconnected_client() -> None:
+    async with serve_fast_path() as world:
+        client = await world.connect_and_wait()
         client.send(post(b"1"))
-        await until(lambda: bool(world.streams.waiting))
+        await wait_until(lambda: bool(world.streams.pending))
         before = world.server.connections
         client.writer.transport.abort()
-        await until(lambda: world.server.connections < before)
-        world.streams.answer()
-        other = await begun(world, post(b"2"))
-        world.streams.answer()
+        await wait_until(lambda: world.server.connections < before)
+        world.streams.complete()
+        other = await start_append(world, post(b"2"))
+        world.streams.complete()
         assert await other.status() == 204
 
 
@@ -220,17 +225,17 @@ async def test_a_client_that_left_is_not_answered() -> None:
 def test_maps_failure_to_status(
     error: Exception, status: int, synchronous: bool, caplog: pytest.LogCaptureFixture
 ) -> None:
-    @run
+    @async_test
     async def test() -> None:
-        async with served() as world:
+        async with serve_fast_path() as world:
             client = await world.connect()
             if synchronous:
-                world.streams.refuses = error
+                world.streams.error = error
                 client.send(post(b"1"))
             else:
                 client.send(post(b"1"))
-                await until(lambda: bool(world.streams.waiting))
-                world.streams.waiting.pop()[1].tell(error)
+                await wait_until(lambda: bool(world.streams.pending))
+                world.streams.pending.pop()[1].set_result(error)
             assert await client.status() == status
 
     with caplog.at_level(logging.ERROR):
@@ -243,14 +248,14 @@ def test_maps_failure_to_status(
     [(b"producer-id: p\r\n", 400), (b"content-type: text/plain\r\n", 400), (b"stream-seq: \r\n", 400)],
 )
 def test_rejects_invalid_headers(extra_headers: bytes, status: int) -> None:
-    @run
+    @async_test
     async def test() -> None:
-        async with served() as world:
+        async with serve_fast_path() as world:
             client = await world.connect()
             client.send(post(b"1", extra_headers))
             actual_status, _, body = await client.response()
             assert actual_status == status
             assert b'"code":"bad_request"' in body
-            assert not world.streams.waiting
+            assert not world.streams.pending
 
     test()

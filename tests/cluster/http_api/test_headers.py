@@ -14,35 +14,35 @@ from durable_streams_cluster.streams.commands import Producer
 LIMITS = Limits()
 MOMENTS = st.datetimes(datetime(1970, 1, 2), datetime(9999, 12, 30))  # noqa: DTZ001  # The zone is drawn separately.
 ZONES = st.integers(-14 * 60, 14 * 60).map(lambda minutes: timezone(timedelta(minutes=minutes)))
-ASCII = st.binary(max_size=20)
+SHORT_BYTES = st.binary(max_size=20)
 
 
 @given(st.integers(0, MAX_TTL_S))
-def test_a_ttl_is_a_plain_decimal_integer(seconds: int) -> None:
+def test_parses_decimal_ttl(seconds: int) -> None:
     assert h.ttl({b"stream-ttl": b"%d" % seconds}) == seconds
 
 
-@given(ASCII)
-def test_a_ttl_is_that_or_refused(value: bytes) -> None:
-    right = value.isdigit() and b"%d" % int(value) == value and int(value) <= MAX_TTL_S
+@given(SHORT_BYTES)
+def test_accepts_only_canonical_ttl(value: bytes) -> None:
+    is_valid = value.isdigit() and b"%d" % int(value) == value and int(value) <= MAX_TTL_S
     try:
         assert h.ttl({b"stream-ttl": value}) == int(value)
     except BadRequest:
-        assert not right
+        assert not is_valid
     else:
-        assert right, "only the canonical form of a number may be accepted"
+        assert is_valid, "only the canonical form of a number may be accepted"
 
 
 @pytest.mark.parametrize(
     "value", [b"+1", b"01", b"00", b"1.0", b"1e3", b"-0", b"", b" 1", b"1 ", b"0x1", b"1_0", b"\xb2"]
 )
-def test_other_ways_to_write_a_ttl_are_refused(value: bytes) -> None:
+def test_rejects_non_canonical_ttl(value: bytes) -> None:
     with pytest.raises(BadRequest, match="Stream-TTL: must be an integer"):
         h.ttl({b"stream-ttl": value})
 
 
 @given(MOMENTS, ZONES, st.integers(0, 9), st.booleans())
-def test_a_timestamp_is_read_and_shown_to_the_millisecond(
+def test_timestamp_round_trips_with_millisecond_precision(
     moment: datetime, zone: timezone, digits: int, lower: bool
 ) -> None:
     moment = moment.replace(tzinfo=zone)
@@ -53,13 +53,13 @@ def test_a_timestamp_is_read_and_shown_to_the_millisecond(
     assert unix_ms is not None
     micros = int((fraction[1:] or "0").ljust(6, "0")[:6])
     assert unix_ms == round(moment.replace(microsecond=0).timestamp()) * 1000 + micros // 1000
-    shown = datetime.fromisoformat(h.format_time(unix_ms))
-    assert shown == moment.replace(microsecond=micros // 1000 * 1000)
-    assert shown.tzinfo == UTC
+    formatted = datetime.fromisoformat(h.format_time(unix_ms))
+    assert formatted == moment.replace(microsecond=micros // 1000 * 1000)
+    assert formatted.tzinfo == UTC
     assert h.expires_at({b"stream-expires-at": h.format_time(unix_ms).encode()}) == unix_ms
 
 
-NO_TIMESTAMPS = [
+INVALID_TIMESTAMPS = [
     *["2030-01-01", "2030-01-01T00:00:00", "2030-01-01 00:00:00Z", "2030-1-1T00:00:00Z", "2030-13-01T00:00:00Z"],
     *["2030-02-30T00:00:00Z", "2030-01-01T25:00:00Z", "2030-01-01T00:60:00Z", "2030-01-01T00:00:00.Z", "now", ""],
     *["2030-01-01T00:00:00+0100", "2030-01-01T00:00:00+1", "2030-01-01T00:00Z", "0000-01-01T00:00:00Z", "1893456000"],
@@ -67,14 +67,14 @@ NO_TIMESTAMPS = [
 ]
 
 
-@pytest.mark.parametrize("text", NO_TIMESTAMPS)
-def test_what_is_no_timestamp_is_refused(text: str) -> None:
+@pytest.mark.parametrize("text", INVALID_TIMESTAMPS)
+def test_rejects_invalid_timestamp(text: str) -> None:
     with pytest.raises(BadRequest, match="Stream-Expires-At"):
         h.expires_at({b"stream-expires-at": text.encode()})
 
 
-@given(ASCII)
-def test_any_timestamp_is_read_or_refused_and_can_be_shown(value: bytes) -> None:
+@given(SHORT_BYTES)
+def test_every_accepted_timestamp_can_be_formatted(value: bytes) -> None:
     try:
         unix_ms = h.expires_at({b"stream-expires-at": value})
     except BadRequest:
@@ -83,11 +83,11 @@ def test_any_timestamp_is_read_or_refused_and_can_be_shown(value: bytes) -> None
     h.format_time(unix_ms)
 
 
-@pytest.mark.parametrize("name", sorted(h.ONCE))
-def test_a_header_with_one_meaning_comes_once(name: bytes) -> None:
-    with pytest.raises(BadRequest, match="only once") as refused:
+@pytest.mark.parametrize("name", sorted(h.SINGLE_VALUED))
+def test_rejects_repeated_single_valued_header(name: bytes) -> None:
+    with pytest.raises(BadRequest, match="only once") as raised:
         h.index([(name, b"a"), (b"host", b"h"), (name, b"a")])
-    assert refused.value.field.encode() == name
+    assert raised.value.field.encode() == name
     assert h.index([(b"x", b"1"), (b"x", b"2"), (name, b"a")])[name] == b"a"
 
 
@@ -104,18 +104,18 @@ def test_only_true_closes(value: bytes, closed: bool) -> None:
 
 
 @given(st.integers(0, MAX_SAFE_INTEGER), st.integers(0, MAX_SAFE_INTEGER))
-def test_producer_numbers_reach_as_far_as_javascript(epoch: int, seq: int) -> None:
+def test_accepts_producer_numbers_up_to_max_safe_integer(epoch: int, seq: int) -> None:
     sent = {b"producer-id": b"p", b"producer-epoch": b"%d" % epoch, b"producer-seq": b"%d" % seq}
     assert h.producer(sent, LIMITS) == Producer("p", epoch, seq)
 
 
 @pytest.mark.parametrize("missing", [b"producer-id", b"producer-epoch", b"producer-seq"])
-def test_producer_headers_come_together(missing: bytes) -> None:
+def test_requires_all_producer_headers_or_none(missing: bytes) -> None:
     sent = {b"producer-id": b"p", b"producer-epoch": b"0", b"producer-seq": b"0"}
     one = {missing: sent.pop(missing)}
-    for some in (sent, one):
+    for incomplete in (sent, one):
         with pytest.raises(BadRequest, match="must be sent together"):
-            h.producer(some, LIMITS)
+            h.producer(incomplete, LIMITS)
     assert h.producer({}, LIMITS) is None
 
 
@@ -133,7 +133,7 @@ def test_content_type_is_preserved(value: bytes, expected: str | None) -> None:
     assert h.content_type({b"content-type": value}, LIMITS) == expected
 
 
-NO_TYPES = [
+INVALID_CONTENT_TYPES = [
     b"text",
     b"/",
     b"text/",
@@ -147,13 +147,13 @@ NO_TYPES = [
 ]
 
 
-@pytest.mark.parametrize("value", NO_TYPES)
-def test_what_is_no_content_type_is_refused(value: bytes) -> None:
+@pytest.mark.parametrize("value", INVALID_CONTENT_TYPES)
+def test_rejects_invalid_content_type(value: bytes) -> None:
     with pytest.raises(BadRequest, match="Content-Type"):
         h.content_type({b"content-type": value}, LIMITS)
 
 
-def test_lengths_are_bounded() -> None:
+def test_limits_header_value_lengths() -> None:
     with pytest.raises(BadRequest, match="256"):
         h.content_type({b"content-type": b"a/" + b"b" * 255}, LIMITS)
     for size, fits in ((0, False), (1, True), (256, True), (257, False)):

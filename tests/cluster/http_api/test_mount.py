@@ -13,7 +13,7 @@ from durable_streams_cluster.common.limits import Limits
 from durable_streams_cluster.http_api.mount import MountedApp, MountedFrontend
 from tests.support import asgi
 from tests.support.asgi import Exchange
-from tests.support.virtual_time_node import World, content, settle, simulate, started
+from tests.support.virtual_time_node import World, content, settle, simulate, start_node
 
 PUT = "PUT /v1/stream/s\ncontent-type: text/plain\n\nx"
 POST = "POST /v1/stream/s\ncontent-type: text/plain\n"
@@ -21,7 +21,7 @@ PRODUCER = "producer-id: p\nproducer-epoch: 0\nproducer-seq: 7\n"
 LIMITS = replace(Limits(), write_timeout_s=5)
 
 
-class Inside:
+class MountedNode:
     """A mounted application and its node."""
 
     def __init__(self, world: World, mount: MountedApp) -> None:
@@ -29,73 +29,73 @@ class Inside:
 
     def begin(self, request: str) -> Exchange:
         exchange = asgi.parse(request)
-        exchange.begin(self.mount)
+        exchange.start(self.mount)
         return exchange
 
-    async def ask(self, request: str) -> Exchange:
+    async def request(self, request: str) -> Exchange:
         exchange = self.begin(request)
         await exchange.finish()
         return exchange
 
 
 @asynccontextmanager
-async def inside() -> AsyncIterator[Inside]:
-    world = await started(limits=LIMITS)
-    it = Inside(world, MountedApp(LIMITS))
-    it.mount.start(world.app, world.app.budget)
+async def mounted_node() -> AsyncIterator[MountedNode]:
+    world = await start_node(limits=LIMITS)
+    node = MountedNode(world, MountedApp(LIMITS))
+    node.mount.start(world.app, world.app.budget)
     try:
-        yield it
+        yield node
     finally:
-        await it.mount.stop()
+        await node.mount.stop()
 
 
-def code(exchange: Exchange) -> tuple[int | None, str]:
+def status_and_code(exchange: Exchange) -> tuple[int | None, str]:
     return exchange.status, json.loads(exchange.body)["error"]["code"]
 
 
-def test_before_the_start_and_after_the_end_it_answers_at_once() -> None:
+def test_returns_503_before_start_and_after_stop() -> None:
     async def main() -> None:
-        world = await started()
-        it = Inside(world, MountedApp(LIMITS))
+        world = await start_node()
+        node = MountedNode(world, MountedApp(LIMITS))
 
-        async def refused() -> None:
-            answered = await it.ask(PUT)
-            assert (answered.status, answered.header(b"retry-after")) == (503, b"1")
-            assert b"is not running" in answered.body
-            head = await it.ask("HEAD /v1/stream/s\n\n")
+        async def assert_unavailable() -> None:
+            response = await node.request(PUT)
+            assert (response.status, response.header(b"retry-after")) == (503, b"1")
+            assert b"is not running" in response.body
+            head = await node.request("HEAD /v1/stream/s\n\n")
             assert (head.status, head.body) == (503, b"")
 
-        await refused()
+        await assert_unavailable()
         for _ in range(2):
-            frontend = MountedFrontend(mount=it.mount, app=world.app, budget=world.app.budget)
-            await refused()
+            frontend = MountedFrontend(mount=node.mount, app=world.app, budget=world.app.budget)
+            await assert_unavailable()
             await frontend.start()
-            assert (await it.ask(PUT)).status in (200, 201)
+            assert (await node.request(PUT)).status in (200, 201)
             await frontend.stop()
-            await refused()
+            await assert_unavailable()
 
     simulate(main)
 
 
-def test_another_event_loop_is_refused_and_nothing_is_touched() -> None:
+def test_rejects_request_from_another_event_loop() -> None:
     mount = MountedApp(LIMITS)
 
     async def start() -> None:
-        app = (await started()).app
+        app = (await start_node()).app
         mount.start(app, app.budget)
 
-    async def ask() -> None:
+    async def send_request() -> None:
         exchange = asgi.parse(PUT)
-        exchange.begin(mount)
+        exchange.start(mount)
         await exchange.finish()
         assert exchange.status == 503
         assert b"another event loop" in exchange.body
 
     simulate(start)
-    simulate(ask)
+    simulate(send_request)
 
 
-def test_what_else_a_server_asks_for() -> None:
+def test_handles_lifespan_and_websocket_scopes() -> None:
     async def main() -> None:
         mount, sent = MountedApp(LIMITS), []
 
@@ -132,17 +132,17 @@ def test_what_else_a_server_asks_for() -> None:
         {"raw_path": b"/v1/stream/a%2Fb%20%C3%A9%25?offset=-1", "path": "/v1/stream/a/b \u00e9%"},
     ],
 )
-def test_the_stream_is_the_same_however_the_path_comes(scope: dict[str, Any]) -> None:
+def test_resolves_same_stream_from_every_scope_variant(scope: dict[str, Any]) -> None:
     async def main() -> None:
-        async with inside() as it:
+        async with mounted_node() as node:
             exchange = asgi.parse(PUT)
-            made = exchange.scope()
-            del made["raw_path"]
-            exchange.scope = lambda _="": made | scope  # type: ignore[method-assign, misc]
-            exchange.begin(it.mount)
+            base_scope = exchange.scope()
+            del base_scope["raw_path"]
+            exchange.scope = lambda _="": base_scope | scope  # type: ignore[method-assign, misc]
+            exchange.start(node.mount)
             await exchange.finish()
             assert exchange.status == 201, exchange.body
-            assert await content(it.world, "a/b \u00e9%") == b"x"
+            assert await content(node.world, "a/b \u00e9%") == b"x"
             location = exchange.header(b"location")
             assert location is not None
             root = scope.get("root_path", "").encode()
@@ -152,13 +152,13 @@ def test_the_stream_is_the_same_however_the_path_comes(scope: dict[str, Any]) ->
     simulate(main)
 
 
-def test_a_path_that_is_no_text_is_refused() -> None:
+def test_rejects_non_utf8_path() -> None:
     async def main() -> None:
-        async with inside() as it:
+        async with mounted_node() as node:
             exchange = asgi.parse("GET /\n\n")
-            made = exchange.scope() | {"path": "/v1/stream/\udcff", "raw_path": None}
-            exchange.scope = lambda _="": made  # type: ignore[method-assign, misc]
-            exchange.begin(it.mount)
+            base_scope = exchange.scope() | {"path": "/v1/stream/\udcff", "raw_path": None}
+            exchange.scope = lambda _="": base_scope  # type: ignore[method-assign, misc]
+            exchange.start(node.mount)
             await exchange.finish()
             assert exchange.status == 400
             assert b"is not UTF-8" in exchange.body
@@ -169,86 +169,90 @@ def test_a_path_that_is_no_text_is_refused() -> None:
 # --- Shutdown.
 
 
-def test_who_is_inside_is_waited_for_and_nobody_comes_in_meanwhile() -> None:
+def test_drain_waits_for_requests_in_flight_and_rejects_new_ones() -> None:
     async def main() -> None:
-        async with inside() as it:
-            await it.ask(PUT)
+        async with mounted_node() as node:
+            await node.request(PUT)
             late = Exchange("POST", b"/v1/stream/s", [(b"content-type", b"text/plain")], [])
-            late.begin(it.mount)
+            late.start(node.mount)
             await settle()
-            draining = asyncio.ensure_future(it.mount.drain(60))
+            draining = asyncio.ensure_future(node.mount.drain(60))
             await settle()
-            assert (await it.ask(PUT)).status == 503
+            assert (await node.request(PUT)).status == 503
             assert not draining.done()
-            late.come(b"late")
+            late.send_chunk(b"late")
             assert await draining
             assert late.status == 204
 
     simulate(main)
 
 
-def test_what_does_not_come_to_its_end_is_told_what_is_known() -> None:
+def test_drain_timeout_reports_unknown_outcome_for_writes() -> None:
     async def main() -> None:
-        async with inside() as it:
-            await it.ask(PUT)
-            it.world.disk.hold = True
-            writes = [it.begin(POST + "\ny"), it.begin(POST + PRODUCER + "\ny"), it.begin("DELETE /v1/stream/s\n\n")]
-            poll = it.begin("GET /v1/stream/s?offset=now&live=long-poll\n\n")
-            tail = it.begin("GET /v1/stream/s?offset=-1&live=sse\n\n")
+        async with mounted_node() as node:
+            await node.request(PUT)
+            node.world.disk.hold = True
+            writes = [
+                node.begin(POST + "\ny"),
+                node.begin(POST + PRODUCER + "\ny"),
+                node.begin("DELETE /v1/stream/s\n\n"),
+            ]
+            poll = node.begin("GET /v1/stream/s?offset=now&live=long-poll\n\n")
+            tail = node.begin("GET /v1/stream/s?offset=-1&live=sse\n\n")
             await settle()
             assert tail.status == 200
-            assert not await it.mount.drain(3)
-            for each in (*writes, poll, tail):
-                assert each.done
-                await each.finish()
-            assert list(map(code, writes)) == [
+            assert not await node.mount.drain(3)
+            for exchange in (*writes, poll, tail):
+                assert exchange.done
+                await exchange.finish()
+            assert list(map(status_and_code, writes)) == [
                 (409, "outcome_unknown"),
                 (504, "outcome_unknown"),
                 (504, "outcome_unknown"),
             ]
             assert writes[1].header(b"producer-expected-seq") == b"7"
-            assert code(poll) == (503, "unavailable")
+            assert status_and_code(poll) == (503, "unavailable")
             assert not tail.ended, "the response must stay incomplete, so that the client reconnects"
-            it.world.disk.release()
+            node.world.disk.release()
 
     simulate(main)
 
 
-def test_a_server_that_cancels_a_request_ends_it() -> None:
+def test_cancellation_by_host_ends_request() -> None:
     async def main() -> None:
-        async with inside() as it:
-            await it.ask(PUT)
-            tail = it.begin("GET /v1/stream/s?offset=-1&live=sse\n\n")
+        async with mounted_node() as node:
+            await node.request(PUT)
+            tail = node.begin("GET /v1/stream/s?offset=-1&live=sse\n\n")
             await settle()
-            assert it.world.metrics.live_readers["sse"] == 1
-            tail.cut()
+            assert node.world.metrics.live_readers["sse"] == 1
+            tail.cancel()
             with pytest.raises(asyncio.CancelledError):
                 await tail.finish()
-            assert it.world.metrics.live_readers["sse"] == 0
-            assert not it.mount._in_flight
+            assert node.world.metrics.live_readers["sse"] == 0
+            assert not node.mount._in_flight
 
     simulate(main)
 
 
-def test_a_reader_that_takes_nothing_is_counted_and_then_let_go() -> None:
+def test_stalled_reader_counts_against_budget_until_write_timeout() -> None:
     async def main() -> None:
-        async with inside() as it:
-            await it.ask(PUT)
+        async with mounted_node() as node:
+            await node.request(PUT)
             exchange = asgi.parse("GET /v1/stream/s?offset=-1\n\n")
-            taken = []
+            sent_types = []
 
             async def send(message: dict[str, Any]) -> None:
-                taken.append(message["type"])
+                sent_types.append(message["type"])
                 if message["type"] == "http.response.body":
                     await asyncio.Event().wait()
 
-            began_ms = it.world.clock.steady_ms()
-            reading = asyncio.ensure_future(it.mount(exchange.scope(), exchange._receive, send))
+            start_ms = node.world.clock.monotonic_ms()
+            read_task = asyncio.ensure_future(node.mount(exchange.scope(), exchange._receive, send))
             await settle()
-            assert it.world.app.budget.unsent_bytes == 1
-            await reading
-            assert it.world.clock.steady_ms() - began_ms == 5_000
-            assert it.world.app.budget.unsent_bytes == 0
-            assert taken == ["http.response.start", "http.response.body"]
+            assert node.world.app.budget.unsent_bytes == 1
+            await read_task
+            assert node.world.clock.monotonic_ms() - start_ms == 5_000
+            assert node.world.app.budget.unsent_bytes == 0
+            assert sent_types == ["http.response.start", "http.response.body"]
 
     simulate(main)

@@ -7,7 +7,7 @@ from hypothesis import assume, given
 from hypothesis import strategies as st
 
 from durable_streams_cluster.api.validation import BadRequest
-from durable_streams_cluster.http_api.paths import PREFIX, divide, source_path, stream_path
+from durable_streams_cluster.http_api.paths import PREFIX, source_path, split_mount, stream_path
 
 SEGMENT = st.text(
     st.characters(exclude_categories=["Cs"], exclude_characters="/" + "".join(map(chr, [*range(32), 127]))), min_size=1
@@ -16,15 +16,15 @@ PATH = st.lists(SEGMENT, min_size=1, max_size=4).map("/".join).filter(lambda pat
 
 
 @given(PATH)
-def test_a_path_is_what_was_encoded_in_whatever_way(path: str) -> None:
+def test_decodes_every_encoding_of_a_path(path: str) -> None:
     assert stream_path(quote(path).encode(), 10_000) == path
     assert stream_path(quote(path, safe="").encode(), 10_000) == path, "as encodeURIComponent does"
-    everything = "".join(f"%{byte:02x}" for byte in path.encode())
-    assert stream_path(everything.encode(), 10_000) == path
+    fully_encoded = "".join(f"%{byte:02x}" for byte in path.encode())
+    assert stream_path(fully_encoded.encode(), 10_000) == path
 
 
 @given(st.binary(max_size=40))
-def test_any_bytes_name_one_clean_path_or_none(raw: bytes) -> None:
+def test_arbitrary_bytes_decode_to_valid_path_or_are_rejected(raw: bytes) -> None:
     try:
         path = stream_path(raw, 30)
     except BadRequest:
@@ -48,7 +48,7 @@ def test_rejects_dot_and_empty_segments(path: str, bad: str, index: int) -> None
 
 
 @given(PATH)
-def test_the_source_of_a_fork_is_named_by_the_path_of_its_url(path: str) -> None:
+def test_decodes_fork_source_from_url_path(path: str) -> None:
     assume(len(path.encode()) <= 1_024)
     url_path = b"/v1/stream/" + quote(path).encode()
     assert source_path(url_path, [b""], 1_024) == path
@@ -56,30 +56,28 @@ def test_the_source_of_a_fork_is_named_by_the_path_of_its_url(path: str) -> None
 
 
 @pytest.mark.parametrize("value", [b"", b"s", b"/v1/stream", b"/v1/stream/", b"/v2/stream/s", b"//v1/stream/s", b"*"])
-def test_the_source_must_be_a_stream_of_this_server(value: bytes) -> None:
-    with pytest.raises(BadRequest) as refused:
+def test_rejects_fork_source_that_is_not_a_stream_path(value: bytes) -> None:
+    with pytest.raises(BadRequest) as raised:
         source_path(value, [b"", b"/api"], 100)
-    assert refused.value.field == "Stream-Forked-From"
+    assert raised.value.field == "Stream-Forked-From"
 
 
 # --- Mount points.
 
-EVERYTHING, AS_IS = "", "/"
+ENCODE_SLASH, KEEP_SLASH = "", "/"
 
 
-@given(st.lists(SEGMENT, max_size=3), PATH, st.integers(0, 3), st.sampled_from([EVERYTHING, AS_IS]))
-def test_a_mount_is_found_however_much_of_it_is_left_and_however_it_is_encoded(
-    segments: list[str], path: str, cut: int, safe: str
-) -> None:
+@given(st.lists(SEGMENT, max_size=3), PATH, st.integers(0, 3), st.sampled_from([ENCODE_SLASH, KEEP_SLASH]))
+def test_finds_mount_point_for_any_suffix_and_encoding(segments: list[str], path: str, cut: int, safe: str) -> None:
     assume("v1" not in segments)
     root = "".join(f"/{segment}" for segment in segments)
-    left = "".join("/" + quote(segment, safe=safe) for segment in segments[cut:])
+    remaining_root = "".join("/" + quote(segment, safe=safe) for segment in segments[cut:])
     target = b"/v1/stream/" + quote(path, safe=safe).encode()
-    mount, rest = divide(left.encode() + target, root.encode(), (PREFIX,))
+    mount, rest = split_mount(remaining_root.encode() + target, root.encode(), (PREFIX,))
     assert rest == target
     assert unquote_to_bytes(mount) == root.encode()
-    assert mount.endswith(left.encode()), "the mount point must keep the client's encoding"
-    assert source_path(left.encode() + target, [b"/else", root.encode()], 10_000) == path
+    assert mount.endswith(remaining_root.encode()), "the mount point must keep the client's encoding"
+    assert source_path(remaining_root.encode() + target, [b"/else", root.encode()], 10_000) == path
 
 
 @pytest.mark.parametrize(
@@ -105,5 +103,5 @@ def test_a_mount_is_found_however_much_of_it_is_left_and_however_it_is_encoded(
         (b"/%", b"/api", b"/api", b"/%"),
     ],
 )
-def test_a_mount(raw: bytes, root: bytes, mount: bytes, rest: bytes) -> None:
-    assert divide(raw, root, (PREFIX,)) == (mount, rest)
+def test_split_mount(raw: bytes, root: bytes, mount: bytes, rest: bytes) -> None:
+    assert split_mount(raw, root, (PREFIX,)) == (mount, rest)

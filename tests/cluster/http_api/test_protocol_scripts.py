@@ -29,33 +29,33 @@ import pytest
 
 from durable_streams_cluster.common.limits import Limits
 from durable_streams_cluster.features.state.wiring import http_routes
-from durable_streams_cluster.http_api.app import GatewayApp
+from durable_streams_cluster.http_api.app import HttpApp
 from durable_streams_cluster.streams.commands import Trim
 from tests.support import asgi
 from tests.support.datadriven import Command, run_script, scripts
 from tests.support.http_stack import http_app
-from tests.support.virtual_time_node import JumpingLoop, World, settle, simulate, started
+from tests.support.virtual_time_node import VirtualTimeLoop, World, settle, simulate, start_node
 
 METHODS = {*["GET", "HEAD", "PUT", "POST", "DELETE", "OPTIONS", "PATCH", "BREW"]}
 
 
-def build_app(world: World, public_url: str | None = None) -> GatewayApp:
+def build_app(world: World, public_url: str | None = None) -> HttpApp:
     routes = partial(http_routes, world.streams)
     return http_app(world.streams, world.limits, world.clock, world.metrics, public_url=public_url, extensions=[routes])
 
 
-class Client:
+class ScriptRunner:
     """Runs the commands of one script, one at a time, against a node that lasts for the whole script."""
 
     def __init__(self, runner: asyncio.Runner, start: Callable[[Limits], Awaitable[World]]) -> None:
         self._runner = runner
         self._start = start
         self._limits = Limits()
-        self._world: World = runner.run(self._started())
+        self._world: World = runner.run(self._start_node())
         self._root = ""
-        self._begun: dict[str, tuple[asgi.Exchange, int]] = {}
+        self._open_requests: dict[str, tuple[asgi.Exchange, int]] = {}
 
-    async def _started(self) -> World:
+    async def _start_node(self) -> World:
         world = await self._start(self._limits)
         world.app = build_app(world)
         return world
@@ -68,41 +68,41 @@ class Client:
 
     async def _exchange(self, request: str) -> str:
         exchange = asgi.parse(request)
-        exchange.begin(self._world.app, self._root)
+        exchange.start(self._world.app, self._root)
         await exchange.finish()
-        return asgi.shown(exchange)
+        return asgi.format_response(exchange)
 
     async def do_together(self, command: Command) -> str:
         exchanges = [asgi.parse(request) for request in command.input.split("\n===\n")]
         for exchange in exchanges:
-            exchange.begin(self._world.app, self._root)
+            exchange.start(self._world.app, self._root)
         for exchange in exchanges:
             await exchange.finish()
-        return "\n===\n".join(map(asgi.shown, exchanges))
+        return "\n===\n".join(map(asgi.format_response, exchanges))
 
     async def do_begin(self, command: Command) -> str:
         name = command.word()
         exchange = asgi.parse(command.input)
-        exchange.begin(self._world.app, self._root)
+        exchange.start(self._world.app, self._root)
         await settle()
-        self._begun[name] = (exchange, len(exchange.pieces))
-        shown = asgi.shown(exchange) if exchange.status else "pending"
-        return shown + "\nended" * exchange.done
+        self._open_requests[name] = (exchange, len(exchange.response_chunks))
+        output = asgi.format_response(exchange) if exchange.status else "pending"
+        return output + "\nended" * exchange.done
 
     async def do_more(self, command: Command) -> str:
         """Return the body chunks sent since the last call, separated by ``===``, and whether the response ended."""
         name = command.word()
         await settle()
-        exchange, seen = self._begun[name]
-        self._begun[name] = (exchange, len(exchange.pieces))
+        exchange, printed_count = self._open_requests[name]
+        self._open_requests[name] = (exchange, len(exchange.response_chunks))
         if exchange.header(b"content-type") != b"text/event-stream":
-            return asgi.shown(exchange) if exchange.ended else "ended" if exchange.done else "pending"
-        pieces = [piece.decode().removesuffix("\n\n") for piece in exchange.pieces[seen:] if piece]
-        return "\n".join(["\n===\n".join(pieces), "ended" if exchange.done else "still open"]).lstrip()
+            return asgi.format_response(exchange) if exchange.ended else "ended" if exchange.done else "pending"
+        chunks = [chunk.decode().removesuffix("\n\n") for chunk in exchange.response_chunks[printed_count:] if chunk]
+        return "\n".join(["\n===\n".join(chunks), "ended" if exchange.done else "still open"]).lstrip()
 
     async def do_leave(self, command: Command) -> str:
-        exchange, _ = self._begun[command.word()]
-        exchange.leave()
+        exchange, _ = self._open_requests[command.word()]
+        exchange.disconnect()
         await settle()
         return "ended" if exchange.done else "still open"
 
@@ -125,7 +125,7 @@ class Client:
 
     async def do_limit(self, command: Command) -> str:
         self._limits = replace(self._limits, **{command.word(): int(command.word())})
-        self._world = await self._started()
+        self._world = await self._start_node()
         return ""
 
     async def do_trim(self, command: Command) -> str:
@@ -141,33 +141,33 @@ class Client:
 
     def end(self) -> None:
         """Disconnect all clients and assert that no live read remains open."""
-        for exchange, _ in self._begun.values():
-            exchange.leave()
+        for exchange, _ in self._open_requests.values():
+            exchange.disconnect()
         self._runner.run(settle())
-        assert all(exchange.done for exchange, _ in self._begun.values())
+        assert all(exchange.done for exchange, _ in self._open_requests.values())
         assert self._world.metrics.live_readers == {"long-poll": 0, "sse": 0}
 
 
 @pytest.mark.parametrize("path", scripts(__file__, "*.http.txt"), ids=lambda path: path.name.partition(".")[0])
 def test_http(path: Path, rewrite: bool) -> None:
-    with asyncio.Runner(loop_factory=JumpingLoop) as runner:
-        client = Client(runner, lambda limits: started(limits=limits))
-        run_script(path, client.handle, rewrite=rewrite)
-        client.end()
+    with asyncio.Runner(loop_factory=VirtualTimeLoop) as runner:
+        script_runner = ScriptRunner(runner, lambda limits: start_node(limits=limits))
+        run_script(path, script_runner.handle, rewrite=rewrite)
+        script_runner.end()
 
 
-def test_the_cursor_of_an_sse_read_keeps_to_the_clock() -> None:
+def test_sse_cursor_is_stable_within_an_interval() -> None:
     """Readers of one stream reconnect with the same cursor, so caches can collapse their requests (PROTOCOL 10.1)."""
 
     async def main() -> None:
-        world = await started()
+        world = await start_node()
         await asgi_request(world, "PUT /v1/stream/s\ncontent-type: text/plain\n\none")
         read = asgi.parse("GET /v1/stream/s?offset=-1&live=sse")
-        read.begin(world.app)
+        read.start(world.app)
         await settle()
         await asgi_request(world, "POST /v1/stream/s\ncontent-type: text/plain\n\ntwo")
         await settle()
-        read.leave()
+        read.disconnect()
         await read.finish()
         assert len(set(re.findall(rb'"streamCursor":"(\d+)"', read.body))) == 1
 
@@ -176,5 +176,5 @@ def test_the_cursor_of_an_sse_read_keeps_to_the_clock() -> None:
 
 async def asgi_request(world: World, request: str) -> None:
     exchange = asgi.parse(request)
-    exchange.begin(world.app)
+    exchange.start(world.app)
     await exchange.finish()

@@ -9,45 +9,45 @@ from opentelemetry.sdk.trace.sampling import ALWAYS_OFF
 from opentelemetry.trace import SpanKind
 
 from durable_streams_cluster.common.limits import Limits
-from durable_streams_cluster.http_api.tracing import Traced
+from durable_streams_cluster.http_api.tracing import TracedApp
 from durable_streams_cluster.telemetry.metrics import Metrics
-from tests.cluster.http_api.test_fast_path_append import Streams, post
-from tests.cluster.http_server.harness import Client, Clock, World, run, serving, until
+from tests.cluster.http_api.test_fast_path_append import FakeStreamService, post
+from tests.cluster.http_server.harness import ManualClock, RawClient, World, async_test, serving, wait_until
 from tests.support.http_stack import http_app
-from tests.support.spans import Kept, attributes
+from tests.support.spans import SpanRecorder, attributes
 
 PARENT = f"traceparent: 00-{7:032x}-{9:016x}-01\r\n".encode()
 ROUTE = "/v1/stream/{path}"
 
 
 @contextlib.asynccontextmanager
-async def served(kept: Kept) -> AsyncIterator[tuple[World, Streams, Client]]:
-    streams = Streams()
-    app = http_app(cast("Any", streams), Limits(), Clock(), Metrics())
-    async with serving(Traced(app, kept.traces), Limits()) as world:
+async def serve_traced(recorder: SpanRecorder) -> AsyncIterator[tuple[World, FakeStreamService, RawClient]]:
+    streams = FakeStreamService()
+    app = http_app(cast("Any", streams), Limits(), ManualClock(), Metrics())
+    async with serving(TracedApp(app, recorder.traces), Limits()) as world:
         yield world, streams, await world.connect()
 
 
-async def append(streams: Streams, client: Client, more: bytes = b"") -> None:
-    client.send(post(b"x", more))
-    await until(lambda: bool(streams.waiting))
-    streams.answer()
+async def append(streams: FakeStreamService, client: RawClient, extra_headers: bytes = b"") -> None:
+    client.send(post(b"x", extra_headers))
+    await wait_until(lambda: bool(streams.pending))
+    streams.complete()
     assert await client.status() == 204
 
 
-@run
-async def test_both_ways_of_an_append_are_one_span_each() -> None:
-    kept = Kept()
-    async with served(kept) as (world, streams, client):
+@async_test
+async def test_append_has_one_span_on_both_paths() -> None:
+    recorder = SpanRecorder()
+    async with serve_traced(recorder) as (world, streams, client):
         await append(streams, client)
         assert world.server.state.total_requests == 1
         await append(streams, client, PARENT)  # The stream path is cached now, so this uses the fast path.
-    assert kept.names == [f"POST {ROUTE}"] * 2
-    first, second = kept.all
+    assert recorder.names == [f"POST {ROUTE}"] * 2
+    first, second = recorder.all
     assert first.parent is None
     assert second.parent is not None
     assert second.parent.span_id == 9
-    for span in kept.all:
+    for span in recorder.all:
         assert span.kind is SpanKind.SERVER
         assert attributes(span) == {
             "http.request.method": "POST",
@@ -58,30 +58,30 @@ async def test_both_ways_of_an_append_are_one_span_each() -> None:
         }
 
 
-@run
-async def test_a_trace_that_is_not_kept_changes_nothing() -> None:
-    kept = Kept(ALWAYS_OFF)
-    async with served(kept) as (_, streams, client):
+@async_test
+async def test_unsampled_requests_succeed_without_spans() -> None:
+    recorder = SpanRecorder(ALWAYS_OFF)
+    async with serve_traced(recorder) as (_, streams, client):
         await append(streams, client)
         await append(streams, client)
-    assert not kept.all
+    assert not recorder.all
 
 
-@run
-async def test_a_mistake_is_in_the_span_and_a_query_is_not() -> None:
-    kept = Kept()
-    async with served(kept) as (world, streams, client):
+@async_test
+async def test_span_records_exception_but_not_query() -> None:
+    recorder = SpanRecorder()
+    async with serve_traced(recorder) as (world, streams, client):
         await append(streams, client)
-        streams.refuses = RuntimeError("a bug")
+        streams.error = RuntimeError("a bug")
         for path in (b"/s?token=hidden HTTP", b"/new?token=hidden HTTP"):  # The fast path, then the ASGI path.
             other = await world.connect()
             other.send(post(b"x").replace(b"/s HTTP", path))
             assert await other.status() == 500
-    failed = kept.all[1:]
+    failed = recorder.all[1:]
     assert [attributes(span)["error.type"] for span in failed] == ["500", "500"]
     assert [event.name for span in failed for event in span.events] == ["exception", "exception"]
-    assert "hidden" not in _text(kept.all)
+    assert "hidden" not in _to_json(recorder.all)
 
 
-def _text(spans: Sequence[ReadableSpan]) -> str:
+def _to_json(spans: Sequence[ReadableSpan]) -> str:
     return "".join(span.to_json() for span in spans)

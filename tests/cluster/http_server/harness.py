@@ -12,27 +12,27 @@ from durable_streams_cluster.common.limits import Limits
 from durable_streams_cluster.http_server.connection import Connection
 from tests.support.http_stack import http_server
 
-SMALL = replace(Limits(), max_header_bytes=512, max_target_bytes=128, max_connections=4)
+SMALL_LIMITS = replace(Limits(), max_header_bytes=512, max_target_bytes=128, max_connections=4)
 GET = b"GET /v1/stream/x HTTP/1.1\r\nhost: a\r\n\r\n"
 
 
-class Clock:
+class ManualClock:
     """A clock that advances only when the test changes it."""
 
     def __init__(self) -> None:
         self.ms = 1_000_000
 
-    def steady_ms(self) -> int:
+    def monotonic_ms(self) -> int:
         return self.ms
 
     def wall_ms(self) -> int:
         return 1_700_000_000_000
 
-    def steady_ns(self) -> int:
+    def monotonic_ns(self) -> int:
         return self.ms * 1_000_000
 
 
-class Client:
+class RawClient:
     """A raw TCP connection to the server."""
 
     def __init__(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
@@ -61,7 +61,7 @@ class Client:
         self.send(GET)
         return await self.status()
 
-    async def ended(self) -> bytes:
+    async def read_until_closed(self) -> bytes:
         """Read until the server closes the connection, and return the data."""
         with contextlib.suppress(ConnectionResetError):
             return await self.reader.read()
@@ -72,39 +72,41 @@ class World:
     """A server, its clock, and the clients of one test."""
 
     def __init__(self, app: Any, limits: Limits, origins: frozenset[bytes] | None) -> None:
-        self.clock = Clock()
+        self.clock = ManualClock()
         self.server = http_server(app, "127.0.0.1", 0, limits, origins=origins, clock=self.clock)
-        self.clients: list[Client] = []
+        self.clients: list[RawClient] = []
 
-    async def connect(self) -> Client:
-        client = Client(*await asyncio.open_connection("127.0.0.1", self.server.port))
+    async def connect(self) -> RawClient:
+        client = RawClient(*await asyncio.open_connection("127.0.0.1", self.server.port))
         self.clients.append(client)
         return client
 
-    async def accepted(self) -> Client:
+    async def connect_and_wait(self) -> RawClient:
         """Connect and wait until the server has accepted the connection."""
         before = self.server.connections
         client = await self.connect()
-        await until(lambda: self.server.connections > before)
+        await wait_until(lambda: self.server.connections > before)
         return client
 
     @property
     def connections(self) -> list[Connection]:
         return cast("list[Connection]", list(self.server.state.connections))
 
-    def pass_time(self, seconds: float) -> None:
+    def advance_time(self, seconds: float) -> None:
         self.clock.ms += int(seconds * 1000)
         self.server.sweep()
 
 
-async def until(condition: Callable[[], bool]) -> None:
+async def wait_until(condition: Callable[[], bool]) -> None:
     """Run the event loop until ``condition`` holds. Only the test's timeout limits the wait."""
     while not condition():  # noqa: ASYNC110  # The server has no event to wait for.
         await asyncio.sleep(0)
 
 
 @contextlib.asynccontextmanager
-async def serving(app: Any, limits: Limits = SMALL, origins: frozenset[bytes] | None = None) -> AsyncIterator[World]:
+async def serving(
+    app: Any, limits: Limits = SMALL_LIMITS, origins: frozenset[bytes] | None = None
+) -> AsyncIterator[World]:
     world = World(app, limits, origins)
     await world.server.start()
     try:
@@ -117,7 +119,7 @@ async def serving(app: Any, limits: Limits = SMALL, origins: frozenset[bytes] | 
                 await client.writer.wait_closed()
 
 
-def run(test: Callable[[], Coroutine[Any, Any, None]]) -> Callable[[], None]:
+def async_test(test: Callable[[], Coroutine[Any, Any, None]]) -> Callable[[], None]:
     """Run an async test on uvloop, as the node does, with a timeout of 10 seconds."""
 
     def wrapper() -> None:
@@ -147,24 +149,24 @@ async def echo(scope: Any, receive: Any, send: Any) -> None:
     await send({"type": "http.response.body", "body": body or b""})
 
 
-class Gate:
+class GatedApp:
     """An application that responds only after the test sets ``open``. It records the clients that disconnect."""
 
     def __init__(self) -> None:
-        self.arrived = 0
-        self.gone: list[str] = []
+        self.request_count = 0
+        self.disconnected_paths: list[str] = []
         self.open = asyncio.Event()
 
     async def __call__(self, scope: Any, receive: Any, send: Any) -> None:
-        self.arrived += 1
+        self.request_count += 1
         await read_all(receive)
-        leaving = asyncio.ensure_future(receive())
-        opening = asyncio.ensure_future(self.open.wait())
-        await asyncio.wait([leaving, opening], return_when=asyncio.FIRST_COMPLETED)
-        opening.cancel()
-        if leaving.done() and not self.open.is_set():
-            self.gone.append(scope["path"])
+        disconnect_task = asyncio.ensure_future(receive())
+        open_task = asyncio.ensure_future(self.open.wait())
+        await asyncio.wait([disconnect_task, open_task], return_when=asyncio.FIRST_COMPLETED)
+        open_task.cancel()
+        if disconnect_task.done() and not self.open.is_set():
+            self.disconnected_paths.append(scope["path"])
             return
         await send({"type": "http.response.start", "status": 200, "headers": [(b"x-path", scope["path"].encode())]})
         await send({"type": "http.response.body", "body": b"done"})
-        await leaving
+        await disconnect_task

@@ -7,7 +7,7 @@ import pytest
 from durable_streams_cluster.common.limits import Limits
 from durable_streams_cluster.http_server.connection import Connection
 from durable_streams_cluster.server.embedded import EmbeddedNode
-from tests.cluster.http_server.harness import run, serving, until
+from tests.cluster.http_server.harness import async_test, serving, wait_until
 
 PUT = b"PUT /v1/stream/s HTTP/1.1\r\nhost: a\r\ncontent-type: text/plain\r\ncontent-length: 0\r\n\r\n"
 REQUESTS = {
@@ -18,17 +18,17 @@ REQUESTS = {
 
 
 @pytest.mark.parametrize("request_", REQUESTS.values(), ids=REQUESTS)
-def test_a_connection_that_ended_is_forgotten_at_once(request_: bytes) -> None:
+def test_closed_connection_is_freed_without_garbage_collection(request_: bytes) -> None:
     """In a reference cycle, it would stay until the next garbage collection, which a node runs rarely."""
 
-    @run
+    @async_test
     async def test() -> None:
         async with EmbeddedNode(None) as node, serving(node.asgi, Limits()) as world:
 
             def is_retained() -> bool:
                 # Earlier tests can retain connections of other servers, for example through a captured traceback.
                 state = world.server.state
-                return any(isinstance(each, Connection) and each.server_state is state for each in gc.get_objects())
+                return any(isinstance(obj, Connection) and obj.server_state is state for obj in gc.get_objects())
 
             client = await world.connect()
             client.send(PUT)
@@ -40,7 +40,7 @@ def test_a_connection_that_ended_is_forgotten_at_once(request_: bytes) -> None:
             try:
                 assert is_retained()
                 client.writer.close()
-                await until(lambda: not is_retained())
+                await wait_until(lambda: not is_retained())
             finally:
                 gc.enable()
 

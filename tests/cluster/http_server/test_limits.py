@@ -8,15 +8,25 @@ from typing import Any
 import pytest
 
 from durable_streams_cluster.http_server import connection
-from tests.cluster.http_server.harness import GET, SMALL, Gate, World, echo, read_all, run, serving, until
+from tests.cluster.http_server.harness import (
+    GET,
+    SMALL_LIMITS,
+    GatedApp,
+    World,
+    async_test,
+    echo,
+    read_all,
+    serving,
+    wait_until,
+)
 
 # --- Sizes.
 
 
 @pytest.mark.parametrize("at_once", [True, False])
 @pytest.mark.parametrize(("size", "status"), [(512, 200), (513, 431), (100_000, 431)])
-def test_bounds_the_head(size: int, status: int, at_once: bool) -> None:
-    @run
+def test_limits_head_size(size: int, status: int, at_once: bool) -> None:
+    @async_test
     async def test() -> None:
         async with serving(echo) as world:
             client = await world.connect()
@@ -29,23 +39,23 @@ def test_bounds_the_head(size: int, status: int, at_once: bool) -> None:
                     client.send(head[start : start + 100])
                     await asyncio.sleep(0)
             assert await client.status() == status
-            assert status == 200 or await client.ended() == b""
-            assert world.server.refused == ({} if status == 200 else {"431": 1})
+            assert status == 200 or await client.read_until_closed() == b""
+            assert world.server.rejected == ({} if status == 200 else {"431": 1})
 
     test()
 
 
-@run
-async def test_bounds_the_number_of_headers() -> None:
-    async with serving(echo, replace(SMALL, max_header_bytes=8192)) as world:
+@async_test
+async def test_limits_header_count() -> None:
+    async with serving(echo, replace(SMALL_LIMITS, max_header_bytes=8192)) as world:
         for count, status in ((connection.MAX_HEADERS, 200), (connection.MAX_HEADERS + 1, 431)):
             client = await world.connect()
             client.send(b"GET / HTTP/1.1\r\nhost: a\r\n" + b"x: y\r\n" * (count - 1) + b"\r\n")
             assert await client.status() == status
 
 
-@run
-async def test_bounds_the_target() -> None:
+@async_test
+async def test_limits_target_size() -> None:
     async with serving(echo) as world:
         for size, status in ((128, 200), (129, 414)):
             client = await world.connect()
@@ -53,8 +63,8 @@ async def test_bounds_the_target() -> None:
             assert await client.status() == status
 
 
-@run
-async def test_many_small_requests_in_one_read_are_no_large_head() -> None:
+@async_test
+async def test_head_limit_applies_per_pipelined_request() -> None:
     async with serving(echo) as world:
         client = await world.connect()
         for _ in range(3):
@@ -63,21 +73,21 @@ async def test_many_small_requests_in_one_read_are_no_large_head() -> None:
                 assert await client.status() == 200
 
 
-@run
-async def test_bounds_the_requests_that_wait_and_answers_those_that_fit() -> None:
-    gate = Gate()
+@async_test
+async def test_limits_pipeline_depth_and_serves_queued_requests() -> None:
+    gate = GatedApp()
     async with serving(gate) as world:
         client = await world.connect()
         client.send(GET * 1000)
-        await until(lambda: world.server.refused["431"] == 1)
+        await wait_until(lambda: world.server.rejected["431"] == 1)
         gate.open.set()
-        whole = await client.ended()
-        assert whole.count(b"HTTP/1.1 200") == connection.MAX_PIPELINED + 1
-        assert whole.count(b"HTTP/1.1") == connection.MAX_PIPELINED + 1
+        output = await client.read_until_closed()
+        assert output.count(b"HTTP/1.1 200") == connection.MAX_PIPELINED + 1
+        assert output.count(b"HTTP/1.1") == connection.MAX_PIPELINED + 1
 
 
-@run
-async def test_trailers_are_no_headers_and_have_an_end() -> None:
+@async_test
+async def test_trailers_are_ignored_and_size_limited() -> None:
     seen: list[Any] = []
 
     async def app(scope: Any, receive: Any, send: Any) -> None:
@@ -88,7 +98,7 @@ async def test_trailers_are_no_headers_and_have_an_end() -> None:
         client = await world.connect()
         start = b"POST / HTTP/1.1\r\nhost: a\r\ntransfer-encoding: chunked\r\n\r\n1\r\na\r\n0\r\n"
         client.send(start + b"producer-id: evil\r\n\r\n")
-        await until(lambda: bool(seen))
+        await wait_until(lambda: bool(seen))
         assert [name for name, _ in seen[0]] == [b"host", b"transfer-encoding"]
         other = await world.connect()
         other.send(start)
@@ -102,57 +112,57 @@ async def test_trailers_are_no_headers_and_have_an_end() -> None:
 # --- Timeouts.
 
 
-@run
-async def test_closes_a_connection_that_asks_nothing() -> None:
+@async_test
+async def test_closes_connection_that_sends_no_request() -> None:
     async with serving(echo) as world:
-        client = await world.accepted()
-        world.pass_time(9)
+        client = await world.connect_and_wait()
+        world.advance_time(9)
         assert world.server.connections == 1
-        world.pass_time(1)
-        assert await client.ended() == b""
+        world.advance_time(1)
+        assert await client.read_until_closed() == b""
 
 
-@run
-async def test_half_a_head_gets_408_however_it_trickles() -> None:
+@async_test
+async def test_trickled_head_times_out_with_408() -> None:
     async with serving(echo) as world:
         client = await world.connect()
         for second in range(11):
             client.send(b"GET / HTTP/1.1\r\n" if second == 0 else b"x: y\r\n")
-            await until(lambda pieces=second + 1: received(world) == pieces)  # type: ignore[misc]
-            world.pass_time(1)
+            await wait_until(lambda pieces=second + 1: pieces_received(world) == pieces)  # type: ignore[misc]
+            world.advance_time(1)
         assert await client.status() == 408
-        assert await client.ended() == b""
+        assert await client.read_until_closed() == b""
 
 
-def received(world: World) -> int:
+def pieces_received(world: World) -> int:
     """Return how many pieces of the trickled head the server has read, or all 11 if it rejected the connection."""
-    return max(((one.unparsed - 10) // 6 for one in world.connections), default=11)
+    return max(((conn.unparsed_bytes - 10) // 6 for conn in world.connections), default=11)
 
 
-@run
-async def test_closes_an_idle_connection_late_and_a_busy_one_not() -> None:
-    gate = Gate()
+@async_test
+async def test_idle_timeout_does_not_apply_to_busy_connection() -> None:
+    gate = GatedApp()
     async with serving(gate) as world:
         busy = await world.connect()
         busy.send(GET)
-        await until(lambda: gate.arrived == 1)
-        world.pass_time(1000)
+        await wait_until(lambda: gate.request_count == 1)
+        world.advance_time(1000)
         gate.open.set()
         assert await busy.status() == 200
-        world.pass_time(74)
+        world.advance_time(74)
         assert await busy.get() == 200
-        world.pass_time(75)
-        assert await busy.ended() == b""
-        assert world.server.refused == {"idle": 1}
+        world.advance_time(75)
+        assert await busy.read_until_closed() == b""
+        assert world.server.rejected == {"idle": 1}
 
 
-@run
-async def test_an_early_answer_reaches_a_client_that_still_sends() -> None:
+@async_test
+async def test_early_response_reaches_client_that_is_still_sending() -> None:
     async def app(scope: Any, receive: Any, send: Any) -> None:
         await send({"type": "http.response.start", "status": 413, "headers": [(b"content-length", b"0")]})
         await send({"type": "http.response.body"})
 
-    async with serving(app, replace(SMALL, max_append_bytes=500_000)) as world:
+    async with serving(app, replace(SMALL_LIMITS, max_append_bytes=500_000)) as world:
         client = await world.connect()
         client.send(b"POST / HTTP/1.1\r\nhost: a\r\ncontent-length: 900000\r\n\r\n" + bytes(900_000))
         assert await client.status() == 413
@@ -160,19 +170,19 @@ async def test_an_early_answer_reaches_a_client_that_still_sends() -> None:
         assert await client.get() == 413
         # A body that never ends is aborted by the size limit or by the timeout.
         client.send(b"POST / HTTP/1.1\r\nhost: a\r\ncontent-length: 9000000\r\n\r\n" + bytes(1_500_000))
-        await client.ended()
+        await client.read_until_closed()
         slow = await world.connect()
         slow.send(b"POST / HTTP/1.1\r\nhost: a\r\ncontent-length: 9000000\r\n\r\n")
         assert await slow.status() == 413
-        world.pass_time(10)
-        assert await slow.ended() == b""
-        assert world.server.refused == {"413": 1, "408": 1}
+        world.advance_time(10)
+        assert await slow.read_until_closed() == b""
+        assert world.server.rejected == {"413": 1, "408": 1}
 
 
 # --- Slow readers.
 
 
-class Flood:
+class FloodApp:
     """An application that sends until the client disconnects, and counts its completed ``send`` calls."""
 
     def __init__(self) -> None:
@@ -181,21 +191,21 @@ class Flood:
 
     async def __call__(self, scope: Any, receive: Any, send: Any) -> None:
         await send({"type": "http.response.start", "status": 200, "headers": []})
-        leaving = asyncio.ensure_future(self.left(receive))
-        while not leaving.done():
+        disconnect_task = asyncio.ensure_future(self.wait_for_disconnect(receive))
+        while not disconnect_task.done():
             await send({"type": "http.response.body", "body": bytes(65536), "more_body": True})
             self.sent += 1
             await asyncio.sleep(0)
         self.ended.set()
 
-    async def left(self, receive: Any) -> None:
+    async def wait_for_disconnect(self, receive: Any) -> None:
         while (await receive())["type"] != "http.disconnect":
             pass
 
 
-@run
-async def test_a_slow_reader_holds_the_application_back_and_is_cut() -> None:
-    flood = Flood()
+@async_test
+async def test_slow_reader_causes_backpressure_and_is_disconnected() -> None:
+    flood = FloodApp()
     loop = asyncio.get_running_loop()
     async with serving(flood) as world:
         # Use a raw socket, because an asyncio stream would read ahead.
@@ -204,83 +214,83 @@ async def test_a_slow_reader_holds_the_application_back_and_is_cut() -> None:
             client.connect(("127.0.0.1", world.server.port))
             client.setblocking(False)
             await loop.sock_sendall(client, GET)
-            await stuck(world)
-            (one,) = world.connections
-            assert one.transport.get_write_buffer_size() < 65536 + 100
+            await wait_until_stalled(world)
+            (conn,) = world.connections
+            assert conn.transport.get_write_buffer_size() < 65536 + 100
             assert flood.sent < 10, "the kernel buffered megabytes for a client that reads nothing"
-            world.pass_time(29)
-            held = flood.sent
-            while flood.sent < held + 10:
+            world.advance_time(29)
+            sent_before = flood.sent
+            while flood.sent < sent_before + 10:
                 await loop.sock_recv(client, 65536)
-            await stuck(world)
-            world.pass_time(29)
-            assert world.server.refused == {}
-            world.pass_time(1)
+            await wait_until_stalled(world)
+            world.advance_time(29)
+            assert world.server.rejected == {}
+            world.advance_time(1)
             await flood.ended.wait()
-            assert world.server.refused == {"slow_reader": 1}
+            assert world.server.rejected == {"slow_reader": 1}
 
 
-async def stuck(world: World) -> None:
+async def wait_until_stalled(world: World) -> None:
     """Wait until writing stays paused. The kernel's buffers may still grow after the first pause."""
-    turns = 0
-    while turns < 100:
+    paused_iterations = 0
+    while paused_iterations < 100:
         await asyncio.sleep(0)
-        turns = turns + 1 if any(one.flow.write_paused for one in world.connections) else 0
+        paused_iterations = paused_iterations + 1 if any(conn.flow.write_paused for conn in world.connections) else 0
 
 
-@run
-async def test_tells_an_application_whose_client_left_even_behind_a_pipelined_one() -> None:
-    gate = Gate()
+@async_test
+async def test_reports_disconnect_while_pipelined_request_is_queued() -> None:
+    gate = GatedApp()
     async with serving(gate) as world:
         client = await world.connect()
         client.send(b"GET /first HTTP/1.1\r\nhost: a\r\n\r\nGET /second HTTP/1.1\r\nhost: a\r\n\r\n")
-        await until(lambda: gate.arrived == 1)
+        await wait_until(lambda: gate.request_count == 1)
         client.writer.close()
-        await until(lambda: bool(gate.gone))
-        assert gate.gone == ["/first"]
-        assert gate.arrived == 1
+        await wait_until(lambda: bool(gate.disconnected_paths))
+        assert gate.disconnected_paths == ["/first"]
+        assert gate.request_count == 1
 
 
 # --- Connection count.
 
 
-@run
-async def test_one_connection_too_many_gets_503_and_the_others_go_on() -> None:
+@async_test
+async def test_rejects_connection_over_limit_with_503() -> None:
     async with serving(echo) as world:
-        clients = [await world.accepted() for _ in range(SMALL.max_connections)]
+        clients = [await world.connect_and_wait() for _ in range(SMALL_LIMITS.max_connections)]
         late = await world.connect()
         status, headers, _ = await late.response()
         assert (status, headers["retry-after"], headers["access-control-allow-origin"]) == (503, "1", "*")
-        assert await late.ended() == b""
+        assert await late.read_until_closed() == b""
         for client in clients:
             assert await client.get() == 200
         clients[0].writer.close()
-        await until(lambda: world.server.connections == SMALL.max_connections - 1)
+        await wait_until(lambda: world.server.connections == SMALL_LIMITS.max_connections - 1)
         assert await (await world.connect()).get() == 200
 
 
-@run
-async def test_refused_connections_that_stay_are_cut() -> None:
+@async_test
+async def test_lingering_close_times_out() -> None:
     async with serving(echo) as world:
         client = await world.connect()
         client.send(b"nonsense\r\n\r\n")
         assert await client.status() == 400
-        await until(lambda: len(world.server.state.lingering) == 1)
+        await wait_until(lambda: len(world.server.state.lingering) == 1)
         client.send(bytes(100))
-        world.pass_time(2)
-        await until(lambda: not world.server.state.lingering)
+        world.advance_time(2)
+        await wait_until(lambda: not world.server.state.lingering)
 
 
-@run
-async def test_a_connection_refused_in_the_middle_of_a_body_is_cut_like_any_other() -> None:
+@async_test
+async def test_lingering_close_times_out_after_malformed_body() -> None:
     """Regression: it counted as busy with the malformed request, so the client could keep it open indefinitely."""
     async with serving(echo) as world:
         client = await world.connect()
         client.send(b"POST /v1/stream/x HTTP/1.1\r\nhost: a\r\ntransfer-encoding: chunked\r\n\r\n3\r\nabc\r\nnonsense")
         assert await client.status() == 400
-        await until(lambda: len(world.server.state.lingering) == 1)
-        world.pass_time(2)
-        await until(lambda: not world.server.state.lingering)
+        await wait_until(lambda: len(world.server.state.lingering) == 1)
+        world.advance_time(2)
+        await wait_until(lambda: not world.server.state.lingering)
 
 
 @pytest.mark.parametrize(
@@ -292,10 +302,10 @@ async def test_a_connection_refused_in_the_middle_of_a_body_is_cut_like_any_othe
     ],
     ids=["no host", "malformed header", "malformed body"],
 )
-def test_a_refused_head_gets_no_content(sent: bytes) -> None:
+def test_rejection_of_head_request_has_no_body(sent: bytes) -> None:
     """The client would parse a body as the start of the next response."""
 
-    @run
+    @async_test
     async def test() -> None:
         async with serving(echo) as world:
             for before in (b"", GET):
@@ -304,15 +314,15 @@ def test_a_refused_head_gets_no_content(sent: bytes) -> None:
                     client.send(before)
                     assert await client.status() == 200
                 client.send(sent)
-                head, _, content = (await client.ended()).partition(b"\r\n\r\n")
+                head, _, content = (await client.read_until_closed()).partition(b"\r\n\r\n")
                 assert head.startswith(b"HTTP/1.1 400 ")
                 assert content == b""
 
     test()
 
 
-@run
-async def test_what_is_refused_after_a_head_has_content() -> None:
+@async_test
+async def test_rejection_following_head_request_has_body() -> None:
     async with serving(echo) as world:
         client = await world.connect()
         client.send(GET.replace(b"GET", b"HEAD"))

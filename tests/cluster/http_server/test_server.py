@@ -6,27 +6,27 @@ from typing import Any
 import pytest
 
 from durable_streams_cluster.http_api.headers import COMMON
-from tests.cluster.http_server.harness import GET, Gate, echo, read_all, run, serving, until
+from tests.cluster.http_server.harness import GET, GatedApp, async_test, echo, read_all, serving, wait_until
 
 # --- Valid requests.
 
 
-@run
-async def test_answers_one_request_after_the_other_on_one_connection() -> None:
+@async_test
+async def test_serves_sequential_requests_on_one_connection() -> None:
     async with serving(echo) as world:
         client = await world.connect()
         for body in (b"one", b"", b"three"):
             client.send(b"POST /a%%20b?q HTTP/1.1\r\nhost: a\r\ncontent-length: %d\r\n\r\n%s" % (len(body), body))
-            status, headers, answer = await client.response()
-            assert (status, headers["x-path"], answer) == (200, "/a b", body)
+            status, headers, echoed = await client.response()
+            assert (status, headers["x-path"], echoed) == (200, "/a b", body)
             assert headers["date"] == "Tue, 14 Nov 2023 22:13:20 GMT"
             assert "server" not in headers
             assert "connection" not in headers
         assert world.server.requests == 3
 
 
-@run
-async def test_takes_chunked_and_large_bodies() -> None:
+@async_test
+async def test_accepts_chunked_and_large_bodies() -> None:
     async with serving(echo) as world:
         client = await world.connect()
         client.send(b"POST / HTTP/1.1\r\nhost: a\r\ntransfer-encoding: chunked\r\n\r\n")
@@ -39,8 +39,8 @@ async def test_takes_chunked_and_large_bodies() -> None:
         assert (await client.response())[2] == large
 
 
-@run
-async def test_asks_for_the_body_that_a_client_holds_back() -> None:
+@async_test
+async def test_sends_100_continue() -> None:
     async with serving(echo) as world:
         client = await world.connect()
         client.send(b"POST / HTTP/1.1\r\nhost: a\r\nexpect: 100-continue\r\ncontent-length: 2\r\n\r\n")
@@ -49,8 +49,8 @@ async def test_asks_for_the_body_that_a_client_holds_back() -> None:
         assert (await client.response())[2] == b"hi"
 
 
-@run
-async def test_answers_pipelined_requests_in_order() -> None:
+@async_test
+async def test_serves_pipelined_requests_in_order() -> None:
     async with serving(echo) as world:
         client = await world.connect()
         client.send(b"".join(b"GET /%d HTTP/1.1\r\nhost: a\r\n\r\n" % number for number in range(20)))
@@ -60,8 +60,8 @@ async def test_answers_pipelined_requests_in_order() -> None:
 @pytest.mark.parametrize(
     ("target", "path"), [(b"http://host:1/p?q", "/p"), (b"http://host", "/"), (b"//a", "//a"), (b"/a#b", "/a")]
 )
-def test_reads_every_form_of_target(target: bytes, path: str) -> None:
-    @run
+def test_parses_all_request_target_forms(target: bytes, path: str) -> None:
+    @async_test
     async def test() -> None:
         async with serving(echo) as world:
             client = await world.connect()
@@ -72,10 +72,10 @@ def test_reads_every_form_of_target(target: bytes, path: str) -> None:
 
 
 @pytest.mark.parametrize("split", [False, True])
-def test_an_offer_to_upgrade_loses_no_body(split: bool) -> None:
+def test_upgrade_offer_preserves_body(split: bool) -> None:
     """Java's client offers h2c on its first request, even if that is a POST."""
 
-    @run
+    @async_test
     async def test() -> None:
         async with serving(echo) as world:
             client = await world.connect()
@@ -86,7 +86,7 @@ def test_an_offer_to_upgrade_loses_no_body(split: bool) -> None:
             client.send(head)
             if split:
                 await client.writer.drain()
-                await until(lambda: bool(world.server.state.tasks))
+                await wait_until(lambda: bool(world.server.state.tasks))
             client.send(b"hello" + GET)
             assert (await client.response())[2] == b"hello"
             assert await client.status() == 200
@@ -94,21 +94,21 @@ def test_an_offer_to_upgrade_loses_no_body(split: bool) -> None:
     test()
 
 
-@run
-async def test_an_old_client_gets_no_chunks() -> None:
-    gate = Gate()
+@async_test
+async def test_http_1_0_response_is_not_chunked() -> None:
+    gate = GatedApp()
     gate.open.set()
     async with serving(gate) as world:
         client = await world.connect()
         client.send(b"GET / HTTP/1.0\r\n\r\n")
-        head, _, body = (await client.ended()).partition(b"\r\n\r\n")
+        head, _, body = (await client.read_until_closed()).partition(b"\r\n\r\n")
         assert b"transfer-encoding" not in head
         assert b"connection: close" in head
         assert body == b"done"
 
 
-@run
-async def test_white_space_around_a_header_value_is_no_part_of_it() -> None:
+@async_test
+async def test_strips_whitespace_around_header_values() -> None:
     seen: list[list[tuple[bytes, bytes]]] = []
 
     async def app(scope: Any, receive: Any, send: Any) -> None:
@@ -143,21 +143,21 @@ async def test_white_space_around_a_header_value_is_no_part_of_it() -> None:
 )
 @pytest.mark.parametrize("extra", [b"", b"upgrade: h2c\r\nconnection: upgrade\r\n"])
 def test_requires_exactly_one_valid_host(version: bytes, hosts: list[bytes], status: int, extra: bytes) -> None:
-    @run
+    @async_test
     async def test() -> None:
         async with serving(echo) as world:
             lines = b"".join(b"Host: %s\r\n" % host for host in hosts)
-            for after_a_good_one in (False, True):
+            for after_valid_request in (False, True):
                 client = await world.connect()
-                assert not after_a_good_one or await client.get() == 200
+                assert not after_valid_request or await client.get() == 200
                 client.send(b"GET / HTTP/%s\r\n%s%s\r\n" % (version, lines, extra))
                 assert await client.status() == status
 
     test()
 
 
-@run
-async def test_a_host_in_the_trailers_is_none() -> None:
+@async_test
+async def test_ignores_host_in_trailers() -> None:
     async with serving(echo) as world:
         client = await world.connect()
         for _ in range(2):
@@ -181,8 +181,8 @@ async def test_a_host_in_the_trailers_is_none() -> None:
         (b"CONNECT example.com:80 HTTP/1.1\r\nhost: a\r\n\r\n", 501),
     ],
 )
-def test_refuses_what_is_no_request(sent: bytes, status: int) -> None:
-    @run
+def test_rejects_malformed_request(sent: bytes, status: int) -> None:
+    @async_test
     async def test() -> None:
         async with serving(echo) as world:
             client = await world.connect()
@@ -194,13 +194,13 @@ def test_refuses_what_is_no_request(sent: bytes, status: int) -> None:
             assert {name: headers.get(name.decode()) for name, _ in COMMON} == {n: v.decode() for n, v in COMMON}
             assert (headers["content-type"], headers["cache-control"]) == ("application/json", "no-store")
             assert json.loads(body)["error"].keys() == {"code", "message"}
-            assert await client.ended() == b""
+            assert await client.read_until_closed() == b""
 
     test()
 
 
-@run
-async def test_pages_of_these_origins_may_read_answers_and_no_others() -> None:
+@async_test
+async def test_cors_allows_only_configured_origins() -> None:
     async def app(_: Any, __: Any, send: Any) -> None:
         await send({"type": "http.response.start", "status": 200, "headers": [*COMMON, (b"content-length", b"0")]})
         await send({"type": "http.response.body", "body": b""})
@@ -216,8 +216,8 @@ async def test_pages_of_these_origins_may_read_answers_and_no_others() -> None:
             assert headers["x-content-type-options"] == "nosniff"
 
 
-@run
-async def test_a_broken_body_is_never_whole() -> None:
+@async_test
+async def test_malformed_or_truncated_body_is_reported_as_disconnect() -> None:
     bodies: list[bytes | None] = []
 
     async def app(scope: Any, receive: Any, send: Any) -> None:
@@ -226,24 +226,24 @@ async def test_a_broken_body_is_never_whole() -> None:
     async with serving(app) as world:
         client = await world.connect()
         client.send(b"POST / HTTP/1.1\r\nhost: a\r\ntransfer-encoding: chunked\r\n\r\n3\r\nabc\r\n")
-        await until(lambda: bool(world.server.state.tasks))
+        await wait_until(lambda: bool(world.server.state.tasks))
         client.send(b"nonsense\r\n")
         assert await client.status() == 400
-        await until(lambda: bool(bodies))
-        other = await world.accepted()
+        await wait_until(lambda: bool(bodies))
+        other = await world.connect_and_wait()
         other.send(b"POST / HTTP/1.1\r\nhost: a\r\ncontent-length: 10\r\n\r\nabc")
-        await until(lambda: bool(world.server.state.tasks))
+        await wait_until(lambda: bool(world.server.state.tasks))
         other.writer.close()
-        await until(lambda: len(bodies) == 2)
+        await wait_until(lambda: len(bodies) == 2)
         assert bodies == [None, None]
 
 
-@run
-async def test_a_request_that_breaks_in_one_read_is_not_begun() -> None:
-    begun: list[str] = []
+@async_test
+async def test_request_malformed_in_first_read_never_reaches_app() -> None:
+    started_paths: list[str] = []
 
     async def app(scope: Any, receive: Any, send: Any) -> None:
-        begun.append(scope["path"])
+        started_paths.append(scope["path"])
         await echo(scope, receive, send)
 
     async with serving(app) as world:
@@ -252,20 +252,20 @@ async def test_a_request_that_breaks_in_one_read_is_not_begun() -> None:
         assert await client.status() == 400
         other = await world.connect()
         assert await other.get() == 200
-    assert begun == ["/v1/stream/x"]
+    assert started_paths == ["/v1/stream/x"]
 
 
-@run
-async def test_nonsense_behind_a_request_leaves_its_answer_alone() -> None:
-    gate = Gate()
+@async_test
+async def test_garbage_after_request_does_not_affect_its_response() -> None:
+    gate = GatedApp()
     async with serving(gate) as world:
         client = await world.connect()
         client.send(GET + b"nonsense\r\n\r\n")
-        await until(lambda: world.server.refused["400"] == 1)
+        await wait_until(lambda: world.server.rejected["400"] == 1)
         gate.open.set()
         status, headers, body = await client.response()
         assert (status, headers["connection"], body) == (200, "close", b"done")
-        assert await client.ended() == b""
+        assert await client.read_until_closed() == b""
 
 
 # --- Application errors.
@@ -281,26 +281,26 @@ async def test_nonsense_behind_a_request_leaves_its_answer_alone() -> None:
         ([(b"content-length", b"5")], b"less", b"HTTP/1.1 500"),
     ],
 )
-def test_a_wrong_answer_is_a_500(
+def test_invalid_response_becomes_500(
     headers: list[tuple[bytes, bytes]], body: bytes, status_line: bytes, caplog: pytest.LogCaptureFixture
 ) -> None:
     async def app(scope: Any, receive: Any, send: Any) -> None:
         await send({"type": "http.response.start", "status": 200, "headers": headers})
         await send({"type": "http.response.body", "body": body})
 
-    @run
+    @async_test
     async def test() -> None:
         async with serving(app) as world:
             client = await world.connect()
             client.send(GET)
-            assert (await client.ended()).startswith(status_line)
+            assert (await client.read_until_closed()).startswith(status_line)
 
     test()
     assert "HTTP request failed" in caplog.text
 
 
-@run
-async def test_a_failure_in_mid_body_ends_the_connection() -> None:
+@async_test
+async def test_failure_mid_body_closes_connection() -> None:
     async def app(scope: Any, receive: Any, send: Any) -> None:
         await send({"type": "http.response.start", "status": 200, "headers": []})
         await send({"type": "http.response.body", "body": b"begin", "more_body": True})
@@ -308,4 +308,4 @@ async def test_a_failure_in_mid_body_ends_the_connection() -> None:
     async with serving(app) as world:
         client = await world.connect()
         client.send(GET)
-        assert (await client.ended()).endswith(b"5\r\nbegin\r\n")
+        assert (await client.read_until_closed()).endswith(b"5\r\nbegin\r\n")

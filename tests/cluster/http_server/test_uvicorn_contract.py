@@ -20,7 +20,7 @@ from uvicorn.protocols.http.httptools_impl import HttpToolsProtocol, RequestResp
 from uvicorn.server import ServerState
 
 from durable_streams_cluster.http_server.connection import Connection
-from durable_streams_cluster.http_server.cycle import JOIN_BYTES, Exchange, ResponseState
+from durable_streams_cluster.http_server.cycle import MAX_JOIN_BYTES, Exchange, ResponseState
 
 # The uvicorn methods that we replace, extend or rely on, with a digest of their source text.
 UPSTREAM: dict[type, dict[str, str]] = {
@@ -83,9 +83,9 @@ def digest(member: Any) -> str:
 
 
 @pytest.mark.parametrize("owner", UPSTREAM, ids=lambda owner: owner.__name__)
-def test_upstream_is_what_was_read(owner: type) -> None:
-    found = {name: digest(member) for name, member in methods(owner).items() if name not in UNUSED}
-    assert found == UPSTREAM[owner]
+def test_upstream_source_matches_reviewed_digests(owner: type) -> None:
+    digests = {name: digest(member) for name, member in methods(owner).items() if name not in UNUSED}
+    assert digests == UPSTREAM[owner]
 
 
 @pytest.mark.parametrize(("ours", "theirs"), [(Connection, HttpToolsProtocol), (Exchange, RequestResponseCycle)])
@@ -93,38 +93,40 @@ def test_overrides_keep_the_signature(ours: type, theirs: type) -> None:
     overridden = (set(methods(ours)) & set(methods(theirs))) - {"__init__"}
     assert overridden
     for name in overridden:
-        mine, other = (list(inspect.signature(vars(owner)[name]).parameters) for owner in (ours, theirs))
-        assert mine == other, name
+        our_parameters, their_parameters = (
+            list(inspect.signature(vars(owner)[name]).parameters) for owner in (ours, theirs)
+        )
+        assert our_parameters == their_parameters, name
     for name in set(methods(ours)) - overridden:
         assert not name.startswith("on_"), f"{name} looks like a parser callback but overrides none"
 
 
 def test_exchange_has_every_attribute_that_inherited_methods_read() -> None:
-    kept = set(methods(RequestResponseCycle)) - set(methods(Exchange))
-    assert kept == {"receive", "send_500_response"}
+    inherited = set(methods(RequestResponseCycle)) - set(methods(Exchange))
+    assert inherited == {"receive", "send_500_response"}
     read: set[str] = set()
-    for name in kept:
+    for name in inherited:
         tree = ast.parse(textwrap.dedent(inspect.getsource(getattr(RequestResponseCycle, name))))
         read |= {
             node.attr
             for node in ast.walk(tree)
             if isinstance(node, ast.Attribute) and isinstance(node.value, ast.Name) and node.value.id == "self"
         }
-    assert read <= {*vars(exchange(Wire())), *dir(Exchange)}
+    assert read <= {*vars(make_exchange(RecordingTransport())), *dir(Exchange)}
 
 
-class Wire(asyncio.Transport):
+class RecordingTransport(asyncio.Transport):
     """A transport that records each write."""
 
     def __init__(self) -> None:
         super().__init__()
         self.writes: list[bytes] = []
-        self.full: Callable[[], None] = lambda: None
+        self.on_write: Callable[[], None] = lambda: None
         """Called after each write, so that a test can simulate a full buffer."""
 
     def write(self, data: Any) -> None:
         self.writes.append(bytes(data))
-        self.full()
+        self.on_write()
 
     def writelines(self, list_of_data: Iterable[Any]) -> None:
         """Record the buffers separately. asyncio would join them, but uvloop does not."""
@@ -134,10 +136,16 @@ class Wire(asyncio.Transport):
         self.writes.append(b"<close>")
 
 
-def exchange(wire: Wire, method: str = "GET") -> Exchange:
+def make_exchange(transport: RecordingTransport, method: str = "GET") -> Exchange:
     scope = cast("Any", {"method": method, "http_version": "1.1", "path": "/"})
     return Exchange(
-        scope, wire, FlowControl(wire), lambda: None, ResponseState(None), keep_alive=True, expect_100_continue=False
+        scope,
+        transport,
+        FlowControl(transport),
+        lambda: None,
+        ResponseState(None),
+        keep_alive=True,
+        expect_100_continue=False,
     )
 
 
@@ -185,10 +193,10 @@ BODY = {"type": "http.response.body"}
         ),
         pytest.param(
             "GET",
-            [START, BODY | {"body": b"x" * (JOIN_BYTES + 1)}],
+            [START, BODY | {"body": b"x" * (MAX_JOIN_BYTES + 1)}],
             [
-                b"HTTP/1.1 200 OK\r\ntransfer-encoding: chunked\r\n\r\n%x\r\n" % (JOIN_BYTES + 1),
-                b"x" * (JOIN_BYTES + 1),
+                b"HTTP/1.1 200 OK\r\ntransfer-encoding: chunked\r\n\r\n%x\r\n" % (MAX_JOIN_BYTES + 1),
+                b"x" * (MAX_JOIN_BYTES + 1),
                 b"\r\n0\r\n\r\n",
             ],
             id="large chunk is not copied",
@@ -201,39 +209,39 @@ BODY = {"type": "http.response.body"}
         ),
     ],
 )
-def test_what_is_written(method: str, messages: list[Any], writes: list[bytes]) -> None:
-    async def play() -> list[bytes]:
-        wire = Wire()
-        one = exchange(wire, method)
-        one.more_body = False
+def test_transport_writes(method: str, messages: list[Any], writes: list[bytes]) -> None:
+    async def main() -> list[bytes]:
+        transport = RecordingTransport()
+        exchange = make_exchange(transport, method)
+        exchange.more_body = False
         for message in messages:
-            await one.send(message)
-        assert one.response_complete
-        return wire.writes
+            await exchange.send(message)
+        assert exchange.response_complete
+        return transport.writes
 
-    assert asyncio.run(play()) == writes
+    assert asyncio.run(main()) == writes
 
 
-def test_a_piece_that_is_not_taken_is_held_by_the_transport_alone() -> None:
+def test_blocked_send_does_not_retain_message() -> None:
     class WeakrefableMessage(dict[str, Any]):
         """A message that supports weak references."""
 
-    async def play() -> None:
-        wire = Wire()
-        one = exchange(wire)
-        await one.send(cast("Any", START))
-        piece = WeakrefableMessage(BODY, body=b"event", more_body=True)
-        watched = weakref.ref(piece)
-        wire.full = one.flow.pause_writing
-        pieces = [piece]
-        del piece
-        sending = asyncio.ensure_future(one.send(cast("Any", pieces.pop())))
+    async def main() -> None:
+        transport = RecordingTransport()
+        exchange = make_exchange(transport)
+        await exchange.send(cast("Any", START))
+        message = WeakrefableMessage(BODY, body=b"event", more_body=True)
+        message_ref = weakref.ref(message)
+        transport.on_write = exchange.flow.pause_writing
+        messages = [message]
+        del message
+        sending = asyncio.ensure_future(exchange.send(cast("Any", messages.pop())))
         await asyncio.sleep(0)
-        assert wire.writes[-1].endswith(b"5\r\nevent\r\n")
+        assert transport.writes[-1].endswith(b"5\r\nevent\r\n")
         assert not sending.done()
         gc.collect()
-        assert watched() is None
-        one.flow.resume_writing()
+        assert message_ref() is None
+        exchange.flow.resume_writing()
         await sending
 
-    asyncio.run(play())
+    asyncio.run(main())

@@ -7,49 +7,57 @@ import pytest
 from durable_streams_cluster.common.ids import NodeId
 from durable_streams_cluster.membership.join import ClusterJoiner
 from durable_streams_cluster.raft import Member
-from durable_streams_cluster.replica.bootstrap import Said
+from durable_streams_cluster.replica.bootstrap import BootstrapInfo
 from durable_streams_cluster.storage.identity import StoredIdentity
-from durable_streams_cluster.transport.rpc_codec import Asked, said_from_wire, said_to_wire
+from durable_streams_cluster.transport.rpc_codec import (
+    MembershipRequest,
+    bootstrap_info_from_wire,
+    bootstrap_info_to_wire,
+)
 from durable_streams_proto.v1.peer_pb2 import MemberChangeResponse
 from tests.support.virtual_time_node import settle, simulate
 
 N1 = Member(NodeId("n1"), 1, "a:4439")
-N4 = Member(NodeId("n4"), 4, "d:4439", voter=False, rises=True)
+N4 = Member(NodeId("n4"), 4, "d:4439", is_voter=False, auto_promote=True)
 
 
-class Nobody:
+class UnreachableRpcClient:
     """An RPC client for which every call fails."""
 
-    async def introduce(self, address: str, said: Said) -> Said:
+    async def exchange_bootstrap_info(self, address: str, info: BootstrapInfo) -> BootstrapInfo:
         raise ConnectionError(address)
 
-    async def change(self, address: str, wish: Asked, cluster: str, *, handed_on: bool = False) -> MemberChangeResponse:
+    async def change_membership(
+        self, address: str, request: MembershipRequest, cluster: str, *, forwarded: bool = False
+    ) -> MemberChangeResponse:
         raise ConnectionError(f"{address}: no route")
 
 
-def waiting(kept: list[StoredIdentity]) -> ClusterJoiner:
-    async def keep(stored: StoredIdentity) -> None:
-        kept.append(stored)
+def create_joiner(persisted: list[StoredIdentity]) -> ClusterJoiner:
+    async def persist(stored: StoredIdentity) -> None:
+        persisted.append(stored)
 
-    return ClusterJoiner(stored=StoredIdentity(NodeId("n4"), 4), persist=keep, rpc=Nobody())
-
-
-def said(*members: Member, cluster: str = "c-1") -> Said:
-    return Said(N1.node, N1.incarnation, cluster, (N1,), True, members=members)
+    return ClusterJoiner(stored=StoredIdentity(NodeId("n4"), 4), persist=persist, rpc=UnreachableRpcClient())
 
 
-def test_it_is_a_member_once_it_is_told_so() -> None:
+def member_info(*members: Member, cluster: str = "c-1") -> BootstrapInfo:
+    return BootstrapInfo(N1.node, N1.instance_id, cluster, (N1,), True, members=members)
+
+
+def test_joins_when_a_member_lists_it() -> None:
     async def main() -> None:
-        kept: list[StoredIdentity] = []
-        birth = waiting(kept)
-        joining = asyncio.create_task(birth.run("d:4439", {}, ["a:4439"]))
+        persisted: list[StoredIdentity] = []
+        joiner = create_joiner(persisted)
+        joining = asyncio.create_task(joiner.run("d:4439", {}, ["a:4439"]))
         await settle()
-        assert birth.waits_for == "cannot join via a:4439: no route"
-        told = said_from_wire(said_to_wire(said(N1, N4)))
-        assert birth.introduced(told) == Said(NodeId("n4"), 4), "membership must not be reported before it is persisted"
+        assert joiner.wait_reason == "cannot join via a:4439: no route"
+        info = bootstrap_info_from_wire(bootstrap_info_to_wire(member_info(N1, N4)))
+        assert joiner.on_bootstrap_info(info) == BootstrapInfo(NodeId("n4"), 4), (
+            "membership must not be reported before it is persisted"
+        )
         await asyncio.wait_for(joining, 60)
-        assert kept == [StoredIdentity(NodeId("n4"), 4, "c-1", begun=True, others=((N1.node, N1.address),))]
-        assert birth._members == {"n1": "a:4439", "n4": "d:4439"}
+        assert persisted == [StoredIdentity(NodeId("n4"), 4, "c-1", bootstrapped=True, peers=((N1.node, N1.address),))]
+        assert joiner._members == {"n1": "a:4439", "n4": "d:4439"}
 
     simulate(main)
 
@@ -57,24 +65,24 @@ def test_it_is_a_member_once_it_is_told_so() -> None:
 @pytest.mark.parametrize(
     "info",
     [
-        said(),
-        said(N1),
-        said(N1, Member(NodeId("n4"), 5, "d:4439")),
-        said(N1, Member(NodeId("n5"), 4, "d:4439")),
-        said(N1, N4, cluster=""),
+        member_info(),
+        member_info(N1),
+        member_info(N1, Member(NodeId("n4"), 5, "d:4439")),
+        member_info(N1, Member(NodeId("n5"), 4, "d:4439")),
+        member_info(N1, N4, cluster=""),
     ],
     ids=["no members", "other members only", "different instance ID", "different name", "no cluster"],
 )
-def test_nothing_else_makes_it_one(info: Said) -> None:
+def test_ignores_bootstrap_info_that_does_not_list_it(info: BootstrapInfo) -> None:
     async def main() -> None:
-        kept: list[StoredIdentity] = []
-        birth = waiting(kept)
-        joining = asyncio.create_task(birth.run("d:4439", {}, ["a:4439"]))
+        persisted: list[StoredIdentity] = []
+        joiner = create_joiner(persisted)
+        joining = asyncio.create_task(joiner.run("d:4439", {}, ["a:4439"]))
         await settle()
-        birth.introduced(info)
+        joiner.on_bootstrap_info(info)
         await asyncio.sleep(5)
         assert not joining.done()
-        assert kept == []
+        assert persisted == []
         joining.cancel()
 
     simulate(main)

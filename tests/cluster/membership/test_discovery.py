@@ -8,163 +8,169 @@ import pytest
 from durable_streams_cluster.common.ids import NodeId
 from durable_streams_cluster.config.schema import Address, parse_address
 from durable_streams_cluster.membership.discovery import rediscover_members
-from durable_streams_cluster.replica.bootstrap import Said
-from durable_streams_cluster.transport.handshake import Identity
-from durable_streams_cluster.transport.rpc_codec import Asked
+from durable_streams_cluster.replica.bootstrap import BootstrapInfo
+from durable_streams_cluster.transport.handshake import PeerIdentity
+from durable_streams_cluster.transport.rpc_codec import MembershipRequest
 from durable_streams_proto.v1.peer_pb2 import MemberChangeResponse
 from tests.support.virtual_time_node import simulate
 
 N1, N2, N3 = (NodeId(f"n{number}") for number in range(1, 4))
-OWN = Said(N1, 1, "c-1", begun=True)
-OLD = {N2: parse_address("old:2"), N3: parse_address("old:3")}
+LOCAL_INFO = BootstrapInfo(N1, 1, "c-1", bootstrapped=True)
+OLD_ADDRESSES = {N2: parse_address("old:2"), N3: parse_address("old:3")}
 
 
-class Peers:
+class FakeTransport:
     """The subset of the peer transport that discovery uses."""
 
-    def __init__(self, addresses: Mapping[NodeId, Address] = OLD) -> None:
+    def __init__(self, addresses: Mapping[NodeId, Address] = OLD_ADDRESSES) -> None:
         self.addresses = dict(addresses)
         self.connected: set[NodeId] = set()
-        self.founds: list[Identity] = []
-        self.minded: list[str] = []
+        self.discovered: list[PeerIdentity] = []
+        self.conflicts: list[str] = []
 
     def is_connected(self, node: NodeId) -> bool:
         return node in self.connected
 
-    def found(self, peer: Identity) -> None:
-        self.founds.append(peer)
+    def add_discovered_peer(self, peer: PeerIdentity) -> None:
+        self.discovered.append(peer)
         self.addresses[peer.node] = parse_address(peer.address)
 
 
-class Contacts:
-    def __init__(self, listening: dict[str, Said]) -> None:
+class FakeRpcClient:
+    def __init__(self, listening: dict[str, BootstrapInfo]) -> None:
         self.listening = listening
-        self.asked: list[str] = []
+        self.probed: list[str] = []
 
-    async def introduce(self, address: str, said: Said) -> Said:
-        assert said == OWN
-        self.asked.append(address)
+    async def exchange_bootstrap_info(self, address: str, info: BootstrapInfo) -> BootstrapInfo:
+        assert info == LOCAL_INFO
+        self.probed.append(address)
         if address not in self.listening:
             raise ConnectionError(f"{address}: connection refused")
         return self.listening[address]
 
-    async def change(self, address: str, wish: Asked, cluster: str, *, handed_on: bool = False) -> MemberChangeResponse:
+    async def change_membership(
+        self, address: str, request: MembershipRequest, cluster: str, *, forwarded: bool = False
+    ) -> MemberChangeResponse:
         raise AssertionError(f"discovery must not request a membership change from {address}")
 
 
-def look(told: list[str], contacts: Contacts, peers: Peers) -> asyncio.Task[None]:
-    objection = {22: "n2 was wiped"}
+def start_discovery(seeds: list[str], rpc: FakeRpcClient, transport: FakeTransport) -> asyncio.Task[None]:
+    rejections = {22: "n2 was wiped"}
     return asyncio.create_task(
         rediscover_members(
-            told,
-            own=OWN,
-            rpc=contacts,
-            transport=peers,
-            accept=lambda who: objection.get(who.incarnation),
-            on_conflict=peers.minded.append,
+            seeds,
+            local_info=LOCAL_INFO,
+            rpc=rpc,
+            transport=transport,
+            accept=lambda peer: rejections.get(peer.instance_id),
+            on_conflict=transport.conflicts.append,
         )
     )
 
 
-def test_members_are_found_where_they_are_now() -> None:
+def test_finds_members_at_new_addresses() -> None:
     async def main() -> None:
-        contacts = Contacts({"new:2": Said(N2, 2, "c-1", begun=True)})
-        peers = Peers()
-        seeking = look(["new:2", "new:3"], contacts, peers)
+        rpc = FakeRpcClient({"new:2": BootstrapInfo(N2, 2, "c-1", bootstrapped=True)})
+        transport = FakeTransport()
+        discovery = start_discovery(["new:2", "new:3"], rpc, transport)
         await asyncio.sleep(10)
-        assert peers.founds == [Identity("c-1", N2, 2, "new:2")]
-        assert contacts.asked.count("new:2") == 1
-        assert 8 <= contacts.asked.count("new:3") <= 12, "an unreachable seed must be retried"
-        contacts.listening["new:3"] = Said(N3, 3, "c-1", begun=True)
-        await seeking
-        assert peers.founds[1:] == [Identity("c-1", N3, 3, "new:3")]
+        assert transport.discovered == [PeerIdentity("c-1", N2, 2, "new:2")]
+        assert rpc.probed.count("new:2") == 1
+        assert 8 <= rpc.probed.count("new:3") <= 12, "an unreachable seed must be retried"
+        rpc.listening["new:3"] = BootstrapInfo(N3, 3, "c-1", bootstrapped=True)
+        await discovery
+        assert transport.discovered[1:] == [PeerIdentity("c-1", N3, 3, "new:3")]
 
     simulate(main)
 
 
-def test_nobody_is_asked_who_is_where_it_was() -> None:
+def test_sends_no_probes_if_no_member_moved() -> None:
     async def main() -> None:
-        contacts, peers = Contacts({}), Peers()
-        await look(["old:3", "old:2"], contacts, peers)
-        await look([], contacts, peers)
-        peers.connected = {N2, N3}
-        await look(["new:2"], contacts, peers)
-        assert not contacts.asked
+        rpc, transport = FakeRpcClient({}), FakeTransport()
+        await start_discovery(["old:3", "old:2"], rpc, transport)
+        await start_discovery([], rpc, transport)
+        transport.connected = {N2, N3}
+        await start_discovery(["new:2"], rpc, transport)
+        assert not rpc.probed
 
     simulate(main)
 
 
-def test_it_ends_when_all_are_reached() -> None:
+def test_stops_when_all_peers_are_connected() -> None:
     async def main() -> None:
-        contacts, peers = Contacts({}), Peers()
-        seeking = look(["new:2"], contacts, peers)
+        rpc, transport = FakeRpcClient({}), FakeTransport()
+        discovery = start_discovery(["new:2"], rpc, transport)
         await asyncio.sleep(5)
-        assert not seeking.done()
-        peers.connected = {N2, N3}
-        await seeking
-        assert not peers.founds
+        assert not discovery.done()
+        transport.connected = {N2, N3}
+        await discovery
+        assert not transport.discovered
 
     simulate(main)
 
 
-def test_who_knows_nobody_is_told_of_a_member() -> None:
+def test_node_without_known_peers_finds_a_member() -> None:
     """The node joined, stopped before it received the log, and then moved, so no member can dial it."""
 
     async def main() -> None:
-        peers = Peers({})
-        await look(["any:1"], Contacts({"any:1": Said(N3, 3, "c-1", begun=True)}), peers)
-        assert peers.founds == [Identity("c-1", N3, 3, "any:1")]
+        transport = FakeTransport({})
+        await start_discovery(
+            ["any:1"], FakeRpcClient({"any:1": BootstrapInfo(N3, 3, "c-1", bootstrapped=True)}), transport
+        )
+        assert transport.discovered == [PeerIdentity("c-1", N3, 3, "any:1")]
 
     simulate(main)
 
 
-def test_nobody_is_believed_for_being_there() -> None:
+def test_ignores_nodes_that_fail_validation() -> None:
     async def main() -> None:
-        contacts = Contacts(
+        rpc = FakeRpcClient(
             {
-                "itself:1": Said(N1, 1, "c-1", begun=True),
-                "wiped:2": Said(N2, 22, "c-1", begun=True),
-                "other:3": Said(N3, 3, "c-2", begun=True),
+                "itself:1": BootstrapInfo(N1, 1, "c-1", bootstrapped=True),
+                "wiped:2": BootstrapInfo(N2, 22, "c-1", bootstrapped=True),
+                "other:3": BootstrapInfo(N3, 3, "c-2", bootstrapped=True),
             }
         )
-        peers = Peers()
-        seeking = look([*contacts.listening], contacts, peers)
+        transport = FakeTransport()
+        discovery = start_discovery([*rpc.listening], rpc, transport)
         await asyncio.sleep(5)
-        seeking.cancel()
-        assert not peers.founds
-        contacts.listening["empty:3"] = Said(N3, 3)
-        seeking = look(["empty:3"], contacts, peers)
+        discovery.cancel()
+        assert not transport.discovered
+        rpc.listening["empty:3"] = BootstrapInfo(N3, 3)
+        discovery = start_discovery(["empty:3"], rpc, transport)
         await asyncio.sleep(5)
-        assert not peers.founds
-        contacts.listening["empty:3"] = Said(N3, 3, "c-1", begun=True)
-        await seeking
-        assert peers.founds == [Identity("c-1", N3, 3, "empty:3")]
+        assert not transport.discovered
+        rpc.listening["empty:3"] = BootstrapInfo(N3, 3, "c-1", bootstrapped=True)
+        await discovery
+        assert transport.discovered == [PeerIdentity("c-1", N3, 3, "empty:3")]
 
     simulate(main)
 
 
-def test_another_cluster_at_an_address_that_was_given_is_minded_until_it_is_gone(
+def test_reports_conflict_while_seed_belongs_to_another_cluster(
     caplog: pytest.LogCaptureFixture,
 ) -> None:
     async def main() -> None:
-        contacts, peers = Contacts({"other:3": Said(N3, 3, "c-2", begun=True)}), Peers()
-        seeking = look(["other:3"], contacts, peers)
+        rpc, transport = FakeRpcClient({"other:3": BootstrapInfo(N3, 3, "c-2", bootstrapped=True)}), FakeTransport()
+        discovery = start_discovery(["other:3"], rpc, transport)
         await asyncio.sleep(10)
-        assert set(peers.minded) == {caplog.records[0].fields["error"]}  # type: ignore[attr-defined]
-        contacts.listening["other:3"] = Said(N3, 33, "c-1", begun=True)  # The node was wiped and has joined.
-        await seeking
-        assert not peers.minded[-1]
+        assert set(transport.conflicts) == {caplog.records[0].fields["error"]}  # type: ignore[attr-defined]
+        rpc.listening["other:3"] = BootstrapInfo(N3, 33, "c-1", bootstrapped=True)  # The node was wiped and has joined.
+        await discovery
+        assert not transport.conflicts[-1]
 
     simulate(main)
     (error,) = (record.fields["error"] for record in caplog.records)  # type: ignore[attr-defined]
     assert "seed address other:3 belongs to cluster c-2, but this node belongs to cluster c-1" in error
 
 
-def test_a_member_that_is_reached_elsewhere_stays_there() -> None:
+def test_keeps_address_of_connected_member() -> None:
     async def main() -> None:
-        peers = Peers()
-        peers.connected = {N2}
-        await look(["new:2"], Contacts({"new:2": Said(N2, 2, "c-1", begun=True)}), peers)
-        assert not peers.founds
+        transport = FakeTransport()
+        transport.connected = {N2}
+        await start_discovery(
+            ["new:2"], FakeRpcClient({"new:2": BootstrapInfo(N2, 2, "c-1", bootstrapped=True)}), transport
+        )
+        assert not transport.discovered
 
     simulate(main)

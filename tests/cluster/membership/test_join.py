@@ -10,12 +10,17 @@ import pytest
 from msgspec.structs import replace
 
 from durable_streams_cluster.common.ids import NodeId
-from durable_streams_cluster.membership.join import MAX_LOGGED, RETRY_S, ClusterJoiner
+from durable_streams_cluster.membership.join import MAX_LOGGED_REASONS, RETRY_INTERVAL_S, ClusterJoiner
 from durable_streams_cluster.raft import Member
-from durable_streams_cluster.replica.bootstrap import Said, cluster_of
+from durable_streams_cluster.replica.bootstrap import BootstrapInfo, derive_cluster_id
 from durable_streams_cluster.replica.conf_change import Join
 from durable_streams_cluster.storage.identity import StoredIdentity
-from durable_streams_cluster.transport.rpc_codec import Asked, members_to_wire, said_from_wire, said_to_wire
+from durable_streams_cluster.transport.rpc_codec import (
+    MembershipRequest,
+    bootstrap_info_from_wire,
+    bootstrap_info_to_wire,
+    members_to_wire,
+)
 from durable_streams_proto.v1.peer_pb2 import MemberChangeResponse
 from tests.support.virtual_time_node import simulate
 
@@ -25,43 +30,50 @@ WRITE_S = 0.01
 """Duration of one simulated disk write."""
 
 
-class Net:
+class FakeNetwork:
     """An in-process RPC network. A call to an address without a running node raises ConnectionError."""
 
     def __init__(self) -> None:
         self.nodes: dict[str, Node] = {}
-        self.said: list[Said] = []
+        self.sent_infos: list[BootstrapInfo] = []
         """Every piece of bootstrap information that was sent in a request or a response."""
-        self.asked: list[tuple[str, Asked, str]] = []
+        self.requests: list[tuple[str, MembershipRequest, str]] = []
         """The address, request and cluster ID of every membership request."""
-        self.leads: Callable[[str, Join], MemberChangeResponse] = lambda address, join: MemberChangeResponse(
+        self.handle_join: Callable[[str, Join], MemberChangeResponse] = lambda address, join: MemberChangeResponse(
             result=MemberChangeResponse.NO_LEADER, message="no leader"
         )
 
-    async def introduce(self, address: str, said: Said) -> Said:
-        self._say(said)
-        answer = self._at(address).birth.introduced(said_from_wire(said_to_wire(said)))
-        self._say(answer)
+    async def exchange_bootstrap_info(self, address: str, info: BootstrapInfo) -> BootstrapInfo:
+        self._record_info(info)
+        response = self._node_at(address).joiner.on_bootstrap_info(
+            bootstrap_info_from_wire(bootstrap_info_to_wire(info))
+        )
+        self._record_info(response)
         await asyncio.sleep(0)
-        self._at(address)
-        return answer
+        self._node_at(address)
+        return response
 
-    async def change(self, address: str, wish: Asked, cluster: str, *, handed_on: bool = False) -> MemberChangeResponse:
-        assert not handed_on
-        self._at(address)
-        self.asked.append((address, wish, cluster))
-        assert isinstance(wish, Join)
+    async def change_membership(
+        self, address: str, request: MembershipRequest, cluster: str, *, forwarded: bool = False
+    ) -> MemberChangeResponse:
+        assert not forwarded
+        self._node_at(address)
+        self.requests.append((address, request, cluster))
+        assert isinstance(request, Join)
         await asyncio.sleep(0)
-        return self.leads(address, wish)
+        return self.handle_join(address, request)
 
-    def _say(self, said: Said) -> None:
-        self.said.append(said)
+    def _record_info(self, info: BootstrapInfo) -> None:
+        self.sent_infos.append(info)
         for node in self.nodes.values():
-            if node.disk.incarnation == said.incarnation:
-                on_disk = [(each.record, each.begun) for each in (node.first, *node.writes)]
-                assert (said.record, said.begun) in on_disk, f"{said} was sent before it was persisted"
+            if node.disk.instance_id == info.instance_id:
+                on_disk = [
+                    (identity.founding_members, identity.bootstrapped)
+                    for identity in (node.initial_identity, *node.writes)
+                ]
+                assert (info.founding_members, info.bootstrapped) in on_disk, f"{info} was sent before it was persisted"
 
-    def _at(self, address: str) -> "Node":
+    def _node_at(self, address: str) -> "Node":
         if address not in self.nodes:
             raise ConnectionError(f"{address}: connection refused")
         return self.nodes[address]
@@ -72,30 +84,30 @@ class Node:
 
     def __init__(
         self,
-        net: Net,
+        net: FakeNetwork,
         name: NodeId,
-        incarnation: int,
+        instance_id: int,
         initial: Mapping[NodeId, str] = INITIAL,
         join: Sequence[str] = (),
         address: str | None = None,
     ) -> None:
         self.net, self.initial, self.join = net, initial, join
         self.address = address or INITIAL[name]
-        self.disk = self.first = StoredIdentity(name, incarnation)
+        self.disk = self.initial_identity = StoredIdentity(name, instance_id)
         self.writes: list[StoredIdentity] = []
-        self.dies_in_write = 0
+        self.crash_at_write = 0
         """The number of the write (from 1) at which the process crashes before storing anything. 0 means never."""
 
     def start(self) -> "Node":
-        self.birth = ClusterJoiner(stored=self.disk, persist=self._keep, rpc=self.net)
+        self.joiner = ClusterJoiner(stored=self.disk, persist=self._persist, rpc=self.net)
         self.net.nodes[self.address] = self
-        self.running = asyncio.create_task(self.birth.run(self.address, self.initial, self.join))
+        self.running = asyncio.create_task(self.joiner.run(self.address, self.initial, self.join))
         return self
 
-    async def _keep(self, stored: StoredIdentity) -> None:
-        if len(self.writes) + 1 == self.dies_in_write:
+    async def _persist(self, stored: StoredIdentity) -> None:
+        if len(self.writes) + 1 == self.crash_at_write:
             del self.net.nodes[self.address]
-            self.dies_in_write = 0
+            self.crash_at_write = 0
             raise asyncio.CancelledError
         await asyncio.sleep(WRITE_S)
         self.disk = stored
@@ -113,7 +125,7 @@ class Node:
 
 
 @contextlib.asynccontextmanager
-async def of(*nodes: Node) -> AsyncIterator[None]:
+async def killed_on_exit(*nodes: Node) -> AsyncIterator[None]:
     try:
         yield
     finally:
@@ -121,323 +133,344 @@ async def of(*nodes: Node) -> AsyncIterator[None]:
             await node.kill()
 
 
-async def born(*nodes: Node) -> None:
+async def wait_until_joined(*nodes: Node) -> None:
     async with asyncio.timeout(60):
         await asyncio.gather(*(node.running for node in nodes))
 
 
-def three(net: Net) -> list[Node]:
+def three_nodes(net: FakeNetwork) -> list[Node]:
     return [Node(net, name, number) for number, name in enumerate(INITIAL, 1)]
 
 
-def led_by(leader: Node, *members: Member) -> Callable[[str, Join], MemberChangeResponse]:
+def accept_joins(leader: Node, *members: Member) -> Callable[[str, Join], MemberChangeResponse]:
     """Return a join handler that adds every node that requests it, idempotently."""
-    known = {each.node: each for each in members or leader.disk.record}
+    by_name = {member.node: member for member in members or leader.disk.founding_members}
 
-    def take(_: str, wish: Join) -> MemberChangeResponse:
-        known[wish.member.node] = wish.member
-        members = members_to_wire(known.values())
+    def handle_join(_: str, request: Join) -> MemberChangeResponse:
+        by_name[request.member.node] = request.member
+        members = members_to_wire(by_name.values())
         return MemberChangeResponse(result=MemberChangeResponse.DONE, cluster=leader.disk.cluster, members=members)
 
-    return take
+    return handle_join
 
 
-def test_a_node_that_was_told_of_nobody_begins_alone() -> None:
+def test_bootstraps_single_node_cluster_without_peers() -> None:
     async def main() -> None:
         for initial in ({}, {N1: "host:1"}):
-            node = Node(Net(), N1, 7, initial)
+            node = Node(FakeNetwork(), N1, 7, initial)
             await node.start().running
-            record = (Member(N1, 7, "host:1"),)
-            assert node.writes == [StoredIdentity(N1, 7, cluster_of(record), record, begun=True)]
-            assert node.birth._members == {}
-            assert node.birth.introduced(Said(N2, 2)).begun
+            founding_members = (Member(N1, 7, "host:1"),)
+            assert node.writes == [
+                StoredIdentity(N1, 7, derive_cluster_id(founding_members), founding_members, bootstrapped=True)
+            ]
+            assert node.joiner._members == {}
+            assert node.joiner.on_bootstrap_info(BootstrapInfo(N2, 2)).bootstrapped
 
     simulate(main)
 
 
-def test_three_begin_together() -> None:
+def test_three_nodes_bootstrap_together() -> None:
     async def main() -> None:
-        nodes = [node.start() for node in three(Net())]
-        await born(*nodes)
-        record = tuple(Member(name, number, INITIAL[name]) for number, name in enumerate(INITIAL, 1))
+        nodes = [node.start() for node in three_nodes(FakeNetwork())]
+        await wait_until_joined(*nodes)
+        founding_members = tuple(Member(name, number, INITIAL[name]) for number, name in enumerate(INITIAL, 1))
         for node in nodes:
-            of_node = node.disk
-            assert (of_node.record, of_node.cluster, of_node.begun) == (record, cluster_of(record), True)
-            assert [each.begun for each in node.writes] == [False, True]
-            assert node.birth._members == INITIAL
-            assert node.birth.waits_for == ""
+            stored = node.disk
+            assert (stored.founding_members, stored.cluster, stored.bootstrapped) == (
+                founding_members,
+                derive_cluster_id(founding_members),
+                True,
+            )
+            assert [identity.bootstrapped for identity in node.writes] == [False, True]
+            assert node.joiner._members == INITIAL
+            assert node.joiner.wait_reason == ""
 
     simulate(main)
 
 
-def test_one_that_is_late_is_waited_for_by_name() -> None:
+def test_bootstrap_waits_for_missing_node_and_names_it() -> None:
     async def main() -> None:
-        net = Net()
-        one, two, three_ = three(net)
-        async with of(one, two, three_):
+        net = FakeNetwork()
+        one, two, three = three_nodes(net)
+        async with killed_on_exit(one, two, three):
             one.start(), two.start()
             await asyncio.sleep(120)
-            assert len(net.said) < 120 / RETRY_S * 8, "waiting nodes must pause between requests"
-            assert one.birth.waits_for == two.birth.waits_for == "waiting for n3 to bootstrap the cluster"
+            assert len(net.sent_infos) < 120 / RETRY_INTERVAL_S * 8, "waiting nodes must pause between requests"
+            assert one.joiner.wait_reason == two.joiner.wait_reason == "waiting for n3 to bootstrap the cluster"
             assert not one.writes + two.writes
-            await born(one, two, three_.start())
-            assert one.disk.cluster == two.disk.cluster == three_.disk.cluster
+            await wait_until_joined(one, two, three.start())
+            assert one.disk.cluster == two.disk.cluster == three.disk.cluster
 
     simulate(main)
 
 
-def test_nothing_is_said_that_is_not_on_disk() -> None:
-    """``Net`` checks this invariant in every test. This test shows that the check covers every state."""
+def test_bootstrap_info_is_persisted_before_it_is_sent() -> None:
+    """``FakeNetwork`` checks this invariant in every test. This test shows that the check covers every state."""
 
     async def main() -> None:
-        net = Net()
-        nodes = [node.start() for node in three(net)]
-        await born(*nodes)
-        assert {(bool(said.record), said.begun) for said in net.said} >= {(False, False), (True, False)}
-        answer = await net.introduce("host:2", Said(N4, 4))
-        assert (answer.record, answer.begun) == (nodes[1].disk.record, True)
+        net = FakeNetwork()
+        nodes = [node.start() for node in three_nodes(net)]
+        await wait_until_joined(*nodes)
+        assert {(bool(info.founding_members), info.bootstrapped) for info in net.sent_infos} >= {
+            (False, False),
+            (True, False),
+        }
+        response = await net.exchange_bootstrap_info("host:2", BootstrapInfo(N4, 4))
+        assert (response.founding_members, response.bootstrapped) == (nodes[1].disk.founding_members, True)
 
     simulate(main)
 
 
 @pytest.mark.parametrize("write", [1, 2])
 @pytest.mark.parametrize("name", [N1, N3])
-def test_a_crash_at_any_write_is_gone_on_from(name: NodeId, write: int) -> None:
+def test_bootstrap_resumes_after_crash_at_any_write(name: NodeId, write: int) -> None:
     async def main() -> None:
-        nodes = three(Net())
+        nodes = three_nodes(FakeNetwork())
         victim = nodes[list(INITIAL).index(name)]
-        victim.dies_in_write = write
+        victim.crash_at_write = write
         for node in nodes:
             node.start()
         with contextlib.suppress(asyncio.CancelledError):
             await victim.running
         await asyncio.sleep(5)
         victim.start()
-        await born(*nodes)
-        assert len({node.disk.record for node in nodes}) == 1
+        await wait_until_joined(*nodes)
+        assert len({node.disk.founding_members for node in nodes}) == 1
 
     simulate(main)
 
 
-def test_one_that_was_wiped_asks_to_join_what_has_begun() -> None:
+def test_wiped_founder_joins_existing_cluster() -> None:
     async def main() -> None:
-        net = Net()
-        one, *_ = nodes = three(net)
+        net = FakeNetwork()
+        one, *_ = nodes = three_nodes(net)
         for node in nodes:
             node.start()
-        await born(*nodes)
+        await wait_until_joined(*nodes)
         cluster = one.disk.cluster
         wiped = Node(net, N3, 30)
-        async with of(*nodes, wiped):
+        async with killed_on_exit(*nodes, wiped):
             wiped.start()
             await asyncio.sleep(5)
-            assert wiped.birth.waits_for == "cannot join via host:2: no leader"
+            assert wiped.joiner.wait_reason == "cannot join via host:2: no leader"
             assert not wiped.writes
-            net.leads = led_by(one)
-            await born(wiped)
-            others = (N1, "host:1"), (N2, "host:2")
-            expected = StoredIdentity(N3, 30, cluster, begun=True, others=others)
+            net.handle_join = accept_joins(one)
+            await wait_until_joined(wiped)
+            peers = (N1, "host:1"), (N2, "host:2")
+            expected = StoredIdentity(N3, 30, cluster, bootstrapped=True, peers=peers)
             assert wiped.writes == [expected], "a wiped node must not become a founding voter"
-            address, wish, named = net.asked[-1]
-            assert wish == Join(Member(N3, 30, "host:3", voter=False, rises=True))
-            assert named == cluster, "the request must name the cluster, because another one may now use the address"
+            address, request, requested_cluster = net.requests[-1]
+            assert request == Join(Member(N3, 30, "host:3", is_voter=False, auto_promote=True))
+            assert requested_cluster == cluster, (
+                "the request must name the cluster, because another one may now use the address"
+            )
             assert address == "host:1"
-            assert wiped.birth._members == INITIAL
+            assert wiped.joiner._members == INITIAL
 
     simulate(main)
 
 
-def test_one_that_joins_asks_each_until_it_is_taken() -> None:
+def test_join_retries_each_address_until_accepted() -> None:
     async def main() -> None:
-        net = Net()
+        net = FakeNetwork()
         leader = Node(net, N1, 1, {}).start()
-        await born(leader)
+        await wait_until_joined(leader)
         joining = Node(net, N4, 4, {}, ["host:9", "host:1"], "host:4")
-        async with of(leader, joining):
+        async with killed_on_exit(leader, joining):
             joining.start()
-            await asyncio.sleep(10 * RETRY_S)
-            assert joining.birth.waits_for == "cannot join via host:1: no leader"
+            await asyncio.sleep(10 * RETRY_INTERVAL_S)
+            assert joining.joiner.wait_reason == "cannot join via host:1: no leader"
             assert not joining.writes
-            net.leads = lambda address, wish: MemberChangeResponse(
+            net.handle_join = lambda address, request: MemberChangeResponse(
                 result=MemberChangeResponse.REJECTED, message="this directory was removed"
             )
-            await asyncio.sleep(10 * RETRY_S)
-            assert joining.birth.waits_for == "cannot join via host:1: this directory was removed"
-            assert not joining.birth.introduced(Said(N2, 2)).begun
-            net.leads = led_by(leader)
-            await born(joining)
-            assert joining.writes == [StoredIdentity(N4, 4, leader.disk.cluster, begun=True, others=((N1, "host:1"),))]
-            assert joining.birth._members == {N1: "host:1", N4: "host:4"}
+            await asyncio.sleep(10 * RETRY_INTERVAL_S)
+            assert joining.joiner.wait_reason == "cannot join via host:1: this directory was removed"
+            assert not joining.joiner.on_bootstrap_info(BootstrapInfo(N2, 2)).bootstrapped
+            net.handle_join = accept_joins(leader)
+            await wait_until_joined(joining)
+            assert joining.writes == [
+                StoredIdentity(N4, 4, leader.disk.cluster, bootstrapped=True, peers=((N1, "host:1"),))
+            ]
+            assert joining.joiner._members == {N1: "host:1", N4: "host:4"}
 
     simulate(main)
 
 
-def test_one_that_may_join_one_cluster_only_is_taken_by_no_other() -> None:
+def test_join_is_restricted_to_required_cluster() -> None:
     """Otherwise a mistyped address could make a node under repair quarantine its data."""
 
     async def main() -> None:
-        net = Net()
+        net = FakeNetwork()
         joining = Node(net, N4, 4, {}, ["host:1"], "host:4")
-        async with of(joining):
-            joining.birth = ClusterJoiner(stored=joining.disk, persist=joining._keep, rpc=net)
+        async with killed_on_exit(joining):
+            joining.joiner = ClusterJoiner(stored=joining.disk, persist=joining._persist, rpc=net)
             net.nodes[joining.address] = joining
-            joining.running = asyncio.create_task(joining.birth.run(joining.address, {}, joining.join, "c-own"))
+            joining.running = asyncio.create_task(joining.joiner.run(joining.address, {}, joining.join, "c-own"))
             await asyncio.sleep(1)
-            for cluster, there in (("c-other", False), ("c-own", True)):
-                joining.birth.introduced(Said(N1, 1, cluster, begun=True, members=(Member(N4, 4, "host:4"),)))
-                await asyncio.sleep(5 * RETRY_S)
-                assert joining.running.done() is there
+            for cluster, should_join in (("c-other", False), ("c-own", True)):
+                joining.joiner.on_bootstrap_info(
+                    BootstrapInfo(N1, 1, cluster, bootstrapped=True, members=(Member(N4, 4, "host:4"),))
+                )
+                await asyncio.sleep(5 * RETRY_INTERVAL_S)
+                assert joining.running.done() is should_join
             assert joining.disk.cluster == "c-own"
 
     simulate(main)
 
 
-def test_an_answer_that_names_no_members_is_no_answer() -> None:
+def test_join_ignores_response_with_invalid_members() -> None:
     async def main() -> None:
-        net = Net()
+        net = FakeNetwork()
         leader = Node(net, N1, 1, {}).start()
-        await born(leader)
+        await wait_until_joined(leader)
         joining = Node(net, N4, 4, {}, ["host:1"], "host:4")
-        async with of(leader, joining):
-            net.leads = led_by(leader, Member(N1, 1, "nowhere"))
+        async with killed_on_exit(leader, joining):
+            net.handle_join = accept_joins(leader, Member(N1, 1, "nowhere"))
             joining.start()
             await asyncio.sleep(5)
             assert not joining.writes
-            assert joining.birth.waits_for.startswith("cannot join via 'nowhere' is not HOST:PORT")
-            net.leads = led_by(leader)
-            await born(joining)
+            assert joining.joiner.wait_reason.startswith("cannot join via 'nowhere' is not HOST:PORT")
+            net.handle_join = accept_joins(leader)
+            await wait_until_joined(joining)
 
     simulate(main)
 
 
-def test_a_crash_between_the_leaders_yes_and_the_disk_ends_well() -> None:
+def test_join_resumes_after_crash_before_persisting() -> None:
     async def main() -> None:
-        net = Net()
+        net = FakeNetwork()
         leader = Node(net, N1, 1, {}).start()
-        await born(leader)
-        net.leads = led_by(leader)
+        await wait_until_joined(leader)
+        net.handle_join = accept_joins(leader)
         joining = Node(net, N4, 4, {}, ["host:1"], "host:4")
-        joining.dies_in_write = 1
+        joining.crash_at_write = 1
         joining.start()
         with contextlib.suppress(asyncio.CancelledError):
             await joining.running
-        assert not joining.disk.begun
-        await born(joining.start())
-        assert [wish for _, wish, _ in net.asked] == [Join(Member(N4, 4, "host:4", voter=False, rises=True))] * 2
-        assert joining.disk == StoredIdentity(N4, 4, leader.disk.cluster, begun=True, others=((N1, "host:1"),))
+        assert not joining.disk.bootstrapped
+        await wait_until_joined(joining.start())
+        assert [request for _, request, _ in net.requests] == [
+            Join(Member(N4, 4, "host:4", is_voter=False, auto_promote=True))
+        ] * 2
+        assert joining.disk == StoredIdentity(N4, 4, leader.disk.cluster, bootstrapped=True, peers=((N1, "host:1"),))
 
     simulate(main)
 
 
-def test_a_first_member_that_is_told_to_join_its_own_cluster_keeps_its_record() -> None:
+def test_founder_that_joins_own_cluster_keeps_founding_members() -> None:
     """The log lacks the founding membership. Without its own copy, this voter would never campaign."""
 
     async def main() -> None:
-        net = Net()
-        nodes = three(net)
+        net = FakeNetwork()
+        nodes = three_nodes(net)
         late = nodes[2]
-        late.dies_in_write = 2
+        late.crash_at_write = 2
         for node in nodes:
             node.start()
-        await born(*nodes[:2])
+        await wait_until_joined(*nodes[:2])
         with contextlib.suppress(asyncio.CancelledError):
             await late.running
-        assert (late.disk.record, late.disk.begun) == (nodes[0].disk.record, False)
-        net.leads = led_by(nodes[0])
+        assert (late.disk.founding_members, late.disk.bootstrapped) == (nodes[0].disk.founding_members, False)
+        net.handle_join = accept_joins(nodes[0])
         late.initial, late.join = {}, ["host:1"]
-        await born(late.start())
-        assert late.disk.others == ((N1, "host:1"), (N2, "host:2"))
-        assert replace(late.disk, others=()) == StoredIdentity(
-            N3, 3, nodes[0].disk.cluster, nodes[0].disk.record, begun=True
+        await wait_until_joined(late.start())
+        assert late.disk.peers == ((N1, "host:1"), (N2, "host:2"))
+        assert replace(late.disk, peers=()) == StoredIdentity(
+            N3, 3, nodes[0].disk.cluster, nodes[0].disk.founding_members, bootstrapped=True
         )
 
     simulate(main)
 
 
-def test_what_is_on_record_of_another_cluster_is_not_kept() -> None:
+def test_join_discards_founding_members_of_another_cluster() -> None:
     async def main() -> None:
-        net = Net()
+        net = FakeNetwork()
         leader = Node(net, N1, 1, {}).start()
-        await born(leader)
-        net.leads = led_by(leader)
+        await wait_until_joined(leader)
+        net.handle_join = accept_joins(leader)
         joining = Node(net, N4, 4, {}, ["host:1"], "host:4")
-        record = (Member(N2, 2, "host:2"), Member(N4, 4, "host:4"))
-        joining.disk = joining.first = StoredIdentity(N4, 4, cluster_of(record), record)
-        await born(joining.start())
-        assert joining.disk == StoredIdentity(N4, 4, leader.disk.cluster, begun=True, others=((N1, "host:1"),))
+        founding_members = (Member(N2, 2, "host:2"), Member(N4, 4, "host:4"))
+        joining.disk = joining.initial_identity = StoredIdentity(
+            N4, 4, derive_cluster_id(founding_members), founding_members
+        )
+        await wait_until_joined(joining.start())
+        assert joining.disk == StoredIdentity(N4, 4, leader.disk.cluster, bootstrapped=True, peers=((N1, "host:1"),))
 
     simulate(main)
 
 
-def test_what_is_begun_asks_nobody_again() -> None:
+def test_restart_does_not_bootstrap_again() -> None:
     async def main() -> None:
-        nodes = three(Net())
+        nodes = three_nodes(FakeNetwork())
         for node in nodes:
             node.start()
-        await born(*nodes)
+        await wait_until_joined(*nodes)
         one = nodes[0]
         await one.restart()
-        await born(one)
+        await wait_until_joined(one)
         one.initial, one.join = {}, ["host:9"]
         await one.restart()
-        await born(one)
+        await wait_until_joined(one)
         assert len(one.writes) == 2
-        assert one.birth._members == INITIAL
+        assert one.joiner._members == INITIAL
 
     simulate(main)
 
 
-def texts(caplog: pytest.LogCaptureFixture) -> list[str]:
+def logged_reasons(caplog: pytest.LogCaptureFixture) -> list[str]:
     """Return the wait reason of each log record, or its message if it has none."""
     return [getattr(record, "fields", {}).get("reason", record.getMessage()) for record in caplog.records]
 
 
-def test_nodes_that_were_given_different_names_say_so_once(caplog: pytest.LogCaptureFixture) -> None:
+def test_logs_initial_cluster_mismatch_once(caplog: pytest.LogCaptureFixture) -> None:
     async def main() -> None:
-        net = Net()
+        net = FakeNetwork()
         one, two = Node(net, N1, 1), Node(net, N2, 2, {N1: "host:1", N2: "host:2"})
-        async with of(one, two):
+        async with killed_on_exit(one, two):
             one.start(), two.start()
             await asyncio.sleep(120)
-            assert "the initial cluster of n2 (n1=host:1, n2=host:2) differs" in one.birth.waits_for
+            assert "the initial cluster of n2 (n1=host:1, n2=host:2) differs" in one.joiner.wait_reason
             assert not one.writes + two.writes
-            assert len(texts(caplog)) == len(set(texts(caplog))) <= 4
+            assert len(logged_reasons(caplog)) == len(set(logged_reasons(caplog))) <= 4
             # The operator corrects the configuration.
             two.initial = INITIAL
             await two.restart()
-            three_ = Node(net, N3, 3)
-            await born(one, two, three_.start())
+            three = Node(net, N3, 3)
+            await wait_until_joined(one, two, three.start())
 
     with caplog.at_level(logging.INFO):
         simulate(main)
 
 
 @pytest.mark.parametrize("wiped", [True, False])
-def test_troubles_that_take_turns_are_each_said_once(caplog: pytest.LogCaptureFixture, *, wiped: bool) -> None:
+def test_logs_alternating_wait_reasons_once_each(caplog: pytest.LogCaptureFixture, *, wiped: bool) -> None:
     async def main() -> None:
-        net = Net()
-        nodes = three(net)
+        net = FakeNetwork()
+        nodes = three_nodes(net)
         for node in nodes:
             node.start()
-        await born(*nodes)
+        await wait_until_joined(*nodes)
         caplog.clear()
-        told: Any = (INITIAL, ()) if wiped else ({}, ["host:1", "host:2", "host:9"])
-        waits = Node(net, N3, 30, *told)
-        async with of(*nodes, waits):
-            waits.start()
+        settings: Any = (INITIAL, ()) if wiped else ({}, ["host:1", "host:2", "host:9"])
+        joining = Node(net, N3, 30, *settings)
+        async with killed_on_exit(*nodes, joining):
+            joining.start()
             await asyncio.sleep(120)
-            assert len(texts(caplog)) == len(set(texts(caplog)))
-            assert {"cannot join via host:1: no leader", "cannot join via host:2: no leader"} < set(texts(caplog))
+            assert len(logged_reasons(caplog)) == len(set(logged_reasons(caplog)))
+            assert {"cannot join via host:1: no leader", "cannot join via host:2: no leader"} < set(
+                logged_reasons(caplog)
+            )
 
     with caplog.at_level(logging.INFO):
         simulate(main)
 
 
-def test_what_is_remembered_of_troubles_is_bounded() -> None:
+def test_logged_wait_reasons_are_bounded() -> None:
     async def main() -> None:
-        birth = Node(Net(), N1, 1).start().birth
-        for number in range(10 * MAX_LOGGED):
-            birth._note_obstacle(f"reason {number}")
-            assert len(birth._logged) <= MAX_LOGGED
+        joiner = Node(FakeNetwork(), N1, 1).start().joiner
+        for number in range(10 * MAX_LOGGED_REASONS):
+            joiner._set_wait_reason(f"reason {number}")
+            assert len(joiner._logged) <= MAX_LOGGED_REASONS
 
     simulate(main)

@@ -5,46 +5,50 @@ from msgspec.structs import replace
 from durable_streams_cluster.common.errors import CorruptData
 from durable_streams_cluster.common.ids import Index, Term
 from durable_streams_cluster.raft import (
-    Begun,
     EntryId,
     Heartbeat,
+    StartupState,
 )
-from durable_streams_cluster.transport.handshake import Reason
-from durable_streams_cluster.transport.peers import Identity
-from tests.cluster.membership.harness import BEGUN, N2, N3, place
+from durable_streams_cluster.transport.handshake import RejectionReason
+from durable_streams_cluster.transport.peers import PeerIdentity
+from tests.cluster.membership.harness import N2, N3, STARTUP_STATE, running_member
 from tests.cluster.transport.harness import run
 
 
-def test_a_life_that_has_forgotten_what_an_earlier_one_showed_is_refused_for_that() -> None:
+def test_rejects_run_that_starts_behind_an_earlier_run() -> None:
     async def main() -> None:
-        async with place(N2) as made:
-            first = Identity("c-1", N2, 2, begun=Begun(1, Term(4), EntryId(Term(4), Index(9))))
-            assert made.node._check_peer(first) is None
-            made.driver.core.lives.heard(N2, Heartbeat(Term(4), Index(0), 0, 0, Index(12)), own_entry=False)
-            assert made.node._check_peer(first) is None, "the run that made the progress is not stale"
-            refusal = made.node._check_peer(replace(first, begun=replace(first.begun, life=2)))
-            assert refusal is not None
-            assert refusal.reason is Reason.IMAGE
-            other = replace(first, incarnation=3, begun=replace(first.begun, life=3))
-            assert made.node._check_peer(other) is None, "a different data directory has its own history"
-            assert made.node._check_peer(replace(first, begun=None)) is None
+        async with running_member(N2) as member:
+            first = PeerIdentity("c-1", N2, 2, startup_state=StartupState(1, Term(4), EntryId(Term(4), Index(9))))
+            assert member.endpoint._check_peer(first) is None
+            member.driver.core.rollback_detector.observe(
+                N2, Heartbeat(Term(4), Index(0), 0, 0, Index(12)), acks_current_term=False
+            )
+            assert member.endpoint._check_peer(first) is None, "the run that made the progress is not stale"
+            rejection = member.endpoint._check_peer(
+                replace(first, startup_state=replace(first.startup_state, run_id=2))
+            )
+            assert rejection is not None
+            assert rejection.reason is RejectionReason.STALE_DATA_DIR
+            other = replace(first, instance_id=3, startup_state=replace(first.startup_state, run_id=3))
+            assert member.endpoint._check_peer(other) is None, "a different data directory has its own history"
+            assert member.endpoint._check_peer(replace(first, startup_state=None)) is None
 
     run(main())
 
 
-def test_it_says_with_what_it_began() -> None:
+def test_handshake_includes_startup_state() -> None:
     async def main() -> None:
-        async with place(N2) as made:
-            assert made.node.transport._dialing.identity.begun == BEGUN
+        async with running_member(N2) as member:
+            assert member.endpoint.transport._dialer_context.identity.startup_state == STARTUP_STATE
 
     run(main())
 
 
-def test_whoever_is_told_that_its_directory_is_an_old_image_ends_as_with_a_damaged_one() -> None:
+def test_stale_data_dir_rejection_fails_node_as_corrupt() -> None:
     async def main() -> None:
-        async with place(N2) as made:
-            made.node.transport._told_old(N3, "log was rolled back")
-            (failure,) = made.driver.failures
+        async with running_member(N2) as member:
+            member.endpoint.transport._on_stale_data_dir(N3, "log was rolled back")
+            (failure,) = member.driver.failures
             assert isinstance(failure, CorruptData)
             assert str(failure).startswith("n3 reports a stale data directory: log was rolled back. It can no longer")
 

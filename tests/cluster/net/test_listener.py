@@ -14,10 +14,10 @@ import pytest
 import uvloop
 
 from durable_streams_cluster.net.listener import Acceptor
-from tests.cluster.http_server.harness import until
+from tests.cluster.http_server.harness import wait_until
 
 
-class Listener:
+class FlakyListener:
     """A listening socket whose ``accept`` fails while ``failure`` is set."""
 
     def __init__(self) -> None:
@@ -48,18 +48,18 @@ class Hello(asyncio.Protocol):
 
 @contextlib.asynccontextmanager
 async def accepting(
-    listener: Listener, retry_s: float, protocol: Callable[[], asyncio.Protocol] = Hello
+    listener: FlakyListener, retry_s: float, protocol: Callable[[], asyncio.Protocol] = Hello
 ) -> AsyncIterator[Acceptor]:
-    acceptor = Acceptor("http", cast("socket.socket", listener), protocol, retry_s, secured=None, room=lambda: 1)
+    acceptor = Acceptor("http", cast("socket.socket", listener), protocol, retry_s, tls=None, free_slots=lambda: 1)
     acceptor.start()
     try:
         yield acceptor
     finally:
         acceptor.close()
-        await acceptor.settle()
+        await acceptor.wait_for_pending()
 
 
-async def greeting(listener: Listener) -> bytes:
+async def read_hello(listener: FlakyListener) -> bytes:
     reader, writer = await asyncio.open_connection("127.0.0.1", listener.port)
     with contextlib.closing(writer):
         return await reader.read()
@@ -71,13 +71,13 @@ def run(test: Any, *arguments: Any) -> None:
 
 
 @pytest.mark.parametrize("code", [errno.EMFILE, errno.ENFILE, errno.ENOBUFS, errno.ENOMEM])
-def test_without_descriptors_it_waits_and_the_loop_is_free(code: int, caplog: pytest.LogCaptureFixture) -> None:
+def test_backs_off_on_resource_exhaustion(code: int, caplog: pytest.LogCaptureFixture) -> None:
     async def scenario() -> None:
-        listener = Listener()
+        listener = FlakyListener()
         listener.failure = code
         async with accepting(listener, 3600):
-            waiting = asyncio.create_task(greeting(listener))
-            await until(lambda: listener.calls > 0)
+            waiting = asyncio.create_task(read_hello(listener))
+            await wait_until(lambda: listener.calls > 0)
             for _ in range(1000):
                 await asyncio.sleep(0)
             assert listener.calls == 1, "accept must not be retried immediately"
@@ -92,15 +92,15 @@ def test_without_descriptors_it_waits_and_the_loop_is_free(code: int, caplog: py
     ]
 
 
-def test_what_waited_is_served_when_there_are_descriptors_again(caplog: pytest.LogCaptureFixture) -> None:
+def test_serves_backlog_after_descriptors_are_freed(caplog: pytest.LogCaptureFixture) -> None:
     caplog.set_level(logging.INFO)
 
     async def scenario() -> None:
-        listener = Listener()
+        listener = FlakyListener()
         listener.failure = errno.EMFILE
         async with accepting(listener, 0):
-            waiting = [asyncio.create_task(greeting(listener)) for _ in range(40)]
-            await until(lambda: listener.calls > 10)
+            waiting = [asyncio.create_task(read_hello(listener)) for _ in range(40)]
+            await wait_until(lambda: listener.calls > 10)
             listener.failure = None
             assert await asyncio.gather(*waiting) == [b"hello"] * 40
 
@@ -111,8 +111,8 @@ def test_what_waited_is_served_when_there_are_descriptors_again(caplog: pytest.L
 
 
 @pytest.mark.parametrize("code", [errno.ECONNABORTED, errno.EPROTO, errno.EHOSTUNREACH])
-def test_a_connection_that_is_gone_stops_nobody(code: int, caplog: pytest.LogCaptureFixture) -> None:
-    class FailsOnce(Listener):
+def test_aborted_connection_does_not_pause_accepting(code: int, caplog: pytest.LogCaptureFixture) -> None:
+    class FailsOnce(FlakyListener):
         def accept(self) -> tuple[socket.socket, Any]:
             self.failure = code if self.calls == 0 else None
             return super().accept()
@@ -120,21 +120,21 @@ def test_a_connection_that_is_gone_stops_nobody(code: int, caplog: pytest.LogCap
     async def scenario() -> None:
         listener = FailsOnce()
         async with accepting(listener, 3600):
-            assert await greeting(listener) == b"hello"
+            assert await read_hello(listener) == b"hello"
 
     run(scenario)
     assert not caplog.records
 
 
-def test_the_port_is_free_after_the_close_also_while_it_waits() -> None:
+def test_close_releases_port_even_during_backoff() -> None:
     async def scenario(failure: int | None) -> None:
-        listener = Listener()
+        listener = FlakyListener()
         listener.failure = failure
         async with accepting(listener, 0) as acceptor:
             reader, writer = await asyncio.open_connection("127.0.0.1", listener.port)
-            await until(lambda: listener.calls > 0)
+            await wait_until(lambda: listener.calls > 0)
             acceptor.close()
-            await acceptor.settle()
+            await acceptor.wait_for_pending()
             calls = listener.calls
             with contextlib.suppress(ConnectionResetError):
                 assert await reader.read() == (b"hello" if failure is None else b"")
@@ -147,53 +147,53 @@ def test_the_port_is_free_after_the_close_also_while_it_waits() -> None:
     run(scenario, errno.EMFILE)
 
 
-def test_memory_is_returned_when_the_last_of_a_crowd_has_left(monkeypatch: pytest.MonkeyPatch) -> None:
-    returned: list[bool] = []
+def test_trims_heap_after_handshake_burst(monkeypatch: pytest.MonkeyPatch) -> None:
+    trims: list[bool] = []
     monkeypatch.setattr("durable_streams_cluster.net.listener.BURST_HANDSHAKES", 3)
-    monkeypatch.setattr("durable_streams_cluster.net.listener.trim_heap", lambda: returned.append(True))
+    monkeypatch.setattr("durable_streams_cluster.net.listener.trim_heap", lambda: trims.append(True))
 
     class CountingProvider:
         calls = 0
 
         @property
-        def incoming(self) -> ssl.SSLContext:
+        def server_context(self) -> ssl.SSLContext:
             self.calls += 1
             return ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
 
-    async def scenario(count: int, times: int) -> None:
-        listener, secured = Listener(), CountingProvider()
-        acceptor = Acceptor("http", cast("socket.socket", listener), Hello, secured=secured, room=lambda: 9)
+    async def scenario(count: int, expected_trims: int) -> None:
+        listener, tls = FlakyListener(), CountingProvider()
+        acceptor = Acceptor("http", cast("socket.socket", listener), Hello, tls=tls, free_slots=lambda: 9)
         acceptor.start()
-        silent = [await asyncio.open_connection("127.0.0.1", listener.port) for _ in range(count)]
-        await until(lambda: secured.calls == count)
-        assert not returned
-        for _, writer in silent:
+        idle_clients = [await asyncio.open_connection("127.0.0.1", listener.port) for _ in range(count)]
+        await wait_until(lambda: tls.calls == count)
+        assert not trims
+        for _, writer in idle_clients:
             writer.close()
-        await acceptor.settle()
-        assert len(returned) == times
+        await acceptor.wait_for_pending()
+        assert len(trims) == expected_trims
         acceptor.close()
 
     run(scenario, 3, 0)
     run(scenario, 4, 1)
 
 
-def test_what_is_accepted_is_set_up_as_a_server_would() -> None:
-    made: list[asyncio.Transport] = []
+def test_accepted_socket_is_nonblocking_with_nodelay() -> None:
+    transports: list[asyncio.Transport] = []
 
     class Recorder(asyncio.Protocol):
         def connection_made(self, transport: asyncio.BaseTransport) -> None:
-            made.append(cast("asyncio.Transport", transport))
+            transports.append(cast("asyncio.Transport", transport))
 
     async def scenario() -> None:
-        listener = Listener()
+        listener = FlakyListener()
         async with accepting(listener, 0, Recorder):
             _, writer = await asyncio.open_connection("127.0.0.1", listener.port)
-            await until(lambda: bool(made))
-            accepted = made[0].get_extra_info("socket")
+            await wait_until(lambda: bool(transports))
+            accepted = transports[0].get_extra_info("socket")
             assert accepted.getsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY)
             assert not os.get_blocking(accepted.fileno())
-            assert made[0].get_extra_info("peername") == writer.get_extra_info("sockname")
-            made[0].abort()
+            assert transports[0].get_extra_info("peername") == writer.get_extra_info("sockname")
+            transports[0].abort()
             writer.close()
 
     run(scenario)

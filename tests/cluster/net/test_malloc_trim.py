@@ -7,22 +7,22 @@ import pytest
 from durable_streams_cluster.net.listener import trim_heap
 from tests.support.server_process import resident_mb
 
-LIBRARY = ctypes.CDLL(None)
-PIECE = 100_000
+LIBC = ctypes.CDLL(None)
+BLOCK_BYTES = 100_000
 """Below the mmap threshold of glibc, above which freed blocks are returned automatically."""
-PIECES = 1000
+BLOCK_COUNT = 1000
 
 
-@pytest.mark.skipif(not hasattr(LIBRARY, "malloc_trim"), reason="requires glibc")
-def test_what_is_free_before_something_used_is_returned() -> None:
-    LIBRARY.malloc.restype, LIBRARY.malloc.argtypes = ctypes.c_void_p, [ctypes.c_size_t]
-    LIBRARY.free.restype, LIBRARY.free.argtypes = None, [ctypes.c_void_p]
-    *pieces, last = [LIBRARY.malloc(PIECE) for _ in range(PIECES)]
-    for piece in pieces:
-        ctypes.memset(piece, 1, PIECE)
-    for piece in pieces:
-        LIBRARY.free(piece)
+@pytest.mark.skipif(not hasattr(LIBC, "malloc_trim"), reason="requires glibc")
+def test_releases_free_blocks_below_a_live_block() -> None:
+    LIBC.malloc.restype, LIBC.malloc.argtypes = ctypes.c_void_p, [ctypes.c_size_t]
+    LIBC.free.restype, LIBC.free.argtypes = None, [ctypes.c_void_p]
+    *blocks, last = [LIBC.malloc(BLOCK_BYTES) for _ in range(BLOCK_COUNT)]
+    for block in blocks:
+        ctypes.memset(block, 1, BLOCK_BYTES)
+    for block in blocks:
+        LIBC.free(block)
     before = resident_mb()
     trim_heap()
-    assert before - resident_mb() > PIECES * PIECE / 2**20 / 2
-    LIBRARY.free(last)
+    assert before - resident_mb() > BLOCK_COUNT * BLOCK_BYTES / 2**20 / 2
+    LIBC.free(last)

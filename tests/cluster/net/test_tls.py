@@ -15,9 +15,9 @@ from durable_streams_cluster.common.limits import Limits
 from durable_streams_cluster.config.schema import TlsFiles
 from durable_streams_cluster.http_server.server import HttpServer
 from durable_streams_cluster.net import listener
-from durable_streams_cluster.net.tls import Certificates
-from tests.cluster.auth.factories import looped
-from tests.support.certificates import Office
+from durable_streams_cluster.net.tls import TlsReloader
+from tests.cluster.auth.factories import async_test
+from tests.support.certificates import CertificateAuthority
 from tests.support.http_stack import http_server
 
 LARGE = b"x" * 3_000_000
@@ -33,7 +33,7 @@ async def app(scope: dict[str, Any], _: Any, send: Any) -> None:
 
 
 @asynccontextmanager
-async def serving(certificates: Certificates, limits: Limits | None = None) -> AsyncIterator[HttpServer]:
+async def serving(certificates: TlsReloader, limits: Limits | None = None) -> AsyncIterator[HttpServer]:
     server = http_server(app, "127.0.0.1", 0, limits or Limits(), tls=certificates)
     await server.start()
     try:
@@ -42,11 +42,11 @@ async def serving(certificates: Certificates, limits: Limits | None = None) -> A
         await server.stop()
 
 
-def client(office: Office, name: str | None = None) -> ssl.SSLContext:
-    context = ssl.create_default_context(cafile=office.ca)
+def client_context(ca: CertificateAuthority, name: str | None = None) -> ssl.SSLContext:
+    context = ssl.create_default_context(cafile=ca.ca)
     context.verify_flags |= ssl.VERIFY_X509_STRICT  # The default from Python 3.13 on.
     if name is not None:
-        files = office.files(name)
+        files = ca.files(name)
         context.load_cert_chain(files.certificate, files.key)
     return context
 
@@ -66,96 +66,98 @@ async def get(server: HttpServer, context: ssl.SSLContext | None, times: int = 1
         writer.close()
 
 
-@looped
-async def test_answers_come_whole_however_often_and_however_large(tmp_path: Path) -> None:
+@async_test
+async def test_sends_repeated_large_responses(tmp_path: Path) -> None:
     """Responses larger than the write buffer exercise pausing and resuming of the TLS transport."""
-    office = Office(tmp_path)
-    async with serving(Certificates(office.files("node"))) as server:
-        body, shown = await get(server, client(office), times=5)
-        assert (body, shown["subject"]) == (b"()", ((("commonName", "node"),),))
+    ca = CertificateAuthority(tmp_path)
+    async with serving(TlsReloader(ca.files("node"))) as server:
+        body, server_cert = await get(server, client_context(ca), times=5)
+        assert (body, server_cert["subject"]) == (b"()", ((("commonName", "node"),),))
 
 
-@looped
-async def test_a_client_shows_who_it_is_or_does_not_get_in(tmp_path: Path) -> None:
-    office, other = Office(tmp_path), Office(tmp_path, "other")
-    async with serving(Certificates(office.files("node", asks=True))) as server:
-        body, _ = await get(server, client(office, "worker"))
+@async_test
+async def test_requires_trusted_client_certificate(tmp_path: Path) -> None:
+    ca, other_ca = CertificateAuthority(tmp_path), CertificateAuthority(tmp_path, "other")
+    async with serving(TlsReloader(ca.files("node", verify_peers=True))) as server:
+        body, _ = await get(server, client_context(ca, "worker"))
         assert body == b"('worker', 'localhost', '127.0.0.1')"
-        stranger = client(office)
-        files = other.files("worker2")
-        stranger.load_cert_chain(files.certificate, files.key)
-        for context in (client(office), stranger, None):
+        untrusted = client_context(ca)
+        files = other_ca.files("worker2")
+        untrusted.load_cert_chain(files.certificate, files.key)
+        for context in (client_context(ca), untrusted, None):
             with pytest.raises((ssl.SSLError, OSError, asyncio.IncompleteReadError)):
                 await get(server, context)
         assert server.requests == 1
 
 
-@looped
-async def test_who_says_nothing_makes_room_for_others(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+@async_test
+async def test_aborts_oldest_handshake_at_limit(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(listener, "MAX_HANDSHAKES", 3)
-    office = Office(tmp_path)
-    async with serving(Certificates(office.files("node"))) as server, AsyncExitStack() as stack:
-        silent = []
+    ca = CertificateAuthority(tmp_path)
+    async with serving(TlsReloader(ca.files("node"))) as server, AsyncExitStack() as stack:
+        idle_clients = []
         for _ in range(5):
             reader, writer = await asyncio.open_connection("127.0.0.1", server.port)
             stack.callback(writer.close)
-            silent.append(reader)
-        assert [await reader.read() for reader in silent[:2]] == [b"", b""]
-        assert (await get(server, client(office)))[0] == b"()"
-        assert await silent[2].read() == b""
-        assert not any(reader.at_eof() for reader in silent[3:])
+            idle_clients.append(reader)
+        assert [await reader.read() for reader in idle_clients[:2]] == [b"", b""]
+        assert (await get(server, client_context(ca)))[0] == b"()"
+        assert await idle_clients[2].read() == b""
+        assert not any(reader.at_eof() for reader in idle_clients[3:])
 
 
-@looped
-async def test_what_is_replaced_is_shown_to_the_next_one(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
-    office = Office(tmp_path)
-    certificates = Certificates(office.files("node"))
+@async_test
+async def test_new_connections_use_reloaded_certificate(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
+    ca = CertificateAuthority(tmp_path)
+    certificates = TlsReloader(ca.files("node"))
     async with serving(certificates) as server:
-        (tmp_path / "node.crt").write_bytes(office.papers("mismatched").certificate)
+        (tmp_path / "node.crt").write_bytes(ca.issue("mismatched").certificate)
         for _ in range(2):
-            await certificates.look()
-        assert "does not match the private key" in certificates.problem
-        assert len([each for each in caplog.records if each.levelname == "ERROR"]) == 1, "the error is logged once"
-        assert (await get(server, client(office)))[1]["subject"] == ((("commonName", "node"),),)
-        office.write("node", office.papers("new"))
-        await certificates.look()
-        assert not certificates.problem
-        assert (await get(server, client(office)))[1]["subject"] == ((("commonName", "new"),),)
+            await certificates.reload()
+        assert "does not match the private key" in certificates.last_error
+        assert len([record for record in caplog.records if record.levelname == "ERROR"]) == 1, (
+            "the error is logged once"
+        )
+        assert (await get(server, client_context(ca)))[1]["subject"] == ((("commonName", "node"),),)
+        ca.write("node", ca.issue("new"))
+        await certificates.reload()
+        assert not certificates.last_error
+        assert (await get(server, client_context(ca)))[1]["subject"] == ((("commonName", "new"),),)
 
 
-@looped
-async def test_who_says_nothing_takes_no_place_for_ever(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+@async_test
+async def test_idle_handshake_times_out(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """An incomplete handshake counts toward the connection limit and has its own timeout."""
     monkeypatch.setattr("durable_streams_cluster.net.listener.HANDSHAKE_TIMEOUT_S", 0.2)
-    office = Office(tmp_path)
-    async with serving(Certificates(office.files("node")), Limits(max_connections=2)) as server:
-        silent = [await asyncio.open_connection("127.0.0.1", server.port) for _ in range(3)]
-        for reader, _ in reversed(silent):
+    ca = CertificateAuthority(tmp_path)
+    async with serving(TlsReloader(ca.files("node")), Limits(max_connections=2)) as server:
+        idle_clients = [await asyncio.open_connection("127.0.0.1", server.port) for _ in range(3)]
+        for reader, _ in reversed(idle_clients):
             assert await reader.read() == b""
-        await get(server, client(office))
-        for _, writer in silent:
+        await get(server, client_context(ca))
+        for _, writer in idle_clients:
             writer.close()
 
 
-def test_files_that_cannot_be_used(tmp_path: Path) -> None:
-    office = Office(tmp_path)
-    good = office.files("node")
+def test_rejects_unusable_files(tmp_path: Path) -> None:
+    ca = CertificateAuthority(tmp_path)
+    good = ca.files("node")
     with pytest.raises(ConfigError, match="nowhere: No such file"):
-        Certificates(TlsFiles(f"{tmp_path}/nowhere", good.key, None))
+        TlsReloader(TlsFiles(f"{tmp_path}/nowhere", good.key, None))
     with pytest.raises(ConfigError, match="does not match the private key"):
-        Certificates(TlsFiles(good.certificate, office.files("other").key, None))
+        TlsReloader(TlsFiles(good.certificate, ca.files("other").key, None))
     with pytest.raises(ConfigError, match="invalid certificate"):
-        Certificates(TlsFiles(good.certificate, good.key, good.key))
+        TlsReloader(TlsFiles(good.certificate, good.key, good.key))
 
 
-@looped
-async def test_one_that_has_expired_is_not_believed(tmp_path: Path) -> None:
-    office = Office(tmp_path)
-    files = office.files("node", asks=True)
-    async with serving(Certificates(files)) as server:
-        context = client(office)
-        late = office.papers("late", lasts=timedelta(minutes=-1))
-        office.write("late", late)
+@async_test
+async def test_rejects_expired_client_certificate(tmp_path: Path) -> None:
+    ca = CertificateAuthority(tmp_path)
+    files = ca.files("node", verify_peers=True)
+    async with serving(TlsReloader(files)) as server:
+        context = client_context(ca)
+        expired = ca.issue("late", lifetime=timedelta(minutes=-1))
+        ca.write("late", expired)
         context.load_cert_chain(tmp_path / "late.crt", tmp_path / "late.key")
         with pytest.raises((ssl.SSLError, OSError, asyncio.IncompleteReadError)):
             await get(server, context)

@@ -21,8 +21,8 @@ from durable_streams_cluster.raft import (
     entry_crc,
 )
 from durable_streams_cluster.raft.membership import decode
-from durable_streams_cluster.raft.progress import State
-from tests.cluster.raft.disk import Disk, Image, Machine
+from durable_streams_cluster.raft.progress import ProgressState
+from tests.cluster.raft.disk import Disk, DiskImage, StateMachine
 
 
 class Checker:
@@ -33,49 +33,53 @@ class Checker:
         self._leaders: dict[Term, NodeId] = {}
         self._seen: dict[EntryId, tuple[int, Term | None]] = {}
         """The checksum and the predecessor's term of every entry that any member has had."""
-        self.chosen: dict[Index, Term] = {}
+        self.committed_terms: dict[Index, Term] = {}
         """The term of each committed index."""
-        self.top = Index(0)
+        self.max_committed = Index(0)
         """The highest committed index."""
-        self._applied: dict[Index, Machine] = {Index(0): Machine()}
-        self._floors: dict[object, Index] = {}
+        self._applied: dict[Index, StateMachine] = {Index(0): StateMachine()}
+        self._min_read_indexes: dict[object, Index] = {}
         """The highest committed index at the start of each pending read."""
-        self.answered = 0
+        self.confirmed_reads = 0
 
-    def stepped(self, node: NodeId, core: RaftCore, before: Status, after: Status, cores: list[RaftCore]) -> None:
+    def on_step(self, node: NodeId, core: RaftCore, before: Status, after: Status, cores: list[RaftCore]) -> None:
         """Check election safety, leader completeness and newly committed entries after a member's step."""
         if after.role is Role.LEADER:
             first = self._leaders.setdefault(after.hard_state.term, node)
             assert first == node, f"two leaders in term {after.hard_state.term}: {first} and {node}"
             if before.role is not Role.LEADER or before.hard_state.term != after.hard_state.term:
-                self._is_complete(core, Index(1))
+                self._check_leader_completeness(core, Index(1))
         for number in range(before.committed + 1, after.committed + 1):
             index = Index(number)
             term = core.log.term_at(index)
             if term is not None:
-                self._committed(EntryId(term, index), core, cores)
+                self._on_commit(EntryId(term, index), core, cores)
 
-    def _committed(self, entry: EntryId, by: RaftCore, cores: list[RaftCore]) -> None:
-        known = self.chosen.get(entry.index)
-        if known is not None:
-            assert known == entry.term, f"{entry} is committed, but term {known} was already committed at that index"
+    def _on_commit(self, entry: EntryId, committer: RaftCore, cores: list[RaftCore]) -> None:
+        previous = self.committed_terms.get(entry.index)
+        if previous is not None:
+            assert previous == entry.term, (
+                f"{entry} is committed, but term {previous} was already committed at that index"
+            )
             return
-        assert entry.index == self.top + 1, f"{entry} is committed with a gap after {self.top}"
-        voters = by.membership.voters
-        holders = [node for node in voters if self._disks[node].durable.holds(entry)]
+        assert entry.index == self.max_committed + 1, f"{entry} is committed with a gap after {self.max_committed}"
+        voters = committer.membership.voters
+        holders = [node for node in voters if self._disks[node].durable.contains(entry)]
         assert 2 * len(holders) > len(voters), f"{entry} is committed, but durable only on {holders} of {voters}"
-        self.chosen[entry.index], self.top = entry.term, entry.index
+        self.committed_terms[entry.index], self.max_committed = entry.term, entry.index
         for core in cores:
-            if core.role is Role.LEADER and core.term >= by.term:
-                self._is_complete(core, entry.index)
+            if core.role is Role.LEADER and core.term >= committer.term:
+                self._check_leader_completeness(core, entry.index)
 
-    def _is_complete(self, leader: RaftCore, start: Index) -> None:
+    def _check_leader_completeness(self, leader: RaftCore, start: Index) -> None:
         """Check leader completeness: every committed entry is in the log of each later leader."""
-        for number in range(max(start, leader.log.committed + 1), self.top + 1):
+        for number in range(max(start, leader.log.committed + 1), self.max_committed + 1):
             index = Index(number)
-            assert leader.log.term_at(index) == self.chosen[index], f"a leader lacks {self.chosen[index]}/{index}"
+            assert leader.log.term_at(index) == self.committed_terms[index], (
+                f"a leader lacks {self.committed_terms[index]}/{index}"
+            )
 
-    def handed(self, core: RaftCore, ready: Ready) -> None:
+    def on_ready(self, core: RaftCore, ready: Ready) -> None:
         """Check log matching by induction: an entry always has the same content and the same predecessor."""
         if not ready.entries:
             return
@@ -87,58 +91,60 @@ class Checker:
             assert entry_crc(entry) == entry.crc
             previous = entry.term
 
-    def apply(self, machine: Machine, entry: Entry) -> Machine:
+    def apply(self, machine: StateMachine, entry: Entry) -> StateMachine:
         """Apply an entry and return the new state. Check that all members apply the same entries, in order, once."""
         assert entry.index == machine.applied.index + 1, f"{entry.index} applied after {machine.applied.index}"
-        assert self.chosen[entry.index] == entry.term
+        assert self.committed_terms[entry.index] == entry.term
         digest = crc32(b"%d/%d %s" % (entry.term, entry.index, entry.data), machine.digest)
         membership = decode(entry.data) if entry.kind is EntryKind.MEMBERSHIP else machine.membership
-        made = Machine(EntryId(entry.term, entry.index), digest, membership)
-        self.holds(made)
-        return made
+        new_state = StateMachine(EntryId(entry.term, entry.index), digest, membership)
+        self._check_state(new_state)
+        return new_state
 
-    def holds(self, machine: Machine) -> None:
+    def _check_state(self, machine: StateMachine) -> None:
         """Check that a state matches that of every other member at the same applied index."""
-        known = self._applied.setdefault(machine.applied.index, machine)
-        assert machine.applied == known.applied, f"two entries applied at {machine.applied.index}"
-        assert machine.digest == known.digest, f"two states at {machine.applied.index}"
-        if known.membership is None:
+        previous = self._applied.setdefault(machine.applied.index, machine)
+        assert machine.applied == previous.applied, f"two entries applied at {machine.applied.index}"
+        assert machine.digest == previous.digest, f"two states at {machine.applied.index}"
+        if previous.membership is None:
             self._applied[machine.applied.index] = machine
         elif machine.membership is not None:
-            assert machine.membership == known.membership, f"two memberships at {machine.applied.index}"
+            assert machine.membership == previous.membership, f"two memberships at {machine.applied.index}"
 
-    def asked(self, token: object) -> None:
+    def on_read_start(self, token: object) -> None:
         """Record the start of a read."""
-        self._floors[token] = self.top
+        self._min_read_indexes[token] = self.max_committed
 
-    def answer(self, token: object, index: Index) -> None:
+    def on_read_confirmed(self, token: object, index: Index) -> None:
         """Check that the read index covers everything that was committed before the read started."""
-        floor = self._floors.pop(token)
-        assert index >= floor, f"read {token} got index {index}, but {floor} was committed before it started"
-        assert index <= self.top
-        self.answered += 1
+        min_index = self._min_read_indexes.pop(token)
+        assert index >= min_index, f"read {token} got index {index}, but {min_index} was committed before it started"
+        assert index <= self.max_committed
+        self.confirmed_reads += 1
 
-    def failed(self, token: object) -> None:
+    def on_read_failed(self, token: object) -> None:
         """Discard a failed read."""
-        self._floors.pop(token)
+        self._min_read_indexes.pop(token)
 
-    def sent(self, node: NodeId, core: RaftCore, outgoing: Outgoing) -> None:
+    def on_send(self, node: NodeId, core: RaftCore, outgoing: Outgoing) -> None:
         """Check that the state a message relies on is durable when the message is sent (thesis 3.3)."""
         disk, message = self._disks[node].durable, outgoing.message
         match message:
-            case RequestVote(pre=False):
-                _promised(disk, message.term, node)
+            case RequestVote(pre_vote=False):
+                _assert_vote_durable(disk, message.term, node)
                 # A former candidate may have had those entries truncated by a new leader. Its request can no longer
                 # win.
-                stands = core.role is Role.CANDIDATE and core.term == message.term
-                assert not stands or message.last.index == 0 or disk.holds(message.last)
-            case VoteReply(granted=True, pre=False):
-                _promised(disk, message.term, outgoing.to)
+                is_candidate = core.role is Role.CANDIDATE and core.term == message.term
+                assert not is_candidate or message.last.index == 0 or disk.contains(message.last)
+            case VoteReply(granted=True, pre_vote=False):
+                _assert_vote_durable(disk, message.term, outgoing.to)
             case AppendEntries() | Heartbeat() | TimeoutNow():
                 assert disk.hard_state.term >= message.term
                 if isinstance(message, Heartbeat) and message.durable:
-                    own = EntryId(message.term, message.durable)
-                    assert disk.hard_state.term > message.term or disk.holds(own), f"{node} claims {own} is durable"
+                    entry_id = EntryId(message.term, message.durable)
+                    assert disk.hard_state.term > message.term or disk.contains(entry_id), (
+                        f"{node} claims {entry_id} is durable"
+                    )
             case AppendReply():
                 assert disk.hard_state.term >= message.term
                 if not message.rejected and disk.hard_state.term == message.term:
@@ -147,7 +153,7 @@ class Checker:
                 pass
 
 
-def _promised(disk: Image, term: Term, vote: NodeId) -> None:
+def _assert_vote_durable(disk: DiskImage, term: Term, vote: NodeId) -> None:
     durable = disk.hard_state
     assert durable.term > term or (durable.term == term and durable.vote == vote), f"{vote} in {term}: {durable}"
 
@@ -168,14 +174,14 @@ def check_transition(before: Status, after: Status) -> None:
     assert after.applied >= before.applied
     assert after.applied <= after.committed <= after.last.index
     assert after.durable <= after.last.index
-    leads = after.role is Role.LEADER
-    if leads and before.role is Role.LEADER and new.term == old.term:
+    is_leader = after.role is Role.LEADER
+    if is_leader and before.role is Role.LEADER and new.term == old.term:
         assert after.last.index >= before.last.index
-    assert not leads or after.last.term <= new.term
-    assert not leads or (after.leader is not None and after.leader not in after.followers)
-    assert bool(after.followers) <= leads
+    assert not is_leader or after.last.term <= new.term
+    assert not is_leader or (after.leader is not None and after.leader not in after.followers)
+    assert bool(after.followers) <= is_leader
     assert after.transferee is None or after.transferee in after.followers
-    for each in after.followers.values():
-        assert each.match < each.next
-        assert each.match <= after.last.index
-        assert each.state is not State.REPLICATE or each.next <= after.last.index + 1
+    for follower in after.followers.values():
+        assert follower.match < follower.next
+        assert follower.match <= after.last.index
+        assert follower.state is not ProgressState.REPLICATE or follower.next <= after.last.index + 1

@@ -1,7 +1,7 @@
 """An in-process cluster of Raft cores with lossy links and crashing disks, checked after every step.
 
 The test drives everything: it decides which clock ticks, which message arrives and which write becomes durable. Use
-``Cluster.turn`` and ``Cluster.settle`` when only the outcome matters.
+``Cluster.process_ready`` and ``Cluster.settle`` when only the outcome matters.
 """
 
 from collections import Counter, deque
@@ -15,8 +15,8 @@ from durable_streams_cluster.raft import (
     AppendEntries,
     AppendReply,
     BecameLeader,
-    Begun,
-    Change,
+    ConfChange,
+    ConfChangeRejection,
     Entry,
     EntryId,
     EntryKind,
@@ -25,31 +25,31 @@ from durable_streams_cluster.raft import (
     HeartbeatReply,
     InstallSnapshot,
     LeaderChanged,
+    LogTruncated,
     Membership,
     MembershipChanged,
     Message,
-    Objection,
     Outgoing,
+    RaftConfig,
     RaftCore,
     Ready,
     ReplicaId,
     RequestVote,
     Role,
-    Settings,
     SnapshotMeta,
     SnapshotNeeded,
+    StartupState,
     Status,
     SteppedDown,
     TimeoutNow,
-    Truncated,
     VoteReply,
-    changed,
+    apply_change,
 )
 from tests.cluster.raft.checker import Checker, check_transition
-from tests.cluster.raft.disk import Batch, Disk, Image, Machine
+from tests.cluster.raft.disk import Batch, Disk, DiskImage, StateMachine
 
 Link = tuple[NodeId, NodeId]
-Chance = Callable[[NodeId, int], int]
+RandomSource = Callable[[NodeId, int], int]
 """Returns a member's next random number below the given bound."""
 
 
@@ -57,7 +57,7 @@ class Packet(msgspec.Struct, frozen=True):
     """A message in flight. A snapshot message also carries the state machine."""
 
     message: Message
-    state: Machine | None = None
+    state: StateMachine | None = None
 
 
 class Node:
@@ -69,15 +69,15 @@ class Node:
         self.stalled = False
         """Whether the disk has stopped completing writes."""
         self.running: RaftCore | None = None
-        self.numbers: deque[int] = deque()
+        self.unsynced: deque[int] = deque()
         """The sequence numbers of the batches that are written but not synced."""
-        self.parked: deque[tuple[int, Outgoing]] = deque()
+        self.deferred_messages: deque[tuple[int, Outgoing]] = deque()
         """The messages that wait for a batch to become durable."""
         self.to_apply: deque[Entry] = deque()
-        self.arrived: dict[EntryId, Machine] = {}
+        self.received_snapshots: dict[EntryId, StateMachine] = {}
         """The state machines received in snapshots."""
-        self.leads_in = Term(0)
-        self.begun: Begun
+        self.noop_term = Term(0)
+        self.startup_state: StartupState
         self.status: Status
         """The status after the latest step."""
 
@@ -90,22 +90,22 @@ class Node:
 class Cluster:
     """The members ``n1`` to ``nN``, and the links between them."""
 
-    def __init__(self, size: int, settings: Settings, chance: Chance, *, noop: bool = True) -> None:
+    def __init__(self, size: int, config: RaftConfig, random: RandomSource, *, noop: bool = True) -> None:
         self.names = tuple(NodeId(f"n{number}") for number in range(1, size + 1))
-        self.settings = settings
-        self._chance = chance
+        self.config = config
+        self._random = random
         self._noop = noop
         """Whether a new leader proposes a no-op entry, as the real caller does."""
-        self.lazy = False
+        self.delays_noop = False
         """Whether that proposal is randomly delayed."""
         self.nodes = {name: Node(name, Membership.of(*self.names)) for name in self.names}
         self.links: dict[Link, deque[Packet]] = {(a, b): deque() for a in self.names for b in self.names if a != b}
-        self.cut: dict[Link, bool] = {}
+        self.cut_links: dict[Link, bool] = {}
         self.disks = {name: node.disk for name, node in self.nodes.items()}
         self.checker = Checker(self.disks)
         self.trace: list[str] = []
-        self.marks: Counter[str] = Counter()
-        self._lives = 0
+        self.counters: Counter[str] = Counter()
+        self._run_count = 0
         for name in self.names:
             self.restart(name)
 
@@ -122,7 +122,7 @@ class Cluster:
         for progress in core._state.progress.values():
             progress.check()
         running = [node.running for node in self.nodes.values() if node.running is not None]
-        self.checker.stepped(name, core, before, after, running)
+        self.checker.on_step(name, core, before, after, running)
 
     def tick(self, name: NodeId) -> None:
         with self._step(name) as core:
@@ -140,30 +140,30 @@ class Cluster:
         self.names = (*self.names, name)
         self.restart(name)
 
-    def change(self, name: NodeId, change: Change) -> EntryId | Objection:
+    def change_membership(self, name: NodeId, change: ConfChange) -> EntryId | ConfChangeRejection:
         """Propose a membership change on a leader, and return its entry ID or the rejection."""
         core = self.nodes[name].core
-        objection = core.objection()
-        made = changed(core.membership, change) if objection is None else objection
-        if isinstance(made, Objection):
-            return made
-        self.marks[type(change).__name__] += 1
+        rejection = core.check_conf_change()
+        result = apply_change(core.membership, change) if rejection is None else rejection
+        if isinstance(result, ConfChangeRejection):
+            return result
+        self.counters[type(change).__name__] += 1
         with self._step(name) as core:
-            return core.propose_membership(made, 0, 0)
+            return core.propose_membership(result, 0, 0)
 
     def read(self, name: NodeId, token: object) -> None:
-        self.checker.asked(token)
+        self.checker.on_read_start(token)
         with self._step(name) as core:
             core.read_index(token)
 
     def transfer(self, name: NodeId, target: NodeId) -> None:
-        self.marks["transfer"] += 1
+        self.counters["transfer"] += 1
         with self._step(name) as core:
-            core.transfer_to(target)
+            core.transfer_leadership(target)
 
     def unreachable(self, name: NodeId, target: NodeId) -> None:
         with self._step(name) as core:
-            core.unreachable(target)
+            core.report_unreachable(target)
 
     def compact(self, name: NodeId, keep_from: Index) -> None:
         """Remove the applied entries before ``keep_from`` from the log."""
@@ -177,14 +177,14 @@ class Cluster:
         node = self.nodes[name]
         node.running = None
         node.disk.crash(keep)
-        for waiting in (node.numbers, node.parked, node.to_apply, node.arrived):
-            waiting.clear()
+        for queue in (node.unsynced, node.deferred_messages, node.to_apply, node.received_snapshots):
+            queue.clear()
 
     def restart(self, name: NodeId) -> None:
-        objections = self.start(name)
-        assert not objections, f"a valid restart was rejected: {objections}"
+        rejections = self.start(name)
+        assert not rejections, f"a valid restart was rejected: {rejections}"
 
-    def put_back(self, name: NodeId, image: Image) -> dict[NodeId, str]:
+    def restore_image(self, name: NodeId, image: DiskImage) -> dict[NodeId, str]:
         """Start a node from an older disk image, and return the peers that reject it, with their reasons."""
         disk = self.nodes[name].disk
         disk.durable, disk.visible = image.copy(), image.copy()
@@ -193,7 +193,7 @@ class Cluster:
     def start(self, name: NodeId) -> dict[NodeId, str]:
         """Start a node, run the rollback check of each peer, and return the peers that reject it, with reasons."""
         node = self.nodes[name]
-        node.leads_in, node.stalled = Term(0), False
+        node.noop_term, node.stalled = Term(0), False
         durable = node.disk.durable
         node.running = RaftCore(
             ReplicaId(name),
@@ -201,69 +201,71 @@ class Cluster:
             durable.hard_state,
             node.disk,
             durable.machine.applied,
-            random=lambda below: self._chance(name, below),
-            settings=self.settings,
+            random=lambda bound: self._random(name, bound),
+            config=self.config,
         )
         node.status = node.running.status()
-        self._lives += 1
-        node.begun = Begun(self._lives, node.core.term, node.core.log.newest)
-        objections: dict[NodeId, str] = {}
+        self._run_count += 1
+        node.startup_state = StartupState(self._run_count, node.core.term, node.core.log.last_id)
+        rejections: dict[NodeId, str] = {}
         for other in self.up:
             if other != name:
-                there = self.nodes[other]
-                assert node.core.lives.objection(other, 1, there.begun) is None, "a new run has no watermarks"
-                objection = there.core.lives.objection(name, 1, node.begun)
-                if objection is not None:
-                    objections[other] = objection
-        return objections
+                peer = self.nodes[other]
+                assert node.core.rollback_detector.check(other, 1, peer.startup_state) is None, (
+                    "a new run has no watermarks"
+                )
+                rejection = peer.core.rollback_detector.check(name, 1, node.startup_state)
+                if rejection is not None:
+                    rejections[other] = rejection
+        return rejections
 
     def ready(self, name: NodeId) -> Ready | None:
         """Process one ``Ready``: write it, send its immediate messages, and queue the rest."""
         node = self.nodes[name]
-        owes = self._noop and node.core.may_propose and node.leads_in != node.core.term
-        if owes and not (self.lazy and self._chance(name, 8)):
-            node.leads_in = node.core.term
+        needs_noop = self._noop and node.core.may_propose and node.noop_term != node.core.term
+        if needs_noop and not (self.delays_noop and self._random(name, 8)):
+            node.noop_term = node.core.term
             self.propose(name, b"", EntryKind.NOOP)
         with self._step(name) as core:
             ready = core.ready()
         if ready is None:
             return None
-        self.checker.handed(core, ready)
+        self.checker.on_ready(core, ready)
         if ready.must_sync:
             meta = ready.snapshot
-            node.disk.write(Batch(ready, None if meta is None else node.arrived[meta.last]))
-            node.numbers.append(ready.number)
+            node.disk.write(Batch(ready, None if meta is None else node.received_snapshots[meta.last]))
+            node.unsynced.append(ready.ready_seq)
         if ready.snapshot is not None:
-            self.marks["snapshot installed"] += 1
+            self.counters["snapshot installed"] += 1
             node.to_apply.clear()
         for outgoing in ready.send_now:
             self._send(name, outgoing)
-        node.parked.extend((ready.number, outgoing) for outgoing in ready.send_once_durable)
+        node.deferred_messages.extend((ready.ready_seq, outgoing) for outgoing in ready.send_once_durable)
         node.to_apply.extend(ready.committed)
         for token, index in ready.reads:
-            self.checker.answer(token, index)
+            self.checker.on_read_confirmed(token, index)
             self.trace.append(f"{name} read {token} at {index}")
         for token in ready.failed_reads:
-            self.checker.failed(token)
-            self.marks["read failed"] += 1
+            self.checker.on_read_failed(token)
+            self.counters["read failed"] += 1
             self.trace.append(f"{name} read {token} failed")
         for event in ready.events:
-            self._note(name, event)
+            self._on_event(name, event)
         return ready
 
-    def sync(self, name: NodeId, number: int | None = None) -> None:
-        """Make the batches up to sequence number ``number`` durable, or all of them by default."""
+    def sync(self, name: NodeId, ready_seq: int | None = None) -> None:
+        """Make the batches up to sequence number ``ready_seq`` durable, or all of them by default."""
         node = self.nodes[name]
-        if number is None and not node.numbers:
+        if ready_seq is None and not node.unsynced:
             return
-        number = node.numbers[-1] if number is None else number
-        node.disk.sync(number)
-        while node.numbers and node.numbers[0] <= number:
-            node.numbers.popleft()
+        ready_seq = node.unsynced[-1] if ready_seq is None else ready_seq
+        node.disk.sync(ready_seq)
+        while node.unsynced and node.unsynced[0] <= ready_seq:
+            node.unsynced.popleft()
         with self._step(name) as core:
-            core.persisted(number)
-        while node.parked and node.parked[0][0] <= number:
-            self._send(name, node.parked.popleft()[1])
+            core.persisted(ready_seq)
+        while node.deferred_messages and node.deferred_messages[0][0] <= ready_seq:
+            self._send(name, node.deferred_messages.popleft()[1])
 
     def apply(self, name: NodeId, upto: Index | None = None) -> None:
         """Apply committed entries and write the resulting state."""
@@ -276,7 +278,7 @@ class Cluster:
             with self._step(name) as core:
                 core.applied(machine.applied.index)
 
-    def _note(self, name: NodeId, event: Event) -> None:
+    def _on_event(self, name: NodeId, event: Event) -> None:
         match event:
             case BecameLeader():
                 self.trace.append(f"{name} became leader in term {event.term}")
@@ -285,10 +287,10 @@ class Cluster:
             case LeaderChanged() if event.leader != name:
                 self.trace.append(f"{name} follows {event.leader} in term {event.term}")
             case SteppedDown():
-                self.marks[event.reason] += 1
+                self.counters[event.reason] += 1
                 self.trace.append(f"{name} stepped down in term {event.term}: {event.reason}")
-            case Truncated():
-                self.marks["truncation"] += 1
+            case LogTruncated():
+                self.counters["truncation"] += 1
                 self.trace.append(f"{name} truncates from {event.index}")
             case MembershipChanged():
                 self.trace.append(f"{name} has {describe_members(event.membership)}")
@@ -303,61 +305,61 @@ class Cluster:
     def _send_snapshot(self, name: NodeId, to: NodeId) -> None:
         node = self.nodes[name]
         machine = node.disk.visible.machine
-        self.marks["snapshot sent"] += 1
+        self.counters["snapshot sent"] += 1
         message = InstallSnapshot(node.core.term, SnapshotMeta(machine.applied, machine.membership or Membership()))
-        self._put((name, to), Packet(message, machine))
+        self._enqueue((name, to), Packet(message, machine))
 
     def _send(self, name: NodeId, outgoing: Outgoing) -> None:
-        self.checker.sent(name, self.nodes[name].core, outgoing)
+        self.checker.on_send(name, self.nodes[name].core, outgoing)
         match outgoing.message:
             case AppendReply(rejected=True):
-                self.marks["append rejected"] += 1
+                self.counters["append rejected"] += 1
             case _:
                 pass
-        self._put((name, outgoing.to), Packet(outgoing.message))
+        self._enqueue((name, outgoing.to), Packet(outgoing.message))
 
-    def _put(self, link: Link, packet: Packet) -> None:
-        lost = " (lost)" if link in self.cut else ""
+    def _enqueue(self, link: Link, packet: Packet) -> None:
+        lost = " (lost)" if link in self.cut_links else ""
         self.trace.append(f"{link[0]}>{link[1]} {describe(packet.message)}{lost}")
         if lost:
-            self._ended(link, packet)
+            self._report_snapshot_done(link, packet)
         else:
             self.links[link].append(packet)
 
-    def _ended(self, link: Link, packet: Packet) -> None:
+    def _report_snapshot_done(self, link: Link, packet: Packet) -> None:
         """If the packet is a snapshot, report the end of the transfer to its sender."""
         if packet.state is not None and self.nodes[link[0]].running is not None:
             with self._step(link[0]) as core:
-                core.snapshot_sent(link[1])
+                core.report_snapshot_done(link[1])
 
-    def deliver(self, link: Link, place: int = 0) -> None:
+    def deliver(self, link: Link, position: int = 0) -> None:
         """Deliver the message at this position of the link's queue."""
-        packet = self.links[link][place]
-        del self.links[link][place]
+        packet = self.links[link][position]
+        del self.links[link][position]
         node = self.nodes[link[1]]
-        if node.running is not None and link not in self.cut:
+        if node.running is not None and link not in self.cut_links:
             if packet.state is not None:
-                node.arrived[packet.state.applied] = packet.state
+                node.received_snapshots[packet.state.applied] = packet.state
             with self._step(link[1]) as core:
                 core.step(link[0], packet.message)
-        self._ended(link, packet)
+        self._report_snapshot_done(link, packet)
 
-    def drop(self, link: Link, place: int = 0) -> None:
-        packet = self.links[link][place]
-        del self.links[link][place]
-        self._ended(link, packet)
+    def drop(self, link: Link, position: int = 0) -> None:
+        packet = self.links[link][position]
+        del self.links[link][position]
+        self._report_snapshot_done(link, packet)
 
-    def duplicate(self, link: Link, place: int = 0) -> None:
-        self.links[link].append(self.links[link][place])
+    def duplicate(self, link: Link, position: int = 0) -> None:
+        self.links[link].append(self.links[link][position])
 
     # --------------------------------------------------------------------------------------------------- whole cluster
 
-    def turn(self, name: NodeId) -> None:
+    def process_ready(self, name: NodeId) -> None:
         """Process all of a member's pending work, except the writes of a stalled disk."""
         for _ in range(1000):
             ready = self.ready(name)
             node = self.nodes[name]
-            if node.numbers and not node.stalled:
+            if node.unsynced and not node.stalled:
                 self.sync(name)
             elif ready is None and not node.to_apply:
                 return
@@ -379,7 +381,7 @@ class Cluster:
         """Process work and deliver messages until the cluster is idle."""
         for _ in range(500):
             for name in self.up:
-                self.turn(name)
+                self.process_ready(name)
             busy = [link for link, packets in self.links.items() if packets]
             if not busy:
                 return
@@ -391,8 +393,10 @@ class Cluster:
     @property
     def leaders(self) -> list[NodeId]:
         """The nodes in the leader role, in ascending order of term."""
-        found = [node for node in self.nodes.values() if node.running is not None and node.running.role is Role.LEADER]
-        return [node.name for node in sorted(found, key=lambda node: node.core.term)]
+        leaders = [
+            node for node in self.nodes.values() if node.running is not None and node.running.role is Role.LEADER
+        ]
+        return [node.name for node in sorted(leaders, key=lambda node: node.core.term)]
 
 
 def describe(message: Message) -> str:
@@ -400,17 +404,17 @@ def describe(message: Message) -> str:
     term = f"t{message.term}"
     match message:
         case RequestVote():
-            kind = "pre-vote" if message.pre else "vote"
-            return f"{kind} {term} last={show(message.last)}{' transfer' if message.transfer else ''}"
+            kind = "pre-vote" if message.pre_vote else "vote"
+            return f"{kind} {term} last={format_entry_id(message.last)}{' transfer' if message.transfer else ''}"
         case VoteReply():
-            kind = "pre-vote-reply" if message.pre else "vote-reply"
-            return f"{kind} {term} {'granted' if message.granted else 'rejected'} for t{message.asked}"
+            kind = "pre-vote-reply" if message.pre_vote else "vote-reply"
+            return f"{kind} {term} {'granted' if message.granted else 'rejected'} for t{message.request_term}"
         case AppendEntries():
             entries = "".join(f" {entry.term}/{entry.index}" for entry in message.entries)
-            kind = "append" if message.wants_answer else "commit-notify"
-            return f"{kind} {term} after {show(message.previous)}:{entries} commit={message.commit}"
+            kind = "append" if message.needs_reply else "commit-notify"
+            return f"{kind} {term} after {format_entry_id(message.previous)}:{entries} commit={message.commit}"
         case AppendReply(rejected=True):
-            return f"rejected {term} {message.match} hint={show(message.hint)}"
+            return f"rejected {term} {message.match} hint={format_entry_id(message.hint)}"
         case AppendReply():
             return f"appended {term} match={message.match}"
         case Heartbeat():
@@ -418,7 +422,7 @@ def describe(message: Message) -> str:
         case HeartbeatReply():
             return f"heartbeat-reply {term} round={message.round}"
         case InstallSnapshot():
-            return f"snapshot {term} last={show(message.meta.last)}"
+            return f"snapshot {term} last={format_entry_id(message.meta.last)}"
         case TimeoutNow():
             return f"timeout-now {term}"
 
@@ -429,6 +433,6 @@ def describe_members(membership: Membership) -> str:
     return "voters " + " ".join(membership.voters) + learners
 
 
-def show(entry: EntryId) -> str:
+def format_entry_id(entry: EntryId) -> str:
     """Format an entry ID as term/index."""
     return f"{entry.term}/{entry.index}"

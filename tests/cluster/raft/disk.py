@@ -6,13 +6,13 @@ from copy import copy
 import msgspec
 
 from durable_streams_cluster.common.ids import Index, Term
-from durable_streams_cluster.raft import NOTHING, Entry, EntryId, HardState, Membership, Ready
+from durable_streams_cluster.raft import ZERO_ENTRY_ID, Entry, EntryId, HardState, Membership, Ready
 
 
-class Machine(msgspec.Struct, frozen=True):
+class StateMachine(msgspec.Struct, frozen=True):
     """A state machine that consists of the last applied entry and a digest of all applied entries."""
 
-    applied: EntryId = NOTHING
+    applied: EntryId = ZERO_ENTRY_ID
     digest: int = 0
     membership: Membership | None = None
     """The applied membership. None on a joining node that has not received one yet."""
@@ -22,30 +22,30 @@ class Batch(msgspec.Struct, frozen=True):
     """An atomic write batch."""
 
     ready: Ready | None = None
-    installs: Machine | None = None
+    snapshot_state: StateMachine | None = None
     """The state machine that came with ``ready.snapshot``."""
-    machine: Machine | None = None
+    machine: StateMachine | None = None
     keep_from: Index | None = None
 
 
-class Image:
+class DiskImage:
     """The contents of a disk."""
 
     def __init__(self, membership: Membership | None) -> None:
         self.hard_state = HardState()
-        self.machine = Machine(membership=membership)
+        self.machine = StateMachine(membership=membership)
         self.entries: dict[Index, Entry] = {}
         self.first = Index(1)
         self.last = Index(0)
 
-    def copy(self) -> "Image":
-        made = copy(self)
-        made.entries = dict(self.entries)
-        return made
+    def copy(self) -> "DiskImage":
+        clone = copy(self)
+        clone.entries = dict(self.entries)
+        return clone
 
     def write(self, batch: Batch) -> None:
         if batch.ready is not None:
-            self._write_ready(batch.ready, batch.installs)
+            self._write_ready(batch.ready, batch.snapshot_state)
         if batch.machine is not None:
             self.machine = batch.machine
         if batch.keep_from is not None:
@@ -53,12 +53,12 @@ class Image:
                 del self.entries[Index(number)]
             self.first = batch.keep_from
 
-    def _write_ready(self, ready: Ready, installs: Machine | None) -> None:
+    def _write_ready(self, ready: Ready, snapshot_state: StateMachine | None) -> None:
         self.hard_state = ready.hard_state or self.hard_state
         if ready.snapshot is not None:
-            assert installs is not None
-            assert installs.applied == ready.snapshot.last
-            self.machine = installs
+            assert snapshot_state is not None
+            assert snapshot_state.applied == ready.snapshot.last
+            self.machine = snapshot_state
             self.entries.clear()
             self.first, self.last = Index(ready.snapshot.last.index + 1), ready.snapshot.last.index
         if ready.entries:
@@ -71,10 +71,10 @@ class Image:
             self.entries |= {entry.index: entry for entry in ready.entries}
             self.last = ready.entries[-1].index
 
-    def holds(self, entry: EntryId) -> bool:
+    def contains(self, entry: EntryId) -> bool:
         """Return whether the entry is in the log or already applied."""
-        found = self.entries.get(entry.index)
-        return found.term == entry.term if found is not None else entry.index <= self.machine.applied.index
+        stored = self.entries.get(entry.index)
+        return stored.term == entry.term if stored is not None else entry.index <= self.machine.applied.index
 
     @property
     def end(self) -> Index:
@@ -86,9 +86,9 @@ class Disk:
     """A ``LogReader`` that reads unsynced writes but keeps only synced ones across a crash."""
 
     def __init__(self, membership: Membership | None) -> None:
-        self.visible = Image(membership)
-        self.durable = Image(membership)
-        self.under_way: deque[Batch] = deque()
+        self.visible = DiskImage(membership)
+        self.durable = DiskImage(membership)
+        self.unsynced: deque[Batch] = deque()
 
     @property
     def first(self) -> Index:
@@ -102,28 +102,32 @@ class Disk:
         return self.visible.entries.get(index)
 
     def term(self, index: Index) -> Term | None:
-        found = self.visible.entries.get(index)
-        return found.term if found is not None else None
+        stored = self.visible.entries.get(index)
+        return stored.term if stored is not None else None
 
     def write(self, batch: Batch) -> None:
         self.visible.write(batch)
-        self.under_way.append(batch)
+        self.unsynced.append(batch)
 
-    def sync(self, number: int) -> None:
-        """Make all batches up to Ready sequence number ``number`` durable."""
-        while any(batch.ready is not None and batch.ready.number <= number for batch in self.under_way):
-            self.durable.write(self.under_way.popleft())
+    def sync(self, ready_seq: int) -> None:
+        """Make all batches up to Ready sequence number ``ready_seq`` durable."""
+        while any(batch.ready is not None and batch.ready.ready_seq <= ready_seq for batch in self.unsynced):
+            self.durable.write(self.unsynced.popleft())
 
-    def batches_to(self, number: int) -> int:
-        """Return the number of unsynced batches up to Ready sequence number ``number``."""
-        places = [place for place, each in enumerate(self.under_way, 1) if each.ready and each.ready.number <= number]
-        return max(places, default=0)
+    def count_unsynced(self, ready_seq: int) -> int:
+        """Return the number of unsynced batches up to Ready sequence number ``ready_seq``."""
+        positions = [
+            position
+            for position, batch in enumerate(self.unsynced, 1)
+            if batch.ready and batch.ready.ready_seq <= ready_seq
+        ]
+        return max(positions, default=0)
 
     def crash(self, keep: int = 0) -> None:
         """Lose the unsynced batches, except the first ``keep``, which reached the disk without being reported."""
-        for _ in range(min(keep, len(self.under_way))):
-            self.durable.write(self.under_way.popleft())
-        self.under_way.clear()
+        for _ in range(min(keep, len(self.unsynced))):
+            self.durable.write(self.unsynced.popleft())
+        self.unsynced.clear()
         if not self.durable.entries:
             self.durable.first, self.durable.last = Index(1), Index(0)
         self.visible = self.durable.copy()

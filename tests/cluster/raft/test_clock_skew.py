@@ -3,7 +3,7 @@
 import pytest
 
 from durable_streams_cluster.common.ids import NodeId
-from durable_streams_cluster.raft.clock_skew import APART_MS, Clocks
+from durable_streams_cluster.raft.clock_skew import MAX_SKEW_MS, ClockSkewDetector
 
 N1, N2, N3, N4 = (NodeId(f"n{number}") for number in range(1, 5))
 NOW_MS = 1_700_000_000_000
@@ -13,7 +13,7 @@ NOW_MS = 1_700_000_000_000
     ("ahead_ms", "untrusted"),
     [
         ({}, False),
-        ({N2: 0, N3: APART_MS}, False),
+        ({N2: 0, N3: MAX_SKEW_MS}, False),
         ({N2: -3_600_000, N3: -3_600_000}, True),
         ({N2: 3_600_000, N3: 0}, False),
         ({N2: 3_600_000}, True),
@@ -30,19 +30,21 @@ NOW_MS = 1_700_000_000_000
         "non-voter is ignored",
     ],
 )
-def test_a_majority_has_the_same_time(ahead_ms: dict[NodeId, int | None], *, untrusted: bool) -> None:
-    clocks = Clocks(N1)
-    clocks.show(7, NOW_MS)
+def test_clock_is_untrusted_if_disputed_without_majority(
+    ahead_ms: dict[NodeId, int | None], *, untrusted: bool
+) -> None:
+    detector = ClockSkewDetector(N1)
+    detector.record_local(7, NOW_MS)
     for node, ahead in ahead_ms.items():
-        clocks.heard(node, 0 if ahead is None else NOW_MS + ahead)
-    assert clocks.is_doubted((N1, N2, N3), 7, NOW_MS) is untrusted
+        detector.record_peer(node, 0 if ahead is None else NOW_MS + ahead)
+    assert detector.is_untrusted((N1, N2, N3), 7, NOW_MS) is untrusted
 
 
-def test_a_clock_that_is_set_is_doubted_before_others_are_heard_again() -> None:
-    clocks = Clocks(N1)
-    clocks.show(7, NOW_MS)
+def test_clock_jump_is_detected_before_next_heartbeat() -> None:
+    detector = ClockSkewDetector(N1)
+    detector.record_local(7, NOW_MS)
     for node in (N2, N3):
-        clocks.heard(node, NOW_MS)
+        detector.record_peer(node, NOW_MS)
     hour_ms = 3_600_000
-    assert not clocks.is_doubted((N1, N2, N3), 7 + hour_ms, NOW_MS + hour_ms)
-    assert clocks.is_doubted((N1, N2, N3), 107, NOW_MS + 100 + hour_ms)
+    assert not detector.is_untrusted((N1, N2, N3), 7 + hour_ms, NOW_MS + hour_ms)
+    assert detector.is_untrusted((N1, N2, N3), 107, NOW_MS + 100 + hour_ms)

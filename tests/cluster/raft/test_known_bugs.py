@@ -4,7 +4,7 @@ import pytest
 
 from durable_streams_cluster.common.ids import Index, Term
 from durable_streams_cluster.raft import (
-    NOTHING,
+    ZERO_ENTRY_ID,
     AppendEntries,
     AppendReply,
     EntryId,
@@ -19,32 +19,32 @@ from durable_streams_cluster.raft import (
     VoteReply,
 )
 from tests.cluster.raft.cluster import Cluster, Packet
-from tests.cluster.raft.disk import Machine
+from tests.cluster.raft.disk import StateMachine
 from tests.cluster.raft.scenarios import (
-    ELECTION,
+    ELECTION_TICKS,
     N1,
     N2,
     N3,
     N4,
     N5,
-    cluster,
+    connect_only,
     elect,
     figure_8,
-    forge,
-    log,
-    only,
-    pass_time,
-    peace,
+    format_log,
+    heal_and_assert_converged,
+    inject,
+    make_cluster,
+    run_election_timeouts,
     write,
 )
 
 
-def test_an_entry_of_an_older_term_is_not_committed_by_counting() -> None:
+def test_old_term_entry_is_not_committed_by_counting_replicas() -> None:
     """LogCabin #44, canonical/raft #220, PySyncObj #169, NATS #7955; Raft paper, figure 8 (d).
 
     The entry of term 1 is on three of five nodes, but n5, whose last entry is from term 2, can still be elected.
     """
-    world = cluster(5, noop=False)
+    world = make_cluster(5, noop=False)
     figure_8(world)
     assert world.nodes[N1].core.log.committed == 0
     world.crash(N1)
@@ -52,14 +52,14 @@ def test_an_entry_of_an_older_term_is_not_committed_by_counting() -> None:
     elect(world, N5, N3, N4)
     write(world, N5, "c")
     world.settle()
-    assert log(world, N3) == "2/1 4/2"
+    assert format_log(world, N3) == "2/1 4/2"
     world.restart(N1)
-    peace(world)
+    heal_and_assert_converged(world)
 
 
-def test_an_entry_of_an_older_term_is_committed_with_one_of_the_own() -> None:
+def test_old_term_entry_commits_with_current_term_entry() -> None:
     """Raft paper, figure 8 (e): once the new entry commits, n5 can no longer be elected."""
-    world = cluster(5, noop=False)
+    world = make_cluster(5, noop=False)
     figure_8(world)
     write(world, N1, "c")
     world.settle()
@@ -69,37 +69,37 @@ def test_an_entry_of_an_older_term_is_committed_with_one_of_the_own() -> None:
     with pytest.raises(AssertionError, match="is not elected"):
         elect(world, N5, N2, N3, N4)
     world.restart(N1)
-    peace(world)
-    assert world.checker.chosen[Index(1)] == 1
+    heal_and_assert_converged(world)
+    assert world.checker.committed_terms[Index(1)] == 1
 
 
-def test_a_follower_commits_no_further_than_what_the_message_verified() -> None:
+def test_follower_commits_only_verified_entries() -> None:
     """copycat #265, ScyllaDB #9965, ra #508: the rest of the follower's log may come from another leader."""
-    world = cluster(5)
+    world = make_cluster(5)
     elect(world, N1)
     write(world, N1, "a", "b")
     world.settle()
-    only(world, N1, N3)
+    connect_only(world, N1, N3)
     write(world, N1, "lost")
     world.settle()
-    assert log(world, N3) == "1/1 1/2 1/3 1/4"
+    assert format_log(world, N3) == "1/1 1/2 1/3 1/4"
     elect(world, N2, N4, N5)
-    assert (log(world, N2), world.nodes[N2].core.log.committed) == ("1/1 1/2 1/3 2/4", 4)
-    world.cut = {}
+    assert (format_log(world, N2), world.nodes[N2].core.log.committed) == ("1/1 1/2 1/3 2/4", 4)
+    world.cut_links = {}
     entry = world.nodes[N2].disk.entry(Index(2))
     assert entry is not None
-    forge(world, N2, N3, AppendEntries(Term(2), EntryId(Term(1), Index(1)), (entry,), Index(4)))
-    world.turn(N3)
+    inject(world, N2, N3, AppendEntries(Term(2), EntryId(Term(1), Index(1)), (entry,), Index(4)))
+    world.process_ready(N3)
     assert world.nodes[N3].core.log.committed == 3
-    forge(world, N2, N3, AppendEntries(Term(2), EntryId(Term(1), Index(3)), (), Index(4)))
-    world.turn(N3)
+    inject(world, N2, N3, AppendEntries(Term(2), EntryId(Term(1), Index(3)), (), Index(4)))
+    world.process_ready(N3)
     assert world.nodes[N3].core.log.committed == 3
-    peace(world)
+    heal_and_assert_converged(world)
 
 
-def test_a_late_append_truncates_nothing_that_agrees_with_it() -> None:
+def test_delayed_append_does_not_truncate_matching_entries() -> None:
     """hashicorp/raft #113, also in PySyncObj 0.3.17: acknowledged entries disappeared."""
-    world = cluster()
+    world = make_cluster()
     elect(world, N1)
     write(world, N1, "a")
     world.duplicate((N1, N2))
@@ -109,184 +109,184 @@ def test_a_late_append_truncates_nothing_that_agrees_with_it() -> None:
     world.settle()
     world.links[N1, N2].append(late)
     world.settle()
-    assert log(world, N2) == "1/1 1/2 1/3 1/4"
+    assert format_log(world, N2) == "1/1 1/2 1/3 1/4"
     assert world.nodes[N2].disk.durable.last == 4
-    assert not world.marks["truncation"]
+    assert not world.counters["truncation"]
 
 
 @pytest.mark.parametrize("cache", [0, 10_000])
-def test_nothing_is_read_from_before_a_truncation(cache: int) -> None:
+def test_truncated_entries_are_not_served_from_cache(cache: int) -> None:
     """CockroachDB #36353: the entry cache still held entries that another leader had overwritten."""
-    world = cluster(5, cache=cache)
+    world = make_cluster(5, cache=cache)
     elect(world, N1)
-    only(world, N1)
+    connect_only(world, N1)
     write(world, N1, "a", "b", "c")
     elect(world, N2, N3, N4)
     write(world, N2, "d")
-    only(world, N1, N2, N3, N4)
-    pass_time(world)
-    assert (log(world, N1), world.marks["truncation"]) == ("1/1 2/2 2/3", 1)
+    connect_only(world, N1, N2, N3, N4)
+    run_election_timeouts(world)
+    assert (format_log(world, N1), world.counters["truncation"]) == ("1/1 2/2 2/3", 1)
     elect(world, N1, N2, N3)
-    world.cut = {(N2, N5): True, (N3, N5): True, (N4, N5): True}
-    pass_time(world)
-    assert log(world, N5) == log(world, N1) == "1/1 2/2 2/3 3/4"
+    world.cut_links = {(N2, N5): True, (N3, N5): True, (N4, N5): True}
+    run_election_timeouts(world)
+    assert format_log(world, N5) == format_log(world, N1) == "1/1 2/2 2/3 3/4"
 
 
-def test_a_leader_that_steps_down_appends_nothing_in_the_new_term() -> None:
+def test_deposed_leader_cannot_append_in_new_term() -> None:
     """camunda #5360: the old leader appended an entry in the new leader's term."""
-    world = cluster()
+    world = make_cluster()
     elect(world, N1)
     core = world.nodes[N1].core
-    forge(world, N2, N1, VoteReply(Term(5), Term(5), granted=False))
+    inject(world, N2, N1, VoteReply(Term(5), Term(5), granted=False))
     assert core.term == 5
     assert not core.may_propose
     with pytest.raises(AssertionError, match="only a leader"):
         core.propose(EntryKind.COMMANDS, b"late", 0, 0)
-    world.turn(N1)
-    assert log(world, N1) == "1/1"
-    peace(world)
+    world.process_ready(N1)
+    assert format_log(world, N1) == "1/1"
+    heal_and_assert_converged(world)
 
 
-def test_an_acknowledgement_of_an_older_term_counts_for_nothing() -> None:
+def test_ignores_ack_from_older_term() -> None:
     """PySyncObj 0.3.17 (``next_node_idx`` has no term): the acknowledged entries were overwritten meanwhile."""
-    world = cluster(5)
+    world = make_cluster(5)
     elect(world, N1)
-    only(world, N1, N3)
+    connect_only(world, N1, N3)
     write(world, N1, "a", "b", "c")
     world.deliver((N1, N3))
-    world.turn(N3)
+    world.process_ready(N3)
     late = world.links[N3, N1].pop().message
     assert late == AppendReply(Term(1), Index(4))
     elect(world, N2, N4, N5)
-    only(world, N1, N2, N4, N5)
-    pass_time(world)
+    connect_only(world, N1, N2, N4, N5)
+    run_election_timeouts(world)
     elect(world, N1, N2, N4)
-    assert log(world, N1) == "1/1 2/2 3/3"
-    assert log(world, N3) == "1/1 1/2 1/3 1/4"
+    assert format_log(world, N1) == "1/1 2/2 3/3"
+    assert format_log(world, N3) == "1/1 1/2 1/3 1/4"
     write(world, N1, "d")
-    forge(world, N3, N1, late)
+    inject(world, N3, N1, late)
     assert world.nodes[N1].core.status().followers[N3].match == 0
-    peace(world)
+    heal_and_assert_converged(world)
 
 
-def test_a_vote_that_comes_twice_is_one_vote() -> None:
+def test_duplicate_vote_counts_once() -> None:
     """PySyncObj 0.3.17 (``votesCount += 1`` for each message): a leader was elected by two of five voters."""
-    world = cluster(5)
-    only(world, N1, N2)
-    for _ in range(2 * ELECTION):
+    world = make_cluster(5)
+    connect_only(world, N1, N2)
+    for _ in range(2 * ELECTION_TICKS):
         world.tick(N1)
-        world.turn(N1)
-    world.cut = {}
-    forge(world, N2, N1, *[VoteReply(Term(0), Term(1), granted=True, pre=True)] * 5)
+        world.process_ready(N1)
+    world.cut_links = {}
+    inject(world, N2, N1, *[VoteReply(Term(0), Term(1), granted=True, pre_vote=True)] * 5)
     assert world.nodes[N1].core.role is Role.PRE_CANDIDATE
-    forge(world, N3, N1, VoteReply(Term(0), Term(1), granted=True, pre=True))
-    world.turn(N1)
+    inject(world, N3, N1, VoteReply(Term(0), Term(1), granted=True, pre_vote=True))
+    world.process_ready(N1)
     assert world.nodes[N1].core.role is Role.CANDIDATE
-    forge(world, N2, N1, *[VoteReply(Term(1), Term(1), granted=True)] * 5)
+    inject(world, N2, N1, *[VoteReply(Term(1), Term(1), granted=True)] * 5)
     assert world.nodes[N1].core.role is Role.CANDIDATE
-    forge(world, N3, N1, VoteReply(Term(1), Term(1), granted=True))
+    inject(world, N3, N1, VoteReply(Term(1), Term(1), granted=True))
     assert world.nodes[N1].core.role is Role.LEADER
 
 
-def test_a_vote_of_an_older_term_counts_for_nothing() -> None:
+def test_ignores_vote_from_older_term() -> None:
     """The vote belongs to an earlier election, and the voter may have voted for another candidate since."""
-    world = cluster(5)
-    only(world)
+    world = make_cluster(5)
+    connect_only(world)
     for term in (1, 2):
-        world.cut = {}
+        world.cut_links = {}
         while world.nodes[N1].core.role is not Role.PRE_CANDIDATE:
             world.tick(N1)
-            world.turn(N1)
+            world.process_ready(N1)
         for name in (N2, N3):
-            forge(world, name, N1, VoteReply(Term(term - 1), Term(term), granted=True, pre=True))
-        world.turn(N1)
+            inject(world, name, N1, VoteReply(Term(term - 1), Term(term), granted=True, pre_vote=True))
+        world.process_ready(N1)
         assert (world.nodes[N1].core.role, world.nodes[N1].core.term) == (Role.CANDIDATE, term)
     for name in (N2, N3):
-        forge(world, name, N1, VoteReply(Term(1), Term(1), granted=True))
+        inject(world, name, N1, VoteReply(Term(1), Term(1), granted=True))
     assert world.nodes[N1].core.role is Role.CANDIDATE
-    forge(world, N2, N1, VoteReply(Term(2), Term(2), granted=True))
+    inject(world, N2, N1, VoteReply(Term(2), Term(2), granted=True))
     assert world.nodes[N1].core.role is Role.CANDIDATE
-    forge(world, N3, N1, VoteReply(Term(2), Term(2), granted=True))
+    inject(world, N3, N1, VoteReply(Term(2), Term(2), granted=True))
     assert world.nodes[N1].core.role is Role.LEADER
 
 
-def test_an_answer_to_a_heartbeat_of_an_earlier_life_confirms_no_read() -> None:
+def test_heartbeat_reply_from_earlier_run_confirms_no_read() -> None:
     """Round numbers start again after a restart, so only the term distinguishes replies to an earlier run."""
-    world = cluster()
+    world = make_cluster()
     elect(world, N1)
     for token in ("a", "b", "c"):
         world.read(N1, token)
-        world.turn(N1)
+        world.process_ready(N1)
     world.deliver((N1, N2), 2)
-    world.turn(N2)
+    world.process_ready(N2)
     late = world.links[N2, N1].pop().message
     assert late == HeartbeatReply(Term(1), 3)
     world.crash(N1)
     world.restart(N1)
     elect(world, N1)
-    only(world)
+    connect_only(world)
     world.read(N1, "d")
-    world.turn(N1)
-    forge(world, N2, N1, late)
+    world.process_ready(N1)
+    inject(world, N2, N1, late)
     ready = world.ready(N1)
     assert ready is None or not ready.reads
 
 
-def test_a_tail_of_another_leader_is_gone_with_a_snapshot() -> None:
+def test_snapshot_discards_conflicting_log_tail() -> None:
     """A log that extends beyond the snapshot is discarded too, because its length does not prove that it matches."""
-    world = cluster(5, cache=0)
+    world = make_cluster(5, cache=0)
     elect(world, N1)
-    only(world, N1)
+    connect_only(world, N1)
     write(world, N1, "a", "b", "c", "d")
     elect(world, N2, N3, N4)
     write(world, N2, "e")
     world.settle()
     world.compact(N2, Index(4))
-    world.cut = {}
-    peace(world)
-    assert world.marks["snapshot installed"]
-    assert world.nodes[N1].core.log.newest == world.nodes[N2].core.log.newest
+    world.cut_links = {}
+    heal_and_assert_converged(world)
+    assert world.counters["snapshot installed"]
+    assert world.nodes[N1].core.log.last_id == world.nodes[N2].core.log.last_id
 
 
 @pytest.mark.parametrize("synced", [True, False])
-def test_a_vote_survives_a_restart_or_was_never_given(synced: bool) -> None:
+def test_vote_is_sent_only_if_durable(synced: bool) -> None:
     """PySyncObj #202 (fixed in 0.3.16), etcd #14143 and similar: a member voted again after a restart."""
-    world = cluster()
-    for _ in range(2 * ELECTION):
+    world = make_cluster()
+    for _ in range(2 * ELECTION_TICKS):
         world.tick(N1)
-        world.turn(N1)
+        world.process_ready(N1)
     for link in ((N1, N2), (N2, N1), (N1, N2)):
         while world.links[link]:
             world.deliver(link)
         world.nodes[N2].stalled = not synced and link == (N1, N2) and world.nodes[N1].core.role is Role.CANDIDATE
-        world.turn(link[1])
+        world.process_ready(link[1])
     voted = [packet.message for packet in world.links[N2, N1]]
     assert voted == ([VoteReply(Term(1), Term(1), granted=True)] if synced else [])
     world.crash(N2)
     world.restart(N2)
     assert world.nodes[N2].core.status().hard_state.vote == (N1 if synced else None)
     assert world.nodes[N2].core.term == (1 if synced else 0)
-    peace(world)
+    heal_and_assert_converged(world)
 
 
-def test_a_vote_in_a_term_that_was_known_before_survives_too() -> None:
+def test_vote_in_known_term_survives_restart() -> None:
     """A variant of the previous test in which the term is persisted before the vote."""
-    world = cluster()
-    forge(world, N3, N2, VoteReply(Term(4), Term(4), granted=False))
-    world.turn(N2)
-    forge(world, N1, N2, RequestVote(Term(4), NOTHING))
-    world.turn(N2)
+    world = make_cluster()
+    inject(world, N3, N2, VoteReply(Term(4), Term(4), granted=False))
+    world.process_ready(N2)
+    inject(world, N1, N2, RequestVote(Term(4), ZERO_ENTRY_ID))
+    world.process_ready(N2)
     world.crash(N2)
     world.restart(N2)
-    forge(world, N3, N2, RequestVote(Term(4), NOTHING))
-    world.turn(N2)
+    inject(world, N3, N2, RequestVote(Term(4), ZERO_ENTRY_ID))
+    world.process_ready(N2)
     assert [packet.message for packet in world.links[N2, N3]] == [VoteReply(Term(4), Term(4), granted=False)]
 
 
-def test_whatever_a_crash_leaves_each_entry_is_applied_once_to_the_state_it_left() -> None:
+def test_entries_are_applied_exactly_once_across_crashes() -> None:
     """etcd 3.5 post-mortem: the applied index was saved separately from the data, and replicas diverged."""
     for keep in range(12):
-        world = cluster()
+        world = make_cluster()
         elect(world, N1)
         world.nodes[N2].stalled = True
         for data in ("a", "b", "c"):
@@ -294,18 +294,18 @@ def test_whatever_a_crash_leaves_each_entry_is_applied_once_to_the_state_it_left
             world.settle()
         world.crash(N2, keep)
         world.restart(N2)
-        peace(world)
+        heal_and_assert_converged(world)
         assert world.nodes[N2].disk.visible.machine == world.nodes[N1].disk.visible.machine
 
 
-def test_a_read_that_is_confirmed_in_the_turn_in_which_the_lead_is_lost_is_not_answered() -> None:
+def test_read_fails_if_leadership_is_lost_in_same_step() -> None:
     """etcd #20418, #21375: the confirmation won a race against the leader change, and the read was stale."""
-    world = cluster()
+    world = make_cluster()
     elect(world, N1)
     world.read(N1, "r")
-    world.turn(N1)
+    world.process_ready(N1)
     world.deliver((N1, N2))
-    world.turn(N2)
+    world.process_ready(N2)
     world.links[N3, N1].append(Packet(Heartbeat(Term(2), Index(0), 0)))
     world.deliver((N2, N1))
     world.deliver((N3, N1))
@@ -314,9 +314,9 @@ def test_a_read_that_is_confirmed_in_the_turn_in_which_the_lead_is_lost_is_not_a
     assert (ready.reads, ready.failed_reads) == ((), ("r",))
 
 
-def test_a_snapshot_older_than_what_is_applied_does_not_stop_replication() -> None:
+def test_stale_snapshot_does_not_stall_replication() -> None:
     """ra #508, second part: the follower sent no reply from which the leader could resume."""
-    world = cluster(cache=0)
+    world = make_cluster(cache=0)
     elect(world, N1)
     write(world, N1, "a", "b")
     world.settle()
@@ -324,65 +324,65 @@ def test_a_snapshot_older_than_what_is_applied_does_not_stop_replication() -> No
     write(world, N1, "c", "d")
     world.settle()
     before = world.nodes[N3].disk.visible.machine
-    forge(world, N1, N3, InstallSnapshot(Term(1), SnapshotMeta(old.applied, Membership.of(*world.names))))
+    inject(world, N1, N3, InstallSnapshot(Term(1), SnapshotMeta(old.applied, Membership.of(*world.names))))
     ready = world.ready(N3)
     assert ready is not None
     assert ready.snapshot is None
-    assert [each.message for each in ready.send_now] == [AppendReply(Term(1), Index(5))]
+    assert [outgoing.message for outgoing in ready.send_now] == [AppendReply(Term(1), Index(5))]
     assert world.nodes[N3].disk.visible.machine == before
     write(world, N1, "e")
-    peace(world)
+    heal_and_assert_converged(world)
     assert world.nodes[N3].core.log.committed == 6
 
 
-def _snapshot(world: Cluster, machine: Machine) -> InstallSnapshot:
-    world.nodes[N3].arrived[machine.applied] = machine
+def _snapshot(world: Cluster, machine: StateMachine) -> InstallSnapshot:
+    world.nodes[N3].received_snapshots[machine.applied] = machine
     return InstallSnapshot(Term(1), SnapshotMeta(machine.applied, Membership.of(*world.names)))
 
 
 @pytest.mark.parametrize("newest_first", [False, True])
-def test_two_snapshots_before_the_first_is_written(newest_first: bool) -> None:
+def test_newer_of_two_pending_snapshots_wins(newest_first: bool) -> None:
     """etcd #18055: this caused a panic. The newer snapshot must win, in either order of arrival."""
-    world = cluster(cache=0)
+    world = make_cluster(cache=0)
     elect(world, N1)
-    world.cut = {(N1, N3): True}
+    world.cut_links = {(N1, N3): True}
     write(world, N1, "a", "b")
     world.settle()
     first = _snapshot(world, world.nodes[N1].disk.visible.machine)
     write(world, N1, "c", "d")
     world.settle()
     second = _snapshot(world, world.nodes[N1].disk.visible.machine)
-    world.cut = {}
-    forge(world, N1, N3, *([second, first] if newest_first else [first, second]))
+    world.cut_links = {}
+    inject(world, N1, N3, *([second, first] if newest_first else [first, second]))
     ready = world.ready(N3)
     assert ready is not None
     assert ready.snapshot == second.meta
-    world.turn(N3)
+    world.process_ready(N3)
     write(world, N1, "e")
-    peace(world)
+    heal_and_assert_converged(world)
     assert world.nodes[N3].disk.visible.machine == world.nodes[N1].disk.visible.machine
 
 
-def test_a_group_of_one_leads_for_ever() -> None:
+def test_sole_voter_never_steps_down() -> None:
     """KAFKA-16144: the only voter failed its own quorum check and resigned."""
-    world = cluster(1)
+    world = make_cluster(1)
     elect(world, N1)
-    for _ in range(10 * ELECTION):
+    for _ in range(10 * ELECTION_TICKS):
         world.tick(N1)
-        world.turn(N1)
+        world.process_ready(N1)
     assert world.nodes[N1].core.role is Role.LEADER
     assert world.nodes[N1].core.term == 1
 
 
-def test_a_log_that_lost_what_it_acknowledged_is_no_short_log() -> None:
+def test_lost_acknowledged_entries_are_not_treated_as_lag() -> None:
     """NATS #7587: a node with a truncated log was treated as merely lagging, and it voted and became the leader."""
-    world = cluster()
+    world = make_cluster()
     elect(world, N1)
     write(world, N1, "a", "b", "c")
     world.settle()
     node = world.nodes[N2]
     world.crash(N2)
-    node.disk.durable.machine = Machine()
+    node.disk.durable.machine = StateMachine()
     for number in (3, 4):
         del node.disk.durable.entries[Index(number)]
     node.disk.durable.last = Index(2)
@@ -390,4 +390,4 @@ def test_a_log_that_lost_what_it_acknowledged_is_no_short_log() -> None:
     assert list(world.start(N2)) == [N1], "the leader has a watermark and rejects the node"
     # Even if the node were admitted, it would fail an assertion instead of acting as a lagging follower.
     with pytest.raises(AssertionError, match="acknowledged log entry 4, but its log ends at 2: its disk was replaced"):
-        peace(world)
+        heal_and_assert_converged(world)

@@ -6,176 +6,182 @@ from hypothesis import strategies as st
 
 from durable_streams_cluster.common.ids import Index, Term
 from durable_streams_cluster.raft.messages import EntryId
-from durable_streams_cluster.raft.progress import BYTES_PER_TICK, LONE_BYTES, LONE_TICKS, Progress, State
+from durable_streams_cluster.raft.progress import (
+    BYTES_PER_TICK,
+    LARGE_MESSAGE_BYTES,
+    LARGE_MESSAGE_TICKS,
+    Progress,
+    ProgressState,
+)
 
 
-def made(next_index: int = 11, *, messages: int = 3, size: int = 100) -> Progress:
+def probing(next_index: int = 11, *, messages: int = 3, size: int = 100) -> Progress:
     return Progress(Index(next_index), messages, size)
 
 
 def replicating(match: int = 10, *, messages: int = 3, size: int = 100) -> Progress:
-    progress = made(match + 1, messages=messages, size=size)
-    progress.acked(Index(match))
+    progress = probing(match + 1, messages=messages, size=size)
+    progress.on_ack(Index(match))
     return progress
 
 
 def send(progress: Progress, count: int, size: int = 10) -> None:
     """Send messages of one entry each."""
     for _ in range(count):
-        progress.sent(progress.next, size, Index(0))
+        progress.on_sent(progress.next, size, Index(0))
 
 
-def newest(index: int) -> EntryId:
+def last_id(index: int) -> EntryId:
     return EntryId(Term(1), Index(index))
 
 
-def test_a_probe_waits_for_its_answer() -> None:
-    progress = made()
-    assert not progress.paused
-    progress.sent(Index(14), 40, Index(3))
-    assert progress.paused
+def test_probe_waits_for_reply() -> None:
+    progress = probing()
+    assert not progress.is_paused
+    progress.on_sent(Index(14), 40, Index(3))
+    assert progress.is_paused
     assert (progress.next, progress.commit_sent) == (11, 3)
     assert progress.acked(Index(14))
-    assert (progress.state, progress.match, progress.next, progress.paused) == (State.REPLICATE, 14, 15, False)
+    assert (progress.state, progress.match, progress.next, progress.paused) == (ProgressState.REPLICATE, 14, 15, False)
 
 
-def test_a_heartbeat_that_was_answered_allows_another_probe() -> None:
-    progress = made()
-    progress.sent(Index(10), 0, Index(0))
-    progress.heard(newest(10))
-    assert not progress.paused
+def test_heartbeat_reply_allows_another_probe() -> None:
+    progress = probing()
+    progress.on_sent(Index(10), 0, Index(0))
+    progress.on_heartbeat_reply(last_id(10))
+    assert not progress.is_paused
 
 
-def test_a_rejection_moves_a_probe_back_to_what_both_may_have() -> None:
-    progress = made()
-    assert progress.rejected(Index(10), Index(4))
+def test_rejection_moves_probe_back_to_hint() -> None:
+    progress = probing()
+    assert progress.on_reject(Index(10), Index(4))
     assert progress.next == 5
-    assert not progress.rejected(Index(10), Index(3)), "the rejection is stale"
+    assert not progress.on_reject(Index(10), Index(3)), "the rejection is stale"
     assert progress.next == 5
-    assert progress.rejected(Index(4), Index(20)), "the probe moves back by at least one, regardless of the hint"
+    assert progress.on_reject(Index(4), Index(20)), "the probe moves back by at least one, regardless of the hint"
     assert progress.next == 4
 
 
-def test_a_probe_never_goes_back_behind_what_is_known() -> None:
+def test_probe_never_moves_below_match_index() -> None:
     progress = replicating(10)
-    progress.probe(Index(20))
-    progress.rejected(Index(19), Index(3))
+    progress.become_probe(Index(20))
+    progress.on_reject(Index(19), Index(3))
     assert progress.next == 11
 
 
-def test_the_window_has_a_limit_in_messages() -> None:
+def test_window_limits_message_count() -> None:
     progress = replicating(messages=3)
     send(progress, 3)
-    assert progress.paused
-    progress.acked(Index(11))
-    assert not progress.paused
+    assert progress.is_paused
+    progress.on_ack(Index(11))
+    assert not progress.is_paused
     send(progress, 1)
     progress.acked(Index(14))
     assert (progress.match, progress.next) == (14, 15)
 
 
-def test_the_window_has_a_limit_in_bytes_that_the_last_message_may_pass() -> None:
+def test_window_limits_bytes_except_for_last_message() -> None:
     progress = replicating(size=100)
     send(progress, 1, 99)
-    assert not progress.paused
+    assert not progress.is_paused
     send(progress, 1, 5000)
-    assert progress.paused
+    assert progress.is_paused
     progress.acked(Index(11))
     assert progress.paused
     progress.acked(Index(12))
     assert not progress.paused
 
 
-def test_a_large_message_travels_alone() -> None:
+def test_large_message_is_sent_alone() -> None:
     """A large message uses a separate stream. If another overtook it, everything would be rejected and resent."""
-    progress = replicating(messages=10, size=10 * LONE_BYTES)
-    assert not progress.must_wait_alone(LONE_BYTES + 1), "nothing is in flight"
+    progress = replicating(messages=10, size=10 * LARGE_MESSAGE_BYTES)
+    assert not progress.must_drain_before(LARGE_MESSAGE_BYTES + 1), "nothing is in flight"
     send(progress, 1)
-    assert progress.must_wait_alone(LONE_BYTES + 1)
-    assert not progress.must_wait_alone(LONE_BYTES)
-    progress.acked(Index(11))
-    send(progress, 1, LONE_BYTES + 1)
-    assert progress.paused, "no message may follow a large one"
-    progress.acked(Index(12))
-    assert not progress.paused
+    assert progress.must_drain_before(LARGE_MESSAGE_BYTES + 1)
+    assert not progress.must_drain_before(LARGE_MESSAGE_BYTES)
+    progress.on_ack(Index(11))
+    send(progress, 1, LARGE_MESSAGE_BYTES + 1)
+    assert progress.is_paused, "no message may follow a large one"
+    progress.on_ack(Index(12))
+    assert not progress.is_paused
 
 
-def test_a_large_message_is_not_taken_for_lost_by_heartbeats_that_overtake_it() -> None:
+def test_heartbeats_do_not_trigger_resend_of_large_message() -> None:
     """Regression: each heartbeat reply caused a resend, so 16 MiB went to each follower three times."""
-    progress = replicating(size=10 * LONE_BYTES)
-    send(progress, 1, 4 * LONE_BYTES)
+    progress = replicating(size=10 * LARGE_MESSAGE_BYTES)
+    send(progress, 1, 4 * LARGE_MESSAGE_BYTES)
     for _ in range(3):
-        progress.heard(newest(11))
-        assert not progress.nudge
-    for _ in range(LONE_TICKS + 4 * LONE_BYTES // BYTES_PER_TICK):
-        progress.tick(retries=False)
+        progress.on_heartbeat_reply(last_id(11))
+        assert not progress.needs_empty_append
+    for _ in range(LARGE_MESSAGE_TICKS + 4 * LARGE_MESSAGE_BYTES // BYTES_PER_TICK):
+        progress.tick(retry_full_disk=False)
     for _ in range(2):
-        progress.heard(newest(11))
-    assert progress.nudge, "after the timeout, the peer may have dropped the message"
-    progress.probe(Index(11))
-    send(progress, 1, 4 * LONE_BYTES)
-    progress.heard(newest(11))
-    assert progress.paused
-    progress.lost()
-    assert progress.paused, "an unreachable follower must not be probed in a busy loop"
-    progress.heard(newest(11))
-    assert not progress.paused
+        progress.on_heartbeat_reply(last_id(11))
+    assert progress.needs_empty_append, "after the timeout, the peer may have dropped the message"
+    progress.become_probe(Index(11))
+    send(progress, 1, 4 * LARGE_MESSAGE_BYTES)
+    progress.on_heartbeat_reply(last_id(11))
+    assert progress.is_paused
+    progress.on_unreachable()
+    assert progress.is_paused, "an unreachable follower must not be probed in a busy loop"
+    progress.on_heartbeat_reply(last_id(11))
+    assert not progress.is_paused
 
 
-def test_an_answer_that_comes_late_or_twice_frees_nothing_more() -> None:
+def test_late_or_duplicate_ack_does_not_free_window() -> None:
     progress = replicating(messages=2)
     send(progress, 2)
-    progress.acked(Index(11))
+    progress.on_ack(Index(11))
     for late in (11, 9):
-        assert not progress.acked(Index(late))
+        assert not progress.on_ack(Index(late))
     send(progress, 1)
-    assert progress.paused
+    assert progress.is_paused
     assert progress.match == 11
 
 
-def test_a_rejection_while_replicating_begins_a_probe_behind_what_is_known() -> None:
+def test_rejection_while_replicating_starts_probe() -> None:
     progress = replicating(10)
     send(progress, 3)
-    assert not progress.rejected(Index(10), Index(5)), "the rejected index is already known to match"
-    assert progress.state is State.REPLICATE
-    assert progress.rejected(Index(12), Index(11))
-    assert (progress.state, progress.next, progress.paused) == (State.PROBE, 12, False)
+    assert not progress.on_reject(Index(10), Index(5)), "the rejected index is already known to match"
+    assert progress.state is ProgressState.REPLICATE
+    assert progress.on_reject(Index(12), Index(11))
+    assert (progress.state, progress.next, progress.is_paused) == (ProgressState.PROBE, 12, False)
     progress.check()
 
 
 @pytest.mark.parametrize("sizes", [(10, 10, 10), (1, 1, 500)], ids=["messages", "bytes"])
-def test_a_full_window_without_news_from_one_heartbeat_to_the_next_lets_a_question_out(sizes: tuple[int, ...]) -> None:
+def test_stalled_full_window_allows_empty_append(sizes: tuple[int, ...]) -> None:
     progress = replicating(10, messages=3)
-    progress.heard(newest(10))
+    progress.on_heartbeat_reply(last_id(10))
     for size in sizes:
         send(progress, 1, size)
-    progress.heard(newest(13))
-    assert progress.nudge
-    assert progress.paused, "the follower may only be slow, so the window stays full"
-    progress.sent(Index(13), 0, Index(0))
-    assert not progress.nudge
+    progress.on_heartbeat_reply(last_id(13))
+    assert progress.needs_empty_append
+    assert progress.is_paused, "the follower may only be slow, so the window stays full"
+    progress.on_sent(Index(13), 0, Index(0))
+    assert not progress.needs_empty_append
     assert progress.paused
     progress.check()
 
 
-def test_news_between_two_heartbeats_is_no_loss() -> None:
+def test_progress_between_heartbeats_is_not_treated_as_loss() -> None:
     progress = replicating(10)
     send(progress, 2)
-    progress.heard(newest(12))
-    progress.acked(Index(11))
-    progress.heard(newest(12))
-    assert not progress.nudge
+    progress.on_heartbeat_reply(last_id(12))
+    progress.on_ack(Index(11))
+    progress.on_heartbeat_reply(last_id(12))
+    assert not progress.needs_empty_append
 
 
-def test_nothing_is_sent_to_who_waits_for_a_snapshot() -> None:
+def test_snapshot_state_pauses_replication() -> None:
     progress = replicating(10)
     send(progress, 2)
-    progress.wait_for_snapshot()
-    assert progress.paused
-    progress.heard(newest(12))
-    assert not progress.rejected(Index(12), Index(11))
-    assert progress.acked(Index(11)), "a late ack advances the match index, but later entries may be compacted"
-    assert (progress.state, progress.paused) == (State.SNAPSHOT, True)
+    progress.become_snapshot()
+    assert progress.is_paused
+    progress.on_heartbeat_reply(last_id(12))
+    assert not progress.on_reject(Index(12), Index(11))
+    assert progress.on_ack(Index(11)), "a late ack advances the match index, but later entries may be compacted"
+    assert (progress.state, progress.is_paused) == (ProgressState.SNAPSHOT, True)
     progress.check()
 
 
@@ -193,24 +199,24 @@ STEPS = st.lists(
 
 
 @given(STEPS)
-def test_whatever_is_heard_the_invariants_hold_and_what_is_known_never_shrinks(
+def test_invariants_hold_and_match_never_decreases(
     steps: list[tuple[str, int, int]],
 ) -> None:
-    progress = made(5)
+    progress = probing(5)
     match = 0
-    for what, number, other in steps:
-        if what == "sent" and not progress.paused:
-            progress.sent(Index(progress.next + number - 1), other, Index(0))
-        elif what == "acked":
-            progress.acked(Index(min(number, max(progress.next - 1, match))))
-        elif what == "rejected":
-            progress.rejected(Index(number), Index(other))
-        elif what == "heartbeat":
-            progress.heard(newest(number))
-        elif what == "probe":
-            progress.probe(Index(number))
-        elif what == "snapshot":
-            progress.wait_for_snapshot()
+    for action, number, other in steps:
+        if action == "sent" and not progress.is_paused:
+            progress.on_sent(Index(progress.next + number - 1), other, Index(0))
+        elif action == "acked":
+            progress.on_ack(Index(min(number, max(progress.next - 1, match))))
+        elif action == "rejected":
+            progress.on_reject(Index(number), Index(other))
+        elif action == "heartbeat":
+            progress.on_heartbeat_reply(last_id(number))
+        elif action == "probe":
+            progress.become_probe(Index(number))
+        elif action == "snapshot":
+            progress.become_snapshot()
         progress.check()
         assert progress.match >= match
         match = progress.match

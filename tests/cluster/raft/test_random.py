@@ -9,23 +9,23 @@ from random import Random
 import pytest
 
 from durable_streams_cluster.common.ids import Index, NodeId
-from durable_streams_cluster.raft import AddLearner, Member, Membership, Promote, Remove, Room, Settings
+from durable_streams_cluster.raft import AddLearner, DiskPressure, Member, Membership, Promote, RaftConfig, Remove
 from tests.cluster.raft.cluster import Cluster, Link, Node
 
-SETTINGS = Settings(
+CONFIG = RaftConfig(
     heartbeat_ticks=2,
     election_ticks=8,
     stall_ticks=14,
-    message_bytes=12,
-    window_messages=3,
-    window_bytes=30,
-    apply_bytes=20,
+    max_message_bytes=12,
+    max_inflight_messages=3,
+    max_inflight_bytes=30,
+    max_apply_bytes=20,
     cache_bytes=600,
 )
 STEPS = 700
-MOST_NAMES, MOST_MEMBERS = 9, 6
+MAX_NODES, MAX_MEMBERS = 9, 6
 WORLDS_PER_SEED = 8
-EACH_SEEN = (
+REQUIRED_COVERAGE = (
     "truncation",
     "transfer",
     "snapshot installed",
@@ -51,8 +51,8 @@ class Schedule:
         size = self.random.choice((3, 3, 5))
         self.jitter = self.random.choice((2, 4, 8))
         """The range of the election timeout jitter, in ticks. A smaller range causes more split votes."""
-        self.cluster = Cluster(size, SETTINGS, lambda _, below: self.random.randrange(min(self.jitter, below)))
-        self.cluster.lazy = self.random.random() < 0.4
+        self.cluster = Cluster(size, CONFIG, lambda _, bound: self.random.randrange(min(self.jitter, bound)))
+        self.cluster.delays_noop = self.random.random() < 0.4
         self.slow: dict[NodeId, bool] = {}
         """The nodes whose clocks rarely tick, like those of paused machines."""
         self.count = 0
@@ -60,9 +60,9 @@ class Schedule:
         """Whether messages are also lost, duplicated and reordered, rather than only delayed."""
         churn = self.random.choice((0, 0, 0.4, 1.5))
         actions = {
-            self.all_tick: 30,
-            self.one_ticks: 6,
-            self.hop: 45,
+            self.tick_all: 30,
+            self.tick_one: 6,
+            self.make_progress: 45,
             self.propose: 18,
             self.read: 8,
             self.compact: 3,
@@ -70,49 +70,49 @@ class Schedule:
             self.crash: 1.0,
             self.restart: 6,
             self.cut: 1.0,
-            self.mend: 2.5,
+            self.reconnect: 2.5,
             self.stall: 0.4,
-            self.go_on: 0.4,
-            self.behead: 1.2,
+            self.resume: 0.4,
+            self.fail_leader: 1.2,
             self.pause: 1.0,
-            self.lose: 8 if self.lossy else 0,
+            self.disrupt_message: 8 if self.lossy else 0,
             self.unreachable: 0.5,
-            self.fill: 0.8,
-            self.grow: churn,
+            self.change_disk_pressure: 0.8,
+            self.add_learner: churn,
             self.promote: 2 * churn,
-            self.shrink: churn,
+            self.remove_member: churn,
         }
         self.actions, self.weights = (
             list(actions),
-            [each * self.random.choice((0.3, 1, 2)) for each in actions.values()],
+            [weight * self.random.choice((0.3, 1, 2)) for weight in actions.values()],
         )
 
     def run(self) -> Counter[str]:
         if self.random.random() < 0.8:
-            self._elected()
+            self._wait_for_leader()
         for action in self.random.choices(self.actions, self.weights, k=STEPS):
             action()
         self.cluster.trace.append("-- heal")
         self.heal()
-        self.cluster.marks["read confirmed"] += self.cluster.checker.answered
-        self.cluster.marks["committed"] += self.cluster.checker.top
-        return self.cluster.marks
+        self.cluster.counters["read confirmed"] += self.cluster.checker.confirmed_reads
+        self.cluster.counters["committed"] += self.cluster.checker.max_committed
+        return self.cluster.counters
 
     # ------------------------------------------------------------------------------------------------------ time, work
 
-    def _one(self) -> NodeId | None:
+    def _random_node(self) -> NodeId | None:
         return self.random.choice(self.cluster.up) if self.cluster.up else None
 
-    def one_ticks(self) -> None:
-        if (name := self._one()) is not None:
+    def tick_one(self) -> None:
+        if (name := self._random_node()) is not None:
             self.cluster.tick(name)
 
-    def all_tick(self) -> None:
+    def tick_all(self) -> None:
         for name in self.cluster.up:
             if name not in self.slow or self.random.random() < 0.1:
                 self.cluster.tick(name)
 
-    def hop(self) -> None:
+    def make_progress(self) -> None:
         """Deliver a few messages on each link, and let most members do part of their pending work."""
         for link, packets in self.cluster.links.items():
             for _ in range(min(len(packets), self.random.randrange(5))):
@@ -125,8 +125,8 @@ class Schedule:
     def _work(self, name: NodeId) -> None:
         node = self.cluster.nodes[name]
         self.cluster.ready(name)
-        if node.numbers and not node.stalled and self.random.random() < 0.8:
-            self.cluster.sync(name, self.random.choice(node.numbers))
+        if node.unsynced and not node.stalled and self.random.random() < 0.8:
+            self.cluster.sync(name, self.random.choice(node.unsynced))
         if node.to_apply and self.random.random() < 0.8:
             self.cluster.apply(name, self.random.choice(node.to_apply).index)
 
@@ -143,7 +143,7 @@ class Schedule:
             self.cluster.read(name, self.count)
 
     def compact(self) -> None:
-        if (name := self._one()) is not None:
+        if (name := self._random_node()) is not None:
             applied = self.cluster.nodes[name].disk.visible.machine.applied.index
             self.cluster.compact(name, Index(max(1, applied + 1 - self.random.randrange(4))))
 
@@ -155,34 +155,34 @@ class Schedule:
 
     # ------------------------------------------------------------------------------------------------------ membership
 
-    def _leading(self) -> tuple[NodeId, Membership] | None:
+    def _random_leader(self) -> tuple[NodeId, Membership] | None:
         if not self.cluster.leaders:
             return None
         name = self.random.choice(self.cluster.leaders)
         return name, self.cluster.nodes[name].core.membership
 
-    def grow(self) -> None:
+    def add_learner(self) -> None:
         """Add a learner: a new node, or one whose earlier attempt to join did not complete."""
-        if (leading := self._leading()) is None:
+        if (leading := self._random_leader()) is None:
             return
         leader, membership = leading
         nodes = self.cluster.nodes.values()
-        asking = [node.name for node in nodes if node.disk.durable.machine.membership is None]
-        if not asking and len(self.cluster.names) < MOST_NAMES:
-            asking.append(NodeId(f"n{len(self.cluster.names) + 1}"))
-            self.cluster.join(asking[0])
-        if asking and len(membership.members) < MOST_MEMBERS:
-            self.cluster.change(leader, AddLearner(Member(self.random.choice(asking))))
+        joining = [node.name for node in nodes if node.disk.durable.machine.membership is None]
+        if not joining and len(self.cluster.names) < MAX_NODES:
+            joining.append(NodeId(f"n{len(self.cluster.names) + 1}"))
+            self.cluster.join(joining[0])
+        if joining and len(membership.members) < MAX_MEMBERS:
+            self.cluster.change_membership(leader, AddLearner(Member(self.random.choice(joining))))
 
     def promote(self) -> None:
         """Promote a learner regardless of its lag, which is unwise but must be safe."""
-        if (leading := self._leading()) is not None and leading[1].learners:
-            self.cluster.change(leading[0], Promote(self.random.choice(leading[1].learners)))
+        if (leading := self._random_leader()) is not None and leading[1].learners:
+            self.cluster.change_membership(leading[0], Promote(self.random.choice(leading[1].learners)))
 
-    def shrink(self) -> None:
+    def remove_member(self) -> None:
         """Remove any member, possibly the leader."""
-        if (leading := self._leading()) is not None and len(leading[1].members) > 2:
-            self.cluster.change(leading[0], Remove(self.random.choice(leading[1].nodes)))
+        if (leading := self._random_leader()) is not None and len(leading[1].members) > 2:
+            self.cluster.change_membership(leading[0], Remove(self.random.choice(leading[1].nodes)))
 
     # ---------------------------------------------------------------------------------------------------------- faults
 
@@ -194,15 +194,15 @@ class Schedule:
     def restart(self) -> None:
         down = [name for name in self.cluster.names if name not in self.cluster.up]
         if down:
-            self.cluster.marks["restart"] += 1
+            self.cluster.counters["restart"] += 1
             self.cluster.restart(self.random.choice(down))
 
-    def _link(self) -> Link:
+    def _random_link(self) -> Link:
         return self.random.choice(list(self.cluster.links))
 
     def cut(self) -> None:
         """Cut one direction of a link, both directions, all links of a member, or all its outgoing links."""
-        one, other = self._link()
+        one, other = self._random_link()
         around = self.random.choice([one, *self.cluster.leaders])
         cut = self.random.choice(
             (
@@ -212,16 +212,16 @@ class Schedule:
                 [link for link in self.cluster.links if around == link[0]],
             )
         )
-        self.cluster.cut |= dict.fromkeys(cut, True)
+        self.cluster.cut_links |= dict.fromkeys(cut, True)
 
-    def mend(self) -> None:
-        self.cluster.cut.clear()
+    def reconnect(self) -> None:
+        self.cluster.cut_links.clear()
 
     def stall(self) -> None:
         name = self.random.choice(self.cluster.leaders or self.cluster.names)
         self.cluster.nodes[name].stalled = True
 
-    def go_on(self) -> None:
+    def resume(self) -> None:
         self.slow.clear()
         for node in self.cluster.nodes.values():
             node.stalled = False
@@ -229,7 +229,7 @@ class Schedule:
     def pause(self) -> None:
         self.slow[self.random.choice(self.cluster.leaders or self.cluster.names)] = True
 
-    def behead(self) -> None:
+    def fail_leader(self) -> None:
         """Let a leader replicate to at most one follower, and then crash or isolate it."""
         if not self.cluster.leaders:
             return
@@ -244,97 +244,97 @@ class Schedule:
         if self.random.random() < 0.5:
             self.cluster.crash(name, self.random.randrange(9))
         else:
-            self.cluster.cut |= {link: True for link in self.cluster.links if name in link}
+            self.cluster.cut_links |= {link: True for link in self.cluster.links if name in link}
 
-    def lose(self) -> None:
-        link = self._link()
+    def disrupt_message(self) -> None:
+        link = self._random_link()
         packets = self.cluster.links[link]
         if not packets:
             return
-        place = self.random.randrange(len(packets))
-        self.random.choice((self.cluster.drop, self.cluster.deliver, self.cluster.duplicate))(link, place)
+        position = self.random.randrange(len(packets))
+        self.random.choice((self.cluster.drop, self.cluster.deliver, self.cluster.duplicate))(link, position)
 
     def unreachable(self) -> None:
-        one, other = self._link()
+        one, other = self._random_link()
         if one in self.cluster.up:
             self.cluster.unreachable(one, other)
 
-    def fill(self) -> None:
+    def change_disk_pressure(self) -> None:
         """Set a random disk pressure on one node."""
-        if (name := self._one()) is not None:
-            room = self.random.choice(list(Room))
-            self.cluster.marks["disk full"] += room is Room.NONE
-            self.cluster.nodes[name].core.know_room(room)
+        if (name := self._random_node()) is not None:
+            pressure = self.random.choice(list(DiskPressure))
+            self.cluster.counters["disk full"] += pressure is DiskPressure.FULL
+            self.cluster.nodes[name].core.set_disk_pressure(pressure)
 
     # -------------------------------------------------------------------------------------------------------- recovery
 
     def heal(self) -> None:
         """End all faults, and assert that within a bounded time one leader commits and all logs converge."""
-        self.mend()
-        self.go_on()
-        self.jitter = SETTINGS.election_ticks
-        self.cluster.lazy = False
+        self.reconnect()
+        self.resume()
+        self.jitter = CONFIG.election_ticks
+        self.cluster.delays_noop = False
         for name in self.cluster.names:
             if name not in self.cluster.up:
                 self.cluster.restart(name)
-            self.cluster.nodes[name].core.know_room(Room.PLENTY)
-        self._time(SETTINGS.election_ticks)  # The leader may still step down because of earlier faults.
-        leader = self._elected()
-        self._time(2 * SETTINGS.election_ticks)
-        assert self._elected() is leader, "leadership must be stable without faults"
-        made = self.cluster.propose(leader.name, b"final")
+            self.cluster.nodes[name].core.set_disk_pressure(DiskPressure.NORMAL)
+        self._advance(CONFIG.election_ticks)  # The leader may still step down because of earlier faults.
+        leader = self._wait_for_leader()
+        self._advance(2 * CONFIG.election_ticks)
+        assert self._wait_for_leader() is leader, "leadership must be stable without faults"
+        entry_id = self.cluster.propose(leader.name, b"final")
         self.cluster.read(leader.name, "final")
-        self._time(4 * SETTINGS.heartbeat_ticks)
-        assert self.cluster.checker.top == made.index
+        self._advance(4 * CONFIG.heartbeat_ticks)
+        assert self.cluster.checker.max_committed == entry_id.index
         members = leader.core.membership
         for node in (self.cluster.nodes[name] for name in members.nodes):
             assert node.core.leader == leader.name
             assert node.core.membership == members
-            assert node.core.log.newest == made
-            assert node.disk.durable.machine.applied.index >= made.index - 1
-            assert node.core.log.applied == made.index
+            assert node.core.log.last_id == entry_id
+            assert node.disk.durable.machine.applied.index >= entry_id.index - 1
+            assert node.core.log.applied == entry_id.index
 
-    def _elected(self) -> Node:
+    def _wait_for_leader(self) -> Node:
         """Wait until all members agree on one leader, and return it."""
-        for _ in range(10 * SETTINGS.election_ticks):
+        for _ in range(10 * CONFIG.election_ticks):
             leaders = self.cluster.leaders
             members = self.cluster.nodes[leaders[-1]].core.membership.nodes if leaders else ()
-            follow = {self.cluster.nodes[name].core.leader for name in members}
-            if len(leaders) == 1 and follow == {leaders[0]} and self.cluster.nodes[leaders[0]].core.may_propose:
+            known_leaders = {self.cluster.nodes[name].core.leader for name in members}
+            if len(leaders) == 1 and known_leaders == {leaders[0]} and self.cluster.nodes[leaders[0]].core.may_propose:
                 return self.cluster.nodes[leaders[0]]
-            self._time(1)
+            self._advance(1)
         raise AssertionError("no leader was elected without faults")
 
-    def _time(self, ticks: int) -> None:
+    def _advance(self, ticks: int) -> None:
         """Run all clocks for ``ticks`` ticks, and deliver all messages."""
         for _ in range(ticks):
             self.cluster.settle()
-            self.all_tick()
+            self.tick_all()
         self.cluster.settle()
 
 
-def test_any_schedule_is_safe_and_peace_brings_the_cluster_back(request: pytest.FixtureRequest) -> None:
-    one, count = request.config.getoption("--seed"), request.config.getoption("--seeds")
-    marks: Counter[str] = Counter()
+def test_random_schedules_are_safe_and_recover(request: pytest.FixtureRequest) -> None:
+    single_seed, count = request.config.getoption("--seed"), request.config.getoption("--seeds")
+    totals: Counter[str] = Counter()
     worlds: Counter[str] = Counter()
-    for seed in [one] if one is not None else range(count * WORLDS_PER_SEED):
+    for seed in [single_seed] if single_seed is not None else range(count * WORLDS_PER_SEED):
         schedule = Schedule(seed)
         try:
-            found = schedule.run()
+            counters = schedule.run()
         except Exception as error:
             tail = "\n".join(schedule.cluster.trace[-40:])
             error.add_note(f"{tail}\nreplay: pytest {__file__} --seed {seed}")
             raise
-        marks += found
-        worlds.update(name for name in found if found[name])
-    for mark in (*EACH_SEEN, "committed"):
-        print(f"{mark}: {marks[mark]}, in {worlds[mark]} worlds")
-    if one is None:
-        missing = [mark for mark in EACH_SEEN if not marks[mark]]
+        totals += counters
+        worlds.update(name for name in counters if counters[name])
+    for event in (*REQUIRED_COVERAGE, "committed"):
+        print(f"{event}: {totals[event]}, in {worlds[event]} worlds")
+    if single_seed is None:
+        missing = [event for event in REQUIRED_COVERAGE if not totals[event]]
         assert not missing, f"no schedule covered: {missing}"
 
 
-def test_the_same_seed_gives_the_same_trace() -> None:
+def test_same_seed_gives_same_trace() -> None:
     one, other = Schedule(7), Schedule(7)
     one.run()
     other.run()

@@ -4,81 +4,81 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from durable_streams_cluster.common.ids import Index, NodeId
-from durable_streams_cluster.raft.read_index import ReadQueue
+from durable_streams_cluster.raft.read_index import ReadIndexQueue
 
 LEADER, A, B, C, D = (NodeId(name) for name in ("l", "a", "b", "c", "d"))
 THREE, FIVE = (LEADER, A, B), (LEADER, A, B, C, D)
 
 
-def test_reads_that_come_together_share_a_round() -> None:
-    reads = ReadQueue()
-    assert not reads.begin(Index(7)), "no read is queued"
+def test_concurrent_reads_share_a_round() -> None:
+    reads = ReadIndexQueue()
+    assert not reads.start_round(Index(7)), "no read is queued"
     reads.add("one")
     reads.add("two")
-    assert reads.begin(Index(7))
-    assert not reads.begin(Index(8)), "no new read is queued"
-    assert reads.answered(LEADER, THREE) == []
-    reads.heard(A, reads.round)
-    assert reads.answered(LEADER, THREE) == [("one", 7), ("two", 7)]
-    assert reads.answered(LEADER, THREE) == []
+    assert reads.start_round(Index(7))
+    assert not reads.start_round(Index(8)), "no new read is queued"
+    assert reads.take_confirmed(LEADER, THREE) == []
+    reads.record_ack(A, reads.round)
+    assert reads.take_confirmed(LEADER, THREE) == [("one", 7), ("two", 7)]
+    assert reads.take_confirmed(LEADER, THREE) == []
 
 
-def test_an_answer_to_an_older_round_says_nothing_of_a_newer_read() -> None:
+def test_ack_of_older_round_does_not_confirm_newer_read() -> None:
     """The ack may predate the read, and another leader may have been elected since."""
-    reads = ReadQueue()
+    reads = ReadIndexQueue()
     reads.add("old")
-    reads.begin(Index(3))
+    reads.start_round(Index(3))
     old = reads.round
     reads.add("new")
-    reads.begin(Index(5))
-    reads.heard(A, old)
-    assert reads.answered(LEADER, THREE) == [("old", 3)]
-    reads.heard(B, old)
-    assert reads.answered(LEADER, THREE) == []
+    reads.start_round(Index(5))
+    reads.record_ack(A, old)
+    assert reads.take_confirmed(LEADER, THREE) == [("old", 3)]
+    reads.record_ack(B, old)
+    assert reads.take_confirmed(LEADER, THREE) == []
 
 
-def test_an_answer_to_a_newer_round_answers_all_older_ones() -> None:
+def test_ack_of_newer_round_confirms_older_rounds() -> None:
     """A lost heartbeat therefore delays a read only until the next heartbeat."""
-    reads = ReadQueue()
+    reads = ReadIndexQueue()
     for number, token in enumerate("abc", 1):
         reads.add(token)
-        reads.begin(Index(number))
-    reads.heard(A, reads.round)
-    reads.heard(A, 1)
-    assert reads.answered(LEADER, THREE) == [("a", 1), ("b", 2), ("c", 3)]
+        reads.start_round(Index(number))
+    reads.record_ack(A, reads.round)
+    reads.record_ack(A, 1)
+    assert reads.take_confirmed(LEADER, THREE) == [("a", 1), ("b", 2), ("c", 3)]
 
 
-def test_one_member_that_answers_often_is_one_member() -> None:
-    reads = ReadQueue()
+def test_repeated_acks_count_once() -> None:
+    reads = ReadIndexQueue()
     reads.add("one")
-    reads.begin(Index(1))
+    reads.start_round(Index(1))
     for _ in range(3):
-        reads.heard(A, reads.round)
-    reads.heard(NodeId("stranger"), reads.round)
-    reads.heard(LEADER, reads.round)
-    assert reads.answered(LEADER, FIVE) == []
-    reads.heard(B, reads.round)
-    assert reads.answered(LEADER, FIVE) == [("one", 1)]
+        reads.record_ack(A, reads.round)
+    reads.record_ack(NodeId("stranger"), reads.round)
+    reads.record_ack(LEADER, reads.round)
+    assert reads.take_confirmed(LEADER, FIVE) == []
+    reads.record_ack(B, reads.round)
+    assert reads.take_confirmed(LEADER, FIVE) == [("one", 1)]
 
 
-def test_a_leader_that_is_alone_is_its_own_majority() -> None:
-    reads = ReadQueue()
+def test_sole_voter_confirms_reads_immediately() -> None:
+    reads = ReadIndexQueue()
     reads.add("one")
-    reads.begin(Index(4))
-    assert reads.answered(LEADER, (LEADER,)) == [("one", 4)]
+    reads.start_round(Index(4))
+    assert reads.take_confirmed(LEADER, (LEADER,)) == [("one", 4)]
 
 
-def test_what_is_dropped_comes_back_once_and_old_answers_mean_nothing_afterwards() -> None:
-    reads = ReadQueue()
+def test_drain_returns_reads_once_and_discards_acks() -> None:
+    reads = ReadIndexQueue()
     reads.add("started")
-    reads.begin(Index(1))
+    reads.start_round(Index(1))
     reads.add("queued")
-    reads.heard(A, reads.round + 5)
-    assert reads.drop() == ["started", "queued"]
-    assert reads.drop() == []
+    reads.record_ack(A, reads.round + 5)
+    assert reads.drain() == ["started", "queued"]
+    assert reads.drain() == []
     reads.add("next")
-    reads.begin(Index(2))
-    assert reads.answered(LEADER, THREE) == []
+    reads.start_round(Index(2))
+    assert reads.take_confirmed(LEADER, THREE) == []
 
 
 ACTIONS = st.lists(
@@ -92,31 +92,31 @@ ACTIONS = st.lists(
 
 
 @given(ACTIONS)
-def test_against_asking_each_read_by_itself(actions: list[tuple[str, NodeId, int]]) -> None:
+def test_matches_per_read_model(actions: list[tuple[str, NodeId, int]]) -> None:
     """Each read gets the commit index at the start of its round, once a majority acks that round or a later one."""
-    reads, waiting, begun = ReadQueue(), [], []
-    heard: dict[NodeId, int] = {}
-    got, asked = [], 0
-    for commit, (what, node, back) in enumerate(actions):
-        if what == "add":
-            asked += 1
-            waiting.append(asked)
-            reads.add(asked)
-        elif what == "begin":
-            assert reads.begin(Index(commit)) == bool(waiting)
-            begun += [(token, commit, reads.round) for token in waiting]
+    reads, waiting, started = ReadIndexQueue(), [], []
+    acked_rounds: dict[NodeId, int] = {}
+    confirmed, read_count = [], 0
+    for commit, (action, node, lag) in enumerate(actions):
+        if action == "add":
+            read_count += 1
+            waiting.append(read_count)
+            reads.add(read_count)
+        elif action == "begin":
+            assert reads.start_round(Index(commit)) == bool(waiting)
+            started += [(token, commit, reads.round) for token in waiting]
             waiting = []
         else:
-            number = max(0, reads.round - back)
-            reads.heard(node, number)
-            heard[node] = max(number, heard.get(node, 0))
-        got += reads.answered(LEADER, FIVE)
-        sure = [
+            number = max(0, reads.round - lag)
+            reads.record_ack(node, number)
+            acked_rounds[node] = max(number, acked_rounds.get(node, 0))
+        confirmed += reads.take_confirmed(LEADER, FIVE)
+        expected = [
             (token, index)
-            for token, index, number in begun
-            if sum(node == LEADER or heard.get(node, 0) >= number for node in FIVE) >= 3
+            for token, index, number in started
+            if sum(node == LEADER or acked_rounds.get(node, 0) >= number for node in FIVE) >= 3
         ]
-        assert got == sure
-    assert sorted(map(str, reads.drop())) == sorted(
-        [str(token) for token, index, _ in begun if (token, index) not in got] + list(map(str, waiting))
+        assert confirmed == expected
+    assert sorted(map(str, reads.drain())) == sorted(
+        [str(token) for token, index, _ in started if (token, index) not in confirmed] + list(map(str, waiting))
     )

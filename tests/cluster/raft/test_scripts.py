@@ -13,16 +13,16 @@ import pytest
 from durable_streams_cluster.common.ids import Index, NodeId
 from durable_streams_cluster.raft import (
     AddLearner,
-    Change,
+    ConfChange,
+    ConfChangeRejection,
     EntryKind,
     Member,
-    Objection,
     Promote,
+    RaftConfig,
     Ready,
     Remove,
-    Settings,
 )
-from tests.cluster.raft.cluster import Cluster, Link, describe, describe_members, show
+from tests.cluster.raft.cluster import Cluster, Link, describe, describe_members, format_entry_id
 from tests.support.datadriven import Command, run_script, scripts
 
 DEFAULT_LIMITS = {"message": 100, "messages": 64, "bytes": 1000, "apply": 1000, "cache": 10_000}
@@ -46,28 +46,26 @@ class Script:
         """Create the cluster: ``cluster 1 manual`` or ``cluster 3 message=20 messages=2 bytes=50 apply=10 cache=0``."""
         self.manual = command.flag("manual")
         limits = {name: command.number(name, default) for name, default in DEFAULT_LIMITS.items()}
-        settings = Settings(
+        config = RaftConfig(
             heartbeat_ticks=3,
             election_ticks=10,
             stall_ticks=20,
-            message_bytes=limits["message"],
-            window_messages=limits["messages"],
-            window_bytes=limits["bytes"],
-            apply_bytes=limits["apply"],
+            max_message_bytes=limits["message"],
+            max_inflight_messages=limits["messages"],
+            max_inflight_bytes=limits["bytes"],
+            max_apply_bytes=limits["apply"],
             cache_bytes=limits["cache"],
         )
         size = int(command.word())
-        self.cluster = Cluster(
-            size, settings, lambda name, below: 4 * (int(name[1:]) - 1) % below, noop=not self.manual
-        )
+        self.cluster = Cluster(size, config, lambda name, bound: 4 * (int(name[1:]) - 1) % bound, noop=not self.manual)
         return ""
 
     def _node(self, command: Command) -> NodeId:
         return NodeId("n1" if self.manual else command.word())
 
-    def _done(self, name: NodeId) -> None:
+    def _process(self, name: NodeId) -> None:
         if not self.manual:
-            self.cluster.turn(name)
+            self.cluster.process_ready(name)
 
     # ---------------------------------------------------------------------------------------------------- one member
 
@@ -75,42 +73,44 @@ class Script:
         name = self._node(command)
         for _ in range(int(command.word("1"))):
             self.cluster.tick(name)
-            self._done(name)
+            self._process(name)
 
     def do_propose(self, command: Command) -> str | None:
         """Propose entries: ``propose n1 a b c`` or ``propose n1 noop``. ``size=100`` pads each to 100 bytes."""
         name = self._node(command)
         size = command.number("size", 0)
-        made = []
+        entry_ids = []
         for data in command.words():
             kind = EntryKind.NOOP if data == "noop" else EntryKind.COMMANDS
             if not self.cluster.nodes[name].core.may_propose:
                 return "dropped"
-            made.append(self.cluster.propose(name, b"" if data == "noop" else data.encode().ljust(size, b"."), kind))
-        self._done(name)
-        return "\n".join([*map(show, made), *self.cluster.trace])
+            entry_ids.append(
+                self.cluster.propose(name, b"" if data == "noop" else data.encode().ljust(size, b"."), kind)
+            )
+        self._process(name)
+        return "\n".join([*map(format_entry_id, entry_ids), *self.cluster.trace])
 
     def do_read(self, command: Command) -> None:
         name = self._node(command)
         for token in command.words():
             self.cluster.read(name, token)
-        self._done(name)
+        self._process(name)
 
     def do_transfer(self, command: Command) -> None:
         name = self._node(command)
         self.cluster.transfer(name, NodeId(command.word()))
-        self._done(name)
+        self._process(name)
 
     def do_join(self, command: Command) -> None:
         """Start an empty node: ``join n4``."""
         self.cluster.join(NodeId(command.word()))
 
-    def _change(self, leader: NodeId, change: Change) -> str:
-        made = self.cluster.change(leader, change)
-        self._done(leader)
-        if isinstance(made, Objection):
-            return f"rejected: {made.value}"
-        return "\n".join([show(made), *self.cluster.trace])
+    def _change(self, leader: NodeId, change: ConfChange) -> str:
+        result = self.cluster.change_membership(leader, change)
+        self._process(leader)
+        if isinstance(result, ConfChangeRejection):
+            return f"rejected: {result.value}"
+        return "\n".join([format_entry_id(result), *self.cluster.trace])
 
     def do_add(self, command: Command) -> str:
         """Add a learner: ``add n1 n4`` makes the leader n1 add n4."""
@@ -130,7 +130,7 @@ class Script:
     def do_unreachable(self, command: Command) -> None:
         name = self._node(command)
         self.cluster.unreachable(name, NodeId(command.word()))
-        self._done(name)
+        self._process(name)
 
     def do_compact(self, command: Command) -> None:
         """Compact the log: ``compact n1 5`` removes the entries before index 5."""
@@ -140,7 +140,7 @@ class Script:
         """Crash a node and lose its unsynced writes. With ``after SEQ``, the writes up to that Ready survive."""
         after = command.flag("after")
         name = self._node(command)
-        keep = self.cluster.nodes[name].disk.batches_to(int(command.word())) if after else 0
+        keep = self.cluster.nodes[name].disk.count_unsynced(int(command.word())) if after else 0
         self.cluster.crash(name, keep)
         if self.manual:
             self.cluster.restart(name)
@@ -155,13 +155,13 @@ class Script:
     def do_resume(self, command: Command) -> None:
         name = self._node(command)
         self.cluster.nodes[name].stalled = False
-        self._done(name)
+        self._process(name)
 
     # -------------------------------------------------------------------------------------------------- manual mode
 
     def do_ready(self, command: Command) -> str:
         ready = self.cluster.ready(self._node(command))
-        return "nothing" if ready is None else "\n".join([*_writes(ready), *self.cluster.trace])
+        return "nothing" if ready is None else "\n".join([*_format_ready(ready), *self.cluster.trace])
 
     def do_persisted(self, command: Command) -> None:
         self.cluster.sync(self._node(command), int(command.word()))
@@ -172,7 +172,7 @@ class Script:
     def do_disk(self, command: Command) -> str:
         disk = self.cluster.nodes[self._node(command)].disk.durable
         entries = " ".join(f"{entry.term}/{entry.index}" for entry in disk.entries.values())
-        applied = f" applied={show(disk.machine.applied)}" if disk.machine.applied.index else ""
+        applied = f" applied={format_entry_id(disk.machine.applied)}" if disk.machine.applied.index else ""
         return f"term={disk.hard_state.term} vote={disk.hard_state.vote} log {entries or 'empty'}{applied}"
 
     # ------------------------------------------------------------------------------------------------------ the network
@@ -191,58 +191,58 @@ class Script:
 
     def do_deliver(self, command: Command) -> None:
         """Deliver the messages on the selected links. ``count=1`` delivers the first, and ``position=2`` the third."""
-        alone = command.has("position")
-        place, count = command.number("position", 0), command.number("count", 0)
+        only_one = command.has("position")
+        position, count = command.number("position", 0), command.number("count", 0)
         for link in self._links(command):
-            for _ in range(1 if alone else count or len(self.cluster.links[link])):
-                self.cluster.deliver(link, place)
+            for _ in range(1 if only_one else count or len(self.cluster.links[link])):
+                self.cluster.deliver(link, position)
         for name in self.cluster.up:
-            self._done(name)
+            self._process(name)
 
     def do_drop(self, command: Command) -> None:
-        place, count = command.number("position", 0), command.number("count", 0)
+        position, count = command.number("position", 0), command.number("count", 0)
         for link in self._links(command):
             for _ in range(count or len(self.cluster.links[link])):
-                self.cluster.drop(link, place)
+                self.cluster.drop(link, position)
 
     def do_duplicate(self, command: Command) -> None:
         """Append a copy of a link's first message, or of the one at ``position=N``, to its queue."""
-        place = command.number("position", 0)
+        position = command.number("position", 0)
         for link in self._links(command):
-            self.cluster.duplicate(link, place)
+            self.cluster.duplicate(link, position)
 
     def do_cut(self, command: Command) -> None:
-        self.cluster.cut |= dict.fromkeys(self._links(command), True)
+        self.cluster.cut_links |= dict.fromkeys(self._links(command), True)
 
     def do_reconnect(self, _: Command) -> None:
-        self.cluster.cut.clear()
+        self.cluster.cut_links.clear()
 
     def do_in_flight(self, command: Command) -> str:
         links = self._links(command)
-        return "\n".join(f"{a}>{b} {describe(each.message)}" for a, b in links for each in self.cluster.links[a, b])
+        return "\n".join(f"{a}>{b} {describe(packet.message)}" for a, b in links for packet in self.cluster.links[a, b])
 
     # ---------------------------------------------------------------------------------------------------- whole cluster
 
     def do_settle(self, _: Command) -> str:
         self.cluster.settle()
-        return self._news()
+        return self._format_events()
 
     def do_time(self, command: Command) -> str:
         """Advance all clocks: ``time 10`` runs 10 ticks and delivers all messages after each."""
         self.cluster.advance(int(command.word()))
-        return self._news()
+        return self._format_events()
 
     def do_elect(self, command: Command) -> str:
         """Tick only this member, delivering all messages, until it becomes the leader."""
         name = self._node(command)
-        for _ in range(3 * self.cluster.settings.election_ticks):
+        for _ in range(3 * self.cluster.config.election_ticks):
             self.cluster.tick(name)
             self.cluster.settle()
             if name in self.cluster.leaders:
-                return self._news()
-        raise command.error(f"{name} is not elected: {self._news()}")
+                return self._format_events()
+        raise command.error(f"{name} is not elected: {self._format_events()}")
 
-    def _news(self) -> str:
+    def _format_events(self) -> str:
         return "\n".join(line for line in self.cluster.trace if ">" not in line.split(" ", 1)[0])
 
     def do_state(self, command: Command) -> str:
@@ -255,19 +255,20 @@ class Script:
         if core is None:
             return f"{name} down"
         log, status = core.log, core.status()
-        marks = f"durable={log.durable} committed={log.committed} applied={log.applied}"
+        indexes = f"durable={log.durable} committed={log.committed} applied={log.applied}"
         terms = "".join(f"{log.term_at(Index(number))}" for number in range(log.first, log.last + 1))
-        more = [f"log={log.first}:{terms}"] if terms else []
-        more += [f"-> {status.transferee}"] if status.transferee else []
-        more += [
-            f"{peer}:{each.state.value},match={each.match},next={each.next}" for peer, each in status.followers.items()
+        details = [f"log={log.first}:{terms}"] if terms else []
+        details += [f"-> {status.transferee}"] if status.transferee else []
+        details += [
+            f"{peer}:{follower.state.value},match={follower.match},next={follower.next}"
+            for peer, follower in status.followers.items()
         ]
-        more += ["readable"] if core.is_up_to_date_at(log.applied) else []
-        return f"{name} {core.role.value} t{core.term} {marks} {' '.join(more)}".rstrip()
+        details += ["readable"] if core.is_up_to_date_at(log.applied) else []
+        return f"{name} {core.role.value} t{core.term} {indexes} {' '.join(details)}".rstrip()
 
 
-def _writes(ready: Ready) -> list[str]:
-    lines = [f"ready_seq {ready.number}"] if ready.must_sync else []
+def _format_ready(ready: Ready) -> list[str]:
+    lines = [f"ready_seq {ready.ready_seq}"] if ready.must_sync else []
     if ready.hard_state is not None:
         lines.append(f"store term={ready.hard_state.term} vote={ready.hard_state.vote}")
     lines += [f"store {entry.term}/{entry.index} {entry.data.decode()}".rstrip() for entry in ready.entries]

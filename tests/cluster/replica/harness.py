@@ -4,37 +4,37 @@ import itertools
 from collections.abc import Callable
 
 from durable_streams_cluster.common.ids import NodeId
-from durable_streams_cluster.raft import FEATURE_LEVEL, Membership, Room, Settings
+from durable_streams_cluster.raft import FEATURE_LEVEL, DiskPressure, Membership, RaftConfig
 from durable_streams_cluster.replica import log_compaction
 from durable_streams_cluster.replica.cluster_time import Now
-from durable_streams_cluster.replica.conf_change import Result
+from durable_streams_cluster.replica.conf_change import ConfChangeResult
 from durable_streams_cluster.replica.effects import Effects
 from durable_streams_cluster.replica.identity import ReplicaIdentity
-from durable_streams_cluster.replica.messages import Reason
+from durable_streams_cluster.replica.messages import RejectReason
 from durable_streams_cluster.replica.policy import Prepare
 from durable_streams_cluster.replica.replica import Replica
 from durable_streams_cluster.storage import keys
 from durable_streams_cluster.storage.codecs import decode_entry, decode_proposals
-from durable_streams_cluster.storage.kv import Family, KvView, WriteBatch
+from durable_streams_cluster.storage.kv import ColumnFamily, KvView, WriteBatch
 from durable_streams_cluster.storage.memory import MemoryKv
 from durable_streams_cluster.streams import read
 from durable_streams_cluster.streams.commands import Append, Command, Create
 from durable_streams_cluster.streams.outcomes import Outcome
 
-_lives = itertools.count(1)
+_run_ids = itertools.count(1)
 
 
-def alone(kv: KvView, now: Now, run_id: int = 0) -> Replica:
+def make_single_replica(kv: KvView, now: Now, run_id: int = 0) -> Replica:
     """Return a new run of a replica that is the only member of its group."""
-    return of_group(kv, now, "n1", ("n1",), run_id=run_id)
+    return make_replica(kv, now, "n1", ("n1",), run_id=run_id)
 
 
-def of_group(
+def make_replica(
     kv: KvView,
     now: Now,
     name: str,
     voters: tuple[str, ...],
-    directory: int = 0,
+    instance_id: int = 0,
     level: int = FEATURE_LEVEL,
     run_id: int = 0,
 ) -> Replica:
@@ -42,11 +42,11 @@ def of_group(
     identity = ReplicaIdentity(
         node=NodeId(name),
         initial_membership=Membership.of(*voters),
-        run_id=run_id or next(_lives),
-        instance_id=directory,
+        run_id=run_id or next(_run_ids),
+        instance_id=instance_id,
         max_feature_level=level,
     )
-    settings = Settings(cache_bytes=min(Settings().cache_bytes, log_compaction.RETAINED_LOG_BYTES))
+    settings = RaftConfig(cache_bytes=min(RaftConfig().cache_bytes, log_compaction.RETAINED_LOG_BYTES))
     return Replica(identity, kv, now, random=lambda bound: (int(name[1:]) - 1) * 3 % bound, settings=settings)
 
 
@@ -54,8 +54,8 @@ class Policy:
     """An ``AdmissionPolicy`` and ``Prepare`` that accept everything unchanged, until a test replaces an attribute."""
 
     def __init__(self) -> None:
-        self.check_forwarded: Callable[[Command, int], Reason | None] = lambda _command, _size: None
-        self.disk_pressure: Callable[[int], Room] = lambda _: Room.PLENTY
+        self.check_forwarded: Callable[[Command, int], RejectReason | None] = lambda _command, _size: None
+        self.disk_pressure: Callable[[int], DiskPressure] = lambda _: DiskPressure.NORMAL
         self.has_emergency_space: Callable[[int], bool] = lambda _: True
         self.prepare: Prepare = lambda command: (command,)
 
@@ -72,10 +72,10 @@ class Node:
     def __init__(
         self,
         batches: list[WriteBatch] | None = None,
-        steady_ms: int = 0,
+        monotonic_ms: int = 0,
         name: str = "n1",
         voters: tuple[str, ...] = ("n1",),
-        directory: int = 0,
+        instance_id: int = 0,
         level: int = FEATURE_LEVEL,
     ) -> None:
         self.batches: list[WriteBatch] = []
@@ -83,58 +83,58 @@ class Node:
         self.policy = Policy()
         for batch in batches or ():
             self._write(batch)
-        self.steady_ms, self.wall_ms = steady_ms, 1_000_000
+        self.monotonic_ms, self.wall_ms = monotonic_ms, 1_000_000
         self.synced = len(self.batches)
-        self.answers: dict[object, Outcome] = {}
-        self.changes: dict[object, Result] = {}
+        self.outcomes: dict[object, Outcome] = {}
+        self.conf_results: dict[object, ConfChangeResult] = {}
         self.unsynced: list[tuple[int, int]] = []
         """The fsyncs in flight, each as its Ready sequence number and the number of batches that it covers."""
-        self.replica = of_group(self.kv, self.now, name, voters, directory, level)
+        self.replica = make_replica(self.kv, self.now, name, voters, instance_id, level)
 
     @property
     def now(self) -> Now:
-        return Now(self.steady_ms, self.wall_ms)
+        return Now(self.monotonic_ms, self.wall_ms)
 
     def _write(self, batch: WriteBatch) -> None:
         self.kv.write(batch)
         self.batches.append(batch)
 
     def propose(self, command: Command, token: object = None) -> None:
-        self.replica.propose(command, token, self.steady_ms)
+        self.replica.propose(command, token, self.monotonic_ms)
 
-    def turn(self) -> Effects:
+    def step(self) -> Effects:
         """Run one step and execute all of its effects except the fsync."""
         effects = step(self.replica, self.now, self.policy)
-        self.carry_out(effects)
+        self.execute(effects)
         return effects
 
-    def carry_out(self, effects: Effects) -> None:
+    def execute(self, effects: Effects) -> None:
         if effects.batch:
             self._write(effects.batch)
-        self.replica.written()
+        self.replica.on_written()
         for token, outcome in effects.completions:
-            assert token not in self.answers, "write completed twice"
-            self.answers[token] = outcome
-        for each in effects.changes:
-            assert each.token not in self.changes, "configuration change completed twice"
-            self.changes[each.token] = each.result
+            assert token not in self.outcomes, "write completed twice"
+            self.outcomes[token] = outcome
+        for completion in effects.conf_changes:
+            assert completion.token not in self.conf_results, "configuration change completed twice"
+            self.conf_results[completion.token] = completion.result
         if effects.must_sync:
-            self.unsynced.append((effects.ticket, len(self.batches)))
+            self.unsynced.append((effects.ready_seq, len(self.batches)))
 
     def sync(self) -> None:
         """Complete the oldest fsync in flight."""
-        ticket, self.synced = self.unsynced.pop(0)
-        self.replica.durable(ticket)
+        ready_seq, self.synced = self.unsynced.pop(0)
+        self.replica.on_durable(ready_seq)
 
     def settle(self) -> None:
         """Run steps and fsyncs until idle. Time advances only while writes are held for group commit."""
         while True:
-            effects = self.turn()
+            effects = self.step()
             if self.unsynced:
                 self.sync()
-            elif effects.held_ms and self.replica.has_unsent_writes:
-                self.steady_ms += effects.held_ms
-            elif not effects.more:
+            elif effects.hold_ms and self.replica.has_unsent_writes:
+                self.monotonic_ms += effects.hold_ms
+            elif not effects.has_more:
                 return
 
     def boot(self) -> "Node":
@@ -143,11 +143,11 @@ class Node:
         assert self.replica.is_active_leader
         return self
 
-    def done(self, command: Command) -> Outcome:
+    def commit(self, command: Command) -> Outcome:
         token = object()
         self.propose(command, token)
         self.settle()
-        return self.answers[token]
+        return self.outcomes[token]
 
     def content(self, path: str) -> bytes | None:
         """Return the stream content that a reader would see, or None if there is no stream."""
@@ -160,13 +160,13 @@ class Node:
 
     def entries(self) -> list[tuple[int, list[Command], int]]:
         """Return the index, commands and data size of each stored log entry."""
-        found = []
-        for key, value in self.kv.scan(Family.LOG, keys.entry(0), keys.entry(keys.MAX_U64)):
+        entries = []
+        for key, value in self.kv.scan(ColumnFamily.LOG, keys.entry(0), keys.entry(keys.MAX_U64)):
             index = keys.entry_index(key)
             entry = decode_entry(index, value)
             commands = [proposal.command for proposal in decode_proposals(entry.data)] if entry.data else []
-            found.append((index, commands, len(entry.data)))
-        return found
+            entries.append((index, commands, len(entry.data)))
+        return entries
 
 
 def create(path: str, ttl_s: int | None = None) -> Create:

@@ -8,14 +8,14 @@ import pytest
 from durable_streams_cluster.common.ids import NodeId
 from durable_streams_cluster.raft import Member
 from durable_streams_cluster.replica.bootstrap import (
-    Begin,
     Bootstrap,
-    Disagree,
-    JoinInstead,
-    Record,
-    Said,
-    Wait,
-    cluster_of,
+    BootstrapConflict,
+    BootstrapInfo,
+    CompleteBootstrap,
+    JoinExisting,
+    PersistMembers,
+    WaitForPeers,
+    derive_cluster_id,
 )
 
 N1, N2, N3 = (NodeId(f"n{number}") for number in range(1, 4))
@@ -25,219 +25,233 @@ INITIAL = {N1: "host:1", N2: "host:2", N3: "host:3"}
 class Node:
     """A data directory and its bootstrap state machine."""
 
-    def __init__(self, name: NodeId, incarnation: int, initial: dict[NodeId, str] | None = None) -> None:
-        self.own = Member(name, incarnation, INITIAL[name])
-        self.initial = initial or INITIAL
-        self.record: tuple[Member, ...] = ()
-        self.begun = False
-        self.joins = ""
+    def __init__(self, name: NodeId, instance_id: int, initial_cluster: dict[NodeId, str] | None = None) -> None:
+        self.member = Member(name, instance_id, INITIAL[name])
+        self.initial_cluster = initial_cluster or INITIAL
+        self.founding_members: tuple[Member, ...] = ()
+        self.bootstrapped = False
+        self.joining_cluster = ""
         self.restart()
 
     def restart(self) -> None:
-        self.bootstrap = Bootstrap(self.own, self.initial, self.record)
+        self.bootstrap = Bootstrap(self.member, self.initial_cluster, self.founding_members)
 
     @property
-    def said(self) -> Said:
-        if self.begun:
-            return Said(self.own.node, self.own.incarnation, cluster_of(self.record), self.record, begun=True)
-        return self.bootstrap.said
+    def info(self) -> BootstrapInfo:
+        if self.bootstrapped:
+            return BootstrapInfo(
+                self.member.node,
+                self.member.instance_id,
+                derive_cluster_id(self.founding_members),
+                self.founding_members,
+                bootstrapped=True,
+            )
+        return self.bootstrap.info
 
-    def go_on(self) -> None:
-        self.joins = ""
-        while not self.begun:
-            match self.bootstrap.step():
-                case Record(members):
-                    self.record = members
-                    self.bootstrap.recorded(members)
-                case Begin():
-                    self.begun = True
-                case JoinInstead(cluster, _):
-                    self.joins = cluster
+    def advance(self) -> None:
+        self.joining_cluster = ""
+        while not self.bootstrapped:
+            match self.bootstrap.next_action():
+                case PersistMembers(members):
+                    self.founding_members = members
+                    self.bootstrap.on_persisted(members)
+                case CompleteBootstrap():
+                    self.bootstrapped = True
+                case JoinExisting(cluster, _):
+                    self.joining_cluster = cluster
                     return
-                case Wait():
+                case WaitForPeers():
                     return
-                case Disagree(text):
+                case BootstrapConflict(text):
                     raise AssertionError(text)
 
 
-def trio() -> dict[NodeId, Node]:
+def make_nodes() -> dict[NodeId, Node]:
     return {name: Node(name, number) for number, name in enumerate(INITIAL, 1)}
 
 
-def meet(one: Node, other: Node) -> None:
+def exchange(one: Node, other: Node) -> None:
     """Exchange reports between two nodes, and let both act on them."""
-    other.bootstrap.hear(one.said)
-    one.bootstrap.hear(other.said)
-    one.go_on()
-    other.go_on()
+    other.bootstrap.on_peer_info(one.info)
+    one.bootstrap.on_peer_info(other.info)
+    one.advance()
+    other.advance()
 
 
-def test_three_empty_nodes_begin_one_cluster() -> None:
-    nodes = trio()
-    meet(nodes[N1], nodes[N2])
-    assert isinstance(nodes[N1].bootstrap.step(), Wait), "n3 may already be a voter in a running cluster"
-    meet(nodes[N1], nodes[N3])
-    assert not nodes[N1].begun, "n2 could still be wiped and bootstrap a second cluster"
+def test_three_empty_nodes_bootstrap_one_cluster() -> None:
+    nodes = make_nodes()
+    exchange(nodes[N1], nodes[N2])
+    assert isinstance(nodes[N1].bootstrap.next_action(), WaitForPeers), "n3 may already be a voter in a running cluster"
+    exchange(nodes[N1], nodes[N3])
+    assert not nodes[N1].bootstrapped, "n2 could still be wiped and bootstrap a second cluster"
     for _ in range(2):
-        meet(nodes[N2], nodes[N3])
-        meet(nodes[N1], nodes[N2])
-        meet(nodes[N1], nodes[N3])
-    assert all(node.begun for node in nodes.values())
-    assert len({node.record for node in nodes.values()}) == 1
-    assert [each.incarnation for each in nodes[N1].record] == [1, 2, 3]
+        exchange(nodes[N2], nodes[N3])
+        exchange(nodes[N1], nodes[N2])
+        exchange(nodes[N1], nodes[N3])
+    assert all(node.bootstrapped for node in nodes.values())
+    assert len({node.founding_members for node in nodes.values()}) == 1
+    assert [member.instance_id for member in nodes[N1].founding_members] == [1, 2, 3]
 
 
-def test_nobody_begins_without_the_third() -> None:
-    nodes = trio()
+def test_bootstrap_waits_for_all_members() -> None:
+    nodes = make_nodes()
     for _ in range(5):
-        meet(nodes[N1], nodes[N2])
-    assert nodes[N1].bootstrap.step() == Wait((N3,))
-    assert not nodes[N1].record
+        exchange(nodes[N1], nodes[N2])
+    assert nodes[N1].bootstrap.next_action() == WaitForPeers((N3,))
+    assert not nodes[N1].founding_members
 
 
-def test_one_that_was_wiped_joins_what_has_begun() -> None:
-    nodes = trio()
+def test_wiped_node_joins_existing_cluster() -> None:
+    nodes = make_nodes()
     for _ in range(3):
-        meet(nodes[N1], nodes[N2])
-        meet(nodes[N1], nodes[N3])
-        meet(nodes[N2], nodes[N3])
+        exchange(nodes[N1], nodes[N2])
+        exchange(nodes[N1], nodes[N3])
+        exchange(nodes[N2], nodes[N3])
     wiped = Node(N3, 30)
-    wiped.bootstrap.hear(nodes[N1].said)
-    wiped.go_on()
-    assert wiped.joins == cluster_of(nodes[N1].record)
+    wiped.bootstrap.on_peer_info(nodes[N1].info)
+    wiped.advance()
+    assert wiped.joining_cluster == derive_cluster_id(nodes[N1].founding_members)
 
 
-def test_one_that_comes_late_takes_part_in_what_the_others_have_begun() -> None:
-    nodes = trio()
+def test_restarted_founding_member_completes_bootstrap() -> None:
+    nodes = make_nodes()
     for one, other in ((N1, N2), (N1, N3), (N2, N3), (N1, N2), (N1, N3)):
-        meet(nodes[one], nodes[other])
-    nodes[N3].begun = False
+        exchange(nodes[one], nodes[other])
+    nodes[N3].bootstrapped = False
     nodes[N3].restart()
-    assert nodes[N1].begun
-    meet(nodes[N3], nodes[N1])
-    assert nodes[N3].begun
+    assert nodes[N1].bootstrapped
+    exchange(nodes[N3], nodes[N1])
+    assert nodes[N3].bootstrapped
 
 
-def test_members_that_were_given_different_names_say_so() -> None:
+def test_reports_mismatched_initial_cluster() -> None:
     one, other = Node(N1, 1), Node(N2, 2, {N1: "host:1", N2: "host:2"})
-    one.bootstrap.hear(other.said)
-    step = one.bootstrap.step()
-    assert isinstance(step, Disagree)
-    assert "the initial cluster of n2 (n1=host:1, n2=host:2) differs" in step.text
+    one.bootstrap.on_peer_info(other.info)
+    action = one.bootstrap.next_action()
+    assert isinstance(action, BootstrapConflict)
+    assert "the initial cluster of n2 (n1=host:1, n2=host:2) differs" in action.text
 
 
-def test_a_copied_directory_is_found() -> None:
-    nodes = trio()
+def test_detects_copied_data_directory() -> None:
+    nodes = make_nodes()
     nodes[N3] = Node(N3, 1)
     for name in (N2, N3):
-        nodes[N1].bootstrap.hear(nodes[name].said)
-    assert isinstance(nodes[N1].bootstrap.step(), Disagree)
+        nodes[N1].bootstrap.on_peer_info(nodes[name].info)
+    assert isinstance(nodes[N1].bootstrap.next_action(), BootstrapConflict)
 
 
-def test_strangers_are_not_heard() -> None:
+def test_ignores_unknown_nodes() -> None:
     node = Node(N1, 1)
-    node.bootstrap.hear(Said(NodeId("n9"), 9, begun=True))
-    assert node.bootstrap.step() == Wait((N2, N3))
+    node.bootstrap.on_peer_info(BootstrapInfo(NodeId("n9"), 9, bootstrapped=True))
+    assert node.bootstrap.next_action() == WaitForPeers((N2, N3))
 
 
-def histories(random: Random) -> Iterator[dict[NodeId, Node]]:
+def random_history(random: Random) -> Iterator[dict[NodeId, Node]]:
     """Yield the nodes after each step of a random history of report exchanges, restarts and wipes."""
-    nodes, life, wipes = trio(), 100, random.choice((0, 1, 2, 6))
+    nodes, instance_id, wipes = make_nodes(), 100, random.choice((0, 1, 2, 6))
     for _ in range(120):
         name, other = random.sample(list(nodes), 2)
         match random.choice(("meet", "meet", "meet", "half", "late", "restart", "wipe")):
             case "meet":
-                meet(nodes[name], nodes[other])
+                exchange(nodes[name], nodes[other])
             case "half":
-                nodes[name].bootstrap.hear(nodes[other].said)
-                nodes[name].go_on()
+                nodes[name].bootstrap.on_peer_info(nodes[other].info)
+                nodes[name].advance()
             case "late":
                 # Deliver a stale report.
-                said = nodes[other].said
-                meet(nodes[other], nodes[next(each for each in nodes if each not in (name, other))])
-                nodes[name].bootstrap.hear(said)
-                nodes[name].go_on()
+                info = nodes[other].info
+                exchange(nodes[other], nodes[next(member for member in nodes if member not in (name, other))])
+                nodes[name].bootstrap.on_peer_info(info)
+                nodes[name].advance()
             case "restart":
                 nodes[name].restart()
             case "wipe" if wipes and random.random() < 0.3:
                 wipes -= 1
-                life += 1
-                nodes[name] = Node(name, life)
+                instance_id += 1
+                nodes[name] = Node(name, instance_id)
         yield nodes
 
 
 @pytest.mark.parametrize("block", range(10))
-def test_no_second_cluster_begins_while_a_majority_of_the_first_has_its_disks(block: int) -> None:
+def test_no_second_cluster_while_majority_of_first_survives(block: int) -> None:
     """Once a majority has bootstrapped, it may acknowledge writes that a second cluster would not have."""
-    begins = 0
+    cluster_count = 0
     for seed in range(block * 200, block * 200 + 200):
         could_acknowledge: list[tuple[Member, ...]] = []
-        for nodes in histories(Random(seed)):
-            begun = [node for node in nodes.values() if node.begun]
-            assert all(node.own.incarnation in [each.incarnation for each in node.record] for node in begun)
-            alive = {node.own.incarnation for node in nodes.values()}
-            for record in [node.record for node in begun]:
-                if record in could_acknowledge or sum(node.record == record for node in begun) < 2:
+        for nodes in random_history(Random(seed)):
+            bootstrapped = [node for node in nodes.values() if node.bootstrapped]
+            assert all(
+                node.member.instance_id in [member.instance_id for member in node.founding_members]
+                for node in bootstrapped
+            )
+            alive = {node.member.instance_id for node in nodes.values()}
+            for founding_members in [node.founding_members for node in bootstrapped]:
+                if (
+                    founding_members in could_acknowledge
+                    or sum(node.founding_members == founding_members for node in bootstrapped) < 2
+                ):
                     continue
                 for other in could_acknowledge:
-                    kept = sum(each.incarnation in alive for each in other)
-                    assert kept < 2, f"second cluster formed while the first has {kept} of 3 disks (seed {seed})"
-                could_acknowledge.append(record)
-        begins += len(could_acknowledge)
+                    surviving = sum(member.instance_id in alive for member in other)
+                    assert surviving < 2, (
+                        f"second cluster formed while the first has {surviving} of 3 disks (seed {seed})"
+                    )
+                could_acknowledge.append(founding_members)
+        cluster_count += len(could_acknowledge)
         for _ in range(4):
             for one, other in ((N1, N2), (N1, N3), (N2, N3)):
-                meet(nodes[one], nodes[other])
+                exchange(nodes[one], nodes[other])
         # Without further faults, every node has bootstrapped or is joining the cluster.
-        assert all(node.begun or node.joins for node in nodes.values()), f"seed {seed}"
-    assert begins
+        assert all(node.bootstrapped or node.joining_cluster for node in nodes.values()), f"seed {seed}"
+    assert cluster_count
 
 
-def test_two_processes_of_one_name_begin_no_two_clusters() -> None:
+def test_duplicate_node_name_cannot_form_two_clusters() -> None:
     """Regression test: n1 bootstrapped on a report that n3 sent before it persisted the other n2."""
     one, three = Node(N1, 1), Node(N3, 3)
     two, twin = Node(N2, 2), Node(N2, 22)
-    for same in (two, twin):
+    for duplicate in (two, twin):
         for other in (one, three):
-            same.bootstrap.hear(other.said)
-        same.go_on()
-    for node, heard in ((one, (twin, three)), (three, (one, two))):
-        for other in heard:
-            node.bootstrap.hear(other.said)
-        node.go_on()
+            duplicate.bootstrap.on_peer_info(other.info)
+        duplicate.advance()
+    for node, peers in ((one, (twin, three)), (three, (one, two))):
+        for other in peers:
+            node.bootstrap.on_peer_info(other.info)
+        node.advance()
     for other in (three, two):
-        one.bootstrap.hear(other.said)
-    one.go_on()
+        one.bootstrap.on_peer_info(other.info)
+    one.advance()
     for other in (three, twin):
-        three.bootstrap.hear(other.said)
-    three.go_on()
-    assert not (one.begun and three.begun)
+        three.bootstrap.on_peer_info(other.info)
+    three.advance()
+    assert not (one.bootstrapped and three.bootstrapped)
 
 
-def test_nobody_begins_while_another_one_has_another_record() -> None:
+def test_no_bootstrap_while_member_lists_differ() -> None:
     """Two processes run as n2, and n1 and n3 each know a different one. Each pair would be a majority."""
     one, three = Node(N1, 1), Node(N3, 3)
     two, twin = Node(N2, 2), Node(N2, 22)
-    hears = {one: (two, three), two: (one, three), three: (one, twin), twin: (one, three)}
+    peers_of = {one: (two, three), two: (one, three), three: (one, twin), twin: (one, three)}
     for _ in range(3):
-        said = {node: node.said for node in hears}
-        for node, others in hears.items():
+        info = {node: node.info for node in peers_of}
+        for node, others in peers_of.items():
             for other in others:
-                node.bootstrap.hear(said[other])
-            node.go_on()
-    assert one.record == two.record != three.record == twin.record
-    assert not any(node.begun for node in hears)
+                node.bootstrap.on_peer_info(info[other])
+            node.advance()
+    assert one.founding_members == two.founding_members != three.founding_members == twin.founding_members
+    assert not any(node.bootstrapped for node in peers_of)
 
 
-def test_of_two_clusters_that_speak_of_it_each_is_asked() -> None:
+def test_rejected_join_tries_next_known_cluster() -> None:
     late = Node(N3, 30)
-    there = [Member(node, number, INITIAL[node]) for number, node in enumerate((N1, N2, N3), 1)]
-    saved = (Member(N1, 1, INITIAL[N1]),)
-    late.bootstrap.hear(Said(N2, 2, "c-lost", tuple(there), begun=True))
-    late.bootstrap.hear(Said(N1, 1, "c-saved", saved, begun=True))
-    asked = []
+    old_members = [Member(node, number, INITIAL[node]) for number, node in enumerate((N1, N2, N3), 1)]
+    recovered_members = (Member(N1, 1, INITIAL[N1]),)
+    late.bootstrap.on_peer_info(BootstrapInfo(N2, 2, "c-lost", tuple(old_members), bootstrapped=True))
+    late.bootstrap.on_peer_info(BootstrapInfo(N1, 1, "c-saved", recovered_members, bootstrapped=True))
+    attempted = []
     for _ in range(3):
-        step = late.bootstrap.step()
-        assert isinstance(step, JoinInstead)
-        asked.append(step.cluster)
-        late.bootstrap.turned_away(step.by)
-    assert asked == ["c-lost", "c-saved", "c-lost"]
+        action = late.bootstrap.next_action()
+        assert isinstance(action, JoinExisting)
+        attempted.append(action.cluster)
+        late.bootstrap.on_join_rejected(action.reported_by)
+    assert attempted == ["c-lost", "c-saved", "c-lost"]

@@ -21,28 +21,28 @@ class Follower:
             ReplicaIdentity(node=HERE, initial_membership=members, run_id=9), self.kv, Now(0, 0), random=lambda _: 0
         )
 
-    def hears(self, cluster_ms: int, steady_ms: int) -> None:
+    def receive_heartbeat(self, cluster_ms: int, monotonic_ms: int) -> None:
         self.replica.deliver(LEADER, [Heartbeat(Term(1), Index(0), 0, cluster_ms)])
-        self.kv.write(step(self.replica, Now(steady_ms, 0)).batch)
-        self.replica.written()
+        self.kv.write(step(self.replica, Now(monotonic_ms, 0)).batch)
+        self.replica.on_written()
 
-    def time(self, steady_ms: int) -> int:
-        return self.replica.time.at(Now(steady_ms, 0))
+    def time(self, monotonic_ms: int) -> int:
+        return self.replica.time.at(Now(monotonic_ms, 0))
 
 
-def test_a_follower_whose_clock_is_fast_does_not_get_ahead() -> None:
+def test_heartbeats_correct_fast_follower_clock() -> None:
     """A drift of 100 ppm is nine seconds per day. As the leader, this node would expire every TTL that much early."""
     follower = Follower()
     for cluster_ms in range(0, DAY_MS, DAY_MS // 100):
-        follower.hears(cluster_ms, cluster_ms + cluster_ms // 10_000)
+        follower.receive_heartbeat(cluster_ms, cluster_ms + cluster_ms // 10_000)
     last = DAY_MS // 100 * 99
-    steady_ms = last + last // 10_000
-    assert follower.time(steady_ms) == last
-    assert follower.time(steady_ms + 2_000) == last + 2_000, "time should advance from the last heartbeat"
+    monotonic_ms = last + last // 10_000
+    assert follower.time(monotonic_ms) == last
+    assert follower.time(monotonic_ms + 2_000) == last + 2_000, "time should advance from the last heartbeat"
 
 
-def test_what_is_heard_late_does_not_turn_time_back() -> None:
+def test_delayed_heartbeat_does_not_move_time_back() -> None:
     follower = Follower()
-    follower.hears(5_000, 100)
-    follower.hears(4_000, 200)
+    follower.receive_heartbeat(5_000, 100)
+    follower.receive_heartbeat(4_000, 200)
     assert follower.time(200) == 5_100

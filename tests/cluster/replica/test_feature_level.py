@@ -3,61 +3,61 @@
 import pytest
 
 from durable_streams_cluster.common.ids import NodeId
-from durable_streams_cluster.replica.feature_level import ROLLBACK_WINDOW_MS, Levels
-from durable_streams_cluster.transport.handshake import Identity, introduce, judge_dialer
+from durable_streams_cluster.replica.feature_level import ROLLBACK_WINDOW_MS, FeatureLevels
+from durable_streams_cluster.transport.handshake import PeerIdentity, build_hello, validate_inbound_handshake
 
 N2, N3 = NodeId("n2"), NodeId("n3")
 DAY = 86_400_000
 OLD, NEW = 1, 2
 
 
-def leading(newest: int | None = OLD, applied: int = 0, **told: int) -> Levels:
-    levels = Levels(NEW, applied)
-    for node, level in told.items():
-        levels.heard(NodeId(node), level)
-    levels.begin(newest)
+def make_leader_levels(last_entry_level: int | None = OLD, applied: int = 0, **peer_levels: int) -> FeatureLevels:
+    levels = FeatureLevels(NEW, applied)
+    for node, level in peer_levels.items():
+        levels.record_peer_level(NodeId(node), level)
+    levels.begin_term(last_entry_level)
     return levels
 
 
-def test_a_cluster_that_begins_uses_all_that_it_knows() -> None:
-    levels = leading(None, n2=NEW)
-    levels.look([N2, N3], 200)
-    assert levels.used == NEW
-    mixed = leading(None, n2=NEW, n3=OLD)
-    mixed.look([N2, N3], 200)
-    assert mixed.used == OLD
+def test_new_cluster_uses_highest_common_level() -> None:
+    levels = make_leader_levels(None, n2=NEW)
+    levels.maybe_raise([N2, N3], 200)
+    assert levels.active == NEW
+    mixed = make_leader_levels(None, n2=NEW, n3=OLD)
+    mixed.maybe_raise([N2, N3], 200)
+    assert mixed.active == OLD
 
 
-def test_there_is_an_hour_to_go_back() -> None:
-    levels = leading(n2=NEW, n3=OLD)
-    levels.look([N2, N3], DAY)
-    levels.heard(N3, NEW)
-    for passed, used in ((0, OLD), (ROLLBACK_WINDOW_MS - 1, OLD), (ROLLBACK_WINDOW_MS, NEW)):
-        levels.look([N2, N3], 2 * DAY + passed)
-        assert levels.used == used
+def test_level_is_raised_only_after_rollback_window() -> None:
+    levels = make_leader_levels(n2=NEW, n3=OLD)
+    levels.maybe_raise([N2, N3], DAY)
+    levels.record_peer_level(N3, NEW)
+    for elapsed_ms, expected in ((0, OLD), (ROLLBACK_WINDOW_MS - 1, OLD), (ROLLBACK_WINDOW_MS, NEW)):
+        levels.maybe_raise([N2, N3], 2 * DAY + elapsed_ms)
+        assert levels.active == expected
 
 
-def test_the_hour_begins_anew_when_somebody_goes_back() -> None:
-    levels = leading(n2=NEW, n3=NEW)
-    levels.look([N2, N3], DAY)
-    levels.heard(N3, OLD)
-    levels.look([N2, N3], DAY + ROLLBACK_WINDOW_MS - 1)
-    levels.heard(N3, NEW)
-    levels.look([N2, N3], DAY + ROLLBACK_WINDOW_MS)
-    assert levels.used == OLD
-    levels.look([N2, N3], DAY + 2 * ROLLBACK_WINDOW_MS)
-    assert levels.used == NEW
+def test_downgrade_restarts_rollback_window() -> None:
+    levels = make_leader_levels(n2=NEW, n3=NEW)
+    levels.maybe_raise([N2, N3], DAY)
+    levels.record_peer_level(N3, OLD)
+    levels.maybe_raise([N2, N3], DAY + ROLLBACK_WINDOW_MS - 1)
+    levels.record_peer_level(N3, NEW)
+    levels.maybe_raise([N2, N3], DAY + ROLLBACK_WINDOW_MS)
+    assert levels.active == OLD
+    levels.maybe_raise([N2, N3], DAY + 2 * ROLLBACK_WINDOW_MS)
+    assert levels.active == NEW
 
 
-def test_the_next_leader_goes_on_with_what_the_log_has_and_never_below() -> None:
-    for levels in (leading(NEW, n2=NEW), leading(OLD, applied=NEW), leading(NEW + 1)):
-        assert levels.used == NEW
-        levels.heard(N3, OLD)  # n3 will stop at the next entry.
-        levels.look([N2, N3], DAY)
-        assert levels.used == NEW
+def test_new_leader_never_lowers_level() -> None:
+    for levels in (make_leader_levels(NEW, n2=NEW), make_leader_levels(OLD, applied=NEW), make_leader_levels(NEW + 1)):
+        assert levels.active == NEW
+        levels.record_peer_level(N3, OLD)  # n3 will stop at the next entry.
+        levels.maybe_raise([N2, N3], DAY)
+        assert levels.active == NEW
 
 
 @pytest.mark.parametrize("level", [OLD, NEW])
-def test_the_greeting_tells_it(level: int) -> None:
-    said = introduce(Identity("c-1", N2, 2, level=level), N3)
-    assert judge_dialer(Identity("c-1", N3, 3), lambda _: None, said).level == level
+def test_handshake_carries_feature_level(level: int) -> None:
+    hello = build_hello(PeerIdentity("c-1", N2, 2, max_feature_level=level), N3)
+    assert validate_inbound_handshake(PeerIdentity("c-1", N3, 3), lambda _: None, hello).max_feature_level == level

@@ -6,25 +6,35 @@ import pytest
 
 from durable_streams_cluster.common.ids import Index, NodeId, Term
 from durable_streams_cluster.driver.leader_transfer import choose_transferee
-from durable_streams_cluster.raft import NOTHING, SCANT_BYTES, AppendEntries, Entry, EntryId, EntryKind, Room
+from durable_streams_cluster.raft import (
+    FULL_DISK_MESSAGE_BYTES,
+    ZERO_ENTRY_ID,
+    AppendEntries,
+    DiskPressure,
+    Entry,
+    EntryId,
+    EntryKind,
+)
 from durable_streams_cluster.replica import log_compaction
 from durable_streams_cluster.replica.follower_admission import FollowerAdmission
 from durable_streams_cluster.replica.messages import PeerMessage, SnapshotChunk
-from durable_streams_cluster.replica.read_barrier import Barrier
+from durable_streams_cluster.replica.read_barrier import ReadBarrier
 from durable_streams_cluster.replica.snapshots import SEND_TIMEOUT_TICKS, SnapshotInstalled, SnapshotSent
 from durable_streams_cluster.streams.commands import Delete
 from durable_streams_cluster.streams.outcomes import Deleted
 from tests.cluster.replica.harness import Policy, append, create
-from tests.cluster.replica.three_replicas import NAMES, Trio
+from tests.cluster.replica.three_replicas import NAMES, ReplicaCluster
 
 T1, T2 = Term(1), Term(2)
 
 
-def message(size: int, term: Term = T1) -> AppendEntries:
-    return AppendEntries(term, NOTHING, (Entry(term, Index(1), EntryKind.COMMANDS, 1, 0, 0, bytes(size)),), Index(0))
+def make_append(size: int, term: Term = T1) -> AppendEntries:
+    return AppendEntries(
+        term, ZERO_ENTRY_ID, (Entry(term, Index(1), EntryKind.COMMANDS, 1, 0, 0, bytes(size)),), Index(0)
+    )
 
 
-def chunk(size: int) -> SnapshotChunk:
+def make_chunk(size: int) -> SnapshotChunk:
     return SnapshotChunk(T1, 1, 0, EntryId(T1, Index(9)), ((b"k", bytes(size - 1)),), 0)
 
 
@@ -33,235 +43,239 @@ class Follower:
 
     def __init__(self, free: int) -> None:
         self.admission, self.policy = FollowerAdmission(), Policy()
-        self.policy.disk_pressure = lambda incoming: Room.NONE if incoming > free else Room.LOW
+        self.policy.disk_pressure = lambda incoming: DiskPressure.FULL if incoming > free else DiskPressure.HIGH
         self.policy.has_emergency_space = lambda _: False
-        self.begin = partial(self.admission.begin_step, policy=self.policy)
-        self.takes = partial(self.admission.admit_chunk, policy=self.policy)
+        self.begin_step = partial(self.admission.begin_step, policy=self.policy)
+        self.admit_chunk = partial(self.admission.admit_chunk, policy=self.policy)
 
 
-class Core:
+class FakeCore:
     """A fake Raft core that records the disk pressure in effect for each message."""
 
     def __init__(self) -> None:
         self.term = T1
-        self.room = Room.PLENTY
-        self.given: list[Room] = []
+        self.room = DiskPressure.NORMAL
+        self.pressures: list[DiskPressure] = []
 
-    def know_room(self, room: Room) -> None:
-        self.room = room
+    def know_room(self, pressure: DiskPressure) -> None:
+        self.room = pressure
 
     def step(self, sender: NodeId, message: AppendEntries) -> None:
-        self.given.append(self.room)
+        self.pressures.append(self.room)
 
 
-def give(made: Follower, size: int, term: Term = T1, core: Core | None = None) -> Room:
-    core = core or Core()
-    made.admission.step_entries(core, NodeId("n2"), message(size, term), made.policy)  # type: ignore[arg-type]
-    (room,) = core.given
-    return room
+def deliver_entry(follower: Follower, size: int, term: Term = T1, core: FakeCore | None = None) -> DiskPressure:
+    core = core or FakeCore()
+    follower.admission.step_entries(core, NodeId("n2"), make_append(size, term), follower.policy)  # type: ignore[arg-type]
+    (pressure,) = core.pressures
+    return pressure
 
 
-def test_all_that_comes_in_one_turn_counts() -> None:
-    made = Follower(100)
-    assert made.begin(T1) is Room.LOW
-    assert give(made, 60) is Room.LOW
-    assert give(made, 60) is Room.NONE
-    assert made.begin(T1) is Room.LOW, "a new step should reset the accepted bytes"
-    assert made.takes(chunk(60))
-    assert not made.takes(chunk(60))
-    assert made.takes(chunk(40)), "a rejected chunk should not be counted"
+def test_counts_all_bytes_accepted_in_one_step() -> None:
+    follower = Follower(100)
+    assert follower.begin_step(T1) is DiskPressure.HIGH
+    assert deliver_entry(follower, 60) is DiskPressure.HIGH
+    assert deliver_entry(follower, 60) is DiskPressure.FULL
+    assert follower.begin_step(T1) is DiskPressure.HIGH, "a new step should reset the accepted bytes"
+    assert follower.admit_chunk(make_chunk(60))
+    assert not follower.admit_chunk(make_chunk(60))
+    assert follower.admit_chunk(make_chunk(40)), "a rejected chunk should not be counted"
 
 
-def test_what_was_refused_is_not_asked_for_before_it_finds_room() -> None:
-    made = Follower(100)
-    assert give(made, 200) is Room.NONE
-    assert made.begin(T1) is Room.NONE, "otherwise the leader would resend the entry in vain"
-    assert made.begin(T2) is Room.LOW, "a new leader may not have the entry"
-    made.policy.disk_pressure = lambda incoming: Room.NONE if incoming > 300 else Room.LOW
-    assert made.begin(T1) is Room.LOW
-    assert give(made, 200) is Room.LOW
-    made.policy.disk_pressure = lambda incoming: Room.NONE if incoming > 100 else Room.LOW
-    assert made.begin(T1) is Room.LOW, "the entry was accepted, so its size no longer counts"
+def test_reports_full_until_rejected_entry_fits() -> None:
+    follower = Follower(100)
+    assert deliver_entry(follower, 200) is DiskPressure.FULL
+    assert follower.begin_step(T1) is DiskPressure.FULL, "otherwise the leader would resend the entry in vain"
+    assert follower.begin_step(T2) is DiskPressure.HIGH, "a new leader may not have the entry"
+    follower.policy.disk_pressure = lambda incoming: DiskPressure.FULL if incoming > 300 else DiskPressure.HIGH
+    assert follower.begin_step(T1) is DiskPressure.HIGH
+    assert deliver_entry(follower, 200) is DiskPressure.HIGH
+    follower.policy.disk_pressure = lambda incoming: DiskPressure.FULL if incoming > 100 else DiskPressure.HIGH
+    assert follower.begin_step(T1) is DiskPressure.HIGH, "the entry was accepted, so its size no longer counts"
 
 
-def test_the_largest_that_was_refused_is_remembered() -> None:
-    made = Follower(100)
-    assert give(made, 200) is Room.NONE
-    assert give(made, 10) is Room.NONE, "the preceding entry is missing"
-    made.policy.disk_pressure = lambda incoming: Room.NONE if incoming > 150 else Room.LOW
-    assert made.begin(T1) is Room.NONE
+def test_remembers_largest_rejected_message() -> None:
+    follower = Follower(100)
+    assert deliver_entry(follower, 200) is DiskPressure.FULL
+    assert deliver_entry(follower, 10) is DiskPressure.FULL, "the preceding entry is missing"
+    follower.policy.disk_pressure = lambda incoming: DiskPressure.FULL if incoming > 150 else DiskPressure.HIGH
+    assert follower.begin_step(T1) is DiskPressure.FULL
 
 
-def test_a_former_leader_says_nothing_of_what_comes() -> None:
-    made, core = Follower(100), Core()
+def test_stale_term_does_not_affect_pressure() -> None:
+    follower, core = Follower(100), FakeCore()
     core.term = T2
-    assert give(made, 200, T2) is Room.NONE
-    assert give(made, 10, T1, core) is Room.PLENTY, "the pressure should be unchanged"
-    assert made.begin(T2) is Room.NONE
+    assert deliver_entry(follower, 200, T2) is DiskPressure.FULL
+    assert deliver_entry(follower, 10, T1, core) is DiskPressure.NORMAL, "the pressure should be unchanged"
+    assert follower.begin_step(T2) is DiskPressure.FULL
 
 
-def test_a_full_disk_takes_a_little_that_is_sent_nevertheless_and_says_that_it_is_full() -> None:
-    made, core = Follower(-1), Core()
-    made.policy.has_emergency_space = lambda incoming: incoming <= SCANT_BYTES + 100
-    assert give(made, SCANT_BYTES, core=core) is Room.LOW
-    assert core.room is Room.NONE
-    assert give(made, 101) is Room.NONE, "earlier bytes of the same step should count"
-    made.begin(T1)
-    assert give(made, SCANT_BYTES + 1) is Room.NONE
+def test_full_disk_accepts_small_entries_but_reports_full() -> None:
+    follower, core = Follower(-1), FakeCore()
+    follower.policy.has_emergency_space = lambda incoming: incoming <= FULL_DISK_MESSAGE_BYTES + 100
+    assert deliver_entry(follower, FULL_DISK_MESSAGE_BYTES, core=core) is DiskPressure.HIGH
+    assert core.room is DiskPressure.FULL
+    assert deliver_entry(follower, 101) is DiskPressure.FULL, "earlier bytes of the same step should count"
+    follower.begin_step(T1)
+    assert deliver_entry(follower, FULL_DISK_MESSAGE_BYTES + 1) is DiskPressure.FULL
 
 
-def full(trio: Trio, name: str, room: Room = Room.NONE) -> None:
-    trio.nodes[name].policy.disk_pressure = lambda _: room
+def set_pressure(cluster: ReplicaCluster, name: str, pressure: DiskPressure = DiskPressure.FULL) -> None:
+    cluster.nodes[name].policy.disk_pressure = lambda _: pressure
 
 
-def follower_of(trio: Trio) -> str:
-    return next(name for name in NAMES if trio.nodes[name] is not trio.leader)
+def follower_of(cluster: ReplicaCluster) -> str:
+    return next(name for name in NAMES if cluster.nodes[name] is not cluster.leader)
 
 
-def test_a_follower_without_room_shows_what_it_has_and_nothing_older_than_was_acknowledged() -> None:
-    trio = Trio().boot()
-    trio.done(create("s"))
-    trio.done(append("s", b"had "))
-    trio.tick(5)
-    name = follower_of(trio)
-    node = trio.nodes[name]
-    full(trio, name)
-    trio.tick(5)
-    node.replica.read(Barrier("read", node.steady_ms))
-    shown = shows(trio, name)
-    assert "read" in shown
+def test_full_follower_serves_only_linearizable_reads() -> None:
+    cluster = ReplicaCluster().boot()
+    cluster.commit(create("s"))
+    cluster.commit(append("s", b"had "))
+    cluster.tick(5)
+    name = follower_of(cluster)
+    node = cluster.nodes[name]
+    set_pressure(cluster, name)
+    cluster.tick(5)
+    node.replica.read(ReadBarrier("read", node.monotonic_ms))
+    completed = completed_reads(cluster, name)
+    assert "read" in completed
     assert node.content("s") == b"had "
-    trio.done(append("s", b"new "))
-    node.replica.read(Barrier("later", node.steady_ms))
-    assert "later" not in shows(trio, name), "the follower lacks an acknowledged write"
-    full(trio, name, Room.LOW)
-    assert "later" in shows(trio, name)
+    cluster.commit(append("s", b"new "))
+    node.replica.read(ReadBarrier("later", node.monotonic_ms))
+    assert "later" not in completed_reads(cluster, name), "the follower lacks an acknowledged write"
+    set_pressure(cluster, name, DiskPressure.HIGH)
+    assert "later" in completed_reads(cluster, name)
     assert node.content("s") == b"had new "
 
 
-def test_a_follower_without_room_does_not_vouch_for_the_clock_of_its_leader() -> None:
-    trio = Trio().boot()
-    trio.done(create("s"))
-    leader = trio.leader
+def test_full_follower_does_not_confirm_skewed_leader_clock() -> None:
+    cluster = ReplicaCluster().boot()
+    cluster.commit(create("s"))
+    leader = cluster.leader
     leader.wall_ms += 3_600_000
-    full(trio, follower_of(trio))
-    trio.tick(10)
+    set_pressure(cluster, follower_of(cluster))
+    cluster.tick(10)
     for number in range(20):
-        trio.done(append("s", b"%d" % number))
+        cluster.commit(append("s", b"%d" % number))
         core = leader.replica.core
-        assert core.clocks.is_doubted(core.membership.voters, leader.steady_ms, leader.wall_ms)
-        trio.tick()
+        assert core.clock_skew.is_untrusted(core.membership.voters, leader.monotonic_ms, leader.wall_ms)
+        cluster.tick()
 
 
-def shows(trio: Trio, name: str) -> list[object]:
+def completed_reads(cluster: ReplicaCluster, name: str) -> list[object]:
     """Run 20 ticks, and return the tokens of the reads that passed the barrier on this node."""
-    node, found = trio.nodes[name], list[object]()
-    written = node.replica.written
+    node, completed = cluster.nodes[name], list[object]()
+    written = node.replica.on_written
 
-    def watched() -> list[object]:
+    def recording_written() -> list[object]:
         tokens = written()
-        found.extend(tokens)
+        completed.extend(tokens)
         return tokens
 
-    node.replica.written = watched  # type: ignore[method-assign]
-    trio.tick(20)
-    node.replica.written = written  # type: ignore[method-assign]
-    return found
+    node.replica.on_written = recording_written  # type: ignore[method-assign]
+    cluster.tick(20)
+    node.replica.on_written = written  # type: ignore[method-assign]
+    return completed
 
 
-def test_it_neither_loses_its_leader_nor_stands() -> None:
-    trio = Trio().boot()
-    full(trio, follower_of(trio))
-    leader, term = trio.leader, trio.leader.replica.core.term
+def test_full_follower_does_not_campaign() -> None:
+    cluster = ReplicaCluster().boot()
+    set_pressure(cluster, follower_of(cluster))
+    leader, term = cluster.leader, cluster.leader.replica.core.term
     for number in range(20):
-        trio.done(create(f"s{number}"))
-        trio.tick(10)
-    assert (trio.leader, trio.leader.replica.core.term) == (leader, term)
+        cluster.commit(create(f"s{number}"))
+        cluster.tick(10)
+    assert (cluster.leader, cluster.leader.replica.core.term) == (leader, term)
 
 
-def test_a_snapshot_that_finds_no_room_is_sent_again_when_there_is(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_rejected_snapshot_is_resent_after_space_is_freed(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(log_compaction, "RETAINED_LOG_BYTES", 20_000)
-    trio = Trio().boot()
-    name = follower_of(trio)
-    trio.done(create("s"))
-    trio.cut = {name}
-    trio.tick(60)  # The leader stops retaining its log for the follower.
+    cluster = ReplicaCluster().boot()
+    name = follower_of(cluster)
+    cluster.commit(create("s"))
+    cluster.partitioned = {name}
+    cluster.tick(60)  # The leader stops retaining its log for the follower.
     for _ in range(100):
-        trio.done(append("s", bytes(1000)))
-    trio.cut = set()
+        cluster.commit(append("s", bytes(1000)))
+    cluster.partitioned = set()
     chunks: list[SnapshotChunk] = []
 
-    def watch(sender: str, to: str, sent: PeerMessage) -> bool:
+    def fill_disk_on_chunk(sender: str, to: str, sent: PeerMessage) -> bool:
         if isinstance(sent, SnapshotChunk):
             chunks.append(sent)
-            full(trio, name)
+            set_pressure(cluster, name)
         return True
 
-    trio.passes = watch
-    trio.tick(60)
+    cluster.message_filter = fill_disk_on_chunk
+    cluster.tick(60)
     assert chunks, "the transfer should have started"
-    assert not trio.saw(SnapshotInstalled)
-    trio.tick(SEND_TIMEOUT_TICKS)
-    begun = len(chunks)
-    trio.tick(SEND_TIMEOUT_TICKS)
-    assert len(chunks) == begun, "the transfer should not restart while the disk is full"
-    trio.passes = lambda *_: True
-    full(trio, name, Room.PLENTY)
-    trio.tick(60)
-    assert trio.saw(SnapshotInstalled) == [name]
-    assert trio.saw(SnapshotSent)
-    assert trio.nodes[name].content("s") == trio.leader.content("s")
+    assert not cluster.nodes_with_event(SnapshotInstalled)
+    cluster.tick(SEND_TIMEOUT_TICKS)
+    chunk_count = len(chunks)
+    cluster.tick(SEND_TIMEOUT_TICKS)
+    assert len(chunks) == chunk_count, "the transfer should not restart while the disk is full"
+    cluster.message_filter = lambda *_: True
+    set_pressure(cluster, name, DiskPressure.NORMAL)
+    cluster.tick(60)
+    assert cluster.nodes_with_event(SnapshotInstalled) == [name]
+    assert cluster.nodes_with_event(SnapshotSent)
+    assert cluster.nodes[name].content("s") == cluster.leader.content("s")
 
 
-def test_who_has_room_is_handed_over_to_first() -> None:
-    trio = Trio().boot()
-    trio.done(create("s"))
-    group = trio.leader.replica
-    one, other = (name for name in NAMES if trio.nodes[name] is not trio.leader)
-    assert choose_transferee(group.core) in (one, other)
-    for name, there in ((one, other), (other, one)):
-        full(trio, name, Room.ENOUGH)
-        full(trio, there, Room.PLENTY)
-        trio.tick(5)
-        assert choose_transferee(group.core) == choose_transferee(group.core, Room.PLENTY) == NodeId(there)
-    full(trio, one, Room.LOW)
-    full(trio, other, Room.LOW)
-    trio.tick(5)
-    assert choose_transferee(group.core, Room.PLENTY) is None
-    assert choose_transferee(group.core) in (one, other), "a leader that shuts down still needs a transferee"
+def test_transferee_choice_prefers_free_space() -> None:
+    cluster = ReplicaCluster().boot()
+    cluster.commit(create("s"))
+    replica = cluster.leader.replica
+    one, other = (name for name in NAMES if cluster.nodes[name] is not cluster.leader)
+    assert choose_transferee(replica.core) in (one, other)
+    for name, healthy in ((one, other), (other, one)):
+        set_pressure(cluster, name, DiskPressure.MODERATE)
+        set_pressure(cluster, healthy, DiskPressure.NORMAL)
+        cluster.tick(5)
+        assert (
+            choose_transferee(replica.core) == choose_transferee(replica.core, DiskPressure.NORMAL) == NodeId(healthy)
+        )
+    set_pressure(cluster, one, DiskPressure.HIGH)
+    set_pressure(cluster, other, DiskPressure.HIGH)
+    cluster.tick(5)
+    assert choose_transferee(replica.core, DiskPressure.NORMAL) is None
+    assert choose_transferee(replica.core) in (one, other), "a leader that shuts down still needs a transferee"
 
 
-def test_who_is_behind_is_not_handed_over_to_before_one_that_has_all_and_enough_room() -> None:
-    trio = Trio().boot()
-    group = trio.leader.replica
-    one, other = (name for name in NAMES if trio.nodes[name] is not trio.leader)
-    full(trio, one, Room.ENOUGH)
-    trio.tick(5)
-    trio.passes = lambda _, to, sent: to != other or not isinstance(sent, AppendEntries)
-    trio.done(create("s"))
-    trio.tick(5)
-    assert choose_transferee(group.core) == NodeId(one)
-    assert choose_transferee(group.core, Room.PLENTY) == NodeId(other), "a low-disk transfer needs a healthy disk"
-    full(trio, one, Room.LOW)
-    trio.tick(5)
-    assert choose_transferee(group.core) == NodeId(other)
+def test_transferee_choice_prefers_caught_up_voter() -> None:
+    cluster = ReplicaCluster().boot()
+    replica = cluster.leader.replica
+    one, other = (name for name in NAMES if cluster.nodes[name] is not cluster.leader)
+    set_pressure(cluster, one, DiskPressure.MODERATE)
+    cluster.tick(5)
+    cluster.message_filter = lambda _, to, sent: to != other or not isinstance(sent, AppendEntries)
+    cluster.commit(create("s"))
+    cluster.tick(5)
+    assert choose_transferee(replica.core) == NodeId(one)
+    assert choose_transferee(replica.core, DiskPressure.NORMAL) == NodeId(other), (
+        "a low-disk transfer needs a healthy disk"
+    )
+    set_pressure(cluster, one, DiskPressure.HIGH)
+    cluster.tick(5)
+    assert choose_transferee(replica.core) == NodeId(other)
 
 
-def test_where_no_disk_has_room_streams_are_deleted_and_another_leads() -> None:
-    trio = Trio().boot()
-    trio.done(create("s"))
-    trio.tick(5)
+def test_delete_and_transfer_work_when_all_disks_are_full() -> None:
+    cluster = ReplicaCluster().boot()
+    cluster.commit(create("s"))
+    cluster.tick(5)
     for name in NAMES:
-        full(trio, name)
-    trio.tick(5)
+        set_pressure(cluster, name)
+    cluster.tick(5)
     token = object()
-    trio.leader.propose(Delete("s"), token)
-    trio.tick(10)
-    assert isinstance(trio.leader.answers[token], Deleted)
-    former, group = trio.leader, trio.leader.replica
-    heir = choose_transferee(group.core)
-    assert heir is not None
-    assert group.transfer_to(heir)
-    trio.tick(10)
-    assert trio.leader is trio.nodes[heir] is not former
-    assert trio.leader.content("s") is None
+    cluster.leader.propose(Delete("s"), token)
+    cluster.tick(10)
+    assert isinstance(cluster.leader.outcomes[token], Deleted)
+    old_leader, replica = cluster.leader, cluster.leader.replica
+    transferee = choose_transferee(replica.core)
+    assert transferee is not None
+    assert replica.transfer_leadership(transferee)
+    cluster.tick(10)
+    assert cluster.leader is cluster.nodes[transferee] is not old_leader
+    assert cluster.leader.content("s") is None

@@ -2,328 +2,335 @@
 
 import pytest
 
-from durable_streams_cluster.common.errors import FromNewerBuild
+from durable_streams_cluster.common.errors import NewerBuildRequired
 from durable_streams_cluster.common.ids import Index, Term
-from durable_streams_cluster.raft import FEATURE_LEVEL, EntryId, RequestVote, Room
+from durable_streams_cluster.raft import FEATURE_LEVEL, DiskPressure, EntryId, RequestVote
 from durable_streams_cluster.replica import log_compaction
 from durable_streams_cluster.replica.forwarding import RETRANSMIT_TICKS
-from durable_streams_cluster.replica.messages import ChunkTaken, PeerMessage, SnapshotChunk
-from durable_streams_cluster.replica.snapshots import FORGET_TICKS, SEND_TIMEOUT_TICKS, SnapshotInstalled, SnapshotSent
+from durable_streams_cluster.replica.messages import PeerMessage, SnapshotChunk, SnapshotChunkAck
+from durable_streams_cluster.replica.snapshots import (
+    RECEIVE_TIMEOUT_TICKS,
+    SEND_TIMEOUT_TICKS,
+    SnapshotInstalled,
+    SnapshotSent,
+)
 from durable_streams_cluster.storage import keys
 from durable_streams_cluster.streams.commands import Create
 from durable_streams_cluster.streams.outcomes import Appended, Created
 from tests.cluster.replica.harness import Node, append, create
 from tests.cluster.replica.lagging_follower import (  # noqa: F401
     BODY,
-    NOT_HEARD_TICKS,
-    agree,
-    everything,
-    far_behind,
-    lagging,
+    INACTIVE_TICKS,
+    assert_converged,
+    deliver_partial_snapshot,
+    dump_state,
+    make_lagging_cluster,
     short_logs,
 )
-from tests.cluster.replica.three_replicas import Trio
+from tests.cluster.replica.three_replicas import ReplicaCluster
 
 
-def test_who_lacks_what_is_compacted_gets_the_state() -> None:
-    trio = lagging()
-    follower = trio.nodes["n3"]
+def test_lagging_follower_gets_snapshot() -> None:
+    cluster = make_lagging_cluster()
+    follower = cluster.nodes["n3"]
     assert follower.content("old") == b"first"
-    trio.cut.clear()
-    trio.tick(20)
-    assert trio.saw(SnapshotInstalled) == ["n3"]
-    assert len(trio.saw(SnapshotSent)) == 1
+    cluster.partitioned.clear()
+    cluster.tick(20)
+    assert cluster.nodes_with_event(SnapshotInstalled) == ["n3"]
+    assert len(cluster.nodes_with_event(SnapshotSent)) == 1
     assert follower.content("old") is None
-    assert follower.content("kept") == trio.leader.content("kept")
+    assert follower.content("kept") == cluster.leader.content("kept")
     assert follower.content("new") == b""
-    agree(trio)
-    assert isinstance(trio.done(append("kept", b"after"), at="n3"), Appended)
+    assert_converged(cluster)
+    assert isinstance(cluster.commit(append("kept", b"after"), at="n3"), Appended)
     assert (follower.content("kept") or b"").endswith(b"after")
-    agree(trio)
+    assert_converged(cluster)
 
 
-def without_its_end(trio: Trio) -> list[PeerMessage]:
+def withhold_final_chunk(cluster: ReplicaCluster) -> list[PeerMessage]:
     """Deliver a snapshot to ``n3`` except for its final chunk, and return a list with the withheld chunk."""
-    stuck: list[PeerMessage] = []
+    withheld: list[PeerMessage] = []
 
-    def holds_the_last(sender: str, to: str, message: PeerMessage) -> bool:
-        if isinstance(message, SnapshotChunk) and message.final and not stuck:
-            stuck.append(message)
+    def withhold_final(sender: str, to: str, message: PeerMessage) -> bool:
+        if isinstance(message, SnapshotChunk) and message.final and not withheld:
+            withheld.append(message)
             return False
         return True
 
-    trio.passes = holds_the_last
-    trio.cut.clear()
-    trio.tick(3)
-    return stuck
+    cluster.message_filter = withhold_final
+    cluster.partitioned.clear()
+    cluster.tick(3)
+    return withheld
 
 
-def test_a_sender_holds_the_log_that_the_follower_will_want() -> None:
-    trio = lagging()
-    stuck = without_its_end(trio)
-    assert stuck
+def test_leader_retains_log_during_transfer() -> None:
+    cluster = make_lagging_cluster()
+    withheld = withhold_final_chunk(cluster)
+    assert withheld
     for _ in range(100):
-        trio.done(append("kept", BODY))
-    trio.passes = lambda sender, to, message: True
-    trio.nodes["n3"].replica.deliver(trio.leader.replica.identity.node, stuck)
-    trio.tick(20)
-    assert trio.saw(SnapshotInstalled) == ["n3"], "one snapshot should be enough"
-    agree(trio)
+        cluster.commit(append("kept", BODY))
+    cluster.message_filter = lambda sender, to, message: True
+    cluster.nodes["n3"].replica.deliver(cluster.leader.replica.identity.node, withheld)
+    cluster.tick(20)
+    assert cluster.nodes_with_event(SnapshotInstalled) == ["n3"], "one snapshot should be enough"
+    assert_converged(cluster)
 
 
-def test_what_is_appended_while_a_snapshot_travels_is_held_up_to_its_size(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_leader_retains_log_up_to_snapshot_size(monkeypatch: pytest.MonkeyPatch) -> None:
     """Regression test (simulator seed 1957): with less log retained, each snapshot required another one."""
-    trio = lagging(600)
+    cluster = make_lagging_cluster(600)
     monkeypatch.setattr(log_compaction, "MAX_PINNED_LOG_BYTES", 50_000)
-    stuck = without_its_end(trio)
+    withheld = withhold_final_chunk(cluster)
     for _ in range(300):
-        trio.done(append("kept", BODY))
-    trio.nodes["n3"].replica.deliver(trio.leader.replica.identity.node, stuck)
-    trio.tick(20)
-    assert trio.saw(SnapshotInstalled) == ["n3"], "one snapshot should be enough"
+        cluster.commit(append("kept", BODY))
+    cluster.nodes["n3"].replica.deliver(cluster.leader.replica.identity.node, withheld)
+    cluster.tick(20)
+    assert cluster.nodes_with_event(SnapshotInstalled) == ["n3"], "one snapshot should be enough"
     for _ in range(100):
-        trio.done(append("kept", BODY))
-    agree(trio)
-    assert trio.saw(SnapshotInstalled) == ["n3"]
+        cluster.commit(append("kept", BODY))
+    assert_converged(cluster)
+    assert cluster.nodes_with_event(SnapshotInstalled) == ["n3"]
 
 
-def test_a_snapshot_takes_its_time_while_somebody_waits_at_who_gets_it() -> None:
+def test_write_retransmission_does_not_abort_snapshot() -> None:
     """Regression test: retransmitting a write after three seconds discarded the partially received snapshot.
 
     A longer transfer could never finish while the follower had requests pending.
     """
-    trio = lagging(600)
-    stuck: list[PeerMessage] = []
+    cluster = make_lagging_cluster(600)
+    withheld: list[PeerMessage] = []
 
-    def holds_the_last(sender: str, to: str, message: PeerMessage) -> bool:
+    def withhold_final(sender: str, to: str, message: PeerMessage) -> bool:
         if isinstance(message, SnapshotChunk) and message.final:
-            stuck.append(message)
+            withheld.append(message)
             return False
         return True
 
-    trio.passes = holds_the_last
-    trio.cut.clear()
-    trio.nodes["n3"].propose(append("kept", b"pending"))
-    trio.tick(3)
-    assert stuck
-    trio.tick(RETRANSMIT_TICKS + 10)
-    trio.passes = lambda sender, to, message: True
-    assert len(stuck) == 1
-    trio.nodes["n3"].replica.deliver(trio.leader.replica.identity.node, stuck)
-    trio.settle()
-    assert trio.saw(SnapshotInstalled) == ["n3"], "one snapshot should be enough"
-    agree(trio)
+    cluster.message_filter = withhold_final
+    cluster.partitioned.clear()
+    cluster.nodes["n3"].propose(append("kept", b"pending"))
+    cluster.tick(3)
+    assert withheld
+    cluster.tick(RETRANSMIT_TICKS + 10)
+    cluster.message_filter = lambda sender, to, message: True
+    assert len(withheld) == 1
+    cluster.nodes["n3"].replica.deliver(cluster.leader.replica.identity.node, withheld)
+    cluster.settle()
+    assert cluster.nodes_with_event(SnapshotInstalled) == ["n3"], "one snapshot should be enough"
+    assert_converged(cluster)
 
 
-def test_an_attempt_that_fails_begins_anew_and_leaves_nothing() -> None:
-    trio = lagging(600)
+def test_failed_attempt_is_retried_and_cleaned_up() -> None:
+    cluster = make_lagging_cluster(600)
     lost = 0
 
-    def loses_one(sender: str, to: str, message: PeerMessage) -> bool:
+    def drop_second_chunk(sender: str, to: str, message: PeerMessage) -> bool:
         nonlocal lost
         if isinstance(message, SnapshotChunk) and message.number == 1 and lost < 2:
             lost += 1
             return False
         return True
 
-    trio.passes = loses_one
-    trio.cut.clear()
-    trio.tick(3 * SEND_TIMEOUT_TICKS)
+    cluster.message_filter = drop_second_chunk
+    cluster.partitioned.clear()
+    cluster.tick(3 * SEND_TIMEOUT_TICKS)
     assert lost == 2
-    assert trio.saw(SnapshotInstalled) == ["n3"]
-    agree(trio)
+    assert cluster.nodes_with_event(SnapshotInstalled) == ["n3"]
+    assert_converged(cluster)
 
 
-def test_what_came_of_an_attempt_before_the_disk_was_full_gives_its_room_back() -> None:
-    trio = lagging(600)
-    policy = trio.nodes["n3"].policy
-    came = set[int]()
+def test_partial_snapshot_on_full_disk_is_deleted() -> None:
+    cluster = make_lagging_cluster(600)
+    policy = cluster.nodes["n3"].policy
+    received = set[int]()
 
-    def fills(_: str, to: str, message: PeerMessage) -> bool:
+    def fill_disk(_: str, to: str, message: PeerMessage) -> bool:
         if isinstance(message, SnapshotChunk):
-            came.add(message.number)
+            received.add(message.number)
             if message.number > 1:
-                policy.disk_pressure = lambda _: Room.NONE
+                policy.disk_pressure = lambda _: DiskPressure.FULL
         return True
 
-    trio.passes = fills
-    trio.cut.clear()
-    trio.tick(20)
-    assert {0, 1, 2} <= came
+    cluster.message_filter = fill_disk
+    cluster.partitioned.clear()
+    cluster.tick(20)
+    assert {0, 1, 2} <= received
     with pytest.raises(AssertionError, match="key from an obsolete epoch"):
-        everything(trio.nodes["n3"])
-    trio.tick(FORGET_TICKS + 20)
-    everything(trio.nodes["n3"])
-    assert not trio.saw(SnapshotInstalled)
-    trio.passes, policy.disk_pressure = lambda *_: True, lambda _: Room.PLENTY
-    trio.tick(SEND_TIMEOUT_TICKS)
-    assert trio.saw(SnapshotInstalled) == ["n3"]
-    agree(trio)
+        dump_state(cluster.nodes["n3"])
+    cluster.tick(RECEIVE_TIMEOUT_TICKS + 20)
+    dump_state(cluster.nodes["n3"])
+    assert not cluster.nodes_with_event(SnapshotInstalled)
+    cluster.message_filter, policy.disk_pressure = lambda *_: True, lambda _: DiskPressure.NORMAL
+    cluster.tick(SEND_TIMEOUT_TICKS)
+    assert cluster.nodes_with_event(SnapshotInstalled) == ["n3"]
+    assert_converged(cluster)
 
 
-def test_one_that_is_whole_waits_for_a_turn_however_long() -> None:
+def test_complete_snapshot_never_times_out() -> None:
     """The next step can be delayed for a long time, for example by a memtable flush."""
-    trio = lagging(600)
-    node = trio.nodes["n3"]
-    trio.cut.clear()
+    cluster = make_lagging_cluster(600)
+    node = cluster.nodes["n3"]
+    cluster.partitioned.clear()
     for _ in range(1000):
         if node.replica._snapshots._complete is not None:
             break
-        for each in trio.nodes.values():
-            each.replica.tick()
-        trio.round()
+        for member in cluster.nodes.values():
+            member.replica.tick()
+        cluster.run_round()
     assert node.replica._snapshots._complete is not None
     for _ in range(SEND_TIMEOUT_TICKS):
         node.replica.tick()
     assert not node.replica._snapshots.receiver.has_more, "the snapshot should not be garbage-collected"
-    trio.settle()
-    assert trio.saw(SnapshotInstalled) == ["n3"]
-    agree(trio)
+    cluster.settle()
+    assert cluster.nodes_with_event(SnapshotInstalled) == ["n3"]
+    assert_converged(cluster)
 
 
-def test_a_node_that_dies_while_a_snapshot_arrives_shows_what_it_did_and_gets_another() -> None:
-    trio = lagging(600)
-    trio.passes = lambda sender, to, message: not (isinstance(message, SnapshotChunk) and message.number == 2)
-    trio.cut.clear()
-    trio.tick(5)
-    trio.restart("n3")
-    trio.tick(5)
-    assert trio.nodes["n3"].content("old") == b"first"
-    assert trio.nodes["n3"].content("kept") == b"first"
-    trio.passes = lambda sender, to, message: True
-    for node in trio.nodes.values():
-        node.replica.lost(trio.nodes["n3"].replica.identity.node)
-    trio.tick(20)
-    assert trio.saw(SnapshotInstalled) == ["n3"]
-    agree(trio)
+def test_crash_during_transfer_preserves_previous_state() -> None:
+    cluster = make_lagging_cluster(600)
+    cluster.message_filter = lambda sender, to, message: (
+        not (isinstance(message, SnapshotChunk) and message.number == 2)
+    )
+    cluster.partitioned.clear()
+    cluster.tick(5)
+    cluster.restart("n3")
+    cluster.tick(5)
+    assert cluster.nodes["n3"].content("old") == b"first"
+    assert cluster.nodes["n3"].content("kept") == b"first"
+    cluster.message_filter = lambda sender, to, message: True
+    for node in cluster.nodes.values():
+        node.replica.report_unreachable(cluster.nodes["n3"].replica.identity.node)
+    cluster.tick(20)
+    assert cluster.nodes_with_event(SnapshotInstalled) == ["n3"]
+    assert_converged(cluster)
 
 
-def test_a_node_that_dies_after_an_install_goes_on_from_it() -> None:
-    trio = lagging()
-    trio.cut.clear()
-    while not trio.saw(SnapshotInstalled):
-        trio.tick()
-    trio.restart("n3")
-    trio.tick(30)
-    assert trio.saw(SnapshotInstalled) == ["n3"], "no second snapshot should be needed"
-    agree(trio)
+def test_installed_snapshot_survives_crash() -> None:
+    cluster = make_lagging_cluster()
+    cluster.partitioned.clear()
+    while not cluster.nodes_with_event(SnapshotInstalled):
+        cluster.tick()
+    cluster.restart("n3")
+    cluster.tick(30)
+    assert cluster.nodes_with_event(SnapshotInstalled) == ["n3"], "no second snapshot should be needed"
+    assert_converged(cluster)
 
 
-def test_another_leader_in_the_middle_sends_its_own() -> None:
-    trio = lagging(600)
-    first = trio.leader.replica.identity.node
-    trio.passes = lambda sender, to, message: not (isinstance(message, SnapshotChunk) and message.number > 1)
-    trio.cut.clear()
-    trio.tick(3)
-    trio.passes = lambda sender, to, message: True
-    trio.cut.add(first)
-    trio.tick(100)
-    assert trio.leader.replica.identity.node != first
-    assert trio.saw(SnapshotInstalled) == ["n3"]
-    trio.cut.clear()
-    trio.tick(50)
-    agree(trio)
+def test_new_leader_sends_its_own_snapshot() -> None:
+    cluster = make_lagging_cluster(600)
+    first = cluster.leader.replica.identity.node
+    cluster.message_filter = lambda sender, to, message: not (isinstance(message, SnapshotChunk) and message.number > 1)
+    cluster.partitioned.clear()
+    cluster.tick(3)
+    cluster.message_filter = lambda sender, to, message: True
+    cluster.partitioned.add(first)
+    cluster.tick(100)
+    assert cluster.leader.replica.identity.node != first
+    assert cluster.nodes_with_event(SnapshotInstalled) == ["n3"]
+    cluster.partitioned.clear()
+    cluster.tick(50)
+    assert_converged(cluster)
 
 
-def test_pieces_that_come_twice_or_late_change_nothing() -> None:
-    trio = lagging(600)
-    seen: list[tuple[str, PeerMessage]] = []
+def test_ignores_duplicate_and_stale_chunks() -> None:
+    cluster = make_lagging_cluster(600)
+    chunks: list[tuple[str, PeerMessage]] = []
 
-    def notes(sender: str, to: str, message: PeerMessage) -> bool:
+    def duplicate_messages(sender: str, to: str, message: PeerMessage) -> bool:
         if isinstance(message, SnapshotChunk):
-            seen.append((sender, message))
-            for of, old in seen:
-                trio.nodes[to].replica.deliver(trio.nodes[of].replica.identity.node, [old])
+            chunks.append((sender, message))
+            for source, earlier in chunks:
+                cluster.nodes[to].replica.deliver(cluster.nodes[source].replica.identity.node, [earlier])
         return (
-            not isinstance(message, ChunkTaken)
-            or trio.nodes[to].replica.deliver(  # type: ignore[func-returns-value]
-                trio.nodes[sender].replica.identity.node, [message, message]
+            not isinstance(message, SnapshotChunkAck)
+            or cluster.nodes[to].replica.deliver(  # type: ignore[func-returns-value]
+                cluster.nodes[sender].replica.identity.node, [message, message]
             )
             is None
         )
 
-    trio.passes = notes
-    trio.cut.clear()
-    trio.tick(20)
-    assert len(seen) > 2
-    assert trio.saw(SnapshotInstalled) == ["n3"]
-    agree(trio)
+    cluster.message_filter = duplicate_messages
+    cluster.partitioned.clear()
+    cluster.tick(20)
+    assert len(chunks) > 2
+    assert cluster.nodes_with_event(SnapshotInstalled) == ["n3"]
+    assert_converged(cluster)
 
 
-def test_a_write_whose_outcome_went_into_a_snapshot_is_said_to_be_unknown() -> None:
-    trio = Trio().boot()
-    trio.done(create("s"))
-    follower = trio.nodes["n3"]
-    leader = trio.leader
+def test_write_covered_by_snapshot_has_unknown_outcome() -> None:
+    cluster = ReplicaCluster().boot()
+    cluster.commit(create("s"))
+    follower = cluster.nodes["n3"]
+    leader = cluster.leader
     assert follower is not leader
     token = object()
     follower.propose(append("s", b"mine"), token)
-    trio._send("n3", follower.turn())
-    trio.cut.add("n3")
-    trio.tick(NOT_HEARD_TICKS)
+    cluster._send("n3", follower.step())
+    cluster.partitioned.add("n3")
+    cluster.tick(INACTIVE_TICKS)
     for _ in range(100):
-        trio.done(append("s", BODY))
+        cluster.commit(append("s", BODY))
     unknown: list[object] = []
-    turn = follower.turn
+    original_step = follower.step
 
-    def noting() -> object:
-        effects = turn()
+    def recording_step() -> object:
+        effects = original_step()
         unknown.extend(effects.unknown)
         return effects
 
-    follower.turn = noting  # type: ignore[method-assign,assignment]
-    trio.cut.clear()
-    trio.tick(20)
-    assert trio.saw(SnapshotInstalled) == ["n3"]
+    follower.step = recording_step  # type: ignore[method-assign,assignment]
+    cluster.partitioned.clear()
+    cluster.tick(20)
+    assert cluster.nodes_with_event(SnapshotInstalled) == ["n3"]
     assert unknown == [token]
     assert (leader.content("s") or b"").count(b"mine") == 1
 
 
-def test_forks_and_sessions_come_along() -> None:
-    trio = lagging(60)
+def test_snapshot_includes_forks_and_sessions() -> None:
+    cluster = make_lagging_cluster(60)
     from_stream = Create("fork", "text/plain", None, None, False, b"", None)
-    assert isinstance(trio.done(from_stream), Created)
-    trio.cut.clear()
-    agree(trio)
+    assert isinstance(cluster.commit(from_stream), Created)
+    cluster.partitioned.clear()
+    assert_converged(cluster)
 
 
-def test_the_state_of_a_newer_build_stops_the_node_before_it_is_shown() -> None:
-    trio = lagging()
-    follower = trio.nodes["n3"]
-    follower.replica.levels.own = trio.leader.replica.store.applied.level - 1
-    trio.cut.clear()
-    with pytest.raises(FromNewerBuild, match=r"the snapshot from n. needs feature level"):
-        trio.tick(20)
+def test_snapshot_from_newer_build_stops_node_before_install() -> None:
+    cluster = make_lagging_cluster()
+    follower = cluster.nodes["n3"]
+    follower.replica.levels.supported = cluster.leader.replica.store.applied.feature_level - 1
+    cluster.partitioned.clear()
+    with pytest.raises(NewerBuildRequired, match=r"the snapshot from n. needs feature level"):
+        cluster.tick(20)
     assert follower.content("old") == b"first"
 
 
-def test_a_piece_that_comes_in_the_turn_of_a_new_term_is_swept_all_the_same() -> None:
-    trio = lagging(4000)
-    far_behind(trio, 1)
-    node, leader = trio.nodes["n3"], trio.leader.replica
+def test_chunk_staged_during_term_change_is_garbage_collected() -> None:
+    cluster = make_lagging_cluster(4000)
+    deliver_partial_snapshot(cluster, 1)
+    node, leader = cluster.nodes["n3"], cluster.leader.replica
     receiver, term = node.replica._snapshots.receiver, leader.core.term
-    trio.cut.add("n3")
-    receiver.forget()
-    trio.settle()
-    everything(node)
-    of = EntryId(term, Index(1))
-    again = SnapshotChunk(term, 99, 0, of, ((keys.listing("x", 0), b""),), 0)
-    node.replica.deliver(leader.identity.node, [again, RequestVote(Term(term + 1), of, transfer=True)])
-    trio.settle()
-    everything(node)
+    cluster.partitioned.add("n3")
+    receiver.discard()
+    cluster.settle()
+    dump_state(node)
+    last = EntryId(term, Index(1))
+    chunk = SnapshotChunk(term, 99, 0, last, ((keys.listing("x", 0), b""),), 0)
+    node.replica.deliver(leader.identity.node, [chunk, RequestVote(Term(term + 1), last, transfer=True)])
+    cluster.settle()
+    dump_state(node)
 
 
-def test_who_leads_first_after_an_install_and_a_restart_knows_that_the_cluster_is_not_new() -> None:
+def test_leader_with_empty_log_after_snapshot_keeps_feature_level() -> None:
     """Regression test: with an empty log, the leader chose the highest level at once, which stopped older builds."""
-    trio = lagging()
-    trio.cut.clear()
-    while not trio.saw(SnapshotInstalled):
-        trio.tick()
-    before = trio.nodes["n3"]
+    cluster = make_lagging_cluster()
+    cluster.partitioned.clear()
+    while not cluster.nodes_with_event(SnapshotInstalled):
+        cluster.tick()
+    before = cluster.nodes["n3"]
     assert before.replica.log.first > before.replica.log.last
-    trio.nodes["n3"] = node = Node(before.batches, name="n3", voters=("n1", "n2", "n3"), level=FEATURE_LEVEL + 1)
-    trio.tick(10)
-    trio.leader.replica.transfer_to(node.replica.identity.node)
-    trio.settle()
-    assert trio.leader is node
-    assert node.replica.levels.used == FEATURE_LEVEL
+    cluster.nodes["n3"] = node = Node(before.batches, name="n3", voters=("n1", "n2", "n3"), level=FEATURE_LEVEL + 1)
+    cluster.tick(10)
+    cluster.leader.replica.transfer_leadership(node.replica.identity.node)
+    cluster.settle()
+    assert cluster.leader is node
+    assert node.replica.levels.active == FEATURE_LEVEL

@@ -5,156 +5,162 @@ from msgspec.structs import replace
 
 from durable_streams_cluster.common.errors import CorruptData
 from durable_streams_cluster.common.ids import Index, NodeId
-from durable_streams_cluster.replica.state_hash import KEPT, WINDOW, Differs, Hashed, Hashes
+from durable_streams_cluster.replica.state_hash import (
+    MAX_RETAINED_HASHES,
+    WINDOW_ENTRIES,
+    HashMismatch,
+    StateHasher,
+    WindowHash,
+)
 from durable_streams_cluster.storage import codecs, keys
-from durable_streams_cluster.storage.kv import Family, WriteBatch
+from durable_streams_cluster.storage.kv import ColumnFamily, WriteBatch
 from durable_streams_cluster.streams.outcomes import Deleted, NotFound, Outcome
 from tests.cluster.replica.harness import append, create
-from tests.cluster.replica.three_replicas import NAMES, Trio
+from tests.cluster.replica.three_replicas import NAMES, ReplicaCluster
 
 
-def busy(trio: Trio, rounds: int) -> None:
+def run_appends(cluster: ReplicaCluster, rounds: int) -> None:
     for number in range(rounds):
-        trio.done(append("s", b"%d" % number), at=f"n{number % 3 + 1}")
-        trio.tick()
+        cluster.commit(append("s", b"%d" % number), at=f"n{number % 3 + 1}")
+        cluster.tick()
 
 
-def test_equal_replicas_never_differ() -> None:
-    trio = Trio().boot()
-    trio.done(create("s"))
-    busy(trio, 3 * WINDOW)
-    trio.restart("n2")
-    busy(trio, 3 * WINDOW)
+def test_identical_replicas_have_equal_hashes() -> None:
+    cluster = ReplicaCluster().boot()
+    cluster.commit(create("s"))
+    run_appends(cluster, 3 * WINDOW_ENTRIES)
+    cluster.restart("n2")
+    run_appends(cluster, 3 * WINDOW_ENTRIES)
 
 
-def damage(trio: Trio, name: str) -> None:
+def corrupt_state(cluster: ReplicaCluster, name: str) -> None:
     """Corrupt a node's state by making a stream's tail one byte too long, and restart the node."""
-    node = trio.nodes[name]
+    node = cluster.nodes[name]
     view = node.replica.store.committed
     ref = view.find("s")
     assert ref is not None
     meta = view.meta(ref)
     assert meta is not None
     batch = WriteBatch()
-    batch.put(Family.DATA, keys.meta(ref.slot, 0, ref.id), codecs.encode_meta(replace(meta, tail=meta.tail + 1)))
+    batch.put(ColumnFamily.DATA, keys.meta(ref.slot, 0, ref.id), codecs.encode_meta(replace(meta, tail=meta.tail + 1)))
     node.batches.append(batch)
     node.synced = len(node.batches)
-    trio.restart(name)
-    trio.tick(10)
+    cluster.restart(name)
+    cluster.tick(10)
 
 
-def follower_of(trio: Trio) -> str:
-    return next(name for name, node in trio.nodes.items() if node is not trio.leader)
+def follower_of(cluster: ReplicaCluster) -> str:
+    return next(name for name, node in cluster.nodes.items() if node is not cluster.leader)
 
 
-def ended(trio: Trio) -> str:
+def run_until_divergence(cluster: ReplicaCluster) -> str:
     """Append until a node stops because it disagrees with the majority, and return its name."""
-    with pytest.raises(CorruptData, match=r"differs from that of the majority \(n\d, n\d\): this node has") as found:
-        busy(trio, 3 * WINDOW)
-    others = str(found.value).partition(" majority (")[2][:6]
+    with pytest.raises(CorruptData, match=r"differs from that of the majority \(n\d, n\d\): this node has") as raised:
+        run_appends(cluster, 3 * WINDOW_ENTRIES)
+    others = str(raised.value).partition(" majority (")[2][:6]
     return next(name for name in NAMES if name not in others)
 
 
-def test_a_follower_whose_state_was_changed_stops() -> None:
-    trio = Trio().boot()
-    trio.done(create("s"))
-    busy(trio, 10)
-    changed = follower_of(trio)
-    damage(trio, changed)
-    assert ended(trio) == changed
+def test_corrupt_follower_stops() -> None:
+    cluster = ReplicaCluster().boot()
+    cluster.commit(create("s"))
+    run_appends(cluster, 10)
+    corrupted = follower_of(cluster)
+    corrupt_state(cluster, corrupted)
+    assert run_until_divergence(cluster) == corrupted
 
 
-def test_it_is_a_leader_that_stops_if_the_others_agree() -> None:
+def test_corrupt_leader_stops() -> None:
     """Regression test: the followers used to stop, and were then restored from the corrupt leader."""
-    trio = Trio().boot()
-    trio.done(create("s"))
-    busy(trio, 10)
-    changed = follower_of(trio)
-    damage(trio, changed)
-    assert trio.leader.replica.transfer_to(NodeId(changed))
-    trio.tick(5)
-    assert trio.leader is trio.nodes[changed]
-    assert ended(trio) == changed
+    cluster = ReplicaCluster().boot()
+    cluster.commit(create("s"))
+    run_appends(cluster, 10)
+    corrupted = follower_of(cluster)
+    corrupt_state(cluster, corrupted)
+    assert cluster.leader.replica.transfer_leadership(NodeId(corrupted))
+    cluster.tick(5)
+    assert cluster.leader is cluster.nodes[corrupted]
+    assert run_until_divergence(cluster) == corrupted
 
 
-def test_of_two_that_differ_neither_stops_and_both_say_so() -> None:
-    trio = Trio().boot()
-    trio.done(create("s"))
-    busy(trio, 10)
-    changed = follower_of(trio)
-    damage(trio, changed)
-    away = next(name for name in NAMES if name != changed and trio.nodes[name] is not trio.leader)
-    trio.cut = {away}
-    here = [name for name in NAMES if name != away]
-    for number in range(3 * WINDOW):
-        trio.done(append("s", b"%d" % number), at=here[number % 2])
-    assert sorted(trio.saw(Differs)) == here  # Each node reports the mismatch once.
-    trio.cut = set()
-    assert ended(trio) == changed
+def test_mismatch_without_majority_is_reported_but_not_fatal() -> None:
+    cluster = ReplicaCluster().boot()
+    cluster.commit(create("s"))
+    run_appends(cluster, 10)
+    corrupted = follower_of(cluster)
+    corrupt_state(cluster, corrupted)
+    partitioned = next(name for name in NAMES if name != corrupted and cluster.nodes[name] is not cluster.leader)
+    cluster.partitioned = {partitioned}
+    connected = [name for name in NAMES if name != partitioned]
+    for number in range(3 * WINDOW_ENTRIES):
+        cluster.commit(append("s", b"%d" % number), at=connected[number % 2])
+    assert sorted(cluster.nodes_with_event(HashMismatch)) == connected  # Each node reports the mismatch once.
+    cluster.partitioned = set()
+    assert run_until_divergence(cluster) == corrupted
 
 
-def hashes(*outcomes: Outcome) -> Hashes:
-    made = Hashes()
-    made.end_of(Index(WINDOW))
+def make_hasher(*outcomes: Outcome) -> StateHasher:
+    hasher = StateHasher()
+    hasher.finish_entry(Index(WINDOW_ENTRIES))
     for outcome in outcomes:
-        made.applied([((outcome,), ())])
-    return made
+        hasher.update([((outcome,), ())])
+    return hasher
 
 
-ALL = (NodeId("n1"), NodeId("n2"), NodeId("n3"))
+VOTERS = (NodeId("n1"), NodeId("n2"), NodeId("n3"))
 
 
-def test_windows_are_compared_whoever_comes_first() -> None:
-    window = Index(2 * WINDOW)
-    first = hashes(NotFound())
-    first.end_of(window)
-    (theirs,) = first.compare(ALL, leads=True)
-    assert not first.compare(ALL, leads=True)  # A hash is broadcast only once.
-    late = hashes(NotFound())
-    late.heard(ALL[0], theirs)
-    late.end_of(window)
-    assert not late.compare(ALL, leads=False)
-    assert not late.differs
+def test_compares_hashes_in_either_arrival_order() -> None:
+    window = Index(2 * WINDOW_ENTRIES)
+    first = make_hasher(NotFound())
+    first.finish_entry(window)
+    (remote,) = first.compare(VOTERS, is_leader=True)
+    assert not first.compare(VOTERS, is_leader=True)  # A hash is broadcast only once.
+    late = make_hasher(NotFound())
+    late.on_peer_hash(VOTERS[0], remote)
+    late.finish_entry(window)
+    assert not late.compare(VOTERS, is_leader=False)
+    assert not late.mismatches
     for is_late in (False, True):
-        other = hashes(Deleted(soft=True))
+        other = make_hasher(Deleted(soft=True))
         if not is_late:
-            other.end_of(window)
-        other.heard(ALL[0], theirs)
+            other.finish_entry(window)
+        other.on_peer_hash(VOTERS[0], remote)
         if is_late:
-            other.end_of(window)
-        (mine,) = other.compare(ALL, leads=False)
-        assert mine.upto == theirs.upto
-        assert mine.crc != theirs.crc
-        assert other.differs == [Differs(window, ALL[0])]
-        other.heard(ALL[1], theirs)
+            other.finish_entry(window)
+        (local,) = other.compare(VOTERS, is_leader=False)
+        assert local.last_index == remote.last_index
+        assert local.crc != remote.crc
+        assert other.mismatches == [HashMismatch(window, VOTERS[0])]
+        other.on_peer_hash(VOTERS[1], remote)
         with pytest.raises(CorruptData):
-            other.compare(ALL, leads=False)
+            other.compare(VOTERS, is_leader=False)
 
 
-def test_a_learner_is_no_majority() -> None:
-    window = Index(2 * WINDOW)
-    mine = hashes(NotFound())
-    mine.end_of(window)
+def test_learners_do_not_count_toward_majority() -> None:
+    window = Index(2 * WINDOW_ENTRIES)
+    local = make_hasher(NotFound())
+    local.finish_entry(window)
     for other in ("n4", "n5"):
-        mine.heard(NodeId(other), Hashed(window, 0))
-    assert len(mine.compare(ALL, leads=True)) == 1
+        local.on_peer_hash(NodeId(other), WindowHash(window, 0))
+    assert len(local.compare(VOTERS, is_leader=True)) == 1
 
 
-def test_a_window_that_an_earlier_life_began_does_not_count() -> None:
-    begun = Hashes()
-    begun.applied([((NotFound(),), ())])
-    begun.end_of(Index(WINDOW))
-    assert not begun.compare(ALL, leads=True)
-    begun.end_of(Index(2 * WINDOW))
-    assert len(begun.compare(ALL, leads=True)) == 1
+def test_skips_window_started_by_previous_run() -> None:
+    hasher = StateHasher()
+    hasher.update([((NotFound(),), ())])
+    hasher.finish_entry(Index(WINDOW_ENTRIES))
+    assert not hasher.compare(VOTERS, is_leader=True)
+    hasher.finish_entry(Index(2 * WINDOW_ENTRIES))
+    assert len(hasher.compare(VOTERS, is_leader=True)) == 1
 
 
-def test_what_is_kept_is_bounded() -> None:
-    made = hashes()
-    for number in range(2, 10 * KEPT):
-        made.heard(NodeId("n1"), Hashed(Index(number * WINDOW), 1))
-        made.end_of(Index(number * WINDOW))
-        made.compare(ALL, leads=False)
-    assert len(made._mine) == len(made._told) == KEPT
-    assert len(made._theirs) == 4 * KEPT
-    assert not made._fresh
+def test_retained_hashes_are_bounded() -> None:
+    hasher = make_hasher()
+    for number in range(2, 10 * MAX_RETAINED_HASHES):
+        hasher.on_peer_hash(NodeId("n1"), WindowHash(Index(number * WINDOW_ENTRIES), 1))
+        hasher.finish_entry(Index(number * WINDOW_ENTRIES))
+        hasher.compare(VOTERS, is_leader=False)
+    assert len(hasher._local) == len(hasher._broadcast_indexes) == MAX_RETAINED_HASHES
+    assert len(hasher._remote) == 4 * MAX_RETAINED_HASHES
+    assert not hasher._pending

@@ -3,7 +3,7 @@
 from collections.abc import Callable
 
 from durable_streams_cluster.common.ids import NodeId
-from durable_streams_cluster.replica.conf_change import Result, Wish
+from durable_streams_cluster.replica.conf_change import ConfChangeRequest, ConfChangeResult
 from durable_streams_cluster.replica.effects import Effects
 from durable_streams_cluster.replica.messages import PeerMessage
 from durable_streams_cluster.storage.kv import WriteBatch
@@ -15,14 +15,14 @@ from tests.cluster.replica.harness import Node
 NAMES = ("n1", "n2", "n3")
 
 
-class Trio:
+class ReplicaCluster:
     """Three replicas that run in rounds. In a round, each node runs a step, delivers its messages and syncs."""
 
     def __init__(self) -> None:
         self.nodes = {name: self._node(name) for name in NAMES}
-        self.cut: set[str] = set()
-        self.passes: Callable[[str, str, PeerMessage], bool] = lambda sender, to, message: True
-        self.happened: list[tuple[str, object]] = []
+        self.partitioned: set[str] = set()
+        self.message_filter: Callable[[str, str, PeerMessage], bool] = lambda sender, to, message: True
+        self.events: list[tuple[str, object]] = []
 
     def _node(self, name: str, batches: list[WriteBatch] | None = None) -> Node:
         return Node(batches, name=name, voters=NAMES if name in NAMES else ())
@@ -31,16 +31,16 @@ class Trio:
         """Start an empty node that is not a member yet."""
         self.nodes[name] = self._node(name)
 
-    def change(self, wish: Wish, at: str | None = None) -> Result:
+    def change_membership(self, request: ConfChangeRequest, at: str | None = None) -> ConfChangeResult:
         """Submit a configuration change, run until idle, and return its result."""
-        token = self.ask(wish, at)
+        token = self.submit_change(request, at)
         self.settle()
-        return self.nodes[at].changes[token] if at is not None else self.leader.changes[token]
+        return self.nodes[at].conf_results[token] if at is not None else self.leader.conf_results[token]
 
-    def ask(self, wish: Wish, at: str | None = None) -> object:
+    def submit_change(self, request: ConfChangeRequest, at: str | None = None) -> object:
         """Submit a configuration change and return its token."""
         token = object()
-        (self.leader if at is None else self.nodes[at]).replica.members.ask(wish, token)
+        (self.leader if at is None else self.nodes[at]).replica.conf_changes.submit(request, token)
         return token
 
     def restart(self, name: str) -> None:
@@ -52,32 +52,34 @@ class Trio:
     def leader(self) -> Node:
         """The active leader among the nodes that are not partitioned."""
         (leader,) = (
-            node for name, node in self.nodes.items() if node.replica.is_active_leader and name not in self.cut
+            node for name, node in self.nodes.items() if node.replica.is_active_leader and name not in self.partitioned
         )
         return leader
 
-    def round(self) -> bool:
+    def run_round(self) -> bool:
         """Run one round, and return whether any node did work."""
         busy = False
         for name, node in self.nodes.items():
-            effects = node.turn()
-            self.happened += [(name, event) for event in effects.events]
-            busy = busy or effects.more or bool(effects.batch or effects.outbox)
+            effects = node.step()
+            self.events += [(name, event) for event in effects.events]
+            busy = busy or effects.has_more or bool(effects.batch or effects.outbox)
             self._send(name, effects)
             while node.unsynced:
                 node.sync()
         return busy
 
     def _send(self, sender: str, effects: Effects) -> None:
-        effects.outbox = [each for each in effects.outbox if self.passes(sender, each.to, each.message)]
+        effects.outbox = [
+            envelope for envelope in effects.outbox if self.message_filter(sender, envelope.to, envelope.message)
+        ]
         for to, _, payload in codec.pack(effects.outbox):
-            if not self.cut & {sender, to} and to in self.nodes:
+            if not self.partitioned & {sender, to} and to in self.nodes:
                 self.nodes[to].replica.deliver(NodeId(sender), codec.unpack(payload).messages)
 
     def settle(self) -> None:
         """Run rounds until all nodes are idle."""
         for _ in range(10_000):
-            if not self.round():
+            if not self.run_round():
                 return
         raise AssertionError("the cluster did not become idle")
 
@@ -85,22 +87,22 @@ class Trio:
         """Tick all nodes ``count`` times, running until idle after each tick."""
         for _ in range(count):
             for node in self.nodes.values():
-                node.steady_ms += 50
+                node.monotonic_ms += 50
                 node.replica.tick()
             self.settle()
 
-    def boot(self) -> "Trio":
+    def boot(self) -> "ReplicaCluster":
         self.tick(60)
         assert self.leader
         return self
 
-    def done(self, command: Command, at: str | None = None) -> Outcome:
+    def commit(self, command: Command, at: str | None = None) -> Outcome:
         node = self.leader if at is None else self.nodes[at]
         token = object()
         node.propose(command, token)
         self.settle()
-        return node.answers[token]
+        return node.outcomes[token]
 
-    def saw(self, kind: type) -> list[str]:
+    def nodes_with_event(self, kind: type) -> list[str]:
         """Return the name of the node for each recorded event of this type."""
-        return [name for name, event in self.happened if isinstance(event, kind)]
+        return [name for name, event in self.events if isinstance(event, kind)]

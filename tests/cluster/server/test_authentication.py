@@ -13,17 +13,17 @@ from google.protobuf.message_factory import GetMessageClass
 from durable_streams_cluster.common.clock import SystemClock
 from durable_streams_cluster.config.node import Addresses, Config
 from durable_streams_cluster.grpc_api.server import GrpcServer
-from durable_streams_cluster.http_api.app import GatewayApp
+from durable_streams_cluster.http_api.app import HttpApp
 from durable_streams_cluster.server.embedded import _Run
 from durable_streams_cluster.server.features import GRPC_SERVICES
 from durable_streams_cluster.server.gateway import Gateway
 from durable_streams_cluster.server.node import Node, open_node
 from durable_streams_cluster.server.security import Security
 from durable_streams_cluster.server.services import NodeServices
-from durable_streams_cluster.service.local import LocalStreams
+from durable_streams_cluster.service.local import LocalStreamService
 from durable_streams_proto.v1 import admin_pb2, streams_pb2
-from tests.cluster.auth.factories import SIGNING
-from tests.cluster.http_server.harness import until
+from tests.cluster.auth.factories import SIGNING_KEY
+from tests.cluster.http_server.harness import wait_until
 from tests.cluster.transport.harness import run
 
 SERVICES = (streams_pb2.DESCRIPTOR.services_by_name["Streams"], admin_pb2.DESCRIPTOR.services_by_name["Admin"])
@@ -33,9 +33,9 @@ SERVICES = (streams_pb2.DESCRIPTOR.services_by_name["Streams"], admin_pb2.DESCRI
     ("constructor", "name"),
     [
         (GrpcServer, "authenticator"),
-        (GatewayApp, "authenticator"),
+        (HttpApp, "authenticator"),
         (NodeServices, "authenticator"),
-        (LocalStreams, "authenticator"),
+        (LocalStreamService, "authenticator"),
         (Node, "security"),
         (Gateway, "security"),
         (_Run, "security"),
@@ -61,7 +61,7 @@ async def status_of_every_rpc(port: int) -> dict[str, grpc.StatusCode]:
 
 @pytest.mark.parametrize("joined", [False, True], ids=["before the join", "after the join"])
 def test_node_rejects_every_call_without_credentials(tmp_path: Path, *, joined: bool) -> None:
-    (tmp_path / "auth.toml").write_text(f'[signing]\nkeys = ["{SIGNING}"]')
+    (tmp_path / "auth.toml").write_text(f'[signing]\nkeys = ["{SIGNING_KEY}"]')
     settings = dict.fromkeys(("http", "grpc", "peer", "ops"), "127.0.0.1:0")
     settings |= {"in-memory": "true"} if joined else {"data-dir": str(tmp_path / "data"), "join": "127.0.0.1:1"}
     config = Config.load(settings, {}, None)
@@ -71,7 +71,7 @@ def test_node_rejects_every_call_without_credentials(tmp_path: Path, *, joined: 
         ready: list[Addresses] = []
         starting = asyncio.create_task(node.start(ready.append))
         try:
-            await until(lambda: bool(ready) if joined else "cannot join" in node._check_cluster()[1])
+            await wait_until(lambda: bool(ready) if joined else "cannot join" in node._check_cluster()[1])
             codes = await status_of_every_rpc(node._grpc.port)
             assert codes == dict.fromkeys(codes, grpc.StatusCode.UNAUTHENTICATED)
             async with httpx.AsyncClient() as client:

@@ -19,7 +19,7 @@ from grpc_health.v1.health_pb2_grpc import HealthStub
 from durable_streams_client import Client, tokens
 from durable_streams_client.testing import running_node
 from durable_streams_cluster import EmbeddedNode
-from durable_streams_cluster.common.errors import ConfigError, DataDirLocked, DiskHangs, StorageError
+from durable_streams_cluster.common.errors import ConfigError, DataDirLocked, DiskUnresponsive, StorageError
 from durable_streams_cluster.common.limits import MIB
 from durable_streams_cluster.server import embedded
 from durable_streams_proto.v1.admin_pb2 import StatusRequest
@@ -34,30 +34,30 @@ POST = "POST /v1/stream/s\ncontent-type: text/plain\n\ntwo"
 TAIL = "GET /v1/stream/s?offset=-1&live=sse\n\n"
 
 
-def begin(node: EmbeddedNode, request: str) -> Exchange:
+def start_request(node: EmbeddedNode, request: str) -> Exchange:
     exchange = asgi.parse(request)
-    exchange.begin(node.asgi)
+    exchange.start(node.asgi)
     return exchange
 
 
-async def ask(node: EmbeddedNode, request: str) -> Exchange:
-    exchange = begin(node, request)
+async def send_request(node: EmbeddedNode, request: str) -> Exchange:
+    exchange = start_request(node, request)
     await exchange.finish()
     return exchange
 
 
 async def read(node: EmbeddedNode) -> tuple[int | None, bytes]:
-    answered = await ask(node, "GET /v1/stream/s?offset=-1\n\n")
-    return answered.status, answered.body
+    exchange = await send_request(node, "GET /v1/stream/s?offset=-1\n\n")
+    return exchange.status, exchange.body
 
 
-async def first_page(tail: Exchange) -> None:
+async def wait_for_first_chunk(tail: Exchange) -> None:
     """Wait until the response has sent its first chunk."""
-    while not tail.pieces:  # noqa: ASYNC110  # A plain ASGI exchange has no event to wait for.
+    while not tail.response_chunks:  # noqa: ASYNC110  # A plain ASGI exchange has no event to wait for.
         await asyncio.sleep(0)
 
 
-def listening() -> set[str]:
+def listening_sockets() -> set[str]:
     """Return the addresses of this process's listening sockets."""
     files = {str(file.readlink()) for file in Path("/proc/self/fd").iterdir() if file.is_symlink()}
     tables = [Path(f"/proc/self/net/{name}").read_text() for name in ("tcp", "tcp6")]
@@ -68,7 +68,7 @@ def listening() -> set[str]:
 # --- Settings.
 
 
-def test_settings_have_the_names_and_values_of_the_configuration() -> None:
+def test_accepts_configuration_settings_as_keywords() -> None:
     rules = {"logs/": {"retain-age": "7d"}}
     node = EmbeddedNode(None, max_append_bytes="1MiB", sse_lifetime="5s", memory_budget=256 * MIB, prefixes=rules)
     config = node._config
@@ -77,7 +77,7 @@ def test_settings_have_the_names_and_values_of_the_configuration() -> None:
         5,
         256 * MIB,
     )
-    assert config.policies.of("logs/a").retain_age_s == 7 * 24 * 3600
+    assert config.policies.for_path("logs/a").retain_age_s == 7 * 24 * 3600
 
 
 @pytest.mark.parametrize(
@@ -97,56 +97,57 @@ def test_settings_have_the_names_and_values_of_the_configuration() -> None:
         ({"public_url": "ftp://x"}, r"public-url \(argument public_url\): 'ftp://x' is not http"),
     ],
 )
-def test_a_wrong_setting_is_told_when_the_node_is_made(settings: dict[str, Any], expected: str) -> None:
+def test_constructor_rejects_invalid_setting(settings: dict[str, Any], expected: str) -> None:
     with pytest.raises(ConfigError, match=expected):
         EmbeddedNode("./data", **settings)
 
 
-def test_nothing_is_read_from_the_environment_and_nothing_of_the_process_is_changed(
+def test_ignores_environment_and_leaves_process_state_unchanged(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("DURABLE_STREAMS_NODE", "other")
     monkeypatch.setenv("DURABLE_STREAMS_MAX_APPEND_BYTES", "nonsense")
 
-    def world() -> list[Any]:
+    def process_state() -> list[Any]:
         handlers = [signal.getsignal(number) for number in (signal.SIGTERM, signal.SIGINT)]
         names = ("", "durable_streams_cluster", "grpc", "uvicorn")
         loggers = [(logging.getLogger(name).level, logging.getLogger(name).handlers[:]) for name in names]
-        return [handlers, loggers, listening()]
+        return [handlers, loggers, listening_sockets()]
 
     async def main() -> None:
-        before = world()
+        before = process_state()
         async with EmbeddedNode(tmp_path / "data") as node:
-            assert world() == before
+            assert process_state() == before
             assert node._config.node == "n1"
             assert node.target is None
-        assert world() == before
+        assert process_state() == before
 
     run(main())
 
 
-def test_the_package_is_light_until_the_node_is_asked_for() -> None:
+def test_package_imports_dependencies_lazily() -> None:
     script = (
         "import sys, durable_streams_cluster as c; light = set(sys.modules); c.EmbeddedNode; "
         "print([n for n in ('asyncio', 'grpc', 'rocksdict', 'msgspec') if n in light], 'rocksdict' in sys.modules)"
     )
-    done = subprocess.run([sys.executable, "-c", script], capture_output=True, text=True, check=True)
-    assert done.stdout == "[] True\n"
+    result = subprocess.run([sys.executable, "-c", script], capture_output=True, text=True, check=True)
+    assert result.stdout == "[] True\n"
 
 
-def test_what_to_install_is_told_where_the_extra_is_missing() -> None:
+def test_import_error_names_missing_extra() -> None:
     script = "import sys; sys.modules['rocksdict'] = None; from durable_streams_cluster import EmbeddedNode"
-    done = subprocess.run([sys.executable, "-c", script], capture_output=True, text=True, check=False)
-    assert done.returncode == 1
+    result = subprocess.run([sys.executable, "-c", script], capture_output=True, text=True, check=False)
+    assert result.returncode == 1
     assert (
-        "EmbeddedNode needs the package 'rocksdict'; try: pip install 'durable-streams-cluster[cluster]'" in done.stderr
+        "EmbeddedNode needs the package 'rocksdict'; try: pip install 'durable-streams-cluster[cluster]'"
+        in result.stderr
     )
 
 
 # --- Startup and shutdown.
 
 
-def test_it_answers_503_until_it_runs_and_after_it_ran_and_keeps_what_it_stored(tmp_path: Path) -> None:
+def test_responds_503_while_stopped_and_keeps_data_across_restarts(tmp_path: Path) -> None:
     node = EmbeddedNode(tmp_path / "data")
     app = node.asgi
 
@@ -156,26 +157,26 @@ def test_it_answers_503_until_it_runs_and_after_it_ran_and_keeps_what_it_stored(
             async with node as entered:
                 assert entered is node
                 assert node.asgi is app
-                await ask(node, PUT)
+                await send_request(node, PUT)
                 assert await read(node) == (200, content)
-                await ask(node, POST)
+                await send_request(node, POST)
         assert (await read(node))[0] == 503
 
     run(main())
 
 
-def test_it_is_entered_once_at_a_time() -> None:
+def test_rejects_entering_running_node() -> None:
     async def main() -> None:
         node = EmbeddedNode(None)
         async with node:
             with pytest.raises(RuntimeError, match="already running"):
                 await node.__aenter__()
-            assert (await ask(node, PUT)).status == 201
+            assert (await send_request(node, PUT)).status == 201
 
     run(main())
 
 
-def test_a_directory_is_of_one_process_and_one_node(tmp_path: Path) -> None:
+def test_data_dir_is_locked_exclusively(tmp_path: Path) -> None:
     async def main() -> None:
         async with EmbeddedNode(tmp_path / "data"):
             second = EmbeddedNode(tmp_path / "data")
@@ -185,88 +186,88 @@ def test_a_directory_is_of_one_process_and_one_node(tmp_path: Path) -> None:
                 await second.__aenter__()
             assert (await read(second))[0] == 503
         async with second:
-            assert (await ask(second, PUT)).status == 201
+            assert (await send_request(second, PUT)).status == 201
 
     run(main())
 
 
 @pytest.mark.integration
-def test_the_command_serves_the_same_directory_before_and_after(tmp_path: Path) -> None:
+def test_data_dir_is_interchangeable_with_serve_command(tmp_path: Path) -> None:
     async def embed() -> bytes:
         async with EmbeddedNode(tmp_path / "data") as node:
-            await ask(node, POST)
+            await send_request(node, POST)
             return (await read(node))[1]
 
-    with running_node(tmp_path / "data") as serving, httpx.Client(trust_env=False) as client:
-        stream = f"{serving.url}/v1/stream/s"
+    with running_node(tmp_path / "data") as server, httpx.Client(trust_env=False) as client:
+        stream = f"{server.url}/v1/stream/s"
         assert client.put(stream, headers={"content-type": "text/plain"}, content=b"one").status_code == 201
     assert asyncio.run(embed()) == b"onetwo"
-    with running_node(tmp_path / "data") as serving, httpx.Client(trust_env=False) as client:
-        assert client.get(f"{serving.url}/v1/stream/s").content == b"onetwo"
+    with running_node(tmp_path / "data") as server, httpx.Client(trust_env=False) as client:
+        assert client.get(f"{server.url}/v1/stream/s").content == b"onetwo"
 
 
-def test_leaving_it_ends_live_reads_with_a_control_event() -> None:
+def test_exit_ends_live_reads_with_control_event() -> None:
     async def main() -> None:
         async with EmbeddedNode(None) as node:
-            await ask(node, PUT)
-            tail = begin(node, TAIL)
-            await first_page(tail)
+            await send_request(node, PUT)
+            tail = start_request(node, TAIL)
+            await wait_for_first_chunk(tail)
         await tail.finish()
         assert tail.ended
-        assert tail.pieces[-1].startswith(b"event: control\n")
+        assert tail.response_chunks[-1].startswith(b"event: control\n")
 
     run(main())
 
 
-def test_it_can_be_drained_before_it_is_left() -> None:
+def test_drain_ends_live_reads_but_allows_writes() -> None:
     """ASGI servers wait for open responses before they shut down the application."""
 
     async def main() -> None:
         node = EmbeddedNode(None)
         node.drain()
         async with node:
-            await ask(node, PUT)
-            tail = begin(node, TAIL)
-            await first_page(tail)
+            await send_request(node, PUT)
+            tail = start_request(node, TAIL)
+            await wait_for_first_chunk(tail)
             node.drain()
             await tail.finish()
-            assert tail.pieces[-1].startswith(b"event: control\n")
-            assert (await ask(node, POST)).status == 204
+            assert tail.response_chunks[-1].startswith(b"event: control\n")
+            assert (await send_request(node, POST)).status == 204
 
     run(main())
 
 
-def test_a_start_that_is_cancelled_leaves_the_directory_free(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    opens, opened = asyncio.Event(), embedded.open_store.open_alone
+def test_cancelled_start_releases_data_dir(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    open_started, open_single_node = asyncio.Event(), embedded.open_store.open_single_node
 
     async def main() -> None:
         loop = asyncio.get_running_loop()
 
-        def opening(config: Any) -> Any:
-            loop.call_soon_threadsafe(opens.set)
-            return opened(config)
+        def open_and_signal(config: Any) -> Any:
+            loop.call_soon_threadsafe(open_started.set)
+            return open_single_node(config)
 
-        monkeypatch.setattr(embedded.open_store, "open_alone", opening)
+        monkeypatch.setattr(embedded.open_store, "open_single_node", open_and_signal)
         node = EmbeddedNode(tmp_path / "data")
         entering = asyncio.ensure_future(node.__aenter__())
-        await opens.wait()
+        await open_started.wait()
         entering.cancel()
         with pytest.raises(asyncio.CancelledError):
             await entering
         async with node:
-            assert (await ask(node, PUT)).status == 201
+            assert (await send_request(node, PUT)).status == 201
 
     run(main())
 
 
-def test_a_start_that_fails_leaves_the_directory_free(tmp_path: Path) -> None:
+def test_failed_start_releases_data_dir(tmp_path: Path) -> None:
     async def main() -> None:
         async with EmbeddedNode(None, grpc="127.0.0.1:0") as other:
             node = EmbeddedNode(tmp_path / "data", grpc=other.target)
             with pytest.raises(ConfigError, match=r"grpc: cannot listen on .*the address is in use"):
                 await node.__aenter__()
         async with node:
-            assert (await ask(node, PUT)).status == 201
+            assert (await send_request(node, PUT)).status == 201
 
     run(main())
 
@@ -275,32 +276,32 @@ def test_a_start_that_fails_leaves_the_directory_free(tmp_path: Path) -> None:
 
 
 @asynccontextmanager
-async def failing(monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[tuple[EmbeddedNode, Any]]:
+async def node_with_hung_fsync(monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[tuple[EmbeddedNode, Any]]:
     """Yield a node whose fsync hangs, and a function that makes the node fail."""
     monkeypatch.setattr(embedded, "FAILURE_GRACE_S", 0.0)
     node = EmbeddedNode(None)
     async with node:
-        await ask(node, PUT)
+        await send_request(node, PUT)
         assert node._run is not None
         driver = node._run._services.value.driver
         driver._disk.sync = lambda *_, **__: None  # type: ignore[method-assign]
         yield node, lambda: driver.fail(StorageError("the disk is gone"))
 
 
-def test_a_store_that_fails_is_told_and_nobody_waits_for_it(monkeypatch: pytest.MonkeyPatch) -> None:
-    async def fails() -> None:
-        async with failing(monkeypatch) as (node, fail):
+def test_store_failure_is_reported_and_ends_pending_requests(monkeypatch: pytest.MonkeyPatch) -> None:
+    async def run_until_failure() -> None:
+        async with node_with_hung_fsync(monkeypatch) as (node, fail):
             nodes.append(node)
-            tail, append = begin(node, TAIL), begin(node, POST)
-            await first_page(tail)
+            tail, append = start_request(node, TAIL), start_request(node, POST)
+            await wait_for_first_chunk(tail)
             assert not node.failed.is_set()
             assert not append.done
             fail()
             await node.failed.wait()
             assert str(node.failure) == "the disk is gone"
-            refused = await ask(node, POST)
-            assert refused.status == 503
-            assert b"has failed: the disk is gone" in refused.body
+            rejected = await send_request(node, POST)
+            assert rejected.status == 503
+            assert b"has failed: the disk is gone" in rejected.body
             await append.finish()
             assert (append.status, b'"outcome_unknown"' in append.body) == (409, True)
             await tail.finish()
@@ -308,38 +309,38 @@ def test_a_store_that_fails_is_told_and_nobody_waits_for_it(monkeypatch: pytest.
 
     async def main() -> None:
         with pytest.raises(StorageError, match="the disk is gone"):
-            await fails()
+            await run_until_failure()
         (node,) = nodes
         assert node.failure is None
         async with node:
             assert not node.failed.is_set()
-            assert (await ask(node, PUT)).status == 201
+            assert (await send_request(node, PUT)).status == 201
 
     nodes: list[EmbeddedNode] = []
     run(main())
 
 
-def test_what_the_program_raises_is_not_hidden_by_a_failure(monkeypatch: pytest.MonkeyPatch) -> None:
-    async def fails() -> None:
-        async with failing(monkeypatch) as (_, fail):
+def test_failure_does_not_mask_application_exception(monkeypatch: pytest.MonkeyPatch) -> None:
+    async def run_until_failure() -> None:
+        async with node_with_hung_fsync(monkeypatch) as (_, fail):
             fail()
             raise KeyError
 
     async def main() -> None:
         with pytest.raises(KeyError):
-            await fails()
+            await run_until_failure()
 
     run(main())
 
 
-def test_a_disk_that_does_not_answer_at_the_end_is_told() -> None:
+def test_exit_raises_if_disk_hangs() -> None:
     async def main() -> None:
         node = EmbeddedNode(None)
         await node.__aenter__()
         assert node._run is not None
         driver = node._run._services.value.driver
         close, driver.close = driver.close, lambda: False  # type: ignore[method-assign]
-        with pytest.raises(DiskHangs):
+        with pytest.raises(DiskUnresponsive):
             await node.__aexit__(None, None, None)
         close()
         assert (await read(node))[0] == 503
@@ -350,14 +351,14 @@ def test_a_disk_that_does_not_answer_at_the_end_is_told() -> None:
 # --- gRPC.
 
 
-def test_who_asks_if_the_program_does_not_look_itself(tmp_path: Path) -> None:
+def test_auth_file_enables_authentication(tmp_path: Path) -> None:
     (tmp_path / "auth.toml").write_text(f'[signing]\nkeys = ["{32 * "k"}"]')
-    wrong = EmbeddedNode(tmp_path / "data", auth_file=tmp_path / "none")
+    misconfigured = EmbeddedNode(tmp_path / "data", auth_file=tmp_path / "none")
     node = EmbeddedNode(tmp_path / "data", auth_file=tmp_path / "auth.toml", grpc="127.0.0.1:0")
 
     async def main() -> None:
         with pytest.raises(ConfigError, match="none: No such file"):
-            await wrong.__aenter__()
+            await misconfigured.__aenter__()
         async with node:
             assert (await read(node))[0] == 401
             assert node.target is not None
@@ -368,13 +369,13 @@ def test_who_asks_if_the_program_does_not_look_itself(tmp_path: Path) -> None:
     run(main())
 
 
-def test_a_listener_for_the_sdk_if_that_is_asked_for() -> None:
+def test_optional_grpc_listener_serves_sdk_health_and_admin() -> None:
     async def main() -> None:
         node = EmbeddedNode(None, grpc="127.0.0.1:0")
         assert node.target is None
         async with node:
             assert node.target is not None
-            assert len(listening()) == 1
+            assert len(listening_sockets()) == 1
             async with Client(node.target) as client:
                 await client.stream("s").create(content_type="text/plain", body="one")
                 assert (await client.stream("s").read()).text() == "one"
@@ -384,15 +385,15 @@ def test_a_listener_for_the_sdk_if_that_is_asked_for() -> None:
                 watch: Any = health.Watch(HealthCheckRequest())
                 assert (await watch.read()).status == HealthCheckResponse.SERVING
                 assert (await admin.Status(StatusRequest())).members[0].member.node == "n1"
-                refused = await admin.ChangeMembership(MemberChangeRequest(remove="n1"))
-                assert (refused.result, refused.message) == (
+                rejected = await admin.ChangeMembership(MemberChangeRequest(remove="n1"))
+                assert (rejected.result, rejected.message) == (
                     MemberChangeResponse.REJECTED,
                     "an embedded node cannot have peers",
                 )
                 assert node._run is not None
-                looking = node._run._grpc._health_task
-                assert looking is not None
-                looking.cancel()  # Draining must update the status immediately, without the periodic check.
+                health_task = node._run._grpc._health_task
+                assert health_task is not None
+                health_task.cancel()  # Draining must update the status immediately, without the periodic check.
                 node.drain()
                 assert (await watch.read()).status == HealthCheckResponse.NOT_SERVING
         assert node.target is None

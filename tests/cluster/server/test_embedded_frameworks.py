@@ -14,7 +14,7 @@ import uvicorn
 from fastapi import FastAPI, Request
 
 from durable_streams_cluster import EmbeddedNode
-from tests.cluster.http_server.harness import until
+from tests.cluster.http_server.harness import wait_until
 from tests.cluster.transport.harness import run
 
 pytestmark = pytest.mark.slow
@@ -23,7 +23,7 @@ TEXT = {"content-type": "text/plain"}
 App = Callable[..., Any]
 
 
-class Program:
+class HostApp:
     """A FastAPI application with an embedded node mounted at /streams."""
 
     def __init__(self, *, proxied: str = "", rewritten: bool = False, **settings: Any) -> None:
@@ -33,25 +33,25 @@ class Program:
         # Mount before startup, as applications do at import time, and add a middleware, which wraps ``receive``.
         app.mount("/streams", self.node.asgi)
         app.mount("/tenants/{name}", self.node.asgi)
-        app.middleware("http")(self._pass)
-        self.app = _before(app, proxied, rewritten=rewritten)
+        app.middleware("http")(self._passthrough)
+        self.app = _rewrite_scope(app, proxied, rewritten=rewritten)
 
     @contextlib.asynccontextmanager
     async def _lifespan(self, _: FastAPI) -> AsyncIterator[None]:
         async with self.node:
             yield
 
-    async def _pass(self, request: Request, call_next: Any) -> Any:
+    async def _passthrough(self, request: Request, call_next: Any) -> Any:
         return await call_next(request)
 
     @property
-    def live(self) -> dict[str, int]:
+    def live_readers(self) -> dict[str, int]:
         assert self.node._run is not None
         return self.node._run._metrics.live_readers
 
 
-def _before(app: App, root_path: str, *, rewritten: bool) -> App:
-    async def change(scope: Any, receive: Any, send: Any) -> None:
+def _rewrite_scope(app: App, root_path: str, *, rewritten: bool) -> App:
+    async def wrapped(scope: Any, receive: Any, send: Any) -> None:
         if rewritten:
             scope.pop("raw_path", None)
         if root_path:
@@ -59,15 +59,15 @@ def _before(app: App, root_path: str, *, rewritten: bool) -> App:
             scope["root_path"] = root_path
         await app(scope, receive, send)
 
-    return change
+    return wrapped
 
 
 @contextlib.asynccontextmanager
-async def serve_with_uvicorn(app: App, root_path: str = "", **more: Any) -> AsyncIterator[str]:
+async def serve_with_uvicorn(app: App, root_path: str = "", **options: Any) -> AsyncIterator[str]:
     with socket.create_server(("127.0.0.1", 0)) as listener:
-        server = uvicorn.Server(uvicorn.Config(app, log_config=None, root_path=root_path, ws="none", **more))
+        server = uvicorn.Server(uvicorn.Config(app, log_config=None, root_path=root_path, ws="none", **options))
         serving = asyncio.create_task(server.serve([listener]))
-        await until(lambda: server.started or serving.done())
+        await wait_until(lambda: server.started or serving.done())
         try:
             yield f"http://127.0.0.1:{listener.getsockname()[1]}"
         finally:
@@ -108,7 +108,7 @@ def client(base: str) -> httpx.AsyncClient:
 
 # --- URLs.
 
-PLACES = {
+MOUNT_CASES = {
     "plain": ("", "", "/streams", "/streams"),
     # A proxy strips /api, and either the framework or the server is configured with that prefix.
     "the framework's root_path": ("/api", "", "/streams", "/api/streams"),
@@ -118,40 +118,40 @@ PLACES = {
 
 
 @SERVERS
-@pytest.mark.parametrize("case", PLACES)
+@pytest.mark.parametrize("case", MOUNT_CASES)
 @pytest.mark.parametrize("rewritten", [False, True], ids=["raw_path", "no raw_path"])
-def test_streams_have_the_addresses_that_clients_see(serve: Any, case: str, rewritten: bool) -> None:
-    proxied, root_path, asked, seen = PLACES[case]
+def test_stream_urls_use_public_mount_path(serve: Any, case: str, rewritten: bool) -> None:
+    proxied, root_path, request_prefix, public_prefix = MOUNT_CASES[case]
 
     async def main() -> None:
-        program = Program(proxied=proxied, rewritten=rewritten)
-        async with serve(program.app, root_path) as base, client(base) as http:
-            stream = f"{base}{asked}/v1/stream/a%2Fb%20%C3%A9%25"
-            made = await http.put(stream, headers=TEXT, content=b"one")
-            assert made.status_code == 201
-            located = made.headers["location"]
+        host = HostApp(proxied=proxied, rewritten=rewritten)
+        async with serve(host.app, root_path) as base, client(base) as http:
+            stream = f"{base}{request_prefix}/v1/stream/a%2Fb%20%C3%A9%25"
+            created = await http.put(stream, headers=TEXT, content=b"one")
+            assert created.status_code == 201
+            location = created.headers["location"]
             path = "a/b%20%C3%A9%25" if rewritten else "a%2Fb%20%C3%A9%25"
-            assert located == f"{base}{seen}/v1/stream/{path}"
-            assert (await http.get(located.replace(seen, asked, 1))).content == b"one"
-            assert (await http.get(f"{base}{asked}/v1/stream/a/b%20%c3%a9%25")).content == b"one"
-            fork = {"stream-forked-from": f"{seen}/v1/stream/a%2Fb%20%C3%A9%25"}
-            made = await http.put(f"{base}{asked}/v1/stream/fork", headers=fork)
-            assert (made.status_code, made.headers["location"]) == (201, f"{base}{seen}/v1/stream/fork")
-            assert (await http.get(f"{base}{asked}/v1/stream/fork")).content == b"one"
-            listed = (await http.get(f"{base}{asked}/v1/stream/")).json()["streams"]
-            assert [each["path"] for each in listed] == ["a/b \u00e9%", "fork"]
-            assert f"{seen}/v1/stream/hello" in (await http.get(f"{base}{asked}/")).text
-            assert (await http.get(f"{base}{asked}/v2/stream/fork")).status_code == 404
+            assert location == f"{base}{public_prefix}/v1/stream/{path}"
+            assert (await http.get(location.replace(public_prefix, request_prefix, 1))).content == b"one"
+            assert (await http.get(f"{base}{request_prefix}/v1/stream/a/b%20%c3%a9%25")).content == b"one"
+            fork = {"stream-forked-from": f"{public_prefix}/v1/stream/a%2Fb%20%C3%A9%25"}
+            created = await http.put(f"{base}{request_prefix}/v1/stream/fork", headers=fork)
+            assert (created.status_code, created.headers["location"]) == (201, f"{base}{public_prefix}/v1/stream/fork")
+            assert (await http.get(f"{base}{request_prefix}/v1/stream/fork")).content == b"one"
+            listed = (await http.get(f"{base}{request_prefix}/v1/stream/")).json()["streams"]
+            assert [entry["path"] for entry in listed] == ["a/b \u00e9%", "fork"]
+            assert f"{public_prefix}/v1/stream/hello" in (await http.get(f"{base}{request_prefix}/")).text
+            assert (await http.get(f"{base}{request_prefix}/v2/stream/fork")).status_code == 404
 
     run(main(), asyncio.new_event_loop)
 
 
-def test_the_public_address_is_the_one_that_is_given() -> None:
+def test_public_url_overrides_request_url() -> None:
     async def main() -> None:
-        program = Program(public_url="https://example.com/pub")
-        async with serve_with_uvicorn(program.app) as base, client(f"{base}/streams/v1/stream") as http:
-            made = await http.put("/s", headers=TEXT)
-            assert made.headers["location"] == "https://example.com/pub/v1/stream/s"
+        host = HostApp(public_url="https://example.com/pub")
+        async with serve_with_uvicorn(host.app) as base, client(f"{base}/streams/v1/stream") as http:
+            created = await http.put("/s", headers=TEXT)
+            assert created.headers["location"] == "https://example.com/pub/v1/stream/s"
             assert (await http.put("/f", headers={"stream-forked-from": "/pub/v1/stream/s"})).status_code == 201
 
     run(main())
@@ -161,42 +161,42 @@ def test_the_public_address_is_the_one_that_is_given() -> None:
 
 
 @SERVERS
-def test_live_reads_get_what_comes_and_are_over_when_their_client_leaves(serve: Any) -> None:
+def test_live_reads_receive_appends_and_end_on_disconnect(serve: Any) -> None:
     async def main() -> None:
-        program = Program()
-        async with serve(program.app) as base, client(f"{base}/streams/v1/stream") as http:
+        host = HostApp()
+        async with serve(host.app) as base, client(f"{base}/streams/v1/stream") as http:
             assert (await http.put("/s", headers=TEXT, content=b"one")).status_code == 201
             async with http.stream("GET", "/s", params={"offset": "-1", "live": "sse"}) as tail:
                 lines = tail.aiter_lines()
                 assert [await anext(lines) for _ in range(2)] == ["event: data", "data:one"]
                 poll = asyncio.create_task(http.get("/s", params={"offset": "now", "live": "long-poll"}))
-                await until(lambda: program.live["long-poll"] == 1)
+                await wait_until(lambda: host.live_readers["long-poll"] == 1)
                 assert (await http.post("/s", headers=TEXT, content=b"two")).status_code == 204
                 assert (await poll).content == b"two"
                 async for line in lines:
                     if line == "data:two":
                         break
-            await until(lambda: program.live["sse"] == 0)
+            await wait_until(lambda: host.live_readers["sse"] == 0)
             poll = asyncio.create_task(http.get("/s", params={"offset": "now", "live": "long-poll"}))
-            await until(lambda: program.live["long-poll"] == 1)
+            await wait_until(lambda: host.live_readers["long-poll"] == 1)
             poll.cancel()
-            await until(lambda: program.live["long-poll"] == 0)
+            await wait_until(lambda: host.live_readers["long-poll"] == 0)
 
     run(main())
 
 
 @SERVERS
-def test_live_reads_end_with_a_control_event_when_the_node_is_drained_first(serve: Any) -> None:
+def test_drain_ends_live_reads_with_control_event(serve: Any) -> None:
     """ASGI servers wait for open responses first and exit the node's context only afterwards."""
 
     async def main() -> None:
-        program = Program()
-        async with client("") as http, serve(program.app) as base:
+        host = HostApp()
+        async with client("") as http, serve(host.app) as base:
             stream = f"{base}/streams/v1/stream/s"
             await http.put(stream, headers=TEXT, content=b"one")
             tail = asyncio.create_task(http.get(stream, params={"offset": "-1", "live": "sse"}))
-            await until(lambda: program.live["sse"] == 1)
-            program.node.drain()
+            await wait_until(lambda: host.live_readers["sse"] == 1)
+            host.node.drain()
         text = (await tail).text
         assert "data:one" in text
         assert text.rstrip().splitlines()[-1].startswith('data:{"streamNextOffset"')
@@ -204,17 +204,17 @@ def test_live_reads_end_with_a_control_event_when_the_node_is_drained_first(serv
     run(main())
 
 
-def test_a_server_that_does_not_wait_for_live_reads_ends_with_them() -> None:
+def test_node_stops_if_server_aborts_live_reads() -> None:
     async def main() -> None:
-        program = Program()
+        host = HostApp()
         async with client("") as http:
-            async with serve_with_uvicorn(program.app, timeout_graceful_shutdown=0) as base:
+            async with serve_with_uvicorn(host.app, timeout_graceful_shutdown=0) as base:
                 stream = f"{base}/streams/v1/stream/s"
                 await http.put(stream, headers=TEXT, content=b"one")
                 tail = asyncio.create_task(http.get(stream, params={"offset": "-1", "live": "sse"}))
-                await until(lambda: program.live["sse"] == 1)
+                await wait_until(lambda: host.live_readers["sse"] == 1)
             with contextlib.suppress(httpx.RemoteProtocolError):
                 await tail
-        assert program.node._run is None
+        assert host.node._run is None
 
     run(main())

@@ -8,43 +8,48 @@ import pytest
 from durable_streams_cluster.common.clock import SystemClock
 from durable_streams_cluster.common.errors import ConfigError
 from durable_streams_cluster.server.security import Security
-from tests.cluster.auth.factories import POLICY, looped
-from tests.support.certificates import Office
+from tests.cluster.auth.factories import POLICY, async_test
+from tests.support.certificates import CertificateAuthority
 
 
-@looped
-async def test_each_file_is_looked_at_every_second(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
-    office = Office(tmp_path)
+@async_test
+async def test_reloads_files_every_second_despite_errors(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
+    authority = CertificateAuthority(tmp_path)
     (tmp_path / "auth.toml").write_text("[anonymous]\nallow = []")
-    client, peer = office.files("client"), office.files("peer", asks=True)
+    client, peer = authority.files("client"), authority.files("peer", verify_peers=True)
     security = Security(str(tmp_path / "auth.toml"), client, peer, clock=SystemClock())
-    assert security.guard is not None
-    assert security.clients is not None
-    assert security.peers is not None
-    paused: list[float] = []
+    assert security.authenticator is not None
+    assert security.client_certificates is not None
+    assert security.peer_certificates is not None
+    sleeps: list[float] = []
 
-    async def pause(seconds: float) -> None:
-        paused.append(seconds)
-        if len(paused) == 3:
+    async def sleep(seconds: float) -> None:
+        sleeps.append(seconds)
+        if len(sleeps) == 3:
             raise asyncio.CancelledError
 
-    async def broken() -> None:
+    async def failing_reload() -> None:
         raise RuntimeError("injected failure")
 
-    security.clients.look = broken  # type: ignore[method-assign]
+    security.client_certificates.reload = failing_reload  # type: ignore[method-assign]
     (tmp_path / "auth.toml").write_text(POLICY)
-    office.write("peer", office.papers("new"))
-    shown = security.peers.pems
+    authority.write("peer", authority.issue("new"))
+    old_pems = security.peer_certificates.pems
     with pytest.raises(asyncio.CancelledError):
-        await security.watch(pause)
-    assert paused == [1.0] * 3
+        await security.watch(sleep)
+    assert sleeps == [1.0] * 3
     assert "failed to reload an auth or TLS file" in caplog.text
-    assert security.peers.pems != shown
-    assert security.guard._policy.tokens
+    assert security.peer_certificates.pems != old_pems
+    assert security.authenticator._policy.tokens
 
 
-def test_nothing_is_asked_where_nothing_is_set(tmp_path: Path) -> None:
+def test_security_is_disabled_without_files_and_rejects_missing_file(tmp_path: Path) -> None:
     security = Security(None, None, clock=SystemClock())
-    assert (security.guard, security.clients, security.operators, security.peers) == (None, None, None, None)
+    assert (
+        security.authenticator,
+        security.client_certificates,
+        security.ops_certificates,
+        security.peer_certificates,
+    ) == (None, None, None, None)
     with pytest.raises(ConfigError, match="auth-file"):
         Security(str(tmp_path / "none"), None, clock=SystemClock())

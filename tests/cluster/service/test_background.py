@@ -7,53 +7,53 @@ import pytest
 from durable_streams_cluster.common.ids import Index, NodeId, Term
 from durable_streams_cluster.raft import Membership
 from durable_streams_cluster.raft.messages import Heartbeat, Message
-from durable_streams_cluster.replica.messages import AskRead, PeerMessage, ReadAnswer
-from durable_streams_cluster.service.background import BEHIND_S, Jobs
+from durable_streams_cluster.replica.messages import PeerMessage, ReadIndexRequest, ReadIndexResponse
+from durable_streams_cluster.service.background import LAG_CHECK_S, BackgroundTasks
 from tests.support import fake_followers
-from tests.support.fake_followers import HERE, NEXT, OTHER, Followers, one_of
+from tests.support.fake_followers import FIRST_PEER, LOCAL_NODE, SECOND_PEER, FakeFollowers, new_member
 from tests.support.virtual_time_node import simulate, start_driver
 
 TERM = Term(1)
 
 
-class Leader(Followers):
+class FakeLeader(FakeFollowers):
     """A fake leader that sends heartbeats and reports ``last`` as the read index, but replicates no entries."""
 
     last = Index(0)
 
-    def _answer(self, to: NodeId, message: PeerMessage) -> Message | None:
-        if to == NEXT and isinstance(message, AskRead):
-            self.deliver(NEXT, ReadAnswer(message.number, self.last))
+    def _reply_to(self, to: NodeId, message: PeerMessage) -> Message | None:
+        if to == FIRST_PEER and isinstance(message, ReadIndexRequest):
+            self.deliver(FIRST_PEER, ReadIndexResponse(message.request_id, self.last))
         return None
 
-    async def lead(self) -> None:
+    async def send_heartbeats(self) -> None:
         """Send heartbeats until cancelled."""
         while True:
-            self.deliver(NEXT, Heartbeat(TERM, Index(0), 0))
+            self.deliver(FIRST_PEER, Heartbeat(TERM, Index(0), 0))
             await asyncio.sleep(0.1)
 
 
-def test_the_live_reads_of_a_node_end_that_is_led_and_stays_behind(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(fake_followers, "Followers", Leader)
+def test_lagging_follower_ends_live_reads(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(fake_followers, "FakeFollowers", FakeLeader)
 
     async def main() -> None:
-        driver, leader = one_of(Membership.of(HERE, NEXT, OTHER))
-        assert isinstance(leader, Leader)
+        driver, leader = new_member(Membership.of(LOCAL_NODE, FIRST_PEER, SECOND_PEER))
+        assert isinstance(leader, FakeLeader)
         streams = await start_driver(driver)
         ended = list[bool]()
-        jobs = Jobs(
+        background = BackgroundTasks(
             driver.group,
             streams,
             end_live_reads=lambda: ended.append(True),
         )
-        running = [asyncio.ensure_future(each) for each in (jobs.run(), leader.lead())]
-        await asyncio.sleep(10 * BEHIND_S)
+        running = [asyncio.ensure_future(task) for task in (background.run(), leader.send_heartbeats())]
+        await asyncio.sleep(10 * LAG_CHECK_S)
         assert not ended
         leader.last = Index(1)
-        await asyncio.sleep(2 * BEHIND_S + 0.1)
+        await asyncio.sleep(2 * LAG_CHECK_S + 0.1)
         assert ended
-        for each in running:
-            each.cancel()
+        for task in running:
+            task.cancel()
         driver.close()
 
     simulate(main)

@@ -4,83 +4,83 @@ import asyncio
 
 import pytest
 
-from durable_streams_cluster.api.interface import From, Page
+from durable_streams_cluster.api.interface import OffsetSentinel, Page
 from durable_streams_cluster.common.limits import Limits
 from durable_streams_cluster.config.prefix_policies import Policies
 from durable_streams_cluster.replica.feature_level import ROLLBACK_WINDOW_MS
-from durable_streams_cluster.replica.messages import AskRead, ReadAnswer
-from durable_streams_cluster.service.background import Jobs
-from durable_streams_cluster.service.local import LocalStreams
+from durable_streams_cluster.replica.messages import ReadIndexRequest, ReadIndexResponse
+from durable_streams_cluster.service.background import BackgroundTasks
+from durable_streams_cluster.service.local import LocalStreamService
 from durable_streams_cluster.streams.commands import Append, Create, Delete, Fork
 from durable_streams_cluster.streams.outcomes import Appended, Created, NotFound, SoftDeleted
-from tests.support.fake_followers import NEXT, leading
+from tests.support.fake_followers import FIRST_PEER, start_leader
 from tests.support.virtual_time_node import (
     StallingKv,
     World,
-    alive,
     append,
     background_tasks,
     content,
     create,
     simulate,
-    started,
+    start_node,
+    stream_exists,
 )
 
 
-def jobs(world: World) -> Jobs:
+def make_tasks(world: World) -> BackgroundTasks:
     return background_tasks(world)
 
 
-def test_reads_and_appends_renew_a_window_and_head_does_not() -> None:
+def test_reads_and_appends_renew_ttl_but_head_does_not() -> None:
     async def main() -> None:
-        world = await started()
+        world = await start_node()
         for path in ("read", "append", "head"):
             await world.streams.create(create(path, ttl_s=10))
         for _ in range(5):
             await asyncio.sleep(7)
-            assert isinstance(await world.streams.read("read", From.NOW), Page)
+            assert isinstance(await world.streams.read("read", OffsetSentinel.NOW), Page)
             assert isinstance(await world.streams.append(append("append")), Appended)
             await world.streams.head("head")
-        assert await alive(world, "read")
-        assert await alive(world, "append")
-        assert not await alive(world, "head")
+        assert await stream_exists(world, "read")
+        assert await stream_exists(world, "append")
+        assert not await stream_exists(world, "head")
 
     simulate(main)
 
 
-def test_a_window_ends_at_its_end_and_not_before() -> None:
+def test_stream_expires_exactly_at_ttl() -> None:
     async def main() -> None:
-        world = await started()
+        world = await start_node()
         await world.streams.create(create("s", ttl_s=10))
         await asyncio.sleep(9.999)
-        assert await alive(world, "s")
+        assert await stream_exists(world, "s")
         await asyncio.sleep(0.001)
-        assert not await alive(world, "s")
+        assert not await stream_exists(world, "s")
         assert await world.streams.append(append("s")) == NotFound()
 
     simulate(main)
 
 
-def test_reads_within_a_tenth_of_the_window_are_kept_in_memory_and_count_all_the_same() -> None:
+def test_read_within_touch_interval_renews_ttl_without_replication() -> None:
     async def main() -> None:
-        world = await started()
+        world = await start_node()
         await world.streams.create(create("s", ttl_s=10))
-        turns = world.metrics.turns
+        steps = world.metrics.replica_steps
         await asyncio.sleep(0.9)
-        await world.streams.read("s", From.NOW)
-        assert world.metrics.turns == turns, "nothing was replicated"
+        await world.streams.read("s", OffsetSentinel.NOW)
+        assert world.metrics.replica_steps == steps, "nothing was replicated"
         await asyncio.sleep(9.5)
-        assert await alive(world, "s"), "10.4 s after its creation, 9.5 s after the read"
+        assert await stream_exists(world, "s"), "10.4 s after its creation, 9.5 s after the read"
         await asyncio.sleep(0.5)
-        assert not await alive(world, "s")
+        assert not await stream_exists(world, "s")
 
     simulate(main)
 
 
 @pytest.mark.parametrize("command", [create("s"), append("s"), Delete("s")], ids=["create", "append", "delete"])
-def test_what_comes_after_the_end_finds_the_stream_gone(command: Create | Append | Delete) -> None:
+def test_write_after_deadline_finds_stream_deleted(command: Create | Append | Delete) -> None:
     async def main() -> None:
-        world = await started()
+        world = await start_node()
         await world.streams.create(create("s", ttl_s=10))
         await world.streams.append(append("s", b"old"))
         await asyncio.sleep(10)
@@ -97,23 +97,23 @@ def test_what_comes_after_the_end_finds_the_stream_gone(command: Create | Append
     simulate(main)
 
 
-def test_a_source_that_ended_cannot_be_forked_and_one_with_forks_is_hidden() -> None:
+def test_expired_source_is_soft_deleted_and_cannot_be_forked() -> None:
     async def main() -> None:
-        world = await started()
+        world = await start_node()
         await world.streams.create(create("s", ttl_s=10))
         await world.streams.create(create("f", ttl_s=100, fork=Fork("s", None, 0)))
         await asyncio.sleep(10)
         outcome = await world.streams.create(create("g", fork=Fork("s", None, 0)))
         assert type(outcome).__name__ == "ForkSourceDeleted"
         assert await world.streams.head("s") == SoftDeleted()
-        assert await alive(world, "f")
+        assert await stream_exists(world, "f")
 
     simulate(main)
 
 
-def test_the_job_ends_what_nobody_asks_for() -> None:
+def test_background_task_expires_idle_streams() -> None:
     async def main() -> None:
-        world = await started()
+        world = await start_node()
         for number in range(20):
             await world.streams.create(create(f"s{number}", ttl_s=10))
         wall_end = world.clock.wall_ms() + 10_000
@@ -122,186 +122,188 @@ def test_the_job_ends_what_nobody_asks_for() -> None:
         await asyncio.sleep(9)
         await world.streams.append(append("s0"))
         await asyncio.sleep(1)
-        await jobs(world).expire()
+        await make_tasks(world).expire_streams()
         view = world.driver.replica.store.committed
         assert [number for number in range(20) if view.find(f"s{number}") is not None] == [0]
         assert view.find("wall") is None
         assert view.find("kept") is not None
         await asyncio.sleep(9)
-        await jobs(world).expire()
+        await make_tasks(world).expire_streams()
         assert view.find("s0") is None, "the first round rescheduled its expiry entry"
 
     simulate(main)
 
 
-def test_streams_that_a_new_leader_gives_more_time_do_not_keep_the_job_from_others(
+def test_streams_in_grace_period_do_not_block_expiry_of_others(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr("durable_streams_cluster.service.background.PER_ROUND", 2)
 
     async def main() -> None:
         kv = StallingKv()
-        world = await started(kv)
+        world = await start_node(kv)
         for path in ("a", "b"):
             await world.streams.create(create(path, ttl_s=100))
         await asyncio.sleep(0.001)
         await world.streams.create(create("later"))
-        again = await started(kv)
+        restarted = await start_node(kv)
         await asyncio.sleep(50)
-        await again.streams.create(create("c", ttl_s=52))
+        await restarted.streams.create(create("c", ttl_s=52))
         await asyncio.sleep(53)
-        chores = jobs(again)
+        tasks = make_tasks(restarted)
         for _ in range(3):
-            await chores.expire()
-        view = again.driver.replica.store.committed
+            await tasks.expire_streams()
+        view = restarted.driver.replica.store.committed
         assert view.find("a") is not None
         assert view.find("c") is None
 
     simulate(main)
 
 
-def test_reads_of_streams_that_another_node_deleted_are_forgotten() -> None:
+def test_prunes_renewals_of_streams_deleted_through_other_nodes() -> None:
     async def main() -> None:
-        world = await started()
+        world = await start_node()
         for path in ("gone", "there"):
             await world.streams.create(create(path, ttl_s=100))
-            await world.streams.read(path, From.NOW)
+            await world.streams.read(path, OffsetSentinel.NOW)
         await world.driver.group.propose(Delete("gone"), 100)
-        await jobs(world).expire()
-        assert len(world.streams.lifetimes._renewed) == 1
+        await make_tasks(world).expire_streams()
+        assert len(world.streams.expiry._renewed) == 1
 
     simulate(main)
 
 
-def test_a_wall_clock_that_jumps_ends_nothing_before_it_is_believed() -> None:
+def test_wall_clock_jump_expires_nothing_until_trusted() -> None:
     async def main() -> None:
-        world = await started()
+        world = await start_node()
         await world.streams.create(create("ttl", ttl_s=10_000))
         await world.streams.create(create("date", expires_at_ms=world.clock.wall_ms() + 3_600_000))
         world.clock.wall_offset_ms = -7_200_000
-        await jobs(world).expire()
-        assert await alive(world, "ttl")
-        assert await alive(world, "date")
+        await make_tasks(world).expire_streams()
+        assert await stream_exists(world, "ttl")
+        assert await stream_exists(world, "date")
         world.clock.wall_offset_ms = 3_600_000
-        await jobs(world).expire()
-        assert await alive(world, "date")
+        await make_tasks(world).expire_streams()
+        assert await stream_exists(world, "date")
         await asyncio.sleep(599)
-        assert await alive(world, "date")
+        assert await stream_exists(world, "date")
         await asyncio.sleep(1)
-        assert not await alive(world, "date"), "a wall clock that is stable for ten minutes is trusted"
-        await jobs(world).expire()
-        assert await alive(world, "ttl"), "TTLs do not depend on the wall clock"
+        assert not await stream_exists(world, "date"), "a wall clock that is stable for ten minutes is trusted"
+        await make_tasks(world).expire_streams()
+        assert await stream_exists(world, "ttl"), "TTLs do not depend on the wall clock"
 
     simulate(main)
 
 
-def test_an_end_on_the_clock_comes_under_any_number_of_appends() -> None:
+def test_expires_at_is_enforced_under_continuous_appends() -> None:
     async def main() -> None:
-        world = await started()
+        world = await start_node()
         await world.streams.create(create("s", expires_at_ms=world.clock.wall_ms() + 1_000))
-        answers = []
+        outcomes = []
         for _ in range(40):
             world.disk.hold = True
             waiting = [asyncio.ensure_future(world.streams.append(append("s"))) for _ in range(3)]
             await asyncio.sleep(0.05)
             world.disk.release()
-            answers += await asyncio.gather(*waiting)
-        assert answers[-1] == NotFound()
-        assert not await alive(world, "s")
+            outcomes += await asyncio.gather(*waiting)
+        assert outcomes[-1] == NotFound()
+        assert not await stream_exists(world, "s")
 
     simulate(main)
 
 
-def test_a_new_leader_gives_a_tenth_more_and_expires_nothing_at_once() -> None:
+def test_new_leader_delays_expiry_and_extends_ttl_by_a_tenth() -> None:
     async def main() -> None:
         kv = StallingKv()
-        world = await started(kv)
+        world = await start_node(kv)
         await world.streams.create(create("s", ttl_s=100))
         await world.streams.create(create("short", ttl_s=1))
         await asyncio.sleep(0.001)
         await world.streams.create(create("later"))
-        again = await started(kv, begun_ms=77)
+        restarted = await start_node(kv, origin_ms=77)
         await asyncio.sleep(1.999)
-        assert await alive(again, "short"), "nothing expires in the first two seconds"
+        assert await stream_exists(restarted, "short"), "nothing expires in the first two seconds"
         await asyncio.sleep(0.001)
-        assert not await alive(again, "short")
+        assert not await stream_exists(restarted, "short")
         await asyncio.sleep(107.9)
-        assert await alive(again, "s"), "the old leader may have seen reads up to a tenth of the TTL after the touch"
+        assert await stream_exists(restarted, "s"), (
+            "the old leader may have seen reads up to a tenth of the TTL after the touch"
+        )
         await asyncio.sleep(0.1)
-        assert not await alive(again, "s")
+        assert not await stream_exists(restarted, "s")
 
     simulate(main)
 
 
-def test_a_new_leader_gives_the_same_to_what_the_last_entry_of_the_log_touched() -> None:
+def test_grace_period_covers_stream_touched_by_last_log_entry() -> None:
     async def main() -> None:
         kv = StallingKv()
-        world = await started(kv)
+        world = await start_node(kv)
         await world.streams.create(create("s", ttl_s=1))
-        again = await started(kv, begun_ms=77)
+        restarted = await start_node(kv, origin_ms=77)
         await asyncio.sleep(1.999)
-        assert await alive(again, "s"), "nothing expires in the first two seconds"
+        assert await stream_exists(restarted, "s"), "nothing expires in the first two seconds"
 
     simulate(main)
 
 
-def test_a_new_leader_gives_no_more_to_what_it_saw_itself() -> None:
+def test_no_grace_period_for_stream_touched_under_new_leader() -> None:
     async def main() -> None:
         kv = StallingKv()
-        world = await started(kv)
+        world = await start_node(kv)
         await world.streams.create(create("s", ttl_s=10))
-        again = await started(kv)
+        restarted = await start_node(kv)
         await asyncio.sleep(5)
-        await again.streams.append(append("s"))
+        await restarted.streams.append(append("s"))
         await asyncio.sleep(9.9)
-        assert await alive(again, "s")
+        assert await stream_exists(restarted, "s")
         await asyncio.sleep(0.1)
-        assert not await alive(again, "s")
+        assert not await stream_exists(restarted, "s")
 
     simulate(main)
 
 
-def test_time_that_a_node_was_down_does_not_count() -> None:
+def test_downtime_does_not_count_toward_ttl() -> None:
     async def main() -> None:
         kv = StallingKv()
-        world = await started(kv, begun_ms=1_000_000)
+        world = await start_node(kv, origin_ms=1_000_000)
         await world.streams.create(create("s", ttl_s=100))
-        again = await started(kv, begun_ms=900_000_000)
+        restarted = await start_node(kv, origin_ms=900_000_000)
         await asyncio.sleep(3)
-        assert await alive(again, "s")
+        assert await stream_exists(restarted, "s")
 
     simulate(main)
 
 
-def test_a_node_that_is_alone_comes_to_use_what_its_build_knows() -> None:
+def test_single_node_raises_feature_level() -> None:
     """Regression: a single node does not tick, so it kept using the old feature level after an upgrade."""
 
     async def main() -> None:
-        world = await started()
+        world = await start_node()
         levels = world.driver.replica.levels
-        levels.own += 1
-        running = asyncio.ensure_future(jobs(world).run())
+        levels.supported += 1
+        running = asyncio.ensure_future(make_tasks(world).run())
         await asyncio.sleep(ROLLBACK_WINDOW_MS / 1000 + 5)
-        assert levels.used == levels.own
+        assert levels.active == levels.supported
         running.cancel()
 
     simulate(main)
 
 
-def test_windows_of_many_streams_are_begun_anew_together() -> None:
+def test_follower_read_renews_many_ttls_in_one_batch() -> None:
     """Regression: the leader answered a follower's batched read index request after one commit per stream."""
 
     async def main() -> None:
-        driver, followers = await leading()
-        streams = LocalStreams(driver.group, Limits(), policies=Policies({}), guard=None, validators=())
-        driver._ready_loop.start(streams.lifetimes)
+        driver, followers = await start_leader()
+        streams = LocalStreamService(driver.group, Limits(), policies=Policies({}), authenticator=None, validators=())
+        driver._ready_loop.start(streams.expiry)
         paths = [f"s{number}" for number in range(50)]
         await asyncio.gather(*(streams.create(create(path, ttl_s=3600)) for path in paths))
         await asyncio.sleep(400)
         before = driver.replica.core.log.last
-        followers.deliver(NEXT, AskRead(1, tuple(paths), ()))
+        followers.deliver(FIRST_PEER, ReadIndexRequest(1, tuple(paths), ()))
         await asyncio.sleep(1)
-        assert any(isinstance(each, ReadAnswer) for _, each in followers.heard)
+        assert any(isinstance(message, ReadIndexResponse) for _, message in followers.received)
         assert driver.replica.core.log.last <= before + 2
 
     simulate(main)

@@ -7,39 +7,42 @@ from dataclasses import replace
 
 import pytest
 
-from durable_streams_cluster.api.interface import From, OffsetGone, Page
+from durable_streams_cluster.api.interface import OffsetGone, OffsetSentinel, Page
 from durable_streams_cluster.common.errors import OutcomeUnknown, Overloaded, ShuttingDown, StorageError, Unavailable
 from durable_streams_cluster.common.limits import Limits
-from durable_streams_cluster.driver.scheduler import SLICE
-from durable_streams_cluster.service.local import FIRST_RECORDS
+from durable_streams_cluster.driver.scheduler import SLICE_SIZE
+from durable_streams_cluster.service.local import FIRST_SLICE_RECORDS
 from durable_streams_cluster.streams.commands import Append, Delete
 from durable_streams_cluster.streams.offsets import START
 from durable_streams_cluster.streams.outcomes import Appended, Deleted, NotFound
-from tests.support.virtual_time_node import StallingKv, append, content, create, settle, simulate, started
+from tests.support.virtual_time_node import StallingKv, append, content, create, settle, simulate, start_node
 
 # --------------------------------------------------------------------------------------------------------------- reads
 
 
-def test_a_read_whose_stream_is_deleted_while_it_renews_finds_nothing() -> None:
+def test_read_returns_not_found_if_stream_is_deleted_during_renewal() -> None:
     async def main() -> None:
-        world = await started()
+        world = await start_node()
         await world.streams.create(create("s", ttl_s=10))
         await world.streams.append(append("s"))
         await asyncio.sleep(5)
         deleted = asyncio.ensure_future(world.streams.delete(Delete("s")))
-        found = asyncio.ensure_future(world.streams.read("s", From.START))
+        read = asyncio.ensure_future(world.streams.read("s", OffsetSentinel.START))
         assert await deleted == Deleted(soft=False)
-        assert await found == NotFound()
+        assert await read == NotFound()
 
     simulate(main)
 
 
-def test_a_page_is_shared_by_those_who_read_the_same() -> None:
+def test_readers_of_same_range_share_a_page() -> None:
     async def main() -> None:
-        world = await started()
+        world = await start_node()
         await world.streams.create(create("s"))
         await world.streams.append(append("s", b"1"))
-        one, two = await world.streams.read("s", From.START), await world.streams.read("s", From.START)
+        one, two = (
+            await world.streams.read("s", OffsetSentinel.START),
+            await world.streams.read("s", OffsetSentinel.START),
+        )
         assert one is two
         await world.streams.append(append("s", b"2"))
         assert await content(world, "s") == b"12"
@@ -49,29 +52,29 @@ def test_a_page_is_shared_by_those_who_read_the_same() -> None:
     simulate(main)
 
 
-def test_what_a_fresh_read_would_answer_is_known_at_once_unless_it_takes_a_wait() -> None:
+def test_read_nowait_matches_read_or_returns_none() -> None:
     async def main() -> None:
-        world = await started()
+        world = await start_node()
         streams = world.streams
         await streams.create(create("s"))
         await streams.append(append("s", b"one"))
-        assert streams.read_now("s", From.START) == await streams.read("s", From.START)
-        assert streams.read_now("s", From.NOW) == await streams.read("s", From.NOW)
-        assert streams.read_now("nowhere", From.START) == NotFound()
+        assert streams.read_nowait("s", OffsetSentinel.START) == await streams.read("s", OffsetSentinel.START)
+        assert streams.read_nowait("s", OffsetSentinel.NOW) == await streams.read("s", OffsetSentinel.NOW)
+        assert streams.read_nowait("nowhere", OffsetSentinel.START) == NotFound()
         await streams.create(create("window", ttl_s=60))
-        assert streams.read_now("window", From.START) is None, "the read must renew the TTL"
-        for _ in range(2 * FIRST_RECORDS):
+        assert streams.read_nowait("window", OffsetSentinel.START) is None, "the read must renew the TTL"
+        for _ in range(2 * FIRST_SLICE_RECORDS):
             await streams.append(append("s", b"x"))
-        assert streams.read_now("s", From.START) is None, "a large page is built incrementally"
-        page = await streams.read("s", From.START)
-        assert streams.read_now("s", From.START) is page
+        assert streams.read_nowait("s", OffsetSentinel.START) is None, "a large page is built incrementally"
+        page = await streams.read("s", OffsetSentinel.START)
+        assert streams.read_nowait("s", OffsetSentinel.START) is page
 
     simulate(main)
 
 
-def test_offsets_of_a_stream_that_ended_are_gone() -> None:
+def test_offsets_of_expired_stream_are_gone() -> None:
     async def main() -> None:
-        world = await started()
+        world = await start_node()
         await world.streams.create(create("s", ttl_s=10))
         appended = await world.streams.append(append("s"))
         assert isinstance(appended, Appended)
@@ -82,9 +85,9 @@ def test_offsets_of_a_stream_that_ended_are_gone() -> None:
     simulate(main)
 
 
-def test_what_was_acknowledged_is_read_at_once() -> None:
+def test_acknowledged_append_is_immediately_readable() -> None:
     async def main() -> None:
-        world = await started()
+        world = await start_node()
         await world.streams.create(create("s"))
         for number in range(5):
             await world.streams.append(append("s", b"%d" % number))
@@ -96,10 +99,10 @@ def test_what_was_acknowledged_is_read_at_once() -> None:
 # ---------------------------------------------------------------------------------------------------- admission, drain
 
 
-def test_bytes_and_operations_in_flight_are_bounded_and_freed() -> None:
+def test_in_flight_bytes_and_operations_are_limited_and_released() -> None:
     async def main() -> None:
         limits = replace(Limits(), max_inflight_bytes=10_000, max_append_bytes=9_000, max_pending_proposals=5)
-        world = await started(limits=limits)
+        world = await start_node(limits=limits)
         await world.streams.create(create("s"))
         world.disk.hold = True
         large = asyncio.ensure_future(world.streams.append(append("s", b"x" * 9_000)))
@@ -115,16 +118,16 @@ def test_bytes_and_operations_in_flight_are_bounded_and_freed() -> None:
             await world.streams.append(append("s"))
         world.disk.release()
         await asyncio.gather(*small)
-        assert (world.driver.admission.waiting, world.driver.admission.inflight_bytes) == (0, 0)
+        assert (world.driver.admission.pending_writes, world.driver.admission.inflight_bytes) == (0, 0)
         assert await content(world, "s") == b"x" * 9_000 + b"x" * 5, "rejected appends are not stored"
 
     simulate(main)
 
 
-def test_a_stalled_store_refuses_new_writes_and_finishes_what_it_took() -> None:
+def test_write_stall_rejects_new_writes_and_completes_admitted_ones() -> None:
     async def main() -> None:
         kv = StallingKv()
-        world = await started(kv)
+        world = await start_node(kv)
         await world.streams.create(create("s"))
         kv.stalls = 3
         first = asyncio.ensure_future(world.streams.append(append("s", b"1")))
@@ -140,10 +143,10 @@ def test_a_stalled_store_refuses_new_writes_and_finishes_what_it_took() -> None:
     simulate(main)
 
 
-def test_a_stall_of_the_batch_that_applies_shows_nothing_until_it_is_written() -> None:
+def test_stalled_apply_batch_is_invisible_until_written() -> None:
     async def main() -> None:
         kv = StallingKv()
-        world = await started(kv)
+        world = await start_node(kv)
         await world.streams.create(create("s"))
         world.disk.hold = True
         first = asyncio.ensure_future(world.streams.append(append("s", b"1")))
@@ -159,12 +162,12 @@ def test_a_stall_of_the_batch_that_applies_shows_nothing_until_it_is_written() -
     simulate(main)
 
 
-def test_draining_refuses_what_is_new_and_finishes_what_is_under_way() -> None:
+def test_drain_rejects_new_writes_and_completes_in_flight_ones() -> None:
     async def main() -> None:
-        world = await started()
+        world = await start_node()
         await world.streams.create(create("s"))
         world.disk.hold = True
-        under_way = asyncio.ensure_future(world.streams.append(append("s")))
+        in_flight = asyncio.ensure_future(world.streams.append(append("s")))
         await settle()
         drained = asyncio.ensure_future(world.driver.drain())
         await settle()
@@ -172,7 +175,7 @@ def test_draining_refuses_what_is_new_and_finishes_what_is_under_way() -> None:
             await world.streams.append(append("s"))
         assert not drained.done()
         world.disk.release()
-        assert isinstance(await under_way, Appended)
+        assert isinstance(await in_flight, Appended)
         await drained
         assert await content(world, "s") == b"x"
         await world.driver.drain()
@@ -183,9 +186,9 @@ def test_draining_refuses_what_is_new_and_finishes_what_is_under_way() -> None:
 # ---------------------------------------------------------------------------------------------------------- the disk
 
 
-def test_a_failed_sync_ends_everything_and_nothing_in_flight_is_called_stored() -> None:
+def test_failed_fsync_is_fatal_and_acknowledges_nothing() -> None:
     async def main() -> None:
-        world = await started()
+        world = await start_node()
         await world.streams.create(create("s"))
         failure = StorageError("the disk is on fire")
         world.disk.hold = True
@@ -205,7 +208,7 @@ def test_a_failed_sync_ends_everything_and_nothing_in_flight_is_called_stored() 
             world.streams.create(create("t"))
         with pytest.raises(Unavailable):
             world.streams.delete(Delete("s"))
-        for reads in (world.streams.read("s", From.START), world.streams.head("s")):
+        for reads in (world.streams.read("s", OffsetSentinel.START), world.streams.head("s")):
             with pytest.raises(Unavailable):
                 await reads
         await world.driver.drain()
@@ -216,18 +219,18 @@ def test_a_failed_sync_ends_everything_and_nothing_in_flight_is_called_stored() 
     simulate(main)
 
 
-def test_what_comes_in_while_the_disk_is_slow_takes_no_turn_of_its_own() -> None:
+def test_writes_during_slow_fsync_trigger_no_extra_steps() -> None:
     async def main() -> None:
-        world = await started()
+        world = await start_node()
         await world.streams.create(create("s"))
         world.disk.hold = True
         appends = [asyncio.ensure_future(world.streams.append(append("s")))]
         await asyncio.sleep(1)
-        turns = world.metrics.turns
+        steps = world.metrics.replica_steps
         for _ in range(20):
             appends.append(asyncio.ensure_future(world.streams.append(append("s"))))
             await settle()
-        assert world.metrics.turns == turns
+        assert world.metrics.replica_steps == steps
         world.disk.hold = False
         world.disk.release()
         await asyncio.gather(*appends)
@@ -235,7 +238,7 @@ def test_what_comes_in_while_the_disk_is_slow_takes_no_turn_of_its_own() -> None
     simulate(main)
 
 
-def test_a_node_whose_first_sync_fails_does_not_start() -> None:
+def test_node_does_not_start_if_first_fsync_fails() -> None:
     async def main() -> None:
         with pytest.MonkeyPatch.context() as patch:
             patch.setattr(
@@ -243,15 +246,15 @@ def test_a_node_whose_first_sync_fails_does_not_start() -> None:
                 lambda self, done, then_flush=False: done(OSError("no")),
             )
             with pytest.raises(StorageError, match="no"):
-                await started()
+                await start_node()
 
     simulate(main)
 
 
-def test_a_write_that_breaks_the_store_is_fatal() -> None:
+def test_failed_store_write_is_fatal() -> None:
     async def main() -> None:
         kv = StallingKv()
-        world = await started(kv)
+        world = await start_node(kv)
         kv.broken = True
         waiting = asyncio.ensure_future(world.streams.create(create("s")))
         await settle()
@@ -262,25 +265,25 @@ def test_a_write_that_breaks_the_store_is_fatal() -> None:
     simulate(main)
 
 
-def test_a_disk_that_hangs_is_told_apart_from_what_never_reached_it() -> None:
+def test_timeout_distinguishes_logged_from_queued_writes() -> None:
     async def main() -> None:
-        world = await started()
+        world = await start_node()
         await world.streams.create(create("s"))
         world.disk.hold = True
         logged = asyncio.ensure_future(world.streams.append(append("s", b"logged")))
         await settle()
         queued = asyncio.ensure_future(world.streams.append(append("s", b"queued")))
         await asyncio.sleep(world.limits.proposal_timeout_s)
-        world.driver.give_up_overdue()
+        world.driver.fail_overdue_requests()
         await settle()
         assert not logged.done()
         await asyncio.sleep(1)
-        world.driver.give_up_overdue()
+        world.driver.fail_overdue_requests()
         with pytest.raises(OutcomeUnknown):
             await logged
         with pytest.raises(Unavailable):
             await queued
-        assert (world.driver.admission.waiting, world.driver.admission.inflight_bytes) == (0, 0)
+        assert (world.driver.admission.pending_writes, world.driver.admission.inflight_bytes) == (0, 0)
         world.disk.release()
         await settle()
         assert await content(world, "s") == b"logged", "a logged append may still commit; a withdrawn one never does"
@@ -291,9 +294,9 @@ def test_a_disk_that_hangs_is_told_apart_from_what_never_reached_it() -> None:
 # ------------------------------------------------------------------------------------------------------------- watches
 
 
-def test_a_watch_wakes_for_appends_closure_and_deletion_of_its_stream_only() -> None:
+def test_watch_wakes_only_on_changes_to_its_stream() -> None:
     async def main() -> None:
-        world = await started()
+        world = await start_node()
         for path in ("s", "t"):
             await world.streams.create(create(path))
         with world.streams.watch("s") as watch:
@@ -311,18 +314,18 @@ def test_a_watch_wakes_for_appends_closure_and_deletion_of_its_stream_only() -> 
             await asyncio.sleep(0)
             await world.streams.delete(Delete("s"))
             assert await waiting
-        with world.streams.watch("nowhere") as nothing:
-            assert not await nothing.wait(0.5)
+        with world.streams.watch("nowhere") as missing_watch:
+            assert not await missing_watch.wait(0.5)
 
     simulate(main)
 
 
-def test_many_watchers_are_woken_in_slices_each_once() -> None:
+def test_wakes_each_watcher_once_in_slices() -> None:
     async def main() -> None:
-        world = await started()
+        world = await start_node()
         await world.streams.create(create("s"))
         woken: list[int] = []
-        count = 3 * SLICE + 1
+        count = 3 * SLICE_SIZE + 1
         for number in range(count):
             world.driver.group.notifier.register("s", number, functools.partial(woken.append, number))
         appended = asyncio.ensure_future(world.streams.append(append("s")))
@@ -330,7 +333,7 @@ def test_many_watchers_are_woken_in_slices_each_once() -> None:
         while len(woken) < count:
             await asyncio.sleep(0)
             steps.append(len(woken))
-        assert max(after - before for before, after in itertools.pairwise(steps)) == SLICE
+        assert max(after - before for before, after in itertools.pairwise(steps)) == SLICE_SIZE
         assert sorted(woken) == list(range(count))
         await appended
 

@@ -4,135 +4,141 @@ import grpc
 import pytest
 from msgspec.structs import replace
 
-from durable_streams_cluster.auth.authenticator import Guard
-from durable_streams_cluster.auth.jwks import Keys
+from durable_streams_cluster.auth.authenticator import Authenticator
+from durable_streams_cluster.auth.jwks import JwksCache
 from durable_streams_cluster.auth.policy import parse
 from durable_streams_cluster.common.clock import SystemClock
 from durable_streams_cluster.common.errors import Overloaded
-from durable_streams_cluster.streams.usage import Account
+from durable_streams_cluster.streams.usage import OwnerUsage
 from durable_streams_proto.v1 import streams_pb2 as pb
-from tests.cluster.auth.factories import POLICY, looped, minted
-from tests.cluster.grpc_api.harness import Served, error_of, replies, served
-from tests.cluster.http_api.test_auth import guarded
+from tests.cluster.auth.factories import POLICY, async_test, mint_token
+from tests.cluster.grpc_api.harness import GrpcNode, expect_error, grpc_node, read_responses
+from tests.cluster.http_api.test_auth import start_authenticated_app
 from tests.support.virtual_time_node import append, create, simulate
 
-LIMITED = POLICY + "\n[limits]\nstreams = 2\nstored-bytes = 10\n"
-ME = "durable-streams me"
+QUOTA_POLICY = POLICY + "\n[limits]\nstreams = 2\nstored-bytes = 10\n"
+OWNER = "durable-streams me"
 
 
-def knows() -> Guard:
-    async def nothing(_: str) -> bytes:
+def make_authenticator() -> Authenticator:
+    async def fetch_jwks(_: str) -> bytes:
         raise OSError("unexpected JWKS fetch")
 
-    return Guard(parse(LIMITED), Keys(nothing, SystemClock()), SystemClock())
+    return Authenticator(parse(QUOTA_POLICY), JwksCache(fetch_jwks, SystemClock()), SystemClock())
 
 
-def me(scope: str = "all:*", subject: str = "me") -> tuple[tuple[str, str], ...]:
-    return (("authorization", f"Bearer {minted(scope, sub=subject, exp=4_000_000_000)}"),)
+def auth_metadata(scope: str = "all:*", subject: str = "me") -> tuple[tuple[str, str], ...]:
+    return (("authorization", f"Bearer {mint_token(scope, sub=subject, exp=4_000_000_000)}"),)
 
 
-def made(path: str, **more: object) -> pb.CreateRequest:
-    return pb.CreateRequest(path=path, content_type="text/plain", **more)  # type: ignore[arg-type]
+def create_request(path: str, **fields: object) -> pb.CreateRequest:
+    return pb.CreateRequest(path=path, content_type="text/plain", **fields)  # type: ignore[arg-type]
 
 
-def appended(path: str, body: bytes, **more: object) -> pb.AppendRequest:
-    return pb.AppendRequest(path=path, content_type="text/plain", body=body, **more)  # type: ignore[arg-type]
+def append_request(path: str, body: bytes, **fields: object) -> pb.AppendRequest:
+    return pb.AppendRequest(path=path, content_type="text/plain", body=body, **fields)  # type: ignore[arg-type]
 
 
-def account(it: Served, owner: str = ME) -> Account:
-    return it.world.driver.group.view.account(owner)
+def usage_of(server: GrpcNode, owner: str = OWNER) -> OwnerUsage:
+    return server.world.driver.group.view.usage(owner)
 
 
-async def refused(call: object) -> str:
-    code, error = await error_of(call)
+async def quota_error(call: object) -> str:
+    code, error = await expect_error(call)
     assert (code, error.code) == (grpc.StatusCode.RESOURCE_EXHAUSTED, pb.Error.OVERLOADED)
     assert error.retry_after_ms == 60_000
     assert error.message.endswith("delete streams to free up quota; nothing was stored")
     return error.message
 
 
-@looped
-async def test_so_many_streams() -> None:
-    async with served(guard=knows()) as it:
+@async_test
+async def test_enforces_stream_quota() -> None:
+    async with grpc_node(authenticator=make_authenticator()) as server:
         for path in ("a", "b"):
-            await it.stub.Create(made(path), metadata=me())
-        assert "the owner has 2 of 2 streams" in await refused(it.stub.Create(made("c"), metadata=me()))
-        assert (await it.stub.Create(made("a"), metadata=me())).existed
-        await it.stub.Create(made("c"), metadata=me(subject="other user"))
-        await it.stub.Delete(pb.DeleteRequest(path="a"), metadata=me())
-        await it.stub.Create(made("d"), metadata=me())
-        assert account(it) == Account(2, 0)
+            await server.stub.Create(create_request(path), metadata=auth_metadata())
+        assert "the owner has 2 of 2 streams" in await quota_error(
+            server.stub.Create(create_request("c"), metadata=auth_metadata())
+        )
+        assert (await server.stub.Create(create_request("a"), metadata=auth_metadata())).existed
+        await server.stub.Create(create_request("c"), metadata=auth_metadata(subject="other user"))
+        await server.stub.Delete(pb.DeleteRequest(path="a"), metadata=auth_metadata())
+        await server.stub.Create(create_request("d"), metadata=auth_metadata())
+        assert usage_of(server) == OwnerUsage(2, 0)
 
 
-@looped
-async def test_so_many_bytes_whoever_writes_them() -> None:
-    async with served(guard=knows()) as it:
-        await it.stub.Create(made("a", body=b"1234"), metadata=me())
+@async_test
+async def test_charges_bytes_to_owner_regardless_of_writer() -> None:
+    async with grpc_node(authenticator=make_authenticator()) as server:
+        await server.stub.Create(create_request("a", body=b"1234"), metadata=auth_metadata())
         batch = pb.Producer(id="p")
-        other = me(subject="other user")
-        await it.stub.Append(appended("a", b"567890", producer=batch), metadata=other)
-        why = await refused(it.stub.Append(appended("a", b"x"), metadata=other))
-        assert "storage quota exceeded: the stream's owner uses 10 of 10 bytes" in why
-        assert (await it.stub.Append(appended("a", b"567890", producer=batch), metadata=other)).duplicate
-        assert "10 of 10 bytes" in await refused(it.stub.Create(made("b"), metadata=me()))
-        await it.stub.Append(pb.AppendRequest(path="a", close=True), metadata=me())
-        assert account(it) == Account(1, 10)
+        other = auth_metadata(subject="other user")
+        await server.stub.Append(append_request("a", b"567890", producer=batch), metadata=other)
+        message = await quota_error(server.stub.Append(append_request("a", b"x"), metadata=other))
+        assert "storage quota exceeded: the stream's owner uses 10 of 10 bytes" in message
+        assert (await server.stub.Append(append_request("a", b"567890", producer=batch), metadata=other)).duplicate
+        assert "10 of 10 bytes" in await quota_error(server.stub.Create(create_request("b"), metadata=auth_metadata()))
+        await server.stub.Append(pb.AppendRequest(path="a", close=True), metadata=auth_metadata())
+        assert usage_of(server) == OwnerUsage(1, 10)
 
 
-@looped
-async def test_a_gateway_says_for_whom_it_asks() -> None:
-    async with served(guard=knows()) as it:
-        gateway = me("all:* all:__ds/", "gateway")
-        for number, (shown, owner, whose) in enumerate(
-            [(gateway, "i alice", "i alice"), (me(), "i alice", ME), (gateway, "", None)]
+@async_test
+async def test_only_gateway_can_set_owner() -> None:
+    async with grpc_node(authenticator=make_authenticator()) as server:
+        gateway = auth_metadata("all:* all:__ds/", "gateway")
+        for number, (metadata, owner, expected_owner) in enumerate(
+            [(gateway, "i alice", "i alice"), (auth_metadata(), "i alice", OWNER), (gateway, "", None)]
         ):
-            await it.stub.Create(made(str(number), owner=owner), metadata=shown)
-            view = it.world.driver.group.view
+            await server.stub.Create(create_request(str(number), owner=owner), metadata=metadata)
+            view = server.world.driver.group.view
             ref = view.find(str(number))
             meta = view.meta(ref) if ref is not None else None
             assert meta is not None
-            assert meta.owner == whose
-        code, error = await error_of(it.stub.Create(made("x", owner="x" * 2001), metadata=gateway))
+            assert meta.owner == expected_owner
+        code, error = await expect_error(server.stub.Create(create_request("x", owner="x" * 2001), metadata=gateway))
         assert (code, error.field) == (grpc.StatusCode.INVALID_ARGUMENT, "owner")
 
 
-@looped
-async def test_what_a_gateway_keeps_goes_on_to_its_end() -> None:
-    async with served(guard=knows()) as it:
-        streams, mine = it.world.streams, replace(create("__ds/proxy/1"), owner=ME)
-        await streams.create(mine)
+@async_test
+async def test_appends_to_internal_streams_are_exempt() -> None:
+    async with grpc_node(authenticator=make_authenticator()) as server:
+        streams, command = server.world.streams, replace(create("__ds/proxy/1"), owner=OWNER)
+        await streams.create(command)
         await streams.append(append("__ds/proxy/1", b"more than ten bytes"))
         await streams.append(append("__ds/proxy/1", b"and more"))
         with pytest.raises(Overloaded):
-            await streams.create(replace(mine, path="__ds/proxy/2"))
+            await streams.create(replace(command, path="__ds/proxy/2"))
 
 
-def test_over_http() -> None:
+def test_exceeded_quota_returns_http_429() -> None:
     async def main() -> None:
-        it = await guarded(LIMITED)
-        shown = {"sub": "me"}
+        server = await start_authenticated_app(QUOTA_POLICY)
+        claims = {"sub": "me"}
         text = "\ncontent-type: text/plain\n\n"
-        assert (await it.ask(f"PUT /v1/stream/a{text}1234567890", "all:*", **shown)).status == 201
+        assert (await server.request(f"PUT /v1/stream/a{text}1234567890", "all:*", **claims)).status == 201
         for request in (f"POST /v1/stream/a{text}x", f"PUT /v1/stream/b{text}"):
-            answer = await it.ask(request, "all:*", **shown)
-            assert (answer.status, answer.header(b"retry-after")) == (429, b"60")
+            response = await server.request(request, "all:*", **claims)
+            assert (response.status, response.header(b"retry-after")) == (429, b"60")
 
     simulate(main)
 
 
-@looped
-async def test_what_is_under_way_counts() -> None:
-    async with served(guard=knows()) as it:
-        call = it.stub.Write(metadata=me())
+@async_test
+async def test_in_flight_writes_count_toward_quota() -> None:
+    async with grpc_node(authenticator=make_authenticator()) as server:
+        call = server.stub.Write(metadata=auth_metadata())
         await call.write(
-            pb.WriteRequestBatch(requests=[pb.WriteRequest(request_id=n, create=made(str(n))) for n in range(50)])
+            pb.WriteRequestBatch(
+                requests=[pb.WriteRequest(request_id=n, create=create_request(str(n))) for n in range(50)]
+            )
         )
-        answered = await replies(call, 50)
-        assert sum(each.HasField("create") for each in answered.values()) == 2
-        assert account(it) == Account(2, 0)
-        refusals = {each.error.retry_after_ms for each in answered.values() if each.HasField("error")}
-        assert refusals == {1_000}, "the retry delay is short while the writes are still in flight"
-        again = [pb.WriteRequest(request_id=n, create=made(str(n % 2))) for n in range(50, 100)]
-        await call.write(pb.WriteRequestBatch(requests=again))
-        assert all(each.HasField("create") for each in (await replies(call, 50)).values()), "these streams exist"
+        responses = await read_responses(call, 50)
+        assert sum(response.HasField("create") for response in responses.values()) == 2
+        assert usage_of(server) == OwnerUsage(2, 0)
+        retry_delays = {response.error.retry_after_ms for response in responses.values() if response.HasField("error")}
+        assert retry_delays == {1_000}, "the retry delay is short while the writes are still in flight"
+        retries = [pb.WriteRequest(request_id=n, create=create_request(str(n % 2))) for n in range(50, 100)]
+        await call.write(pb.WriteRequestBatch(requests=retries))
+        assert all(response.HasField("create") for response in (await read_responses(call, 50)).values()), (
+            "these streams exist"
+        )
         call.cancel()

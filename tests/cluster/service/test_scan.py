@@ -2,68 +2,68 @@
 
 import asyncio
 
-from durable_streams_cluster.api.future import Answer
+from durable_streams_cluster.api.future import WriteFuture
 from durable_streams_cluster.config.prefix_policies import parse_policies
-from durable_streams_cluster.service.local import LocalStreams
-from durable_streams_cluster.service.scan import AT_ONCE
+from durable_streams_cluster.service.local import LocalStreamService
+from durable_streams_cluster.service.scan import MAX_IN_FLIGHT
 from durable_streams_cluster.streams.commands import Command, Delete
-from tests.support.virtual_time_node import World, append, background_tasks, create, simulate, started
+from tests.support.virtual_time_node import World, append, background_tasks, create, simulate, start_node
 
-MANY = 5 * AT_ONCE + 1
+STREAM_COUNT = 5 * MAX_IN_FLIGHT + 1
 
 
-class Watched:
+class ProposalSpy:
     """A spy that records the peak number of a node's in-flight proposals."""
 
     def __init__(self, world: World) -> None:
-        self.proposed = self.open = self.most = 0
+        self.proposed = self.in_flight = self.peak = 0
         self._propose = world.driver.group.propose
         world.driver.group.propose = self.propose  # type: ignore[method-assign]
 
-    def propose(self, command: Command, size: int) -> Answer:
-        answer = self._propose(command, size)
-        self.proposed, self.open = self.proposed + 1, self.open + 1
-        self.most = max(self.most, self.open)
-        answer.then(self._told)
-        return answer
+    def propose(self, command: Command, size: int) -> WriteFuture:
+        future = self._propose(command, size)
+        self.proposed, self.in_flight = self.proposed + 1, self.in_flight + 1
+        self.peak = max(self.peak, self.in_flight)
+        future.add_done_callback(self._on_done)
+        return future
 
-    def _told(self, _: object) -> None:
-        self.open -= 1
+    def _on_done(self, _: object) -> None:
+        self.in_flight -= 1
 
 
-def test_streams_that_grew_alike_are_trimmed_a_few_at_a_time() -> None:
+def test_trimming_limits_in_flight_proposals() -> None:
     async def main() -> None:
-        world = await started()
+        world = await start_node()
         world.replace_streams(
-            LocalStreams(
+            LocalStreamService(
                 world.driver.group,
                 world.limits,
                 policies=parse_policies("logs/ retain-bytes=10"),
-                guard=None,
+                authenticator=None,
                 validators=(),
             )
         )
-        for number in range(MANY):
+        for number in range(STREAM_COUNT):
             await world.streams.create(create(f"logs/{number}"))
             for _ in range(3):
                 await world.streams.append(append(f"logs/{number}", b"0123456789"))
-        watched = Watched(world)
-        await world.streams.retention.round()
-        assert (watched.proposed, watched.most, watched.open) == (MANY, AT_ONCE, 0)
+        spy = ProposalSpy(world)
+        await world.streams.retention.run_round()
+        assert (spy.proposed, spy.peak, spy.in_flight) == (STREAM_COUNT, MAX_IN_FLIGHT, 0)
 
     simulate(main)
 
 
-def test_streams_whose_time_is_up_together_end_a_few_at_a_time() -> None:
+def test_expiry_limits_in_flight_proposals() -> None:
     async def main() -> None:
-        world = await started()
-        for number in range(MANY):
+        world = await start_node()
+        for number in range(STREAM_COUNT):
             await world.streams.create(create(f"tmp/{number}", ttl_s=10))
         await world.streams.create(create("gone", ttl_s=10))
         await asyncio.sleep(11)
         await world.streams.delete(Delete("gone"))
-        watched = Watched(world)
-        await background_tasks(world).expire()
-        assert (watched.proposed, watched.most, watched.open) == (MANY, AT_ONCE, 0)
+        spy = ProposalSpy(world)
+        await background_tasks(world).expire_streams()
+        assert (spy.proposed, spy.peak, spy.in_flight) == (STREAM_COUNT, MAX_IN_FLIGHT, 0)
 
     simulate(main)

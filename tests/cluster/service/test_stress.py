@@ -15,11 +15,11 @@ from dataclasses import dataclass, replace
 from random import Random
 
 from durable_streams_cluster.common.limits import Limits
-from durable_streams_cluster.storage.kv import Family, WriteBatch
+from durable_streams_cluster.storage.kv import ColumnFamily, WriteBatch
 from durable_streams_cluster.streams.commands import Delete
 from tests.support import asgi
 from tests.support.asgi import Exchange
-from tests.support.virtual_time_node import StallingKv, World, background_tasks, settle, simulate, started
+from tests.support.virtual_time_node import StallingKv, World, background_tasks, settle, simulate, start_node
 
 LIMITS = replace(
     Limits(),
@@ -30,25 +30,25 @@ LIMITS = replace(
     max_read_bytes=40,
     max_pending_proposals=30,
 )
-KEPT, WILD = ("k0", "k1"), ("w0", "w1", "w2")
-LIFETIMES = ("", "stream-ttl: 1\n", "stream-ttl: 6\n", "stream-expires-at: 2025-06-15T15:06:50Z\n")
+STABLE_PATHS, VOLATILE_PATHS = ("k0", "k1"), ("w0", "w1", "w2")
+EXPIRY_HEADERS = ("", "stream-ttl: 1\n", "stream-ttl: 6\n", "stream-expires-at: 2025-06-15T15:06:50Z\n")
 STEPS = 250
-PRODUCED = 10_000
+FIRST_PRODUCER_TOKEN = 10_000
 """The first token value of idempotent producers."""
 
 
 @dataclass
-class Asked:
+class TrackedRequest:
     """A request, with the steps at which it started and finished."""
 
     exchange: Exchange
     path: str
     token: str
-    begun: int
-    ended: int | None = None
+    start_step: int
+    end_step: int | None = None
 
 
-class Journal(StallingKv):
+class RecordingKv(StallingKv):
     """A store that records every write batch, and how many of them have been fsynced."""
 
     def __init__(self, batches: Iterable[WriteBatch] = ()) -> None:
@@ -67,71 +67,75 @@ class Journal(StallingKv):
         return super().sync()
 
 
-class Storm:
+class StressRun:
     def __init__(self, random: Random) -> None:
         self.random = random
         self.step = 0
-        self.asked: list[Asked] = []
-        self.reads: list[Asked] = []
-        self.produced: dict[str, list[Asked]] = {path: [] for path in KEPT}
+        self.appends: list[TrackedRequest] = []
+        self.reads: list[TrackedRequest] = []
+        self.producer_attempts: dict[str, list[TrackedRequest]] = {path: [] for path in STABLE_PATHS}
 
     @property
-    def all(self) -> list[Asked]:
-        return [*self.asked, *self.reads, *(each for tries in self.produced.values() for each in tries)]
+    def all_requests(self) -> list[TrackedRequest]:
+        return [
+            *self.appends,
+            *self.reads,
+            *(attempt for attempts in self.producer_attempts.values() for attempt in attempts),
+        ]
 
-    async def start(self, kv: Journal) -> None:
+    async def start(self, kv: RecordingKv) -> None:
         self.kv = kv
-        self.world = await started(kv, LIMITS)
+        self.world = await start_node(kv, LIMITS)
         world = self.world
-        self.jobs = asyncio.ensure_future(background_tasks(world).run())
+        self.background = asyncio.ensure_future(background_tasks(world).run())
 
     async def power_cut(self) -> None:
         """Crash the node during an fsync and restart it, losing a random suffix of the unsynced writes."""
         self.world.disk.hold = True
-        acts = [self.kept, self.produce, self.produce, self.wild, self.read]
-        for act in self.random.sample(acts, len(acts)):  # Only the first write reaches the log.
-            act()
+        actions = [self.append_to_stable, self.produce, self.produce, self.act_on_volatile, self.read]
+        for action in self.random.sample(actions, len(actions)):  # Only the first write reaches the log.
+            action()
             await settle()
-        self.jobs.cancel()
+        self.background.cancel()
         self.world.driver.close()
-        for asked in self.all:
-            asked.exchange.cut()
+        for tracked in self.all_requests:
+            tracked.exchange.cancel()
         await settle()
         survived = self.random.randint(self.kv.synced, len(self.kv.batches))
-        await self.start(Journal(self.kv.batches[:survived]))
+        await self.start(RecordingKv(self.kv.batches[:survived]))
 
-    def begin(self, request: str) -> Exchange:
+    def send(self, request: str) -> Exchange:
         exchange = asgi.parse(request)
-        exchange.begin(self.world.app)
+        exchange.start(self.world.app)
         return exchange
 
-    def post(self, path: str, token: str, *headers: str) -> Asked:
+    def post(self, path: str, token: str, *headers: str) -> TrackedRequest:
         request = "\n".join([f"POST /v1/stream/{path}", "content-type: text/plain", *headers, "", token])
-        return Asked(self.begin(request), path, token, self.step)
+        return TrackedRequest(self.send(request), path, token, self.step)
 
     def append(self, path: str) -> None:
-        self.asked.append(self.post(path, f"{len(self.asked)};"))
+        self.appends.append(self.post(path, f"{len(self.appends)};"))
 
-    def kept(self) -> None:
-        self.append(self.random.choice(KEPT))
+    def append_to_stable(self) -> None:
+        self.append(self.random.choice(STABLE_PATHS))
 
     def produce(self) -> None:
         """Act as an idempotent producer, which sends one batch at a time and retries it until it is acknowledged."""
-        path = self.random.choice(KEPT)
-        tries = self.produced[path]
-        if tries and not tries[-1].exchange.done:
+        path = self.random.choice(STABLE_PATHS)
+        attempts = self.producer_attempts[path]
+        if attempts and not attempts[-1].exchange.done:
             return
-        acked = sum(each.exchange.status in (200, 204) for each in tries)
+        acked = sum(attempt.exchange.status in (200, 204) for attempt in attempts)
         headers = ("producer-id: p", "producer-epoch: 0", f"producer-seq: {acked}")
-        tries.append(self.post(path, f"{PRODUCED + acked};", *headers))
+        attempts.append(self.post(path, f"{FIRST_PRODUCER_TOKEN + acked};", *headers))
 
-    def wild(self) -> None:
-        path, source = self.random.choice(WILD), self.random.choice((*WILD, *KEPT))
+    def act_on_volatile(self) -> None:
+        path, source = self.random.choice(VOLATILE_PATHS), self.random.choice((*VOLATILE_PATHS, *STABLE_PATHS))
         verb = self.random.choice(["append", "close", "delete", "create", "create", "fork", "fork", "get"])
         if verb == "append":
             self.append(path)
             return
-        ttl = self.random.choice(LIFETIMES)
+        ttl = self.random.choice(EXPIRY_HEADERS)
         request = {
             "close": f"POST /v1/stream/{path}\nstream-closed: true\n\n",
             "delete": f"DELETE /v1/stream/{path}",
@@ -139,92 +143,96 @@ class Storm:
             "fork": f"PUT /v1/stream/{path}\nstream-forked-from: /v1/stream/{source}\n{ttl}\n",
             "get": f"GET /v1/stream/{path}?offset=-1",
         }[verb]
-        self.reads.append(Asked(self.begin(request), path, "", self.step))
+        self.reads.append(TrackedRequest(self.send(request), path, "", self.step))
 
     def read(self) -> None:
-        path = self.random.choice((*KEPT, *WILD))
+        path = self.random.choice((*STABLE_PATHS, *VOLATILE_PATHS))
         live = self.random.choice(["", "&live=long-poll", "&live=sse"])
         at = self.random.choice(["-1", "now"])
-        self.reads.append(Asked(self.begin(f"GET /v1/stream/{path}?offset={at}{live}"), path, at + live, self.step))
+        self.reads.append(
+            TrackedRequest(self.send(f"GET /v1/stream/{path}?offset={at}{live}"), path, at + live, self.step)
+        )
 
-    async def trouble(self) -> None:
-        what = self.random.choices(["hold", "release", "stall", "leave", "time", "die"], [40, 100, 20, 80, 80, 3])[0]
-        if what == "die":
+    async def inject_fault(self) -> None:
+        fault = self.random.choices(["hold", "release", "stall", "leave", "time", "die"], [40, 100, 20, 80, 80, 3])[0]
+        if fault == "die":
             await self.power_cut()
-        elif what == "hold":
+        elif fault == "hold":
             self.world.disk.hold = True
-        elif what == "release":
+        elif fault == "release":
             self.world.disk.release()
-        elif what == "stall":
+        elif fault == "stall":
             self.kv.stalls = self.random.choice([1, 2, 3, 600])
-        elif what == "leave":
+        elif fault == "leave":
             if self.reads:
-                self.random.choice(self.reads).exchange.leave()
+                self.random.choice(self.reads).exchange.disconnect()
         else:
             await asyncio.sleep(self.random.choice([0.003, 0.2, 1.0, 3.0]))
 
     async def run(self) -> None:
-        await self.start(Journal())
-        for path in KEPT:
-            await self.begin(f"PUT /v1/stream/{path}\ncontent-type: text/plain\n\n").finish()
+        await self.start(RecordingKv())
+        for path in STABLE_PATHS:
+            await self.send(f"PUT /v1/stream/{path}\ncontent-type: text/plain\n\n").finish()
         for self.step in range(1, STEPS):
             for _ in range(self.random.choice([1, 1, 2, 5])):
-                act = self.random.choices([self.kept, self.produce, self.wild, self.read], [3, 1, 4, 3])[0]
-                act()
+                action = self.random.choices(
+                    [self.append_to_stable, self.produce, self.act_on_volatile, self.read], [3, 1, 4, 3]
+                )[0]
+                action()
             if self.random.random() < 0.5:
                 await settle()
             if self.random.random() < 0.4:
-                await self.trouble()
-            for asked in self.asked:
-                if asked.ended is None and asked.exchange.done:
-                    asked.ended = self.step
+                await self.inject_fault()
+            for tracked in self.appends:
+                if tracked.end_step is None and tracked.exchange.done:
+                    tracked.end_step = self.step
 
-    async def end(self) -> None:
+    async def finish(self) -> None:
         self.kv.stalls = 0
         self.world.disk.release()
-        for asked in self.all:
-            if not asked.exchange.done:
-                await asyncio.wait_for(asked.exchange.finish(), 60)
+        for tracked in self.all_requests:
+            if not tracked.exchange.done:
+                await asyncio.wait_for(tracked.exchange.finish(), 60)
         await settle()
-        self.jobs.cancel()
+        self.background.cancel()
 
 
-def check_appends(storm: Storm, path: str, content: str) -> None:
-    there = content.split(";")[:-1]
-    assert len(set(there)) == len(there), "an append is stored twice"
-    place = {token: number for number, token in enumerate(there)}
-    acked: list[Asked] = []
-    for asked in storm.asked:
-        if asked.path != path:
+def check_appends(run: StressRun, path: str, content: str) -> None:
+    stored = content.split(";")[:-1]
+    assert len(set(stored)) == len(stored), "an append is stored twice"
+    positions = {token: number for number, token in enumerate(stored)}
+    acked: list[TrackedRequest] = []
+    for tracked in run.appends:
+        if tracked.path != path:
             continue
-        token, status = asked.token[:-1], asked.exchange.status
+        token, status = tracked.token[:-1], tracked.exchange.status
         if status == 204:
-            assert token in place, f"{token} was acknowledged but is not stored"
-            acked.append(asked)
+            assert token in positions, f"{token} was acknowledged but is not stored"
+            acked.append(tracked)
         elif status in (429, 503):
-            assert token not in place, f"{token} was rejected but is stored"
+            assert token not in positions, f"{token} was rejected but is stored"
         elif status is not None:
-            assert b"outcome_unknown" in asked.exchange.body
-    for one in acked:
-        for other in acked:
-            if one.ended is not None and one.ended < other.begun:
-                assert place[one.token[:-1]] < place[other.token[:-1]], "appends are not in real-time order"
+            assert b"outcome_unknown" in tracked.exchange.body
+    for first in acked:
+        for second in acked:
+            if first.end_step is not None and first.end_step < second.start_step:
+                assert positions[first.token[:-1]] < positions[second.token[:-1]], "appends are not in real-time order"
 
 
-def check_producer(tries: list[Asked], content: str) -> None:
-    acked = [each.token for each in tries if each.exchange.status in (200, 204)]
-    assert all(each.exchange.status in (200, 204, 429, 503, 504, None) for each in tries)
-    there = [token for token in re.findall(r"\d+;", content) if int(token[:-1]) >= PRODUCED]
-    assert there[: len(acked)] == acked, "acknowledged batches must be stored once each, in order"
-    assert len(there) <= len(acked) + 1, "at most one unacknowledged batch may be stored"
+def check_producer(attempts: list[TrackedRequest], content: str) -> None:
+    acked = [attempt.token for attempt in attempts if attempt.exchange.status in (200, 204)]
+    assert all(attempt.exchange.status in (200, 204, 429, 503, 504, None) for attempt in attempts)
+    stored = [token for token in re.findall(r"\d+;", content) if int(token[:-1]) >= FIRST_PRODUCER_TOKEN]
+    assert stored[: len(acked)] == acked, "acknowledged batches must be stored once each, in order"
+    assert len(stored) <= len(acked) + 1, "at most one unacknowledged batch may be stored"
 
 
-def check_read(storm: Storm, asked: Asked, content: str) -> None:
-    exchange = asked.exchange
+def check_read(run: StressRun, tracked: TrackedRequest, content: str) -> None:
+    exchange = tracked.exchange
     if exchange.status not in (200, 204):
         assert exchange.status in (429, 503, None), exchange.status
         return
-    if "sse" in asked.token:
+    if "sse" in tracked.token:
         text = "".join(re.findall(r"data:(\d[\d;]*)\n", exchange.body.decode()))
         ends = re.findall(rb'"streamNextOffset":"\d+_(\d+)"', exchange.body)
         end = int(ends[-1]) if ends else 0
@@ -232,50 +240,56 @@ def check_read(storm: Storm, asked: Asked, content: str) -> None:
         text = exchange.body.decode()
         end = int((exchange.header(b"stream-next-offset") or b"").partition(b"_")[2])
     assert text == content[end - len(text) : end], "the body must match the stored data up to the reported offset"
-    assert len(text) == end or not asked.token.startswith("-1"), "a read from -1 must start at the first byte"
+    assert len(text) == end or not tracked.token.startswith("-1"), "a read from -1 must start at the first byte"
     if exchange.header(b"stream-up-to-date") is not None:
-        known = [each for each in storm.asked if each.ended is not None and each.ended < asked.begun]
-        for each in known:
-            if each.path == asked.path and each.exchange.status == 204:
-                assert ";" + each.token in ";" + content[:end], "the read missed an append acknowledged before it"
+        completed = [
+            attempt for attempt in run.appends if attempt.end_step is not None and attempt.end_step < tracked.start_step
+        ]
+        for attempt in completed:
+            if attempt.path == tracked.path and attempt.exchange.status == 204:
+                assert ";" + attempt.token in ";" + content[:end], "the read missed an append acknowledged before it"
 
 
-async def drop_everything(world: World) -> None:
+async def delete_all_streams(world: World) -> None:
     """Delete all streams, and assert that only the group's own state remains in the store."""
-    for _ in (*KEPT, *WILD):
-        for path in (*KEPT, *WILD):
+    for _ in (*STABLE_PATHS, *VOLATILE_PATHS):
+        for path in (*STABLE_PATHS, *VOLATILE_PATHS):
             await world.streams.delete(Delete(path))
-    assert {key[:1] for key, _ in world.kv.scan(Family.DATA, b"", b"\xff")} == {b"G", b"O"}
+    assert {key[:1] for key, _ in world.kv.scan(ColumnFamily.DATA, b"", b"\xff")} == {b"G", b"O"}
 
 
-def test_a_storm_loses_doubles_and_invents_nothing(seed: int) -> None:
+def test_no_lost_duplicated_or_phantom_appends_under_faults(seed: int) -> None:
     async def main() -> None:
-        storm = Storm(Random(seed))
-        await storm.run()
-        await storm.end()
-        world = storm.world
+        run = StressRun(Random(seed))
+        await run.run()
+        await run.finish()
+        world = run.world
         assert not world.fatal
         assert (
-            world.driver.admission.waiting,
+            world.driver.admission.pending_writes,
             world.driver.admission.inflight_bytes,
             world.driver.replica.pending,
         ) == (0, 0, 0)
         assert not world.driver.group.notifier._waiting
         assert world.metrics.live_readers == {"long-poll": 0, "sse": 0}
-        assert (world.streams._making, world.app.live._renderer._in_flight, world.app._buffered) == ({}, {}, 0)
-        assert not world.app.live._fanout.tails
-        again = await started(world.kv, replace(LIMITS, max_read_bytes=10**6))
-        for path in (*KEPT, *WILD):
+        assert (world.streams._page_builds, world.app.live._renderer._in_flight, world.app._buffered_bytes) == (
+            {},
+            {},
+            0,
+        )
+        assert not world.app.live._fanout.groups
+        restarted = await start_node(world.kv, replace(LIMITS, max_read_bytes=10**6))
+        for path in (*STABLE_PATHS, *VOLATILE_PATHS):
             exchange = asgi.parse(f"GET /v1/stream/{path}?offset=-1")
-            exchange.begin(again.app)
+            exchange.start(restarted.app)
             await exchange.finish()
-            if path in KEPT:
+            if path in STABLE_PATHS:
                 assert exchange.status == 200
-                check_appends(storm, path, exchange.body.decode())
-                check_producer(storm.produced[path], exchange.body.decode())
-                for asked in storm.reads:
-                    if asked.path == path:
-                        check_read(storm, asked, exchange.body.decode())
-        await drop_everything(again)
+                check_appends(run, path, exchange.body.decode())
+                check_producer(run.producer_attempts[path], exchange.body.decode())
+                for tracked in run.reads:
+                    if tracked.path == path:
+                        check_read(run, tracked, exchange.body.decode())
+        await delete_all_streams(restarted)
 
     simulate(main)

@@ -16,37 +16,37 @@ from durable_streams_cluster.storage import codecs
 from durable_streams_cluster.storage.codecs import AppliedState, Origin, Proposal
 from durable_streams_cluster.streams import commands as c
 from durable_streams_cluster.streams.metadata import (
-    Base,
-    Closer,
-    Draft,
-    Era,
+    ClosingBatch,
+    CompactedPrefix,
+    ForkParent,
     Gap,
-    Parent,
-    Requested,
+    Generation,
+    PrefixDraft,
+    RequestedConfig,
     StreamMeta,
     StreamRef,
 )
 from durable_streams_cluster.streams.offsets import Offset
 from durable_streams_cluster.streams.producers import ProducerState
-from durable_streams_cluster.streams.usage import Account
+from durable_streams_cluster.streams.usage import OwnerUsage
 from durable_streams_cluster.streams.view import GroupState, Record
 
 FORK = c.Fork("src/é", Offset(2, 5), 3)
 META = StreamMeta(
     path="a/b",
     content_type="text/plain",
-    requested=Requested(None, 60, None, FORK),
+    requested=RequestedConfig(None, 60, None, FORK),
     created_at=1_000,
     touched_at=2_000,
     tail=12,
-    eras=(Era(1, 0), Era(3, 8)),
+    generations=(Generation(1, 0), Generation(3, 8)),
     fresh=False,
     closed=True,
-    closer=Closer("p", 4, 5),
+    closing_batch=ClosingBatch("p", 4, 5),
     stream_seq=b"\xff1",
     ttl_s=60,
     expires_at_ms=None,
-    parent=Parent(StreamRef(7, 9), "src/é", 8, 1),
+    parent=ForkParent(StreamRef(7, 9), "src/é", 8, 1),
     forks=2,
     deleted=False,
     producers=1,
@@ -55,9 +55,9 @@ META = StreamMeta(
     freed=8,
     max_bytes=1_000,
     owner="token é",
-    base=Base(11, 8, 5, 900, 4, 950),
-    draft=Draft(12, 6),
-    reach=9,
+    compacted_prefix=CompactedPrefix(11, 8, 5, 900, 4, 950),
+    draft=PrefixDraft(12, 6),
+    pinned_upto=9,
     gaps=(Gap(9, 10),),
 )
 COMMANDS = [
@@ -67,21 +67,23 @@ COMMANDS = [
     c.Delete("a/b"),
     c.Touch("a/b", 9),
     c.Expire("a/b", 9, 2_000),
-    c.Rearm("a/b", 9),
+    c.RescheduleExpiry("a/b", 9),
     c.Trim("a/b", 9, 12),
     c.Append("a", "text/plain", b"body", False, None, None, Offset(3, 12)),
-    c.Compact("a/b", 9, 12, (c.Kept(4, b"a"), c.Kept(8, b"bc")), 8, 900, 3, 11),
+    c.Compact("a/b", 9, 12, (c.CompactedRecord(4, b"a"), c.CompactedRecord(8, b"bc")), 8, 900, 3, 11),
 ]
 
 
 def entry(kind: EntryKind, data: bytes, feature_level: int = 1) -> Entry:
-    bare = Entry(Term(3), Index(7), kind, feature_level, 1_234, 1_750_000_000_000, data)
-    sealed = entry_crc(bare)
-    return Entry(Term(3), Index(7), kind, feature_level, 1_234, 1_750_000_000_000, data, sealed)
+    unsigned = Entry(Term(3), Index(7), kind, feature_level, 1_234, 1_750_000_000_000, data)
+    crc = entry_crc(unsigned)
+    return Entry(Term(3), Index(7), kind, feature_level, 1_234, 1_750_000_000_000, data, crc)
 
 
 Decode = Callable[[bytes], Any]
-MEMBERSHIP = Membership((Member(NodeId("n1"), 7, "host:1"), Member(NodeId("n2"), 8, "", voter=False, rises=True)), (9,))
+MEMBERSHIP = Membership(
+    (Member(NodeId("n1"), 7, "host:1"), Member(NodeId("n2"), 8, "", is_voter=False, auto_promote=True)), (9,)
+)
 STORED: dict[str, tuple[object, bytes, Decode]] = {
     "meta": (META, codecs.encode_meta(META), codecs.decode_meta),
     "producer": (
@@ -114,7 +116,7 @@ STORED: dict[str, tuple[object, bytes, Decode]] = {
         codecs.encode_record(1_234, Record(9, b"onetwo", (3,))),
         lambda value: codecs.decode_record(9, value),
     ),
-    "account": (Account(3, 1_234), codecs.encode_account(Account(3, 1_234)), codecs.decode_account),
+    "account": (OwnerUsage(3, 1_234), codecs.encode_usage(OwnerUsage(3, 1_234)), codecs.decode_usage),
     "membership": (MEMBERSHIP, codecs.encode_membership(MEMBERSHIP), codecs.decode_membership),
 } | {
     f"command {number} {type(command).__name__}": (
@@ -156,24 +158,24 @@ GOLDEN = {
 
 
 @pytest.mark.parametrize("name", STORED)
-def test_what_is_stored_comes_back(name: str) -> None:
+def test_round_trip(name: str) -> None:
     value, stored, decode = STORED[name]
     assert decode(stored) == value
 
 
 @pytest.mark.parametrize("name", STORED)
-def test_the_bytes_are_settled(name: str) -> None:
+def test_encoding_matches_golden_bytes(name: str) -> None:
     """These bytes exist on disks. Add new fields at the end with a default, and keep the old bytes readable."""
     _, stored, _ = STORED[name]
     assert stored.hex() == GOLDEN.get(name), name
 
 
-def test_no_golden_bytes_are_left_over() -> None:
+def test_no_unused_golden_bytes() -> None:
     assert sorted(GOLDEN) == sorted(STORED)
 
 
 @pytest.mark.parametrize("name", GOLDEN)
-def test_old_bytes_stay_readable(name: str) -> None:
+def test_decodes_golden_bytes(name: str) -> None:
     value, _, decode = STORED[name]
     assert decode(bytes.fromhex(GOLDEN[name])) == value
 
@@ -183,37 +185,39 @@ def test_every_command_has_golden_bytes() -> None:
     assert stored == set(c.Command.__args__)  # type: ignore[attr-defined]
 
 
-def test_text_that_is_not_utf_8_is_corrupt_data() -> None:
+def test_rejects_invalid_utf8() -> None:
     _, stored, decode = STORED["meta"]
     with pytest.raises(CorruptData):
         decode(stored.replace(b"a/b", b"a\xffb"))
 
 
 @pytest.mark.parametrize("body", [b"", b"\x91", b"\x92\x01\xa1\xff", b"\x91" * 2_000, b"\x92\xa11\xc0"])
-def test_a_hard_state_that_is_none_is_corrupt_data_even_with_a_good_checksum(body: bytes) -> None:
+def test_rejects_malformed_hard_state_with_valid_checksum(body: bytes) -> None:
     stored = struct.pack(">BQI", codecs.FORMAT, len(body), crc32(body)) + body
     with pytest.raises(CorruptData, match="term and vote"):
         codecs.decode_hard_state(stored)
 
 
 @given(st.sampled_from(sorted(STORED)), st.data())
-def test_damaged_bytes_are_corrupt_data_or_another_value(name: str, data: st.DataObject) -> None:
+def test_mutated_bytes_decode_or_raise_corrupt_data(name: str, data: st.DataObject) -> None:
     """No other exception is allowed. Entries and the hard state have a checksum, so they never decode differently."""
     value, stored, decode = STORED[name]
-    at = data.draw(st.integers(0, len(stored) - 1))
-    damage = data.draw(
-        st.sampled_from([stored[:at], stored + b"\0", stored[:at] + bytes([stored[at] ^ 0x40]) + stored[at + 1 :]])
-        | st.binary(max_size=8).map(lambda noise: stored[:at] + noise + stored[at + len(noise) :])
+    offset = data.draw(st.integers(0, len(stored) - 1))
+    corrupt = data.draw(
+        st.sampled_from(
+            [stored[:offset], stored + b"\0", stored[:offset] + bytes([stored[offset] ^ 0x40]) + stored[offset + 1 :]]
+        )
+        | st.binary(max_size=8).map(lambda noise: stored[:offset] + noise + stored[offset + len(noise) :])
     )
     try:
-        read = decode(damage)
+        decoded = decode(corrupt)
     except CorruptData:
         return
-    assert name not in {"entry", "hard state"} or read == value
+    assert name not in {"entry", "hard state"} or decoded == value
 
 
 @given(st.sampled_from(sorted(STORED)), st.binary(max_size=60), st.booleans())
-def test_any_bytes_are_read_or_corrupt(name: str, noise: bytes, with_format: bool) -> None:
+def test_random_bytes_decode_or_raise_corrupt_data(name: str, noise: bytes, with_format: bool) -> None:
     _, _, decode = STORED[name]
     try:
         decode(bytes([codecs.FORMAT]) + noise if with_format else noise)
@@ -223,30 +227,30 @@ def test_any_bytes_are_read_or_corrupt(name: str, noise: bytes, with_format: boo
 
 @pytest.mark.parametrize("name", STORED)
 @pytest.mark.parametrize("first", [b"", b"\x00", b"\x03", b"\xff"])
-def test_another_format_is_refused_not_skipped(name: str, first: bytes) -> None:
+def test_rejects_unknown_format(name: str, first: bytes) -> None:
     _, stored, decode = STORED[name]
     with pytest.raises(CorruptData):
         decode(first + stored[1:] if first else b"")
 
 
-def test_an_unknown_command_is_refused_not_skipped() -> None:
+def test_rejects_unknown_command() -> None:
     stored = codecs.encode_proposals([Proposal(Origin(), c.Delete("a"))])
     assert stored.count(b"\x92\x03") == 1
     with pytest.raises(CorruptData, match="cannot decode commands"):
         codecs.decode_proposals(stored.replace(b"\x92\x03", b"\x92\x63"))
 
 
-def test_an_entry_is_read_only_as_what_it_is() -> None:
+def test_entry_checksum_covers_index() -> None:
     stored = codecs.encode_entry(entry(EntryKind.NOOP, b""))
     assert codecs.decode_entry(7, stored).kind is EntryKind.NOOP
     with pytest.raises(CorruptData, match="checksum"):
         codecs.decode_entry(8, stored)
 
 
-def test_an_entry_with_any_bit_turned_is_refused() -> None:
+def test_rejects_entry_with_any_bit_flipped() -> None:
     stored = codecs.encode_entry(entry(EntryKind.COMMANDS, b"0123456789"))
     for bit in range(len(stored) * 8):
-        damaged = bytearray(stored)
-        damaged[bit // 8] ^= 1 << bit % 8
+        corrupt = bytearray(stored)
+        corrupt[bit // 8] ^= 1 << bit % 8
         with pytest.raises(CorruptData):
-            codecs.decode_entry(7, bytes(damaged))
+            codecs.decode_entry(7, bytes(corrupt))

@@ -24,23 +24,23 @@ FULL = "IO error: No space left on device: While appending to file: /d/db/000020
         (ValueError("odd"), StorageError, "ValueError: odd. The disk failed"),
     ],
 )
-def test_a_failure_names_the_next_step(error: Exception, kind: type[StorageError], pattern: str) -> None:
-    made = io_errors.while_running("write", Path("/d"), error)
-    assert type(made) is kind
+def test_error_includes_next_step(error: Exception, kind: type[StorageError], pattern: str) -> None:
+    converted = io_errors.to_storage_error("write", Path("/d"), error)
+    assert type(converted) is kind
     with pytest.raises(kind, match=rf"^write failed in /d: .*{pattern}"):
-        raise made
+        raise converted
 
 
-def test_a_file_that_rocksdb_does_not_name_is_added() -> None:
+def test_adds_file_name_that_rocksdb_omits() -> None:
     error = Exception("Corruption: properties unsorted")
     assert not io_errors.names_file(error)
     assert io_errors.names_file(Exception(CORRUPT))
     assert "properties unsorted in /d/db/000026.sst. " in str(
-        io_errors.while_running("get", Path("/d"), error, Path("/d/db/000026.sst"))
+        io_errors.to_storage_error("get", Path("/d"), error, Path("/d/db/000026.sst"))
     )
 
 
-def test_the_diary_tells_the_background_errors(tmp_path: Path) -> None:
+def test_reads_background_errors_from_info_log(tmp_path: Path) -> None:
     log = tmp_path / "LOG"
     line = (
         "[ERROR] [x.cc:3455] [JOB 7] Waiting after background {} error: {}, Accumulated background error counts: {}\n"
@@ -48,17 +48,17 @@ def test_the_diary_tells_the_background_errors(tmp_path: Path) -> None:
     # Background threads can log their errors in any order.
     log.write_text("a\n" + line.format("compaction", CORRUPT, 2) + line.format("flush", FULL, 1) + "more\n" * 1000)
 
-    def told(known: int, count: int) -> list[tuple[str, str]]:
-        return [(work, str(error)) for work, error in io_errors.background_errors(log, 10**9, known, count)]
+    def read_errors(handled: int, total: int) -> list[tuple[str, str]]:
+        return [(job, str(error)) for job, error in io_errors.read_background_errors(log, 10**9, handled, total)]
 
-    assert told(0, 2) == [("flush", FULL), ("compaction", CORRUPT)]
-    assert told(1, 2) == [("compaction", CORRUPT)]
-    assert told(1, 3) == [("compaction", CORRUPT), (io_errors.UNTOLD, f"see {log} for details")]
+    assert read_errors(0, 2) == [("flush", FULL), ("compaction", CORRUPT)]
+    assert read_errors(1, 2) == [("compaction", CORRUPT)]
+    assert read_errors(1, 3) == [("compaction", CORRUPT), (io_errors.UNKNOWN_JOB, f"see {log} for details")]
 
 
 @pytest.mark.parametrize(("free", "full"), [(15 * MIB, True), (16 * MIB, False)])
-def test_a_diary_cut_short_by_a_full_disk(tmp_path: Path, free: int, *, full: bool) -> None:
-    ((work, error),) = io_errors.background_errors(tmp_path / "LOG", free, 0, 1)
-    assert work == "background work"
-    assert io_errors.is_full(error) == full
+def test_infers_full_disk_when_info_log_is_missing(tmp_path: Path, free: int, *, full: bool) -> None:
+    ((job, error),) = io_errors.read_background_errors(tmp_path / "LOG", free, 0, 1)
+    assert job == "background work"
+    assert io_errors.is_disk_full(error) == full
     assert full or str(tmp_path / "LOG") in str(error)

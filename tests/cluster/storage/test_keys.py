@@ -12,39 +12,43 @@ from durable_streams_cluster.storage import keys
 U64 = st.integers(0, keys.MAX_U64)
 U32 = st.integers(0, 2**32 - 1)
 SLOT = st.integers(0, keys.SLOTS - 1)
-NUMBER = st.integers(1, keys.MAX_U64 - 1)
+STREAM_ID = st.integers(1, keys.MAX_U64 - 1)
 PATH = st.text(st.characters(exclude_categories=["Cs"], exclude_characters="\0"), min_size=1, max_size=8)
 PRODUCER = st.text(st.characters(max_codepoint=255), min_size=1, max_size=4)
-STREAM = st.tuples(SLOT, U32, NUMBER)
+STREAM = st.tuples(SLOT, U32, STREAM_ID)
 
 
-def made(kind: str, key: bytes, *parts: object) -> tuple[str, bytes, tuple[object, ...]]:
+def describe_key(kind: str, key: bytes, *parts: object) -> tuple[str, bytes, tuple[object, ...]]:
     return kind, key, parts
 
 
 DATA_KEYS = st.one_of(
-    st.just(made("group", keys.APPLIED_STATE)),
-    st.builds(lambda p, e: made("listing", keys.listing(p, e), p, e), PATH, U32),
-    st.builds(lambda s, e, p: made("path", keys.path(s, e, p), s, e, p), SLOT, U32, PATH),
-    st.builds(lambda s: made("meta", keys.meta(*s), s), STREAM),
-    st.builds(lambda s, p: made("producer", keys.producer(*s, p), s, p), STREAM, PRODUCER),
-    st.builds(lambda s, end: made("record", keys.record(*s, end), s, end), STREAM, U64),
-    st.builds(lambda e, o: made("account", keys.account(e, o), e, o), U32, PRODUCER),
-    st.builds(lambda w, due_ms, s: made("due", keys.due(w, due_ms, *s), w, due_ms, s), st.booleans(), U64, STREAM),
+    st.just(describe_key("group", keys.APPLIED_STATE)),
+    st.builds(lambda p, e: describe_key("listing", keys.listing(p, e), p, e), PATH, U32),
+    st.builds(lambda s, e, p: describe_key("path", keys.path(s, e, p), s, e, p), SLOT, U32, PATH),
+    st.builds(lambda s: describe_key("meta", keys.meta(*s), s), STREAM),
+    st.builds(lambda s, p: describe_key("producer", keys.producer(*s, p), s, p), STREAM, PRODUCER),
+    st.builds(lambda s, end: describe_key("record", keys.record(*s, end), s, end), STREAM, U64),
+    st.builds(lambda e, o: describe_key("account", keys.usage(e, o), e, o), U32, PRODUCER),
+    st.builds(
+        lambda w, due_ms, s: describe_key("due", keys.expiry(w, due_ms, *s), w, due_ms, s), st.booleans(), U64, STREAM
+    ),
 )
 LOG_KEYS = st.one_of(
-    st.builds(lambda i: made("entry", keys.entry(i), i), U64),
-    st.just(made("hard state", keys.HARD_STATE)),
+    st.builds(lambda i: describe_key("entry", keys.entry(i), i), U64),
+    st.just(describe_key("hard state", keys.HARD_STATE)),
 )
 
 
 @pytest.mark.parametrize("family", [DATA_KEYS, LOG_KEYS], ids=["data", "log"])
-def test_two_things_never_have_one_key(family: st.SearchStrategy[tuple[str, bytes, tuple[object, ...]]]) -> None:
+def test_keys_never_collide(family: st.SearchStrategy[tuple[str, bytes, tuple[object, ...]]]) -> None:
     @given(family, family)
-    def differ(one: tuple[str, bytes, tuple[object, ...]], other: tuple[str, bytes, tuple[object, ...]]) -> None:
+    def check_distinct(
+        one: tuple[str, bytes, tuple[object, ...]], other: tuple[str, bytes, tuple[object, ...]]
+    ) -> None:
         assert (one[1] == other[1]) == (one == other)
 
-    differ()
+    check_distinct()
 
 
 @given(U64, U64)
@@ -55,13 +59,13 @@ def test_entries_sort_by_index(index: int, other_index: int) -> None:
 
 
 @given(STREAM, U64, U64)
-def test_records_of_a_stream_sort_by_their_end(stream: tuple[int, int, int], end: int, other: int) -> None:
+def test_records_sort_by_end_position(stream: tuple[int, int, int], end: int, other: int) -> None:
     assert (keys.record(*stream, end) < keys.record(*stream, other)) == (end < other)
     assert keys.record_end(keys.record(*stream, end)) == end
 
 
 @given(STREAM, U64, PRODUCER)
-def test_the_range_of_records_holds_the_records_only(stream: tuple[int, int, int], end: int, producer: str) -> None:
+def test_record_range_contains_only_records(stream: tuple[int, int, int], end: int, producer: str) -> None:
     low, high = keys.record(*stream, 0), keys.records_end(*stream)
     assert low <= keys.record(*stream, end) < high
     assert not low <= keys.meta(*stream) < high
@@ -69,60 +73,60 @@ def test_the_range_of_records_holds_the_records_only(stream: tuple[int, int, int
 
 
 @given(STREAM, STREAM, U64, PRODUCER, PATH)
-def test_the_range_of_a_stream_holds_all_of_it_and_nothing_else(
+def test_stream_range_contains_exactly_its_keys(
     stream: tuple[int, int, int], other: tuple[int, int, int], end: int, producer: str, path: str
 ) -> None:
     low, high = keys.stream_range(*stream)
-    for each in {stream, other}:
-        for key in (keys.meta(*each), keys.record(*each, end), keys.producer(*each, producer)):
-            assert (low <= key < high) == (each == stream)
-        assert not low <= keys.path(each[0], each[1], path) < high
-        assert not low <= keys.due(True, end, *each) < high
-        assert not low <= keys.listing(path, each[1]) < high
+    for candidate in {stream, other}:
+        for key in (keys.meta(*candidate), keys.record(*candidate, end), keys.producer(*candidate, producer)):
+            assert (low <= key < high) == (candidate == stream)
+        assert not low <= keys.path(candidate[0], candidate[1], path) < high
+        assert not low <= keys.expiry(True, end, *candidate) < high
+        assert not low <= keys.listing(path, candidate[1]) < high
 
 
 @given(st.booleans(), U64, U64, STREAM)
-def test_the_range_of_what_is_due_holds_what_is_due(
+def test_expiry_range_contains_exactly_due_entries(
     wall: bool, due_ms: int, until: int, stream: tuple[int, int, int]
 ) -> None:
-    low, high = keys.due_range(wall, until)
+    low, high = keys.expiry_range(wall, until)
     if until < keys.MAX_U64:
-        assert (low <= keys.due(wall, due_ms, *stream) < high) == (due_ms <= until)
-    assert not low <= keys.due(not wall, due_ms, *stream) < high
-    assert keys.due_parts(keys.due(wall, due_ms, *stream)) == (due_ms, stream[0], stream[2])
+        assert (low <= keys.expiry(wall, due_ms, *stream) < high) == (due_ms <= until)
+    assert not low <= keys.expiry(not wall, due_ms, *stream) < high
+    assert keys.parse_expiry(keys.expiry(wall, due_ms, *stream)) == (due_ms, stream[0], stream[2])
 
 
 @given(st.booleans(), U64, U64, STREAM, STREAM)
-def test_an_expiry_index_sorts_by_time(
+def test_expiry_index_sorts_by_time(
     wall: bool, due_ms: int, other_due_ms: int, stream: tuple[int, int, int], other: tuple[int, int, int]
 ) -> None:
     if due_ms < other_due_ms:
-        assert keys.due(wall, due_ms, *stream) < keys.due(wall, other_due_ms, *other)
+        assert keys.expiry(wall, due_ms, *stream) < keys.expiry(wall, other_due_ms, *other)
 
 
 @given(PATH, PATH, U32, U32)
-def test_the_listing_sorts_by_path(path: str, other: str, epoch: int, other_epoch: int) -> None:
+def test_listing_sorts_by_path(path: str, other: str, epoch: int, other_epoch: int) -> None:
     if path.encode() < other.encode():
         assert keys.listing(path, epoch) < keys.listing(other, other_epoch)
 
 
-@given(NUMBER, SLOT)
-def test_values_come_back(number: int, slot: int) -> None:
-    assert keys.stream_id(keys.stream_id_value(number)) == number
+@given(STREAM_ID, SLOT)
+def test_value_encodings(number: int, slot: int) -> None:
+    assert keys.decode_stream_id(keys.encode_stream_id(number)) == number
     assert keys.listing_value(slot, number) == slot.to_bytes(2, "big") + number.to_bytes(8, "big")
 
 
 @pytest.mark.parametrize(
     ("path", "slot"), [("s", 0x2EDE), ("a/b", 0xFA0), ("j", 0x2008), ("\u00e9t\u00e9", None), ("x" * 1024, None)]
 )
-def test_a_path_has_its_slot_for_ever(path: str, slot: int | None) -> None:
+def test_slot_of_path_is_stable(path: str, slot: int | None) -> None:
     assert 0 <= keys.slot_of(path) < keys.SLOTS
     assert slot is None or keys.slot_of(path) == slot, "existing data is stored under this slot"
 
 
-def test_the_bytes_of_each_kind() -> None:
+def test_keys_match_golden_bytes() -> None:
     """Changing these bytes changes the on-disk format."""
-    made_now = {
+    actual = {
         "entry": keys.entry(2),
         "hard state": keys.HARD_STATE,
         "group": keys.APPLIED_STATE,
@@ -131,11 +135,11 @@ def test_the_bytes_of_each_kind() -> None:
         "meta": keys.meta(5, 3, 7),
         "producer": keys.producer(5, 3, 7, "p"),
         "record": keys.record(5, 3, 7, 9),
-        "ttl": keys.due(False, 11, 5, 3, 7),
-        "wall": keys.due(True, 11, 5, 3, 7),
+        "ttl": keys.expiry(False, 11, 5, 3, 7),
+        "wall": keys.expiry(True, 11, 5, 3, 7),
     }
     stream = "530005000000030000000000000007"
-    assert {kind: key.hex() for kind, key in made_now.items()} == {
+    assert {kind: key.hex() for kind, key in actual.items()} == {
         "entry": "450000000000000002",
         "hard state": "48",
         "group": "47",
@@ -150,9 +154,10 @@ def test_the_bytes_of_each_kind() -> None:
 
 
 @pytest.mark.parametrize(
-    "read", [keys.entry_index, keys.record_end, keys.stream_id, keys.due_parts, keys.listing_parts, keys.path_text]
+    "read",
+    [keys.entry_index, keys.record_end, keys.decode_stream_id, keys.parse_expiry, keys.parse_listing, keys.decode_path],
 )
 @pytest.mark.parametrize("malformed", [b"\xff", b"S\xff\0", b"L\xff\0\0\0\0\0"])
-def test_what_is_no_key_is_corrupt_data(read: Callable[[bytes], object], malformed: bytes) -> None:
+def test_rejects_malformed_key(read: Callable[[bytes], object], malformed: bytes) -> None:
     with pytest.raises(CorruptData):
         read(malformed)

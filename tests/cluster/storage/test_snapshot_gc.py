@@ -7,9 +7,9 @@ from msgspec.structs import replace
 
 from durable_streams_cluster.storage import keys, stream_store
 from durable_streams_cluster.storage.codecs import encode_meta
-from durable_streams_cluster.storage.kv import DeleteRange, Family, WriteBatch
+from durable_streams_cluster.storage.kv import ColumnFamily, DeleteRange, WriteBatch
 from durable_streams_cluster.storage.memory import MemoryKv
-from durable_streams_cluster.storage.snapshot import Sweep
+from durable_streams_cluster.storage.snapshot import SnapshotEpochGc
 from durable_streams_cluster.storage.stream_store import StreamStore
 from durable_streams_cluster.streams import state_machine
 from durable_streams_cluster.streams.commands import Stamp
@@ -17,7 +17,7 @@ from durable_streams_cluster.streams.view import DropRecords
 from tests.cluster.replica.harness import append, create
 
 
-def filled(kv: MemoryKv, random: Random) -> None:
+def fill_streams(kv: MemoryKv, random: Random) -> None:
     """Write streams of various sizes under epoch 0."""
     store = StreamStore(kv)
     batch = WriteBatch()
@@ -30,67 +30,67 @@ def filled(kv: MemoryKv, random: Random) -> None:
     kv.write(batch)
 
 
-def everything(kv: MemoryKv) -> dict[bytes, bytes]:
-    return dict(kv.scan(Family.DATA, b"", b"\xff"))
+def dump_data(kv: MemoryKv) -> dict[bytes, bytes]:
+    return dict(kv.scan(ColumnFamily.DATA, b"", b"\xff"))
 
 
-def installed(kv: MemoryKv, epoch: int) -> None:
+def copy_to_epoch(kv: MemoryKv, epoch: int) -> None:
     """Copy the state of epoch 0 to ``epoch``."""
     batch = WriteBatch()
-    for key, value in everything(kv).items():
+    for key, value in dump_data(kv).items():
         if keys.epoch_of(key) == 0:
-            batch.put(Family.DATA, keys.with_epoch(key, epoch), value)
+            batch.put(ColumnFamily.DATA, keys.with_epoch(key, epoch), value)
     kv.write(batch)
 
 
-def swept(kv: MemoryKv, keep: frozenset[int], max_keys: int) -> int:
+def run_gc(kv: MemoryKv, keep: frozenset[int], max_keys: int) -> int:
     """Run a complete garbage collection pass and return the number of steps."""
-    sweep, slices, done = Sweep(kv), 0, False
+    gc, steps, done = SnapshotEpochGc(kv), 0, False
     while not done:
         batch = WriteBatch()
-        done = sweep.slice(batch, keep, max_keys)
+        done = gc.step(batch, keep, max_keys)
         kv.write(batch)
-        slices += 1
-    return slices
+        steps += 1
+    return steps
 
 
 @pytest.mark.parametrize("max_point_deletes", [1, 64])
 @pytest.mark.parametrize("max_keys", [1, 7, 1000])
 @pytest.mark.parametrize("live_epoch", [0, 1, 2])
-def test_what_is_kept_is_all_that_is_left(
+def test_deletes_all_keys_except_live_epoch(
     live_epoch: int, max_keys: int, max_point_deletes: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(stream_store, "FEW_KEYS", max_point_deletes)
+    monkeypatch.setattr(stream_store, "MAX_POINT_DELETE_KEYS", max_point_deletes)
     kv = MemoryKv()
-    filled(kv, Random(live_epoch))
-    installed(kv, 1)
-    installed(kv, 2)
-    before = everything(kv)
-    slices = swept(kv, frozenset({live_epoch}), max_keys)
-    assert everything(kv) == {key: value for key, value in before.items() if keys.epoch_of(key) in (None, live_epoch)}
-    assert slices > 1 or max_keys == 1000
+    fill_streams(kv, Random(live_epoch))
+    copy_to_epoch(kv, 1)
+    copy_to_epoch(kv, 2)
+    before = dump_data(kv)
+    steps = run_gc(kv, frozenset({live_epoch}), max_keys)
+    assert dump_data(kv) == {key: value for key, value in before.items() if keys.epoch_of(key) in (None, live_epoch)}
+    assert steps > 1 or max_keys == 1000
 
 
-def test_a_sweep_goes_on_after_a_restart_and_part_of_a_snapshot_is_removed() -> None:
+def test_removes_partial_snapshot_across_restart() -> None:
     kv = MemoryKv()
-    filled(kv, Random(5))
-    before = everything(kv)
-    installed(kv, 1)
+    fill_streams(kv, Random(5))
+    before = dump_data(kv)
+    copy_to_epoch(kv, 1)
     half = WriteBatch()
-    for place, key in enumerate(sorted(everything(kv))):
-        if keys.epoch_of(key) == 1 and place % 2:
-            half.delete(Family.DATA, key)
+    for index, key in enumerate(sorted(dump_data(kv))):
+        if keys.epoch_of(key) == 1 and index % 2:
+            half.delete(ColumnFamily.DATA, key)
     kv.write(half)
     first = WriteBatch()
-    assert not Sweep(kv).slice(first, frozenset({0}), 5)
+    assert not SnapshotEpochGc(kv).step(first, frozenset({0}), 5)
     kv.write(first)
-    swept(kv, frozenset({0}), 10)
-    assert everything(kv) == before
+    run_gc(kv, frozenset({0}), 10)
+    assert dump_data(kv) == before
 
 
-def test_no_part_of_a_range_that_is_being_freed_is_deleted_again(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_does_not_delete_reclaimable_range_again(monkeypatch: pytest.MonkeyPatch) -> None:
     """The store may be compacting the range (``kv.DeleteRange``)."""
-    monkeypatch.setattr(stream_store, "FEW_KEYS", 1)
+    monkeypatch.setattr(stream_store, "MAX_POINT_DELETE_KEYS", 1)
     kv = MemoryKv()
     store = StreamStore(kv)
     batch = WriteBatch()
@@ -104,14 +104,14 @@ def test_no_part_of_a_range_that_is_being_freed_is_deleted_again(monkeypatch: py
     meta = store.meta(ref)
     assert meta is not None
     trimmed = WriteBatch()
-    trimmed.put(Family.DATA, keys.meta(ref.slot, 0, ref.id), encode_meta(replace(meta, head=50, freed=50)))
+    trimmed.put(ColumnFamily.DATA, keys.meta(ref.slot, 0, ref.id), encode_meta(replace(meta, head=50, freed=50)))
     store.stage(trimmed, [DropRecords(ref, -1, 50)])
     kv.write(trimmed)
     (freed,) = [op for op in trimmed.ops if isinstance(op, DeleteRange)]
-    sweep = WriteBatch()
-    Sweep(kv).slice(sweep, frozenset({1}), 1000)
-    for op in sweep.ops:
+    gc_batch = WriteBatch()
+    SnapshotEpochGc(kv).step(gc_batch, frozenset({1}), 1000)
+    for op in gc_batch.ops:
         if isinstance(op, DeleteRange):
             assert op.end <= freed.start or op.start >= freed.end
-    kv.write(sweep)
-    assert [key for key in everything(kv) if keys.epoch_of(key) is not None] == []
+    kv.write(gc_batch)
+    assert [key for key in dump_data(kv) if keys.epoch_of(key) is not None] == []

@@ -25,7 +25,7 @@ from itertools import takewhile
 
 import msgspec
 
-from durable_streams_cluster.storage.kv import Family, WriteBatch
+from durable_streams_cluster.storage.kv import ColumnFamily, WriteBatch
 from durable_streams_cluster.storage.memory import MemoryKv
 from durable_streams_cluster.storage.stream_reader import StreamReader
 from durable_streams_cluster.storage.stream_store import StreamStore
@@ -35,11 +35,11 @@ from durable_streams_cluster.streams import read as reading
 from durable_streams_cluster.streams.metadata import StreamMeta, StreamRef
 from durable_streams_cluster.streams.offsets import START, Offset
 from durable_streams_cluster.streams.outcomes import Outcome
-from durable_streams_cluster.streams.usage import Account
+from durable_streams_cluster.streams.usage import OwnerUsage
 from durable_streams_cluster.streams.view import PutGroup, PutMeta, PutPath, PutProducer, StreamView, Wake, Write
 from tests.support.datadriven import Command
 
-EVERYTHING = (b"", b"\xff" * 40)
+FULL_KEY_RANGE = (b"", b"\xff" * 40)
 SHORT_TYPES = {"json": "application/json", "text": "text/plain", "bytes": "application/octet-stream"}
 
 
@@ -52,14 +52,14 @@ def parse(text: str) -> Offset:
 class Machine:
     """A state machine and store that commit every ``step_length`` commands, or only on request if it is None."""
 
-    def __init__(self, turn_length: int | None = 1) -> None:
+    def __init__(self, step_length: int | None = 1) -> None:
         self.kv = MemoryKv()
         self.store = StreamStore(self.kv)
         self.cluster_ms, self.wall_ms = 1_000, 1_000_000
         self.woken: list[str] = []
-        self._turn_length = turn_length
+        self._step_length = step_length
         self._batch = WriteBatch()
-        self._in_turn = self.applied = 0
+        self._commands_in_step = self.applied = 0
         self.paths: dict[str, None] = {}
         self.refs: dict[StreamRef, None] = {}
         self._changed: dict[StreamRef, None] = {}
@@ -68,19 +68,19 @@ class Machine:
     def apply(self, command: c.Command) -> Outcome:
         """Apply a command, stage its writes, check the metadata invariants, and end the step if it is full."""
         applied = state_machine.apply(self.store, command, self._stamp())
-        self._take(tuple(applied.writes), applied.wakes)
+        self._stage(tuple(applied.writes), applied.wakes)
         return applied.outcome
 
     def apply_run(self, commands: list[c.Append]) -> Sequence[Outcome]:
         """Apply consecutive appends to one path as a batch."""
         run = state_machine.apply_run(self.store, commands, self._stamp())
-        self._take(tuple(run.writes), run.wakes)
+        self._stage(tuple(run.writes), run.wakes)
         return run.outcomes
 
     def _stamp(self) -> c.Stamp:
         return c.Stamp(self.cluster_ms, self.wall_ms)
 
-    def _take(self, writes: tuple[Write, ...], wakes: Iterable[Wake]) -> None:
+    def _stage(self, writes: tuple[Write, ...], wakes: Iterable[Wake]) -> None:
         self.store.stage(self._batch, writes)
         self.woken = [wake.path for wake in wakes]
         for write in writes:
@@ -93,43 +93,45 @@ class Machine:
                 case PutProducer(ref, producer_id, _):
                     self.producers[ref, producer_id] = None
         self.applied += 1
-        self._in_turn += 1
-        if self._turn_length is not None and self._in_turn >= self._turn_length:
-            self.end_turn()
+        self._commands_in_step += 1
+        if self._step_length is not None and self._commands_in_step >= self._step_length:
+            self.end_step()
 
-    def end_turn(self, *, content_of_all: bool = False) -> None:
+    def end_step(self, *, check_all_content: bool = False) -> None:
         """Commit the staged writes, and assert that the cached view and a reopened store match the staged state."""
-        content_of = self.refs if content_of_all else self._changed
-        shown = self.snapshot(self.store, content_of)
+        content_of = self.refs if check_all_content else self._changed
+        staged = self.snapshot(self.store, content_of)
         self.store.finish(self._batch, self.applied, 1, self.cluster_ms)
         self.kv.write(self._batch)
         self.store.commit()
-        self._batch, self._in_turn = WriteBatch(), 0
-        assert self.snapshot(self.store.committed, content_of) == shown, "the cached view differs from the staged one"
-        assert self.snapshot(StreamReader(self.kv), content_of) == shown, "the disk differs from the cached view"
+        self._batch, self._commands_in_step = WriteBatch(), 0
+        assert self.snapshot(self.store.committed, content_of) == staged, "the cached view differs from the staged one"
+        assert self.snapshot(StreamReader(self.kv), content_of) == staged, "the disk differs from the cached view"
         self._changed.clear()
-        accounts = self.accounts()
-        assert dict(StreamReader(self.kv).accounts("", len(accounts) + 1)) == accounts, "the stored usage is wrong"
-        assert {owner: self.store.committed.account(owner) for owner in accounts} == accounts
+        usage = self.compute_usage()
+        assert dict(StreamReader(self.kv).list_usage("", len(usage) + 1)) == usage, "the stored usage is wrong"
+        assert {owner: self.store.committed.usage(owner) for owner in usage} == usage
 
-    def accounts(self) -> dict[str, Account]:
+    def compute_usage(self) -> dict[str, OwnerUsage]:
         """Recompute each owner's usage from the stored records."""
-        counted: dict[str, Account] = {}
+        totals: dict[str, OwnerUsage] = {}
         for ref in self.refs:
             meta = self.store.meta(ref)
             if meta is not None and meta.owner is not None:
-                begins = [max(meta.own_start, meta.freed), *(gap.upto for gap in meta.gaps)]
+                starts = [max(meta.own_start, meta.freed), *(gap.upto for gap in meta.gaps)]
                 ends = [*(gap.after for gap in meta.gaps), meta.tail]
-                kept = [
+                records = [
                     record
-                    for begin, end in zip(begins, ends, strict=True)
-                    for record in takewhile(lambda each: each.end <= end, self.store.records_after(ref, begin))  # noqa: B023
+                    for start, end in zip(starts, ends, strict=True)
+                    for record in takewhile(
+                        lambda stored_record: stored_record.end <= end, self.store.records_after(ref, start)
+                    )  # noqa: B023
                 ]
-                if meta.base is not None:
-                    kept += self.store.records_after(compaction.ref_of(ref, meta.base), 0)
-                share = Account(1, sum(len(record.body) for record in kept))
-                counted[meta.owner] = counted.get(meta.owner, Account()) + share
-        return counted
+                if meta.compacted_prefix is not None:
+                    records += self.store.records_after(compaction.prefix_ref(ref, meta.compacted_prefix), 0)
+                stream_usage = OwnerUsage(1, sum(len(record.body) for record in records))
+                totals[meta.owner] = totals.get(meta.owner, OwnerUsage()) + stream_usage
+        return totals
 
     def snapshot(self, view: StreamView, content_of: Iterable[StreamRef]) -> dict[str, object]:
         """Return the view's state for every stream ever created, with the records of those in ``content_of``."""
@@ -147,11 +149,11 @@ class Machine:
             },
         }
 
-    def stored(self) -> list[tuple[bytes, bytes]]:
+    def dump(self) -> list[tuple[bytes, bytes]]:
         """Return every key and value of the data family."""
-        return list(self.kv.scan(Family.DATA, *EVERYTHING))
+        return list(self.kv.scan(ColumnFamily.DATA, *FULL_KEY_RANGE))
 
-    def found(self, path: str) -> tuple[StreamRef, StreamMeta]:
+    def lookup(self, path: str) -> tuple[StreamRef, StreamMeta]:
         """Return the stream at ``path``, even if it is soft-deleted."""
         ref = self.store.find(path)
         meta = self.store.meta(ref) if ref is not None else None
@@ -161,16 +163,16 @@ class Machine:
 
     def read(self, path: str, start: Offset) -> list[tuple[Offset, bytes]]:
         """Return the end offset and body of each append after ``start``, which must be an append boundary."""
-        ref, meta = self.found(path)
-        found = []
+        ref, meta = self.lookup(path)
+        appends = []
         for record in reading.records(self.store, ref, meta, start.position):
-            found += [(meta.offset_at(end), body) for end, body in zip(record.ends, record.appends, strict=True)]
-        return found
+            appends += [(meta.offset_at(end), body) for end, body in zip(record.ends, record.appends, strict=True)]
+        return appends
 
-    def locate(self, path: str, offset: Offset) -> reading.Place:
+    def locate(self, path: str, offset: Offset) -> reading.OffsetStatus:
         """Classify an offset of the stream at ``path``."""
-        ref, meta = self.found(path)
-        return reading.locate(self.store, ref, meta, offset)
+        ref, meta = self.lookup(path)
+        return reading.classify_offset(self.store, ref, meta, offset)
 
 
 class Script(Machine):
@@ -187,10 +189,10 @@ class Script(Machine):
             at = parse(command.text("at")) if command.has("at") else None
             fork = c.Fork(command.text("from"), at, command.number("sub", 0))
         ttl_s, expires_at_ms = _optional(command, "ttl"), _optional(command, "expires")
-        given = _optional(command, "default_ttl"), _optional(command, "max")
+        policy_defaults = _optional(command, "default_ttl"), _optional(command, "max")
         owner = command.text("owner") if command.has("owner") else None
-        create = c.Create(path, kind, ttl_s, expires_at_ms, closed, _body(command, kind), fork, *given, owner)
-        yield told(self.apply(create))
+        create = c.Create(path, kind, ttl_s, expires_at_ms, closed, _body(command, kind), fork, *policy_defaults, owner)
+        yield format_outcome(self.apply(create))
 
     def do_append(self, command: Command) -> Iterator[str]:
         close, path, kind = command.flag("close"), command.word(), _type(command)
@@ -202,49 +204,51 @@ class Script(Machine):
         body = _body(command, kind)
         if_match = parse(command.text("match")) if command.has("match") else None
         outcome = self.apply(c.Append(path, kind, body, close, seq_bytes, producer, if_match))
-        yield told(outcome) + (" woken" if self.woken else "")
+        yield format_outcome(outcome) + (" woken" if self.woken else "")
 
     def do_delete(self, command: Command) -> Iterator[str]:
-        yield told(self.apply(c.Delete(command.word()))) + (" woken" if self.woken else "")
+        yield format_outcome(self.apply(c.Delete(command.word()))) + (" woken" if self.woken else "")
 
     def do_touch(self, command: Command) -> Iterator[str]:
         path = command.word()
-        yield told(self.apply(c.Touch(path, self._id(command, path))))
+        yield format_outcome(self.apply(c.Touch(path, self._id(command, path))))
 
     def do_expire(self, command: Command) -> Iterator[str]:
         path = command.word()
-        yield told(self.apply(c.Expire(path, self._id(command, path), command.number("seen"))))
+        yield format_outcome(self.apply(c.Expire(path, self._id(command, path), command.number("seen"))))
 
     def do_reschedule(self, command: Command) -> Iterator[str]:
         path = command.word()
-        yield told(self.apply(c.Rearm(path, self._id(command, path))))
+        yield format_outcome(self.apply(c.RescheduleExpiry(path, self._id(command, path))))
 
     def do_trim(self, command: Command) -> Iterator[str]:
         path = command.word()
-        yield told(self.apply(c.Trim(path, self._id(command, path), int(command.word()))))
+        yield format_outcome(self.apply(c.Trim(path, self._id(command, path), int(command.word()))))
 
     def do_trim_position(self, command: Command) -> Iterator[str]:
-        self.end_turn()
-        ref, meta = self.found(command.word())
+        self.end_step()
+        ref, meta = self.lookup(command.word())
         view = self.store.committed
         if command.has("bytes"):
-            yield str(retention.cut_by_size(view, ref, meta, command.number("bytes")))
+            yield str(retention.trim_position_by_size(view, ref, meta, command.number("bytes")))
         if command.has("before"):
-            looking = retention.cut_by_age(view, ref, meta, command.number("before"))
+            search = retention.trim_position_by_age(view, ref, meta, command.number("before"))
             while True:
                 try:
-                    next(looking)
-                except StopIteration as cut:
-                    yield str(cut.value)
+                    next(search)
+                except StopIteration as stop:
+                    yield str(stop.value)
                     break
 
     def do_compact(self, command: Command) -> Iterator[str]:
         path, draft = command.word(), command.number("draft", 0)
         upto, head = command.number("upto", 0), command.number("head", 0)
-        kept = tuple(c.Kept(int(end), body.encode()) for end, body in map(str.split, command.input.splitlines()))
-        base = command.number("base", self.found(path)[1].base_number)
-        asked = c.Compact(path, self._id(command, path), draft, kept, upto, self.cluster_ms, head, base)
-        yield told(self.apply(asked))
+        records = tuple(
+            c.CompactedRecord(int(end), body.encode()) for end, body in map(str.split, command.input.splitlines())
+        )
+        base = command.number("base", self.lookup(path)[1].prefix_id)
+        compact = c.Compact(path, self._id(command, path), draft, records, upto, self.cluster_ms, head, base)
+        yield format_outcome(self.apply(compact))
 
     def do_clock(self, command: Command) -> Iterator[str]:
         for name in ("cluster", "wall"):
@@ -256,16 +260,16 @@ class Script(Machine):
 
     def do_read(self, command: Command) -> Iterator[str]:
         path = command.word()
-        start = parse(command.text("from")) if command.has("from") else self.found(path)[1].head_offset
-        place = self.locate(path, start)
-        if place is not reading.Place.BOUNDARY:
-            yield place.name
+        start = parse(command.text("from")) if command.has("from") else self.lookup(path)[1].head_offset
+        status = self.locate(path, start)
+        if status is not reading.OffsetStatus.BOUNDARY:
+            yield status.name
             return
-        _, meta = self.found(path)
+        _, meta = self.lookup(path)
         for offset, body in self.read(path, start):
-            shown = repr(body)[1:] if len(body) < 60 else f"{len(body)} bytes"
-            yield f"{short(offset)} {shown}"
-        yield f"up to {short(meta.tail_offset)}{' closed' if meta.closed else ''}"
+            text = repr(body)[1:] if len(body) < 60 else f"{len(body)} bytes"
+            yield f"{format_offset(offset)} {text}"
+        yield f"up to {format_offset(meta.tail_offset)}{' closed' if meta.closed else ''}"
 
     def do_locate(self, command: Command) -> Iterator[str]:
         path = command.word()
@@ -278,9 +282,9 @@ class Script(Machine):
         if ref is None:
             yield "nothing"
             return
-        _, meta = self.found(path)
-        spans = ",".join(f"{era.generation}@{era.start}" for era in meta.eras) or "none"
-        parts = [f"id={ref.id} tail={short(meta.tail_offset)} generations={spans} touched={meta.touched_at}"]
+        _, meta = self.lookup(path)
+        spans = ",".join(f"{generation.number}@{generation.start}" for generation in meta.generations) or "none"
+        parts = [f"id={ref.id} tail={format_offset(meta.tail_offset)} generations={spans} touched={meta.touched_at}"]
         parts += [name for name in ("fresh", "closed", "deleted") if getattr(meta, name)]
         if meta.parent is not None:
             parts.append(f"parent={meta.parent.path}@{meta.parent.at} depth={meta.parent.depth}")
@@ -297,8 +301,8 @@ class Script(Machine):
         ):
             if getattr(meta, name):
                 parts.append(f"{name}={getattr(meta, name)}")
-        if meta.base is not None:
-            parts.append(f"prefix={meta.base}")
+        if meta.compacted_prefix is not None:
+            parts.append(f"prefix={meta.compacted_prefix}")
         if meta.draft is not None:
             parts.append(f"draft={meta.draft}")
         if meta.gaps:
@@ -306,7 +310,7 @@ class Script(Machine):
         yield " ".join(parts)
 
     def do_producer(self, command: Command) -> Iterator[str]:
-        ref, _ = self.found(command.word())
+        ref, _ = self.lookup(command.word())
         state = self.store.producer(ref, command.word())
         yield "unknown" if state is None else f"epoch={state.epoch} seq={state.seq} ends={len(state.ends)}"
 
@@ -315,12 +319,12 @@ class Script(Machine):
         yield f"next_stream_id={state.next_stream_id} generation_floor={state.generation_floor}"
 
     def do_usage(self, _: Command) -> Iterator[str]:
-        self.end_turn()
-        for owner, account in self.store.committed.accounts("", 100):
-            yield f"{owner}: {account.streams} streams, {account.stored} bytes"
+        self.end_step()
+        for owner, usage in self.store.committed.list_usage("", 100):
+            yield f"{owner}: {usage.streams} streams, {usage.stored_bytes} bytes"
 
     def do_recover(self, command: Command) -> Iterator[str]:
-        state = generations.after_loss(self.store.group_state(), command.number("jitter"))
+        state = generations.skip_lost_generations(self.store.group_state(), command.number("jitter"))
         self.store.stage(self._batch, [PutGroup(state)])
         yield f"generation_floor={state.generation_floor}"
 
@@ -331,7 +335,7 @@ class Script(Machine):
         for seq in range(first, last + 1):
             producer = c.Producer(identity, epoch, seq)
             outcome = self.apply(c.Append(path, "text/plain", b"%d" % (seq % 10), False, None, producer))
-            lines[told(outcome)] = None
+            lines[format_outcome(outcome)] = None
         yield from (next(iter(lines)), f"... {len(lines)} outcomes", list(lines)[-1])
 
     def do_chain(self, command: Command) -> Iterator[str]:
@@ -341,16 +345,18 @@ class Script(Machine):
             source = f"{name}{number}"
             outcome = self.apply(c.Create(source, None, None, None, False, b"", fork))
             self.apply(c.Append(source, "text/plain", b"%d," % number, False, None, None))
-        yield told(outcome)
+        yield format_outcome(outcome)
 
     def do_delete_chain(self, command: Command) -> Iterator[str]:
         name, first, last = command.word(), int(command.word()), int(command.word())
-        yield from dict.fromkeys(told(self.apply(c.Delete(f"{name}{number}"))) for number in range(first, last + 1))
+        yield from dict.fromkeys(
+            format_outcome(self.apply(c.Delete(f"{name}{number}"))) for number in range(first, last + 1)
+        )
 
     def do_disk(self, _: Command) -> Iterator[str]:
-        self.end_turn(content_of_all=True)
+        self.end_step(check_all_content=True)
         kinds: Counter[str] = Counter()
-        for key, _value in self.stored():
+        for key, _value in self.dump():
             sub = "" if key[:1] != b"S" else " path" if key[7:15] == bytes(8) else " " + key[15:16].decode()
             kinds[key[:1].decode() + sub] += 1
         yield " ".join(f"{kind.replace(' ', '.')}={count}" for kind, count in sorted(kinds.items()))
@@ -360,12 +366,12 @@ class Script(Machine):
         return command.number("id", ref.id if ref is not None else 0)
 
 
-def short(offset: Offset) -> str:
+def format_offset(offset: Offset) -> str:
     """Format an offset without leading zeros. The start is ``0_0``."""
     return "0_0" if offset == START else f"{offset.generation}_{offset.position}"
 
 
-def told(outcome: object) -> str:
+def format_outcome(outcome: object) -> str:
     """Format an outcome as its class name and the fields that are set."""
     assert isinstance(outcome, msgspec.Struct)
     return " ".join([type(outcome).__name__, *_fields(outcome)])
@@ -377,7 +383,7 @@ def _fields(outcome: msgspec.Struct) -> Iterable[str]:
         if value is None or value is False:
             continue
         if isinstance(value, Offset):
-            yield short(value)
+            yield format_offset(value)
         else:
             yield name if value is True else f"{name}={value}"
 
@@ -396,4 +402,4 @@ def _body(command: Command, kind: str | None) -> bytes:
         return b"x" * command.number("size")
     body = command.input.encode()
     is_json = kind is not None and re.match("application/json", kind) and body
-    return json_mode.record(body) if is_json else body
+    return json_mode.to_record(body) if is_json else body

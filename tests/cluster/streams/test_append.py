@@ -28,77 +28,83 @@ appends = st.builds(
 )
 
 
-def plain(body: bytes, **more: object) -> c.Append:
-    return c.Append("s", TEXT, body, **{"close": False, "stream_seq": None, "producer": None} | more)  # type: ignore[arg-type]
+def make_append(body: bytes, **overrides: object) -> c.Append:
+    return c.Append("s", TEXT, body, **{"close": False, "stream_seq": None, "producer": None} | overrides)  # type: ignore[arg-type]
 
 
-def prepared(before: str) -> Machine:
+def make_machine(initial_state: str) -> Machine:
     """Return a machine whose stream ``s`` is in the named initial state."""
-    made = Machine(turn_length=None)
-    if before != "missing":
-        origin = "o" if before == "fork" else "s"
-        made.apply(c.Create(origin, TEXT, None, None, False, b"", None, max_bytes=6 if before == "bounded" else None))
-        if before != "fresh":
-            made.apply(c.Append(origin, TEXT, b"abc", False, b"1", c.Producer("a", 0, 0)))
-        if before in ("fork", "hidden"):
-            made.apply(
-                c.Create("s" if before == "fork" else "f", None, None, None, False, b"", c.Fork(origin, None, 0))
+    machine = Machine(step_length=None)
+    if initial_state != "missing":
+        origin = "o" if initial_state == "fork" else "s"
+        machine.apply(
+            c.Create(origin, TEXT, None, None, False, b"", None, max_bytes=6 if initial_state == "bounded" else None)
+        )
+        if initial_state != "fresh":
+            machine.apply(c.Append(origin, TEXT, b"abc", False, b"1", c.Producer("a", 0, 0)))
+        if initial_state in ("fork", "hidden"):
+            machine.apply(
+                c.Create("s" if initial_state == "fork" else "f", None, None, None, False, b"", c.Fork(origin, None, 0))
             )
-        if before == "hidden":
-            made.apply(c.Delete("s"))
-    made.end_turn()
-    return made
+        if initial_state == "hidden":
+            machine.apply(c.Delete("s"))
+    machine.end_step()
+    return machine
 
 
-BEFORE = st.sampled_from(["missing", "fresh", "written", "bounded", "fork", "hidden"])
+INITIAL_STATES = st.sampled_from(["missing", "fresh", "written", "bounded", "fork", "hidden"])
 
 
-@given(BEFORE, st.lists(appends, min_size=1, max_size=8))
-@example("written", [plain(b"x", producer=c.Producer("p", 0, 0)), plain(b"x", producer=c.Producer("p", 0, 0))])
-@example("written", [plain(b"", close=True, producer=c.Producer("p", 0, 0)), plain(b"x")])
-@example("fresh", [plain(b"", close=True), plain(b"", close=True)])
-@example("bounded", [plain(b"xx"), plain(b"xx"), plain(b"x"), plain(b"x")])
-def test_a_run_is_its_appends_one_after_the_other(initial_state: str, commands: list[c.Append]) -> None:
-    alone, together = prepared(initial_state), prepared(initial_state)
+@given(INITIAL_STATES, st.lists(appends, min_size=1, max_size=8))
+@example(
+    "written", [make_append(b"x", producer=c.Producer("p", 0, 0)), make_append(b"x", producer=c.Producer("p", 0, 0))]
+)
+@example("written", [make_append(b"", close=True, producer=c.Producer("p", 0, 0)), make_append(b"x")])
+@example("fresh", [make_append(b"", close=True), make_append(b"", close=True)])
+@example("bounded", [make_append(b"xx"), make_append(b"xx"), make_append(b"x"), make_append(b"x")])
+def test_batch_is_equivalent_to_sequential_appends(initial_state: str, commands: list[c.Append]) -> None:
+    sequential, batched = make_machine(initial_state), make_machine(initial_state)
     expected = []
     woken = False
     batch = WriteBatch()
     for command in commands:
-        applied = state_machine.apply(alone.store, command, STAMP)
-        alone.store.stage(batch, applied.writes)
+        applied = state_machine.apply(sequential.store, command, STAMP)
+        sequential.store.stage(batch, applied.writes)
         expected.append(applied.outcome)
         woken |= bool(tuple(applied.wakes))
-    run = state_machine.apply_run(together.store, commands, STAMP)
+    run = state_machine.apply_run(batched.store, commands, STAMP)
 
     assert list(run.outcomes) == expected
     assert tuple(run.wakes) == ((Wake("s"),) if woken else ())
     assert sum(isinstance(write, PutMeta) for write in run.writes) == woken, "the stream is written once, or not at all"
-    whole = WriteBatch()
-    together.store.stage(whole, run.writes)
-    for each, staged in ((alone, batch), (together, whole)):
-        each.store.finish(staged, 9, 1, STAMP.cluster_ms)
-        each.kv.write(staged)
-    assert one_by_one(together.stored()) == one_by_one(alone.stored())
+    run_batch = WriteBatch()
+    batched.store.stage(run_batch, run.writes)
+    for machine, staged in ((sequential, batch), (batched, run_batch)):
+        machine.store.finish(staged, 9, 1, STAMP.cluster_ms)
+        machine.kv.write(staged)
+    assert split_records(batched.dump()) == split_records(sequential.dump())
 
 
-def one_by_one(stored: list[tuple[bytes, bytes]]) -> list[tuple[bytes, bytes]]:
+def split_records(stored: list[tuple[bytes, bytes]]) -> list[tuple[bytes, bytes]]:
     """Split each stored record into one record per append."""
-    found = []
+    pairs = []
     for key, value in stored:
         if key[:1] == b"S" and key[15:16] == b"R":
             record, at = codecs.decode_record(keys.record_end(key), value), codecs.record_time(value)
-            ends = record.begins
+            end = record.start
             for body in record.appends:
-                ends += len(body)
-                found.append((key[:16] + ends.to_bytes(8), codecs.encode_record(at, Record(ends, body))))
+                end += len(body)
+                pairs.append((key[:16] + end.to_bytes(8), codecs.encode_record(at, Record(end, body))))
         else:
-            found.append((key, value))
-    return found
+            pairs.append((key, value))
+    return pairs
 
 
-def test_a_run_is_stored_together() -> None:
-    made = prepared("fresh")
-    run = state_machine.apply_run(made.store, [plain(b"one"), plain(b""), plain(b"two"), plain(b"three")], STAMP)
+def test_batch_is_stored_as_one_record() -> None:
+    machine = make_machine("fresh")
+    run = state_machine.apply_run(
+        machine.store, [make_append(b"one"), make_append(b""), make_append(b"two"), make_append(b"three")], STAMP
+    )
     assert [write.record for write in run.writes if isinstance(write, PutRecord)] == [
         Record(11, b"onetwothree", (3, 6))
     ]
@@ -113,21 +119,21 @@ MESSAGES = st.lists(st.lists(MESSAGE, min_size=1, max_size=3), min_size=1, max_s
 @example([b"abc", b"def"], 0, 5)
 @example([[b"1", b"2"], [b"3", b"4"]], 0, 3)
 @example([[b"1"], [b"2"], [b"3"]], 1, 1)
-def test_a_fork_of_appends_that_came_together_is_one_of_each_by_itself(
+def test_fork_is_unaffected_by_append_batching(
     sent: list[bytes] | list[list[bytes]], pick: int, sub_offset: int
 ) -> None:
     """The batching of appends into log entries must not be observable."""
     kind = TEXT if isinstance(sent[0], bytes) else "application/json"
-    bodies = [each if isinstance(each, bytes) else b",".join(each) for each in sent]
+    bodies = [item if isinstance(item, bytes) else b",".join(item) for item in sent]
     commands = [c.Append("s", kind, body, False, None, None) for body in bodies]
-    alone, together = Machine(), Machine()
-    for each in (alone, together):
-        each.apply(c.Create("s", kind, None, None, False, b"", None))
-    ends = [alone.apply(command) for command in commands]
-    assert list(together.apply_run(commands)) == ends
+    sequential, batched = Machine(), Machine()
+    for item in (sequential, batched):
+        item.apply(c.Create("s", kind, None, None, False, b"", None))
+    ends = [sequential.apply(command) for command in commands]
+    assert list(batched.apply_run(commands)) == ends
     anchor = ([START] + [end.next_offset for end in ends if isinstance(end, Appended)])[pick % (len(ends) + 1)]
     fork = c.Create("f", None, None, None, False, b"", c.Fork("s", anchor, sub_offset))
-    outcome = alone.apply(fork)
-    assert together.apply(fork) == outcome
+    outcome = sequential.apply(fork)
+    assert batched.apply(fork) == outcome
     if isinstance(outcome, Created):
-        assert together.read("f", START) == alone.read("f", START)
+        assert batched.read("f", START) == sequential.read("f", START)

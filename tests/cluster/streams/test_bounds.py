@@ -5,8 +5,8 @@ import pytest
 from durable_streams_cluster.common.limits import MAX_FORKS_PER_STREAM, MAX_PRODUCERS_PER_STREAM
 from durable_streams_cluster.streams import commands as c
 from durable_streams_cluster.streams import forks, retention
-from durable_streams_cluster.streams.offsets import MAX_PART, START
-from durable_streams_cluster.streams.outcomes import Appended, Created, ForkRefused, StreamFull, TooManyProducers
+from durable_streams_cluster.streams.offsets import MAX_OFFSET_PART, START
+from durable_streams_cluster.streams.outcomes import Appended, Created, ForkRejected, StreamFull, TooManyProducers
 from tests.cluster.streams.harness import Machine
 
 
@@ -19,8 +19,8 @@ def create(path: str, fork: c.Fork | None = None) -> c.Create:
     return c.Create(path, "text/plain", None, None, False, b"", fork)
 
 
-def test_a_stream_remembers_so_many_producers() -> None:
-    machine = Machine(turn_length=None)
+def test_limits_producers_per_stream() -> None:
+    machine = Machine(step_length=None)
     machine.apply(create("s"))
     for number in range(MAX_PRODUCERS_PER_STREAM):
         assert isinstance(produce(machine, number), Appended)
@@ -32,20 +32,20 @@ def test_a_stream_remembers_so_many_producers() -> None:
     assert isinstance(machine.apply(c.Append("s", "text/plain", b"x", False, None, None)), Appended)
 
 
-def test_a_stream_has_so_many_forks_at_a_time() -> None:
-    machine = Machine(turn_length=None)
+def test_limits_forks_per_stream() -> None:
+    machine = Machine(step_length=None)
     machine.apply(create("s"))
     for number in range(MAX_FORKS_PER_STREAM):
         assert isinstance(machine.apply(create(f"f{number}", c.Fork("s", None, 0))), Created)
-    refused = machine.apply(create("more", c.Fork("s", None, 0)))
-    assert isinstance(refused, ForkRefused)
-    assert refused.field == "Stream-Forked-From"
+    rejected = machine.apply(create("more", c.Fork("s", None, 0)))
+    assert isinstance(rejected, ForkRejected)
+    assert rejected.field == "Stream-Forked-From"
     machine.apply(c.Delete("f7"))
     assert isinstance(machine.apply(create("more", c.Fork("s", None, 0))), Created)
 
 
-def test_a_stream_has_so_many_gaps(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(retention, "MOST_GAPS", 1)
+def test_limits_gaps_per_stream(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(retention, "MAX_GAPS", 1)
     machine = Machine()
     machine.apply(create("s"))
     for number in range(3):
@@ -53,19 +53,19 @@ def test_a_stream_has_so_many_gaps(monkeypatch: pytest.MonkeyPatch) -> None:
             machine.apply(c.Append("s", "text/plain", body, False, None, None))
             if body == b"fork":
                 machine.apply(create(f"f{number}", c.Fork("s", None, 0)))
-        ref, meta = machine.found("s")
+        ref, meta = machine.lookup("s")
         machine.apply(c.Trim("s", ref.id, meta.tail))
-    assert len(machine.found("s")[1].gaps) == 1
-    assert [body for _, body in machine.read("f2", machine.found("f2")[1].head_offset)] == [b"fork"]
+    assert len(machine.lookup("s")[1].gaps) == 1
+    assert [body for _, body in machine.read("f2", machine.lookup("f2")[1].head_offset)] == [b"fork"]
     for number in range(3):
         machine.apply(c.Delete(f"f{number}"))
-    assert machine.found("s")[1].stored == 0, "deleting the last fork frees all trimmed data"
+    assert machine.lookup("s")[1].stored_bytes == 0, "deleting the last fork frees all trimmed data"
 
 
-def test_a_message_to_fork_at_is_looked_for_only_so_long(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_limits_steps_of_sub_offset_scan(monkeypatch: pytest.MonkeyPatch) -> None:
     """Every replica runs the scan and applies nothing else meanwhile. Unlimited, it takes seconds for 16 MiB."""
-    monkeypatch.setattr(forks, "MOST_STEPS", 7)
-    machine = Machine(turn_length=None)
+    monkeypatch.setattr(forks, "MAX_SCAN_STEPS", 7)
+    machine = Machine(step_length=None)
     json = "application/json"
     machine.apply(c.Create("s", json, None, None, False, b'[[1],[2]],{"a":[],"b":{}},' + b"1," * 5 + b"1", None))
 
@@ -73,19 +73,21 @@ def test_a_message_to_fork_at_is_looked_for_only_so_long(monkeypatch: pytest.Mon
         return machine.apply(c.Create(path, json, None, None, False, b"", c.Fork("s", START, messages)))
 
     assert isinstance(fork("near", 3), Created)
-    refused = fork("far", 4)
-    assert refused == ForkRefused("Stream-Fork-Sub-Offset", "requires scanning too many JSON values in one append")
+    rejected = fork("far", 4)
+    assert rejected == ForkRejected("Stream-Fork-Sub-Offset", "requires scanning too many JSON values in one append")
 
 
 @pytest.mark.parametrize(("body", "fits"), [(b"", True), (b"x", True), (b"xx", False)])
-def test_a_stream_ends_where_offsets_do(body: bytes, fits: bool) -> None:
-    machine = Machine(turn_length=None)
+def test_tail_cannot_exceed_maximum_offset(body: bytes, fits: bool) -> None:
+    machine = Machine(step_length=None)
     machine.apply(create("s"))
     machine.apply(c.Append("s", "text/plain", b"x", False, None, None))
-    ref, meta = machine.found("s")
-    meta = type(meta)(**{field: getattr(meta, field) for field in meta.__struct_fields__} | {"tail": MAX_PART - 1})
-    assert retention.limit(meta) == MAX_PART
-    assert retention.most(meta) == MAX_PART
+    ref, meta = machine.lookup("s")
+    meta = type(meta)(
+        **{field: getattr(meta, field) for field in meta.__struct_fields__} | {"tail": MAX_OFFSET_PART - 1}
+    )
+    assert retention.max_tail(meta) == MAX_OFFSET_PART
+    assert retention.size_limit(meta) == MAX_OFFSET_PART
     machine.store._metas[ref] = meta
     outcome = machine.apply(c.Append("s", "text/plain", body, True, None, None))
     assert isinstance(outcome, Appended if fits else StreamFull)

@@ -2,22 +2,25 @@
 
 import pytest
 
-from durable_streams_cluster.streams.generations import LOST_GENERATIONS, after_loss
-from durable_streams_cluster.streams.offsets import MAX_PART, Offset, parse
+from durable_streams_cluster.streams.generations import MAX_LOST_GENERATIONS, skip_lost_generations
+from durable_streams_cluster.streams.offsets import MAX_OFFSET_PART, Offset, parse
 from durable_streams_cluster.streams.view import GroupState
 
-LAST_ROOM = MAX_PART - 3 * LOST_GENERATIONS
+MAX_RECOVERABLE_FLOOR = MAX_OFFSET_PART - 3 * MAX_LOST_GENERATIONS
 """The highest floor from which a recovery with the largest jitter still leaves enough generations."""
 
 
-def test_the_floor_is_above_all_that_may_have_been_opened() -> None:
-    state = after_loss(GroupState(7, 41), 0)
-    assert state == GroupState(7, 42 + LOST_GENERATIONS, 42 + LOST_GENERATIONS)
-    assert after_loss(state, 3).lost_floor == state.lost_floor + LOST_GENERATIONS + 4
+def test_new_floor_is_above_all_lost_generations() -> None:
+    state = skip_lost_generations(GroupState(7, 41), 0)
+    assert state == GroupState(7, 42 + MAX_LOST_GENERATIONS, 42 + MAX_LOST_GENERATIONS)
+    assert skip_lost_generations(state, 3).lost_floor == state.lost_floor + MAX_LOST_GENERATIONS + 4
 
 
-def test_after_some_thousands_of_recoveries_there_is_no_room_for_another() -> None:
-    newest = after_loss(GroupState(1, LAST_ROOM), LOST_GENERATIONS - 1).generation_floor + LOST_GENERATIONS
+def test_recovery_fails_when_generations_are_exhausted() -> None:
+    newest = (
+        skip_lost_generations(GroupState(1, MAX_RECOVERABLE_FLOOR), MAX_LOST_GENERATIONS - 1).generation_floor
+        + MAX_LOST_GENERATIONS
+    )
     assert parse(str(Offset(newest, 0))) == Offset(newest, 0)
-    with pytest.raises(ValueError, match=f"offset generations are exhausted at generation {LAST_ROOM + 1}"):
-        after_loss(GroupState(1, LAST_ROOM + 1), LOST_GENERATIONS - 1)
+    with pytest.raises(ValueError, match=f"offset generations are exhausted at generation {MAX_RECOVERABLE_FLOOR + 1}"):
+        skip_lost_generations(GroupState(1, MAX_RECOVERABLE_FLOOR + 1), MAX_LOST_GENERATIONS - 1)

@@ -18,7 +18,7 @@ def join(messages: list[bytes]) -> bytes:
 
 def split(body: bytes) -> list[bytes]:
     """Return the messages of a body by finding the end of each one in its record."""
-    record = json_mode.record(body)
+    record = json_mode.to_record(body)
     ends = [0]
     while (end := cut_after(record, len(ends))) is not None and record:
         ends.append(end)
@@ -43,67 +43,67 @@ SURROGATE_TEXT = st.lists(
 STRINGS = SURROGATE_TEXT.map(lambda parts: b'"' + b"".join(parts) + b'"')
 
 
-def parsed(body: bytes) -> Any:
-    def refuse(name: str) -> NoReturn:
+def parse_strict(body: bytes) -> Any:
+    def reject_constant(name: str) -> NoReturn:
         raise ValueError(name)
 
     if body.startswith(b"\xef\xbb\xbf"):
         raise ValueError("a byte order mark")
-    return json.loads(body.decode(), parse_constant=refuse)
+    return json.loads(body.decode(), parse_constant=reject_constant)
 
 
-def slow(body: bytes) -> list[Any] | None:
+def reference_messages(body: bytes) -> list[Any] | None:
     """Return the messages as parsed by the standard library, or None if the body is not JSON."""
     try:
-        value = parsed(body)
+        value = parse_strict(body)
     except ValueError:
         return None
     return value if isinstance(value, list) else [value]
 
 
-def agrees(body: bytes) -> None:
-    expected = slow(body)
+def assert_matches_reference(body: bytes) -> None:
+    expected = reference_messages(body)
     try:
         messages = split(body)
     except InvalidJson:
         assert expected is None, f"rejected, but the reference parses it as {expected!r}"
         return
     assert expected is not None, f"accepted as {messages!r}"
-    assert repr([parsed(message) for message in messages]) == repr(expected)
-    at = 0
+    assert repr([parse_strict(message) for message in messages]) == repr(expected)
+    position = 0
     for message in messages:  # Each message is a slice of the body, in order.
-        at = body.index(message, at) + len(message)
+        position = body.index(message, position) + len(message)
         assert message == message.strip(b" \t\r\n")
-    record = json_mode.record(body)
-    at_once = [bytes(each) for part in json_mode.messages(record) for each in part] if record else []
-    assert at_once == messages
+    record = json_mode.to_record(body)
+    from_batches = [bytes(raw) for part in json_mode.iter_message_batches(record) for raw in part] if record else []
+    assert from_batches == messages
 
 
 @given(VALUES, st.sampled_from([None, 1, "\t"]), st.booleans())
-def test_every_value_is_split_as_python_reads_it(value: object, indent: int | str | None, ascii_only: bool) -> None:
-    agrees(json.dumps(value, indent=indent, ensure_ascii=ascii_only).encode("utf-8", "surrogatepass"))
+def test_valid_json_matches_reference(value: object, indent: int | str | None, ascii_only: bool) -> None:
+    assert_matches_reference(json.dumps(value, indent=indent, ensure_ascii=ascii_only).encode("utf-8", "surrogatepass"))
 
 
 @given(NEARLY_JSON)
-def test_nearly_json_is_accepted_and_refused_as_python_does(body: bytes) -> None:
-    agrees(body)
+def test_almost_valid_json_matches_reference(body: bytes) -> None:
+    assert_matches_reference(body)
 
 
 @given(st.lists(STRINGS, max_size=4), SPACE, SPACE)
-def test_surrogates_in_any_place(strings: list[bytes], before: bytes, after: bytes) -> None:
-    agrees(before + b"[" + (before + b"," + after).join(strings) + b"]" + after)
+def test_accepts_surrogate_escapes_anywhere(strings: list[bytes], before: bytes, after: bytes) -> None:
+    assert_matches_reference(before + b"[" + (before + b"," + after).join(strings) + b"]" + after)
     for text in strings:
-        agrees(before + text + after)
-        agrees(b'{"k":' + text + b"," + text + b":[" + text + b"]}")
+        assert_matches_reference(before + text + after)
+        assert_matches_reference(b'{"k":' + text + b"," + text + b":[" + text + b"]}")
 
 
 @given(st.binary(max_size=30))
-def test_any_bytes_are_split_or_refused(body: bytes) -> None:
-    agrees(body)
+def test_arbitrary_bytes_match_reference(body: bytes) -> None:
+    assert_matches_reference(body)
 
 
 @given(st.lists(VALUES.map(lambda value: json.dumps(value).encode()), min_size=1, max_size=6))
-def test_a_record_is_cut_between_messages(messages: list[bytes]) -> None:
+def test_finds_message_boundaries(messages: list[bytes]) -> None:
     record = join(messages)
     assert split(b"[" + record + b"]") == messages
     for count in range(len(messages) + 1):
@@ -135,7 +135,7 @@ def test_a_record_is_cut_between_messages(messages: list[bytes]) -> None:
         ('["é\u2028😀"]'.encode(), ['"é\u2028😀"'.encode()]),
     ],
 )
-def test_bytes_are_kept_as_they_were_sent(body: bytes, messages: list[bytes]) -> None:
+def test_preserves_message_bytes(body: bytes, messages: list[bytes]) -> None:
     assert split(body) == messages
 
 
@@ -149,13 +149,13 @@ NOT_JSON = [
 
 
 @pytest.mark.parametrize("body", NOT_JSON)
-def test_what_is_not_json_is_refused(body: bytes) -> None:
+def test_rejects_invalid_json(body: bytes) -> None:
     with pytest.raises(InvalidJson):
         split(body)
 
 
 @pytest.mark.parametrize("nest", [(b"[", b"]"), (b'{"a":', b"}")])
-def test_deep_nesting_is_refused_and_shallow_is_not(nest: tuple[bytes, bytes]) -> None:
+def test_rejects_only_excessive_nesting(nest: tuple[bytes, bytes]) -> None:
     opening, closing = nest
     assert split(opening * 50 + b"1" + closing * 50)
     for body in (opening * 1_000_000 + b"1" + closing * 1_000_000, opening * 1_000_000):
@@ -165,7 +165,7 @@ def test_deep_nesting_is_refused_and_shallow_is_not(nest: tuple[bytes, bytes]) -
         split(b'["\\ud83d",' + opening * 1_000_000 + b"1" + closing * 1_000_000 + b"]")
 
 
-def test_the_error_says_where() -> None:
+def test_error_reports_position() -> None:
     with pytest.raises(InvalidJson, match="byte 4"):
         split(b"[1, x]")
     with pytest.raises(InvalidJson, match="UTF-8 near byte 1"):
@@ -174,27 +174,27 @@ def test_the_error_says_where() -> None:
         split(b"[" * 1_000_000)
 
 
-def test_a_megabyte_of_messages() -> None:
+def test_splits_megabyte_of_messages() -> None:
     body = b"[" + b",".join(b'{"n":%d}' % number for number in range(80_000)) + b"]"
-    record = json_mode.record(body)
+    record = json_mode.to_record(body)
     assert record == body[1:-1]
     assert cut_after(record, 40_000) == record.index(b',{"n":40000}')
     assert cut_after(record, 80_000) == len(record)
     assert cut_after(record, 80_001) is None
-    parts = list(json_mode.messages(record))
+    parts = list(json_mode.iter_message_batches(record))
     assert sum(map(len, parts)) == 80_000
-    assert max(map(len, parts)) <= json_mode.AT_A_TIME
+    assert max(map(len, parts)) <= json_mode.BATCH_MESSAGES
 
 
-def test_a_character_or_an_escape_across_two_slices_is_one(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_handles_character_or_escape_across_chunks(monkeypatch: pytest.MonkeyPatch) -> None:
     for size in range(1, 12):
-        monkeypatch.setattr(json_mode, "_SLICE", size)
+        monkeypatch.setattr(json_mode, "_CHUNK_BYTES", size)
         body = rb'["\ud83d\\ud83d\u0041' + "é😀".encode() + rb'\udc00"]'
-        assert json_mode.record(body) == body[1:-1]
+        assert json_mode.to_record(body) == body[1:-1]
         with pytest.raises(InvalidJson):
-            json_mode.record(body[:-3] + b'\xff"]')
+            json_mode.to_record(body[:-3] + b'\xff"]')
 
 
-def test_what_is_no_json_is_looked_through_once() -> None:
+def test_scans_unterminated_string_in_linear_time() -> None:
     """Regression: an unterminated string was rescanned from each quote, so 200 KB took minutes on every replica."""
     assert cut_after(b'"' + b'\\"' * 1_000_000, 1) == 2_000_001

@@ -13,7 +13,7 @@ from durable_streams_cluster.streams.outcomes import (
     Appended,
     Created,
     Deleted,
-    ForkRefused,
+    ForkRejected,
     ForkSourceDeleted,
     ForkSourceMissing,
     NotFound,
@@ -21,13 +21,13 @@ from durable_streams_cluster.streams.outcomes import (
     SoftDeleted,
     StreamClosed,
 )
-from durable_streams_cluster.streams.read import Place
+from durable_streams_cluster.streams.read import OffsetStatus
 from tests.cluster.streams.harness import Machine
 
 PATHS = st.sampled_from(["a", "b", "c", "d", "e"])
 OWNERS = st.sampled_from([None, "x", "y"])
 BODIES = st.binary(min_size=1, max_size=5)
-OWN = st.tuples(BODIES, OWNERS)
+BODY_AND_OWNER = st.tuples(BODIES, OWNERS)
 """The initial body and the owner of a fork."""
 PICK = st.integers(0, 1_000)
 
@@ -43,9 +43,9 @@ class Model:
     deleted: bool = False
     source: "Model | None" = None
     forks: int = 0
-    base: list[tuple[int, bytes]] = field(default_factory=list)
+    compacted: list[tuple[int, bytes]] = field(default_factory=list)
     """The end position and body of each record that survived compaction."""
-    upto: int = 0
+    compacted_upto: int = 0
     """The end position of the compacted prefix."""
 
     @property
@@ -54,25 +54,27 @@ class Model:
 
     def appends(self) -> list[tuple[int, bytes]]:
         """Return the end position and body of each readable append."""
-        own = [(end, self.data[start:end]) for start, end in pairwise(sorted(self.offsets)) if end > self.upto]
-        return [*self.base, *own]
+        own = [
+            (end, self.data[start:end]) for start, end in pairwise(sorted(self.offsets)) if end > self.compacted_upto
+        ]
+        return [*self.compacted, *own]
 
     def offset_at(self, position: int) -> Offset:
         """Return the offset of a position. Compacted records take the generation of the data that they replaced."""
         return Offset(self.offsets[min(end for end in self.offsets if end >= position)].generation, position)
 
 
-class Streams(RuleBasedStateMachine):
+class StreamsMachine(RuleBasedStateMachine):
     """Each rule checks its outcome, and the invariants read every stream from every offset it has issued."""
 
     @initialize(step_length=st.sampled_from([1, 2, 7, None]))
-    def begin(self, step_length: int | None) -> None:
+    def set_up(self, step_length: int | None) -> None:
         self.machine = Machine(step_length)
         self.streams: dict[str, Model] = {}
-        self.gone: dict[str, dict[Offset, bytes]] = {}
+        self.deleted_offsets: dict[str, dict[Offset, bytes]] = {}
         """By path, the offsets of deleted streams and the data that preceded each offset."""
 
-    def stored(self, model: Model, body: bytes, offset: Offset) -> None:
+    def record_append(self, model: Model, body: bytes, offset: Offset) -> None:
         if body:
             assert str(offset) > str(model.tail), "offsets must increase lexicographically (PROTOCOL 8)"
             model.data += body
@@ -82,54 +84,54 @@ class Streams(RuleBasedStateMachine):
     @rule(path=PATHS, body=BODIES | st.just(b""), closed=st.booleans(), owner=OWNERS)
     def create(self, path: str, body: bytes, closed: bool, owner: str | None) -> None:
         outcome = self.machine.apply(c.Create(path, "text/plain", None, None, closed, body, None, owner=owner))
-        known = self.streams.get(path)
-        if known is None:
+        existing = self.streams.get(path)
+        if existing is None:
             assert isinstance(outcome, Created)
             assert not outcome.existed
             model = self.streams[path] = Model(closed=closed)
-            self.stored(model, body, outcome.next_offset)
-            assert all(str(outcome.next_offset) > str(old) for old in self.gone.get(path, ()) if body)
-        elif known.deleted:
+            self.record_append(model, body, outcome.next_offset)
+            assert all(str(outcome.next_offset) > str(old) for old in self.deleted_offsets.get(path, ()) if body)
+        elif existing.deleted:
             assert outcome == SoftDeleted()
         elif isinstance(outcome, Created):
             assert outcome.existed
-            assert (known.closed, known.source) == (closed, None)
-            assert outcome.next_offset == known.tail
+            assert (existing.closed, existing.source) == (closed, None)
+            assert outcome.next_offset == existing.tail
 
     @rule(path=PATHS, body=BODIES | st.just(b""), close=st.booleans())
     def append(self, path: str, body: bytes, close: bool) -> None:
         outcome = self.machine.apply(c.Append(path, "text/plain", body, close or not body, None, None))
-        known = self.streams.get(path)
-        if known is None:
+        existing = self.streams.get(path)
+        if existing is None:
             assert outcome == NotFound()
-        elif known.deleted:
+        elif existing.deleted:
             assert outcome == SoftDeleted()
-        elif known.closed and body:
-            assert outcome == StreamClosed(known.tail)
+        elif existing.closed and body:
+            assert outcome == StreamClosed(existing.tail)
         else:
             assert isinstance(outcome, Appended)
-            self.stored(known, body, outcome.next_offset)
-            known.closed = known.closed or close or not body
-            assert outcome.closed == known.closed
+            self.record_append(existing, body, outcome.next_offset)
+            existing.closed = existing.closed or close or not body
+            assert outcome.closed == existing.closed
 
     @rule(path=PATHS, bodies=st.lists(BODIES, min_size=1, max_size=4))
-    def append_together(self, path: str, bodies: list[bytes]) -> None:
+    def append_batch(self, path: str, bodies: list[bytes]) -> None:
         outcomes = self.machine.apply_run([c.Append(path, "text/plain", body, False, None, None) for body in bodies])
-        known = self.streams.get(path)
+        existing = self.streams.get(path)
         for body, outcome in zip(bodies, outcomes, strict=True):
-            if known is None:
+            if existing is None:
                 assert outcome == NotFound()
-            elif known.deleted:
+            elif existing.deleted:
                 assert outcome == SoftDeleted()
-            elif known.closed:
-                assert outcome == StreamClosed(known.tail)
+            elif existing.closed:
+                assert outcome == StreamClosed(existing.tail)
             else:
                 assert isinstance(outcome, Appended)
-                self.stored(known, body, outcome.next_offset)
-        if known is not None:
-            assert self.machine.found(path)[1].tail_offset == known.tail
+                self.record_append(existing, body, outcome.next_offset)
+        if existing is not None:
+            assert self.machine.lookup(path)[1].tail_offset == existing.tail
 
-    @rule(path=PATHS, source=PATHS, pick=PICK, sub_offset=st.integers(0, 6), at_tail=st.booleans(), own=OWN)
+    @rule(path=PATHS, source=PATHS, pick=PICK, sub_offset=st.integers(0, 6), at_tail=st.booleans(), own=BODY_AND_OWNER)
     def fork(
         self, path: str, source: str, pick: int, sub_offset: int, at_tail: bool, own: tuple[bytes, str | None]
     ) -> None:
@@ -153,86 +155,90 @@ class Streams(RuleBasedStateMachine):
         elif original.deleted:
             assert outcome == ForkSourceDeleted()
         elif (
-            sub_offset > self.room(original, position)
+            sub_offset > self.bytes_to_boundary(original, position)
             or position < original.head
-            or (position < original.upto and (position or sub_offset))
+            or (position < original.compacted_upto and (position or sub_offset))
         ):
-            assert isinstance(outcome, ForkRefused)
+            assert isinstance(outcome, ForkRejected)
         else:
-            self.forked(path, original, position + sub_offset, first, outcome)
+            self.record_fork(path, original, position + sub_offset, first, outcome)
 
-    def room(self, model: Model, position: int) -> int:
+    def bytes_to_boundary(self, model: Model, position: int) -> int:
         """Return the number of bytes from ``position`` to the next append boundary."""
         return next((end - position for end in sorted(model.offsets) if end > position), 0)
 
-    def forked(self, path: str, original: Model, cut: int, own: bytes, outcome: object) -> None:
+    def record_fork(self, path: str, original: Model, cut: int, own: bytes, outcome: object) -> None:
         assert isinstance(outcome, Created)
         inherited = {end: offset for end, offset in original.offsets.items() if end <= cut}
         model = Model(original.data[:cut], inherited, original.head, source=original)
         if cut:
-            model.base, model.upto = original.base, original.upto
+            model.compacted, model.compacted_upto = original.compacted, original.compacted_upto
         original.forks += 1
         self.streams[path] = model
         if cut not in inherited:  # A fork point inside an append gets a new offset in that append's generation.
             after = next(offset for end, offset in sorted(original.offsets.items()) if end > cut)
             model.offsets[cut] = Offset(after.generation, cut)
-        self.stored(model, own, outcome.next_offset)
+        self.record_append(model, own, outcome.next_offset)
 
     @rule(path=PATHS, pick=PICK, off=st.integers(0, 2))
     def trim(self, path: str, pick: int, off: int) -> None:
-        known = self.streams.get(path)
-        if known is None:
+        existing = self.streams.get(path)
+        if existing is None:
             return
-        position = sorted(known.offsets)[pick % len(known.offsets)] + off
-        ref, _ = self.machine.found(path)
+        position = sorted(existing.offsets)[pick % len(existing.offsets)] + off
+        ref, _ = self.machine.lookup(path)
         outcome = self.machine.apply(c.Trim(path, ref.id, position))
-        assert outcome == (NotFound() if known.deleted else Renewed())
-        if not known.deleted and (position in known.offsets or position < known.upto):
-            known.head = max(known.head, position)
+        assert outcome == (NotFound() if existing.deleted else Renewed())
+        if not existing.deleted and (position in existing.offsets or position < existing.compacted_upto):
+            existing.head = max(existing.head, position)
 
     @rule(path=PATHS, pick=PICK, keeps=st.lists(st.integers(0, 5), min_size=1, max_size=4), moves=st.booleans())
     def compact(self, path: str, pick: int, keeps: list[int], moves: bool) -> None:
         """Keep a suffix of each append. The state machine does not interpret the surviving bytes."""
-        known = self.streams.get(path)
-        if known is None:
+        existing = self.streams.get(path)
+        if existing is None:
             return
-        self.append_together(path, [b"some", b"more"])
-        ref, meta = self.machine.found(path)
-        fitting = [end for end in known.offsets if max(known.upto, known.head) < end < len(known.data)]
-        choice = sorted(fitting if fitting and pick % 4 else [-1, *known.offsets])
+        self.append_batch(path, [b"some", b"more"])
+        ref, meta = self.machine.lookup(path)
+        candidates = [
+            end for end in existing.offsets if max(existing.compacted_upto, existing.head) < end < len(existing.data)
+        ]
+        choice = sorted(candidates if candidates and pick % 4 else [-1, *existing.offsets])
         upto = choice[pick % len(choice)]
-        head = behind = known.upto if moves else 0
-        kept = list[c.Kept]()
-        for (end, body), keep in zip(known.appends(), cycle(keeps)):
-            if keep and known.head < end <= upto:
-                behind = max(end, behind + len(body[-keep:]))
-                kept.append(c.Kept(behind, body[-keep:]))
-        if behind > upto:
+        head = last_end = existing.compacted_upto if moves else 0
+        records = list[c.CompactedRecord]()
+        for (end, body), keep in zip(existing.appends(), cycle(keeps)):
+            if keep and existing.head < end <= upto:
+                last_end = max(end, last_end + len(body[-keep:]))
+                records.append(c.CompactedRecord(last_end, body[-keep:]))
+        if last_end > upto:
             return
         draft = 0
         for part in range(pick % 4):
-            self.machine.apply(c.Compact(path, ref.id, draft, tuple(kept[part : part + 1]), base=meta.base_number))
-            now = self.machine.found(path)[1].draft
-            draft = now.number if now is not None else 0
-        self.machine.apply(c.Compact(path, ref.id, draft, tuple(kept[pick % 4 :]), upto, 1, head, meta.base_number))
-        is_due = not (known.deleted or known.forks or known.source)
-        if is_due and max(known.upto, known.head) < upto < len(known.data):
-            known.base, known.upto = [(each.end, each.body) for each in kept], upto
-            known.head = max(known.head, head)
-            assert self.machine.found(path)[1].draft is None
-            assert meta.base != self.machine.found(path)[1].base
+            self.machine.apply(
+                c.Compact(path, ref.id, draft, tuple(records[part : part + 1]), base_prefix_id=meta.prefix_id)
+            )
+            current_draft = self.machine.lookup(path)[1].draft
+            draft = current_draft.id if current_draft is not None else 0
+        self.machine.apply(c.Compact(path, ref.id, draft, tuple(records[pick % 4 :]), upto, 1, head, meta.prefix_id))
+        is_compactable = not (existing.deleted or existing.forks or existing.source)
+        if is_compactable and max(existing.compacted_upto, existing.head) < upto < len(existing.data):
+            existing.compacted, existing.compacted_upto = [(record.end, record.body) for record in records], upto
+            existing.head = max(existing.head, head)
+            assert self.machine.lookup(path)[1].draft is None
+            assert meta.compacted_prefix != self.machine.lookup(path)[1].compacted_prefix
 
     @rule(path=PATHS)
     def delete(self, path: str) -> None:
         outcome = self.machine.apply(c.Delete(path))
-        known = self.streams.get(path)
-        if known is None:
+        existing = self.streams.get(path)
+        if existing is None:
             assert outcome == NotFound()
-        elif known.deleted:
+        elif existing.deleted:
             assert outcome == SoftDeleted()
         else:
-            assert outcome == Deleted(soft=known.forks > 0)
-            known.deleted = True
+            assert outcome == Deleted(soft=existing.forks > 0)
+            existing.deleted = True
             self.collect(path)
 
     def collect(self, path: str) -> None:
@@ -240,27 +246,27 @@ class Streams(RuleBasedStateMachine):
         model = self.streams[path]
         if not model.deleted or model.forks:
             return
-        gone = self.gone.setdefault(path, {})
-        gone.update({offset: model.data[:end] for end, offset in model.offsets.items() if end})
+        offsets = self.deleted_offsets.setdefault(path, {})
+        offsets.update({offset: model.data[:end] for end, offset in model.offsets.items() if end})
         del self.streams[path]
         if model.source is not None:
             model.source.forks -= 1
             self.collect(next(name for name, other in self.streams.items() if other is model.source))
 
     @rule()
-    def end_turn(self) -> None:
-        self.machine.end_turn(content_of_all=True)
+    def end_step(self) -> None:
+        self.machine.end_step(check_all_content=True)
 
     @invariant()
     def every_offset_reads_what_follows_it(self) -> None:
         for path, model in self.streams.items():
-            _, meta = self.machine.found(path)
+            _, meta = self.machine.lookup(path)
             assert (meta.deleted, meta.closed, meta.forks) == (model.deleted, model.closed, model.forks)
             assert meta.head == model.head
-            gone = max(meta.freed, meta.own_start)
+            freed_upto = max(meta.freed, meta.own_start)
             if meta.forks:
-                gone = max(gone, meta.reach, *(gap.upto for gap in meta.gaps))
-            assert gone >= (meta.tail if meta.deleted else meta.head), "unneeded records must be freed"
+                freed_upto = max(freed_upto, meta.pinned_upto, *(gap.upto for gap in meta.gaps))
+            assert freed_upto >= (meta.tail if meta.deleted else meta.head), "unneeded records must be freed"
             assert meta.tail_offset == model.tail
             if meta.deleted:
                 continue  # Only its forks can read it.
@@ -268,33 +274,33 @@ class Streams(RuleBasedStateMachine):
             assert texts == sorted(set(texts)), "offsets must be unique and sort in stream order"
             for end, offset in model.offsets.items():
                 if end < model.head:
-                    assert self.machine.locate(path, offset) is Place.GONE, f"{path} {offset}"
+                    assert self.machine.locate(path, offset) is OffsetStatus.GONE, f"{path} {offset}"
                     continue
-                assert self.machine.locate(path, offset) is Place.BOUNDARY, f"{path} {offset}"
+                assert self.machine.locate(path, offset) is OffsetStatus.BOUNDARY, f"{path} {offset}"
                 read = self.machine.read(path, offset)
                 assert read == [(model.offset_at(after), body) for after, body in model.appends() if after > end]
 
     @invariant()
-    def what_the_model_does_not_know_is_not_there(self) -> None:
+    def deleted_streams_and_offsets_are_gone(self) -> None:
         for path in self.machine.paths:
             assert (self.machine.store.find(path) is not None) == (path in self.streams)
-        for path, offsets in self.gone.items():
+        for path, offsets in self.deleted_offsets.items():
             if path in self.streams:
                 model = self.streams[path]
                 for offset, before in offsets.items():
                     own = offset in model.offsets.values()
-                    assert own or self.machine.locate(path, offset) is not Place.BOUNDARY, f"{path} {offset}"
+                    assert own or self.machine.locate(path, offset) is not OffsetStatus.BOUNDARY, f"{path} {offset}"
                     same = model.data[: offset.position] == before
                     assert same or not own, f"{path} {offset} now refers to different data"
 
     def teardown(self) -> None:
         if hasattr(self, "machine"):
-            self.machine.end_turn(content_of_all=True)
+            self.machine.end_step(check_all_content=True)
             for path in list(self.streams):
                 self.machine.apply(c.Delete(path))
-            self.machine.end_turn()
-            assert len(self.machine.stored()) <= 1, "only the counters may remain after deleting all streams"
+            self.machine.end_step()
+            assert len(self.machine.dump()) <= 1, "only the counters may remain after deleting all streams"
 
 
-TestStreams = Streams.TestCase
+TestStreams = StreamsMachine.TestCase
 TestStreams.settings = settings(max_examples=60, stateful_step_count=25, deadline=None)

@@ -4,14 +4,14 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from durable_streams_cluster.streams.offsets import MAX_PART, START, Offset, parse
+from durable_streams_cluster.streams.offsets import MAX_OFFSET_PART, START, Offset, parse
 
-PARTS = st.integers(0, MAX_PART)
+PARTS = st.integers(0, MAX_OFFSET_PART)
 OFFSETS = st.builds(Offset, PARTS, PARTS)
 
 
 @given(OFFSETS)
-def test_text_and_back(offset: Offset) -> None:
+def test_text_round_trip(offset: Offset) -> None:
     assert parse(str(offset)) == offset
     assert len(str(offset)) == 33
 
@@ -25,16 +25,16 @@ def test_text_sorts_by_generation_then_position(one: Offset, other: Offset) -> N
 
 
 @given(OFFSETS)
-def test_text_has_nothing_that_a_query_must_escape_and_is_no_sentinel(offset: Offset) -> None:
+def test_text_is_url_safe_and_not_a_sentinel(offset: Offset) -> None:
     assert set(str(offset)) <= set("0123456789_")
     assert str(offset) not in {"-1", "now"}
 
 
-def test_the_start() -> None:
+def test_start_offset_is_all_zeros() -> None:
     assert str(START) == "0000000000000000_0000000000000000"
 
 
-NO_OFFSETS = [
+INVALID_OFFSETS = [
     *[
         "",
         "_",
@@ -58,14 +58,14 @@ NO_OFFSETS = [
 ]
 
 
-@pytest.mark.parametrize("text", NO_OFFSETS)
-def test_anything_else_is_refused(text: str) -> None:
+@pytest.mark.parametrize("text", INVALID_OFFSETS)
+def test_rejects_malformed_offset(text: str) -> None:
     with pytest.raises(ValueError, match="two groups of 16 digits"):
         parse(text)
 
 
 @given(st.text())
-def test_any_text_is_read_or_refused(text: str) -> None:
+def test_arbitrary_text_round_trips_or_is_rejected(text: str) -> None:
     try:
         offset = parse(text)
     except ValueError:

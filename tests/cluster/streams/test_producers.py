@@ -7,19 +7,19 @@ from durable_streams_cluster.common.limits import PRODUCER_WINDOW
 from durable_streams_cluster.streams import producers
 from durable_streams_cluster.streams.commands import Producer
 from durable_streams_cluster.streams.outcomes import ProducerBadStart, ProducerFenced, ProducerGap
-from durable_streams_cluster.streams.producers import Accepted, ProducerState, Repeated
+from durable_streams_cluster.streams.producers import Accepted, Duplicate, ProducerState
 
 BATCHES = st.lists(st.tuples(st.integers(0, 3), st.integers(0, 6)), max_size=40)
 
 
-class Slow:
+class ReferenceProducer:
     """The protocol's validation logic, with an unbounded history of batches."""
 
     def __init__(self) -> None:
         self.epoch: int | None = None
         self.ends: list[int] = []
 
-    def judge(self, epoch: int, seq: int) -> object:
+    def check_batch(self, epoch: int, seq: int) -> object:
         if self.epoch is None:
             return Accepted() if seq == 0 else ProducerGap(0, seq)
         if epoch < self.epoch:
@@ -27,8 +27,8 @@ class Slow:
         if epoch > self.epoch:
             return Accepted() if seq == 0 else ProducerBadStart(epoch, seq)
         if seq < len(self.ends):
-            kept = len(self.ends) - seq <= 64
-            return Repeated(self.ends[seq] if kept else None)
+            is_tracked = len(self.ends) - seq <= 64
+            return Duplicate(self.ends[seq] if is_tracked else None)
         return Accepted() if seq == len(self.ends) else ProducerGap(len(self.ends), seq)
 
     def store(self, epoch: int, end: int) -> None:
@@ -38,31 +38,31 @@ class Slow:
 
 
 @given(BATCHES)
-def test_any_sequence_of_batches_is_judged_as_the_protocol_says(batches: list[tuple[int, int]]) -> None:
-    slow, state, end = Slow(), None, 0
+def test_any_batch_sequence_matches_reference(batches: list[tuple[int, int]]) -> None:
+    reference, state, end = ReferenceProducer(), None, 0
     for epoch, seq in batches:
         producer = Producer("p", epoch, seq)
-        verdict = producers.judge(state, producer)
-        assert verdict == slow.judge(epoch, seq)
+        verdict = producers.check_batch(state, producer)
+        assert verdict == reference.check_batch(epoch, seq)
         if isinstance(verdict, Accepted):
             end += 10
-            state = producers.after(state, producer, end)
-            slow.store(epoch, end)
+            state = producers.advance_state(state, producer, end)
+            reference.store(epoch, end)
             assert (state.epoch, state.seq, state.ends[-1]) == (epoch, seq, end)
 
 
 @given(st.integers(0, 200), st.integers(0, 220))
-def test_a_window_of_batches_is_remembered(stored: int, retried: int) -> None:
-    slow, state = Slow(), None
+def test_tracks_window_of_recent_batches(stored: int, retried: int) -> None:
+    reference, state = ReferenceProducer(), None
     for seq in range(stored):
-        state = producers.after(state, Producer("p", 0, seq), seq * 7)
-        slow.store(0, seq * 7)
-    assert producers.judge(state, Producer("p", 0, retried)) == slow.judge(0, retried)
+        state = producers.advance_state(state, Producer("p", 0, seq), seq * 7)
+        reference.store(0, seq * 7)
+    assert producers.check_batch(state, Producer("p", 0, retried)) == reference.check_batch(0, retried)
     assert state is None or len(state.ends) == min(stored, PRODUCER_WINDOW)
 
 
-def test_the_state_stays_small_and_whole() -> None:
+def test_state_keeps_only_last_64_batches() -> None:
     state: ProducerState | None = None
     for seq in range(1_000):
-        state = producers.after(state, Producer("p", 5, seq), seq)
+        state = producers.advance_state(state, Producer("p", 5, seq), seq)
     assert state == ProducerState(5, 999, tuple(range(936, 1_000)))

@@ -9,7 +9,7 @@ from durable_streams_cluster.telemetry.health import Check, HealthApp
 from durable_streams_cluster.telemetry.metrics import Metrics
 
 
-def ask(app: HealthApp, path: str, method: str = "GET") -> tuple[int, dict[str, str], str]:
+def request(app: HealthApp, path: str, method: str = "GET") -> tuple[int, dict[str, str], str]:
     sent: list[Any] = []
 
     async def send(message: Any) -> None:
@@ -29,53 +29,53 @@ def app(live: dict[str, Check] | None = None, **ready: Check) -> HealthApp:
     return HealthApp(ready, Metrics(), live)
 
 
-def good() -> tuple[bool, str]:
+def passing_check() -> tuple[bool, str]:
     return True, "leader n1, term 3"
 
 
-def bad() -> tuple[bool, str]:
+def failing_check() -> tuple[bool, str]:
     return False, "no leader for 4 s"
 
 
-def broken() -> tuple[bool, str]:
+def raising_check() -> tuple[bool, str]:
     raise RuntimeError("oops")
 
 
-def test_ready_when_every_check_is_well() -> None:
-    assert ask(app(raft=good), "/readyz")[::2] == (200, "ok\n")
-    assert ask(app(raft=good), "/readyz?verbose")[::2] == (200, "[+]raft: leader n1, term 3\nok\n")
-    assert ask(app(), "/readyz")[0] == 200
+def test_ready_when_all_checks_pass() -> None:
+    assert request(app(raft=passing_check), "/readyz")[::2] == (200, "ok\n")
+    assert request(app(raft=passing_check), "/readyz?verbose")[::2] == (200, "[+]raft: leader n1, term 3\nok\n")
+    assert request(app(), "/readyz")[0] == 200
 
 
-def test_not_ready_names_what_is_wrong() -> None:
-    status, headers, body = ask(app(raft=bad, disk=good), "/readyz")
+def test_not_ready_lists_failed_checks() -> None:
+    status, headers, body = request(app(raft=failing_check, disk=passing_check), "/readyz")
     assert (status, body) == (503, "[-]raft: no leader for 4 s\nnot ok\n")
     assert headers["cache-control"] == "no-store"
-    assert ask(app(raft=bad, disk=good), "/readyz?verbose=1")[2] == (
+    assert request(app(raft=failing_check, disk=passing_check), "/readyz?verbose=1")[2] == (
         "[-]raft: no leader for 4 s\n[+]disk: leader n1, term 3\nnot ok\n"
     )
 
 
-def test_a_broken_check_is_a_failed_check() -> None:
-    assert ask(app(raft=broken, disk=bad), "/readyz")[::2] == (
+def test_raising_check_counts_as_failed() -> None:
+    assert request(app(raft=raising_check, disk=failing_check), "/readyz")[::2] == (
         503,
         "[-]raft: RuntimeError: oops\n[-]disk: no leader for 4 s\nnot ok\n",
     )
 
 
-def test_live_although_not_ready() -> None:
-    assert ask(app(raft=bad), "/livez")[::2] == (200, "ok\n")
-    assert ask(app({"loop": bad}, raft=good), "/livez")[0] == 503
+def test_liveness_is_independent_of_readiness() -> None:
+    assert request(app(raft=failing_check), "/livez")[::2] == (200, "ok\n")
+    assert request(app({"loop": failing_check}, raft=passing_check), "/livez")[0] == 503
 
 
-def test_checks_are_asked_anew() -> None:
-    answers = iter([good(), bad()])
-    probed = app(raft=lambda: next(answers))
-    assert [ask(probed, "/readyz")[0] for _ in range(2)] == [200, 503]
+def test_checks_run_on_every_probe() -> None:
+    results = iter([passing_check(), failing_check()])
+    probed = app(raft=lambda: next(results))
+    assert [request(probed, "/readyz")[0] for _ in range(2)] == [200, 503]
 
 
-def test_the_scrape() -> None:
-    status, headers, body = ask(app(), "/metrics")
+def test_serves_metrics() -> None:
+    status, headers, body = request(app(), "/metrics")
     assert status == 200
     assert headers["content-type"].startswith("text/plain; version=0.0.4")
     assert "durable_streams_appends_total 0.0\n" in body
@@ -92,9 +92,9 @@ def test_the_scrape() -> None:
         ("HEAD", "/livez", 200),
     ],
 )
-def test_anything_else(method: str, path: str, status: int) -> None:
-    found, headers, body = ask(app(), path, method)
-    assert found == status
+def test_other_methods_and_paths(method: str, path: str, status: int) -> None:
+    actual_status, headers, body = request(app(), path, method)
+    assert actual_status == status
     assert headers["x-content-type-options"] == "nosniff"
     assert "default-src 'none'" in headers["content-security-policy"]
     assert ("allow" in headers) == (status == 405)

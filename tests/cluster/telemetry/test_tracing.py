@@ -37,12 +37,14 @@ class Collector(TraceServiceServicer):
 
     def __init__(self) -> None:
         self.spans: dict[tuple[str, str], Span] = {}
-        self.came = threading.Event()
+        self.received = threading.Event()
 
     def Export(self, request: ExportTraceServiceRequest, context: Any) -> ExportTraceServiceResponse:  # noqa: N802
         for resource in request.resource_spans:
             service = next(
-                each.value.string_value for each in resource.resource.attributes if each.key == "service.name"
+                attribute.value.string_value
+                for attribute in resource.resource.attributes
+                if attribute.key == "service.name"
             )
             for scope in resource.scope_spans:
                 self.spans |= {(service, span.name): span for span in scope.spans if span.trace_id.hex() == TRACE}
@@ -50,7 +52,7 @@ class Collector(TraceServiceServicer):
 
 
 @contextmanager
-def collecting() -> Iterator[tuple[Collector, int]]:
+def running_collector() -> Iterator[tuple[Collector, int]]:
     server, collector = grpc.server(futures.ThreadPoolExecutor(2)), Collector()
     add_TraceServiceServicer_to_server(collector, server)
     port = server.add_insecure_port(f"{LOOPBACK}:0")
@@ -61,7 +63,7 @@ def collecting() -> Iterator[tuple[Collector, int]]:
         server.stop(None).wait()
 
 
-def traced(monkeypatch: pytest.MonkeyPatch, port: int) -> None:
+def set_otlp_endpoint(monkeypatch: pytest.MonkeyPatch, port: int) -> None:
     monkeypatch.setenv("OTEL_EXPORTER_OTLP_ENDPOINT", f"http://{LOOPBACK}:{port}")
 
 
@@ -75,9 +77,9 @@ class TracedGateway(GatewayServer):
         return super().environment() | {"DURABLE_STREAMS_TRACES": "true", "OTEL_SERVICE_NAME": "front"}
 
 
-def test_a_trace_goes_from_a_gateway_into_the_log(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    with collecting() as (collector, port):
-        traced(monkeypatch, port)
+def test_trace_spans_gateway_and_node_write_path(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    with running_collector() as (collector, port):
+        set_otlp_endpoint(monkeypatch, port)
         with running(TracedServer(tmp_path / "node")) as node:
             target = f"{LOOPBACK}:{node.ports['grpc']}"
             with running(TracedGateway(tmp_path / "gateway", [target])) as gateway:
@@ -95,16 +97,16 @@ def test_a_trace_goes_from_a_gateway_into_the_log(tmp_path: Path, monkeypatch: p
         assert len(spans) == 6
 
 
-def test_nobody_who_takes_spans_holds_up_the_end(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    traced(monkeypatch, *free_ports(1))
+def test_unreachable_collector_does_not_block_shutdown(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    set_otlp_endpoint(monkeypatch, *free_ports(1))
     with running(TracedServer(tmp_path)) as node:
         assert httpx.put(node.stream("s"), headers=TEXT).status_code == 201
         assert node.stop() == 0
 
 
-def test_without_opentelemetry_it_says_what_to_install(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_missing_opentelemetry_error_names_the_extra(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.delitem(sys.modules, "durable_streams_cluster.telemetry.otel", raising=False)
     monkeypatch.setitem(sys.modules, "opentelemetry", None)
     with pytest.raises(ConfigError, match=r"pip install 'durable-streams-cluster\[otel\]'"):
-        tracing.traces(wanted=True)
-    assert tracing.traces(wanted=False) is None
+        tracing.create_traces(enabled=True)
+    assert tracing.create_traces(enabled=False) is None

@@ -6,8 +6,8 @@ from contextlib import asynccontextmanager
 
 from durable_streams_cluster.common.ids import NodeId
 from durable_streams_cluster.config.schema import Address
-from durable_streams_cluster.transport.connection import HELLO, PAYLOAD, PONG, frame, heard, said
-from durable_streams_cluster.transport.handshake import LANE, Identity, introduce
+from durable_streams_cluster.transport.connection import HELLO, PAYLOAD, PONG, decode_hello, encode_frame, encode_hello
+from durable_streams_cluster.transport.handshake import LANE, PeerIdentity, build_hello
 from durable_streams_cluster.transport.send_queue import Lane
 
 Stream = tuple[asyncio.StreamReader, asyncio.StreamWriter]
@@ -19,29 +19,29 @@ async def read_frame(reader: asyncio.StreamReader) -> tuple[int, bytes]:
     return (await reader.readexactly(1))[0], await reader.readexactly(size - 1)
 
 
-async def dial(address: Address, *begin: bytes) -> Stream:
+async def dial(address: Address, *frames: bytes) -> Stream:
     """Open a connection and send the given frames."""
     reader, writer = await asyncio.open_connection(address.host, address.port)
-    writer.writelines(begin)
+    writer.writelines(frames)
     return reader, writer
 
 
-def greeting(who: Identity, target: str, lane: Lane = Lane.RAFT) -> bytes:
+def hello_frame(identity: PeerIdentity, target: str, lane: Lane = Lane.RAFT) -> bytes:
     """Return the handshake frame of a dialer."""
-    return frame(HELLO, said((*introduce(who, NodeId(target)), (LANE, lane.value))))
+    return encode_frame(HELLO, encode_hello((*build_hello(identity, NodeId(target)), (LANE, lane.value))))
 
 
-class Deaf:
+class FakePeer:
     """A listener that poses as node n2 of cluster c1."""
 
     id = NodeId("n2")
 
-    def __init__(self, says: Iterable[tuple[str, str]] | None = None) -> None:
-        self.says = introduce(Identity("c1", self.id, 1)) if says is None else says
+    def __init__(self, hello: Iterable[tuple[str, str]] | None = None) -> None:
+        self.hello = build_hello(PeerIdentity("c1", self.id, 1)) if hello is None else hello
         self.address = Address("127.0.0.1", 0)
         self._streams: dict[Lane, asyncio.Future[Stream]] = {}
 
-    async def take(self, lane: Lane) -> bytes:
+    async def read_payload(self, lane: Lane) -> bytes:
         """Read the next payload on ``lane``."""
         reader, _ = await self._stream(lane)
         while True:
@@ -52,37 +52,37 @@ class Deaf:
     def _stream(self, lane: Lane) -> "asyncio.Future[Stream]":
         return self._streams.setdefault(lane, asyncio.get_running_loop().create_future())
 
-    async def open(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+    async def serve(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         """Answer the handshake of an inbound connection, then keep the connection alive."""
         try:
             _, body = await read_frame(reader)
-            lane = Lane(dict(heard(body))[LANE])
-            writer.write(frame(HELLO, said(self.says)))
+            lane = Lane(dict(decode_hello(body))[LANE])
+            writer.write(encode_frame(HELLO, encode_hello(self.hello)))
             if not self._stream(lane).done():
                 self._stream(lane).set_result((reader, writer))
             while not writer.is_closing():
                 await asyncio.sleep(0.3)
-                writer.write(frame(PONG))
+                writer.write(encode_frame(PONG))
         finally:
             writer.transport.abort()
 
 
 @asynccontextmanager
-async def deaf_peer(deaf: Deaf | None = None) -> AsyncIterator[Deaf]:
+async def fake_peer(peer: FakePeer | None = None) -> AsyncIterator[FakePeer]:
     """Run a fake peer on a free loopback port."""
-    deaf = deaf or Deaf()
-    opened: set[asyncio.Task[None]] = set()
+    peer = peer or FakePeer()
+    tasks: set[asyncio.Task[None]] = set()
 
-    def begin(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        assert deaf is not None
-        opened.add(asyncio.create_task(deaf.open(reader, writer)))
+    def on_connection(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        assert peer is not None
+        tasks.add(asyncio.create_task(peer.serve(reader, writer)))
 
-    server = await asyncio.start_server(begin, "127.0.0.1", 0)
-    deaf.address = Address("127.0.0.1", server.sockets[0].getsockname()[1])
+    server = await asyncio.start_server(on_connection, "127.0.0.1", 0)
+    peer.address = Address("127.0.0.1", server.sockets[0].getsockname()[1])
     try:
-        yield deaf
+        yield peer
     finally:
         server.close()
-        for task in opened:
+        for task in tasks:
             task.cancel()
-        await asyncio.gather(*opened, return_exceptions=True)
+        await asyncio.gather(*tasks, return_exceptions=True)

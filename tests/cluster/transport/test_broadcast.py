@@ -9,81 +9,81 @@ import pytest
 
 from durable_streams_cluster.common.ids import NodeId
 from durable_streams_cluster.transport import broadcast
-from durable_streams_cluster.transport.broadcast import MARK, Broadcaster
+from durable_streams_cluster.transport.broadcast import BROADCAST_PREFIX, Broadcaster
 from tests.cluster.transport.harness import Node, run
 from tests.support.virtual_time_node import simulate
 
-Heard = list[tuple[str, bytes]]
+Messages = list[tuple[str, bytes]]
 
 
-class Wire:
+class FakeTransport:
     """A transport that delivers broadcast payloads to the other nodes synchronously."""
 
     def __init__(self) -> None:
-        self.told = list[bytes]()
-        self.delivered: list[Callable[[bytes], None]] = []
+        self.sent = list[bytes]()
+        self.receivers: list[Callable[[bytes], None]] = []
 
-    def tell_all(self, payload: bytes) -> None:
-        self.told.append(payload)
-        for deliver in self.delivered:
+    def broadcast(self, payload: bytes) -> None:
+        self.sent.append(payload)
+        for deliver in self.receivers:
             deliver(payload)
 
 
-def listener(node: Broadcaster) -> Heard:
-    heard: Heard = []
-    node.subscribe(object(), lambda where, words: heard.append((where, words)))
-    return heard
+def collect_messages(node: Broadcaster) -> Messages:
+    received: Messages = []
+    node.subscribe(object(), lambda topic, message: received.append((topic, message)))
+    return received
 
 
-def test_all_others_hear_it_once() -> None:
+def test_delivers_once_to_all_subscribers_except_publisher() -> None:
     async def main() -> None:
-        wire, back, raft = Wire(), Wire(), list[bytes]()
-        one, other = Broadcaster(wire.tell_all), Broadcaster(back.tell_all)
+        outbound, return_path, raft = FakeTransport(), FakeTransport(), list[bytes]()
+        one, other = Broadcaster(outbound.broadcast), Broadcaster(return_path.broadcast)
         deliver = other.intercept(lambda _, __, payload: raft.append(payload))
-        wire.delivered.append(lambda payload: deliver(NodeId("n1"), 1, payload))
-        me, mine = object(), Heard()
-        one.subscribe(me, lambda where, words: mine.append((where, words)))
-        here, there = listener(one), listener(other)
+        outbound.receivers.append(lambda payload: deliver(NodeId("n1"), 1, payload))
+        publisher, echoed = object(), Messages()
+        one.subscribe(publisher, lambda topic, message: echoed.append((topic, message)))
+        local, remote = collect_messages(one), collect_messages(other)
         for number in range(3):
-            one.publish(me, "a", b"%d" % number)
-        said = [("a", b"0"), ("a", b"1"), ("a", b"2")]
-        assert (mine, here, there) == ([], said, [])
+            one.publish(publisher, "a", b"%d" % number)
+        published = [("a", b"0"), ("a", b"1"), ("a", b"2")]
+        assert (echoed, local, remote) == ([], published, [])
         await asyncio.sleep(1)
-        assert there == said
-        assert len(wire.told) == 1, "messages published together must share a payload"
-        assert back.told == [], "received messages must not be broadcast again"
+        assert remote == published
+        assert len(outbound.sent) == 1, "messages published together must share a payload"
+        assert return_path.sent == [], "received messages must not be broadcast again"
         deliver(NodeId("n1"), 1, b"raft message")
         assert raft == [b"raft message"]
-        one.unsubscribe(me)
+        one.unsubscribe(publisher)
         other.publish(object(), "a", b"x")
-        assert mine == []
+        assert echoed == []
 
     simulate(main)
 
 
-def test_much_is_not_gathered(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_flushes_full_batch_immediately(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(broadcast, "MAX_BATCH_BYTES", 10)
 
     async def main() -> None:
-        wire = Wire()
-        node = Broadcaster(wire.tell_all)
+        outbound = FakeTransport()
+        node = Broadcaster(outbound.broadcast)
         for _ in range(4):
             node.publish(None, "a", b"12345")
-        assert len(wire.told) == 2
+        assert len(outbound.sent) == 2
         await asyncio.sleep(1)
-        assert len(wire.told) == 2
+        assert len(outbound.sent) == 2
 
     simulate(main)
 
 
-def test_what_cannot_be_read_hurts_nobody(caplog: pytest.LogCaptureFixture) -> None:
+def test_drops_malformed_broadcast(caplog: pytest.LogCaptureFixture) -> None:
     node = Broadcaster(None)
-    heard = listener(node)
+    received = collect_messages(node)
     deliver = node.intercept(lambda *_: None)
     with caplog.at_level(logging.WARNING):
         for junk in (b"", b"\xff", b"\x91\x01", b"\x91\x92\xa1\xff\xc4\x01a"):
-            deliver(NodeId("n1"), 1, MARK + junk)
-    assert heard == []
+            deliver(NodeId("n1"), 1, BROADCAST_PREFIX + junk)
+    assert received == []
     assert caplog.text.count("malformed broadcast") == 4
 
 
@@ -92,12 +92,12 @@ def test_broadcast_reaches_connected_peers() -> None:
         one, two = Node("one", "two"), Node("two", "one")
         async with AsyncExitStack() as stack:
             for node in (one, two):
-                await node.peers.start()
-                stack.push_async_callback(node.peers.stop)
-            one.peers.tell_all(b"dropped")
-            one.dials(two)
+                await node.transport.start()
+                stack.push_async_callback(node.transport.stop)
+            one.transport.broadcast(b"dropped")
+            one.dial(two)
             await one.until(lambda: one.is_connected(two))
-            one.peers.tell_all(b"delivered")
+            one.transport.broadcast(b"delivered")
             await two.until(lambda: two.received[one.id] == [b"delivered"])
 
     run(main())

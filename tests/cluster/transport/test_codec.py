@@ -4,95 +4,108 @@ import pytest
 
 from durable_streams_cluster.common.ids import Index, NodeId, Term
 from durable_streams_cluster.common.limits import MAX_ENTRY_BYTES, MIB, PeerLimits
-from durable_streams_cluster.raft import HeartbeatReply, Message, Room, VoteReply
+from durable_streams_cluster.raft import DiskPressure, HeartbeatReply, Message, VoteReply
 from durable_streams_cluster.replica.messages import (
-    Addressed,
-    AskRead,
-    Forward,
+    Envelope,
+    ForwardedBatch,
+    ForwardRejection,
     PeerMessage,
-    ReadAnswer,
-    Reason,
-    Refused,
+    ReadIndexRequest,
+    ReadIndexResponse,
+    RejectReason,
 )
-from durable_streams_cluster.replica.proposals import size_of
+from durable_streams_cluster.replica.proposals import estimate_size
 from durable_streams_cluster.storage.codecs import Origin, Proposal, encode_proposals
-from durable_streams_cluster.streams.commands import Append, Command, Compact, Create, Delete, Fork, Kept, Producer
+from durable_streams_cluster.streams.commands import (
+    Append,
+    Command,
+    Compact,
+    CompactedRecord,
+    Create,
+    Delete,
+    Fork,
+    Producer,
+)
 from durable_streams_cluster.streams.offsets import Offset
 from durable_streams_cluster.transport import codec
-from durable_streams_cluster.transport.send_queue import Kind, Lane, Outbox
+from durable_streams_cluster.transport.send_queue import Lane, PayloadKind, SendQueue
 
-N2, LAST = NodeId("n2"), 2**63 - 1
+N2, MAX_INT = NodeId("n2"), 2**63 - 1
 
 
 @pytest.mark.parametrize(
     "message",
     [
-        HeartbeatReply(Term(LAST), LAST, Room.NONE),
-        VoteReply(Term(LAST), Term(LAST), granted=True, pre=True),
+        HeartbeatReply(Term(MAX_INT), MAX_INT, DiskPressure.FULL),
+        VoteReply(Term(MAX_INT), Term(MAX_INT), granted=True, pre_vote=True),
     ],
 )
-def test_a_node_that_was_stopped_answers_all_that_came_meanwhile(message: Message) -> None:
+def test_splits_backlog_of_urgent_messages(message: Message) -> None:
     """Regression: the replies of a resumed node exceeded the heartbeat payload limit and crashed it."""
-    outbox = Outbox(Lane.RAFT, PeerLimits())
-    told = 0
-    for to, kind, payload in codec.pack([Addressed(N2, message)] * 5_000):
-        assert (to, kind) == (N2, Kind.HEARTBEAT)
-        assert outbox.put(payload, kind)
-        told += len(codec.unpack(payload).messages)
-    assert told == 5_000
+    queue = SendQueue(Lane.RAFT, PeerLimits())
+    count = 0
+    for to, kind, payload in codec.pack([Envelope(N2, message)] * 5_000):
+        assert (to, kind) == (N2, PayloadKind.HEARTBEAT)
+        assert queue.put(payload, kind)
+        count += len(codec.unpack(payload).messages)
+    assert count == 5_000
 
 
 PATH = "\u20ac" * 341
 """A path of the maximum length."""
-LONGEST = Append(
-    PATH, "t" * 256, b"x", True, bytes(256), Producer("\u00ff" * 256, LAST, LAST), Offset(10**16 - 1, 10**16 - 1)
+LARGEST_APPEND = Append(
+    PATH, "t" * 256, b"x", True, bytes(256), Producer("\u00ff" * 256, MAX_INT, MAX_INT), Offset(10**16 - 1, 10**16 - 1)
 )
-FORK = Fork(PATH, Offset(10**16 - 1, 10**16 - 1), LAST)
-MANY = 20_000
+FORK = Fork(PATH, Offset(10**16 - 1, 10**16 - 1), MAX_INT)
+MAX_PENDING = 20_000
 """The maximum number of pending writes on one node."""
 
 
-def forwards(command: Command) -> list[PeerMessage]:
+def forward_batches(command: Command) -> list[PeerMessage]:
     """Batch copies of ``command`` as a follower does when it forwards them."""
-    proposal = Proposal(Origin(LAST, LAST), command)
-    each = MAX_ENTRY_BYTES // size_of(command)
-    return [Forward((proposal,) * each, Term(1), 1, 0)] * (MANY // each)
+    proposal = Proposal(Origin(MAX_INT, MAX_INT), command)
+    per_batch = MAX_ENTRY_BYTES // estimate_size(command)
+    return [ForwardedBatch((proposal,) * per_batch, Term(1), 1, 0)] * (MAX_PENDING // per_batch)
 
 
 @pytest.mark.parametrize(
     "messages",
     [
-        forwards(LONGEST),
-        forwards(Create(PATH, "t" * 256, LAST, LAST, True, b"", FORK, LAST, LAST)),
-        forwards(Delete(PATH)),
-        [AskRead(LAST, (PATH,) * MANY, (PATH,) * MANY)],
-        [AskRead(LAST, (PATH,) * 100)] * 500,
-        [Refused(Reason.OVERLOADED, (LAST,) * 100, LAST, LAST, LAST)] * MANY,
-        [ReadAnswer(LAST, Index(LAST))] * MANY,
+        forward_batches(LARGEST_APPEND),
+        forward_batches(Create(PATH, "t" * 256, MAX_INT, MAX_INT, True, b"", FORK, MAX_INT, MAX_INT)),
+        forward_batches(Delete(PATH)),
+        [ReadIndexRequest(MAX_INT, (PATH,) * MAX_PENDING, (PATH,) * MAX_PENDING)],
+        [ReadIndexRequest(MAX_INT, (PATH,) * 100)] * 500,
+        [ForwardRejection(RejectReason.OVERLOADED, (MAX_INT,) * 100, MAX_INT, MAX_INT, MAX_INT)] * MAX_PENDING,
+        [ReadIndexResponse(MAX_INT, Index(MAX_INT))] * MAX_PENDING,
     ],
     ids=["appends", "creates", "deletes", "one large read", "reads", "rejections", "read responses"],
 )
-def test_whatever_clients_ask_for_fits_its_stream(messages: list[PeerMessage]) -> None:
+def test_largest_client_requests_fit_their_lane(messages: list[PeerMessage]) -> None:
     """Regression: creating thousands of streams with long names at once crashed a follower."""
-    boxes = {lane: Outbox(lane, PeerLimits()) for lane in Lane}
+    queues = {lane: SendQueue(lane, PeerLimits()) for lane in Lane}
     count = 0
-    for _, kind, payload in codec.pack(Addressed(N2, message) for message in messages):
-        boxes[kind.lane].check(payload, kind)
+    for _, kind, payload in codec.pack(Envelope(N2, message) for message in messages):
+        queues[kind.lane].check_size(payload, kind)
         count += len(codec.unpack(payload).messages)
     assert count == len(messages)
 
 
 @pytest.mark.parametrize("size", [10, 2 * MIB])
-def test_a_part_of_a_compacted_stream_fits_its_stream(size: int) -> None:
+def test_compact_command_fits_its_lane(size: int) -> None:
     """Regression: the size estimate omitted retained data, so a former leader crashed forwarding a large part."""
-    command = Compact(PATH, LAST, LAST, tuple(Kept(LAST, bytes(size)) for _ in range(100_000 // size or 1)))
-    assert size_of(command) >= len(encode_proposals([Proposal(Origin(LAST, LAST), command)]))
-    ((_, kind, payload),) = codec.pack([Addressed(N2, Forward((Proposal(Origin(1, 1), command),), Term(1), 1, 0))])
-    assert Outbox(kind.lane, PeerLimits()).put(payload, kind)
+    command = Compact(
+        PATH, MAX_INT, MAX_INT, tuple(CompactedRecord(MAX_INT, bytes(size)) for _ in range(100_000 // size or 1))
+    )
+    assert estimate_size(command) >= len(encode_proposals([Proposal(Origin(MAX_INT, MAX_INT), command)]))
+    ((_, kind, payload),) = codec.pack(
+        [Envelope(N2, ForwardedBatch((Proposal(Origin(1, 1), command),), Term(1), 1, 0))]
+    )
+    assert SendQueue(kind.lane, PeerLimits()).put(payload, kind)
 
 
-def test_the_newest_is_last() -> None:
-    messages = [Addressed(N2, HeartbeatReply(Term(1), number)) for number in range(500)]
+def test_preserves_message_order_across_payloads() -> None:
+    messages = [Envelope(N2, HeartbeatReply(Term(1), number)) for number in range(500)]
     payloads = [payload for _, _, payload in codec.pack(messages)]
-    found = [each for payload in payloads for each in codec.unpack(payload).messages]
-    assert [each.round for each in found if isinstance(each, HeartbeatReply)] == list(range(500))
+    decoded = [message for payload in payloads for message in codec.unpack(payload).messages]
+    assert [message.round for message in decoded if isinstance(message, HeartbeatReply)] == list(range(500))

@@ -6,34 +6,34 @@ import pytest
 
 from durable_streams_cluster.common.ids import NodeId
 from durable_streams_cluster.common.limits import PeerLimits
-from durable_streams_cluster.transport.peers import Kind, Lane
-from tests.cluster.transport.harness import Node, process, run, started
+from durable_streams_cluster.transport.peers import Lane, PayloadKind
+from tests.cluster.transport.harness import Node, peer_process, run, started
 
 pytestmark = pytest.mark.integration
 
 # Short timeouts keep the test fast. Its correctness does not depend on them.
-SOON = {"keepalive_s": 0.2, "keepalive_timeout_s": 0.3, "handshake_timeout_s": 0.5}
+SHORT_TIMEOUTS = {"keepalive_s": 0.2, "keepalive_timeout_s": 0.3, "handshake_timeout_s": 0.5}
 
 
-def test_a_stopped_process_is_noticed_and_found_again() -> None:
+def test_detects_paused_peer_and_reconnects() -> None:
     peer = NodeId("n2")
 
     async def main() -> None:
-        one = Node("n1", "n2", limits=PeerLimits(**SOON))
+        one = Node("n1", "n2", limits=PeerLimits(**SHORT_TIMEOUTS))
         async with started(one):
-            with process(one.address, SOON) as (child, address):
-                one.peers.readdress(peer, address)
+            with peer_process(one.address, SHORT_TIMEOUTS) as (child, address):
+                one.transport.update_address(peer, address)
                 await one.until(lambda: len(one.connected) == 2)
                 child.send_signal(signal.SIGSTOP)
-                await one.until(lambda: not any(lane.connected for lane in one.peers.status()[peer].values()))
+                await one.until(lambda: not any(lane.connected for lane in one.transport.status()[peer].values()))
                 assert "n2" in one.lost
-                assert not one.peers.send(peer, b"x", Kind.RAFT)
+                assert not one.transport.send(peer, b"x", PayloadKind.RAFT)
                 await one.until(
                     lambda: one.error("n2") == one.error("n2", Lane.BULK) == "handshake timed out after 0.5 s"
                 )
                 one.connected.clear()
                 child.send_signal(signal.SIGCONT)
                 await one.until(lambda: len(one.connected) == 2)
-                assert one.peers.send(peer, b"x", Kind.RAFT)
+                assert one.transport.send(peer, b"x", PayloadKind.RAFT)
 
     run(main())

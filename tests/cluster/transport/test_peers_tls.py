@@ -7,19 +7,19 @@ import pytest
 
 from durable_streams_cluster.common.ids import NodeId
 from durable_streams_cluster.common.limits import PeerLimits
-from durable_streams_cluster.net.tls import Certificates
-from durable_streams_cluster.replica.bootstrap import Said
-from durable_streams_cluster.transport.peers import Kind
+from durable_streams_cluster.net.tls import TlsReloader
+from durable_streams_cluster.replica.bootstrap import BootstrapInfo
+from durable_streams_cluster.transport.peers import PayloadKind
 from durable_streams_cluster.transport.rpc_client import PeerRpcClient
 from tests.cluster.transport.harness import Node, connected, run, started
-from tests.support.certificates import Office
+from tests.support.certificates import CertificateAuthority
 
 
-def test_payloads_arrive_in_order_small_and_large(tmp_path: Path) -> None:
+def test_delivers_small_and_large_payloads_over_tls(tmp_path: Path) -> None:
     async def main() -> None:
-        office = Office(tmp_path)
+        authority = CertificateAuthority(tmp_path)
         one, two = (
-            Node(name, other, certificates=Certificates(office.files(name, asks=True)))
+            Node(name, other, certificates=TlsReloader(authority.files(name, verify_peers=True)))
             for name, other in (("n1", "n2"), ("n2", "n1"))
         )
         async with connected(one, two):
@@ -27,27 +27,29 @@ def test_payloads_arrive_in_order_small_and_large(tmp_path: Path) -> None:
             for number, payload in enumerate(payloads):
                 assert one.send(two, payload)
                 if not number % 100:
-                    assert one.send(two, payload + b"-" * 1_000_000, Kind.BULK)
+                    assert one.send(two, payload + b"-" * 1_000_000, PayloadKind.BULK)
                     await asyncio.sleep(0)
             await two.until(lambda: len(two.received[one.id]) == 505)
-            assert [each for each in two.received[one.id] if len(each) < 10] == payloads
+            assert [item for item in two.received[one.id] if len(item) < 10] == payloads
 
     run(main())
 
 
 @pytest.mark.parametrize("certificate", ["other CA", "none"])
-def test_who_is_not_of_this_cluster_is_not_heard(tmp_path: Path, certificate: str) -> None:
+def test_rejects_peer_without_trusted_certificate(tmp_path: Path, certificate: str) -> None:
     async def main() -> None:
-        office, other = Office(tmp_path), Office(tmp_path, "other")
-        one = Node("n1", "n2", certificates=Certificates(office.files("n1", asks=True)))
-        papers = Certificates(other.files("n2", asks=True)) if certificate != "none" else None
-        two = Node("n2", "n1", certificates=papers)
+        authority, other = CertificateAuthority(tmp_path), CertificateAuthority(tmp_path, "other")
+        one = Node("n1", "n2", certificates=TlsReloader(authority.files("n1", verify_peers=True)))
+        certificates = TlsReloader(other.files("n2", verify_peers=True)) if certificate != "none" else None
+        two = Node("n2", "n1", certificates=certificates)
         async with started(one, two):
-            await one.until(lambda: len(one.pauses) > 4)
-            await two.until(lambda: len(two.pauses) > 4)
+            await one.until(lambda: len(one.backoffs) > 4)
+            await two.until(lambda: len(two.backoffs) > 4)
             assert not one.connected
             assert not two.connected
             with pytest.raises(ConnectionError):
-                await PeerRpcClient(PeerLimits(), papers).introduce(str(one.address), Said(NodeId("n2"), 2, "c1"))
+                await PeerRpcClient(PeerLimits(), certificates).exchange_bootstrap_info(
+                    str(one.address), BootstrapInfo(NodeId("n2"), 2, "c1")
+                )
 
     run(main())

@@ -13,21 +13,21 @@ from pathlib import Path
 
 from tests.support.server_process import ROOT
 
-NAME = "localhost/durable-streams:test"
+IMAGE_NAME = "localhost/durable-streams:test"
 # Host files that pip may need to reach the package index. Missing files are skipped.
 SECRETS = {"pip": Path("/etc/pip.conf"), "ca": Path("/etc/ssl/certs/ca-certificates.crt")}
-STORE = ROOT / ".cache" / "containers"
+STORAGE_DIR = ROOT / ".cache" / "containers"
 """Private container storage, which keeps the tests away from the host's images."""
 ENVIRONMENT = {
     "BUILDAH_ISOLATION": "chroot",
     "ENGINE": "buildah",
-    "CONTAINERS_STORAGE_CONF": str(STORE / "storage.conf"),
+    "CONTAINERS_STORAGE_CONF": str(STORAGE_DIR / "storage.conf"),
 }
 
 
 def run(*command: str, quiet: bool = True) -> str:
     """Run a command and return its output. If it fails, raise AssertionError with the output."""
-    done = subprocess.run(
+    result = subprocess.run(
         command,
         cwd=ROOT,
         env=os.environ | ENVIRONMENT,
@@ -36,28 +36,28 @@ def run(*command: str, quiet: bool = True) -> str:
         text=True,
         check=False,
     )
-    assert done.returncode == 0, f"{' '.join(command)}: {(done.stderr + done.stdout)[-3_000:]}"
-    return done.stdout.strip() if quiet else done.stdout + done.stderr
+    assert result.returncode == 0, f"{' '.join(command)}: {(result.stderr + result.stdout)[-3_000:]}"
+    return result.stdout.strip() if quiet else result.stdout + result.stderr
 
 
-def base_name() -> str:
-    first = next(
+def read_base_image_name() -> str:
+    base_line = next(
         line for line in (ROOT / "cluster" / "Dockerfile").read_text().splitlines() if line.startswith("ARG BASE=")
     )
-    return first.partition("=")[2]
+    return base_line.partition("=")[2]
 
 
-def _make_base(name: str) -> None:
-    STORE.mkdir(parents=True, exist_ok=True)
-    places = f'driver = ""\ngraphroot = "{STORE}/graph"\nrunroot = "{STORE}/run"\n'
-    (STORE / "storage.conf").write_text(f"[storage]\n{places}")
+def _build_base_image(name: str) -> None:
+    STORAGE_DIR.mkdir(parents=True, exist_ok=True)
+    options = f'driver = ""\ngraphroot = "{STORAGE_DIR}/graph"\nrunroot = "{STORAGE_DIR}/run"\n'
+    (STORAGE_DIR / "storage.conf").write_text(f"[storage]\n{options}")
     if name in run("buildah", "images", "--format", "{{.Name}}:{{.Tag}}").splitlines():
         return
-    with tempfile.TemporaryDirectory() as folder:
-        run("debootstrap", "--variant=minbase", "bookworm", folder)
+    with tempfile.TemporaryDirectory() as directory:
+        run("debootstrap", "--variant=minbase", "bookworm", directory)
         container = run("buildah", "from", "scratch")
-        place = run("buildah", "mount", container)
-        run("cp", "-a", f"{folder}/.", place)
+        mount_point = run("buildah", "mount", container)
+        run("cp", "-a", f"{directory}/.", mount_point)
         run("buildah", "umount", container)
         run("buildah", "commit", "--quiet", "--rm", container, name)
 
@@ -67,10 +67,10 @@ def build() -> str:
     """Build the image and return its name."""
     for program in ("buildah", "debootstrap"):
         assert shutil.which(program), f"needs {program}: apt-get install -y {program}"
-    _make_base(base_name())
+    _build_base_image(read_base_image_name())
     secrets = " ".join(f"--secret id={name},src={path}" for name, path in SECRETS.items() if path.exists())
-    run("make", "image", f"IMAGE={NAME}", f"ARGS=--pull=never {secrets}")
-    return NAME
+    run("make", "image", f"IMAGE={IMAGE_NAME}", f"ARGS=--pull=never {secrets}")
+    return IMAGE_NAME
 
 
 class Container:

@@ -17,7 +17,7 @@ class Probe:
     port: int
     period_s: float
     timeout_s: float
-    failures: int
+    failure_threshold: int
 
 
 @dataclass(frozen=True)
@@ -50,20 +50,20 @@ class Pod:
     pre_stop: Sequence[str] = field(default_factory=list)
     subdomain: str = "none"
     """The headless Service that gives the pod its DNS name."""
-    volumes_of: int | None = None
+    fs_group: int | None = None
     """The group that may write to the pod's volumes (``fsGroup``)."""
     working_dir: str = "/"
 
 
-def of_workload(objects: Sequence[Object], workload: Object, name: str, extra_env: Mapping[str, str]) -> Pod:
+def pod_from_workload(objects: Sequence[Object], workload: Object, name: str, extra_env: Mapping[str, str]) -> Pod:
     """Build a pod of a StatefulSet or Deployment. ``extra_env`` holds the Service links that Kubernetes injects."""
-    claims = [each["metadata"]["name"] for each in workload["spec"].get("volumeClaimTemplates", ())]
+    claims = [claim["metadata"]["name"] for claim in workload["spec"].get("volumeClaimTemplates", ())]
     template = workload["spec"]["template"]
-    pod = of_template(objects, template["spec"], name, template["metadata"]["labels"], extra_env, claims)
+    pod = pod_from_spec(objects, template["spec"], name, template["metadata"]["labels"], extra_env, claims)
     return replace(pod, subdomain=workload["spec"].get("serviceName", "none"))
 
 
-def of_template(
+def pod_from_spec(
     objects: Sequence[Object],
     spec: Object,
     name: str,
@@ -73,54 +73,54 @@ def of_template(
 ) -> Pod:
     """Build a pod from its spec. Fail on unsupported fields, which would otherwise go untested."""
     (container,) = spec["containers"]
-    assert not spec.keys() - KNOWN_OF_POD, spec.keys() - KNOWN_OF_POD
-    assert not container.keys() - KNOWN_OF_CONTAINER, container.keys() - KNOWN_OF_CONTAINER
+    assert not spec.keys() - SUPPORTED_POD_FIELDS, spec.keys() - SUPPORTED_POD_FIELDS
+    assert not container.keys() - SUPPORTED_CONTAINER_FIELDS, container.keys() - SUPPORTED_CONTAINER_FIELDS
     security = spec["securityContext"]
     assert security["runAsNonRoot"]
     assert container["securityContext"]["readOnlyRootFilesystem"]
     ports = {port["name"]: port["containerPort"] for port in container.get("ports", ())}
     env = dict(extra_env)
-    for each in container.get("env", ()):
-        env[each["name"]] = _expand(_value(objects, each, name), env)
+    for entry in container.get("env", ()):
+        env[entry["name"]] = _expand(_resolve_variable(objects, entry, name), env)
     pre_stop = container.get("lifecycle", {}).get("preStop", {}).get("exec", {}).get("command", [])
     return Pod(
         name=name,
         image=container["image"],
-        command=[*container["command"], *(_expand(word, env) for word in container.get("args", ()))],
+        command=[*container["command"], *(_expand(argument, env) for argument in container.get("args", ()))],
         env=env,
-        mounts=[_mount(objects, spec, name, claims, each) for each in container.get("volumeMounts", ())],
+        mounts=[_build_mount(objects, spec, name, claims, entry) for entry in container.get("volumeMounts", ())],
         labels=labels,
         ports=ports,
         user=security["runAsUser"],
         group=security["runAsGroup"],
         grace_s=spec.get("terminationGracePeriodSeconds", 30),
-        startup=_probe(container.get("startupProbe"), ports),
-        liveness=_probe(container.get("livenessProbe"), ports),
-        readiness=_probe(container.get("readinessProbe"), ports),
+        startup=_build_probe(container.get("startupProbe"), ports),
+        liveness=_build_probe(container.get("livenessProbe"), ports),
+        readiness=_build_probe(container.get("readinessProbe"), ports),
         pre_stop=pre_stop,
-        volumes_of=security["fsGroup"],
+        fs_group=security["fsGroup"],
         working_dir=container.get("workingDir", "/"),
     )
 
 
-KNOWN_OF_POD = {
+SUPPORTED_POD_FIELDS = {
     *("containers", "volumes", "securityContext", "terminationGracePeriodSeconds", "serviceAccountName"),
     *("automountServiceAccountToken", "enableServiceLinks", "affinity", "topologySpreadConstraints", "restartPolicy"),
 }
-KNOWN_OF_CONTAINER = {
+SUPPORTED_CONTAINER_FIELDS = {
     *("name", "image", "imagePullPolicy", "command", "args", "env", "ports", "volumeMounts", "resources"),
     *("securityContext", "workingDir", "startupProbe", "livenessProbe", "readinessProbe", "lifecycle"),
 }
 
 
-def _value(objects: Iterable[Object], variable: Object, pod: str) -> str:
+def _resolve_variable(objects: Iterable[Object], variable: Object, pod: str) -> str:
     if "value" in variable:
         return str(variable["value"])
     match variable["valueFrom"]:
         case {"fieldRef": {"fieldPath": "metadata.name"}}:
             return pod
         case {"configMapKeyRef": {"name": name, "key": key}}:
-            return str(_data(objects, "ConfigMap", name)[key])
+            return str(_get_data(objects, "ConfigMap", name)[key])
     raise AssertionError(f"unsupported environment variable source: {variable}")
 
 
@@ -129,41 +129,43 @@ def _expand(text: str, env: Mapping[str, str]) -> str:
     return re.sub(r"\$\((\w+)\)", lambda reference: env.get(reference[1], reference[0]), text)
 
 
-def _data(objects: Iterable[Object], kind: str, name: str) -> Mapping[str, str]:
-    (found,) = (each for each in objects if each["kind"] == kind and each["metadata"]["name"] == name)
-    data: Mapping[str, str] = found["stringData" if kind == "Secret" else "data"]
+def _get_data(objects: Iterable[Object], kind: str, name: str) -> Mapping[str, str]:
+    (manifest,) = (
+        candidate for candidate in objects if candidate["kind"] == kind and candidate["metadata"]["name"] == name
+    )
+    data: Mapping[str, str] = manifest["stringData" if kind == "Secret" else "data"]
     return data
 
 
-def _mount(objects: Iterable[Object], spec: Object, pod: str, claims: Sequence[str], mount: Object) -> Mount:
+def _build_mount(objects: Iterable[Object], spec: Object, pod: str, claims: Sequence[str], mount: Object) -> Mount:
     path, name = mount["mountPath"], mount["name"]
     if name in claims:
         return Mount(path, claim=f"{name}-{pod}")
-    (volume,) = (each for each in spec["volumes"] if each["name"] == name)
+    (volume,) = (candidate for candidate in spec["volumes"] if candidate["name"] == name)
     if "configMap" in volume:
-        return Mount(path, files=_data(objects, "ConfigMap", volume["configMap"]["name"]), read_only=True)
+        return Mount(path, files=_get_data(objects, "ConfigMap", volume["configMap"]["name"]), read_only=True)
     if "secret" in volume:
-        return Mount(path, files=_data(objects, "Secret", volume["secret"]["secretName"]), read_only=True)
+        return Mount(path, files=_get_data(objects, "Secret", volume["secret"]["secretName"]), read_only=True)
     assert "emptyDir" in volume, volume
     return Mount(path)
 
 
-def _probe(probe: Object | None, ports: Mapping[str, int]) -> Probe | None:
+def _build_probe(probe: Object | None, ports: Mapping[str, int]) -> Probe | None:
     if probe is None:
         return None
     get = probe["httpGet"]
-    times = (probe["periodSeconds"], probe["timeoutSeconds"], probe["failureThreshold"])
-    return Probe(get.get("scheme", "HTTP"), get["path"], ports[get["port"]], *times)
+    timing = (probe["periodSeconds"], probe["timeoutSeconds"], probe["failureThreshold"])
+    return Probe(get.get("scheme", "HTTP"), get["path"], ports[get["port"]], *timing)
 
 
 def service_links(objects: Iterable[Object], addresses: Mapping[str, str]) -> dict[str, str]:
     """Return the variables that Kubernetes injects into every container unless ``enableServiceLinks`` is false."""
     env = {}
-    for each in objects:
-        if each["kind"] != "Service" or (address := addresses.get(each["metadata"]["name"])) is None:
+    for manifest in objects:
+        if manifest["kind"] != "Service" or (address := addresses.get(manifest["metadata"]["name"])) is None:
             continue
-        prefix = re.sub("[-.]", "_", each["metadata"]["name"]).upper()
-        ports = each["spec"]["ports"]
+        prefix = re.sub("[-.]", "_", manifest["metadata"]["name"]).upper()
+        ports = manifest["spec"]["ports"]
         env |= {f"{prefix}_SERVICE_HOST": address, f"{prefix}_SERVICE_PORT": str(ports[0]["port"])}
         env[f"{prefix}_PORT"] = f"tcp://{address}:{ports[0]['port']}"
         for port in ports:

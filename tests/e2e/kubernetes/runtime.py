@@ -17,7 +17,7 @@ from tests.e2e.kubernetes.pods import Mount, Pod
 PATH = "/opt/durable-streams/bin:/usr/local/bin:/usr/bin:/bin"
 
 
-class Running:
+class ContainerProcess:
     """A running or exited container."""
 
     def __init__(self, pod: Pod, process: asyncio.subprocess.Process, log: Path) -> None:
@@ -30,10 +30,10 @@ class Running:
         return self._process.pid
 
     @property
-    def runs(self) -> bool:
+    def is_running(self) -> bool:
         return self._process.returncode is None
 
-    async def ended(self) -> int:
+    async def wait(self) -> int:
         return await self._process.wait()
 
     async def execute(self, *command: str) -> tuple[int, str]:
@@ -50,9 +50,9 @@ class Running:
             stdout=asyncio.subprocess.PIPE,
             stderr=asyncio.subprocess.STDOUT,
         )
-        said, _ = await child.communicate()
+        output, _ = await child.communicate()
         assert child.returncode is not None
-        return child.returncode, said.decode()
+        return child.returncode, output.decode()
 
     async def stop(self) -> int:
         """Terminate the container like the kubelet (preStop hook, then SIGTERM) and return its exit code.
@@ -62,16 +62,16 @@ class Running:
         """
         async with asyncio.timeout(self.pod.grace_s):
             if self.pod.pre_stop:
-                code, said = await self.execute(*self.pod.pre_stop)
-                assert code == 0, said
+                code, output = await self.execute(*self.pod.pre_stop)
+                assert code == 0, output
             self._process.send_signal(signal.SIGTERM)
-            return await self.ended()
+            return await self.wait()
 
     async def kill(self) -> None:
         """Kill the container with SIGKILL."""
         with contextlib.suppress(ProcessLookupError):
             self._process.kill()
-        await self.ended()
+        await self.wait()
 
 
 def environment(pod: Pod) -> dict[str, str]:
@@ -80,20 +80,20 @@ def environment(pod: Pod) -> dict[str, str]:
 
 
 async def start(
-    pod: Pod, root: Path, namespace: Sequence[str], folder: Path, volumes: Path, hosts: Mapping[str, Sequence[str]]
-) -> Running:
+    pod: Pod, root: Path, namespace: Sequence[str], directory: Path, volumes: Path, hosts: Mapping[str, Sequence[str]]
+) -> ContainerProcess:
     """Start the container.
 
     Args:
         pod: The pod to run.
         root: The image's root file system.
         namespace: The command prefix that enters the pod's network namespace.
-        folder: A scratch directory for this run.
+        directory: A scratch directory for this run.
         volumes: The directory that holds persistent volumes.
         hosts: Host names by IP address.
     """
-    script = _prepare(pod, root, folder, volumes, hosts)
-    log = folder / "log"
+    script = _prepare_start_script(pod, root, directory, volumes, hosts)
+    log = directory / "log"
     with log.open("wb") as output:
         process = await asyncio.create_subprocess_exec(
             *namespace,
@@ -103,45 +103,49 @@ async def start(
             stdout=output,
             stderr=asyncio.subprocess.STDOUT,
         )
-    return Running(pod, process, log)
+    return ContainerProcess(pod, process, log)
 
 
-def _prepare(pod: Pod, root: Path, folder: Path, volumes: Path, hosts: Mapping[str, Sequence[str]]) -> str:
+def _prepare_start_script(
+    pod: Pod, root: Path, directory: Path, volumes: Path, hosts: Mapping[str, Sequence[str]]
+) -> str:
     """Create the mount sources, and return a shell script that mounts them and executes the pod's command."""
-    folder.mkdir(parents=True)
-    place = folder / "root"
-    place.mkdir()
-    (folder / "hosts").write_text("127.0.0.1 localhost\n" + "".join(f"{a} {' '.join(n)}\n" for a, n in hosts.items()))
+    directory.mkdir(parents=True)
+    rootfs = directory / "root"
+    rootfs.mkdir()
+    (directory / "hosts").write_text(
+        "127.0.0.1 localhost\n" + "".join(f"{a} {' '.join(n)}\n" for a, n in hosts.items())
+    )
     lines = [
         "set -e",
         "mount --make-rprivate /",
-        f"mount --bind {root} {place}",
-        f"mount --bind {folder}/hosts {place}/etc/hosts",
-        f"mount -t proc proc {place}/proc",
-        f"mount --rbind /dev {place}/dev",
+        f"mount --bind {root} {rootfs}",
+        f"mount --bind {directory}/hosts {rootfs}/etc/hosts",
+        f"mount -t proc proc {rootfs}/proc",
+        f"mount --rbind /dev {rootfs}/dev",
     ]
     for number, mount in enumerate(pod.mounts):
         # The image lacks these mount points. A real runtime creates them in the container's writable layer; here they
         # are created in the root file system that all pods share.
         (root / mount.path.lstrip("/")).mkdir(parents=True, exist_ok=True)
-        source = _source(pod, mount, folder / f"mount{number}", volumes)
-        lines.append(f"mount --bind {source} {place}{mount.path}")
+        source = _create_mount_source(pod, mount, directory / f"mount{number}", volumes)
+        lines.append(f"mount --bind {source} {rootfs}{mount.path}")
         if mount.read_only:
-            lines.append(f"mount -o remount,bind,ro {place}{mount.path}")
-    entered = ["sh", "-c", f'cd {pod.working_dir} && exec "$@"', "sh", *pod.command]
-    groups = [] if pod.volumes_of is None else [f"--groups={pod.volumes_of}"]
-    command = ["chroot", f"--userspec={pod.user}:{pod.group}", *groups, str(place), *entered]
-    return "\n".join([*lines, f"mount -o remount,bind,ro {place}", f"exec {shlex.join(command)}"])
+            lines.append(f"mount -o remount,bind,ro {rootfs}{mount.path}")
+    entrypoint = ["sh", "-c", f'cd {pod.working_dir} && exec "$@"', "sh", *pod.command]
+    groups = [] if pod.fs_group is None else [f"--groups={pod.fs_group}"]
+    command = ["chroot", f"--userspec={pod.user}:{pod.group}", *groups, str(rootfs), *entrypoint]
+    return "\n".join([*lines, f"mount -o remount,bind,ro {rootfs}", f"exec {shlex.join(command)}"])
 
 
-def _source(pod: Pod, mount: Mount, own: Path, volumes: Path) -> Path:
-    place = volumes / mount.claim if mount.claim else own
-    place.mkdir(exist_ok=True)
+def _create_mount_source(pod: Pod, mount: Mount, scratch_dir: Path, volumes: Path) -> Path:
+    source = volumes / mount.claim if mount.claim else scratch_dir
+    source.mkdir(exist_ok=True)
     for name, text in (mount.files or {}).items():
-        (place / name).write_text(text)
-    if pod.volumes_of is not None:  # Like the kubelet: owned by root and writable by the group.
-        os.chown(place, 0, pod.volumes_of)
-        place.chmod(0o2775)
+        (source / name).write_text(text)
+    if pod.fs_group is not None:  # Like the kubelet: owned by root and writable by the group.
+        os.chown(source, 0, pod.fs_group)
+        source.chmod(0o2775)
     else:
-        os.chown(place, pod.user, pod.group)
-    return place
+        os.chown(source, pod.user, pod.group)
+    return source

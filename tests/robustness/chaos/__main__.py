@@ -13,8 +13,8 @@ import sys
 import tempfile
 from pathlib import Path
 
-from tests.robustness.chaos.kinds import ALL, KINDS
-from tests.robustness.chaos.run import HEADER, Verdict, run
+from tests.robustness.chaos.kinds import ALL_KINDS, KINDS
+from tests.robustness.chaos.run import HEADER, RunResult, run
 
 
 def main() -> int:
@@ -26,19 +26,19 @@ def main() -> int:
     parser.add_argument("--seed", default=secrets.token_hex(4), help="replay a run's random choices (not its timing)")
     parser.add_argument("--folder", type=Path, help="directory for histories and data; kept after the run")
     options = parser.parse_args()
-    chosen = list(ALL) if options.kind == "all" else options.kind.split(",")
-    if unknown := [name for name in chosen if name not in KINDS]:
+    selected = list(ALL_KINDS) if options.kind == "all" else options.kind.split(",")
+    if unknown := [name for name in selected if name not in KINDS]:
         parser.error(f"unknown kind {', '.join(unknown)}; choose from: {', '.join(KINDS)}")
     folder = options.folder or Path(tempfile.mkdtemp(prefix="chaos-"))
-    print(f"--kind {','.join(chosen)} --nodes {options.nodes} --seed {options.seed} --folder {folder}", flush=True)
+    print(f"--kind {','.join(selected)} --nodes {options.nodes} --seed {options.seed} --folder {folder}", flush=True)
     # Turn SIGTERM into SystemExit, so that cleanup still removes the processes and network namespaces.
     signal.signal(signal.SIGTERM, lambda *_: sys.exit(128 + signal.SIGTERM))
-    verdicts: list[Verdict] = []
-    reasons = {name: KINDS[name].world.missing() for name in chosen}
-    for name in (name for name in chosen if not reasons[name]):
+    results: list[RunResult] = []
+    skip_reasons = {name: KINDS[name].environment.unavailable_reason() for name in selected}
+    for name in (name for name in selected if not skip_reasons[name]):
         print(f"\n{name}", flush=True)
-        seconds = options.minutes * 60 / len(chosen)
-        verdicts.append(
+        seconds = options.minutes * 60 / len(selected)
+        results.append(
             asyncio.run(
                 run(
                     name,
@@ -48,27 +48,27 @@ def main() -> int:
                     options.seed,
                     seconds=seconds,
                     times=options.times,
-                    say=lambda line: print(line, flush=True),
+                    log=lambda line: print(line, flush=True),
                 )
             )
         )
     print(f"\n{HEADER}")
-    for verdict in verdicts:
-        print(verdict)
-    for name, reason in reasons.items():
+    for result in results:
+        print(result)
+    for name, reason in skip_reasons.items():
         if reason:
             print(f"| {name} | did not run: {reason} |")
-    wrong = [
-        f"{verdict.kind}: {violation}"
-        for verdict in verdicts
-        for violation in (*verdict.wrong, *verdict.other, *verdict.late)
+    violations = [
+        f"{result.kind}: {violation}"
+        for result in results
+        for violation in (*result.history_violations, *result.other_violations, *result.timing_violations)
     ]
-    for violation in wrong[:100]:
+    for violation in violations[:100]:
         print(f"- {violation}")
-    if not wrong and options.folder is None:
+    if not violations and options.folder is None:
         shutil.rmtree(folder)
-    print("PASSED" if not wrong else f"FAILED: see {folder}")
-    return int(bool(wrong))
+    print("PASSED" if not violations else f"FAILED: see {folder}")
+    return int(bool(violations))
 
 
 if __name__ == "__main__":

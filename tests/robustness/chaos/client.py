@@ -14,11 +14,11 @@ class NotSentError(Exception):
     """The connection failed, so the request was not sent."""
 
 
-class BrokenError(Exception):
+class IncompleteResponseError(Exception):
     """The connection closed or timed out before the response was complete."""
 
 
-class Answer(NamedTuple):
+class Response(NamedTuple):
     status: int
     headers: dict[bytes, bytes]
     body: bytes
@@ -40,12 +40,12 @@ class Answer(NamedTuple):
             return ""
 
 
-class _Link(asyncio.Protocol):
+class _BufferedProtocol(asyncio.Protocol):
     """A connection with a receive buffer and at most one waiting reader."""
 
     def __init__(self) -> None:
         self.buffer = bytearray()
-        self.ended = False
+        self.is_closed = False
         self.transport: asyncio.Transport | None = None
         self._waiter: asyncio.Future[None] | None = None
 
@@ -58,53 +58,53 @@ class _Link(asyncio.Protocol):
         self._wake()
 
     def eof_received(self) -> bool:
-        self.ended = True
+        self.is_closed = True
         self._wake()
         return False
 
     def connection_lost(self, exc: Exception | None) -> None:
-        self.ended = True
+        self.is_closed = True
         self._wake()
 
     def _wake(self) -> None:
         if self._waiter is not None and not self._waiter.done():
             self._waiter.set_result(None)
 
-    async def more(self, until: float) -> None:
+    async def wait_for_data(self, deadline: float) -> None:
         """Wait for more bytes.
 
         Raises:
-            BrokenError: The connection is closed, or the deadline (in event loop time) has passed.
+            IncompleteResponseError: The connection is closed, or the deadline (in event loop time) has passed.
         """
-        if self.ended:
-            raise BrokenError("connection closed")
+        if self.is_closed:
+            raise IncompleteResponseError("connection closed")
         loop = asyncio.get_running_loop()
         self._waiter = loop.create_future()
-        timer = loop.call_at(until, _expire, self._waiter)
+        timer = loop.call_at(deadline, _expire, self._waiter)
         try:
             await self._waiter
         except TimeoutError:
-            raise BrokenError("response timed out") from None
+            raise IncompleteResponseError("response timed out") from None
         finally:
             timer.cancel()
 
-    async def until(self, mark: bytes, until: float) -> bytes:
-        """Read up to and including ``mark``."""
-        seen = 0
-        while (at := self.buffer.find(mark, seen)) < 0:
-            seen = max(0, len(self.buffer) - len(mark))
-            await self.more(until)
-        return self.take(at + len(mark))
+    async def read_until(self, separator: bytes, deadline: float) -> bytes:
+        """Read up to and including ``separator``."""
+        search_from = 0
+        while (index := self.buffer.find(separator, search_from)) < 0:
+            search_from = max(0, len(self.buffer) - len(separator))
+            await self.wait_for_data(deadline)
+        return self.consume(index + len(separator))
 
-    async def exactly(self, size: int, until: float) -> bytes:
+    async def read_exactly(self, size: int, deadline: float) -> bytes:
         while len(self.buffer) < size:
-            await self.more(until)
-        return self.take(size)
+            await self.wait_for_data(deadline)
+        return self.consume(size)
 
-    def take(self, size: int) -> bytes:
-        taken = bytes(self.buffer[:size])
+    def consume(self, size: int) -> bytes:
+        data = bytes(self.buffer[:size])
         del self.buffer[:size]
-        return taken
+        return data
 
 
 def _expire(waiter: asyncio.Future[None]) -> None:
@@ -115,104 +115,114 @@ def _expire(waiter: asyncio.Future[None]) -> None:
 class Connection:
     """A keep-alive connection for sequential requests. It reconnects after it has been closed."""
 
-    CONNECT_S = 1.0
+    CONNECT_TIMEOUT_S = 1.0
 
     def __init__(self, host: str, port: int) -> None:
         self._address = host, port
         self._host = f"{host}:{port}".encode()
-        self._link: _Link | None = None
-        self.told_to_close = False
+        self._protocol: _BufferedProtocol | None = None
+        self.is_draining = False
         """Whether the last response had ``Connection: close``, which means that the node is draining."""
 
     async def request(
-        self, method: str, target: str, headers: dict[str, str] | None = None, body: bytes = b"", *, limit: float
-    ) -> Answer:
-        """Send a request and read the complete response within ``limit`` seconds.
+        self, method: str, target: str, headers: dict[str, str] | None = None, body: bytes = b"", *, timeout_s: float
+    ) -> Response:
+        """Send a request and read the complete response within ``timeout_s`` seconds.
 
         Raises:
             NotSentError: The request was not sent.
-            BrokenError: The outcome is unknown.
+            IncompleteResponseError: The outcome is unknown.
         """
-        until = asyncio.get_running_loop().time() + limit
-        link = await self._send(method, target, headers or {}, body)
+        deadline = asyncio.get_running_loop().time() + timeout_s
+        protocol = await self._send(method, target, headers or {}, body)
         try:
-            status, told = await self._head(link, until)
-            content = b"".join([part async for part in self._body(link, method, status, told, until)])
+            status, response_headers = await self._read_head(protocol, deadline)
+            content = b"".join(
+                [chunk async for chunk in self._read_body(protocol, method, status, response_headers, deadline)]
+            )
         except BaseException:
             self.close()
             raise
-        self.told_to_close = told.get(b"connection", b"").lower() == b"close"
-        if self.told_to_close:
+        self.is_draining = response_headers.get(b"connection", b"").lower() == b"close"
+        if self.is_draining:
             self.close()
-        return Answer(status, told, content)
+        return Response(status, response_headers, content)
 
-    async def stream(self, target: str, *, limit: float) -> AsyncIterator[Answer]:
+    async def stream(self, target: str, *, timeout_s: float) -> AsyncIterator[Response]:
         """Send a GET and yield the response head, then each chunk of the body as it arrives.
 
         Args:
             target: The request target.
-            limit: Maximum time between two chunks, in seconds.
+            timeout_s: Maximum time between two chunks, in seconds.
 
         Raises:
             NotSentError: The request was not sent.
-            BrokenError: The response was truncated or timed out.
+            IncompleteResponseError: The response was truncated or timed out.
         """
         loop = asyncio.get_running_loop()
-        link = await self._send("GET", target, {}, b"")
+        protocol = await self._send("GET", target, {}, b"")
         try:
-            status, told = await self._head(link, loop.time() + limit)
-            yield Answer(status, told, b"")
-            async for part in self._body(link, "GET", status, told, None, limit):
-                yield Answer(status, told, part)
+            status, response_headers = await self._read_head(protocol, loop.time() + timeout_s)
+            yield Response(status, response_headers, b"")
+            async for chunk in self._read_body(protocol, "GET", status, response_headers, None, timeout_s):
+                yield Response(status, response_headers, chunk)
         finally:
             self.close()
 
-    async def _send(self, method: str, target: str, headers: dict[str, str], body: bytes) -> _Link:
-        link = self._link
-        if link is None or link.ended:
+    async def _send(self, method: str, target: str, headers: dict[str, str], body: bytes) -> _BufferedProtocol:
+        protocol = self._protocol
+        if protocol is None or protocol.is_closed:
             self.close()
             loop = asyncio.get_running_loop()
             try:
-                async with asyncio.timeout(self.CONNECT_S):
-                    _, link = await loop.create_connection(_Link, *self._address)
+                async with asyncio.timeout(self.CONNECT_TIMEOUT_S):
+                    _, protocol = await loop.create_connection(_BufferedProtocol, *self._address)
             except (OSError, TimeoutError) as error:
                 raise NotSentError(str(error)) from error
-            self._link = link
+            self._protocol = protocol
         lines = [f"{method} {target} HTTP/1.1", *(f"{name}: {value}" for name, value in headers.items())]
         if method in {"POST", "PUT"}:
             lines.append(f"content-length: {len(body)}")
-        assert link.transport is not None
-        link.transport.write("\r\n".join(lines).encode() + b"\r\nhost: " + self._host + b"\r\n\r\n" + body)
-        return link
+        assert protocol.transport is not None
+        protocol.transport.write("\r\n".join(lines).encode() + b"\r\nhost: " + self._host + b"\r\n\r\n" + body)
+        return protocol
 
-    async def _head(self, link: _Link, until: float) -> tuple[int, dict[bytes, bytes]]:
-        head = (await link.until(b"\r\n\r\n", until)).split(b"\r\n")
-        told = {}
+    async def _read_head(self, protocol: _BufferedProtocol, deadline: float) -> tuple[int, dict[bytes, bytes]]:
+        head = (await protocol.read_until(b"\r\n\r\n", deadline)).split(b"\r\n")
+        response_headers = {}
         for line in head[1:-2]:
             name, _, value = line.partition(b":")
-            told[name.lower()] = value.strip()
-        return int(head[0][9:12]), told
+            response_headers[name.lower()] = value.strip()
+        return int(head[0][9:12]), response_headers
 
-    async def _body(
-        self, link: _Link, method: str, status: int, told: dict[bytes, bytes], until: float | None, idle: float = 0.0
+    async def _read_body(
+        self,
+        protocol: _BufferedProtocol,
+        method: str,
+        status: int,
+        response_headers: dict[bytes, bytes],
+        deadline: float | None,
+        idle_timeout_s: float = 0.0,
     ) -> AsyncIterator[bytes]:
         loop = asyncio.get_running_loop()
         if method == "HEAD" or status in {204, 304}:
             return
-        if told.get(b"transfer-encoding") == b"chunked":
+        if response_headers.get(b"transfer-encoding") == b"chunked":
             while True:
-                line = await link.until(b"\r\n", until or loop.time() + idle)
+                line = await protocol.read_until(b"\r\n", deadline or loop.time() + idle_timeout_s)
                 size = int(line, 16)
-                part = await link.exactly(size + 2, until or loop.time() + idle)
+                chunk = await protocol.read_exactly(size + 2, deadline or loop.time() + idle_timeout_s)
                 if not size:
                     return
-                yield part[:-2]
-        elif b"content-length" in told:
-            yield await link.exactly(int(told[b"content-length"]), until or loop.time() + idle)
+                yield chunk[:-2]
+        elif b"content-length" in response_headers:
+            yield await protocol.read_exactly(
+                int(response_headers[b"content-length"]), deadline or loop.time() + idle_timeout_s
+            )
         else:
-            raise BrokenError(f"response has no length: {told}")
+            raise IncompleteResponseError(f"response has no length: {response_headers}")
 
     def close(self) -> None:
-        if self._link is not None and self._link.transport is not None:
-            self._link.transport.close()
-        self._link = None
+        if self._protocol is not None and self._protocol.transport is not None:
+            self._protocol.transport.close()
+        self._protocol = None

@@ -5,97 +5,108 @@ import dataclasses
 import random
 
 from tests.robustness.chaos.cluster import Cluster, Node
-from tests.robustness.chaos.environments import Builds, Changing, Clocks, Disks, Growing, Networks, Power, World
-from tests.robustness.chaos.monitor import Injection, Pulse
+from tests.robustness.chaos.environments import (
+    ClockEnvironment,
+    DiskEnvironment,
+    Environment,
+    NetworkEnvironment,
+    PowerLossEnvironment,
+    ScalingEnvironment,
+    SnapshotEnvironment,
+    UpgradeEnvironment,
+)
+from tests.robustness.chaos.monitor import Injection, Monitor
 from tests.robustness.chaos.network import Network
-from tests.robustness.chaos.supervisor import Keeper
-from tests.robustness.chaos.workload import Load
-from tests.support.server_process import STOP_LIMIT
+from tests.robustness.chaos.supervisor import Supervisor
+from tests.robustness.chaos.workload import Workload
+from tests.support.server_process import STOP_TIMEOUT_S
 
-WRITABLE_LIMIT = 60.0
+WRITABLE_TIMEOUT_S = 60.0
 """Time in seconds after which the run fails if no append succeeds. The bounds in ``kinds`` are much lower."""
-CALM = 500
+RECOVERY_APPENDS = 500
 """Number of appends that must be acknowledged before the next fault."""
-RATE, TRIES = 500.0, 5
+TARGET_RATE, RATE_ATTEMPTS = 500.0, 5
 """Appends per second to reach before the next fault, and the number of attempts. A busy machine may stay below it."""
 
 
 @dataclasses.dataclass
-class Scene:
+class FaultContext:
     """The state of one run that is shared with the fault injectors."""
 
     cluster: Cluster
-    pulse: Pulse
-    chance: random.Random
-    world: World
-    calm_appends: int = CALM
-    tries: int = TRIES
-    load: Load | None = None
+    monitor: Monitor
+    rng: random.Random
+    env: Environment
+    recovery_appends: int = RECOVERY_APPENDS
+    rate_attempts: int = RATE_ATTEMPTS
+    workload: Workload | None = None
     """The workload, once it has been created."""
-    keeper: Keeper | None = None
+    supervisor: Supervisor | None = None
     """The supervisor, for fault kinds in which nodes may exit."""
-    wrong: list[str] = dataclasses.field(default_factory=list)
+    violations: list[str] = dataclasses.field(default_factory=list)
     """Violations that the fault injectors found."""
 
     @property
     def net(self) -> Network:
-        assert isinstance(self.world, Networks)
-        return self.world.net
+        assert isinstance(self.env, NetworkEnvironment)
+        return self.env.net
 
     @property
-    def disks(self) -> Disks:
-        assert isinstance(self.world, Disks)
-        return self.world
+    def disks(self) -> DiskEnvironment:
+        assert isinstance(self.env, DiskEnvironment)
+        return self.env
 
     @property
-    def power(self) -> Power:
-        assert isinstance(self.world, Power)
-        return self.world
+    def power(self) -> PowerLossEnvironment:
+        assert isinstance(self.env, PowerLossEnvironment)
+        return self.env
 
     @property
-    def clocks(self) -> Clocks:
-        assert isinstance(self.world, Clocks)
-        return self.world
+    def clocks(self) -> ClockEnvironment:
+        assert isinstance(self.env, ClockEnvironment)
+        return self.env
 
     @property
-    def builds(self) -> Builds:
-        assert isinstance(self.world, Builds)
-        return self.world
+    def builds(self) -> UpgradeEnvironment:
+        assert isinstance(self.env, UpgradeEnvironment)
+        return self.env
 
     @property
-    def changing(self) -> Changing:
-        assert isinstance(self.world, Changing)
-        return self.world
+    def snapshot_env(self) -> SnapshotEnvironment:
+        assert isinstance(self.env, SnapshotEnvironment)
+        return self.env
 
     @property
-    def growing(self) -> Growing:
-        assert isinstance(self.world, Growing)
-        return self.world
+    def scaling_env(self) -> ScalingEnvironment:
+        assert isinstance(self.env, ScalingEnvironment)
+        return self.env
 
-    async def wait(self, seconds: float) -> None:
+    async def sleep(self, seconds: float) -> None:
         """Keep the current fault in effect for the given time."""
         await asyncio.sleep(seconds)
 
-    async def ended(self, node: Node, code: int) -> None:
+    async def expect_exit(self, node: Node, code: int) -> None:
         """Wait for a node to exit, and record a violation unless its exit code is ``code``."""
         assert node.process is not None
-        found = await asyncio.to_thread(node.process.wait, STOP_LIMIT)
-        if found != code:
-            self.wrong.append(f"{node.name} exited with code {found}, expected {code}: {node.process.errors[-2000:]}")
+        actual = await asyncio.to_thread(node.process.wait, STOP_TIMEOUT_S)
+        if actual != code:
+            self.violations.append(
+                f"{node.name} exited with code {actual}, expected {code}: {node.process.stderr[-2000:]}"
+            )
 
-    async def writable(self, injection: Injection) -> None:
+    async def wait_writable(self, injection: Injection) -> None:
         """Wait until appends are acknowledged again."""
-        if not await self.pulse.writable(WRITABLE_LIMIT):
-            raise AssertionError(f"{injection.kind} of {injection.targets}: no append within {WRITABLE_LIMIT:g} s")
+        if not await self.monitor.wait_writable(WRITABLE_TIMEOUT_S):
+            raise AssertionError(f"{injection.kind} of {injection.targets}: no append within {WRITABLE_TIMEOUT_S:g} s")
 
-    async def calm(self, injection: Injection, *, settle: bool = True) -> None:
+    async def wait_recovered(self, injection: Injection, *, end_fault: bool = True) -> None:
         """Wait until all nodes follow one leader and appends succeed, so that the next fault can be injected."""
-        await self.cluster.agree()
-        for _ in range(self.tries):
-            self.pulse.measure()
-            await self.pulse.more(self.calm_appends)
-            if self.pulse.rate >= RATE:
+        await self.cluster.wait_for_common_leader()
+        for _ in range(self.rate_attempts):
+            self.monitor.reset_rate()
+            await self.monitor.wait_for_acks(self.recovery_appends)
+            if self.monitor.rate >= TARGET_RATE:
                 break
-        if settle:
-            self.pulse.settle()
-        injection.changes = self.cluster.changed_since(injection.at)
+        if end_fault:
+            self.monitor.end_fault()
+        injection.leader_changes = self.cluster.count_leader_changes(injection.at)

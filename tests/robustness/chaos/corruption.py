@@ -9,13 +9,13 @@ from typing import Final
 
 from tests.robustness.chaos import members
 from tests.robustness.chaos.cluster import Node
-from tests.robustness.chaos.context import Scene
-from tests.robustness.chaos.environments import Changing
-from tests.robustness.chaos.processes import BETWEEN
+from tests.robustness.chaos.context import FaultContext
+from tests.robustness.chaos.environments import SnapshotEnvironment
+from tests.robustness.chaos.processes import APPENDS_DURING_FAULT
 from tests.robustness.chaos.transfers import begin_transfer
 
-INSTALLING: Final = "partial snapshot"
-FILES: Final[Mapping[str, Sequence[str]]] = {
+DURING_SNAPSHOT: Final = "partial snapshot"
+FILE_PATTERNS: Final[Mapping[str, Sequence[str]]] = {
     "WAL": ["db/*.log"],
     "SST": ["db/*.sst"],
     "MANIFEST": ["db/MANIFEST-*"],
@@ -24,83 +24,88 @@ FILES: Final[Mapping[str, Sequence[str]]] = {
     "format": ["format"],
     "synced-batch": ["synced-batch"],
     "identity": ["identity"],
-    INSTALLING: ["db/*.log", "db/*.sst"],
+    DURING_SNAPSHOT: ["db/*.log", "db/*.sst"],
 }
 
 
-class Damaging(Changing):
+class CorruptionEnvironment(SnapshotEnvironment):
     """An environment that cycles through all pairs of file kind and corruption type in random order."""
 
     def __init__(self, folder: Path, count: int) -> None:
         super().__init__(folder, count)
         self._cases: list[tuple[str, bool]] = []
 
-    def next_case(self, chance: random.Random) -> tuple[str, bool]:
+    def next_case(self, rng: random.Random) -> tuple[str, bool]:
         """Return the next file kind, and whether to truncate the file instead of flipping a bit."""
         if not self._cases:
-            self._cases = [(kind, cut) for kind in FILES for cut in (False, True)]
-            chance.shuffle(self._cases)
+            self._cases = [(kind, truncate) for kind in FILE_PATTERNS for truncate in (False, True)]
+            rng.shuffle(self._cases)
         return self._cases.pop()
 
 
-async def flip(scene: Scene) -> None:
+async def corrupt_files(ctx: FaultContext) -> None:
     """Kill a minority, corrupt one file on each of its nodes, and restart them.
 
     Each node must either recover on its own or exit with instructions, which the supervisor follows. It must never
     serve incorrect data.
     """
-    chosen = scene.chance.sample(scene.cluster.nodes, (len(scene.cluster.nodes) - 1) // 2)
-    assert isinstance(scene.world, Damaging)
-    cases = [scene.world.next_case(scene.chance) for _ in chosen]
-    injection = scene.pulse.inject("flip", [node.name for node in chosen])
-    for node, (kind, _) in zip(chosen, cases, strict=True):
-        if kind == INSTALLING:
-            await begin_transfer(scene, node)
-    for node in chosen:
+    targets = ctx.rng.sample(ctx.cluster.nodes, (len(ctx.cluster.nodes) - 1) // 2)
+    assert isinstance(ctx.env, CorruptionEnvironment)
+    cases = [ctx.env.next_case(ctx.rng) for _ in targets]
+    injection = ctx.monitor.begin_fault("flip", [node.name for node in targets])
+    for node, (kind, _) in zip(targets, cases, strict=True):
+        if kind == DURING_SNAPSHOT:
+            await begin_transfer(ctx, node)
+    for node in targets:
         node.signal(signal.SIGKILL)
-    for node in chosen:
-        await scene.ended(node, -signal.SIGKILL)
-    told = [harm(node.data, kind, scene.chance, cut=cut) for node, (kind, cut) in zip(chosen, cases, strict=True)]
-    await scene.writable(injection)
-    await scene.pulse.more(scene.chance.randrange(*BETWEEN))
-    assert scene.keeper is not None
-    since = len(scene.keeper.ends)
-    for node in chosen:
+    for node in targets:
+        await ctx.expect_exit(node, -signal.SIGKILL)
+    descriptions = [
+        corrupt_file(node.data_dir, kind, ctx.rng, truncate=truncate)
+        for node, (kind, truncate) in zip(targets, cases, strict=True)
+    ]
+    await ctx.wait_writable(injection)
+    await ctx.monitor.wait_for_acks(ctx.rng.randrange(*APPENDS_DURING_FAULT))
+    assert ctx.supervisor is not None
+    first_exit = len(ctx.supervisor.exits)
+    for node in targets:
         node.launch()
-    await _back(scene, chosen)
-    outcomes = [scene.keeper.told(node, since) for node in chosen]
-    injection.note = "; ".join(f"{what}: {outcome}" for what, outcome in zip(told, outcomes, strict=True))
-    for node in chosen:
-        for each in node.data.glob("damaged-*"):
-            shutil.rmtree(each)
-    await scene.writable(injection)
-    await scene.calm(injection)
+    await _wait_recovered(ctx, targets)
+    outcomes = [ctx.supervisor.describe_recovery(node, first_exit) for node in targets]
+    injection.note = "; ".join(
+        f"{description}: {outcome}" for description, outcome in zip(descriptions, outcomes, strict=True)
+    )
+    for node in targets:
+        for quarantine in node.data_dir.glob("damaged-*"):
+            shutil.rmtree(quarantine)
+    await ctx.wait_writable(injection)
+    await ctx.wait_recovered(injection)
 
 
-async def _back(scene: Scene, nodes: Sequence[Node]) -> None:
+async def _wait_recovered(ctx: FaultContext, nodes: Sequence[Node]) -> None:
     """Wait until all nodes are voters again and have served all their data without exiting."""
-    assert scene.load is not None
-    assert scene.keeper is not None
+    assert ctx.workload is not None
+    assert ctx.supervisor is not None
     while True:
-        ends = len(scene.keeper.ends)
-        await members.settled(scene.cluster)
+        exit_count = len(ctx.supervisor.exits)
+        await members.wait_healthy(ctx.cluster)
         for node in nodes:
-            await scene.load.read_all(node)
-        if len(scene.keeper.ends) == ends:
+            await ctx.workload.read_all(node)
+        if len(ctx.supervisor.exits) == exit_count:
             return
 
 
-def harm(place: Path, kind: str, chance: random.Random, *, cut: bool) -> str:
+def corrupt_file(data_dir: Path, kind: str, rng: random.Random, *, truncate: bool) -> str:
     """Corrupt one file of the given kind, and return a description of the change."""
-    files = [each for pattern in FILES[kind] for each in sorted(place.glob(pattern)) if each.stat().st_size]
-    assert files, f"no {kind} file in {place}"
-    path = chance.choice(files)
+    files = [file for pattern in FILE_PATTERNS[kind] for file in sorted(data_dir.glob(pattern)) if file.stat().st_size]
+    assert files, f"no {kind} file in {data_dir}"
+    path = rng.choice(files)
     content = bytearray(path.read_bytes())
-    at = chance.randrange(len(content))
-    if cut:
-        path.write_bytes(content[:at])
-        return f"{kind}: {path.name} truncated to {at} of {len(content)} bytes"
-    bit = chance.randrange(8)
-    content[at] ^= 1 << bit
+    position = rng.randrange(len(content))
+    if truncate:
+        path.write_bytes(content[:position])
+        return f"{kind}: {path.name} truncated to {position} of {len(content)} bytes"
+    bit = rng.randrange(8)
+    content[position] ^= 1 << bit
     path.write_bytes(content)
-    return f"{kind}: flipped bit {bit} of byte {at} in {path.name} ({len(content)} bytes)"
+    return f"{kind}: flipped bit {bit} of byte {position} in {path.name} ({len(content)} bytes)"

@@ -1,6 +1,6 @@
 """The fault kinds: what each injects, how fast the cluster must recover, and which environment it needs.
 
-To add a kind, write a function that takes a ``Scene`` and register it here.
+To add a kind, write a function that takes a ``FaultContext`` and register it here.
 """
 
 import dataclasses
@@ -8,22 +8,31 @@ from collections.abc import Awaitable, Callable, Mapping
 from typing import Final
 
 from tests.robustness.chaos import churn, corruption, host_faults, partitions, processes, transfers
-from tests.robustness.chaos.context import Scene
-from tests.robustness.chaos.environments import Builds, Changing, Clocks, Disks, Growing, Networks, Power, World
+from tests.robustness.chaos.context import FaultContext
+from tests.robustness.chaos.environments import (
+    ClockEnvironment,
+    DiskEnvironment,
+    Environment,
+    NetworkEnvironment,
+    PowerLossEnvironment,
+    ScalingEnvironment,
+    SnapshotEnvironment,
+    UpgradeEnvironment,
+)
 
-Inject = Callable[[Scene], Awaitable[None]]
+Injector = Callable[[FaultContext], Awaitable[None]]
 
 
 @dataclasses.dataclass(frozen=True)
-class Kind:
+class FaultKind:
     """The configuration and the bounds of one fault kind."""
 
-    inject: Mapping[Inject, int]
+    injectors: Mapping[Injector, int]
     """Injection functions and their relative weights."""
-    bound_s: float
+    max_outage_s: float
     """Maximum time from a fault until an append that was sent after it is acknowledged."""
-    world: type[World] = World
-    changes: int | None = None
+    environment: type[Environment] = Environment
+    max_leader_changes: int | None = None
     """Maximum number of leader changes per fault, or None for no limit."""
     headers: Mapping[str, str] = dataclasses.field(default_factory=dict)
     """Extra headers for creating the streams."""
@@ -31,43 +40,53 @@ class Kind:
     """Size of an additional, idle stream that makes snapshot transfers take longer."""
     producers: int = 16
     """Number of producers. Each has one append in flight, so the rate is this number divided by the latency."""
-    kept: bool = False
+    supervised: bool = False
     """Whether a supervisor restarts nodes that exit."""
-    calm: bool = False
-    """Whether clients must not notice: no append fails or exceeds twice ``bound_s``, and no live read breaks."""
+    transparent: bool = False
+    """Whether clients must not notice: no append fails or exceeds twice ``max_outage_s``, and no live read breaks."""
 
 
-PARTITION: Final[Mapping[Inject, int]] = {
+PARTITION_FAULTS: Final[Mapping[Injector, int]] = {
     partitions.isolate_leader: 2,
-    partitions.isolate_leader_for_long: 1,
-    partitions.isolate_other: 2,
-    partitions.deafen: 2,
-    partitions.mute: 2,
+    partitions.isolate_leader_long: 1,
+    partitions.isolate_follower: 2,
+    partitions.drop_inbound: 2,
+    partitions.drop_outbound: 2,
 }
-KINDS: Final[Mapping[str, Kind]] = {
-    "kill": Kind({processes.kill_leader: 6, processes.kill_one: 2, processes.kill_all: 1}, 20.0),
-    "kill-leader": Kind({processes.kill_leader: 1}, 5.0),
-    "pause": Kind({processes.pause_leader: 3, processes.pause_other: 1}, 5.0),
-    "term": Kind({processes.term_leader: 3, processes.term_other: 1}, 0.5, changes=1, calm=True),
-    "term-leader": Kind({processes.term_leader: 1}, 0.5, changes=1, calm=True),
-    "upgrade": Kind({processes.change_build: 1}, 0.5, Builds, changes=1, calm=True),
-    "partition": Kind(PARTITION, 5.0, Networks),
-    "isolate-other": Kind({partitions.isolate_other: 1}, 2.0, Networks, changes=0),
-    "isolate-long": Kind({partitions.isolate_leader_for_long: 1}, 5.0, Networks),
-    "cut-pair": Kind({partitions.cut_pair: 1}, 5.0, Networks, changes=1),
-    "cut-pair-long": Kind({partitions.cut_pair_for_long: 1}, 5.0, Networks, changes=1),
-    "loss": Kind({partitions.lose: 1}, 10.0, Networks),
-    "slow-sync": Kind({host_faults.slow_sync_leader: 2, host_faults.slow_sync_other: 1}, 10.0, Disks),
-    "failing-sync": Kind({host_faults.fail_sync_leader: 2, host_faults.fail_sync_other: 1}, 5.0, Disks),
-    "power": Kind({host_faults.cut_power: 1}, 30.0, Power),
-    "clock": Kind({host_faults.jump_clock: 1}, 2.0, Clocks, changes=0, headers={"stream-ttl": "3600"}),
-    "wipe": Kind({churn.wipe: 1}, 10.0, Changing, bulk_bytes=8 << 20),
-    "flip": Kind({corruption.flip: 1}, 5.0, corruption.Damaging, bulk_bytes=8 << 20, kept=True),
-    "snapshot-kill": Kind({transfers.break_off: 1}, 10.0, Changing, bulk_bytes=24 << 20),
-    "grow": Kind({churn.tour: 1}, 5.0, Growing, bulk_bytes=2 << 20, producers=96),
-    "rolling": Kind({churn.replace_in_its_place: 1, churn.replace_by_another: 1}, 5.0, Changing, bulk_bytes=2 << 20),
+KINDS: Final[Mapping[str, FaultKind]] = {
+    "kill": FaultKind({processes.kill_leader: 6, processes.kill_random: 2, processes.kill_all: 1}, 20.0),
+    "kill-leader": FaultKind({processes.kill_leader: 1}, 5.0),
+    "pause": FaultKind({processes.pause_leader: 3, processes.pause_follower: 1}, 5.0),
+    "term": FaultKind(
+        {processes.terminate_leader: 3, processes.terminate_follower: 1}, 0.5, max_leader_changes=1, transparent=True
+    ),
+    "term-leader": FaultKind({processes.terminate_leader: 1}, 0.5, max_leader_changes=1, transparent=True),
+    "upgrade": FaultKind({processes.change_build: 1}, 0.5, UpgradeEnvironment, max_leader_changes=1, transparent=True),
+    "partition": FaultKind(PARTITION_FAULTS, 5.0, NetworkEnvironment),
+    "isolate-other": FaultKind({partitions.isolate_follower: 1}, 2.0, NetworkEnvironment, max_leader_changes=0),
+    "isolate-long": FaultKind({partitions.isolate_leader_long: 1}, 5.0, NetworkEnvironment),
+    "cut-pair": FaultKind({partitions.cut_pair: 1}, 5.0, NetworkEnvironment, max_leader_changes=1),
+    "cut-pair-long": FaultKind({partitions.cut_pair_long: 1}, 5.0, NetworkEnvironment, max_leader_changes=1),
+    "loss": FaultKind({partitions.lose_packets: 1}, 10.0, NetworkEnvironment),
+    "slow-sync": FaultKind({host_faults.slow_sync_leader: 2, host_faults.slow_sync_follower: 1}, 10.0, DiskEnvironment),
+    "failing-sync": FaultKind(
+        {host_faults.fail_sync_leader: 2, host_faults.fail_sync_follower: 1}, 5.0, DiskEnvironment
+    ),
+    "power": FaultKind({host_faults.cut_power: 1}, 30.0, PowerLossEnvironment),
+    "clock": FaultKind(
+        {host_faults.jump_clock: 1}, 2.0, ClockEnvironment, max_leader_changes=0, headers={"stream-ttl": "3600"}
+    ),
+    "wipe": FaultKind({churn.wipe: 1}, 10.0, SnapshotEnvironment, bulk_bytes=8 << 20),
+    "flip": FaultKind(
+        {corruption.corrupt_files: 1}, 5.0, corruption.CorruptionEnvironment, bulk_bytes=8 << 20, supervised=True
+    ),
+    "snapshot-kill": FaultKind({transfers.interrupt_transfer: 1}, 10.0, SnapshotEnvironment, bulk_bytes=24 << 20),
+    "grow": FaultKind({churn.resize: 1}, 5.0, ScalingEnvironment, bulk_bytes=2 << 20, producers=96),
+    "rolling": FaultKind(
+        {churn.replace_in_place: 1, churn.replace_with_new_member: 1}, 5.0, SnapshotEnvironment, bulk_bytes=2 << 20
+    ),
 }
-ALL: Final = (
+ALL_KINDS: Final = (
     *("kill", "pause", "term", "partition", "cut-pair", "loss", "slow-sync", "failing-sync", "power", "clock"),
     *("wipe", "flip", "snapshot-kill", "grow", "rolling", "upgrade"),
 )

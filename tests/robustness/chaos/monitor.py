@@ -18,131 +18,131 @@ class Injection:
     targets: tuple[str, ...]
     at: float
     """Injection time in seconds, on the clock of the history."""
-    wall: str
+    wall_time: str
     """Injection time in UTC, for comparison with the nodes' logs."""
     in_flight: int
     """Number of write requests in flight at injection time."""
-    rate: float
+    rate_before: float
     """Acknowledged appends per second before the fault."""
-    since: float
+    measured_from: float
     """Time from which the outage is measured. After a power cut, this is when the power returns."""
-    rate_meanwhile: float = 0.0
+    rate_during: float = 0.0
     """Acknowledged appends per second from the fault until recovery, including the outage."""
-    writable_ms: float | None = None
-    """Time from ``since`` until the first acknowledgement of an append that was sent after it."""
-    gap_ms: float = 0.0
+    first_ack_ms: float | None = None
+    """Time from ``measured_from`` until the first acknowledgement of an append that was sent after it."""
+    max_gap_ms: float = 0.0
     """Longest interval without an acknowledgement after the fault."""
-    slowest_ms: float = 0.0
+    max_latency_ms: float = 0.0
     """Highest latency of an acknowledged append."""
-    changes: int = 0
+    leader_changes: int = 0
     """Number of leader changes that the fault caused."""
     note: str = ""
 
     @property
-    def pause_ms(self) -> float:
+    def outage_ms(self) -> float:
         """The longest time in which no append was acknowledged, including outages that began after the injection."""
-        return max(self.writable_ms or 0.0, self.gap_ms)
+        return max(self.first_ack_ms or 0.0, self.max_gap_ms)
 
 
-class Pulse:
+class Monitor:
     """The counters and the history of one run.
 
-    ``failed`` counts unacknowledged attempts by failure reason.
+    ``failures`` counts unacknowledged attempts by failure reason.
     """
 
     def __init__(self) -> None:
         self.recorder = Recorder()
         self.acked = 0
         self.in_flight = 0
-        self.failed: collections.Counter[str] = collections.Counter()
-        self.breaks: list[tuple[float, str, str]] = []
+        self.failures: collections.Counter[str] = collections.Counter()
+        self.disconnects: list[tuple[float, str, str]] = []
         """Live reads that were disconnected, as (time, node, reason)."""
         self.injections: list[Injection] = []
-        self._began = time.monotonic()
-        self._last = self._since = 0.0
+        self._started_at = time.monotonic()
+        self._last_ack_at = self._window_start = 0.0
         self._acked_before = self._acked_at_fault = 0
-        self._gap = self._slowest = 0.0
-        self._watched: Injection | None = None
-        self._waiting: list[tuple[int, asyncio.Future[None]]] = []
+        self._max_gap_s = self._max_latency_s = 0.0
+        self._current_fault: Injection | None = None
+        self._waiters: list[tuple[int, asyncio.Future[None]]] = []
         self._writable: asyncio.Future[None] | None = None
 
     def now(self) -> float:
         """Return the seconds since the start of the run. All timestamps in the history use this clock."""
-        return self.recorder.now(time.monotonic() - self._began)
+        return self.recorder.now(time.monotonic() - self._started_at)
 
-    def ack(self, sent: float) -> None:
-        """Record the acknowledgement of an append that was first sent at time ``sent``."""
+    def record_ack(self, sent_at: float) -> None:
+        """Record the acknowledgement of an append that was first sent at time ``sent_at``."""
         now = self.now()
         self.acked += 1
-        self._gap = max(self._gap, now - self._last)
-        self._slowest = max(self._slowest, now - sent)
-        self._last = now
-        watched = self._watched
-        if watched is not None and watched.writable_ms is None and sent >= watched.since:
-            watched.writable_ms = (now - watched.since) * 1000
+        self._max_gap_s = max(self._max_gap_s, now - self._last_ack_at)
+        self._max_latency_s = max(self._max_latency_s, now - sent_at)
+        self._last_ack_at = now
+        fault = self._current_fault
+        if fault is not None and fault.first_ack_ms is None and sent_at >= fault.measured_from:
+            fault.first_ack_ms = (now - fault.measured_from) * 1000
             if self._writable is not None and not self._writable.done():
                 self._writable.set_result(None)
-        while self._waiting and self._waiting[0][0] <= self.acked:
-            _, future = self._waiting.pop(0)
+        while self._waiters and self._waiters[0][0] <= self.acked:
+            _, future = self._waiters.pop(0)
             if not future.done():
                 future.set_result(None)
 
-    def broke(self, node: str, how: str) -> None:
+    def record_disconnect(self, node: str, reason: str) -> None:
         """Record that a live read on ``node`` was disconnected."""
-        self.breaks.append((self.now(), node, how))
+        self.disconnects.append((self.now(), node, reason))
 
-    def inject(self, kind: str, targets: Iterable[str]) -> Injection:
+    def begin_fault(self, kind: str, targets: Iterable[str]) -> Injection:
         """Record the start of a fault."""
         now = self.now()
-        wall = datetime.datetime.now(datetime.UTC).isoformat(timespec="milliseconds")
-        self._watched = Injection(kind, tuple(targets), now, wall, self.in_flight, self.rate, now)
-        self.injections.append(self._watched)
+        wall_time = datetime.datetime.now(datetime.UTC).isoformat(timespec="milliseconds")
+        self._current_fault = Injection(kind, tuple(targets), now, wall_time, self.in_flight, self.rate, now)
+        self.injections.append(self._current_fault)
         self._acked_at_fault = self.acked
-        self._gap = self._slowest = 0.0
-        self._last = now
+        self._max_gap_s = self._max_latency_s = 0.0
+        self._last_ack_at = now
         self._writable = asyncio.get_running_loop().create_future()
-        return self._watched
+        return self._current_fault
 
-    def begin_again(self) -> None:
+    def reset_outage(self) -> None:
         """Measure the outage of the current fault from now on."""
-        assert self._watched is not None
-        self._watched.since = self._last = self.now()
-        self._gap = self._slowest = 0.0
+        assert self._current_fault is not None
+        self._current_fault.measured_from = self._last_ack_at = self.now()
+        self._max_gap_s = self._max_latency_s = 0.0
 
-    async def writable(self, limit: float) -> bool:
+    async def wait_writable(self, timeout_s: float) -> bool:
         """Wait until an append that was sent after the fault is acknowledged. Return False on timeout."""
         assert self._writable is not None
         try:
-            await asyncio.wait_for(asyncio.shield(self._writable), limit)
+            await asyncio.wait_for(asyncio.shield(self._writable), timeout_s)
         except TimeoutError:
             return False
         return True
 
-    async def more(self, count: int, limit: float = 60.0) -> None:
+    async def wait_for_acks(self, count: int, timeout_s: float = 60.0) -> None:
         """Wait for ``count`` more acknowledgements."""
         future: asyncio.Future[None] = asyncio.get_running_loop().create_future()
-        self._waiting.append((self.acked + count, future))
-        self._waiting.sort(key=lambda waiter: waiter[0])
+        self._waiters.append((self.acked + count, future))
+        self._waiters.sort(key=lambda waiter: waiter[0])
         try:
-            await asyncio.wait_for(future, limit)
+            await asyncio.wait_for(future, timeout_s)
         except TimeoutError:
-            raise AssertionError(f"fewer than {count} appends were acknowledged within {limit:g} s") from None
+            raise AssertionError(f"fewer than {count} appends were acknowledged within {timeout_s:g} s") from None
 
-    def settle(self) -> None:
+    def end_fault(self) -> None:
         """Finish measuring the current fault."""
         now = self.now()
-        if self._watched is not None:
+        if self._current_fault is not None:
             # Include an outage that is still in progress.
-            self._watched.gap_ms = max(self._gap, now - self._last) * 1000
-            self._watched.slowest_ms = self._slowest * 1000
-            self._watched.rate_meanwhile = (self.acked - self._acked_at_fault) / (now - self._watched.at)
-            self._watched = None
+            self._current_fault.max_gap_ms = max(self._max_gap_s, now - self._last_ack_at) * 1000
+            self._current_fault.max_latency_ms = self._max_latency_s * 1000
+            self._current_fault.rate_during = (self.acked - self._acked_at_fault) / (now - self._current_fault.at)
+            self._current_fault = None
 
     @property
     def rate(self) -> float:
-        """Acknowledged appends per second since the last call of ``measure``."""
-        return (self.acked - self._acked_before) / max(1e-6, self.now() - self._since)
+        """Acknowledged appends per second since the last call of ``reset_rate``."""
+        return (self.acked - self._acked_before) / max(1e-6, self.now() - self._window_start)
 
-    def measure(self) -> None:
+    def reset_rate(self) -> None:
         """Start a new window for ``rate``."""
-        self._since, self._acked_before = self.now(), self.acked
+        self._window_start, self._acked_before = self.now(), self.acked

@@ -3,130 +3,132 @@
 from collections.abc import Callable
 
 from tests.robustness.chaos.cluster import Node
-from tests.robustness.chaos.context import Scene
+from tests.robustness.chaos.context import FaultContext
 from tests.robustness.chaos.monitor import Injection
-from tests.robustness.chaos.processes import BETWEEN
+from tests.robustness.chaos.processes import APPENDS_DURING_FAULT
 
 STABLE_S = 60.0
 """Time in seconds during which the leader must not change once the cluster has adapted to a broken link."""
 SHORT_STABLE_S = 5.0
 LOSS_PERCENT = (5, 30)
-LASTS_S = (2.0, 8.0)
+DURATION_S = (2.0, 8.0)
 """Range of partition durations, below the 15 s after which a node without a leader fails pending requests."""
-LASTS_LONG_S = (17.0, 19.0)
+LONG_DURATION_S = (17.0, 19.0)
 
 
 async def _partition(
-    scene: Scene,
+    ctx: FaultContext,
     kind: str,
     targets: list[Node],
-    act: Callable[[], None],
+    apply_fault: Callable[[], None],
     *,
     note: str = "",
-    lasts_s: tuple[float, float] = LASTS_S,
+    duration_s: tuple[float, float] = DURATION_S,
 ) -> Injection:
     """Apply a network fault for a random duration, then heal the network."""
-    injection = scene.pulse.inject(kind, [node.name for node in targets])
+    injection = ctx.monitor.begin_fault(kind, [node.name for node in targets])
     injection.note = note
-    act()
+    apply_fault()
     try:
-        await scene.writable(injection)
-        await scene.wait(scene.chance.uniform(*lasts_s))
+        await ctx.wait_writable(injection)
+        await ctx.sleep(ctx.rng.uniform(*duration_s))
     finally:
-        scene.net.heal()
-    await scene.pulse.more(scene.chance.randrange(*BETWEEN))
+        ctx.net.heal()
+    await ctx.monitor.wait_for_acks(ctx.rng.randrange(*APPENDS_DURING_FAULT))
     return injection
 
 
-async def isolate_leader(scene: Scene) -> None:
+async def isolate_leader(ctx: FaultContext) -> None:
     """Isolate the leader. When it rejoins, it must not disrupt the new leader."""
-    await _isolate_leader(scene, "isolate the leader", LASTS_S)
+    await _isolate_leader(ctx, "isolate the leader", DURATION_S)
 
 
-async def isolate_leader_for_long(scene: Scene) -> None:
+async def isolate_leader_long(ctx: FaultContext) -> None:
     """Isolate the leader until its pending requests time out. They may or may not commit after it rejoins."""
-    await _isolate_leader(scene, "isolate the leader (long)", LASTS_LONG_S)
+    await _isolate_leader(ctx, "isolate the leader (long)", LONG_DURATION_S)
 
 
-async def _isolate_leader(scene: Scene, kind: str, lasts_s: tuple[float, float]) -> None:
-    leader = await scene.cluster.leader()
-    number = scene.cluster.nodes.index(leader)
-    injection = await _partition(scene, kind, [leader], lambda: scene.net.isolate(number), lasts_s=lasts_s)
-    await scene.calm(injection)
+async def _isolate_leader(ctx: FaultContext, kind: str, duration_s: tuple[float, float]) -> None:
+    leader = await ctx.cluster.leader()
+    index = ctx.cluster.nodes.index(leader)
+    injection = await _partition(ctx, kind, [leader], lambda: ctx.net.isolate(index), duration_s=duration_s)
+    await ctx.wait_recovered(injection)
 
 
-async def isolate_other(scene: Scene) -> None:
+async def isolate_follower(ctx: FaultContext) -> None:
     """Isolate a follower. The leader must not change, either during the partition or when the follower rejoins."""
-    node = await scene.cluster.follower(scene.chance.choice)
-    number = scene.cluster.nodes.index(node)
-    injection = await _partition(scene, "isolate a follower", [node], lambda: scene.net.isolate(number))
-    await scene.calm(injection)
-    if injection.changes:
-        scene.wrong.append(f"{injection.kind} {node.name} at {injection.at:.1f} s: {injection.changes} leader changes")
+    node = await ctx.cluster.follower(ctx.rng.choice)
+    index = ctx.cluster.nodes.index(node)
+    injection = await _partition(ctx, "isolate a follower", [node], lambda: ctx.net.isolate(index))
+    await ctx.wait_recovered(injection)
+    if injection.leader_changes:
+        ctx.violations.append(
+            f"{injection.kind} {node.name} at {injection.at:.1f} s: {injection.leader_changes} leader changes"
+        )
 
 
-async def deafen(scene: Scene) -> None:
+async def drop_inbound(ctx: FaultContext) -> None:
     """Drop all packets that the other nodes send to one node."""
-    node = scene.chance.choice(scene.cluster.nodes)
-    number = scene.cluster.nodes.index(node)
-    others = [each for each in range(len(scene.cluster.nodes)) if each != number]
-    injection = await _partition(scene, "drop inbound packets", [node], lambda: scene.net.drop(number, others))
-    await scene.calm(injection)
+    node = ctx.rng.choice(ctx.cluster.nodes)
+    index = ctx.cluster.nodes.index(node)
+    others = [sender for sender in range(len(ctx.cluster.nodes)) if sender != index]
+    injection = await _partition(ctx, "drop inbound packets", [node], lambda: ctx.net.drop(index, others))
+    await ctx.wait_recovered(injection)
 
 
-async def mute(scene: Scene) -> None:
+async def drop_outbound(ctx: FaultContext) -> None:
     """Drop all packets that one node sends to the other nodes."""
-    node = scene.chance.choice(scene.cluster.nodes)
-    number = scene.cluster.nodes.index(node)
+    node = ctx.rng.choice(ctx.cluster.nodes)
+    index = ctx.cluster.nodes.index(node)
 
-    def act() -> None:
-        for other in range(len(scene.cluster.nodes)):
-            if other != number:
-                scene.net.drop(other, [number])
+    def apply_fault() -> None:
+        for other in range(len(ctx.cluster.nodes)):
+            if other != index:
+                ctx.net.drop(other, [index])
 
-    injection = await _partition(scene, "drop outbound packets", [node], act)
-    await scene.calm(injection)
+    injection = await _partition(ctx, "drop outbound packets", [node], apply_fault)
+    await ctx.wait_recovered(injection)
 
 
-async def cut_pair(scene: Scene) -> None:
+async def cut_pair(ctx: FaultContext) -> None:
     """Break the link between the leader and one follower. The leader may change once and must then be stable."""
-    await _cut_pair(scene, SHORT_STABLE_S)
+    await _cut_pair(ctx, SHORT_STABLE_S)
 
 
-async def cut_pair_for_long(scene: Scene) -> None:
+async def cut_pair_long(ctx: FaultContext) -> None:
     """Break the link like ``cut_pair``, and require a full minute without a leader change."""
-    await _cut_pair(scene, STABLE_S)
+    await _cut_pair(ctx, STABLE_S)
 
 
-async def _cut_pair(scene: Scene, stable_s: float) -> None:
-    leader = await scene.cluster.leader()
-    other = await scene.cluster.follower(scene.chance.choice)
-    one, two = scene.cluster.nodes.index(leader), scene.cluster.nodes.index(other)
-    injection = scene.pulse.inject("cut one pair", [leader.name, other.name])
-    scene.net.cut(one, two)
+async def _cut_pair(ctx: FaultContext, stable_s: float) -> None:
+    leader = await ctx.cluster.leader()
+    follower = await ctx.cluster.follower(ctx.rng.choice)
+    leader_index, follower_index = ctx.cluster.nodes.index(leader), ctx.cluster.nodes.index(follower)
+    injection = ctx.monitor.begin_fault("cut one pair", [leader.name, follower.name])
+    ctx.net.cut(leader_index, follower_index)
     try:
-        await scene.writable(injection)
+        await ctx.wait_writable(injection)
         # Wait longer than two election timeouts, so that any node that will campaign has done so.
-        await scene.wait(8.0)
-        begun = scene.cluster.changed_since(injection.at)
-        await scene.wait(stable_s)
-        injection.changes = scene.cluster.changed_since(injection.at)
+        await ctx.sleep(8.0)
+        initial_changes = ctx.cluster.count_leader_changes(injection.at)
+        await ctx.sleep(stable_s)
+        injection.leader_changes = ctx.cluster.count_leader_changes(injection.at)
     finally:
-        scene.net.heal()
-    injection.note = f"{begun} changes, then {injection.changes - begun} in {stable_s:g} s"
-    if begun > 1 or injection.changes > begun:
-        scene.wrong.append(f"{injection.kind} {injection.targets} at {injection.at:.1f} s: {injection.note}")
-    await scene.calm(injection)
+        ctx.net.heal()
+    injection.note = f"{initial_changes} changes, then {injection.leader_changes - initial_changes} in {stable_s:g} s"
+    if initial_changes > 1 or injection.leader_changes > initial_changes:
+        ctx.violations.append(f"{injection.kind} {injection.targets} at {injection.at:.1f} s: {injection.note}")
+    await ctx.wait_recovered(injection)
 
 
-async def lose(scene: Scene) -> None:
+async def lose_packets(ctx: FaultContext) -> None:
     """Drop a random percentage of the packets between all nodes."""
-    percent = scene.chance.randint(*LOSS_PERCENT)
+    percent = ctx.rng.randint(*LOSS_PERCENT)
 
-    def act() -> None:
-        for at in range(len(scene.cluster.nodes)):
-            scene.net.drop(at, [each for each in range(len(scene.cluster.nodes)) if each != at], percent)
+    def apply_fault() -> None:
+        for receiver in range(len(ctx.cluster.nodes)):
+            ctx.net.drop(receiver, [sender for sender in range(len(ctx.cluster.nodes)) if sender != receiver], percent)
 
-    nodes = scene.cluster.nodes
-    injection = await _partition(scene, "packet loss", nodes, act, note=f"{percent} %")
-    await scene.calm(injection)
+    nodes = ctx.cluster.nodes
+    injection = await _partition(ctx, "packet loss", nodes, apply_fault, note=f"{percent} %")
+    await ctx.wait_recovered(injection)

@@ -4,94 +4,96 @@ import signal
 from collections.abc import Callable
 
 from tests.robustness.chaos.cluster import Node
-from tests.robustness.chaos.context import Scene
+from tests.robustness.chaos.context import FaultContext
 
-BETWEEN = (150, 900)
+APPENDS_DURING_FAULT = (150, 900)
 """Range of the number of appends that must be acknowledged before a fault is healed."""
 
 
-async def kill_leader(scene: Scene) -> None:
-    await kill(scene, "kill the leader", [await scene.cluster.leader()])
+async def kill_leader(ctx: FaultContext) -> None:
+    await kill(ctx, "kill the leader", [await ctx.cluster.leader()])
 
 
-async def kill_one(scene: Scene) -> None:
+async def kill_random(ctx: FaultContext) -> None:
     """Kill a random node."""
-    await kill(scene, "kill a random node", [scene.chance.choice(scene.cluster.nodes)])
+    await kill(ctx, "kill a random node", [ctx.rng.choice(ctx.cluster.nodes)])
 
 
-async def kill_all(scene: Scene) -> None:
-    await kill(scene, "kill all", list(scene.cluster.nodes))
+async def kill_all(ctx: FaultContext) -> None:
+    await kill(ctx, "kill all", list(ctx.cluster.nodes))
 
 
-async def kill(scene: Scene, kind: str, nodes: list[Node]) -> None:
+async def kill(ctx: FaultContext, kind: str, nodes: list[Node]) -> None:
     """Kill the nodes, and restart them once the others accept appends, or immediately if no quorum remains."""
-    injection = scene.pulse.inject(kind, [node.name for node in nodes])
+    injection = ctx.monitor.begin_fault(kind, [node.name for node in nodes])
     for node in nodes:
         node.signal(signal.SIGKILL)
     for node in nodes:
-        await scene.ended(node, -signal.SIGKILL)
-    if 2 * len(nodes) < len(scene.cluster.nodes):
-        await scene.writable(injection)
-        await scene.pulse.more(scene.chance.randrange(*BETWEEN))
-    await scene.cluster.restart(*nodes)
-    await scene.writable(injection)
-    await scene.calm(injection)
+        await ctx.expect_exit(node, -signal.SIGKILL)
+    if 2 * len(nodes) < len(ctx.cluster.nodes):
+        await ctx.wait_writable(injection)
+        await ctx.monitor.wait_for_acks(ctx.rng.randrange(*APPENDS_DURING_FAULT))
+    await ctx.cluster.restart(*nodes)
+    await ctx.wait_writable(injection)
+    await ctx.wait_recovered(injection)
 
 
-async def pause_leader(scene: Scene) -> None:
+async def pause_leader(ctx: FaultContext) -> None:
     """Pause the leader, either briefly or until well after a new leader has been elected."""
-    await pause(scene, "pause the leader", await scene.cluster.leader())
+    await pause(ctx, "pause the leader", await ctx.cluster.leader())
 
 
-async def pause_other(scene: Scene) -> None:
-    await pause(scene, "pause a follower", await scene.cluster.follower(scene.chance.choice))
+async def pause_follower(ctx: FaultContext) -> None:
+    await pause(ctx, "pause a follower", await ctx.cluster.follower(ctx.rng.choice))
 
 
-async def pause(scene: Scene, kind: str, node: Node) -> None:
-    long = scene.chance.random() < 0.6
-    injection = scene.pulse.inject(kind, [node.name])
+async def pause(ctx: FaultContext, kind: str, node: Node) -> None:
+    is_long = ctx.rng.random() < 0.6
+    injection = ctx.monitor.begin_fault(kind, [node.name])
     node.pause()
     try:
-        if long:
-            await scene.writable(injection)
-            await scene.pulse.more(scene.chance.randrange(*BETWEEN))
+        if is_long:
+            await ctx.wait_writable(injection)
+            await ctx.monitor.wait_for_acks(ctx.rng.randrange(*APPENDS_DURING_FAULT))
         else:
-            await scene.wait(scene.chance.uniform(0.2, 2.5))
+            await ctx.sleep(ctx.rng.uniform(0.2, 2.5))
     finally:
         node.resume()
-    injection.note = "long" if long else "short"
-    await scene.writable(injection)
-    await scene.calm(injection)
+    injection.note = "long" if is_long else "short"
+    await ctx.wait_writable(injection)
+    await ctx.wait_recovered(injection)
 
 
-async def term_leader(scene: Scene) -> None:
+async def terminate_leader(ctx: FaultContext) -> None:
     """Send SIGTERM to the leader. It transfers leadership, and clients must not notice."""
-    await term(scene, "terminate the leader", await scene.cluster.leader())
+    await terminate(ctx, "terminate the leader", await ctx.cluster.leader())
 
 
-async def term_other(scene: Scene) -> None:
-    await term(scene, "terminate a follower", await scene.cluster.follower(scene.chance.choice))
+async def terminate_follower(ctx: FaultContext) -> None:
+    await terminate(ctx, "terminate a follower", await ctx.cluster.follower(ctx.rng.choice))
 
 
-async def change_build(scene: Scene) -> None:
+async def change_build(ctx: FaultContext) -> None:
     """Stop a node with SIGTERM and restart it with the other build."""
-    node = scene.builds.due(scene.chance)
-    await term(scene, "change the build", node, lambda: scene.builds.change(node))
+    node = ctx.builds.next_node(ctx.rng)
+    await terminate(ctx, "change the build", node, lambda: ctx.builds.switch_build(node))
 
 
-async def term(scene: Scene, kind: str, node: Node, meanwhile: Callable[[], str] = str) -> None:
-    injection = scene.pulse.inject(kind, [node.name])
-    failed = scene.pulse.failed.copy()
-    breaks = len(scene.pulse.breaks)
+async def terminate(ctx: FaultContext, kind: str, node: Node, while_stopped: Callable[[], str] = str) -> None:
+    injection = ctx.monitor.begin_fault(kind, [node.name])
+    failures_before = ctx.monitor.failures.copy()
+    disconnects_before = len(ctx.monitor.disconnects)
     node.signal(signal.SIGTERM)
-    await scene.ended(node, 0)
-    await scene.writable(injection)
-    await scene.pulse.more(scene.chance.randrange(*BETWEEN))
-    scene.pulse.settle()
-    injection.note = meanwhile()
-    await scene.cluster.restart(node)
-    await scene.calm(injection, settle=False)
-    for what, count in (scene.pulse.failed - failed).items():
-        scene.wrong.append(f"{kind} {node.name}: {count} requests failed: {what}")
-    for when, at, how in scene.pulse.breaks[breaks:]:
-        scene.wrong.append(f"{kind} {node.name}: live read on {at} was disconnected at {when:.2f} s: {how}")
+    await ctx.expect_exit(node, 0)
+    await ctx.wait_writable(injection)
+    await ctx.monitor.wait_for_acks(ctx.rng.randrange(*APPENDS_DURING_FAULT))
+    ctx.monitor.end_fault()
+    injection.note = while_stopped()
+    await ctx.cluster.restart(node)
+    await ctx.wait_recovered(injection, end_fault=False)
+    for failure, count in (ctx.monitor.failures - failures_before).items():
+        ctx.violations.append(f"{kind} {node.name}: {count} requests failed: {failure}")
+    for time_s, node_name, reason in ctx.monitor.disconnects[disconnects_before:]:
+        ctx.violations.append(
+            f"{kind} {node.name}: live read on {node_name} was disconnected at {time_s:.2f} s: {reason}"
+        )

@@ -6,165 +6,169 @@ import random
 from collections.abc import Sequence
 from contextlib import aclosing
 
-from tests.robustness.chaos.client import Answer, BrokenError, Connection, NotSentError
-from tests.robustness.chaos.monitor import Pulse
+from tests.robustness.chaos.client import Connection, IncompleteResponseError, NotSentError, Response
+from tests.robustness.chaos.monitor import Monitor
 from tests.robustness.chaos.writers import PREFIX, Balancer
 from tests.support.history.records import START, Op
 
-IDLE_LIMIT = 40.0
+IDLE_TIMEOUT_S = 40.0
 """Read timeout in seconds for live reads. The server sends a keep-alive every 15 seconds."""
-READ_LIMIT = 20.0
-AGAIN_S = 0.05
-LOOK_S = 0.05
-NOT_NOW = {429, 503}
+READ_TIMEOUT_S = 20.0
+RETRY_INTERVAL_S = 0.05
+POLL_INTERVAL_S = 0.05
+RETRYABLE_STATUSES = {429, 503}
 
 
-class Live:
+class LiveReader:
     """A live reader that follows one stream until it is closed, preferring its home node."""
 
-    def __init__(self, name: str, home: int, path: str, shared: tuple[Balancer, Pulse]) -> None:
+    def __init__(self, name: str, home: int, path: str, shared: tuple[Balancer, Monitor]) -> None:
         self.name = name
         self.home = home
         self.path = path
-        self.balancer, self.pulse = shared
+        self.balancer, self.monitor = shared
         self.offset = START
         self.closed = False
-        self.wrong: list[str] = []
+        self.violations: list[str] = []
 
     async def run(self) -> None:
-        while not self.closed and not self.wrong:
-            number = self.balancer.choose(self.home)
-            node = self.balancer.nodes[number]
+        while not self.closed and not self.violations:
+            index = self.balancer.choose(self.home)
+            node = self.balancer.nodes[index]
             connection = Connection(node.host, node.ports["http"])
             try:
                 await self._read(connection, node.name)
-                if connection.told_to_close:
-                    self.balancer.avoid(number)
+                if connection.is_draining:
+                    self.balancer.avoid(index)
             except NotSentError:
-                self.balancer.avoid(number)
-                await asyncio.sleep(AGAIN_S)
-            except BrokenError as error:
-                self.pulse.broke(node.name, f"{self.name}: {error}")
-                self.balancer.avoid(number)
+                self.balancer.avoid(index)
+                await asyncio.sleep(RETRY_INTERVAL_S)
+            except IncompleteResponseError as error:
+                self.monitor.record_disconnect(node.name, f"{self.name}: {error}")
+                self.balancer.avoid(index)
             finally:
                 connection.close()
 
     async def _read(self, connection: Connection, node: str) -> None:
         raise NotImplementedError
 
-    def _saw(self, op: Op, body: bytes, end: str, *, closed: bool) -> None:
+    def _record_delivery(self, op: Op, body: bytes, next_offset: str, *, closed: bool) -> None:
         """Record one delivery in the history and advance the offset."""
-        op.body, op.start, op.next, op.closed = body.decode(), self.offset, end, closed
-        op.outcome, op.answered = "acked", self.pulse.now()
+        op.body, op.start, op.next, op.closed = body.decode(), self.offset, next_offset, closed
+        op.outcome, op.answered = "acked", self.monitor.now()
         op.sent = op.answered
-        self.pulse.recorder.add(op)
-        self.offset, self.closed = end, closed
+        self.monitor.recorder.add(op)
+        self.offset, self.closed = next_offset, closed
 
-    def _op(self, node: str) -> Op:
+    def _new_op(self, node: str) -> Op:
         return Op(kind="live", path=self.path, client=self.name, node=node, sent=0.0)
 
-    async def _refused(self, node: str, answer: Answer) -> None:
-        self.pulse.failed[f"live read: {answer.status} {answer.code} ({node})"] += 1
-        if answer.status not in NOT_NOW:
-            self.wrong.append(f"{self.name}: live read at {self.offset} returned {answer.status}: {answer.body!r}")
-        await asyncio.sleep(AGAIN_S)
+    async def _handle_rejection(self, node: str, response: Response) -> None:
+        self.monitor.failures[f"live read: {response.status} {response.code} ({node})"] += 1
+        if response.status not in RETRYABLE_STATUSES:
+            self.violations.append(
+                f"{self.name}: live read at {self.offset} returned {response.status}: {response.body!r}"
+            )
+        await asyncio.sleep(RETRY_INTERVAL_S)
 
 
-class Sse(Live):
+class SseReader(LiveReader):
     """A live reader that uses server-sent events (PROTOCOL 5.8). Data counts once its control event arrives."""
 
     async def _read(self, connection: Connection, node: str) -> None:
         target = f"{PREFIX}{self.path}?offset={self.offset}&live=sse"
-        buffer = held = b""
-        async with aclosing(connection.stream(target, limit=IDLE_LIMIT)) as pieces:
-            async for piece in pieces:
-                if piece.status != 200:
-                    await self._refused(node, piece)
+        buffer = pending = b""
+        async with aclosing(connection.stream(target, timeout_s=IDLE_TIMEOUT_S)) as chunks:
+            async for chunk in chunks:
+                if chunk.status != 200:
+                    await self._handle_rejection(node, chunk)
                     return
-                *events, buffer = (buffer + piece.body).split(b"\n\n")
+                *events, buffer = (buffer + chunk.body).split(b"\n\n")
                 for event in events:
                     name, _, data = event.partition(b"\n")
                     if name == b"event: data":
-                        held += data.removeprefix(b"data:").replace(b"\ndata:", b"\n")
+                        pending += data.removeprefix(b"data:").replace(b"\ndata:", b"\n")
                     elif name == b"event: control":
-                        told = json.loads(data.removeprefix(b"data:"))
-                        closed = "streamClosed" in told
-                        if held or closed:
-                            self._saw(self._op(node), held, told["streamNextOffset"], closed=closed)
-                        held = b""
-        if buffer or held:
-            raise BrokenError("response ended in the middle of an event")
+                        control = json.loads(data.removeprefix(b"data:"))
+                        closed = "streamClosed" in control
+                        if pending or closed:
+                            self._record_delivery(
+                                self._new_op(node), pending, control["streamNextOffset"], closed=closed
+                            )
+                        pending = b""
+        if buffer or pending:
+            raise IncompleteResponseError("response ended in the middle of an event")
 
 
-class LongPoll(Live):
+class LongPollReader(LiveReader):
     """A live reader that uses long-polling (PROTOCOL 5.7)."""
 
     async def _read(self, connection: Connection, node: str) -> None:
         while not self.closed:
             target = f"{PREFIX}{self.path}?offset={self.offset}&live=long-poll"
-            answer = await connection.request("GET", target, limit=IDLE_LIMIT)
-            if answer.status not in {200, 204}:
-                await self._refused(node, answer)
+            response = await connection.request("GET", target, timeout_s=IDLE_TIMEOUT_S)
+            if response.status not in {200, 204}:
+                await self._handle_rejection(node, response)
                 return
-            closed = b"stream-closed" in answer.headers
-            if answer.body or closed:
-                self._saw(self._op(node), answer.body, answer.offset, closed=closed)
-            if connection.told_to_close:
+            closed = b"stream-closed" in response.headers
+            if response.body or closed:
+                self._record_delivery(self._new_op(node), response.body, response.offset, closed=closed)
+            if connection.is_draining:
                 return
 
 
-class Looker:
+class PollingReader:
     """A reader that polls one node for a stream's tail offset, or for the data after the last offset it read."""
 
-    def __init__(self, name: str, home: int, paths: Sequence[str], seed: str, shared: tuple[Balancer, Pulse]) -> None:
+    def __init__(self, name: str, home: int, paths: Sequence[str], seed: str, shared: tuple[Balancer, Monitor]) -> None:
         self.name = name
         self.node = shared[0].nodes[home]
-        self.pulse = shared[1]
-        self.wrong: list[str] = []
+        self.monitor = shared[1]
+        self.violations: list[str] = []
         self._tails = dict.fromkeys(paths, START)
         self._random = random.Random(f"{seed}/{name}")
         self._connection = Connection(self.node.host, self.node.ports["http"])
 
     async def run(self, stopped: asyncio.Event) -> None:
         try:
-            while not stopped.is_set() and not self.wrong:
-                await self.look(self._random.choice(list(self._tails)), only_tail=self._random.random() < 0.5)
-                await asyncio.sleep(LOOK_S)
+            while not stopped.is_set() and not self.violations:
+                await self.poll(self._random.choice(list(self._tails)), head_only=self._random.random() < 0.5)
+                await asyncio.sleep(POLL_INTERVAL_S)
         finally:
             self._connection.close()
 
     async def read_all(self, path: str) -> None:
         """Read the whole stream from this node."""
         self._tails[path] = START
-        while await self.look(path, only_tail=False):
+        while await self.poll(path, head_only=False):
             pass
 
-    async def look(self, path: str, *, only_tail: bool) -> bool:
+    async def poll(self, path: str, *, head_only: bool) -> bool:
         """Send one HEAD or GET request, and return whether another is needed to reach the tail."""
-        sent, start = self.pulse.now(), self._tails[path]
-        method, target = ("HEAD", PREFIX + path) if only_tail else ("GET", f"{PREFIX}{path}?offset={start}")
+        sent, start = self.monitor.now(), self._tails[path]
+        method, target = ("HEAD", PREFIX + path) if head_only else ("GET", f"{PREFIX}{path}?offset={start}")
         op = Op(kind="read", path=path, client=self.name, node=self.node.name, sent=sent, start=start)
         try:
-            answer = await self._connection.request(method, target, limit=READ_LIMIT)
+            response = await self._connection.request(method, target, timeout_s=READ_TIMEOUT_S)
         except NotSentError:
-            await asyncio.sleep(AGAIN_S)
+            await asyncio.sleep(RETRY_INTERVAL_S)
             return True
-        except BrokenError as error:
-            self.pulse.failed[f"read: {error} ({self.node.name})"] += 1
+        except IncompleteResponseError as error:
+            self.monitor.failures[f"read: {error} ({self.node.name})"] += 1
             return True
-        op.answered = self.pulse.now()
-        self.pulse.recorder.add(op)
-        if answer.status != 200:
-            self.pulse.failed[f"read: {answer.status} {answer.code} ({self.node.name})"] += 1
-            op.outcome, op.why = "refused", "not now" if answer.status in NOT_NOW else "other"
-            if answer.status not in NOT_NOW:
-                self.wrong.append(f"{self.name}: {method} {target} returned {answer.status}: {answer.body!r}")
-            return answer.status in NOT_NOW
-        op.outcome, op.next, op.body = "acked", answer.offset, answer.body.decode()
-        op.closed = b"stream-closed" in answer.headers
-        op.up_to_date = only_tail or answer.up_to_date
-        if only_tail:
+        op.answered = self.monitor.now()
+        self.monitor.recorder.add(op)
+        if response.status != 200:
+            self.monitor.failures[f"read: {response.status} {response.code} ({self.node.name})"] += 1
+            op.outcome, op.why = "refused", "not now" if response.status in RETRYABLE_STATUSES else "other"
+            if response.status not in RETRYABLE_STATUSES:
+                self.violations.append(f"{self.name}: {method} {target} returned {response.status}: {response.body!r}")
+            return response.status in RETRYABLE_STATUSES
+        op.outcome, op.next, op.body = "acked", response.offset, response.body.decode()
+        op.closed = b"stream-closed" in response.headers
+        op.up_to_date = head_only or response.up_to_date
+        if head_only:
             op.start = op.next
         else:
-            self._tails[path] = answer.offset
+            self._tails[path] = response.offset
         return not op.up_to_date

@@ -10,15 +10,15 @@ from collections.abc import Callable
 from pathlib import Path
 
 from tests.robustness.chaos.cluster import Cluster
-from tests.robustness.chaos.context import CALM, Scene
-from tests.robustness.chaos.kinds import Inject, Kind
-from tests.robustness.chaos.monitor import Injection, Pulse
-from tests.robustness.chaos.supervisor import Keeper
-from tests.robustness.chaos.workload import Load
+from tests.robustness.chaos.context import RECOVERY_APPENDS, FaultContext
+from tests.robustness.chaos.kinds import FaultKind, Injector
+from tests.robustness.chaos.monitor import Injection, Monitor
+from tests.robustness.chaos.supervisor import Supervisor
+from tests.robustness.chaos.workload import Workload
 from tests.support.history.checker import check
 from tests.support.history.records import Op, dump
 
-PHRASES = {
+VIOLATION_COLUMNS = {
     "is stored twice": "duplicated",
     "but is stored before it": "reordered",
     "but the previous delivery ended at": "reordered",
@@ -31,37 +31,37 @@ COLUMNS = (
 
 
 @dataclasses.dataclass
-class Verdict:
+class RunResult:
     """The result of one run."""
 
     kind: str
     nodes: int
     ops: list[Op]
     injections: list[Injection]
-    wrong: list[str]
+    history_violations: list[str]
     """Violations that the history checker found."""
-    other: list[str]
+    other_violations: list[str]
     """Violations that the clients and the harness found."""
-    late: list[str] = dataclasses.field(default_factory=list)
+    timing_violations: list[str] = dataclasses.field(default_factory=list)
     """Missed timing bounds. On a shared machine, other processes can cause these."""
 
     def row(self) -> list[str]:
         """Return the values for ``COLUMNS``."""
         appends = [op for op in self.ops if op.writes]
         outcomes = {key: sum(op.outcome == key for op in appends) for key in ("acked", "unknown", "refused")}
-        found = {"lost": 0, "duplicated": 0, "reordered": 0}
-        for sentence in self.wrong:
-            found[next((what for phrase, what in PHRASES.items() if phrase in sentence), "lost")] += 1
-        pauses = [each.pause_ms for each in self.injections]
+        counts = {"lost": 0, "duplicated": 0, "reordered": 0}
+        for message in self.history_violations:
+            counts[next((column for fragment, column in VIOLATION_COLUMNS.items() if fragment in message), "lost")] += 1
+        outages = [fault.outage_ms for fault in self.injections]
         return [
             *(self.kind, str(self.nodes), str(len(self.injections)), str(len(self.ops))),
             *(str(outcomes[key]) for key in ("acked", "unknown", "refused")),
-            *(str(found[key]) for key in ("lost", "duplicated", "reordered")),
-            str(len(self.other) + len(self.late)),
-            f"{statistics.median([each.rate for each in self.injections] or [0]):.0f}/s",
-            f"{statistics.median([each.in_flight for each in self.injections] or [0]):.0f}",
-            f"{statistics.median(pauses or [0]):.0f}",
-            f"{max(pauses, default=0):.0f}",
+            *(str(counts[key]) for key in ("lost", "duplicated", "reordered")),
+            str(len(self.other_violations) + len(self.timing_violations)),
+            f"{statistics.median([fault.rate_before for fault in self.injections] or [0]):.0f}/s",
+            f"{statistics.median([fault.in_flight for fault in self.injections] or [0]):.0f}",
+            f"{statistics.median(outages or [0]):.0f}",
+            f"{max(outages, default=0):.0f}",
         ]
 
     def __str__(self) -> str:
@@ -73,130 +73,142 @@ HEADER = f"| {' | '.join(COLUMNS)} |\n|{'---|' * len(COLUMNS)}"
 
 async def run(
     name: str,
-    kind: Kind,
+    kind: FaultKind,
     nodes: int,
     folder: Path,
     seed: str,
     *,
     seconds: float = 0.0,
     times: int = 0,
-    hurry: bool = False,
-    say: Callable[[str], None] = print,
-) -> Verdict:
+    quick: bool = False,
+    log: Callable[[str], None] = print,
+) -> RunResult:
     """Inject faults of one kind for ``seconds`` seconds, or ``times`` times, and write the history to ``folder``.
 
-    With ``hurry``, the run waits for fewer appends between faults and does not wait for a minimum rate.
+    With ``quick``, the run waits for fewer appends between faults and does not wait for a minimum rate.
     """
-    chance = random.Random(f"{seed}/{name}/{nodes}")
-    pulse = Pulse()
-    world = kind.world(folder, nodes)
-    cluster = Cluster(world.nodes, pulse.now)
-    scene = Scene(cluster, pulse, chance, world)
-    if hurry:
-        scene.calm_appends, scene.tries = CALM // 4, 1
+    rng = random.Random(f"{seed}/{name}/{nodes}")
+    monitor = Monitor()
+    env = kind.environment(folder, nodes)
+    cluster = Cluster(env.nodes, monitor.now)
+    ctx = FaultContext(cluster, monitor, rng, env)
+    if quick:
+        ctx.recovery_appends, ctx.rate_attempts = RECOVERY_APPENDS // 4, 1
     stopped = asyncio.Event()
-    other: list[str] = []
-    load: Load | None = None
-    keeping: asyncio.Task[None] | None = None
+    other_violations: list[str] = []
+    workload: Workload | None = None
+    supervisor_task: asyncio.Task[None] | None = None
     try:
-        world.make()
+        env.set_up()
         await cluster.start()
-        scene.load = load = Load([*world.nodes, *world.spares], pulse, seed, kind.producers)
-        watching = asyncio.create_task(cluster.watch(stopped))
-        if kind.kept:
-            scene.keeper = Keeper(cluster)
-            keeping = asyncio.create_task(scene.keeper.run(stopped))
-        await load.begin(kind.headers, kind.bulk_bytes)
-        await pulse.more(scene.calm_appends)
-        pulse.measure()
-        await pulse.more(scene.calm_appends)
-        await _inject(kind, scene, load, seconds, times, say)
-        await load.finish()
+        ctx.workload = workload = Workload([*env.nodes, *env.spares], monitor, seed, kind.producers)
+        watch_task = asyncio.create_task(cluster.watch(stopped))
+        if kind.supervised:
+            ctx.supervisor = Supervisor(cluster)
+            supervisor_task = asyncio.create_task(ctx.supervisor.run(stopped))
+        await workload.start(kind.headers, kind.bulk_bytes)
+        await monitor.wait_for_acks(ctx.recovery_appends)
+        monitor.reset_rate()
+        await monitor.wait_for_acks(ctx.recovery_appends)
+        await _inject_faults(kind, ctx, workload, seconds, times, log)
+        await workload.finish()
         stopped.set()
-        await watching
-        if keeping is not None:
-            await keeping
-        other += load.wrong
-        await _stop(cluster, other)
+        await watch_task
+        if supervisor_task is not None:
+            await supervisor_task
+        other_violations += workload.violations
+        await _stop_cluster(cluster, other_violations)
     except (AssertionError, TimeoutError) as error:
-        other.append(f"{type(error).__name__}: {error}")
-        other += load.problems() if load is not None else []
+        other_violations.append(f"{type(error).__name__}: {error}")
+        other_violations += workload.client_violations() if workload is not None else []
     finally:
         stopped.set()
-        if load is not None:
-            await load.abandon()
-        if keeping is not None:
-            keeping.cancel()
-        cluster.end()
-        world.remove()
-        (folder / "history.jsonl").write_bytes(dump(pulse.recorder.ops))
-        faults = [dataclasses.asdict(each) for each in pulse.injections]
-        (folder / "faults.jsonl").write_text("".join(f"{json.dumps(each)}\n" for each in faults))
-    wrong = await asyncio.to_thread(check, pulse.recorder.ops)
-    other += [
-        *scene.wrong,
-        *(scene.keeper.wrong if scene.keeper is not None else ()),
-        *_too_many_changes(kind, pulse.injections),
-        *_cut_off(pulse),
+        if workload is not None:
+            await workload.cancel()
+        if supervisor_task is not None:
+            supervisor_task.cancel()
+        cluster.kill_all()
+        env.tear_down()
+        (folder / "history.jsonl").write_bytes(dump(monitor.recorder.ops))
+        faults = [dataclasses.asdict(fault) for fault in monitor.injections]
+        (folder / "faults.jsonl").write_text("".join(f"{json.dumps(fault)}\n" for fault in faults))
+    history_violations = await asyncio.to_thread(check, monitor.recorder.ops)
+    other_violations += [
+        *ctx.violations,
+        *(ctx.supervisor.violations if ctx.supervisor is not None else ()),
+        *_check_leader_changes(kind, monitor.injections),
+        *_check_disconnects(monitor),
     ]
-    return Verdict(name, nodes, pulse.recorder.ops, pulse.injections, wrong, other, _late(kind, pulse.injections))
+    return RunResult(
+        name,
+        nodes,
+        monitor.recorder.ops,
+        monitor.injections,
+        history_violations,
+        other_violations,
+        _check_timing(kind, monitor.injections),
+    )
 
 
-async def _inject(kind: Kind, scene: Scene, load: Load, seconds: float, times: int, say: Callable[[str], None]) -> None:
-    deck: list[Inject] = []
-    ends = time.monotonic() + seconds
+async def _inject_faults(
+    kind: FaultKind, ctx: FaultContext, workload: Workload, seconds: float, times: int, log: Callable[[str], None]
+) -> None:
+    queue: list[Injector] = []
+    deadline = time.monotonic() + seconds
     count = 0
-    while (count < times) if times else (time.monotonic() < ends):
-        if not deck:  # Draw without replacement, so that each fault occurs exactly in proportion to its weight.
-            deck = [inject for inject, often in kind.inject.items() for _ in range(often)]
-            scene.chance.shuffle(deck)
-        await deck.pop()(scene)
+    while (count < times) if times else (time.monotonic() < deadline):
+        if not queue:  # Draw without replacement, so that each fault occurs exactly in proportion to its weight.
+            queue = [injector for injector, weight in kind.injectors.items() for _ in range(weight)]
+            ctx.rng.shuffle(queue)
+        await queue.pop()(ctx)
         count += 1
-        load.sound()
-        last = scene.pulse.injections[-1]
-        say(
+        workload.check_running()
+        last = ctx.monitor.injections[-1]
+        log(
             f"{count}: {last.kind} ({', '.join(last.targets)}){' ' + last.note if last.note else ''}: "
-            f"{last.rate:.0f}/s before, {last.rate_meanwhile:.0f}/s during, {last.in_flight} in flight; "
-            f"next append after {last.writable_ms or 0:.0f} ms, longest pause {last.pause_ms:.0f} ms, "
-            f"slowest append {last.slowest_ms:.0f} ms, {last.changes} leader changes"
+            f"{last.rate_before:.0f}/s before, {last.rate_during:.0f}/s during, {last.in_flight} in flight; "
+            f"next append after {last.first_ack_ms or 0:.0f} ms, longest pause {last.outage_ms:.0f} ms, "
+            f"slowest append {last.max_latency_ms:.0f} ms, {last.leader_changes} leader changes"
         )
 
 
-def _late(kind: Kind, injections: list[Injection]) -> list[str]:
-    found = []
-    for number, each in enumerate(injections, 1):
-        if each.writable_ms is None or each.pause_ms > kind.bound_s * 1000:
-            found.append(f"{_which(number, each)}: no append was acknowledged for {each.pause_ms:.0f} ms")
-        if kind.calm and each.slowest_ms > 2 * kind.bound_s * 1000:
-            found.append(f"{_which(number, each)}: an append took {each.slowest_ms:.0f} ms")
-    return found
+def _check_timing(kind: FaultKind, injections: list[Injection]) -> list[str]:
+    violations = []
+    for number, fault in enumerate(injections, 1):
+        if fault.first_ack_ms is None or fault.outage_ms > kind.max_outage_s * 1000:
+            violations.append(
+                f"{_describe_fault(number, fault)}: no append was acknowledged for {fault.outage_ms:.0f} ms"
+            )
+        if kind.transparent and fault.max_latency_ms > 2 * kind.max_outage_s * 1000:
+            violations.append(f"{_describe_fault(number, fault)}: an append took {fault.max_latency_ms:.0f} ms")
+    return violations
 
 
-def _too_many_changes(kind: Kind, injections: list[Injection]) -> list[str]:
+def _check_leader_changes(kind: FaultKind, injections: list[Injection]) -> list[str]:
     return [
-        f"{_which(number, each)}: {each.changes} leader changes"
-        for number, each in enumerate(injections, 1)
-        if kind.changes is not None and each.changes > kind.changes
+        f"{_describe_fault(number, fault)}: {fault.leader_changes} leader changes"
+        for number, fault in enumerate(injections, 1)
+        if kind.max_leader_changes is not None and fault.leader_changes > kind.max_leader_changes
     ]
 
 
-def _which(number: int, injection: Injection) -> str:
+def _describe_fault(number: int, injection: Injection) -> str:
     return f"fault {number}, {injection.kind} ({', '.join(injection.targets)})"
 
 
-def _cut_off(pulse: Pulse) -> list[str]:
+def _check_disconnects(monitor: Monitor) -> list[str]:
     """Report live reads that broke on nodes that no fault targeted. Live reads must survive leader changes."""
-    found = []
-    for when, node, how in pulse.breaks:
-        before = [each for each in pulse.injections if each.at <= when]
-        if not before or node not in before[-1].targets:
-            found.append(f"live read on unaffected node {node} was disconnected at {when:.1f} s: {how}")
-    return found
+    violations = []
+    for time_s, node, reason in monitor.disconnects:
+        earlier_faults = [fault for fault in monitor.injections if fault.at <= time_s]
+        if not earlier_faults or node not in earlier_faults[-1].targets:
+            violations.append(f"live read on unaffected node {node} was disconnected at {time_s:.1f} s: {reason}")
+    return violations
 
 
-async def _stop(cluster: Cluster, other: list[str]) -> None:
+async def _stop_cluster(cluster: Cluster, other_violations: list[str]) -> None:
     for code, node in zip(
         await asyncio.gather(*(asyncio.to_thread(node.stop) for node in cluster.nodes)), cluster.nodes, strict=True
     ):
         if code:
-            other.append(f"{node.name} exited with code {code}")
+            other_violations.append(f"{node.name} exited with code {code}")

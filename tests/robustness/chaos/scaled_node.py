@@ -11,22 +11,24 @@ import sys
 
 from durable_streams_client.cli.main import main
 from durable_streams_cluster.common.limits import KIB
-from durable_streams_cluster.raft import Settings, core
+from durable_streams_cluster.raft import RaftConfig, core
 from durable_streams_cluster.replica import log_compaction, snapshots
 from durable_streams_cluster.server import open_store
 from durable_streams_cluster.storage.rocksdb.store import RocksKv
-from tests.robustness.power_loss.node import SmallKv
+from tests.robustness.power_loss.node import EarlyFlushKv
 
 
-class SmallSettings(Settings, frozen=True):
+class SmallCacheConfig(RaftConfig, frozen=True):
     """Raft configuration with a small entry cache, because cached entries are sent without a snapshot."""
 
     cache_bytes: int = 64 * KIB
 
 
 if __name__ == "__main__":
-    SmallKv.soon, log_compaction.RETAINED_LOG_BYTES, snapshots.BYTES_PER_TICK = map(int, sys.argv[1:4])
+    EarlyFlushKv.flush_threshold_bytes, log_compaction.RETAINED_LOG_BYTES, snapshots.BYTES_PER_TICK = map(
+        int, sys.argv[1:4]
+    )
     log_compaction.MAX_PINNED_LOG_BYTES = 16 * log_compaction.RETAINED_LOG_BYTES
     assert open_store.RocksKv is RocksKv, "open_store no longer imports the store class"
-    open_store.RocksKv, core.Settings = SmallKv, SmallSettings
+    open_store.RocksKv, core.RaftConfig = EarlyFlushKv, SmallCacheConfig
     sys.exit(main(sys.argv[4:]))

@@ -8,89 +8,89 @@ from typing import Any
 
 import pytest
 
-from tests.robustness.chaos.corruption import FILES, Damaging, harm
-from tests.robustness.chaos.supervisor import Keeper
+from tests.robustness.chaos.corruption import FILE_PATTERNS, CorruptionEnvironment, corrupt_file
+from tests.robustness.chaos.supervisor import Supervisor
 
 
-def test_every_kind_of_file_is_damaged_in_both_ways_before_any_is_again(tmp_path: Path) -> None:
-    world, chance = Damaging(tmp_path, 3), random.Random(1)
-    every = {(kind, truncate) for kind in FILES for truncate in (False, True)}
+def test_cycles_through_all_corruption_cases(tmp_path: Path) -> None:
+    env, rng = CorruptionEnvironment(tmp_path, 3), random.Random(1)
+    all_cases = {(kind, truncate) for kind in FILE_PATTERNS for truncate in (False, True)}
     for _ in range(2):
-        assert {world.next_case(chance) for _ in every} == every
+        assert {env.next_case(rng) for _ in all_cases} == all_cases
 
 
 @pytest.mark.parametrize("truncate", [False, True])
-def test_what_is_damaged_is_one_file_of_the_kind(tmp_path: Path, *, truncate: bool) -> None:
+def test_corrupts_one_file_of_requested_kind(tmp_path: Path, *, truncate: bool) -> None:
     (tmp_path / "db").mkdir()
     for name in ("db/000001.log", "db/000002.sst", "format"):
         (tmp_path / name).write_bytes(bytes(100))
-    told = harm(tmp_path, "WAL", random.Random(1), cut=truncate)
-    assert told.startswith("WAL: ")
-    assert "000001.log" in told
+    description = corrupt_file(tmp_path, "WAL", random.Random(1), truncate=truncate)
+    assert description.startswith("WAL: ")
+    assert "000001.log" in description
     content = (tmp_path / "db" / "000001.log").read_bytes()
-    assert len(content) < 100 if truncate else sum(each.bit_count() for each in content) == 1
+    assert len(content) < 100 if truncate else sum(byte.bit_count() for byte in content) == 1
     assert (tmp_path / "db" / "000002.sst").read_bytes() == (tmp_path / "format").read_bytes() == bytes(100)
 
 
-class Ends:
+class FailingNode:
     """A fake node that exits once with each of the given error messages, and then stays up."""
 
     name = "n1"
 
-    def __init__(self, data: Path, code: int, words: Sequence[str]) -> None:
-        self.data = data
+    def __init__(self, data_dir: Path, code: int, messages: Sequence[str]) -> None:
+        self.data_dir = data_dir
         self.process: Any = self
         self.code = code
-        self.words = list(words)
-        self.started = 1
-        self.well = asyncio.Event()
+        self.messages = list(messages)
+        self.starts = 1
+        self.recovered = asyncio.Event()
 
     @property
-    def wanted(self) -> bool:
-        return self.started <= len(self.words)
+    def should_run(self) -> bool:
+        return self.starts <= len(self.messages)
 
     @property
     def running(self) -> bool:
-        return not self.wanted
+        return not self.should_run
 
     @property
-    def errors(self) -> str:
-        return "".join(f"durable-streams: error: {each}\n" for each in self.words[: self.started])
+    def stderr(self) -> str:
+        return "".join(f"durable-streams: error: {message}\n" for message in self.messages[: self.starts])
 
     def wait(self) -> int:
         return self.code
 
     def launch(self) -> None:
-        self.started += 1
+        self.starts += 1
         if self.running:
-            self.well.set()
+            self.recovered.set()
 
 
-EMPTY = "identity is corrupt. Next step: empty the directory"
-REPAIRED = "000012.sst is corrupt. Next step: restore a backup"
+WIPE_ADVICE = "identity is corrupt. Next step: empty the directory"
+RESTORE_ADVICE = "000012.sst is corrupt. Next step: restore a backup"
 
 
 @pytest.mark.parametrize(
     ("code", "messages", "starts", "wiped", "violation"),
     [
-        (1, [REPAIRED], 2, False, ""),
-        (1, [EMPTY], 2, False, ""),
-        (1, [EMPTY, EMPTY], 3, True, ""),
-        (1, [REPAIRED, REPAIRED], 2, False, "does not advise wiping"),
+        (1, [RESTORE_ADVICE], 2, False, ""),
+        (1, [WIPE_ADVICE], 2, False, ""),
+        (1, [WIPE_ADVICE, WIPE_ADVICE], 3, True, ""),
+        (1, [RESTORE_ADVICE, RESTORE_ADVICE], 2, False, "does not advise wiping"),
         (1, ["data is corrupt"], 1, False, "without recovery instructions"),
-        (-11, [EMPTY], 1, False, "exited with code -11"),
+        (-11, [WIPE_ADVICE], 1, False, "exited with code -11"),
     ],
 )
-def test_a_keeper_does_what_it_is_told_and_nothing_else(
+def test_supervisor_follows_only_wipe_instructions(
     tmp_path: Path, code: int, messages: Sequence[str], starts: int, violation: str, *, wiped: bool
 ) -> None:
-    place = tmp_path / "data"
-    place.mkdir()
-    node = Ends(place, code, messages)
+    data_dir = tmp_path / "data"
+    data_dir.mkdir()
+    node = FailingNode(data_dir, code, messages)
     cluster: Any = type("Cluster", (), {"nodes": [node]})
 
-    keeper = Keeper(cluster)
-    asyncio.run(keeper.run(node.well))
-    assert (node.started, not place.exists()) == (starts, wiped)
-    assert len(keeper.wrong) == bool(violation)
-    assert violation in "".join(keeper.wrong)
+    supervisor = Supervisor(cluster)
+    asyncio.run(supervisor.run(node.recovered))
+    assert (node.starts, not data_dir.exists()) == (starts, wiped)
+    assert len(supervisor.violations) == bool(violation)
+    assert violation in "".join(supervisor.violations)

@@ -5,94 +5,92 @@ import signal
 
 from tests.robustness.chaos import members
 from tests.robustness.chaos.cluster import Node
-from tests.robustness.chaos.context import Scene
+from tests.robustness.chaos.context import FaultContext
 
-BEGIN_LIMIT = 60.0
-MOST = 3
+START_TIMEOUT_S = 60.0
+MAX_INTERRUPTIONS = 3
 """Maximum number of interruptions per transfer."""
-SILENT_S = 4.0
+PAUSE_S = 4.0
 """Duration of a pause. It exceeds the 2.5 s after which an unresponsive peer connection is closed."""
 
 
-async def begin_transfer(scene: Scene, node: Node) -> None:
+async def begin_transfer(ctx: FaultContext, node: Node) -> None:
     """Wipe and restart a node, and wait until it is receiving a snapshot."""
     node.signal(signal.SIGKILL)
-    await scene.ended(node, -signal.SIGKILL)
+    await ctx.expect_exit(node, -signal.SIGKILL)
     members.wipe(node)
     node.launch()
-    await _begun(scene, node)
+    await _wait_for_transfer(ctx, node)
 
 
-async def _begun(scene: Scene, node: Node) -> None:
-    async with asyncio.timeout(BEGIN_LIMIT):
+async def _wait_for_transfer(ctx: FaultContext, node: Node) -> None:
+    async with asyncio.timeout(START_TIMEOUT_S):
         while True:
-            if await under_way(scene, node):
+            if await is_receiving_snapshot(ctx, node):
                 return
-            await asyncio.sleep(members.AGAIN_S)
+            await asyncio.sleep(members.RETRY_INTERVAL_S)
 
 
-async def under_way(scene: Scene, node: Node) -> bool:
+async def is_receiving_snapshot(ctx: FaultContext, node: Node) -> bool:
     """Return whether a node is receiving a snapshot, that is, it needs entries that the leader has compacted."""
-    reply = await members.status(scene.cluster)
-    if reply is None:
+    response = await members.get_status(ctx.cluster)
+    if response is None:
         return False
-    reports = {each.member.node: each.report for each in reply.members if each.reachable}
-    if reply.leader not in reports or node.name not in reports:
+    reports = {entry.member.node: entry.report for entry in response.members if entry.reachable}
+    if response.leader not in reports or node.name not in reports:
         return False
-    return bool(reports[node.name].applied_index + 1 < reports[reply.leader].first_index)
+    return bool(reports[node.name].applied_index + 1 < reports[response.leader].first_index)
 
 
-async def break_off(scene: Scene) -> None:
+async def interrupt_transfer(ctx: FaultContext) -> None:
     """Make a follower need a snapshot by wiping or pausing it, and interrupt the transfer up to three times."""
-    node = await scene.cluster.follower(scene.chance.choice)
-    wiped = scene.chance.random() < 0.5
-    injection = scene.pulse.inject("interrupt a snapshot", [each.name for each in scene.cluster.nodes])
+    node = await ctx.cluster.follower(ctx.rng.choice)
+    wiped = ctx.rng.random() < 0.5
+    injection = ctx.monitor.begin_fault("interrupt a snapshot", [member.name for member in ctx.cluster.nodes])
     if wiped:
-        await begin_transfer(scene, node)
+        await begin_transfer(ctx, node)
     else:
-        await _fall_behind(scene, node)
-    breaks: list[str] = []
-    for _ in range(scene.chance.randint(1, MOST)):
-        await scene.wait(scene.chance.uniform(0.0, 3.0))
-        if not await under_way(scene, node):
+        await _fall_behind(ctx, node)
+    interruptions: list[str] = []
+    for _ in range(ctx.rng.randint(1, MAX_INTERRUPTIONS)):
+        await ctx.sleep(ctx.rng.uniform(0.0, 3.0))
+        if not await is_receiving_snapshot(ctx, node):
             break
-        sender = await scene.cluster.leader()
-        target, role = scene.chance.choice([(node, "receiver"), (sender, "sender")])
-        breaks.append(f"{role} {await _break(scene, target)}")
-    injection.note = (
-        f"to {node.name}, {'wiped' if wiped else 'lagging'}: {', '.join(breaks) or 'finished before any interruption'}"
-    )
-    await members.settled(scene.cluster)
-    await scene.writable(injection)
-    await scene.calm(injection)
+        sender = await ctx.cluster.leader()
+        target, role = ctx.rng.choice([(node, "receiver"), (sender, "sender")])
+        interruptions.append(f"{role} {await _interrupt(ctx, target)}")
+    injection.note = f"to {node.name}, {'wiped' if wiped else 'lagging'}: {', '.join(interruptions) or 'finished before any interruption'}"
+    await members.wait_healthy(ctx.cluster)
+    await ctx.wait_writable(injection)
+    await ctx.wait_recovered(injection)
 
 
-async def _fall_behind(scene: Scene, node: Node) -> None:
+async def _fall_behind(ctx: FaultContext, node: Node) -> None:
     """Pause a node until it needs a snapshot."""
     node.pause()
-    end: int | None = None
-    async with asyncio.timeout(BEGIN_LIMIT):
+    last_index: int | None = None
+    async with asyncio.timeout(START_TIMEOUT_S):
         while True:
-            log = await members.log_of(scene.cluster)
-            end = log[1] if log is not None and end is None else end
-            if log is not None and end is not None and log[0] > end + 1:
+            log_range = await members.leader_log_range(ctx.cluster)
+            last_index = log_range[1] if log_range is not None and last_index is None else last_index
+            if log_range is not None and last_index is not None and log_range[0] > last_index + 1:
                 break
-            await asyncio.sleep(members.AGAIN_S)
+            await asyncio.sleep(members.RETRY_INTERVAL_S)
     node.resume()
-    await _begun(scene, node)
+    await _wait_for_transfer(ctx, node)
 
 
-async def _break(scene: Scene, target: Node) -> str:
+async def _interrupt(ctx: FaultContext, target: Node) -> str:
     """Kill, terminate or pause one side of the transfer, then restore it without waiting for appends."""
-    how = scene.chance.choice(["killed", "terminated", "paused"])
-    if how == "paused":
+    action = ctx.rng.choice(["killed", "terminated", "paused"])
+    if action == "paused":
         target.pause()
-        await scene.wait(SILENT_S)
+        await ctx.sleep(PAUSE_S)
         target.resume()
-        return how
-    number = signal.SIGKILL if how == "killed" else signal.SIGTERM
-    target.signal(number)
-    await scene.ended(target, -signal.SIGKILL if how == "killed" else 0)
+        return action
+    signum = signal.SIGKILL if action == "killed" else signal.SIGTERM
+    target.signal(signum)
+    await ctx.expect_exit(target, -signal.SIGKILL if action == "killed" else 0)
     target.launch()
-    await members.ready(target)
-    return how
+    await members.wait_ready(target)
+    return action

@@ -4,21 +4,21 @@ import asyncio
 import random
 from collections.abc import Mapping, Sequence
 
-from tests.robustness.chaos.client import Answer, BrokenError, Connection, NotSentError
+from tests.robustness.chaos.client import Connection, IncompleteResponseError, NotSentError, Response
 from tests.robustness.chaos.cluster import Node
-from tests.robustness.chaos.monitor import Pulse
+from tests.robustness.chaos.monitor import Monitor
 from tests.support.history.records import Op, line
 
 PREFIX = "/v1/stream/"
-KIND = "text/plain"
-PRODUCER_LIMIT = 3.0
+CONTENT_TYPE = "text/plain"
+PRODUCER_TIMEOUT_S = 3.0
 """Time in seconds that a producer waits for a response before it tries another node."""
-PLAIN_LIMIT = 25.0
+PLAIN_TIMEOUT_S = 25.0
 """Timeout of a plain append in seconds. A running node responds within 15 s, and its response is the outcome."""
 AVOID_S = 0.5
-AGAIN_S = 0.02
+RETRY_INTERVAL_S = 0.02
 """Delay in seconds after an attempt that was rejected or not sent."""
-REFUSED = {429, 503, 507}
+RETRYABLE_STATUSES = {429, 503, 507}
 
 
 class Balancer:
@@ -31,43 +31,43 @@ class Balancer:
     def choose(self, home: int) -> int:
         now = asyncio.get_running_loop().time()
         order = [(home + step) % len(self.nodes) for step in range(len(self.nodes))]
-        return next((each for each in order if self._avoid_until[each] <= now), home)
+        return next((index for index in order if self._avoid_until[index] <= now), home)
 
-    def avoid(self, number: int, seconds: float = AVOID_S) -> None:
+    def avoid(self, index: int, seconds: float = AVOID_S) -> None:
         """Skip a node temporarily because it refused a connection, timed out, or is draining."""
-        self._avoid_until[number] = asyncio.get_running_loop().time() + seconds
+        self._avoid_until[index] = asyncio.get_running_loop().time() + seconds
 
 
-class Connections:
+class ConnectionSet:
     """One client's connections, one per node."""
 
     def __init__(self, nodes: Sequence[Node]) -> None:
-        self._all = [Connection(node.host, node.ports["http"]) for node in nodes]
+        self._connections = [Connection(node.host, node.ports["http"]) for node in nodes]
 
-    def __getitem__(self, number: int) -> Connection:
-        return self._all[number]
+    def __getitem__(self, index: int) -> Connection:
+        return self._connections[index]
 
     def close(self) -> None:
-        for each in self._all:
-            each.close()
+        for connection in self._connections:
+            connection.close()
 
 
 class Writer:
     """Base class of the writing clients."""
 
-    def __init__(self, name: str, home: int, paths: Sequence[str], seed: str, shared: tuple[Balancer, Pulse]) -> None:
+    def __init__(self, name: str, home: int, paths: Sequence[str], seed: str, shared: tuple[Balancer, Monitor]) -> None:
         self.name = name
         self.home = home
         self.paths = paths
-        self.balancer, self.pulse = shared
-        self.connections = Connections(self.balancer.nodes)
-        self.wrong: list[str] = []
+        self.balancer, self.monitor = shared
+        self.connections = ConnectionSet(self.balancer.nodes)
+        self.violations: list[str] = []
         self._random = random.Random(f"{seed}/{name}")
         self._count = 0
 
     async def run(self, stopped: asyncio.Event) -> None:
         try:
-            while not stopped.is_set() and not self.wrong:
+            while not stopped.is_set() and not self.violations:
                 await self._append()
         finally:
             self.connections.close()
@@ -75,46 +75,48 @@ class Writer:
     async def _append(self) -> None:
         raise NotImplementedError
 
-    def _begin(self, path: str, producer: tuple[str, int, int] | None = None) -> Op:
+    def _new_op(self, path: str, producer: tuple[str, int, int] | None = None) -> Op:
         self._count += 1
         body = line(f"{self.name}-{self._count}")
-        op = Op(kind="append", path=path, client=self.name, sent=self.pulse.now(), body=body, producer=producer)
-        return self.pulse.recorder.add(op)
+        op = Op(kind="append", path=path, client=self.name, sent=self.monitor.now(), body=body, producer=producer)
+        return self.monitor.recorder.add(op)
 
-    async def _post(self, op: Op, node: int, headers: Mapping[str, str], limit: float) -> Answer:
+    async def _post(self, op: Op, node: int, headers: Mapping[str, str], timeout_s: float) -> Response:
         connection = self.connections[node]
         op.node = op.node or self.balancer.nodes[node].name
-        self.pulse.in_flight += 1
+        self.monitor.in_flight += 1
         try:
-            told = {"content-type": KIND, **headers}
-            answer = await connection.request("POST", PREFIX + op.path, told, op.body.encode(), limit=limit)
+            request_headers = {"content-type": CONTENT_TYPE, **headers}
+            response = await connection.request(
+                "POST", PREFIX + op.path, request_headers, op.body.encode(), timeout_s=timeout_s
+            )
         except NotSentError:
             self.balancer.avoid(node)
             raise
-        except BrokenError as error:
+        except IncompleteResponseError as error:
             self.balancer.avoid(node)
-            self.pulse.failed[f"{error} ({self.balancer.nodes[node].name})"] += 1
+            self.monitor.failures[f"{error} ({self.balancer.nodes[node].name})"] += 1
             raise
         finally:
-            self.pulse.in_flight -= 1
-        if connection.told_to_close:
+            self.monitor.in_flight -= 1
+        if connection.is_draining:
             self.balancer.avoid(node)
-        if answer.status >= 300:
-            self.pulse.failed[f"{answer.status} {answer.code} ({self.balancer.nodes[node].name})"] += 1
-        return answer
+        if response.status >= 300:
+            self.monitor.failures[f"{response.status} {response.code} ({self.balancer.nodes[node].name})"] += 1
+        return response
 
-    def _acked(self, op: Op, answer: Answer, *, duplicate: bool = False) -> None:
-        op.outcome, op.next, op.duplicate = "acked", answer.offset, duplicate
-        op.answered = self.pulse.now()
-        self.pulse.ack(op.sent)
+    def _record_ack(self, op: Op, response: Response, *, duplicate: bool = False) -> None:
+        op.outcome, op.next, op.duplicate = "acked", response.offset, duplicate
+        op.answered = self.monitor.now()
+        self.monitor.record_ack(op.sent)
 
 
 class Producer(Writer):
     """An idempotent producer for one stream. It retries each append, on any node, until it is acknowledged."""
 
     async def _append(self) -> None:
-        path = self.paths[hash_of(self.name) % len(self.paths)]
-        op = self._begin(path, (self.name, 0, self._count))
+        path = self.paths[client_number(self.name) % len(self.paths)]
+        op = self._new_op(path, (self.name, 0, self._count))
         headers = {"producer-id": self.name, "producer-epoch": "0", "producer-seq": str(self._count - 1)}
         op.producer = (self.name, 0, self._count - 1)
         op.attempts = 0
@@ -122,50 +124,50 @@ class Producer(Writer):
             node = self.balancer.choose(self.home)
             try:
                 op.attempts += 1
-                answer = await self._post(op, node, headers, PRODUCER_LIMIT)
+                response = await self._post(op, node, headers, PRODUCER_TIMEOUT_S)
             except NotSentError:
                 op.attempts -= 1
-                await asyncio.sleep(AGAIN_S)
+                await asyncio.sleep(RETRY_INTERVAL_S)
                 continue
-            except BrokenError:
+            except IncompleteResponseError:
                 continue
-            if answer.status in {200, 204}:
-                self._acked(op, answer, duplicate=answer.status == 204)
+            if response.status in {200, 204}:
+                self._record_ack(op, response, duplicate=response.status == 204)
                 return
-            if answer.status not in REFUSED and answer.status != 504:
-                self.wrong.append(f"batch {op.producer} returned {answer.status}: {answer.body!r}")
+            if response.status not in RETRYABLE_STATUSES and response.status != 504:
+                self.violations.append(f"batch {op.producer} returned {response.status}: {response.body!r}")
                 return
             self.balancer.avoid(node, 0.1)
-            await asyncio.sleep(AGAIN_S)
+            await asyncio.sleep(RETRY_INTERVAL_S)
 
 
-class Plain(Writer):
+class PlainWriter(Writer):
     """A writer that appends to all streams without a producer ID, and never retries."""
 
     async def _append(self) -> None:
-        op = self._begin(self._random.choice(self.paths))
+        op = self._new_op(self._random.choice(self.paths))
         node = self.balancer.choose(self.home)
         try:
-            answer = await self._post(op, node, {}, PLAIN_LIMIT)
+            response = await self._post(op, node, {}, PLAIN_TIMEOUT_S)
         except NotSentError:
-            self._refused(op)
-            await asyncio.sleep(AGAIN_S)
+            self._record_rejection(op)
+            await asyncio.sleep(RETRY_INTERVAL_S)
             return
-        except BrokenError:
+        except IncompleteResponseError:
             return
-        if answer.status == 204:
-            self._acked(op, answer)
-        elif answer.status in REFUSED:
-            self._refused(op)
+        if response.status == 204:
+            self._record_ack(op, response)
+        elif response.status in RETRYABLE_STATUSES:
+            self._record_rejection(op)
             self.balancer.avoid(node, 0.1)
-            await asyncio.sleep(AGAIN_S)
-        elif answer.status != 409 or answer.code != "outcome_unknown":
-            self.wrong.append(f"append of {op.body!r} returned {answer.status}: {answer.body!r}")
+            await asyncio.sleep(RETRY_INTERVAL_S)
+        elif response.status != 409 or response.code != "outcome_unknown":
+            self.violations.append(f"append of {op.body!r} returned {response.status}: {response.body!r}")
 
-    def _refused(self, op: Op) -> None:
-        op.outcome, op.why, op.answered = "refused", "not now", self.pulse.now()
+    def _record_rejection(self, op: Op) -> None:
+        op.outcome, op.why, op.answered = "refused", "not now", self.monitor.now()
 
 
-def hash_of(name: str) -> int:
+def client_number(name: str) -> int:
     """Return the numeric suffix of a client name."""
     return int(name.strip("abcdefghijklmnopqrstuvwxyz") or 0)

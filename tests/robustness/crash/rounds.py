@@ -8,8 +8,8 @@ import time
 from collections.abc import Callable, Iterable
 from urllib.parse import urlsplit
 
-from tests.robustness.crash.wire import BrokenError, Connection
-from tests.robustness.crash.workload import PREFIX, Pool, Stream, Worker, batch_headers, category, decode, encode
+from tests.robustness.crash.wire import Connection, IncompleteResponseError
+from tests.robustness.crash.workload import PREFIX, Stream, StreamPool, Worker, batch_headers, category, decode, encode
 from tests.support.history.checker import check
 from tests.support.history.records import START, Op, Recorder
 from tests.support.history.settle import settle
@@ -17,8 +17,8 @@ from tests.support.server_process import Server
 
 WORKERS = 16
 READERS = 8
-LOAD_LIMIT = 60.0
-ANSWERS = 800
+LOAD_TIMEOUT_S = 60.0
+MAX_RESPONSES = 800
 
 
 @dataclasses.dataclass(slots=True)
@@ -29,10 +29,10 @@ class Report:
     restarts: int = 0
     streams: int = 0
     duplicates: int = 0
-    sent_again: int = 0
+    retried: int = 0
     acknowledged: collections.Counter[str] = dataclasses.field(default_factory=collections.Counter)
     unknown: collections.Counter[str] = dataclasses.field(default_factory=collections.Counter)
-    wrong: list[str] = dataclasses.field(default_factory=list)
+    violations: list[str] = dataclasses.field(default_factory=list)
 
     def __str__(self) -> str:
         lines = [
@@ -40,102 +40,108 @@ class Report:
             f"acknowledged: {dict(self.acknowledged)}",
             f"interrupted by the kill, outcome unknown: {dict(self.unknown)}",
             f"acknowledged batches retried and deduplicated: {self.duplicates}",
-            f"batches with unknown outcome retried: {self.sent_again}",
-            f"violations: {len(self.wrong)}",
+            f"batches with unknown outcome retried: {self.retried}",
+            f"violations: {len(self.violations)}",
         ]
         return "\n".join(lines)
 
 
-class Rounds:
+class CrashTest:
     """The test driver. It holds the history, the stream pool and the random generator across restarts."""
 
     def __init__(self, server: Server, seed: str) -> None:
         self.server = server
         self.seed = seed
         self.history = Recorder()
-        self.pool = Pool()
+        self.pool = StreamPool()
         self.report = Report()
         self.workers = WORKERS
         parts = urlsplit(server.url)
         self._address = parts.hostname or "", parts.port or 0
         self._random = random.Random(seed)
 
-    def run(self, rounds: int, say: Callable[[str], None] = print) -> Report:
-        self._begin()
+    def run(self, rounds: int, log: Callable[[str], None] = print) -> Report:
+        self._first_start()
         for number in range(rounds):
-            begun = len(self.history.ops)
-            if self._running():
-                asyncio.run(self._load(number))
+            first_op = len(self.history.ops)
+            if self._is_running():
+                asyncio.run(self._run_load(number))
                 self._restart()
-            if not self._running():
+            if not self._is_running():
                 break
-            touched = {op.path for op in self.history.ops[begun:]}
-            unknown = [op for op in self.history.ops[begun:] if op.outcome == "unknown"]
+            touched = {op.path for op in self.history.ops[first_op:]}
+            unknown = [op for op in self.history.ops[first_op:] if op.outcome == "unknown"]
             self.report.unknown.update(map(category, unknown))
             asyncio.run(self._check(touched))
             self.report.rounds += 1
-            done = len(self.history.ops) - begun
-            say(f"round {number}: {done} operations, {len(unknown)} unknown, {len(touched)} streams{self._remark()}")
-            if self.report.wrong:
+            op_count = len(self.history.ops) - first_op
+            log(
+                f"round {number}: {op_count} operations, {len(unknown)} unknown, {len(touched)} streams{self._round_details()}"
+            )
+            if self.report.violations:
                 break
         else:
             self._restart()
-            if self._running():
+            if self._is_running():
                 asyncio.run(self._check({op.path for op in self.history.ops}))
-        self.report.acknowledged = self._acknowledged()
+        self.report.acknowledged = self._count_acknowledged()
         return self.report
 
-    def _acknowledged(self) -> collections.Counter[str]:
+    def _count_acknowledged(self) -> collections.Counter[str]:
         writes = (op for op in self.history.ops if op.outcome == "acked" and op.kind != "read")
         return collections.Counter(map(category, writes))
 
-    def _running(self) -> bool:
+    def _is_running(self) -> bool:
         return self.server.process is not None and self.server.process.running
 
-    def _begin(self) -> None:
+    def _first_start(self) -> None:
         """Start the server for the first round."""
         self.server.start()
 
-    def _remark(self) -> str:
+    def _round_details(self) -> str:
         """Return extra text for the log line of the last round."""
         return ""
 
-    def _ended(self) -> bool:
+    def _is_exit_expected(self) -> bool:
         """Return whether it is expected that the server exited before the driver killed it."""
         return False
 
-    async def _load(self, number: int) -> None:
+    async def _run_load(self, round_number: int) -> None:
         """Run the workers until a random number of responses has arrived, then SIGKILL with requests in flight."""
-        stopped, target = asyncio.Event(), self._random.randint(20, ANSWERS)
+        stopped, target = asyncio.Event(), self._random.randint(20, MAX_RESPONSES)
         delay = self._random.uniform(0.0, 0.01)
-        answers = 0
+        responses = 0
 
         def kill() -> None:
             stopped.set()
             self.server.kill()
 
-        def answered() -> None:
-            nonlocal answers
-            answers += 1
-            if answers == target:
+        def on_response() -> None:
+            nonlocal responses
+            responses += 1
+            if responses == target:
                 asyncio.get_running_loop().call_later(delay, kill)
 
-        seed = f"{self.seed}/{number}"
-        workers = [Worker(each, seed, self._address, self.history, self.pool) for each in range(self.workers)]
+        seed = f"{self.seed}/{round_number}"
+        workers = [Worker(i, seed, self._address, self.history, self.pool) for i in range(self.workers)]
         try:
-            async with asyncio.timeout(LOAD_LIMIT):
-                await asyncio.gather(*(worker.run(stopped, answered) for worker in workers))
+            async with asyncio.timeout(LOAD_TIMEOUT_S):
+                await asyncio.gather(*(worker.run(stopped, on_response) for worker in workers))
         except TimeoutError:
-            self.report.wrong.append(f"only {answers} of {target} responses arrived within {LOAD_LIMIT:g} s")
+            self.report.violations.append(f"only {responses} of {target} responses arrived within {LOAD_TIMEOUT_S:g} s")
         finally:
-            broken = [f"a connection broke before the kill: {worker.broken}" for worker in workers if worker.broken]
-            self.report.wrong += [] if broken and self._ended() else broken
+            errors = [
+                f"a connection broke before the kill: {worker.connection_error}"
+                for worker in workers
+                if worker.connection_error
+            ]
+            self.report.violations += [] if errors and self._is_exit_expected() else errors
             self.server.kill()
-        self.report.wrong += [wrong for worker in workers for wrong in worker.wrong]
+        self.report.violations += [violation for worker in workers for violation in worker.violations]
 
     def _restart(self) -> None:
         """Restart on the same data. Each attempt has a 20% chance of being killed during recovery."""
-        if self._running():
+        if self._is_running():
             self.server.kill()
         while self._random.random() < 0.2:
             self.server.launch().kill_after(self._random.uniform(0.0, 1.0))
@@ -143,16 +149,16 @@ class Rounds:
         self.server.start()
         self.report.restarts += 1
 
-    async def _check(self, paths: Iterable[str], *, send_again: bool = True) -> None:
-        """Read the streams and check the history. With ``send_again``, then retry each producer's last batch."""
-        waiting, reads = sorted(paths), {}
+    async def _check(self, paths: Iterable[str], *, retry_batches: bool = True) -> None:
+        """Read the streams and check the history. With ``retry_batches``, then retry each producer's last batch."""
+        pending, reads = sorted(paths), {}
 
         async def reader() -> None:
             connection = Connection(*self._address)
             try:
-                while waiting:
-                    path = waiting.pop()
-                    reads[path] = await self._read(connection, path)
+                while pending:
+                    path = pending.pop()
+                    reads[path] = await self._read_stream(connection, path)
             finally:
                 connection.close()
 
@@ -162,10 +168,10 @@ class Rounds:
         for stream in self.pool.streams:
             if (read := reads.get(stream.path)) is not None:
                 stream.closed, stream.deleted = read.closed, read.outcome != "acked"
-        self.pool.streams = self.pool.alive()
+        self.pool.streams = self.pool.existing_streams()
         for stream in self.pool.streams:
-            if send_again and stream.path in reads:
-                await self._send_again(stream)
+            if retry_batches and stream.path in reads:
+                await self._retry_last_batches(stream)
             for worker, (sequence, op) in stream.producers.items():
                 if op is not None and op.outcome == "refused":
                     stream.producers[worker] = sequence - 1, None
@@ -173,15 +179,15 @@ class Rounds:
     def _verify(self, reads: dict[str, Op]) -> None:
         """Resolve unknown outcomes with these reads, and check the history of their streams and related forks."""
         failed = [read for read in reads.values() if read.outcome == "unknown"]
-        self.report.wrong += [f"{read.path}: a read failed with {read.status}: {read.body}" for read in failed]
+        self.report.violations += [f"{read.path}: a read failed with {read.status}: {read.body}" for read in failed]
         settle(self.history.ops, {path: read for path, read in reads.items() if read.outcome != "unknown"})
         roots: dict[str, str] = {}
         for op in self.history.ops:
             roots.setdefault(op.path, roots[op.source] if op.source else op.path)
         families = {roots[path] for path in reads}
-        self.report.wrong += check([op for op in self.history.ops if roots[op.path] in families])
+        self.report.violations += check([op for op in self.history.ops if roots[op.path] in families])
 
-    async def _read(self, connection: Connection, path: str) -> Op:
+    async def _read_stream(self, connection: Connection, path: str) -> Op:
         """Read a whole stream and record that. The outcome is unknown if a request fails or HEAD disagrees with GET."""
         op = Op(kind="read", path=path, start=START, sent=self.history.now(time.monotonic()))
         head = await connection.request("HEAD", PREFIX + path)
@@ -191,7 +197,7 @@ class Rounds:
             if "stream-up-to-date" in page.headers:
                 break
             if page.offset == offset:
-                raise BrokenError(f"{path}: read at {offset} made no progress")
+                raise IncompleteResponseError(f"{path}: read at {offset} made no progress")
             offset = page.offset
         op.answered, op.status = self.history.now(time.monotonic()), page.status
         if page.status == head.status == 200 and page.offset == head.offset:
@@ -204,7 +210,7 @@ class Rounds:
             return op
         return self.history.add(op)
 
-    async def _send_again(self, stream: Stream) -> None:
+    async def _retry_last_batches(self, stream: Stream) -> None:
         """Retry each producer's last batch: a stored one must be deduplicated, and a lost one must be stored now."""
         connection = Connection(*self._address)
         # Closing batches go last, because they would close the stream for the others.
@@ -212,18 +218,18 @@ class Rounds:
             stored = op.outcome == "acked"
             if stream.closed and not (stored and op.closes):
                 continue
-            body = encode(stream.kind, op.body)
-            answer = await connection.request("POST", stream.url, batch_headers(stream, op), body)
-            if answer.status not in ({204} if stored else {200, 204} if op.closes else {200}):
-                self.report.wrong.append(
+            body = encode(stream.content_type, op.body)
+            response = await connection.request("POST", stream.url, batch_headers(stream, op), body)
+            if response.status not in ({204} if stored else {200, 204} if op.closes else {200}):
+                self.report.violations.append(
                     f"{stream.path}: last batch {op.producer} ({'' if stored else 'not '}found after a restart) "
-                    f"was retried and returned {answer.status}: {answer.body[:200]!r}"
+                    f"was retried and returned {response.status}: {response.body[:200]!r}"
                 )
             elif op.status in (200, 204):
                 self.report.duplicates += 1
             else:
-                self.report.sent_again += 1
-                op.outcome, op.why, op.status, op.next = "acked", "", answer.status, answer.offset
+                self.report.retried += 1
+                op.outcome, op.why, op.status, op.next = "acked", "", response.status, response.offset
                 op.attempts, op.answered = op.attempts + 1, self.history.now(time.monotonic())
                 stream.closed = stream.closed or op.closes
         connection.close()

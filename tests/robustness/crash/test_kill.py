@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.robustness.crash.rounds import Rounds
+from tests.robustness.crash.rounds import CrashTest
 from tests.support.server_process import Server
 
 
@@ -20,14 +20,14 @@ def test_kill_under_load(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> 
         print(f"\nKILL_ROUNDS={rounds} KILL_SEED={seed}", flush=True)
     server = Server(tmp_path)
     try:
-        report = Rounds(server, seed).run(rounds)
+        report = CrashTest(server, seed).run(rounds)
     finally:
         if server.process is not None and server.process.running:
             server.kill()
     with capsys.disabled():
         print(report)
-    shown = "\n".join(f"- {wrong}" for wrong in report.wrong[:50])
-    assert not report.wrong, f"KILL_SEED={seed}: {len(report.wrong)} violations\n{shown}"
+    details = "\n".join(f"- {violation}" for violation in report.violations[:50])
+    assert not report.violations, f"KILL_SEED={seed}: {len(report.violations)} violations\n{details}"
     assert report.rounds == rounds
     assert min(report.acknowledged[kind] for kind in ("create", "append", "producer batch")) > 0
     assert report.duplicates > 0

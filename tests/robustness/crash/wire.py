@@ -5,15 +5,15 @@ import dataclasses
 import json
 from collections.abc import Mapping
 
-LIMIT = 20.0
+REQUEST_TIMEOUT_S = 20.0
 
 
-class BrokenError(Exception):
+class IncompleteResponseError(Exception):
     """The connection closed or timed out before the response was complete, so the outcome is unknown."""
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
-class Answer:
+class Response:
     status: int
     headers: dict[str, str]
     body: bytes
@@ -46,27 +46,27 @@ class Connection:
 
     async def request(
         self, method: str, path: str, headers: Mapping[str, str] | None = None, body: bytes = b""
-    ) -> Answer:
+    ) -> Response:
         head = [f"{method} {path} HTTP/1.1", f"host: {self._address[0]}:{self._address[1]}"]
         head += [f"{name}: {value}" for name, value in (headers or {}).items()]
         if method in {"POST", "PUT"}:
             head.append(f"content-length: {len(body)}")
         try:
-            async with asyncio.timeout(LIMIT):
+            async with asyncio.timeout(REQUEST_TIMEOUT_S):
                 if self._streams is None:
                     self._streams = await asyncio.open_connection(*self._address, limit=1 << 20)
                 reader, writer = self._streams
                 writer.write("\r\n".join([*head, "", ""]).encode() + body)
                 await writer.drain()
-                return await self._answer(reader, method)
+                return await self._read_response(reader, method)
         except (OSError, EOFError, TimeoutError, ValueError, asyncio.LimitOverrunError) as error:
             self.close()
-            raise BrokenError(f"{method} {path}: {error!r}") from error
+            raise IncompleteResponseError(f"{method} {path}: {error!r}") from error
         except BaseException:
             self.close()
             raise
 
-    async def _answer(self, reader: asyncio.StreamReader, method: str) -> Answer:
+    async def _read_response(self, reader: asyncio.StreamReader, method: str) -> Response:
         head = (await reader.readuntil(b"\r\n\r\n")).decode("latin-1").split("\r\n")
         status = int(head[0].split(" ", 2)[1])
         headers = {name.lower(): value.strip() for name, _, value in (line.partition(":") for line in head[1:-2])}
@@ -82,7 +82,7 @@ class Connection:
                 raise ValueError(f"response has no length: {head}")
         if headers.get("connection", "").lower() == "close":
             self.close()
-        return Answer(status, headers, body)
+        return Response(status, headers, body)
 
     def close(self) -> None:
         if self._streams is not None:

@@ -14,46 +14,46 @@ import tempfile
 import traceback
 from pathlib import Path
 
-from tests.robustness.disk_faults.harness import ContradictionError
-from tests.robustness.disk_faults.kinds import KINDS, Inject
+from tests.robustness.disk_faults.harness import ViolationError
+from tests.robustness.disk_faults.kinds import KINDS, Injector
 
 
 @dataclasses.dataclass(slots=True)
-class Verdict:
+class KindResult:
     """The outcomes and violations of one fault kind."""
 
     kind: str
     times: int = 0
-    answers: collections.Counter[str] = dataclasses.field(default_factory=collections.Counter)
-    wrong: list[str] = dataclasses.field(default_factory=list)
+    outcomes: collections.Counter[str] = dataclasses.field(default_factory=collections.Counter)
+    violations: list[str] = dataclasses.field(default_factory=list)
 
     def __str__(self) -> str:
         """Format the result as a Markdown table row."""
-        told = "<br>".join(f"{count} times: {answer}" for answer, count in self.answers.most_common())
-        return f"| {self.kind} | {self.times} | {told} | {len(self.wrong)} |"
+        summary = "<br>".join(f"{count} times: {outcome}" for outcome, count in self.outcomes.most_common())
+        return f"| {self.kind} | {self.times} | {summary} | {len(self.violations)} |"
 
 
 HEADER = "| fault | times | outcome | violations |\n|---|---|---|---|"
 
 
-def attack(kind: str, inject: Inject, times: int, seed: str, folder: Path) -> Verdict:
+def run_kind(kind: str, injector: Injector, times: int, seed: str, folder: Path) -> KindResult:
     """Inject one kind ``times`` times, each time into a new node. The data of failed runs stays in ``folder``."""
-    verdict = Verdict(kind)
+    result = KindResult(kind)
     for number in range(times):
         name = "".join(letter if letter.isalnum() else "-" for letter in kind)
-        place = folder / f"{name}-{number}"
-        place.mkdir(parents=True)
-        verdict.times += 1
+        run_dir = folder / f"{name}-{number}"
+        run_dir.mkdir(parents=True)
+        result.times += 1
         try:
-            answer = inject(place, f"{seed}-{name}-{number}")
-        except ContradictionError as error:
-            verdict.wrong.append(f"{place}: {error}")
+            outcome = injector(run_dir, f"{seed}-{name}-{number}")
+        except ViolationError as error:
+            result.violations.append(f"{run_dir}: {error}")
         except Exception:  # A harness error proves nothing, so it also counts as a failure.
-            verdict.wrong.append(f"{place}: {traceback.format_exc()}")
+            result.violations.append(f"{run_dir}: {traceback.format_exc()}")
         else:
-            verdict.answers[answer] += 1
-            shutil.rmtree(place)
-    return verdict
+            result.outcomes[outcome] += 1
+            shutil.rmtree(run_dir)
+    return result
 
 
 def main() -> int:
@@ -65,21 +65,21 @@ def main() -> int:
     options = parser.parse_args()
     folder = options.folder or Path(tempfile.mkdtemp(prefix="faults-"))
     print(f"--times {options.times} --seed {options.seed} --folder {folder}", flush=True)
-    chosen = {kind: inject for kind, inject in KINDS.items() if options.only in kind}
-    if not chosen:
+    selected = {kind: injector for kind, injector in KINDS.items() if options.only in kind}
+    if not selected:
         parser.error(f"no kind matches {options.only!r}; choose from: {', '.join(KINDS)}")
     print(HEADER, flush=True)
-    verdicts = []
-    for kind, inject in chosen.items():
-        verdicts.append(attack(kind, inject, options.times, options.seed, folder))
-        print(verdicts[-1], flush=True)
-    wrong = [each for verdict in verdicts for each in verdict.wrong]
-    for each in wrong:
-        print(f"- {each}")
-    if not wrong and options.folder is None:
+    results = []
+    for kind, injector in selected.items():
+        results.append(run_kind(kind, injector, options.times, options.seed, folder))
+        print(results[-1], flush=True)
+    violations = [violation for result in results for violation in result.violations]
+    for violation in violations:
+        print(f"- {violation}")
+    if not violations and options.folder is None:
         shutil.rmtree(folder)
-    print("PASSED" if not wrong else f"FAILED: see {folder}")
-    return int(bool(wrong))
+    print("PASSED" if not violations else f"FAILED: see {folder}")
+    return int(bool(violations))
 
 
 if __name__ == "__main__":

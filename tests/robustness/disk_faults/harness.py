@@ -7,26 +7,26 @@ from collections.abc import Awaitable, Callable
 from pathlib import Path
 from typing import Final
 
-from tests.robustness.crash.rounds import WORKERS, Rounds
-from tests.robustness.crash.wire import BrokenError, Connection
+from tests.robustness.crash.rounds import WORKERS, CrashTest
+from tests.robustness.crash.wire import Connection, IncompleteResponseError
 from tests.robustness.crash.workload import Worker
-from tests.robustness.power_loss.rounds import PowerServer
+from tests.robustness.power_loss.rounds import JournaledServer
 from tests.robustness.power_loss.shim import Shim
 from tests.support.server_process import ROOT, NotReadyError, Process, Server
 
-END_LIMIT: Final = 40.0
+EXIT_TIMEOUT_S: Final = 40.0
 """Time in seconds within which a failed node must exit."""
-LOAD_LIMIT: Final = 60.0
-NEVER: Final = 1 << 60
-ENOUGH: Final = 10
+LOAD_TIMEOUT_S: Final = 60.0
+UNLIMITED: Final = 1 << 60
+MIN_ACKED_OPS: Final = 10
 """Minimum number of acknowledged operations for a check to be meaningful."""
 
 
-class ContradictionError(AssertionError):
+class ViolationError(AssertionError):
     """The node violated one of its guarantees."""
 
 
-class FaultServer(PowerServer):
+class FaultServer(JournaledServer):
     """A node that runs under the shim, with small memtables so that a short load creates many files."""
 
     def __init__(self, folder: Path, *, journal: bool = False, flush_bytes: int = 64 << 10) -> None:
@@ -36,7 +36,7 @@ class FaultServer(PowerServer):
         self.sizes = flush_bytes, 1 << 20
 
     @property
-    def data(self) -> Path:
+    def data_dir(self) -> Path:
         return self.shim.root / "data"
 
 
@@ -47,15 +47,15 @@ class SmallDiskServer(Server):
         return super().environment() | {"DURABLE_STREAMS_DISK_RESERVE": "8MiB"}
 
 
-class Life(Rounds):
+class FaultHarness(CrashTest):
     """A crash test driver whose steps (start, load, check) are called individually by a fault injector."""
 
-    def __init__(self, server: Server, data: Path, seed: str) -> None:
+    def __init__(self, server: Server, data_dir: Path, seed: str) -> None:
         super().__init__(server, seed)
-        self.data = data
-        self.chance = random.Random(f"fault/{seed}")
+        self.data_dir = data_dir
+        self.rng = random.Random(f"fault/{seed}")
         self._loads = 0
-        self._said = 0
+        self._stderr_offset = 0
 
     # ------------------------------------------------------------------------------------------------------- process
 
@@ -64,147 +64,149 @@ class Life(Rounds):
         assert self.server.process is not None
         return self.server.process
 
-    def begin(self) -> None:
+    def start(self) -> None:
         """Start the node and require that it becomes ready."""
-        self._hear()
+        self._read_new_stderr()
         try:
             self.server.start()
         except NotReadyError as error:
-            raise ContradictionError(f"node failed to start: {error}") from error
+            raise ViolationError(f"node failed to start: {error}") from error
 
-    def launch(self) -> str:
+    def try_start(self) -> str:
         """Start the node. Return an empty string if it becomes ready, or its error line if it exits with code 1."""
-        self._hear()
+        self._read_new_stderr()
         process = self.server.launch()
         try:
             process.wait_ready()
         except NotReadyError:
-            return self.last_words()
+            return self.wait_for_error()
         return ""
 
-    def last_words(self) -> str:
+    def wait_for_error(self) -> str:
         """Wait for the node to exit and return its error line.
 
         Raises:
-            ContradictionError: The exit code is not 1, or stderr does not end with a single error line that has a next
+            ViolationError: The exit code is not 1, or stderr does not end with a single error line that has a next
                 step.
         """
-        code = self.process.wait(END_LIMIT)
-        text = self._hear()
+        code = self.process.wait(EXIT_TIMEOUT_S)
+        text = self._read_new_stderr()
         if code != 1:
-            raise ContradictionError(f"node exited with code {code}: {text[-1500:]}")
+            raise ViolationError(f"node exited with code {code}: {text[-1500:]}")
         lines = [line for line in text.splitlines() if line.startswith("durable-streams: error: ")]
         if len(lines) != 1 or text.rstrip().splitlines()[-1] != lines[0]:
-            raise ContradictionError(f"stderr does not end with a single error line: {text[-1500:]}")
+            raise ViolationError(f"stderr does not end with a single error line: {text[-1500:]}")
         if "Next step: " not in lines[0]:
-            raise ContradictionError(f"error has no next step: {lines[0]}")
+            raise ViolationError(f"error has no next step: {lines[0]}")
         return lines[0]
 
-    def _hear(self) -> str:
+    def _read_new_stderr(self) -> str:
         """Return the stderr output since the last call."""
         log = self.server.folder / "stderr.log"
-        text = log.read_text(errors="replace")[self._said :] if log.exists() else ""
-        self._said += len(text)
+        text = log.read_text(errors="replace")[self._stderr_offset :] if log.exists() else ""
+        self._stderr_offset += len(text)
         return text
 
-    def end(self) -> None:
+    def close(self) -> None:
         """Kill the node if it is still running."""
-        if self._running():
+        if self._is_running():
             self.server.kill()
 
     # ---------------------------------------------------------------------------------------------------------- load
 
-    def load(
+    def run_load(
         self,
-        answers: int,
-        then: Callable[[], None] | None = None,
-        meanwhile: Callable[[], Awaitable[None]] | None = None,
+        responses: int,
+        on_stop: Callable[[], None] | None = None,
+        concurrent: Callable[[], Awaitable[None]] | None = None,
     ) -> None:
         """Run the workload until enough responses have arrived or the node exits.
 
         Args:
-            answers: Number of responses after which the workers stop.
-            then: Called when the workers are stopped, for example ``server.kill``. If None, requests in flight
+            responses: Number of responses after which the workers stop.
+            on_stop: Called when the workers are stopped, for example ``server.kill``. If None, requests in flight
                 complete.
-            meanwhile: Runs concurrently with the workload. The workers stop when it returns.
+            concurrent: Runs concurrently with the workload. The workers stop when it returns.
         """
-        asyncio.run(self._work(answers, then, meanwhile))
+        asyncio.run(self._run_workers(responses, on_stop, concurrent))
 
-    async def _work(
-        self, answers: int, then: Callable[[], None] | None, meanwhile: Callable[[], Awaitable[None]] | None
+    async def _run_workers(
+        self, responses: int, on_stop: Callable[[], None] | None, concurrent: Callable[[], Awaitable[None]] | None
     ) -> None:
         stopped, count = asyncio.Event(), 0
 
         def stop() -> None:
             if not stopped.is_set():
                 stopped.set()
-                if then is not None:
-                    then()
+                if on_stop is not None:
+                    on_stop()
 
-        def answered() -> None:
+        def on_response() -> None:
             nonlocal count
             count += 1
-            if count == answers:
-                asyncio.get_running_loop().call_later(self.chance.uniform(0.0, 0.01), stop)
+            if count == responses:
+                asyncio.get_running_loop().call_later(self.rng.uniform(0.0, 0.01), stop)
 
         seed = f"{self.seed}/{self._loads}"
         self._loads += 1
-        workers = [Worker(each, seed, self._address, self.history, self.pool) for each in range(WORKERS)]
-        async with asyncio.timeout(LOAD_LIMIT):
-            working = asyncio.gather(*(worker.run(stopped, answered) for worker in workers))
-            if meanwhile is not None:
-                await meanwhile()
+        workers = [Worker(i, seed, self._address, self.history, self.pool) for i in range(WORKERS)]
+        async with asyncio.timeout(LOAD_TIMEOUT_S):
+            all_done = asyncio.gather(*(worker.run(stopped, on_response) for worker in workers))
+            if concurrent is not None:
+                await concurrent()
                 stop()
-            await working
-        broken = [worker.broken for worker in workers if worker.broken]
-        if broken and self._running():
-            await asyncio.to_thread(self.process.wait, END_LIMIT)  # The node closes its connections before it exits.
-        self.report.wrong += [wrong for worker in workers for wrong in worker.wrong]
+            await all_done
+        errors = [worker.connection_error for worker in workers if worker.connection_error]
+        if errors and self._is_running():
+            await asyncio.to_thread(
+                self.process.wait, EXIT_TIMEOUT_S
+            )  # The node closes its connections before it exits.
+        self.report.violations += [violation for worker in workers for violation in worker.violations]
 
     # --------------------------------------------------------------------------------------------------------- check
 
-    def check(self, *, send_again: bool = True) -> None:
+    def check(self, *, retry_batches: bool = True) -> None:
         """Read every stream and check it against the history.
 
-        With ``send_again``, also retry each producer's last batch, as ``Rounds`` does.
+        With ``retry_batches``, also retry each producer's last batch, as ``CrashTest`` does.
         """
-        if self._acknowledged().total() < ENOUGH:
-            raise ContradictionError("too few acknowledged operations for a meaningful check")
+        if self._count_acknowledged().total() < MIN_ACKED_OPS:
+            raise ViolationError("too few acknowledged operations for a meaningful check")
         paths = {op.path for op in self.history.ops}
-        asyncio.run(self._check(paths, send_again=send_again))
-        if self.report.wrong:
-            raise ContradictionError("; ".join(self.report.wrong[:5]))
+        asyncio.run(self._check(paths, retry_batches=retry_batches))
+        if self.report.violations:
+            raise ViolationError("; ".join(self.report.violations[:5]))
 
-    def check_until_it_ends(self) -> bool:
+    def check_until_exit(self) -> bool:
         """Read every stream, and return whether all were readable. Data read before the node exits must be correct."""
-        return asyncio.run(self._read_until_it_ends())
+        return asyncio.run(self._read_until_exit())
 
-    async def _read_until_it_ends(self) -> bool:
+    async def _read_until_exit(self) -> bool:
         paths = sorted({op.path for op in self.history.ops if op.outcome != "refused"})
         reads = {}
         connection = Connection(*self._address)
         try:
             for path in paths:
-                read = await self._read(connection, path)
+                read = await self._read_stream(connection, path)
                 if read.status == 503:
                     return False
                 reads[path] = read
-        except BrokenError:
+        except IncompleteResponseError:
             return False
         finally:
             connection.close()
             self._verify(reads)
         return True
 
-    def go_on(self) -> None:
+    def verify_recovery(self) -> None:
         """Check the data, write more, kill and restart the node, and check again."""
         self.check()
-        self.load(self.chance.randint(30, 120), self.server.kill)
-        self.begin()
+        self.run_load(self.rng.randint(30, 120), self.server.kill)
+        self.start()
         self.check()
 
 
-def mentions(text: str, *names: str) -> None:
+def require_mention(text: str, *names: str) -> None:
     """Require that ``text`` mentions at least one of the file names."""
     if not any(re.search(rf"\b{re.escape(name)}\b", text) for name in names):
-        raise ContradictionError(f"error mentions none of {names}: {text}")
+        raise ViolationError(f"error mentions none of {names}: {text}")

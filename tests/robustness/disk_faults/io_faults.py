@@ -9,158 +9,160 @@ from collections import Counter
 from pathlib import Path
 from typing import Final
 
-from tests.robustness.disk_faults.harness import NEVER, ContradictionError, FaultServer, Life
-from tests.robustness.power_loss.shim import ANY, Kind, Rule
+from tests.robustness.disk_faults.harness import UNLIMITED, FaultHarness, FaultServer, ViolationError
+from tests.robustness.power_loss.shim import ALL_CALLS, CallKind, Rule
 from tests.support.server_process import Server
 
-ENDED = (
+EXITED = (
     "exit 1; names the file or call and the next step; no response to in-flight requests; no acknowledged write lost"
 )
-CAME_UP = "started despite the error; no acknowledged write lost"
-WENT_ON = "compaction ran out of disk space and is retried later; no acknowledged write lost"
-NOT_STARTED = "failed to start, exit 1; no acknowledged write lost after the next start"
+STARTED = "started despite the error; no acknowledged write lost"
+COMPACTION_RETRIED = "compaction ran out of disk space and is retried later; no acknowledged write lost"
+START_FAILED = "failed to start, exit 1; no acknowledged write lost after the next start"
 STALLED = "429 during the stall; event loop lag below 0.5 s; no acknowledged write lost"
 LOCKED = "exit 2, names the lock holder; the first process is unaffected"
 
-CALLS: Final = {
+TARGET_FILES: Final = {
     "WAL": ("data/db/*.log", 300),
     "SST": ("data/db/*.sst", 12),
     "MANIFEST": ("data/db/MANIFEST-*", 8),
     "synced-batch": ("data/synced-batch", 3),
 }
 """For each file kind, its path pattern and the maximum number of calls that succeed before one fails."""
-MANY: Final = 1500
+RESPONSES_UNTIL_SST_WRITE: Final = 1500
 """Number of responses after which an SST file has certainly been written."""
 
 
-def failing(folder: Path, seed: str, file: str, kind: Kind) -> str:
+def fail_call(folder: Path, seed: str, file: str, kind: CallKind) -> str:
     """Fail one random fsync or write. The node must exit without responding to requests whose outcome is unknown."""
     server = FaultServer(folder, flush_bytes=64 << 10)
-    life = Life(server, server.data, seed)
-    pattern, most = CALLS[file]
-    error = errno.EIO if kind is Kind.SYNC else life.chance.choice([errno.EIO, errno.ENOSPC])
+    harness = FaultHarness(server, server.data_dir, seed)
+    pattern, max_skipped = TARGET_FILES[file]
+    error = errno.EIO if kind is CallKind.SYNC else harness.rng.choice([errno.EIO, errno.ENOSPC])
     try:
-        life.begin()
-        life.load(life.chance.randint(10, 100))
-        rule = server.shim.rule(Rule({kind}, pattern, error=error, skip=life.chance.randint(0, most), times=1))
-        begun = len(life.history.ops)
+        harness.start()
+        harness.run_load(harness.rng.randint(10, 100))
+        rule = server.shim.add_rule(
+            Rule({kind}, pattern, error=error, skip=harness.rng.randint(0, max_skipped), times=1)
+        )
+        first_op = len(harness.history.ops)
         # Run until the node exits. It keeps running only if the error was ENOSPC during a compaction.
-        may_go_on = file == "SST" and error == errno.ENOSPC
-        life.load(MANY if may_go_on else NEVER)
-        hit = server.shim.counts(rule)[1]
+        may_survive = file == "SST" and error == errno.ENOSPC
+        harness.run_load(RESPONSES_UNTIL_SST_WRITE if may_survive else UNLIMITED)
+        hits = server.shim.counts(rule)[1]
         server.shim.clear()
         if (
-            may_go_on
-            and hit
+            may_survive
+            and hits
             and "compaction ran out of disk space" in (folder / "stderr.log").read_text(errors="replace")
         ):
-            life.go_on()
-            return WENT_ON
-        words = life.last_words()
-        if not hit:
-            raise ContradictionError(f"node exited before the fault was injected: {words}")
-        if not fnmatch.filter(re.findall(r"/[\w.-]+(?=[:' ])", words), f"/{pattern.rpartition('/')[2]}"):
-            raise ContradictionError(f"error does not name the file: {words}")
-        told = {op.status for op in life.history.ops[begun:] if op.outcome == "unknown" and op.status}
-        if told:
-            raise ContradictionError(f"in-flight requests got responses: {told}")
-        life.begin()
-        life.go_on()
+            harness.verify_recovery()
+            return COMPACTION_RETRIED
+        error_line = harness.wait_for_error()
+        if not hits:
+            raise ViolationError(f"node exited before the fault was injected: {error_line}")
+        if not fnmatch.filter(re.findall(r"/[\w.-]+(?=[:' ])", error_line), f"/{pattern.rpartition('/')[2]}"):
+            raise ViolationError(f"error does not name the file: {error_line}")
+        statuses = {op.status for op in harness.history.ops[first_op:] if op.outcome == "unknown" and op.status}
+        if statuses:
+            raise ViolationError(f"in-flight requests got responses: {statuses}")
+        harness.start()
+        harness.verify_recovery()
     finally:
-        life.end()
-    return ENDED
+        harness.close()
+    return EXITED
 
 
-def failing_start(folder: Path, seed: str) -> str:
+def fail_call_at_start(folder: Path, seed: str) -> str:
     """Fail one random system call during startup."""
     server = FaultServer(folder, flush_bytes=64 << 10)
-    life = Life(server, server.data, seed)
+    harness = FaultHarness(server, server.data_dir, seed)
     try:
-        life.begin()
-        life.load(life.chance.randint(100, 300), server.kill)
-        error = life.chance.choice([errno.EIO, errno.ENOSPC])
-        server.shim.rule(Rule(ANY, "data/*", error=error, skip=life.chance.randint(0, 60), times=1))
-        refused = life.launch()
-        if refused and str(server.shim.root) not in refused:
-            raise ContradictionError(f"error does not name the file: {refused}")
+        harness.start()
+        harness.run_load(harness.rng.randint(100, 300), server.kill)
+        error = harness.rng.choice([errno.EIO, errno.ENOSPC])
+        server.shim.add_rule(Rule(ALL_CALLS, "data/*", error=error, skip=harness.rng.randint(0, 60), times=1))
+        error_line = harness.try_start()
+        if error_line and str(server.shim.root) not in error_line:
+            raise ViolationError(f"error does not name the file: {error_line}")
         server.shim.clear()
-        if refused:
-            life.begin()
-            life.go_on()
-            return NOT_STARTED
-        life.load(life.chance.randint(30, 100))
-        if not life._running():
-            life.last_words()
-            life.begin()
-        life.go_on()
+        if error_line:
+            harness.start()
+            harness.verify_recovery()
+            return START_FAILED
+        harness.run_load(harness.rng.randint(30, 100))
+        if not harness._is_running():
+            harness.wait_for_error()
+            harness.start()
+        harness.verify_recovery()
     finally:
-        life.end()
-    return CAME_UP
+        harness.close()
+    return STARTED
 
 
-def stall(folder: Path, seed: str) -> str:
+def stall_writes(folder: Path, seed: str) -> str:
     """Slow down SST writes until RocksDB stalls. The node must reject writes without blocking its event loop."""
     server = FaultServer(folder, flush_bytes=16 << 10)
-    life = Life(server, server.data, seed)
+    harness = FaultHarness(server, server.data_dir, seed)
     try:
-        life.begin()
-        life.load(life.chance.randint(10, 100))
-        slow = life.chance.uniform(300, 900)
-        server.shim.rule(Rule({Kind.WRITE, Kind.SYNC}, "data/db/*.sst", delay_ms=slow))
-        begun = len(life.history.ops)
-        life.load(NEVER, None, lambda: _probe(server, life, begun))
+        harness.start()
+        harness.run_load(harness.rng.randint(10, 100))
+        delay_ms = harness.rng.uniform(300, 900)
+        server.shim.add_rule(Rule({CallKind.WRITE, CallKind.SYNC}, "data/db/*.sst", delay_ms=delay_ms))
+        first_op = len(harness.history.ops)
+        harness.run_load(UNLIMITED, None, lambda: _check_responsive(server, harness, first_op))
         server.shim.clear()
-        life.load(life.chance.randint(50, 100), server.kill)
-        life.begin()
-        life.go_on()
+        harness.run_load(harness.rng.randint(50, 100), server.kill)
+        harness.start()
+        harness.verify_recovery()
     finally:
-        life.end()
+        harness.close()
     return STALLED
 
 
-async def _probe(server: Server, life: Life, begun: int) -> None:
+async def _check_responsive(server: Server, harness: FaultHarness, first_op: int) -> None:
     """Poll the metrics until 50 operations have been rejected, then check the event loop lag."""
-    refused = 0
-    while refused < 50:
+    rejected = 0
+    while rejected < 50:
         await asyncio.sleep(0.05)
-        if not life._running():
-            raise ContradictionError(f"node exited during the write stall: {life.last_words()}")
-        shown = await asyncio.to_thread(_metrics, server)
-        refused = sum(op.status in (429, 503) for op in life.history.ops[begun:])
-    late = re.findall(r'event_loop_lag_seconds_bucket\{le="([^"]+)"\} ([0-9.]+)', shown)
-    counts = Counter({bound: float(count) for bound, count in late})
+        if not harness._is_running():
+            raise ViolationError(f"node exited during the write stall: {harness.wait_for_error()}")
+        metrics = await asyncio.to_thread(_fetch_metrics, server)
+        rejected = sum(op.status in (429, 503) for op in harness.history.ops[first_op:])
+    lag_buckets = re.findall(r'event_loop_lag_seconds_bucket\{le="([^"]+)"\} ([0-9.]+)', metrics)
+    counts = Counter({bound: float(count) for bound, count in lag_buckets})
     if counts["+Inf"] - counts["0.5"] > 1:  # Allow one outlier, because the host itself may have stalled.
-        raise ContradictionError(f"event loop lag exceeded 0.5 s: {late}")
+        raise ViolationError(f"event loop lag exceeded 0.5 s: {lag_buckets}")
 
 
-def _metrics(server: Server) -> str:
-    with urllib.request.urlopen(server.ops_url + "/metrics", timeout=20) as answer:
-        return str(answer.read().decode())
+def _fetch_metrics(server: Server) -> str:
+    with urllib.request.urlopen(server.ops_url + "/metrics", timeout=20) as response:
+        return str(response.read().decode())
 
 
-def second_process(folder: Path, seed: str) -> str:
+def start_second_process(folder: Path, seed: str) -> str:
     """Start a second node on the same data directory at a random moment."""
     first = FaultServer(folder, flush_bytes=64 << 10)
-    life = Life(first, first.data, seed)
+    harness = FaultHarness(first, first.data_dir, seed)
     second = FaultServer(folder / "second")
     second.shim = first.shim
     try:
-        life.begin()
+        harness.start()
 
         async def start_second() -> None:
-            await asyncio.sleep(life.chance.uniform(0.0, 0.3))
+            await asyncio.sleep(harness.rng.uniform(0.0, 0.3))
             process = await asyncio.to_thread(second.launch)
             code = await asyncio.to_thread(process.wait)
-            if code != 2 or f"is in use by another process (pid {life.process.pid})" not in process.errors:
-                raise ContradictionError(f"second process exited with code {code}: {process.errors[-1000:]}")
-            await asyncio.sleep(life.chance.uniform(0.0, 0.3))
+            if code != 2 or f"is in use by another process (pid {harness.process.pid})" not in process.stderr:
+                raise ViolationError(f"second process exited with code {code}: {process.stderr[-1000:]}")
+            await asyncio.sleep(harness.rng.uniform(0.0, 0.3))
 
-        life.load(NEVER, None, start_second)
-        if not life._running():
-            raise ContradictionError(f"first process exited: {life.last_words()}")
-        life.go_on()
+        harness.run_load(UNLIMITED, None, start_second)
+        if not harness._is_running():
+            raise ViolationError(f"first process exited: {harness.wait_for_error()}")
+        harness.verify_recovery()
     finally:
         if second.process is not None and second.process.running:
             second.kill()
-        life.end()
+        harness.close()
     return LOCKED

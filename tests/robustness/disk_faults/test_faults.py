@@ -17,8 +17,8 @@ SEED = os.environ.get("FAULTS_SEED") or secrets.token_hex(4)
 
 
 @pytest.mark.parametrize("kind", KINDS)
-def test_a_fault_is_answered_as_promised(kind: str, tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
-    answer = KINDS[kind](tmp_path, SEED)
+def test_node_handles_disk_fault(kind: str, tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+    outcome = KINDS[kind](tmp_path, SEED)
     with capsys.disabled():
-        print(f"\nFAULTS_SEED={SEED} {kind}: {answer}", flush=True)
-    assert answer
+        print(f"\nFAULTS_SEED={SEED} {kind}: {outcome}", flush=True)
+    assert outcome

@@ -7,14 +7,14 @@ from pathlib import Path
 
 import pytest
 
-from tests.robustness.power_loss.shim import Kind, Rule, Shim
+from tests.robustness.power_loss.shim import CallKind, Rule, Shim
 from tests.support.server_process import LOOPBACK, ROOT, Server
 
 pytestmark = pytest.mark.nightly(part="disk-faults")
 
 PREFIX = "/v1/stream/"
-HANGS_MS = 600_000.0
-FLUSH_BYTES, KEPT_LOG_BYTES = 1_000_000, 100_000
+HANG_MS = 600_000.0
+FLUSH_BYTES, RETAINED_LOG_BYTES = 1_000_000, 100_000
 
 
 class ShimmedServer(Server):
@@ -26,7 +26,7 @@ class ShimmedServer(Server):
 
     def command(self) -> list[str]:
         _, _, _, *rest = super().command()
-        sizes = (str(FLUSH_BYTES), str(KEPT_LOG_BYTES))
+        sizes = (str(FLUSH_BYTES), str(RETAINED_LOG_BYTES))
         return [sys.executable, "-m", "tests.robustness.power_loss.node", *sizes, *rest]
 
     def environment(self) -> dict[str, str]:
@@ -34,47 +34,47 @@ class ShimmedServer(Server):
         return environment | self.shim.environment() | {"PYTHONPATH": f"{ROOT}{os.pathsep}{environment['PYTHONPATH']}"}
 
 
-def ask(server: Server, method: str, path: str, body: bytes = b"") -> tuple[int, bytes]:
+def request(server: Server, method: str, path: str, body: bytes = b"") -> tuple[int, bytes]:
     connection = http.client.HTTPConnection(LOOPBACK, server.ports["http"], timeout=30)
     try:
         connection.request(method, PREFIX + path, body, {"content-type": "application/octet-stream"})
-        answer = connection.getresponse()
-        return answer.status, answer.read()
+        response = connection.getresponse()
+        return response.status, response.read()
     finally:
         connection.close()
 
 
-def content(server: Server, path: str) -> bytes:
-    found, offset = b"", "-1"
+def read_stream(server: Server, path: str) -> bytes:
+    data, offset = b"", "-1"
     while True:
         connection = http.client.HTTPConnection(LOOPBACK, server.ports["http"], timeout=30)
         connection.request("GET", f"{PREFIX}{path}?offset={offset}")
-        answer = connection.getresponse()
-        assert answer.status == 200
-        found += answer.read()
+        response = connection.getresponse()
+        assert response.status == 200
+        data += response.read()
         connection.close()
-        if answer.getheader("Stream-Up-To-Date"):
-            return found
-        offset = answer.getheader("Stream-Next-Offset") or ""
+        if response.getheader("Stream-Up-To-Date"):
+            return data
+        offset = response.getheader("Stream-Next-Offset") or ""
 
 
-def test_a_table_file_that_hangs_does_not_hold_the_process(tmp_path: Path) -> None:
+def test_hung_sst_write_does_not_block_shutdown(tmp_path: Path) -> None:
     server = ShimmedServer(tmp_path)
     process = server.start()
-    assert ask(server, "PUT", "a")[0] == 201
-    rule = server.shim.rule(Rule({Kind.WRITE, Kind.SYNC, Kind.CREATE}, "*.sst", delay_ms=HANGS_MS))
+    assert request(server, "PUT", "a")[0] == 201
+    rule = server.shim.add_rule(Rule({CallKind.WRITE, CallKind.SYNC, CallKind.CREATE}, "*.sst", delay_ms=HANG_MS))
     stored = b""
     for number in range(20):  # Once two memtables are waiting to be flushed, the disk thread blocks too.
         chunk = bytes([number]) + os.urandom(FLUSH_BYTES // 2)
-        status, _ = ask(server, "POST", "a", chunk)
+        status, _ = request(server, "POST", "a", chunk)
         if status != 204:
             break
         stored += chunk
     assert status in (429, 503, 409), "writes were not rejected"
     assert server.shim.counts(rule)[1], "the delay rule did not fire"
     assert process.terminate(60) == 1
-    assert "the disk is not responding" in process.errors
+    assert "the disk is not responding" in process.stderr
     server.shim.clear()
     server.start()
-    assert content(server, "a").startswith(stored)
+    assert read_stream(server, "a").startswith(stored)
     assert server.stop() == 0

@@ -10,7 +10,7 @@ import sys
 import tempfile
 from pathlib import Path
 
-from tests.robustness.power_loss.runner import attack
+from tests.robustness.power_loss.runner import run_power_loss
 
 
 def main() -> int:
@@ -21,14 +21,14 @@ def main() -> int:
     options = parser.parse_args()
     folder = options.folder or Path(tempfile.mkdtemp(prefix="power-"))
     print(f"--rounds {options.rounds} --seed {options.seed} --folder {folder}", flush=True)
-    figures = attack(options.rounds, options.seed, folder, say=lambda line: print(line, flush=True))
-    print(figures)
-    for wrong in figures.wrong[:50]:
-        print(f"- {wrong}")
-    if not figures.wrong and options.folder is None:
+    stats = run_power_loss(options.rounds, options.seed, folder, log=lambda line: print(line, flush=True))
+    print(stats)
+    for violation in stats.violations[:50]:
+        print(f"- {violation}")
+    if not stats.violations and options.folder is None:
         shutil.rmtree(folder)
-    print("PASSED" if not figures.wrong else f"FAILED: see {folder}")
-    return int(bool(figures.wrong))
+    print("PASSED" if not stats.violations else f"FAILED: see {folder}")
+    return int(bool(stats.violations))
 
 
 if __name__ == "__main__":

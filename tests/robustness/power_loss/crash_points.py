@@ -2,59 +2,68 @@
 
 The points are grouped by kind, so that rare kinds are tested as often as common ones. Durability changes only when an
 fsync completes. The point just before that has the most unsynced data, so it is more valuable than the many points
-between fsyncs. Some points should almost never occur (see ``suspicious``) and get extra probes when they do.
+between fsyncs. Some points should almost never occur (see ``find_suspicious_points``) and get extra probes when they do.
 """
 
 import random
 from collections import defaultdict
 
-from tests.robustness.power_loss.journal import DONE, SYNCS, Change, Model
-from tests.robustness.power_loss.shim import Kind
+from tests.robustness.power_loss.journal import DONE, SYNC_KINDS, Change, DiskModel
+from tests.robustness.power_loss.shim import CallKind
 
-ENDINGS = {".log": "WAL", "synced-batch": "synced-batch", ".sst": "table"}
+FILE_KINDS_BY_SUFFIX = {".log": "WAL", "synced-batch": "synced-batch", ".sst": "table"}
 
 
-def moments(model: Model) -> dict[str, list[int]]:
-    """Return the crash points by kind, as journal positions for ``Model.at``."""
-    found: defaultdict[str, list[int]] = defaultdict(list)
-    done = [each for each in model.records if each.state == DONE]
-    for each in done:
-        found["any call"].append(each.at)
-        if each.kind in SYNCS:
+def list_crash_points(model: DiskModel) -> dict[str, list[int]]:
+    """Return the crash points by kind, as journal positions for ``DiskModel.at``."""
+    points: defaultdict[str, list[int]] = defaultdict(list)
+    completed = [record for record in model.records if record.state == DONE]
+    for record in completed:
+        points["any call"].append(record.position)
+        if record.kind in SYNC_KINDS:
             # Just before and just after the fsync completed.
-            found[f"sync of a {_class(each)}"] += [each.offset, each.offset + 1]
-    return found
+            points[f"sync of a {_file_kind(record)}"] += [record.offset, record.offset + 1]
+    return points
 
 
-def choose(model: Model, chance: random.Random) -> tuple[str, int]:
+def choose_crash_point(model: DiskModel, rng: random.Random) -> tuple[str, int]:
     """Choose a kind at random, and then one of its crash points."""
-    found = moments(model)
-    kind = chance.choice(sorted(found))
-    return kind, chance.choice(found[kind])
+    points = list_crash_points(model)
+    kind = rng.choice(sorted(points))
+    return kind, rng.choice(points[kind])
 
 
-def _class(sync: Change) -> str:
-    if sync.second:
+def _file_kind(sync: Change) -> str:
+    if sync.aux:
         return "directory"
     name = sync.path.rpartition("/")[2]
-    return next((kind for ending, kind in ENDINGS.items() if name.endswith(ending)), name.partition("-")[0])
+    return next(
+        (kind for suffix, kind in FILE_KINDS_BY_SUFFIX.items() if name.endswith(suffix)), name.partition("-")[0]
+    )
 
 
-def suspicious(model: Model) -> list[int]:
+def find_suspicious_points(model: DiskModel) -> list[int]:
     """Return the points at which two live WALs have unsynced data, or one does while synced-batch is synced."""
-    files = [each for each in model.records if each.state == DONE and each.path.endswith((".log", "synced-batch"))]
-    events = sorted((each.offset if each.kind is Kind.SYNC else each.at, each.at, each) for each in files)
+    records = [
+        record for record in model.records if record.state == DONE and record.path.endswith((".log", "synced-batch"))
+    ]
+    events = sorted(
+        (record.offset if record.kind is CallKind.SYNC else record.position, record.position, record)
+        for record in records
+    )
     unsynced: defaultdict[str, set[int]] = defaultdict(set)
-    found = []
-    for when, _, each in events:
-        wals = sum(map(bool, unsynced.values()))
-        if each.path.endswith("synced-batch"):
-            found += [when + 1] if each.kind is Kind.SYNC and wals else []
-        elif each.kind is Kind.WRITE:
-            unsynced[each.path].add(each.at)
-            found += [when + 1] if wals > (len(unsynced[each.path]) > 1) else []
-        elif each.kind is Kind.SYNC:
-            unsynced[each.path] = {at for at in unsynced[each.path] if at > each.at}
-        elif each.kind is Kind.UNLINK:
-            unsynced.pop(each.path, None)
-    return found
+    points = []
+    for position, _, record in events:
+        dirty_wals = sum(map(bool, unsynced.values()))
+        if record.path.endswith("synced-batch"):
+            points += [position + 1] if record.kind is CallKind.SYNC and dirty_wals else []
+        elif record.kind is CallKind.WRITE:
+            unsynced[record.path].add(record.position)
+            points += [position + 1] if dirty_wals > (len(unsynced[record.path]) > 1) else []
+        elif record.kind is CallKind.SYNC:
+            unsynced[record.path] = {
+                write_position for write_position in unsynced[record.path] if write_position > record.position
+            }
+        elif record.kind is CallKind.UNLINK:
+            unsynced.pop(record.path, None)
+    return points

@@ -18,20 +18,20 @@ from durable_streams_cluster.server import open_store
 from durable_streams_cluster.storage.rocksdb.store import RocksKv
 
 
-class SmallKv(RocksKv):
+class EarlyFlushKv(RocksKv):
     """A store that flushes its memtables, and so switches WAL files, early."""
 
-    soon = 64 * MIB
+    flush_threshold_bytes = 64 * MIB
 
     @classmethod
-    def open(cls, path: Path, **more: Any) -> Self:
+    def open(cls, path: Path, **kwargs: Any) -> Self:
         # Pass no disk plan, so that there is no ballast file. Every power cut would have to process its hundreds of
         # MiB.
-        return super().open(path, **more | {"flush_bytes": cls.soon, "plan": None})
+        return super().open(path, **kwargs | {"flush_bytes": cls.flush_threshold_bytes, "plan": None})
 
 
 if __name__ == "__main__":
-    SmallKv.soon, log_compaction.RETAINED_LOG_BYTES = int(sys.argv[1]), int(sys.argv[2])
+    EarlyFlushKv.flush_threshold_bytes, log_compaction.RETAINED_LOG_BYTES = int(sys.argv[1]), int(sys.argv[2])
     assert open_store.RocksKv is RocksKv, "open_store no longer imports the store class"
-    open_store.RocksKv = SmallKv
+    open_store.RocksKv = EarlyFlushKv
     sys.exit(main(sys.argv[3:]))

@@ -14,13 +14,13 @@ from pathlib import Path
 from durable_streams_cluster.common.limits import MIB
 from durable_streams_cluster.replica.cluster_time import Now
 from durable_streams_cluster.storage.rocksdb.store import RocksKv
-from tests.cluster.replica.harness import alone
+from tests.cluster.replica.harness import make_single_replica
 
 
 def probe(directory: Path) -> dict[str, object]:
     kv = RocksKv.open(directory, memory_budget=64 * MIB)
     try:
-        alone(kv, Now(0, 0))
+        make_single_replica(kv, Now(0, 0))
     finally:
         kv.close()
     return {"last_seq": kv.last_seq}

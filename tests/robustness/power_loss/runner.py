@@ -7,74 +7,74 @@ import shutil
 from collections.abc import Callable
 from pathlib import Path
 
-from tests.robustness.power_loss.cut import Loss
-from tests.robustness.power_loss.rounds import PowerRounds, PowerServer
+from tests.robustness.power_loss.cut import LossStats
+from tests.robustness.power_loss.rounds import JournaledServer, PowerLossTest
 from tests.support.server_process import ROOT
 
-LONGEST_LIFE = 8
+MAX_ROUNDS_PER_DIR = 8
 """Maximum number of rounds per data directory. Some bugs affect only new directories, so they are created often."""
 
 
 @dataclasses.dataclass(slots=True)
-class Figures:
+class Statistics:
     """Totals over all data directories."""
 
     rounds: int = 0
-    lives: int = 0
+    data_dirs: int = 0
     restarts: int = 0
     cuts: int = 0
     probes: int = 0
     suspicious: int = 0
     streams: int = 0
     duplicates: int = 0
-    sent_again: int = 0
-    loss: Loss = dataclasses.field(default_factory=Loss)
+    retried: int = 0
+    loss: LossStats = dataclasses.field(default_factory=LossStats)
     kills: collections.Counter[str] = dataclasses.field(default_factory=collections.Counter)
     acknowledged: collections.Counter[str] = dataclasses.field(default_factory=collections.Counter)
     unknown: collections.Counter[str] = dataclasses.field(default_factory=collections.Counter)
-    wrong: list[str] = dataclasses.field(default_factory=list)
+    violations: list[str] = dataclasses.field(default_factory=list)
 
     def __str__(self) -> str:
         return "\n".join(
             [
-                f"{self.rounds} rounds on {self.lives} data directories: {self.cuts} power cuts, {self.probes} other "
+                f"{self.rounds} rounds on {self.data_dirs} data directories: {self.cuts} power cuts, {self.probes} other "
                 f"outcomes opened ({self.suspicious} suspicious crash points), {self.restarts} starts, "
                 f"{self.streams} streams checked",
                 f"acknowledged: {sum(self.acknowledged.values())} {dict(self.acknowledged)}",
                 f"interrupted, outcome unknown: {dict(self.unknown)}",
-                f"retried: {self.duplicates} acknowledged batches (deduplicated), {self.sent_again} unknown",
+                f"retried: {self.duplicates} acknowledged batches (deduplicated), {self.retried} unknown",
                 f"killed: {dict(self.kills)}",
                 str(self.loss),
-                f"violations: {len(self.wrong)}",
+                f"violations: {len(self.violations)}",
             ]
         )
 
 
-def attack(
-    rounds: int, seed: str, folder: Path, *, sources: Path = ROOT, say: Callable[[str], None] = print
-) -> Figures:
+def run_power_loss(
+    rounds: int, seed: str, folder: Path, *, sources: Path = ROOT, log: Callable[[str], None] = print
+) -> Statistics:
     """Run ``rounds`` rounds on a series of data directories, stopping at the first violation."""
-    figures, chance = Figures(), random.Random(f"lives/{seed}")
-    while figures.rounds < rounds and not figures.wrong:
-        planned = min(chance.randint(1, LONGEST_LIFE), rounds - figures.rounds)
-        place = folder / f"run-{figures.lives}"
-        say(f"data directory {figures.lives}")
-        life = PowerRounds(PowerServer(place, sources), f"{seed}/{figures.lives}")
-        report = life.run_all(planned, say)
-        figures.lives += 1
-        figures.rounds += report.rounds
-        figures.restarts += report.restarts
-        figures.cuts += life.cuts
-        figures.probes += life.probes
-        figures.suspicious += life.suspicious
-        figures.streams += report.streams
-        figures.duplicates += report.duplicates
-        figures.sent_again += report.sent_again
-        figures.loss.add(life.loss)
-        figures.kills.update(life.kills)
-        figures.acknowledged.update(report.acknowledged)
-        figures.unknown.update(report.unknown)
-        figures.wrong += report.wrong
-        if not figures.wrong:
-            shutil.rmtree(place)
-    return figures
+    stats, rng = Statistics(), random.Random(f"lives/{seed}")
+    while stats.rounds < rounds and not stats.violations:
+        planned = min(rng.randint(1, MAX_ROUNDS_PER_DIR), rounds - stats.rounds)
+        run_dir = folder / f"run-{stats.data_dirs}"
+        log(f"data directory {stats.data_dirs}")
+        test = PowerLossTest(JournaledServer(run_dir, sources), f"{seed}/{stats.data_dirs}")
+        report = test.run_all(planned, log)
+        stats.data_dirs += 1
+        stats.rounds += report.rounds
+        stats.restarts += report.restarts
+        stats.cuts += test.cuts
+        stats.probes += test.probes
+        stats.suspicious += test.suspicious
+        stats.streams += report.streams
+        stats.duplicates += report.duplicates
+        stats.retried += report.retried
+        stats.loss.add(test.loss)
+        stats.kills.update(test.kills)
+        stats.acknowledged.update(report.acknowledged)
+        stats.unknown.update(report.unknown)
+        stats.violations += report.violations
+        if not stats.violations:
+            shutil.rmtree(run_dir)
+    return stats

@@ -27,14 +27,14 @@ from typing import Final
 from tests.support.server_process import ROOT
 
 SOURCE: Final = Path(__file__).with_name("shim.c")
-RULES: Final = 32
+MAX_RULES: Final = 32
 KILL: Final = -1
 """Value of ``Rule.error`` that kills the process instead of making the call."""
 
 _RULE: Final = struct.Struct("=IIiIQQQQQ200s")
 
 
-class Kind(enum.IntEnum):
+class CallKind(enum.IntEnum):
     """The kind of a system call. It mirrors ``enum kind`` in shim.c."""
 
     CREATE = 1
@@ -51,7 +51,7 @@ class Kind(enum.IntEnum):
     UNKNOWN = 12
 
 
-ANY: Final = frozenset(Kind) - {Kind.SYNC_ALL, Kind.START, Kind.UNKNOWN}
+ALL_CALLS: Final = frozenset(CallKind) - {CallKind.SYNC_ALL, CallKind.START, CallKind.UNKNOWN}
 """All call kinds that a rule can match."""
 
 
@@ -59,7 +59,7 @@ ANY: Final = frozenset(Kind) - {Kind.SYNC_ALL, Kind.START, Kind.UNKNOWN}
 class Rule:
     """A fault injection rule. It lets ``skip`` matching calls pass, then fires for ``times`` calls (0 means all)."""
 
-    kinds: AbstractSet[Kind]
+    kinds: AbstractSet[CallKind]
     pattern: str
     """An ``fnmatch`` pattern for the file's path relative to the root. ``*`` also matches ``/``."""
     error: int = 0
@@ -73,62 +73,62 @@ class Rule:
 
 def build(source: Path = SOURCE) -> Path:
     """Compile a shim unless it is cached, and return the path of the shared library."""
-    name = hashlib.sha256(source.read_bytes()).hexdigest()[:16]
-    library = ROOT / ".cache" / "power" / f"shim-{name}.so"
+    digest = hashlib.sha256(source.read_bytes()).hexdigest()[:16]
+    library = ROOT / ".cache" / "power" / f"shim-{digest}.so"
     if not library.exists():
         compiler = shutil.which("cc")
         assert compiler is not None, "no C compiler (cc): `make test-integration` installs one"
         library.parent.mkdir(parents=True, exist_ok=True)
-        draft = library.with_suffix(f".{os.getpid()}")
+        temporary = library.with_suffix(f".{os.getpid()}")
         flags = ["-std=gnu11", "-O2", "-Wall", "-Wextra", "-Werror", "-shared", "-fPIC", "-fvisibility=hidden"]
-        subprocess.run([compiler, *flags, "-o", draft, source, "-ldl", "-lpthread"], check=True)
-        draft.replace(library)
+        subprocess.run([compiler, *flags, "-o", temporary, source, "-ldl", "-lpthread"], check=True)
+        temporary.replace(library)
     return library
 
 
 class Shim:
     """A watched directory, together with the shim's rules and journal."""
 
-    def __init__(self, root: Path, aside: Path, *, journal: bool) -> None:
+    def __init__(self, root: Path, state_dir: Path, *, journal: bool) -> None:
         """Create both directories. Nothing is watched until a process runs with ``environment``.
 
         Args:
             root: The directory to watch.
-            aside: The directory for the rules, the journal and the graveyard. It must be outside ``root``, on the same
+            state_dir: The directory for the rules, the journal and the graveyard. It must be outside ``root``, on the same
                 file system.
             journal: Whether to keep a journal.
         """
         self.library = build()
         self.root = root
-        self.graveyard = aside / "graveyard"
-        self.journal = aside / "journal" if journal else None
+        self.graveyard = state_dir / "graveyard"
+        self.journal = state_dir / "journal" if journal else None
         root.mkdir(parents=True, exist_ok=True)
         self.graveyard.mkdir(parents=True, exist_ok=True)
-        self._control = aside / "control"
-        self._control.write_bytes(bytes(RULES * _RULE.size))
+        self._control = state_dir / "control"
+        self._control.write_bytes(bytes(MAX_RULES * _RULE.size))
         with self._control.open("r+b") as file:
             self._rules = mmap.mmap(file.fileno(), 0)
 
     def environment(self) -> dict[str, str]:
         """Return the environment variables that load the shim into a process."""
-        added = {"LD_PRELOAD": str(self.library), "SHIM_ROOT": str(self.root), "SHIM_CONTROL": str(self._control)}
+        variables = {"LD_PRELOAD": str(self.library), "SHIM_ROOT": str(self.root), "SHIM_CONTROL": str(self._control)}
         if self.journal is not None:
-            added |= {"SHIM_JOURNAL": str(self.journal), "SHIM_GRAVEYARD": str(self.graveyard)}
-        return added
+            variables |= {"SHIM_JOURNAL": str(self.journal), "SHIM_GRAVEYARD": str(self.graveyard)}
+        return variables
 
-    def rule(self, rule: Rule) -> int:
+    def add_rule(self, rule: Rule) -> int:
         """Activate a rule and return its index."""
-        number = next(each for each in range(RULES) if not self._rules[each * _RULE.size])
+        index = next(slot for slot in range(MAX_RULES) if not self._rules[slot * _RULE.size])
         kinds = sum(1 << kind for kind in rule.kinds)
         after = 0 if rule.after is None else rule.after + 1
         pattern = rule.pattern.encode()
         assert len(pattern) < 200, "the pattern is too long"
-        numbers = rule.skip, rule.times, int(rule.delay_ms * 1000), 0, 0
-        packed = _RULE.pack(0, kinds, rule.error, after, *numbers, pattern)
-        start = number * _RULE.size
+        counters = rule.skip, rule.times, int(rule.delay_ms * 1000), 0, 0
+        packed = _RULE.pack(0, kinds, rule.error, after, *counters, pattern)
+        start = index * _RULE.size
         self._rules[start : start + _RULE.size] = packed
         self._rules[start] = 1  # Set the active flag last, because the process applies the rule from then on.
-        return number
+        return index
 
     def counts(self, rule: int) -> tuple[int, int]:
         """Return the number of calls that a rule has matched, and the number for which it fired."""
@@ -137,5 +137,5 @@ class Shim:
 
     def clear(self) -> None:
         """Deactivate all rules."""
-        for number in range(RULES):
-            self._rules[number * _RULE.size] = 0
+        for index in range(MAX_RULES):
+            self._rules[index * _RULE.size] = 0

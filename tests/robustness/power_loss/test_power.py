@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.robustness.power_loss.runner import attack
+from tests.robustness.power_loss.runner import run_power_loss
 
 
 @pytest.mark.parametrize(
@@ -23,10 +23,10 @@ def test_power_cuts_under_load(rounds: int, tmp_path: Path, capsys: pytest.Captu
     seed = os.environ.get("POWER_SEED") or secrets.token_hex(4)
     with capsys.disabled():
         print(f"\nPOWER_SEED={seed}, {rounds} rounds", flush=True)
-        figures = attack(rounds, seed, tmp_path)
-        print(figures)
-    shown = "\n".join(f"- {wrong}" for wrong in figures.wrong[:50])
-    assert not figures.wrong, f"POWER_SEED={seed}: {len(figures.wrong)} violations\n{shown}"
-    assert figures.rounds == rounds
-    assert figures.cuts > 0
-    assert figures.loss.unsynced > 0
+        stats = run_power_loss(rounds, seed, tmp_path)
+        print(stats)
+    details = "\n".join(f"- {violation}" for violation in stats.violations[:50])
+    assert not stats.violations, f"POWER_SEED={seed}: {len(stats.violations)} violations\n{details}"
+    assert stats.rounds == rounds
+    assert stats.cuts > 0
+    assert stats.loss.unsynced_bytes > 0

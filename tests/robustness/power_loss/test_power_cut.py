@@ -8,12 +8,12 @@ from pathlib import Path
 
 import pytest
 
-from tests.cluster.storage.crashes import DATA, MIB, reopen, row, turns, write
-from tests.robustness.power_loss.crash_points import moments, suspicious
-from tests.robustness.power_loss.cut import LAWFUL, NOTHING, Disk, leave
+from tests.cluster.storage.crashes import DATA, MIB, batch_value, reopen, stored_seqs, write
+from tests.robustness.power_loss.crash_points import find_suspicious_points, list_crash_points
+from tests.robustness.power_loss.cut import DROP_ALL, RANDOM_LOSS, Disk, write_crash_image
 from tests.robustness.power_loss.journal import JournalError
-from tests.robustness.power_loss.shim import KILL, Kind, Rule, Shim
-from tests.robustness.power_loss.test_power_shim import run
+from tests.robustness.power_loss.shim import KILL, CallKind, Rule, Shim
+from tests.robustness.power_loss.test_power_shim import run_program
 
 pytestmark = pytest.mark.integration
 
@@ -62,70 +62,70 @@ os.posix_fallocate(os.open("fallocated", os.O_RDWR | os.O_CREAT), 100, 1_000)
 """
 
 
-def played(tmp_path: Path, program: str = PROGRAM) -> tuple[Shim, Disk]:
+def run_journaled(tmp_path: Path, program: str = PROGRAM) -> tuple[Shim, Disk]:
     shim = Shim(tmp_path / "disk", tmp_path / "aside", journal=True)
     disk = Disk(shim)
-    done = run(shim, program)
-    assert done.returncode == 0, done.stderr
+    result = run_program(shim, program)
+    assert result.returncode == 0, result.stderr
     return shim, disk
 
 
-def test_the_harshest_cut_leaves_what_was_synced(tmp_path: Path) -> None:
-    shim, disk = played(tmp_path)
-    loss = disk.cut(random.Random(0), NOTHING)
-    found = {str(path.relative_to(shim.root)): path for path in shim.root.rglob("*")}
+def test_worst_case_cut_keeps_only_synced_data(tmp_path: Path) -> None:
+    shim, disk = run_journaled(tmp_path)
+    loss = disk.cut(random.Random(0), DROP_ALL)
+    paths = {str(path.relative_to(shim.root)): path for path in shim.root.rglob("*")}
     names = ["appended", "d", "d/deeper", "d/inside", "gone", "linked", "overwritten", "renamed", "shorter", "target"]
-    assert sorted(found) == names
+    assert sorted(paths) == names
     for name in ("appended", "overwritten", "shorter", "d/inside"):
-        assert found[name].read_bytes() == SYNCED, name
+        assert paths[name].read_bytes() == SYNCED, name
     for name in ("gone", "renamed", "target", "linked"):
-        assert found[name].read_bytes() == name.encode(), name
-    assert loss.dropped > len(UNSYNCED)
-    assert loss.names == 9
+        assert paths[name].read_bytes() == name.encode(), name
+    assert loss.dropped_bytes > len(UNSYNCED)
+    assert loss.reverted_entries == 9
     assert not list(shim.graveyard.iterdir())
     # Cut the power again, starting from the result of the first cut.
-    assert run(shim, "make = os.open('appended', os.O_RDWR)\nos.pwrite(make, b'more', 9_000)").returncode == 0
-    disk.cut(random.Random(1), NOTHING)
-    assert found["appended"].read_bytes() == SYNCED
+    assert run_program(shim, "make = os.open('appended', os.O_RDWR)\nos.pwrite(make, b'more', 9_000)").returncode == 0
+    disk.cut(random.Random(1), DROP_ALL)
+    assert paths["appended"].read_bytes() == SYNCED
 
 
-def test_chance_leaves_anything_lawful(tmp_path: Path) -> None:
+def test_random_cuts_cover_all_valid_outcomes(tmp_path: Path) -> None:
     """Check that every outcome respects the invariants, and that all possible outcomes eventually occur."""
-    _, disk = played(tmp_path)
-    model = disk.model()
+    _, disk = run_journaled(tmp_path)
+    model = disk.build_model()
     seen: set[str] = set()
     for seed in range(300):
-        left = tmp_path / "image"
-        leave(model, left, random.Random(seed), LAWFUL)
-        appended, again = (left / "appended").read_bytes(), (left / "overwritten").read_bytes()
+        image = tmp_path / "image"
+        write_crash_image(model, image, random.Random(seed), RANDOM_LOSS)
+        appended, overwritten = (image / "appended").read_bytes(), (image / "overwritten").read_bytes()
         assert appended[: len(SYNCED)] == SYNCED
         assert len(SYNCED) <= len(appended) <= len(SYNCED + UNSYNCED)
-        assert len(again) == len(SYNCED)
-        assert again[:2_000] + again[7_000:] == SYNCED[:5_000]
-        assert set(again[2_000:7_000]) <= set(b"so")
-        assert (left / "d" / "inside").read_bytes() == SYNCED
+        assert len(overwritten) == len(SYNCED)
+        assert overwritten[:2_000] + overwritten[7_000:] == SYNCED[:5_000]
+        assert set(overwritten[2_000:7_000]) <= set(b"so")
+        assert (image / "d" / "inside").read_bytes() == SYNCED
         tail = appended[len(SYNCED) :]
-        pages = {tail[at : at + 512].strip(b"l") == b"" for at in range(0, len(tail), 512)}
+        pages = {tail[start : start + 512].strip(b"l") == b"" for start in range(0, len(tail), 512)}
         outcomes = {
             "nothing appended": not tail,
             "all appended": tail == UNSYNCED,
             "a prefix": tail and UNSYNCED.startswith(tail) and tail != UNSYNCED,
             "a hole": pages == {True, False} and set(tail) == set(b"l\0"),
             "garbage": bool(set(tail) - set(b"l\0")),
-            "partial overwrite": set(again[2_000:7_000]) == set(b"so"),
-            "the unlink undone": (left / "gone").exists(),
-            "the unlink done": not (left / "gone").exists(),
-            "the rename undone": (left / "renamed").exists() and (left / "target").read_bytes() == b"target",
-            "the rename done": (left / "target").read_bytes() == b"renamed" and not (left / "renamed").exists(),
-            "synced bytes without a name": not (left / "nameless").exists(),
-            "a name": (left / "nameless").exists(),
-            "a second name": (left / "second").exists(),
-            "a directory without its entries": (left / "e").exists() and not (left / "e" / "inside").exists(),
-            "a later entry survives an earlier one": (left / "e").exists() and not (left / "nameless").exists(),
+            "partial overwrite": set(overwritten[2_000:7_000]) == set(b"so"),
+            "the unlink undone": (image / "gone").exists(),
+            "the unlink done": not (image / "gone").exists(),
+            "the rename undone": (image / "renamed").exists() and (image / "target").read_bytes() == b"target",
+            "the rename done": (image / "target").read_bytes() == b"renamed" and not (image / "renamed").exists(),
+            "synced bytes without a name": not (image / "nameless").exists(),
+            "a name": (image / "nameless").exists(),
+            "a second name": (image / "second").exists(),
+            "a directory without its entries": (image / "e").exists() and not (image / "e" / "inside").exists(),
+            "a later entry survives an earlier one": (image / "e").exists() and not (image / "nameless").exists(),
         }
-        seen |= {name for name, true in outcomes.items() if true}
+        seen |= {name for name, occurred in outcomes.items() if occurred}
         missing = set(outcomes) - seen
-        _remove(left)
+        _remove(image)
     assert not missing
 
 
@@ -135,7 +135,7 @@ def _remove(folder: Path) -> None:
     folder.rmdir()
 
 
-PASSED_BY: dict[str, Callable[[Path], object]] = {
+UNJOURNALED_CHANGES: dict[str, Callable[[Path], object]] = {
     "an append": lambda root: (root / "d" / "inside").write_bytes(SYNCED + b"x"),
     "an overwrite": lambda root: (root / "overwritten").write_bytes(SYNCED),
     "a truncation": lambda root: os.truncate(root / "appended", 3),
@@ -146,17 +146,17 @@ PASSED_BY: dict[str, Callable[[Path], object]] = {
 }
 
 
-@pytest.mark.parametrize("change", PASSED_BY)
-def test_what_passes_the_shim_by_is_noticed(tmp_path: Path, change: str) -> None:
+@pytest.mark.parametrize("change", UNJOURNALED_CHANGES)
+def test_detects_changes_that_bypass_shim(tmp_path: Path, change: str) -> None:
     (tmp_path / "disk").mkdir()
     (tmp_path / "disk" / "before").write_bytes(b"before")
-    shim, disk = played(tmp_path)
-    PASSED_BY[change](shim.root)
+    shim, disk = run_journaled(tmp_path)
+    UNJOURNALED_CHANGES[change](shim.root)
     with pytest.raises(JournalError):
         disk.cut(random.Random(0))
 
 
-UNKNOWN = {
+UNSUPPORTED_CALLS = {
     "stdio": "import ctypes; ctypes.CDLL(None).fopen(b'x', b'w')",
     "mmap": "import mmap; f = os.open('x', os.O_RDWR | os.O_CREAT); os.write(f, b'x'); mmap.mmap(f, 1)",
     "sendfile": "f = os.open('x', os.O_RDWR | os.O_CREAT); os.sendfile(f, f, 0, 1)",
@@ -167,34 +167,36 @@ UNKNOWN = {
 }
 
 
-@pytest.mark.parametrize("call", UNKNOWN)
-def test_a_call_it_does_not_know_ends_the_process_and_the_journal(tmp_path: Path, call: str) -> None:
+@pytest.mark.parametrize("call", UNSUPPORTED_CALLS)
+def test_unsupported_call_aborts_and_invalidates_journal(tmp_path: Path, call: str) -> None:
     shim = Shim(tmp_path / "disk", tmp_path / "aside", journal=True)
     disk = Disk(shim)
-    done = run(shim, UNKNOWN[call])
-    assert done.returncode == -signal.SIGABRT or call == "another process"
-    assert "shim: " in done.stderr
+    result = run_program(shim, UNSUPPORTED_CALLS[call])
+    assert result.returncode == -signal.SIGABRT or call == "another process"
+    assert "shim: " in result.stderr
     with pytest.raises(JournalError, match="unsupported call"):
         disk.cut(random.Random(0))
 
 
-@pytest.mark.parametrize("kind", [Kind.WRITE, Kind.SYNC, Kind.RENAME, Kind.UNLINK, Kind.CREATE, Kind.MKDIR])
-def test_a_process_killed_at_any_call_leaves_a_whole_journal(tmp_path: Path, kind: Kind) -> None:
+@pytest.mark.parametrize(
+    "kind", [CallKind.WRITE, CallKind.SYNC, CallKind.RENAME, CallKind.UNLINK, CallKind.CREATE, CallKind.MKDIR]
+)
+def test_journal_is_consistent_after_kill_at_any_call(tmp_path: Path, kind: CallKind) -> None:
     for skip in range(4):
         shim = Shim(tmp_path / f"{skip}" / "disk", tmp_path / f"{skip}" / "aside", journal=True)
         disk = Disk(shim)
-        shim.rule(Rule({kind}, "*", error=KILL, skip=skip))
-        run(shim, PROGRAM)
-        disk.settle()
+        shim.add_rule(Rule({kind}, "*", error=KILL, skip=skip))
+        run_program(shim, PROGRAM)
+        disk.resolve_pending()
         shim.clear()
-        run(shim, "os.write(os.open('later', os.O_RDWR | os.O_CREAT), b'x')")
+        run_program(shim, "os.write(os.open('later', os.O_RDWR | os.O_CREAT), b'x')")
         disk.cut(random.Random(skip))
 
 
-def test_a_sync_that_failed_makes_nothing_durable_ever(tmp_path: Path) -> None:
+def test_data_is_never_durable_after_failed_fsync(tmp_path: Path) -> None:
     shim = Shim(tmp_path / "disk", tmp_path / "aside", journal=True)
     disk = Disk(shim)
-    shim.rule(Rule({Kind.SYNC}, "a", error=5, times=1))
+    shim.add_rule(Rule({CallKind.SYNC}, "a", error=5, times=1))
     program = """
 file = os.open("a", os.O_RDWR | os.O_CREAT)
 os.fsync(os.open(".", os.O_RDONLY))
@@ -203,14 +205,14 @@ print(fails(os.fsync, file), fails(os.fsync, file))
 os.write(file, b"2")
 os.fsync(file)
 """
-    assert run(shim, program).stdout.split() == ["EIO", "None"]
-    disk.cut(random.Random(0), NOTHING)
+    assert run_program(shim, program).stdout.split() == ["EIO", "None"]
+    disk.cut(random.Random(0), DROP_ALL)
     assert (shim.root / "a").read_bytes() == b"\0" + b"2"
 
 
-def test_every_byte_of_the_store_is_seen(tmp_path: Path) -> None:
+def test_journal_captures_all_rocksdb_io(tmp_path: Path) -> None:
     """Check that the shim sees the SST, WAL and compaction I/O of the RocksDB extension module."""
-    shim, disk = played(
+    shim, disk = run_journaled(
         tmp_path,
         """
 from pathlib import Path
@@ -224,20 +226,20 @@ for _ in range(3):
     kv.close()
 """,
     )
-    model = disk.model()
-    assert model.count(Kind.CREATE, ".log") > 18
-    assert model.count(Kind.CREATE, ".sst") > 18
-    assert model.count(Kind.SYNC) > 100
+    model = disk.build_model()
+    assert model.count(CallKind.CREATE, ".log") > 18
+    assert model.count(CallKind.CREATE, ".sst") > 18
+    assert model.count(CallKind.SYNC) > 100
     assert sum(len(file.content) for file in model.files.values()) > 5 * MIB
-    disk.cut(random.Random(0), NOTHING)
+    disk.cut(random.Random(0), DROP_ALL)
     kv = reopen(shim.root / "kv")
-    assert turns(kv) == list(range(1, 5_401))
-    assert kv.get(DATA, (5_400).to_bytes(8, "big")) == row(5_400)
+    assert stored_seqs(kv) == list(range(1, 5_401))
+    assert kv.get(DATA, (5_400).to_bytes(8, "big")) == batch_value(5_400)
     write(kv)
     kv.close()
 
 
-def test_an_earlier_moment(tmp_path: Path) -> None:
+def test_model_at_earlier_crash_point(tmp_path: Path) -> None:
     """Check that data becomes durable when its fsync completes, and not earlier."""
     program = """
 file = os.open("a.log", os.O_RDWR | os.O_CREAT)
@@ -253,20 +255,20 @@ os.fsync(other)
 os.fsync(record)
 os.fsync(file)
 """
-    _, disk = played(tmp_path, program)
-    model = disk.model()
+    _, disk = run_journaled(tmp_path, program)
+    model = disk.build_model()
     seen = []
-    for kind, places in sorted(moments(model).items()):
-        for moment in places:
-            left = tmp_path / "image"
-            leave(model.at(moment), left, random.Random(0), NOTHING)
-            name = left / "a.log"
+    for kind, positions in sorted(list_crash_points(model).items()):
+        for position in positions:
+            image = tmp_path / "image"
+            write_crash_image(model.at(position), image, random.Random(0), DROP_ALL)
+            name = image / "a.log"
             seen.append((kind, name.read_bytes() if name.exists() else b"no name"))
-            _remove(left)
-    ends = [content for kind, content in seen if kind == "sync of a WAL"]
-    assert ends[:6] == [b"", b"1", b"1", b"12", b"12", b"123"]
-    assert ends[-2:] == [b"123", b"1235"]
+            _remove(image)
+    at_wal_syncs = [content for kind, content in seen if kind == "sync of a WAL"]
+    assert at_wal_syncs[:6] == [b"", b"1", b"1", b"12", b"12", b"123"]
+    assert at_wal_syncs[-2:] == [b"123", b"1235"]
     assert [content for kind, content in seen if kind == "sync of a directory"] == [b"no name", b""]
     # One point has two unsynced WALs; at the other, synced-batch is synced while one WAL is unsynced.
-    contents = [len(model.at(moment).files) for moment in suspicious(model)]
+    contents = [len(model.at(position).files) for position in find_suspicious_points(model)]
     assert len(contents) == 2

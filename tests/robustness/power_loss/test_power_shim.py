@@ -8,13 +8,13 @@ from pathlib import Path
 
 import pytest
 
-from tests.robustness.power_loss.shim import KILL, Kind, Rule, Shim
+from tests.robustness.power_loss.shim import KILL, CallKind, Rule, Shim
 from tests.support.server_process import ROOT
 
 pytestmark = pytest.mark.integration
 
 
-def run(shim: Shim, program: str) -> subprocess.CompletedProcess[str]:
+def run_program(shim: Shim, program: str) -> subprocess.CompletedProcess[str]:
     """Run a Python program under the shim. It can use ``os``, ``errno``, ``time`` and ``fails`` without imports."""
     helpers = """
 import errno, os, time
@@ -29,28 +29,28 @@ def fails(call, *arguments):
     return subprocess.run(command, cwd=shim.root, env=environment, capture_output=True, text=True, check=False)
 
 
-def make(tmp_path: Path, *, journal: bool = False) -> Shim:
+def make_shim(tmp_path: Path, *, journal: bool = False) -> Shim:
     return Shim(tmp_path / "disk", tmp_path / "aside", journal=journal)
 
 
-def test_an_error_at_the_nth_sync_of_matching_files(tmp_path: Path) -> None:
-    shim = make(tmp_path)
-    rule = shim.rule(Rule({Kind.SYNC}, "*.log", error=errno.EIO, skip=1, times=1))
-    done = run(
+def test_fails_nth_fsync_of_matching_files(tmp_path: Path) -> None:
+    shim = make_shim(tmp_path)
+    rule = shim.add_rule(Rule({CallKind.SYNC}, "*.log", error=errno.EIO, skip=1, times=1))
+    result = run_program(
         shim,
         """
 a, b = (os.open(name, os.O_RDWR | os.O_CREAT) for name in ("a.log", "b.txt"))
 print(fails(os.fsync, b), fails(os.fsync, a), fails(os.fsync, b), fails(os.fdatasync, a), fails(os.fsync, a))
 """,
     )
-    assert done.stdout.split() == ["None", "None", "None", "EIO", "None"], done.stderr
+    assert result.stdout.split() == ["None", "None", "None", "EIO", "None"], result.stderr
     assert shim.counts(rule) == (3, 1)
 
 
-def test_a_full_disk(tmp_path: Path) -> None:
-    shim = make(tmp_path)
-    shim.rule(Rule({Kind.WRITE, Kind.CREATE}, "sub/*", error=errno.ENOSPC, skip=2))
-    done = run(
+def test_injects_enospc(tmp_path: Path) -> None:
+    shim = make_shim(tmp_path)
+    shim.add_rule(Rule({CallKind.WRITE, CallKind.CREATE}, "sub/*", error=errno.ENOSPC, skip=2))
+    result = run_program(
         shim,
         """
 os.mkdir("sub")
@@ -60,14 +60,14 @@ print(fails(os.write, file, b"2"), fails(os.pwrite, file, b"3", 0), fails(os.ope
 print(os.path.getsize("sub/a"), os.listdir("sub"))
 """,
     )
-    assert done.stdout.split("\n")[:2] == ["ENOSPC ENOSPC ENOSPC", "1 ['a']"], done.stderr
+    assert result.stdout.split("\n")[:2] == ["ENOSPC ENOSPC ENOSPC", "1 ['a']"], result.stderr
 
 
-def test_one_rule_waits_for_another_and_kills(tmp_path: Path) -> None:
-    shim = make(tmp_path)
-    first = shim.rule(Rule({Kind.CREATE}, "*.log", skip=1, times=1))
-    second = shim.rule(Rule({Kind.WRITE}, "*.log", error=KILL, skip=1, after=first))
-    done = run(
+def test_kill_rule_waits_for_trigger_rule(tmp_path: Path) -> None:
+    shim = make_shim(tmp_path)
+    first = shim.add_rule(Rule({CallKind.CREATE}, "*.log", skip=1, times=1))
+    second = shim.add_rule(Rule({CallKind.WRITE}, "*.log", error=KILL, skip=1, after=first))
+    result = run_program(
         shim,
         """
 a = os.open("1.log", os.O_RDWR | os.O_CREAT)
@@ -78,16 +78,16 @@ for _ in range(5):
     os.write(b, b"y")
 """,
     )
-    assert done.returncode == -9
+    assert result.returncode == -9
     assert [(shim.root / name).read_bytes() for name in ("1.log", "2.log")] == [b"xxxxx", b"y"]
     assert [shim.counts(rule)[1] for rule in (first, second)] == [1, 1]
     shim.clear()
-    assert run(shim, "os.write(os.open('2.log', os.O_RDWR), b'zz')").returncode == 0
+    assert run_program(shim, "os.write(os.open('2.log', os.O_RDWR), b'zz')").returncode == 0
 
 
-def test_a_delay_holds_up_the_sync_only(tmp_path: Path) -> None:
-    shim = make(tmp_path)
-    rule = shim.rule(Rule({Kind.SYNC}, "a", delay_ms=1.0))
-    done = run(shim, "a = os.open('a', os.O_RDWR | os.O_CREAT)\nos.write(a, b'1')\nos.fsync(a)")
-    assert done.returncode == 0, done.stderr
+def test_delay_rule_matches_only_fsync(tmp_path: Path) -> None:
+    shim = make_shim(tmp_path)
+    rule = shim.add_rule(Rule({CallKind.SYNC}, "a", delay_ms=1.0))
+    result = run_program(shim, "a = os.open('a', os.O_RDWR | os.O_CREAT)\nos.write(a, b'1')\nos.fsync(a)")
+    assert result.returncode == 0, result.stderr
     assert shim.counts(rule) == (1, 1)

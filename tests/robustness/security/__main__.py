@@ -7,11 +7,11 @@ from tests.robustness.security.attacks import ATTACKS
 from tests.robustness.security.target import Target
 from tests.support.server_process import ROOT
 
-PAGE = ROOT / "docs" / "attacks.md"
-BEGIN = "| attack | answer |\n|---|---|\n"
+DOC_PATH = ROOT / "docs" / "attacks.md"
+TABLE_HEADER = "| attack | answer |\n|---|---|\n"
 
 
-def table(target: Target) -> str:
+def run_attacks(target: Target) -> str:
     """Run every attack and return a Markdown table of the responses.
 
     Raises:
@@ -19,19 +19,19 @@ def table(target: Target) -> str:
     """
     rows = []
     for name, attack in ATTACKS.items():
-        answer = attack(target)
-        wrong = target.unharmed()
-        assert not wrong, f"{name}: {answer}; {wrong}"
-        rows.append(f"| {name} | {answer} |\n")
-    return BEGIN + "".join(rows)
+        response = attack(target)
+        violations = target.find_violations()
+        assert not violations, f"{name}: {response}; {violations}"
+        rows.append(f"| {name} | {response} |\n")
+    return TABLE_HEADER + "".join(rows)
 
 
 def main() -> None:
-    before = PAGE.read_text()
+    document = DOC_PATH.read_text()
     with tempfile.TemporaryDirectory() as folder, Target(Path(folder)).running() as target:
-        found = table(target)
-    start = before.index(BEGIN)
-    PAGE.write_text(before[:start] + found + before[before.find("\n\n", start) + 1 :])
+        new_table = run_attacks(target)
+    start = document.index(TABLE_HEADER)
+    DOC_PATH.write_text(document[:start] + new_table + document[document.find("\n\n", start) + 1 :])
 
 
 if __name__ == "__main__":

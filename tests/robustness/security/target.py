@@ -15,7 +15,7 @@ from durable_streams_client.cli import main
 from tests.cluster.auth.factories import AUDIENCE, ISSUER, RSA, jwks
 from tests.support.server_process import LOOPBACK, Server, running
 
-SECRET = "private/1"
+PRIVATE_STREAM = "private/1"
 """The stream that attackers try to read, modify or detect."""
 CONTENT = b"confidential data"
 POLICY = f"""
@@ -45,59 +45,64 @@ class Target:
         self.key = text.split('keys = ["')[1].split('"')[0]
         self.policy.write_text(text + POLICY.replace("HASH", 64 * "0"))
         self.server = Server(folder / "node", ["--config", str(self.folder / "node.toml")])
-        self.believes = ssl.create_default_context(cafile=self.folder / "ca.crt")
-        self.shown: list[str] = []
+        self.ssl_context = ssl.create_default_context(cafile=self.folder / "ca.crt")
+        self.sent_tokens: list[str] = []
         """All tokens that were sent. None of them may appear in the log."""
 
-    def mint(self, **allowed: Any) -> str:
-        token = tokens.mint(self.key, **allowed)
-        self.shown.append(token)
+    def mint(self, **scopes: Any) -> str:
+        token = tokens.mint(self.key, **scopes)
+        self.sent_tokens.append(token)
         return token
 
     @contextlib.contextmanager
     def running(self) -> Iterator["Target"]:
         with running(self.server):
             owner = self.mint(allow=["all:*"])
-            self.ask("PUT", f"/v1/stream/{SECRET}", owner, CONTENT)
+            self.request("PUT", f"/v1/stream/{PRIVATE_STREAM}", owner, CONTENT)
             yield self
 
-    def ask(self, method: str, target: str, token: str | None = None, body: bytes = b"", **headers: str) -> str:
+    def request(self, method: str, target: str, token: str | None = None, body: bytes = b"", **headers: str) -> str:
         """Send one request and return a one-line summary of the response."""
-        given = {"content-type": "text/plain", **{name.replace("_", "-"): value for name, value in headers.items()}}
+        request_headers = {
+            "content-type": "text/plain",
+            **{name.replace("_", "-"): value for name, value in headers.items()},
+        }
         if token is not None:
-            given["authorization"] = f"Bearer {token}"
-        connection = http.client.HTTPSConnection(LOOPBACK, self.server.ports["http"], context=self.believes, timeout=60)
+            request_headers["authorization"] = f"Bearer {token}"
+        connection = http.client.HTTPSConnection(
+            LOOPBACK, self.server.ports["http"], context=self.ssl_context, timeout=60
+        )
         try:
-            connection.request(method, target, body or None, given)
+            connection.request(method, target, body or None, request_headers)
             response = connection.getresponse()
-            return said(response.status, response.read())
+            return summarize_response(response.status, response.read())
         except (ConnectionError, http.client.HTTPException, ssl.SSLError) as error:
             return f"disconnected ({type(error).__name__})"
         finally:
             connection.close()
 
     @contextlib.contextmanager
-    def connected(self, listener: str, context: ssl.SSLContext | None = None) -> Iterator[socket.socket]:
+    def connect(self, listener: str, context: ssl.SSLContext | None = None) -> Iterator[socket.socket]:
         plain = socket.create_connection((LOOPBACK, self.server.ports[listener]), timeout=30)
         with contextlib.closing(
             plain if context is None else context.wrap_socket(plain, server_hostname="localhost")
-        ) as it:
-            yield it
+        ) as connection:
+            yield connection
 
-    def unharmed(self) -> list[str]:
+    def find_violations(self) -> list[str]:
         """Return the signs of a successful attack: modified or new streams, leaked tokens, and forged log lines."""
         owner = self.mint(allow=["all:*"])
-        found = self.ask("GET", f"/v1/stream/{SECRET}", owner)
-        listed = self.ask("GET", "/v1/stream/", owner)
+        content = self.request("GET", f"/v1/stream/{PRIVATE_STREAM}", owner)
+        listing = self.request("GET", "/v1/stream/", owner)
         log = (self.server.folder / "stderr.log").read_text()
-        wrong = [] if found == f"200: {CONTENT.decode()}" else [f"stream was modified: {found}"]
-        wrong += [] if listed.count('"path"') == 1 else [f"streams were created: {listed}"]
-        wrong += [f"token leaked to the log: {token}" for token in (*self.shown, self.key) if token in log]
-        wrong += [f"malformed log line: {line}" for line in log.splitlines() if not line.startswith("20")]
-        return wrong
+        violations = [] if content == f"200: {CONTENT.decode()}" else [f"stream was modified: {content}"]
+        violations += [] if listing.count('"path"') == 1 else [f"streams were created: {listing}"]
+        violations += [f"token leaked to the log: {token}" for token in (*self.sent_tokens, self.key) if token in log]
+        violations += [f"malformed log line: {line}" for line in log.splitlines() if not line.startswith("20")]
+        return violations
 
 
-def said(status: int, body: bytes) -> str:
+def summarize_response(status: int, body: bytes) -> str:
     """Return a one-line summary of a response."""
     try:
         error = json.loads(body)["error"]
@@ -107,9 +112,9 @@ def said(status: int, body: bytes) -> str:
     return f"{status} {error['code']}: {error['message']}"
 
 
-def patiently(answer: Any, wanted: str, limit_s: float = 5.0) -> str:
-    """Poll until the result equals ``wanted`` or the timeout expires, and return the last result."""
-    end = time.monotonic() + limit_s
-    while (found := answer()) != wanted and time.monotonic() < end:
+def poll_until(probe: Any, expected: str, timeout_s: float = 5.0) -> str:
+    """Poll until the result equals ``expected`` or the timeout expires, and return the last result."""
+    deadline = time.monotonic() + timeout_s
+    while (result := probe()) != expected and time.monotonic() < deadline:
         time.sleep(0.1)
-    return str(found)
+    return str(result)

@@ -10,26 +10,26 @@ from pathlib import Path
 import pytest
 
 from benchmarks.abuse import scenarios
-from benchmarks.abuse.__main__ import make, run
+from benchmarks.abuse.__main__ import create_streams, run_attack
 from tests.support.server_process import Server, running
 
 pytestmark = pytest.mark.nightly(part="security")
 
 READERS = 500
-MOST_MB = 64
+MAX_GROWTH_MB = 64
 """Maximum growth of resident memory, in megabytes. Kernel TCP buffers may use twice as much."""
 
 
-def test_an_attack_costs_little_memory_and_nobody_else_an_answer(tmp_path: Path) -> None:
+def test_attack_uses_bounded_memory_and_spares_other_clients(tmp_path: Path) -> None:
     options = argparse.Namespace(quiet=1.0, seconds=5.0, ceiling=1000.0)
     attack = scenarios.all_scenarios(READERS, generation="0" * 16)["acceptance"]
     with running(Server(tmp_path)) as server:
-        make(server.ports["http"], scenarios.HOT, scenarios.CALM)
-        row = run(server, "acceptance", attack, options)
+        create_streams(server.ports["http"], scenarios.HOT, scenarios.CONTROL)
+        row = run_attack(server, "acceptance", attack, options)
     assert row.attackers["hot"]["opened"] >= READERS
-    assert row.refused["431"] > 0
-    assert row.growth_mb < MOST_MB
-    assert row.kernel_mb < 2 * MOST_MB, "kernel buffers of 500 readers are too large"
+    assert row.rejections["431"] > 0
+    assert row.growth_mb < MAX_GROWTH_MB
+    assert row.kernel_mb < 2 * MAX_GROWTH_MB, "kernel buffers of 500 readers are too large"
     assert row.attack["failed"] == {}
     assert row.attack["append"]["count"] > 0
     assert row.attack["delivery"]["count"] > 0

@@ -23,7 +23,7 @@ import msgspec
 START = f"{0:016d}_{0:016d}"
 Kind = Literal["create", "append", "delete", "read", "live"]
 Outcome = Literal["acked", "refused", "unknown"]
-Why = Literal["", "closed", "gone", "exists", "source", "gap", "fenced", "not now", "offset", "other"]
+RejectionReason = Literal["", "closed", "gone", "exists", "source", "gap", "fenced", "not now", "offset", "other"]
 """The reason for a rejection.
 
 * ``gone``: the stream does not exist (404, 410).
@@ -47,7 +47,7 @@ class Op(msgspec.Struct, kw_only=True, omit_defaults=True):
     sent: float
     answered: float | None = None
     outcome: Outcome = "unknown"
-    why: Why = ""
+    why: RejectionReason = ""
     status: int = 0
     """HTTP status of the response; 0 if there was none, or the client does not record it."""
     body: str = ""
@@ -119,4 +119,4 @@ def dump(ops: Iterable[Op]) -> bytes:
 
 def load(lines: bytes) -> Iterator[Op]:
     """Decode operations from JSON lines."""
-    return (msgspec.json.decode(each, type=Op) for each in lines.splitlines() if each)
+    return (msgspec.json.decode(encoded, type=Op) for encoded in lines.splitlines() if encoded)

@@ -7,32 +7,32 @@ from tests.support.history.checker import check
 from tests.support.history.records import START, Op, line
 
 
-def at(position: int) -> str:
+def offset_at(position: int) -> str:
     return f"{1:016d}_{position:016d}" if position else START
 
 
-def explained(ops: Sequence[Op], text: str = "", exists: bool = False) -> bool:
+def is_linearizable(ops: Sequence[Op], text: str = "", exists: bool = False) -> bool:
     """Return whether some order of the operations, each taking effect while in flight, explains their responses.
 
     An operation with an unknown outcome may take effect at any time after it was sent, or never.
     """
-    left = [op for op in ops if op.outcome != "unknown"]
-    if not left:
+    completed = [op for op in ops if op.outcome != "unknown"]
+    if not completed:
         return True
-    ends = min(op.answered or 0 for op in left)
+    first_response = min(op.answered or 0 for op in completed)
     for op in ops:
-        if op.sent > ends:
+        if op.sent > first_response:
             continue
         rest = [other for other in ops if other is not op]
-        if op.outcome == "unknown" and explained(rest, text, exists):
+        if op.outcome == "unknown" and is_linearizable(rest, text, exists):
             return True
-        after = _effect(op, text, exists)
-        if after is not None and explained(rest, *after):
+        after = _apply(op, text, exists)
+        if after is not None and is_linearizable(rest, *after):
             return True
     return False
 
 
-def _effect(op: Op, text: str, exists: bool) -> tuple[str, bool] | None:
+def _apply(op: Op, text: str, exists: bool) -> tuple[str, bool] | None:
     if op.kind == "create":
         return (text, True) if not exists else None
     if op.outcome == "refused":
@@ -41,11 +41,11 @@ def _effect(op: Op, text: str, exists: bool) -> tuple[str, bool] | None:
         return None
     if op.kind == "append":
         grown = text + op.body
-        return (grown, True) if op.outcome == "unknown" or op.next == at(len(grown)) else None
+        return (grown, True) if op.outcome == "unknown" or op.next == offset_at(len(grown)) else None
     return (text, True) if op.body == text else None
 
 
-def made_up(random: Random) -> list[Op]:
+def random_history(random: Random) -> list[Op]:
     """Return a short, valid history of one stream."""
     ops: list[Op] = []
     text, exists = "", False
@@ -61,47 +61,47 @@ def made_up(random: Random) -> list[Op]:
         elif kind == "append":
             op.body = line(f"x{number}")
             text += op.body
-            op.next = at(len(text))
+            op.next = offset_at(len(text))
         else:
-            op.body, op.start, op.next, op.up_to_date = text, START, at(len(text)), True
+            op.body, op.start, op.next, op.up_to_date = text, START, offset_at(len(text)), True
         if kind == "append" and random.random() < 0.2:
             op.outcome, op.next, op.why, op.answered = "unknown", "", "", None
         ops.append(op)
     return ops
 
 
-def change(random: Random, ops: list[Op]) -> None:
+def mutate(random: Random, ops: list[Op]) -> None:
     """Shift an operation in time, or alter the result of a read."""
     op = random.choice(ops)
-    reads = [each for each in ops if each.kind == "read" and each.outcome == "acked"]
+    reads = [other for other in ops if other.kind == "read" and other.outcome == "acked"]
     if reads and random.random() < 0.5:
         read = random.choice(reads)
         lines = read.body.splitlines(keepends=True)
         if lines and random.random() < 0.5:
             lines.pop()
         else:
-            lines += [each.body for each in ops if each.kind == "append" and each.body not in lines][:1]
+            lines += [other.body for other in ops if other.kind == "append" and other.body not in lines][:1]
         read.body = "".join(lines)
-        read.next = at(len(read.body))
+        read.next = offset_at(len(read.body))
     elif op.answered is not None:
-        moved = random.uniform(-6, 6)
-        op.sent, op.answered = op.sent + moved, op.answered + moved
+        shift = random.uniform(-6, 6)
+        op.sent, op.answered = op.sent + shift, op.answered + shift
 
 
-def test_what_can_be_explained_is_left_alone_and_most_else_is_not() -> None:
+def test_accepts_all_linearizable_histories_and_rejects_most_others() -> None:
     random = Random(5)
-    possible = impossible = caught = 0
+    valid = invalid = caught = 0
     for _ in range(1500):
-        ops = made_up(random)
+        ops = random_history(random)
         if random.random() < 0.7:
-            change(random, ops)
-        wrong = check(ops)
-        if explained(sorted(ops, key=lambda op: op.sent)):
-            possible += 1
-            assert wrong == [], ops
+            mutate(random, ops)
+        violations = check(ops)
+        if is_linearizable(sorted(ops, key=lambda op: op.sent)):
+            valid += 1
+            assert violations == [], ops
         else:
-            impossible += 1
-            caught += bool(wrong)
-    assert possible > 500
-    assert impossible > 200
-    assert caught > 0.97 * impossible
+            invalid += 1
+            caught += bool(violations)
+    assert valid > 500
+    assert invalid > 200
+    assert caught > 0.97 * invalid

@@ -12,7 +12,7 @@ SIZE = 40
 GENERATIONS = {"a": 1, "f": 2, "g": 2, "b": 3, "e": 4, "i": 5}
 
 
-def at(path: str, records: int) -> str:
+def offset_at(path: str, records: int) -> str:
     """Return the offset in ``path`` after this many records."""
     generation = GENERATIONS.get("a" if path in "fg" and records <= 3 else path, 9)
     return f"{generation:016d}_{records * SIZE:016d}" if records else START
@@ -22,7 +22,7 @@ def lines(labels: str) -> str:
     return "".join(line(label, SIZE) for label in labels.split())
 
 
-class Found(NamedTuple):
+class StreamState(NamedTuple):
     """The content of a stream after the restart. ``tail`` counts records, and defaults to those in ``body``."""
 
     body: str = ""
@@ -30,20 +30,20 @@ class Found(NamedTuple):
     closed: bool = False
 
 
-State = dict[str, Found | int]
+State = dict[str, StreamState | int]
 """By path, the stream or the HTTP status of its absence."""
 
 A = "a1 a2 a3 a4"
 INTACT: State = {
-    "a": Found(lines(A)),
-    "f": Found(lines("a1 a2 a3 f1")),
-    "g": Found(lines("a1 a2 a3 f1")),
-    "b": Found(lines("b1 b2"), closed=True),
+    "a": StreamState(lines(A)),
+    "f": StreamState(lines("a1 a2 a3 f1")),
+    "g": StreamState(lines("a1 a2 a3 f1")),
+    "b": StreamState(lines("b1 b2"), closed=True),
     "c": 410,
-    "h": Found(),
+    "h": StreamState(),
     "d": 404,
     "e": 404,
-    "i": Found(lines("i1")),
+    "i": StreamState(lines("i1")),
 }
 
 
@@ -56,11 +56,11 @@ class CrashHistory:
         self.add("create", "create", "a", 0)
         self.add("a1", "append", "a", 1, "a1")
         self.add("a2", "append", "a", 3, "a2 a3", producer=("w", 0, 0))
-        self.add("fork", "create", "f", 3, source="a", at=at("a", 3))
+        self.add("fork", "create", "f", 3, source="a", at=offset_at("a", 3))
         self.add("a4", "append", "a", 4, "a4")
         self.add("unknown batch", "append", "a", None, "a5 a6", producer=("w", 0, 1))
         self.add("f1", "append", "f", 4, "f1")
-        self.add("fork of the fork", "create", "g", 4, source="f", at=at("f", 4))
+        self.add("fork of the fork", "create", "g", 4, source="f", at=offset_at("f", 4))
         self.add("create b", "create", "b", 1, "b1")
         self.add("close b", "append", "b", 2, "b2", closes=True)
         self.add("too late", "append", "b", None, "b3", outcome="refused", why="closed")
@@ -73,12 +73,12 @@ class CrashHistory:
         self.add("create i", "create", "i", 1, "i1")
         self.add("unknown delete", "delete", "i", None)
 
-    def add(self, name: str, kind: str, path: str, end: int | None, labels: str = "", **more: object) -> Op:
+    def add(self, name: str, kind: str, path: str, end: int | None, labels: str = "", **fields: object) -> Op:
         """Record an operation, which is acknowledged at record ``end`` unless that is None."""
-        op = self.ops[name] = self.recorder.add(Op(kind=kind, path=path, sent=self.recorder.now(0), **more))
+        op = self.ops[name] = self.recorder.add(Op(kind=kind, path=path, sent=self.recorder.now(0), **fields))
         op.body = lines(labels)
         if end is not None:
-            op.outcome, op.next = "acked", at(path, end)
+            op.outcome, op.next = "acked", offset_at(path, end)
         if op.outcome != "unknown":
             op.answered = self.recorder.now(0)
         return op
@@ -86,63 +86,63 @@ class CrashHistory:
     def restart(self, changes: State) -> list[str]:
         """Read every stream as ``INTACT`` and ``changes`` describe it, and return the violations."""
         reads = {}
-        for path, found in (INTACT | changes).items():
-            if isinstance(found, int):
-                reads[path] = self.add("", "read", path, None, outcome="refused", why="gone", status=found)
+        for path, state in (INTACT | changes).items():
+            if isinstance(state, int):
+                reads[path] = self.add("", "read", path, None, outcome="refused", why="gone", status=state)
             else:
-                tail = found.body.count("\n") if found.tail is None else found.tail
-                reads[path] = self.add("", "read", path, tail, start=START, up_to_date=True, closed=found.closed)
-                reads[path].body = found.body
+                tail = state.body.count("\n") if state.tail is None else state.tail
+                reads[path] = self.add("", "read", path, tail, start=START, up_to_date=True, closed=state.closed)
+                reads[path].body = state.body
         settle(self.recorder.ops, reads)
         return check(self.recorder.ops)
 
 
 VALID: dict[str, State] = {
     "no unknown operation was applied": {},
-    "unknown batch was applied": {"a": Found(lines(f"{A} a5 a6"))},
-    "unknown create was applied": {"e": Found(lines("e1"))},
+    "unknown batch was applied": {"a": StreamState(lines(f"{A} a5 a6"))},
+    "unknown create was applied": {"e": StreamState(lines("e1"))},
     "unknown delete was applied": {"i": 404},
 }
 INVALID: dict[str, State] = {
-    "last append lost": {"a": Found(lines("a1 a2 a3"))},
-    "first append lost": {"a": Found(lines("a2 a3 a4"), 4)},
-    "part of a batch lost": {"a": Found(lines("a1 a2 a4"), 4)},
-    "all records lost": {"a": Found()},
-    "append duplicated": {"a": Found(lines(f"{A} a4"))},
-    "batch duplicated": {"a": Found(lines(f"{A} a2 a3"))},
-    "appends reordered": {"a": Found(lines("a2 a3 a1 a4"))},
-    "batch split": {"a": Found(lines("a2 a1 a3 a4"))},
-    "batch reversed": {"a": Found(lines("a1 a3 a2 a4"))},
-    "unknown batch partly applied": {"a": Found(lines(f"{A} a5"))},
-    "unknown batch before an earlier append": {"a": Found(lines("a1 a5 a6 a2 a3 a4"))},
-    "record that was never sent": {"a": Found(lines(f"{A} z1"))},
-    "record of another stream": {"a": Found(lines(f"{A} b1"))},
-    "torn record": {"a": Found(lines(A)[:-4], 4)},
-    "altered record": {"a": Found(lines(A).replace("a4|.", "a4|!"))},
-    "tail before the end": {"a": Found(lines(A), 3)},
-    "tail beyond the end": {"f": Found(lines("a1 a2 a3 f1"), 5)},
+    "last append lost": {"a": StreamState(lines("a1 a2 a3"))},
+    "first append lost": {"a": StreamState(lines("a2 a3 a4"), 4)},
+    "part of a batch lost": {"a": StreamState(lines("a1 a2 a4"), 4)},
+    "all records lost": {"a": StreamState()},
+    "append duplicated": {"a": StreamState(lines(f"{A} a4"))},
+    "batch duplicated": {"a": StreamState(lines(f"{A} a2 a3"))},
+    "appends reordered": {"a": StreamState(lines("a2 a3 a1 a4"))},
+    "batch split": {"a": StreamState(lines("a2 a1 a3 a4"))},
+    "batch reversed": {"a": StreamState(lines("a1 a3 a2 a4"))},
+    "unknown batch partly applied": {"a": StreamState(lines(f"{A} a5"))},
+    "unknown batch before an earlier append": {"a": StreamState(lines("a1 a5 a6 a2 a3 a4"))},
+    "record that was never sent": {"a": StreamState(lines(f"{A} z1"))},
+    "record of another stream": {"a": StreamState(lines(f"{A} b1"))},
+    "torn record": {"a": StreamState(lines(A)[:-4], 4)},
+    "altered record": {"a": StreamState(lines(A).replace("a4|.", "a4|!"))},
+    "tail before the end": {"a": StreamState(lines(A), 3)},
+    "tail beyond the end": {"f": StreamState(lines("a1 a2 a3 f1"), 5)},
     "stream lost": {"a": 404},
-    "close lost": {"b": Found(lines("b1 b2"))},
-    "close and its record lost": {"b": Found(lines("b1"))},
-    "record after the close": {"b": Found(lines("b1 b2 b3"), closed=True)},
-    "closed at another offset": {"b": Found(lines("b1 b2"), 3, closed=True)},
-    "closed without a request": {"a": Found(lines(A), closed=True)},
-    "rejected append stored": {"b": Found(lines("b1 b3 b2"), closed=True)},
-    "deleted stream resurrected": {"d": Found()},
-    "soft-deleted stream resurrected": {"c": Found()},
+    "close lost": {"b": StreamState(lines("b1 b2"))},
+    "close and its record lost": {"b": StreamState(lines("b1"))},
+    "record after the close": {"b": StreamState(lines("b1 b2 b3"), closed=True)},
+    "closed at another offset": {"b": StreamState(lines("b1 b2"), 3, closed=True)},
+    "closed without a request": {"a": StreamState(lines(A), closed=True)},
+    "rejected append stored": {"b": StreamState(lines("b1 b3 b2"), closed=True)},
+    "deleted stream resurrected": {"d": StreamState()},
+    "soft-deleted stream resurrected": {"c": StreamState()},
     "404 despite a fork": {"c": 404},
     "410 without a fork": {"d": 410},
     "fork lost": {"f": 404},
-    "fork lost its inherited records": {"f": Found(lines("f1"), 4)},
-    "fork lost some inherited records": {"f": Found(lines("a1 f1"), 4)},
-    "fork without appends lost all records": {"g": Found()},
-    "fork inherited too much": {"f": Found(lines(f"{A} f1"))},
-    "fork's record before inherited ones": {"f": Found(lines("a1 f1 a2 a3"))},
-    "fork's append lost": {"f": Found(lines("a1 a2 a3"))},
-    "nested fork lost a record": {"g": Found(lines("a2 a3 f1"), 4)},
-    "nested fork reordered": {"g": Found(lines("a2 a3 a1 f1"))},
-    "unknown create lost its record": {"e": Found()},
-    "unknown delete removed only the records": {"i": Found()},
+    "fork lost its inherited records": {"f": StreamState(lines("f1"), 4)},
+    "fork lost some inherited records": {"f": StreamState(lines("a1 f1"), 4)},
+    "fork without appends lost all records": {"g": StreamState()},
+    "fork inherited too much": {"f": StreamState(lines(f"{A} f1"))},
+    "fork's record before inherited ones": {"f": StreamState(lines("a1 f1 a2 a3"))},
+    "fork's append lost": {"f": StreamState(lines("a1 a2 a3"))},
+    "nested fork lost a record": {"g": StreamState(lines("a2 a3 f1"), 4)},
+    "nested fork reordered": {"g": StreamState(lines("a2 a3 a1 f1"))},
+    "unknown create lost its record": {"e": StreamState()},
+    "unknown delete removed only the records": {"i": StreamState()},
 }
 
 
@@ -163,8 +163,8 @@ def test_rejects_invalid_state(name: str) -> None:
     [
         ("a4", "outcome", "refused"),
         ("create b", "outcome", "refused"),
-        ("a4", "next", at("a", 3)),
-        ("a1", "next", at("a", 4)),
+        ("a4", "next", offset_at("a", 3)),
+        ("a1", "next", offset_at("a", 4)),
         ("close b", "closes", False),
         ("close b", "sent", 1_000),
         ("too late", "why", "gone"),
@@ -180,7 +180,7 @@ def test_rejects_response_that_contradicts_the_state(name: str, field: str, valu
 def test_unknown_closing_append_is_atomic(records: str, closed: bool) -> None:
     history = CrashHistory()
     history.ops["unknown batch"].closes = True
-    assert history.restart({"a": Found(lines(records), closed=closed)})
+    assert history.restart({"a": StreamState(lines(records), closed=closed)})
 
 
 @pytest.mark.parametrize("applied_first", [False, True])

@@ -5,6 +5,6 @@ from pathlib import Path
 
 from tests.support import npm
 
-place = Path(sys.argv[1])
-if not (place / "built").is_dir():
-    npm.build(place)
+directory = Path(sys.argv[1])
+if not (directory / "built").is_dir():
+    npm.build(directory)

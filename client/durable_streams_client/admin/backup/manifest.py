@@ -6,7 +6,7 @@ from collections.abc import Iterable, Mapping
 from dataclasses import asdict, dataclass
 from pathlib import PurePosixPath
 
-FORMAT = 1
+FORMAT_VERSION = 1
 
 
 @dataclass(frozen=True, slots=True)
@@ -40,38 +40,40 @@ class Manifest:
     version: str
     feature_level: int
     files: tuple[StoredFile, ...]
-    format: int = FORMAT
+    format: int = FORMAT_VERSION
 
     @property
     def size(self) -> int:
         """The total size of the files, in bytes."""
-        return sum(each.size for each in self.files)
+        return sum(file.size for file in self.files)
 
     def to_json(self) -> bytes:
         """Return the manifest in its stored form."""
         return json.dumps(asdict(self), indent=1).encode() + b"\n"
 
 
-def parse(text: bytes) -> Manifest:
+def parse_manifest(data: bytes) -> Manifest:
     """Parse and validate a stored manifest.
 
     Raises:
         ValueError: The manifest is corrupt or has an unsupported format version.
     """
     try:
-        document = json.loads(text)
-        if document["format"] != FORMAT:
-            raise ValueError(f"unsupported manifest format {document['format']!r}; this build reads format {FORMAT}")
-        files = tuple(StoredFile(**each) for each in document.pop("files"))
-        found = Manifest(**document, files=files)
-        for each in files:
-            _check(each)
+        document = json.loads(data)
+        if document["format"] != FORMAT_VERSION:
+            raise ValueError(
+                f"unsupported manifest format {document['format']!r}; this build reads format {FORMAT_VERSION}"
+            )
+        files = tuple(StoredFile(**entry) for entry in document.pop("files"))
+        manifest = Manifest(**document, files=files)
+        for entry in files:
+            _validate_file(entry)
     except (KeyError, TypeError, AttributeError, RecursionError) as error:
         raise ValueError(f"invalid manifest: {error!r}") from None
-    return found
+    return manifest
 
 
-def _check(file: StoredFile) -> None:
+def _validate_file(file: StoredFile) -> None:
     """Raise ValueError if the entry is malformed or its path could escape the restore directory."""
     path = PurePosixPath(file.path)
     if path.is_absolute() or not path.parts or ".." in path.parts or "\0" in file.path:
@@ -80,15 +82,15 @@ def _check(file: StoredFile) -> None:
         raise ValueError(f"invalid checksum or size for {file.path}")
 
 
-def known(backups: Iterable[Manifest], incarnation: str) -> Mapping[tuple[str, int, str], str]:
+def index_immutable_files(backups: Iterable[Manifest], instance_id: str) -> Mapping[tuple[str, int, str], str]:
     """Return the SHA-256 of each immutable file in the backups of one data directory.
 
     The keys are ``(path, size, content ID)``.
     """
     return {
         (file.path, file.size, file.mark): file.sha256
-        for each in backups
-        if each.incarnation == incarnation
-        for file in each.files
+        for backup in backups
+        if backup.incarnation == instance_id
+        for file in backup.files
         if file.mark
     }

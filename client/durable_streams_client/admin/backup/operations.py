@@ -1,6 +1,6 @@
 """Creation, listing, verification and pruning of backups.
 
-Concurrent operations on one repository coordinate through marker files in ``running/``: see :func:`tidy`.
+Concurrent operations on one repository coordinate through marker files in ``running/``: see :func:`prune`.
 """
 
 import asyncio
@@ -13,253 +13,277 @@ from datetime import UTC, datetime, timedelta
 from tempfile import SpooledTemporaryFile
 from typing import IO, NamedTuple, Protocol
 
-from durable_streams_client.admin.backup.manifest import Manifest, StoredFile, known, parse
-from durable_streams_client.admin.backup.repository import CHUNK_BYTES, Content, Place
-from durable_streams_client.errors import PlaceError
+from durable_streams_client.admin.backup.manifest import Manifest, StoredFile, index_immutable_files, parse_manifest
+from durable_streams_client.admin.backup.repository import CHUNK_BYTES, ObjectReader, Repository
+from durable_streams_client.errors import RepositoryError
 from durable_streams_proto.v1.admin_pb2 import CheckpointFile, CheckpointManifest
 
-BACKUPS, FILES, RUNNING, TIDY, RESTORE = "backups", "files", "running", "tidy", "restore"
-HELD_BYTES = 32 * 1024 * 1024
+BACKUPS, FILES, RUNNING, PRUNE, RESTORE = "backups", "files", "running", "tidy", "restore"
+SPOOL_BYTES = 32 * 1024 * 1024
 """The amount of an incoming file that is buffered in memory. A larger file is spooled to a temporary file."""
-FORGOTTEN = timedelta(days=1)
+MARKER_TTL = timedelta(days=1)
 """The age at which a backup or restore marker is considered abandoned."""
-RENEWED_S = FORGOTTEN.total_seconds() / 4
-TIDIES = timedelta(hours=1)
+MARKER_RENEWAL_INTERVAL_S = MARKER_TTL.total_seconds() / 4
+PRUNE_MARKER_TTL = timedelta(hours=1)
 """The age at which a prune marker is considered abandoned."""
-LOOK_S = 5.0
+PRUNE_POLL_INTERVAL_S = 5.0
 """The interval between checks for the end of a running prune."""
-_TIME = "%Y%m%dT%H%M%SZ"
+_TIME_FORMAT = "%Y%m%dT%H%M%SZ"
 
 _sleep = asyncio.sleep
-Moved = Callable[[int, int], None]
+ProgressCallback = Callable[[int, int], None]
 """A progress callback. It receives the number of bytes since the last call and the total number of bytes."""
 
 
-class Copy(Protocol):
-    """The source of a backup, as returned by ``Admin.copy``."""
+class CheckpointSource(Protocol):
+    """The source of a backup, as returned by ``Admin.checkpoint``."""
 
-    made: CheckpointManifest
+    manifest: CheckpointManifest
 
-    def pieces(self, wanted: Sequence[int]) -> AsyncIterator[bytes]:
+    def read_files(self, file_indexes: Sequence[int]) -> AsyncIterator[bytes]:
         """Yield the contents of the given files in chunks, in order. Call this at most once."""
         ...
 
 
-class Pace:
+class RateLimiter:
     """A limiter of throughput in bytes per second."""
 
     def __init__(self, rate: int | None) -> None:
         """Create a limiter for ``rate`` bytes per second. None means unlimited."""
         self._rate = rate
-        self._due = 0.0
+        self._next_allowed_s = 0.0
 
-    async def keep(self, size: int) -> None:
+    async def throttle(self, size: int) -> None:
         """Sleep long enough to account for ``size`` more bytes. Idle time does not build up burst credit."""
         if self._rate is not None:
             now = asyncio.get_running_loop().time()
-            self._due = max(self._due, now) + size / self._rate
-            await _sleep(self._due - now)
+            self._next_allowed_s = max(self._next_allowed_s, now) + size / self._rate
+            await _sleep(self._next_allowed_s - now)
 
 
-class Listed(NamedTuple):
+class BackupListing(NamedTuple):
     """The contents of a repository: its backups in ID order (oldest first), and its corrupt manifests."""
 
     backups: list[Manifest]
-    damaged: list[str]
+    corrupt: list[str]
     """An error message for each manifest that cannot be parsed."""
 
 
-def listed(place: Place) -> Listed:
+def list_backups(repository: Repository) -> BackupListing:
     """List the backups in a repository.
 
     Raises:
-        PlaceError: The repository cannot be read.
+        RepositoryError: The repository cannot be read.
     """
-    found = Listed([], [])
-    for name in place.names(BACKUPS):
+    listing = BackupListing([], [])
+    for name in repository.list_names(BACKUPS):
         try:
-            with place.open(f"{BACKUPS}/{name}") as file:
+            with repository.open(f"{BACKUPS}/{name}") as file:
                 text = file.read()
         except FileNotFoundError:
             continue  # The backup was pruned after the listing.
         try:
-            found.backups.append(parse(text))
+            listing.backups.append(parse_manifest(text))
         except ValueError as error:
-            found.damaged.append(f"{BACKUPS}/{name} is corrupt: {error}")
-    return found
+            listing.corrupt.append(f"{BACKUPS}/{name} is corrupt: {error}")
+    return listing
 
 
-def read(place: Place, id_: str) -> Manifest:
+def read_manifest(repository: Repository, backup_id: str) -> Manifest:
     """Return the manifest of one backup.
 
     Raises:
-        PlaceError: The backup does not exist, or its manifest is corrupt or cannot be read.
+        RepositoryError: The backup does not exist, or its manifest is corrupt or cannot be read.
     """
     try:
-        with place.open(f"{BACKUPS}/{id_}.json") as file:
-            return parse(file.read())
+        with repository.open(f"{BACKUPS}/{backup_id}.json") as file:
+            return parse_manifest(file.read())
     except FileNotFoundError:
-        raise PlaceError(f"backup {id_} not found. Next step: list the backups with admin backup list") from None
+        raise RepositoryError(
+            f"backup {backup_id} not found. Next step: list the backups with admin backup list"
+        ) from None
     except ValueError as error:
-        raise PlaceError(f"the manifest of backup {id_} is corrupt: {error}") from None
+        raise RepositoryError(f"the manifest of backup {backup_id} is corrupt: {error}") from None
 
 
 @contextlib.asynccontextmanager
-async def running(place: Place, began: datetime, waits: Callable[[], None] | None = None) -> AsyncIterator[None]:
+async def backup_marker(
+    repository: Repository, started_at: datetime, on_wait: Callable[[], None] | None = None
+) -> AsyncIterator[None]:
     """Mark a backup as running, and wait for any running prune, which could delete files that the backup reuses.
 
     Enter this context before requesting the checkpoint, because a node keeps an unread checkpoint only briefly.
 
     Args:
-        place: The repository.
-        began: The start time of the backup, in UTC.
-        waits: Called once if the backup has to wait for a prune.
+        repository: The repository.
+        started_at: The start time of the backup, in UTC.
+        on_wait: Called once if the backup has to wait for a prune.
 
     Raises:
-        PlaceError: The repository cannot be read or written.
+        RepositoryError: The repository cannot be read or written.
     """
-    marks = [f"{RUNNING}/{_mark(began, BACKUPS)}"]
-    await asyncio.to_thread(place.put, marks[0], io.BytesIO(b""))
-    renewing = asyncio.ensure_future(_renew(place, marks))
+    markers = [f"{RUNNING}/{_marker_name(started_at, BACKUPS)}"]
+    await asyncio.to_thread(repository.put, markers[0], io.BytesIO(b""))
+    renewer = asyncio.ensure_future(_renew_marker(repository, markers))
     try:
-        while _running(await asyncio.to_thread(place.names, RUNNING), TIDY, datetime.now(UTC), TIDIES):
-            if waits is not None:
-                waits()
-                waits = None
-            await _sleep(LOOK_S)
+        while _has_live_marker(
+            await asyncio.to_thread(repository.list_names, RUNNING), PRUNE, datetime.now(UTC), PRUNE_MARKER_TTL
+        ):
+            if on_wait is not None:
+                on_wait()
+                on_wait = None
+            await _sleep(PRUNE_POLL_INTERVAL_S)
         yield
     finally:
-        renewing.cancel()
-        await asyncio.wait({renewing})
-        for mark in marks:
-            await asyncio.to_thread(place.delete, mark)
+        renewer.cancel()
+        await asyncio.wait({renewer})
+        for marker in markers:
+            await asyncio.to_thread(repository.delete, marker)
 
 
-async def _renew(place: Place, marks: list[str]) -> None:
+async def _renew_marker(repository: Repository, markers: list[str]) -> None:
     """Write a fresh marker periodically, because a large backup can take days. A failed write is retried next time."""
     while True:
-        await asyncio.sleep(RENEWED_S)
-        with contextlib.suppress(PlaceError):
-            marks.append(f"{RUNNING}/{_mark(datetime.now(UTC), BACKUPS)}")
-            await asyncio.to_thread(place.put, marks[-1], io.BytesIO(b""))
+        await asyncio.sleep(MARKER_RENEWAL_INTERVAL_S)
+        with contextlib.suppress(RepositoryError):
+            markers.append(f"{RUNNING}/{_marker_name(datetime.now(UTC), BACKUPS)}")
+            await asyncio.to_thread(repository.put, markers[-1], io.BytesIO(b""))
 
 
-async def take(copy: Copy, place: Place, began: datetime, moved: Moved, rate: int | None = None) -> Manifest:
+async def create_backup(
+    checkpoint: CheckpointSource,
+    repository: Repository,
+    started_at: datetime,
+    on_progress: ProgressCallback,
+    rate: int | None = None,
+) -> Manifest:
     """Upload the files of a checkpoint that the repository lacks, then write the manifest.
 
-    Call this inside :func:`running`.
+    Call this inside :func:`backup_marker`.
 
     Args:
-        copy: The checkpoint of a node's data directory.
-        place: The repository.
-        began: The start time of the backup in UTC, taken before the checkpoint was requested.
-        moved: Called after each chunk, with its size and the total number of bytes to download.
+        checkpoint: The checkpoint of a node's data directory.
+        repository: The repository.
+        started_at: The start time of the backup in UTC, taken before the checkpoint was requested.
+        on_progress: Called after each chunk, with its size and the total number of bytes to download.
         rate: The download limit in bytes per second. None means unlimited.
 
     Returns:
         The manifest of the new backup.
 
     Raises:
-        PlaceError: The repository cannot be written, or a file was deleted from it during the backup.
+        RepositoryError: The repository cannot be written, or a file was deleted from it during the backup.
         AdminError: The node aborted the transfer.
     """
-    made = copy.made
+    source = checkpoint.manifest
     # Include the cluster ID: clusters can share a repository and a schedule, and idle ones have the same index too.
-    id_ = f"{began:{_TIME}}-{made.index}-{made.cluster.removeprefix('c-')[:8]}"
-    before = (await asyncio.to_thread(listed, place)).backups
-    there = set(await asyncio.to_thread(place.names, FILES))
-    stored = {key: sha256 for key, sha256 in known(before, str(made.instance_id)).items() if sha256 in there}
-    hashes = [stored.get((each.path, each.size, each.content_id)) if each.content_id else None for each in made.files]
-    wanted = [number for number, sha256 in enumerate(hashes) if sha256 is None]
-    total = sum(made.files[number].size for number in wanted)
-    pieces = _paced(copy.pieces(wanted), rate, lambda count: moved(count, total))
-    for number in wanted:
-        hashes[number] = await _store(made.files[number], pieces, place, there)
-    if not {sha256 for sha256 in hashes if sha256} <= {*await asyncio.to_thread(place.names, FILES)}:
-        raise PlaceError("files were deleted from the repository during the backup. Next step: run the backup again")
+    backup_id = f"{started_at:{_TIME_FORMAT}}-{source.index}-{source.cluster.removeprefix('c-')[:8]}"
+    previous = (await asyncio.to_thread(list_backups, repository)).backups
+    stored_hashes = set(await asyncio.to_thread(repository.list_names, FILES))
+    reusable = {
+        key: sha256
+        for key, sha256 in index_immutable_files(previous, str(source.instance_id)).items()
+        if sha256 in stored_hashes
+    }
+    hashes = [
+        reusable.get((file.path, file.size, file.content_id)) if file.content_id else None for file in source.files
+    ]
+    missing = [index for index, sha256 in enumerate(hashes) if sha256 is None]
+    total = sum(source.files[index].size for index in missing)
+    chunks = _throttled(checkpoint.read_files(missing), rate, lambda count: on_progress(count, total))
+    for index in missing:
+        hashes[index] = await _store_file(source.files[index], chunks, repository, stored_hashes)
+    if not {sha256 for sha256 in hashes if sha256} <= {*await asyncio.to_thread(repository.list_names, FILES)}:
+        raise RepositoryError(
+            "files were deleted from the repository during the backup. Next step: run the backup again"
+        )
     files = tuple(
-        StoredFile(each.path, each.size, sha256 or "", each.content_id)
-        for each, sha256 in zip(made.files, hashes, strict=True)
+        StoredFile(file.path, file.size, sha256 or "", file.content_id)
+        for file, sha256 in zip(source.files, hashes, strict=True)
     )
     manifest = Manifest(
-        id=id_,
-        taken_at=f"{began:%Y-%m-%dT%H:%M:%SZ}",
-        cluster=made.cluster,
-        node=made.node,
-        incarnation=str(made.instance_id),
-        term=made.term,
-        index=made.index,
-        version=made.version,
-        feature_level=made.feature_level,
+        id=backup_id,
+        taken_at=f"{started_at:%Y-%m-%dT%H:%M:%SZ}",
+        cluster=source.cluster,
+        node=source.node,
+        incarnation=str(source.instance_id),
+        term=source.term,
+        index=source.index,
+        version=source.version,
+        feature_level=source.feature_level,
         files=files,
     )
-    await asyncio.to_thread(place.put, f"{BACKUPS}/{id_}.json", io.BytesIO(manifest.to_json()))
+    await asyncio.to_thread(repository.put, f"{BACKUPS}/{backup_id}.json", io.BytesIO(manifest.to_json()))
     return manifest
 
 
-async def _paced(pieces: AsyncIterator[bytes], rate: int | None, moved: Callable[[int], None]) -> AsyncIterator[bytes]:
-    pace = Pace(rate)
-    async for piece in pieces:
-        moved(len(piece))
-        await pace.keep(len(piece))
-        yield piece
+async def _throttled(
+    chunks: AsyncIterator[bytes], rate: int | None, on_progress: Callable[[int], None]
+) -> AsyncIterator[bytes]:
+    limiter = RateLimiter(rate)
+    async for chunk in chunks:
+        on_progress(len(chunk))
+        await limiter.throttle(len(chunk))
+        yield chunk
 
 
-async def _store(file: CheckpointFile, pieces: AsyncIterator[bytes], place: Place, there: set[str]) -> str:
+async def _store_file(
+    file: CheckpointFile, chunks: AsyncIterator[bytes], repository: Repository, stored_hashes: set[str]
+) -> str:
     """Download one file and store it under its SHA-256, unless it is already stored. Return the digest."""
-    digest, left = hashlib.sha256(), file.size
-    with SpooledTemporaryFile(HELD_BYTES) as held:
-        while left:
-            piece = await anext(pieces)
-            left -= len(piece)
-            digest.update(piece)
-            held.write(piece)
+    digest, remaining_bytes = hashlib.sha256(), file.size
+    with SpooledTemporaryFile(SPOOL_BYTES) as spool:
+        while remaining_bytes:
+            chunk = await anext(chunks)
+            remaining_bytes -= len(chunk)
+            digest.update(chunk)
+            spool.write(chunk)
         name = digest.hexdigest()
-        if name not in there:
-            held.seek(0)
-            await asyncio.to_thread(place.put, f"{FILES}/{name}", held)
-            there.add(name)
+        if name not in stored_hashes:
+            spool.seek(0)
+            await asyncio.to_thread(repository.put, f"{FILES}/{name}", spool)
+            stored_hashes.add(name)
     return name
 
 
-def check(backups: Iterable[Manifest], place: Place, moved: Moved) -> list[str]:
+def verify_backups(backups: Iterable[Manifest], repository: Repository, on_progress: ProgressCallback) -> list[str]:
     """Read every file of the given backups and verify its checksum.
 
     Args:
         backups: The backups to verify. A shared file is read only once.
-        place: The repository.
-        moved: Called after each chunk, with its size and the total number of bytes to read.
+        repository: The repository.
+        on_progress: Called after each chunk, with its size and the total number of bytes to read.
 
     Returns:
         A message for each file that is missing, unreadable or corrupt.
     """
-    files = {file.sha256: (file, each.id) for each in backups for file in each.files}
-    total, wrong = sum(file.size for file, _ in files.values()), []
-    for file, id_ in files.values():
+    files = {file.sha256: (file, backup.id) for backup in backups for file in backup.files}
+    total, problems = sum(file.size for file, _ in files.values()), []
+    for file, backup_id in files.values():
         try:
-            with place.open(f"{FILES}/{file.sha256}") as content:
-                found = digest_of(content, lambda count: moved(count, total))
+            with repository.open(f"{FILES}/{file.sha256}") as content:
+                digest = compute_sha256(content, lambda count: on_progress(count, total))
         except FileNotFoundError:
-            wrong.append(f"{file.path} of {id_} is missing")
+            problems.append(f"{file.path} of {backup_id} is missing")
             continue
-        except PlaceError as error:
-            wrong.append(f"{file.path} of {id_} cannot be read: {error}")
+        except RepositoryError as error:
+            problems.append(f"{file.path} of {backup_id} cannot be read: {error}")
             continue
-        if found != file.sha256:
-            wrong.append(f"{file.path} of {id_} is corrupt: checksum mismatch in {FILES}/{file.sha256}")
-    return wrong
+        if digest != file.sha256:
+            problems.append(f"{file.path} of {backup_id} is corrupt: checksum mismatch in {FILES}/{file.sha256}")
+    return problems
 
 
-def digest_of(content: "Content | IO[bytes]", moved: Callable[[int], None]) -> str:
-    """Read ``content`` to its end and return the hexadecimal SHA-256. ``moved`` receives each chunk's size."""
+def compute_sha256(content: "ObjectReader | IO[bytes]", on_progress: Callable[[int], None]) -> str:
+    """Read ``content`` to its end and return the hexadecimal SHA-256. ``on_progress`` receives each chunk's size."""
     digest = hashlib.sha256()
-    while piece := content.read(CHUNK_BYTES):
-        digest.update(piece)
-        moved(len(piece))
+    while chunk := content.read(CHUNK_BYTES):
+        digest.update(chunk)
+        on_progress(len(chunk))
     return digest.hexdigest()
 
 
-def tidy(place: Place, keep: int, now: datetime, cluster: str) -> list[str]:
+def prune(repository: Repository, keep: int, now: datetime, cluster: str) -> list[str]:
     """Delete all but the newest backups of a cluster, and the files that no backup references.
 
     A running backup relies on files that are already stored. Both operations therefore write their own marker first and
@@ -267,7 +291,7 @@ def tidy(place: Place, keep: int, now: datetime, cluster: str) -> list[str]:
     prune leaves the files for its next run. During a restore, nothing is deleted.
 
     Args:
-        place: The repository.
+        repository: The repository.
         keep: The number of backups to keep, at least 1.
         now: The current time, in UTC.
         cluster: The cluster ID. Backups of other clusters are kept.
@@ -276,65 +300,70 @@ def tidy(place: Place, keep: int, now: datetime, cluster: str) -> list[str]:
         The IDs of the deleted backups.
 
     Raises:
-        PlaceError: The repository cannot be read or written.
+        RepositoryError: The repository cannot be read or written.
     """
-    mark = f"{RUNNING}/{_mark(now, TIDY)}"
-    place.put(mark, io.BytesIO(b""))
+    marker = f"{RUNNING}/{_marker_name(now, PRUNE)}"
+    repository.put(marker, io.BytesIO(b""))
     try:
-        marks = place.names(RUNNING)
-        if _running(marks, RESTORE, now, FORGOTTEN):
+        markers = repository.list_names(RUNNING)
+        if _has_live_marker(markers, RESTORE, now, MARKER_TTL):
             return []  # The restore may be reading one of the old backups.
-        gone = by_age(each for each in listed(place).backups if each.cluster == cluster)[:-keep]
-        for each in gone:
-            place.delete(f"{BACKUPS}/{each.id}.json")
-        is_free = not _running(marks, BACKUPS, now, FORGOTTEN)
-        for left in marks:
-            if not _running([left], "", now, FORGOTTEN):  # Abandoned by a process that was killed.
-                place.delete(f"{RUNNING}/{left}")
-        backups, damaged = listed(place)
-        if is_free and not damaged:  # A corrupt manifest could reference any file.
-            needed = {file.sha256 for each in backups for file in each.files}
-            for name in place.names(FILES):
-                if name not in needed:
-                    place.delete(f"{FILES}/{name}")
+        expired = sort_by_age(backup for backup in list_backups(repository).backups if backup.cluster == cluster)[
+            :-keep
+        ]
+        for backup in expired:
+            repository.delete(f"{BACKUPS}/{backup.id}.json")
+        can_delete_files = not _has_live_marker(markers, BACKUPS, now, MARKER_TTL)
+        for other_marker in markers:
+            if not _has_live_marker([other_marker], "", now, MARKER_TTL):  # Abandoned by a process that was killed.
+                repository.delete(f"{RUNNING}/{other_marker}")
+        backups, corrupt = list_backups(repository)
+        if can_delete_files and not corrupt:  # A corrupt manifest could reference any file.
+            referenced = {file.sha256 for backup in backups for file in backup.files}
+            for name in repository.list_names(FILES):
+                if name not in referenced:
+                    repository.delete(f"{FILES}/{name}")
     finally:
-        place.delete(mark)
-    return [each.id for each in gone]
+        repository.delete(marker)
+    return [backup.id for backup in expired]
 
 
-def by_age(backups: Iterable[Manifest]) -> list[Manifest]:
+def sort_by_age(backups: Iterable[Manifest]) -> list[Manifest]:
     """Sort the backups of one cluster, oldest first. Use the log position, because clocks may be wrong."""
-    return sorted(backups, key=lambda each: (each.term, each.index, each.id))
+    return sorted(backups, key=lambda backup: (backup.term, backup.index, backup.id))
 
 
 @contextlib.contextmanager
-def restoring(place: Place, now: datetime) -> Iterator[None]:
+def restore_marker(repository: Repository, now: datetime) -> Iterator[None]:
     """Mark a restore as running, which blocks pruning for up to a day.
 
     If the repository is not writable, the restore proceeds without a marker.
     """
-    mark = f"{RUNNING}/{_mark(now, RESTORE)}"
+    marker = f"{RUNNING}/{_marker_name(now, RESTORE)}"
     try:
-        place.put(mark, io.BytesIO(b""))
-    except PlaceError:
+        repository.put(marker, io.BytesIO(b""))
+    except RepositoryError:
         yield
         return
     try:
         yield
     finally:
-        with contextlib.suppress(PlaceError):
-            place.delete(mark)
+        with contextlib.suppress(RepositoryError):
+            repository.delete(marker)
 
 
-def _mark(now: datetime, what: str) -> str:
-    return f"{now:{_TIME}}-{what}-{secrets.token_hex(4)}"
+def _marker_name(now: datetime, operation: str) -> str:
+    return f"{now:{_TIME_FORMAT}}-{operation}-{secrets.token_hex(4)}"
 
 
-def _running(marks: Iterable[str], what: str, now: datetime, forgotten: timedelta) -> bool:
-    """Return whether any marker of the given operation is younger than ``forgotten``."""
-    for each in marks:
-        began, _, rest = each.partition("-")
+def _has_live_marker(markers: Iterable[str], operation: str, now: datetime, ttl: timedelta) -> bool:
+    """Return whether any marker of the given operation is younger than ``ttl``."""
+    for marker in markers:
+        timestamp, _, rest = marker.partition("-")
         with contextlib.suppress(ValueError):
-            if rest.startswith(what) and now - datetime.strptime(began, _TIME).replace(tzinfo=UTC) < forgotten:
+            if (
+                rest.startswith(operation)
+                and now - datetime.strptime(timestamp, _TIME_FORMAT).replace(tzinfo=UTC) < ttl
+            ):
                 return True
     return False

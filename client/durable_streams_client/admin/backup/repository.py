@@ -7,24 +7,24 @@ from pathlib import Path
 from typing import IO, Any, Protocol, Self
 from urllib.parse import urlsplit
 
-from durable_streams_client.errors import PlaceError
+from durable_streams_client.errors import RepositoryError
 
 CHUNK_BYTES = 1024 * 1024
-AGAIN = 3
+MAX_READ_RETRIES = 3
 """The number of times that a failed read of one object is resumed."""
 
 
-class Place(Protocol):
+class Repository(Protocol):
     """The storage interface for backups.
 
-    Object names are paths relative to the repository's root. Every method blocks and may raise :class:`PlaceError`.
+    Object names are paths relative to the repository's root. Every method blocks and may raise :class:`RepositoryError`.
     """
 
-    def names(self, folder: str) -> list[str]:
+    def list_names(self, folder: str) -> list[str]:
         """Return the sorted names of the objects in ``folder``, relative to it."""
         ...
 
-    def open(self, name: str) -> "Content":
+    def open(self, name: str) -> "ObjectReader":
         """Open an object for reading. Use the result as a context manager.
 
         Raises:
@@ -41,42 +41,44 @@ class Place(Protocol):
         ...
 
 
-class Content:
+class ObjectReader:
     """A sequential reader of one object. After a read error, it reopens the object at the same position."""
 
-    def __init__(self, begin: Callable[[int], IO[bytes]], told: Callable[[], AbstractContextManager[None]]) -> None:
+    def __init__(
+        self, open_at: Callable[[int], IO[bytes]], translate_errors: Callable[[], AbstractContextManager[None]]
+    ) -> None:
         """Open the object.
 
         Args:
-            begin: Opens the object at a byte position.
-            told: Returns a context manager that converts the backend's errors to ``PlaceError``.
+            open_at: Opens the object at a byte position.
+            translate_errors: Returns a context manager that converts the backend's errors to ``RepositoryError``.
         """
-        self._begin, self._told = begin, told
-        self._at, self._left = 0, AGAIN
-        with told():
-            self._file = begin(0)
+        self._open_at, self._translate_errors = open_at, translate_errors
+        self._position, self._retries_left = 0, MAX_READ_RETRIES
+        with translate_errors():
+            self._file = open_at(0)
 
     def read(self, size: int = -1) -> bytes:
         """Return up to ``size`` bytes, or all remaining bytes if it is negative. The result is empty at the end.
 
         Raises:
-            PlaceError: The read failed, and the retries are exhausted.
+            RepositoryError: The read failed, and the retries are exhausted.
         """
         while True:
             try:
-                with self._told():
+                with self._translate_errors():
                     # An S3 response body checks for truncation on read(None), but not on read(-1).
-                    piece = self._file.read(None if size < 0 else size)  # type: ignore[arg-type]
-            except PlaceError:
-                self._left -= 1
-                if self._left < 0:
+                    chunk = self._file.read(None if size < 0 else size)  # type: ignore[arg-type]
+            except RepositoryError:
+                self._retries_left -= 1
+                if self._retries_left < 0:
                     raise
                 self._file.close()
-                with self._told():
-                    self._file = self._begin(self._at)
+                with self._translate_errors():
+                    self._file = self._open_at(self._position)
             else:
-                self._at += len(piece)
-                return piece
+                self._position += len(chunk)
+                return chunk
 
     def __enter__(self) -> Self:
         return self
@@ -85,101 +87,101 @@ class Content:
         self._file.close()
 
 
-def place(given: str, environ: Mapping[str, str]) -> Place:
+def open_repository(location: str, environ: Mapping[str, str]) -> Repository:
     """Return the repository at a location.
 
     Args:
-        given: A directory path, or ``s3://BUCKET[/PREFIX]``.
+        location: A directory path, or ``s3://BUCKET[/PREFIX]``.
         environ: The environment, from which ``AWS_REGION`` is read.
 
     Raises:
-        PlaceError: The location is empty or has an unsupported scheme, or the S3 client cannot be created.
+        RepositoryError: The location is empty or has an unsupported scheme, or the S3 client cannot be created.
     """
-    if not given:
-        raise PlaceError("REPOSITORY is empty: expected a directory or s3://BUCKET/PREFIX")
-    if given.startswith("s3://"):
-        url = urlsplit(given)
-        return Bucket(url.netloc, url.path.strip("/"), environ)
-    if "://" in given:
-        raise PlaceError(f"{given} is neither a directory nor s3://BUCKET/PREFIX")
-    return Folder(Path(given))
+    if not location:
+        raise RepositoryError("REPOSITORY is empty: expected a directory or s3://BUCKET/PREFIX")
+    if location.startswith("s3://"):
+        url = urlsplit(location)
+        return S3Repository(url.netloc, url.path.strip("/"), environ)
+    if "://" in location:
+        raise RepositoryError(f"{location} is neither a directory nor s3://BUCKET/PREFIX")
+    return FileRepository(Path(location))
 
 
-class Folder:
+class FileRepository:
     """A repository in a local directory. Like a node's data directory, it is accessible only to its owner."""
 
     def __init__(self, path: Path) -> None:
         self._path = path
 
-    def names(self, folder: str) -> list[str]:
+    def list_names(self, folder: str) -> list[str]:
         """Return the sorted names of the files in ``folder``, except for partial writes."""
-        with _told(self._path / folder):
+        with _translate_os_errors(self._path / folder):
             try:
-                return sorted(each.name for each in (self._path / folder).iterdir() if each.suffix != ".part")
+                return sorted(entry.name for entry in (self._path / folder).iterdir() if entry.suffix != ".part")
             except FileNotFoundError:
                 return []
 
-    def open(self, name: str) -> Content:
+    def open(self, name: str) -> ObjectReader:
         """Open a file for reading."""
 
-        def begin(at: int) -> IO[bytes]:
+        def open_at(position: int) -> IO[bytes]:
             file = (self._path / name).open("rb")
-            file.seek(at)
+            file.seek(position)
             return file
 
-        return Content(begin, lambda: _told(self._path / name))
+        return ObjectReader(open_at, lambda: _translate_os_errors(self._path / name))
 
     def put(self, name: str, content: IO[bytes]) -> None:
         """Write a temporary file, fsync it and rename it into place."""
         path = self._path / name
-        draft = path.with_name(f"{path.name}.{os.getpid()}.part")
-        with _told(path):
+        temporary = path.with_name(f"{path.name}.{os.getpid()}.part")
+        with _translate_os_errors(path):
             for folder in (self._path, path.parent):
                 if not folder.exists():
                     folder.mkdir(mode=0o700, parents=True, exist_ok=True)
             try:
-                with open(draft, "wb", opener=_own) as file:
+                with open(temporary, "wb", opener=_open_private) as file:
                     # Fsync each chunk. On a disk shared with a node, one large fsync would stall the node's appends.
-                    while piece := content.read(CHUNK_BYTES):
-                        file.write(piece)
+                    while chunk := content.read(CHUNK_BYTES):
+                        file.write(chunk)
                         file.flush()
                         os.fsync(file.fileno())
-                draft.replace(path)
-                _sync(path.parent)
+                temporary.replace(path)
+                _fsync_directory(path.parent)
             finally:
-                draft.unlink(missing_ok=True)
+                temporary.unlink(missing_ok=True)
 
     def delete(self, name: str) -> None:
         """Delete a file, if it exists."""
-        with _told(self._path / name):
+        with _translate_os_errors(self._path / name):
             (self._path / name).unlink(missing_ok=True)
 
 
-def _own(path: str, flags: int) -> int:
+def _open_private(path: str, flags: int) -> int:
     return os.open(path, flags, 0o600)
 
 
-def _sync(folder: Path) -> None:
-    handle = os.open(folder, os.O_RDONLY | os.O_DIRECTORY)
+def _fsync_directory(folder: Path) -> None:
+    descriptor = os.open(folder, os.O_RDONLY | os.O_DIRECTORY)
     try:
-        os.fsync(handle)
+        os.fsync(descriptor)
     finally:
-        os.close(handle)
+        os.close(descriptor)
 
 
 @contextmanager
-def _told(path: Path) -> Iterator[None]:
+def _translate_os_errors(path: Path) -> Iterator[None]:
     try:
         yield
     except FileNotFoundError:
         raise
     except OSError as error:
-        raise PlaceError(
+        raise RepositoryError(
             f"{error.filename or path}: {error.strerror}. Next step: fix the cause and run the command again"
         ) from error
 
 
-class Bucket:
+class S3Repository:
     """A repository in an S3-compatible bucket. The endpoint and credentials come from the standard AWS settings."""
 
     def __init__(self, bucket: str, prefix: str, environ: Mapping[str, str]) -> None:
@@ -188,48 +190,48 @@ class Bucket:
             from boto3.s3.transfer import TransferConfig
             from botocore.exceptions import BotoCoreError, ClientError
         except ModuleNotFoundError:
-            raise PlaceError("s3:// needs boto3. Next step: pip install 'durable-streams-cluster[s3]'") from None
+            raise RepositoryError("s3:// needs boto3. Next step: pip install 'durable-streams-cluster[s3]'") from None
         self._errors: tuple[type[Exception], ...] = (BotoCoreError, ClientError)
         self._transfer = TransferConfig(use_threads=False)
         self._bucket, self._prefix = bucket, f"{prefix}/" if prefix else ""
-        with self._told():
+        with self._translate_errors():
             self._client: Any = boto3.client("s3", region_name=environ.get("AWS_REGION"))
 
-    def names(self, folder: str) -> list[str]:
+    def list_names(self, folder: str) -> list[str]:
         """Return the sorted names of the objects under the key prefix ``folder``."""
         prefix = f"{self._prefix}{folder}/"
-        with self._told():
+        with self._translate_errors():
             pages = self._client.get_paginator("list_objects_v2").paginate(Bucket=self._bucket, Prefix=prefix)
-            return sorted(each["Key"][len(prefix) :] for page in pages for each in page.get("Contents", ()))
+            return sorted(entry["Key"][len(prefix) :] for page in pages for entry in page.get("Contents", ()))
 
-    def open(self, name: str) -> Content:
+    def open(self, name: str) -> ObjectReader:
         """Open an object for reading. Failed reads resume with a range request."""
 
-        def begin(at: int) -> IO[bytes]:
-            behind = {"Range": f"bytes={at}-"} if at else {}
-            found = self._client.get_object(Bucket=self._bucket, Key=self._prefix + name, **behind)
-            content: IO[bytes] = found["Body"]
+        def open_at(position: int) -> IO[bytes]:
+            range_args = {"Range": f"bytes={position}-"} if position else {}
+            response = self._client.get_object(Bucket=self._bucket, Key=self._prefix + name, **range_args)
+            content: IO[bytes] = response["Body"]
             return content
 
-        return Content(begin, self._told)
+        return ObjectReader(open_at, self._translate_errors)
 
     def put(self, name: str, content: IO[bytes]) -> None:
         """Upload an object."""
-        with self._told():
+        with self._translate_errors():
             # Upload without threads: they keep hundreds of megabytes of parts alive until the next garbage collection.
             self._client.upload_fileobj(content, self._bucket, self._prefix + name, Config=self._transfer)
 
     def delete(self, name: str) -> None:
         """Delete an object, if it exists."""
-        with self._told():
+        with self._translate_errors():
             self._client.delete_object(Bucket=self._bucket, Key=self._prefix + name)
 
     @contextmanager
-    def _told(self) -> Iterator[None]:
+    def _translate_errors(self) -> Iterator[None]:
         try:
             yield
         except self._errors as error:
             if getattr(error, "response", {}).get("Error", {}).get("Code") == "NoSuchKey":
                 raise FileNotFoundError(str(error)) from error
-            step = "Next step: check AWS_ENDPOINT_URL, AWS_REGION and the AWS credentials"
-            raise PlaceError(f"s3://{self._bucket}/{self._prefix}: {error}. {step}") from error
+            hint = "Next step: check AWS_ENDPOINT_URL, AWS_REGION and the AWS credentials"
+            raise RepositoryError(f"s3://{self._bucket}/{self._prefix}: {error}. {hint}") from error

@@ -9,14 +9,14 @@ from durable_streams_client.errors import DurableStreamError
 from durable_streams_proto.v1 import streams_pb2 as pb
 from durable_streams_proto.v1 import subscriptions_pb2
 
-ERROR = "ds-error-bin"
+ERROR_TRAILER = "ds-error-bin"
 """The trailer that holds the server's ``Error``."""
 
-Written = types.AppendResult | types.CreateResult | bool | DurableStreamError
+WriteOutcome = types.AppendResult | types.CreateResult | bool | DurableStreamError
 """The outcome of a write. For a delete, it is whether the data is retained for forks."""
 
 
-def create(request: types.CreateRequest) -> pb.CreateRequest:
+def encode_create(request: types.CreateRequest) -> pb.CreateRequest:
     """Encode a create request."""
     fork = request.fork
     return pb.CreateRequest(
@@ -31,7 +31,7 @@ def create(request: types.CreateRequest) -> pb.CreateRequest:
     )
 
 
-def append(request: types.AppendRequest) -> pb.AppendRequest:
+def encode_append(request: types.AppendRequest) -> pb.AppendRequest:
     """Encode an append request."""
     batch = request.producer
     return pb.AppendRequest(
@@ -45,106 +45,106 @@ def append(request: types.AppendRequest) -> pb.AppendRequest:
     )
 
 
-def write(
-    number: int, request: types.AppendRequest | types.CreateRequest | types.DeleteRequest, traceparent: str = ""
+def encode_write(
+    request_id: int, request: types.AppendRequest | types.CreateRequest | types.DeleteRequest, traceparent: str = ""
 ) -> pb.WriteRequest:
     """Encode a request for the ``Write`` stream."""
     match request:
         case types.AppendRequest():
-            return pb.WriteRequest(request_id=number, append=append(request), traceparent=traceparent)
+            return pb.WriteRequest(request_id=request_id, append=encode_append(request), traceparent=traceparent)
         case types.CreateRequest():
-            return pb.WriteRequest(request_id=number, create=create(request), traceparent=traceparent)
+            return pb.WriteRequest(request_id=request_id, create=encode_create(request), traceparent=traceparent)
         case types.DeleteRequest():
             deletion = pb.DeleteRequest(path=request.path)
-            return pb.WriteRequest(request_id=number, delete=deletion, traceparent=traceparent)
+            return pb.WriteRequest(request_id=request_id, delete=deletion, traceparent=traceparent)
 
 
-def written(reply: pb.WriteResponse) -> Written:
+def decode_write(response: pb.WriteResponse) -> WriteOutcome:
     """Decode a response from the ``Write`` stream. A failure is returned, not raised."""
-    match reply.WhichOneof("result"):
+    match response.WhichOneof("result"):
         case "append":
-            done = reply.append
+            result = response.append
             return types.AppendResult(
-                done.next_offset,
-                done.closed,
-                done.duplicate,
-                producer_epoch=done.producer_epoch if done.HasField("producer_epoch") else None,
-                producer_seq=done.producer_seq if done.HasField("producer_seq") else None,
+                result.next_offset,
+                result.closed,
+                result.duplicate,
+                producer_epoch=result.producer_epoch if result.HasField("producer_epoch") else None,
+                producer_seq=result.producer_seq if result.HasField("producer_seq") else None,
             )
         case "create":
-            return created(reply.create)
+            return decode_create(response.create)
         case "delete":
-            return reply.delete.soft
+            return response.delete.soft
         case "error":
-            return decode_error(reply.error)
+            return decode_error(response.error)
         case _:
             return errors.OutcomeUnknownError("unrecognized write response from the server; upgrade this client")
 
 
-def created(reply: pb.CreateResponse) -> types.CreateResult:
+def decode_create(response: pb.CreateResponse) -> types.CreateResult:
     """Decode a create response."""
     return types.CreateResult(
-        reply.existed,
-        reply.content_type,
-        reply.next_offset,
-        reply.closed,
-        reply.ttl_s if reply.HasField("ttl_s") else None,
-        reply.expires_at_ms if reply.HasField("expires_at_ms") else None,
+        response.existed,
+        response.content_type,
+        response.next_offset,
+        response.closed,
+        response.ttl_s if response.HasField("ttl_s") else None,
+        response.expires_at_ms if response.HasField("expires_at_ms") else None,
     )
 
 
-def head(reply: pb.HeadResponse) -> types.HeadResult:
+def decode_head(response: pb.HeadResponse) -> types.HeadResult:
     """Decode a stream's metadata."""
     return types.HeadResult(
-        reply.content_type,
-        reply.next_offset,
-        reply.first_offset,
-        reply.closed,
-        reply.ttl_s if reply.HasField("ttl_s") else None,
-        reply.expires_at_ms if reply.HasField("expires_at_ms") else None,
+        response.content_type,
+        response.next_offset,
+        response.first_offset,
+        response.closed,
+        response.ttl_s if response.HasField("ttl_s") else None,
+        response.expires_at_ms if response.HasField("expires_at_ms") else None,
     )
 
 
-def listed(reply: pb.ListResponse) -> list[types.ListedStream]:
+def decode_list(response: pb.ListResponse) -> list[types.ListedStream]:
     """Decode a stream listing."""
     return [
         types.ListedStream(
-            each.path,
-            each.content_type,
-            each.first_offset,
-            each.next_offset,
-            each.closed,
-            each.ttl_s if each.HasField("ttl_s") else None,
-            each.expires_at_ms if each.HasField("expires_at_ms") else None,
+            stream.path,
+            stream.content_type,
+            stream.first_offset,
+            stream.next_offset,
+            stream.closed,
+            stream.ttl_s if stream.HasField("ttl_s") else None,
+            stream.expires_at_ms if stream.HasField("expires_at_ms") else None,
         )
-        for each in reply.streams
+        for stream in response.streams
     ]
 
 
-def page(found: pb.Page) -> types.Page:
+def decode_page(message: pb.Page) -> types.Page:
     """Decode a page."""
     return types.Page(
-        tuple(found.bodies),
-        found.offset,
-        found.next_offset,
-        found.up_to_date,
-        found.closed,
-        found.content_type,
-        found.lag_bytes,
-        found.stream_id,
-        found.ttl_s if found.HasField("ttl_s") else None,
-        found.expires_at_ms if found.HasField("expires_at_ms") else None,
-        found.after_cr,
-        tuple(found.generation_starts),
-        found.compacted_bytes,
-        tuple(found.end_positions),
+        tuple(message.bodies),
+        message.offset,
+        message.next_offset,
+        message.up_to_date,
+        message.closed,
+        message.content_type,
+        message.lag_bytes,
+        message.stream_id,
+        message.ttl_s if message.HasField("ttl_s") else None,
+        message.expires_at_ms if message.HasField("expires_at_ms") else None,
+        message.after_cr,
+        tuple(message.generation_starts),
+        message.compacted_bytes,
+        tuple(message.end_positions),
     )
 
 
 # -------------------------------------------------------------------------------------------------------------- errors
 
-_Make = Callable[[pb.Error], DurableStreamError]
-_ERRORS: Mapping["pb.Error.Code.ValueType", _Make] = {
+_ErrorFactory = Callable[[pb.Error], DurableStreamError]
+_ERRORS: Mapping["pb.Error.Code.ValueType", _ErrorFactory] = {
     pb.Error.BAD_REQUEST: lambda e: errors.BadRequestError(e.message, e.field),
     pb.Error.INVALID_JSON: lambda e: errors.InvalidJsonError(e.message, e.field),
     pb.Error.PATH_TOO_LONG: lambda e: errors.BadRequestError(e.message, e.field, "path_too_long"),
@@ -173,49 +173,49 @@ _ERRORS: Mapping["pb.Error.Code.ValueType", _Make] = {
 }
 
 
-def decode_error(found: pb.Error) -> DurableStreamError:
+def decode_error(message: pb.Error) -> DurableStreamError:
     """Return the exception for an ``Error``."""
-    error = _decode_code(found)
+    error = _decode_code(message)
     detail = subscriptions_pb2.SubscriptionError()
-    if not found.detail.Unpack(detail):
+    if not message.detail.Unpack(detail):
         return error
     codes = subscriptions_pb2.SubscriptionError.Code
     rejection = errors.Rejection(
         codes.Name(detail.code) if detail.code in codes.values() else "UNSPECIFIED",
-        found.message,
+        message.message,
         detail.holder if detail.HasField("holder") else None,
         detail.generation if detail.HasField("generation") else None,
     )
     return rejection.to_error(error)
 
 
-def _decode_code(found: pb.Error) -> DurableStreamError:
+def _decode_code(message: pb.Error) -> DurableStreamError:
     """Map the code to an exception. Classify an unknown code by ``retryable`` and ``maybe_applied``."""
-    make = _ERRORS.get(found.code)
-    if make is not None:
-        return make(found)
-    if found.retryable:
-        return errors.UnavailableError(found.message)
-    return errors.OutcomeUnknownError(found.message) if found.maybe_applied else DurableStreamError(found.message)
+    factory = _ERRORS.get(message.code)
+    if factory is not None:
+        return factory(message)
+    if message.retryable:
+        return errors.UnavailableError(message.message)
+    return errors.OutcomeUnknownError(message.message) if message.maybe_applied else DurableStreamError(message.message)
 
 
-def failure_of(target: str, error: grpc.aio.AioRpcError) -> DurableStreamError:
+def decode_status(target: str, error: grpc.aio.AioRpcError) -> DurableStreamError:
     """Return the exception for the gRPC status of an idempotent call."""
     trailers = dict(error.trailing_metadata() or ())
-    found = trailers.get(ERROR)
-    if isinstance(found, bytes):
-        return decode_error(pb.Error.FromString(found))
-    words = f"{target}: {error.details()}"
+    trailer = trailers.get(ERROR_TRAILER)
+    if isinstance(trailer, bytes):
+        return decode_error(pb.Error.FromString(trailer))
+    detail = f"{target}: {error.details()}"
     match error.code():
         case grpc.StatusCode.UNAVAILABLE | grpc.StatusCode.DEADLINE_EXCEEDED | grpc.StatusCode.CANCELLED:
-            return errors.UnavailableError(f"no node responded; last tried {words}")
+            return errors.UnavailableError(f"no node responded; last tried {detail}")
         case grpc.StatusCode.RESOURCE_EXHAUSTED:
-            return errors.OverloadedError(words)
+            return errors.OverloadedError(detail)
         case grpc.StatusCode.UNAUTHENTICATED:
-            return errors.AuthenticationError(words)
+            return errors.AuthenticationError(detail)
         case grpc.StatusCode.PERMISSION_DENIED:
-            return errors.PermissionDeniedError(words)
+            return errors.PermissionDeniedError(detail)
         case grpc.StatusCode.UNIMPLEMENTED:
-            return DurableStreamError(f"{words}; check that this is a node's --grpc address and its version is recent")
+            return DurableStreamError(f"{detail}; check that this is a node's --grpc address and its version is recent")
         case code:
-            return DurableStreamError(f"{words} ({code.name})")
+            return DurableStreamError(f"{detail} ({code.name})")

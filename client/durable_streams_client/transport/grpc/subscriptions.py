@@ -1,4 +1,4 @@
-"""Subscription operations over the ``Subscriptions`` gRPC service."""
+"""Subscription operations over the ``SubscriptionService`` gRPC service."""
 
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from typing import Any
@@ -59,7 +59,7 @@ class GrpcSubscriptions:
         """Call ``ListSubscriptions``."""
         request = pb.ListSubscriptionsRequest(on_behalf_of=_on_behalf_of(options))
         response: pb.ListSubscriptionsResponse = await self._call("ListSubscriptions", request, options)
-        return [_decode_info(each) for each in response.subscriptions]
+        return [_decode_info(info) for info in response.subscriptions]
 
     async def delete(self, name: str, options: CallOptions) -> None:
         """Call ``DeleteSubscription``."""
@@ -88,8 +88,8 @@ class GrpcSubscriptions:
         return types.LeaseGrant(
             LeaseRef(name, response.wake_id, response.generation, response.token),
             tuple(
-                types.PendingStream(each.path, each.explicit, each.acked_offset, each.tail_offset)
-                for each in response.streams
+                types.PendingStream(stream.path, stream.explicit, stream.acked_offset, stream.tail_offset)
+                for stream in response.streams
             ),
             response.lease_ttl_ms / 1000,
         )
@@ -98,7 +98,7 @@ class GrpcSubscriptions:
         """Call ``Ack``."""
         request = pb.AckRequest(
             lease=_encode_lease(lease),
-            acks=[pb.StreamAck(path=each.path, offset=each.offset) for each in acks],
+            acks=[pb.StreamAck(path=ack.path, offset=ack.offset) for ack in acks],
             done=done,
             idempotency_key=options.idempotency_key,
         )
@@ -117,7 +117,7 @@ class GrpcSubscriptions:
     async def signing_keys(self, options: CallOptions) -> list[types.SigningKey]:
         """Call ``ListSigningKeys``."""
         response: pb.ListSigningKeysResponse = await self._call("ListSigningKeys", pb.ListSigningKeysRequest(), options)
-        return [types.SigningKey(each.id, each.public_key) for each in response.keys]
+        return [types.SigningKey(key.id, key.public_key) for key in response.keys]
 
     async def _call(self, method: str, request: object, options: CallOptions) -> Any:
         return await self._invoke(
@@ -150,7 +150,7 @@ def _decode_info(info: pb.SubscriptionInfo) -> SubscriptionInfo:
         type="webhook" if info.type == pb.SUBSCRIPTION_TYPE_WEBHOOK else "pull-wake",
         status="failed" if info.failing else "active",
         pattern=info.pattern if info.HasField("pattern") else None,
-        streams=tuple(types.LinkedStream(each.path, each.explicit, each.acked_offset) for each in info.streams),
+        streams=tuple(types.LinkedStream(stream.path, stream.explicit, stream.acked_offset) for stream in info.streams),
         webhook=info.webhook_url if info.HasField("webhook_url") else None,
         jwks_url=info.jwks_url if info.HasField("jwks_url") else None,
         wake_stream=info.wake_stream if info.HasField("wake_stream") else None,

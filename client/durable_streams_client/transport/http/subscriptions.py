@@ -11,16 +11,16 @@ from durable_streams_client import errors, types
 from durable_streams_client.transport.http import codec
 from durable_streams_client.types import CallOptions, LeaseRef, SubscriptionInfo
 
-_COLLECTION = f"{codec.RESERVED}subscriptions"
+_COLLECTION = f"{codec.RESERVED_PREFIX}subscriptions"
 
 
 class Send(Protocol):
-    """The signature of ``HttpTransport._ask``."""
+    """The signature of ``HttpTransport._request``."""
 
     async def __call__(
-        self, method: str, path: str, end_s: float, headers: codec.Headers, body: bytes, *, repeats: bool
-    ) -> codec.Answer:
-        """Send a request, and retry it until the event loop time ``end_s``."""
+        self, method: str, path: str, deadline_s: float, headers: codec.Headers, body: bytes, *, idempotent: bool
+    ) -> codec.Response:
+        """Send a request, and retry it until the event loop time ``deadline_s``."""
         ...
 
 
@@ -57,7 +57,7 @@ class HttpSubscriptions:
     async def list_all(self, options: CallOptions) -> list[SubscriptionInfo]:
         """Send ``GET /subscriptions``, which is an extension of this server."""
         response = await self._request("GET", _COLLECTION, _deadline(options))
-        return [_decode_info(each) for each in json.loads(response.body)["subscriptions"]]
+        return [_decode_info(info) for info in json.loads(response.body)["subscriptions"]]
 
     async def delete(self, name: str, options: CallOptions) -> None:
         """Send ``DELETE /subscriptions/NAME``."""
@@ -82,7 +82,7 @@ class HttpSubscriptions:
 
     async def ack(self, lease: LeaseRef, acks: Sequence[types.StreamAck], options: CallOptions, *, done: bool) -> bool:
         """Send ``POST /subscriptions/NAME/ack``."""
-        offsets = [{"stream": each.path, "offset": each.offset} for each in acks]
+        offsets = [{"stream": ack.path, "offset": ack.offset} for ack in acks]
         body = {"wake_id": lease.wake_id, "generation": lease.generation, "acks": offsets, "done": done}
         path = f"{_path(lease.subscription)}/ack"
         response = await self._request("POST", path, _deadline(options), body, token=lease.token, idempotent=False)
@@ -95,7 +95,7 @@ class HttpSubscriptions:
 
     async def signing_keys(self, options: CallOptions) -> list[types.SigningKey]:
         """Send ``GET /jwks.json``."""
-        return decode_jwks((await self._request("GET", f"{codec.RESERVED}jwks.json", _deadline(options))).body)
+        return decode_jwks((await self._request("GET", f"{codec.RESERVED_PREFIX}jwks.json", _deadline(options))).body)
 
     async def _request(
         self,
@@ -106,12 +106,12 @@ class HttpSubscriptions:
         *,
         token: str = "",
         idempotent: bool = True,
-    ) -> codec.Answer:
+    ) -> codec.Response:
         headers: codec.Headers = [(b"content-type", b"application/json")]
         if token:
             headers.append((b"authorization", f"Bearer {token}".encode()))
         content = json.dumps(body).encode() if body is not None else b""
-        response = await self._send(method, path, deadline_s, headers, content, repeats=idempotent)
+        response = await self._send(method, path, deadline_s, headers, content, idempotent=idempotent)
         if response.status >= 300:
             raise _decode_error(response)
         return response
@@ -121,10 +121,10 @@ def decode_grant(name: str, document: Any, token: str, lease_s: float) -> types.
     """Decode a claim response or the body of a webhook request."""
     streams = tuple(
         types.PendingStream(
-            each["path"], each.get("link_type") == "explicit", each["acked_offset"], each["tail_offset"]
+            stream["path"], stream.get("link_type") == "explicit", stream["acked_offset"], stream["tail_offset"]
         )
-        for each in document["streams"]
-        if each["has_pending"]
+        for stream in document["streams"]
+        if stream["has_pending"]
     )
     return types.LeaseGrant(LeaseRef(name, document["wake_id"], document["generation"], token), streams, lease_s)
 
@@ -136,8 +136,8 @@ def decode_jwks(body: bytes) -> list[types.SigningKey]:
         DurableStreamError: ``body`` is not a valid JWK set.
     """
     try:
-        jwks = [each for each in json.loads(body)["keys"] if each.get("crv") == "Ed25519"]
-        keys = [types.SigningKey(each["kid"], decode_base64url(each["x"])) for each in jwks]
+        jwks = [jwk for jwk in json.loads(body)["keys"] if jwk.get("crv") == "Ed25519"]
+        keys = [types.SigningKey(jwk["kid"], decode_base64url(jwk["x"])) for jwk in jwks]
         if all(isinstance(key.id, str) and len(key.public_key) == 32 for key in keys):
             return keys
     except (LookupError, TypeError, ValueError, AttributeError):
@@ -168,8 +168,8 @@ def _decode_info(document: Any) -> SubscriptionInfo:
         status=document["status"],
         pattern=document.get("pattern"),
         streams=tuple(
-            types.LinkedStream(each["path"], each["link_type"] == "explicit", each["acked_offset"])
-            for each in document.get("streams", ())
+            types.LinkedStream(stream["path"], stream["link_type"] == "explicit", stream["acked_offset"])
+            for stream in document.get("streams", ())
         ),
         webhook=webhook.get("url"),
         jwks_url=signing.get("jwks_url"),
@@ -187,12 +187,12 @@ def _decode_info(document: Any) -> SubscriptionInfo:
 def _created_at_ms(document: Any) -> int:
     """Return the creation time, or 0 if another server omits it or uses another format."""
     try:
-        return codec.unix_ms(document.get("created_at")) or 0
+        return codec.parse_unix_ms(document.get("created_at")) or 0
     except (TypeError, ValueError):
         return 0
 
 
-def _decode_error(response: codec.Answer) -> errors.DurableStreamError:
+def _decode_error(response: codec.Response) -> errors.DurableStreamError:
     try:
         error = json.loads(response.body)["error"]
         code, message = str(error["code"]), str(error.get("message", error["code"]))

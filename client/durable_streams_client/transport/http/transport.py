@@ -11,10 +11,10 @@ from weakref import WeakValueDictionary
 import httpx
 
 from durable_streams_client import errors
-from durable_streams_client._internal.retry import Backoff, may_end_in_time
+from durable_streams_client._internal.retry import Backoff, has_time_to_retry
 from durable_streams_client.errors import DurableStreamError
 from durable_streams_client.transport.http import codec
-from durable_streams_client.transport.http.codec import CHANGES, Asked, error_of
+from durable_streams_client.transport.http.codec import WRITE_METHODS, RequestInfo, decode_error
 from durable_streams_client.transport.http.subscriptions import HttpSubscriptions
 from durable_streams_client.transport.tls import Tls
 from durable_streams_client.types import (
@@ -29,15 +29,15 @@ from durable_streams_client.types import (
     Token,
 )
 
-CONNECT_S = 5.0
-ATTEMPT_S = 40.0
+CONNECT_TIMEOUT_S = 5.0
+ATTEMPT_TIMEOUT_S = 40.0
 """The timeout of one request. It allows for the server to wait for a leader and for a long poll."""
-CONNECTIONS = 200
+MAX_CONNECTIONS = 200
 RANDOM = SystemRandom()
 
 
 @cache
-def _believed() -> ssl.SSLContext:
+def _default_ssl_context() -> ssl.SSLContext:
     """Return the default SSL context. Loading the CAs takes about 100 ms, so all clients share it."""
     return httpx.create_ssl_context()
 
@@ -70,133 +70,137 @@ class HttpTransport:
         Raises:
             ValueError: A header is malformed or reserved.
         """
-        self._base = codec.base_of(url)
-        self._asked = partial(codec.headers_for_all, token, headers or {})
-        self._always = None if callable(token) or callable(headers) else self._asked()
+        self._base = codec.resolve_base_url(url)
+        self._build_headers = partial(codec.common_headers, token, headers or {})
+        self._static_headers = None if callable(token) or callable(headers) else self._build_headers()
         """The common headers, or None if a function provides them for each request."""
         self._client = client or httpx.AsyncClient(
-            verify=tls.for_http() if tls is not None else _believed(),
-            timeout=httpx.Timeout(ATTEMPT_S, connect=CONNECT_S),
-            limits=httpx.Limits(max_connections=CONNECTIONS),
+            verify=tls.for_http() if tls is not None else _default_ssl_context(),
+            timeout=httpx.Timeout(ATTEMPT_TIMEOUT_S, connect=CONNECT_TIMEOUT_S),
+            limits=httpx.Limits(max_connections=MAX_CONNECTIONS),
         )
-        self._turns: WeakValueDictionary[str, asyncio.Lock] = WeakValueDictionary()
+        self._append_locks: WeakValueDictionary[str, asyncio.Lock] = WeakValueDictionary()
         """One lock per path, which keeps a single append in flight."""
         self._appends: set[asyncio.Task[AppendResult]] = set()
         self._requests: set[asyncio.Task[httpx.Response]] = set()
         self._params = dict(params or {})
         self._closed = False
-        self.subscriptions = HttpSubscriptions(self._ask)
+        self.subscriptions = HttpSubscriptions(self._request)
 
     # ---------------------------------------------------------------------------------------------------------- writes
 
     def begin_append(self, request: AppendRequest, timeout_s: float) -> "asyncio.Future[AppendResult]":
         """Start a POST, which waits for earlier appends to the same stream."""
-        self._check()
+        self._check_open()
         headers = codec.append_headers(request)
-        turn = self._turns.get(request.path)
-        if turn is None:
-            turn = self._turns[request.path] = asyncio.Lock()
-        task = asyncio.ensure_future(self._append(request, headers, timeout_s, turn))
+        lock = self._append_locks.get(request.path)
+        if lock is None:
+            lock = self._append_locks[request.path] = asyncio.Lock()
+        task = asyncio.ensure_future(self._append(request, headers, timeout_s, lock))
         self._appends.add(task)
         task.add_done_callback(self._appends.discard)
         return task
 
     async def _append(
-        self, request: AppendRequest, headers: codec.Headers, timeout_s: float, turn: asyncio.Lock
+        self, request: AppendRequest, headers: codec.Headers, timeout_s: float, lock: asyncio.Lock
     ) -> AppendResult:
-        end, begun = _now() + timeout_s, False
+        deadline_s, started = _now() + timeout_s, False
         try:
             try:
                 async with asyncio.timeout(timeout_s):
-                    await turn.acquire()
+                    await lock.acquire()
             except TimeoutError:
-                why = f"no response to the previous append within {timeout_s:g} s; nothing was stored"
-                raise errors.UnavailableError(why) from None
+                message = f"no response to the previous append within {timeout_s:g} s; nothing was stored"
+                raise errors.UnavailableError(message) from None
             try:
-                begun = True
-                repeats = request.is_idempotent
-                answer = await self._ask("POST", request.path, end, headers, request.body, repeats=repeats)
-                return codec.appended(request, answer)
+                started = True
+                idempotent = request.is_idempotent
+                response = await self._request(
+                    "POST", request.path, deadline_s, headers, request.body, idempotent=idempotent
+                )
+                return codec.decode_append(request, response)
             finally:
-                turn.release()
+                lock.release()
         except asyncio.CancelledError:
             if not self._closed:
                 raise
-            if begun:
+            if started:
                 raise errors.OutcomeUnknownError("the client was closed; it may or may not have happened") from None
             raise errors.ClientClosedError("the client was closed; nothing was stored") from None
 
     async def create(self, request: CreateRequest, timeout_s: float) -> CreateResult:
         """Send a PUT."""
         headers = codec.create_headers(request, self._base)
-        return codec.created(await self._ask("PUT", request.path, _now() + timeout_s, headers, request.body))
+        return codec.decode_create(await self._request("PUT", request.path, _now() + timeout_s, headers, request.body))
 
     async def delete(self, path: str, timeout_s: float) -> bool:
         """Send a DELETE. Always return False, because HTTP does not report whether data is retained for forks."""
-        await self._ask("DELETE", path, _now() + timeout_s, missing_is_done=True)
+        await self._request("DELETE", path, _now() + timeout_s, is_delete=True)
         return False
 
     # ----------------------------------------------------------------------------------------------------------- reads
 
     async def head(self, path: str, timeout_s: float) -> HeadResult:
         """Send a HEAD."""
-        return codec.head(await self._ask("HEAD", path, _now() + timeout_s))
+        return codec.decode_head(await self._request("HEAD", path, _now() + timeout_s))
 
     async def list_streams(self, prefix: str, after: str, limit: int, timeout_s: float) -> list[ListedStream]:
         """Send a GET to the base URL."""
         params = {"prefix": prefix, "after": after, "limit": str(limit)}
-        return codec.listed(await self._ask("GET", "", _now() + timeout_s, params=params))
+        return codec.decode_list(await self._request("GET", "", _now() + timeout_s, params=params))
 
     async def read(self, path: str, offset: Offset, max_bytes: int, timeout_s: float) -> Page:
         """Send a GET. ``max_bytes`` is ignored, because the server chooses the page size."""
-        return codec.page(offset, await self._ask("GET", path, _now() + timeout_s, params={"offset": offset}))
+        return codec.decode_page(
+            offset, await self._request("GET", path, _now() + timeout_s, params={"offset": offset})
+        )
 
     async def follow(self, path: str, offset: Offset, max_bytes: int) -> AsyncGenerator[Page, None]:
         """Yield pages from consecutive long polls (PROTOCOL 5.7)."""
         params = {"offset": offset}
         while True:
-            answer = await self._attempt("GET", path, [], b"", params, _now() + ATTEMPT_S)
-            page = codec.page(params["offset"], answer)
+            response = await self._attempt("GET", path, [], b"", params, _now() + ATTEMPT_TIMEOUT_S)
+            page = codec.decode_page(params["offset"], response)
             yield page
             if page.closed:
                 return
-            params = codec.next_params(page, answer)
+            params = codec.next_params(page, response)
 
     # -------------------------------------------------------------------------------------------------------- requests
 
-    async def _ask(
+    async def _request(
         self,
         method: str,
         path: str,
-        end_s: float,
+        deadline_s: float,
         headers: codec.Headers | None = None,
         body: bytes = b"",
         *,
         params: Mapping[str, str] | None = None,
-        repeats: bool = True,
-        missing_is_done: bool = False,
-    ) -> codec.Answer:
+        idempotent: bool = True,
+        is_delete: bool = False,
+    ) -> codec.Response:
         """Send a request and retry until the deadline. After an ambiguous failure, retry only if idempotent."""
-        backoff, unknown = Backoff(RANDOM.random), False
+        backoff, maybe_applied = Backoff(RANDOM.random), False
         while True:
-            begun_s = _now()
+            started_s = _now()
             try:
-                answer = await self._attempt(method, path, headers or [], body, params, end_s)
+                response = await self._attempt(method, path, headers or [], body, params, deadline_s)
             except DurableStreamError as error:
-                if missing_is_done and unknown and isinstance(error, errors.StreamNotFoundError):
-                    return codec.Answer(204, {}, b"")  # The earlier attempt deleted it.
-                resent, unknown = unknown, unknown or error.maybe_applied
-                may = (error.retryable and not isinstance(error, errors.StorageFullError)) or (
-                    error.maybe_applied and repeats
+                if is_delete and maybe_applied and isinstance(error, errors.StreamNotFoundError):
+                    return codec.Response(204, {}, b"")  # The earlier attempt deleted it.
+                resent, maybe_applied = maybe_applied, maybe_applied or error.maybe_applied
+                can_retry = (error.retryable and not isinstance(error, errors.StorageFullError)) or (
+                    error.maybe_applied and idempotent
                 )
-                wait_s = backoff.wait_s(getattr(error, "retry_after_s", 0.0))
-                if method in CHANGES and not unknown:
-                    may = may and may_end_in_time(_now() - begun_s, end_s - _now() - wait_s)
-                if not may or _now() + wait_s >= end_s:
-                    raised = _at_last(error, unknown=unknown, changes=method in CHANGES)
-                    raise (raised.after_another() if resent and method in CHANGES else raised) from None
+                wait_s = backoff.next_delay_s(getattr(error, "retry_after_s", 0.0))
+                if method in WRITE_METHODS and not maybe_applied:
+                    can_retry = can_retry and has_time_to_retry(_now() - started_s, deadline_s - _now() - wait_s)
+                if not can_retry or _now() + wait_s >= deadline_s:
+                    final_error = _final_error(error, maybe_applied=maybe_applied, is_write=method in WRITE_METHODS)
+                    raise (final_error.mark_resent() if resent and method in WRITE_METHODS else final_error) from None
             else:
-                return replace(answer, again=unknown)
+                return replace(response, resent=maybe_applied)
             await asyncio.sleep(wait_s)
 
     async def _attempt(
@@ -206,22 +210,22 @@ class HttpTransport:
         headers: codec.Headers,
         body: bytes,
         params: Mapping[str, str] | None,
-        end_s: float,
-    ) -> codec.Answer:
-        self._check()
-        more = self._asked() if self._always is None else self._always
+        deadline_s: float,
+    ) -> codec.Response:
+        self._check_open()
+        common = self._build_headers() if self._static_headers is None else self._static_headers
         if any(name == b"authorization" for name, _ in headers):  # A worker's lease token replaces the client's token.
-            more = [each for each in more if each[0] != b"authorization"]
+            common = [header for header in common if header[0] != b"authorization"]
         url = f"{self._base}/{codec.quote_path(path)}" if path else self._base
-        left_s = max(min(ATTEMPT_S, end_s - _now()), 0.001)
+        remaining_s = max(min(ATTEMPT_TIMEOUT_S, deadline_s - _now()), 0.001)
         request = asyncio.ensure_future(
             self._client.request(
                 method,
                 url,
-                headers=[*more, *headers],
+                headers=[*common, *headers],
                 content=body,
                 params={**self._params, **(params or {})} or None,
-                timeout=httpx.Timeout(left_s, connect=min(CONNECT_S, left_s)),
+                timeout=httpx.Timeout(remaining_s, connect=min(CONNECT_TIMEOUT_S, remaining_s)),
             )
         )
         self._requests.add(request)
@@ -231,45 +235,45 @@ class HttpTransport:
         except asyncio.CancelledError:
             if not self._closed:
                 raise  # The caller was cancelled.
-            if method in CHANGES:
+            if method in WRITE_METHODS:
                 raise errors.OutcomeUnknownError("the client was closed; it may or may not have happened") from None
             raise errors.ClientClosedError("this client was closed") from None
         except (httpx.ConnectError, httpx.ConnectTimeout, httpx.PoolTimeout) as error:
-            raise errors.UnavailableError(f"cannot connect to {self._base}: {_words(error)}") from None
+            raise errors.UnavailableError(f"cannot connect to {self._base}: {_describe(error)}") from None
         except httpx.TransportError as error:
             if method in ("GET", "HEAD"):
-                raise errors.UnavailableError(f"no response from {self._base}: {_words(error)}") from None
-            why = f"no response from {self._base}: {_words(error)}; it may or may not have happened"
-            raise errors.OutcomeUnknownError(why) from None
-        answer = codec.Answer(response.status_code, response.headers, response.content)
+                raise errors.UnavailableError(f"no response from {self._base}: {_describe(error)}") from None
+            message = f"no response from {self._base}: {_describe(error)}; it may or may not have happened"
+            raise errors.OutcomeUnknownError(message) from None
+        result = codec.Response(response.status_code, response.headers, response.content)
         if response.status_code >= 300 and not codec.is_rejection(path, response.status_code):
-            sent = response.request.url.raw_path.decode()
-            raise error_of(answer, Asked(method, sent, headers))
-        return answer
+            raw_path = response.request.url.raw_path.decode()
+            raise decode_error(result, RequestInfo(method, raw_path, headers))
+        return result
 
-    def _check(self) -> None:
+    def _check_open(self) -> None:
         if self._closed:
             raise errors.ClientClosedError("this client was closed")
 
     async def aclose(self) -> None:
         """Cancel all requests and close the connection pool."""
         self._closed = True
-        waiting = [*self._appends, *self._requests]
-        for task in waiting:
+        tasks = [*self._appends, *self._requests]
+        for task in tasks:
             task.cancel()
-        if waiting:
-            await asyncio.wait(waiting)
+        if tasks:
+            await asyncio.wait(tasks)
         await self._client.aclose()
 
 
-def _at_last(error: DurableStreamError, *, unknown: bool, changes: bool) -> DurableStreamError:
+def _final_error(error: DurableStreamError, *, maybe_applied: bool, is_write: bool) -> DurableStreamError:
     """Return the error to raise after the last attempt, given that an earlier one may have taken effect."""
-    if changes and unknown and (error.retryable or isinstance(error, errors.ClientClosedError)):
+    if is_write and maybe_applied and (error.retryable or isinstance(error, errors.ClientClosedError)):
         return errors.OutcomeUnknownError(f"{error}; an earlier attempt may have taken effect")
     return error
 
 
-def _words(error: Exception) -> str:
+def _describe(error: Exception) -> str:
     return str(error) or type(error).__name__
 
 

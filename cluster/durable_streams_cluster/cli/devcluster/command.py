@@ -11,9 +11,9 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path
 
 from durable_streams_client.cli.parser import CommandParser
-from durable_streams_cluster.cli.devcluster.console import Screen
-from durable_streams_cluster.cli.devcluster.plan import LISTENERS, LOOPBACK, LocalNode, Plan, plan
-from durable_streams_cluster.cli.devcluster.supervisor import Children
+from durable_streams_cluster.cli.devcluster.console import ClusterConsole
+from durable_streams_cluster.cli.devcluster.plan import LISTENERS, LOOPBACK, ClusterPlan, LocalNode, plan_cluster
+from durable_streams_cluster.cli.devcluster.supervisor import Supervisor
 from durable_streams_cluster.cli.process import EXIT_FAULT, EXIT_OK, EXIT_USAGE, reports_config_errors
 from durable_streams_cluster.common.errors import ConfigError, StorageError
 from durable_streams_cluster.config.schema import ENV_PREFIX
@@ -48,11 +48,13 @@ def configure(parser: CommandParser) -> None:
 @reports_config_errors
 def _up(parser: CommandParser, argv: list[str], environ: Mapping[str, str]) -> int:
     options = parser.parse_args(argv)
-    asked = plan(options.nodes, options.data_dir or environ.get(f"{ENV_PREFIX}DATA_DIR") or "./data", options.base_port)
-    _check_data(asked)
-    _check_ports(asked)
-    screen = Screen([node.name for node in asked.nodes], sys.stdout, sys.stderr)
-    code = asyncio.run(_run(asked, screen))
+    cluster_plan = plan_cluster(
+        options.nodes, options.data_dir or environ.get(f"{ENV_PREFIX}DATA_DIR") or "./data", options.base_port
+    )
+    _check_data_dirs(cluster_plan)
+    _check_ports(cluster_plan)
+    console = ClusterConsole([node.name for node in cluster_plan.nodes], sys.stdout, sys.stderr)
+    code = asyncio.run(_run(cluster_plan, console))
     for stream in (sys.stdout, sys.stderr):
         try:
             stream.flush()
@@ -64,27 +66,27 @@ def _up(parser: CommandParser, argv: list[str], environ: Mapping[str, str]) -> i
 # --- Preflight checks
 
 
-def _check_data(asked: Plan) -> None:
+def _check_data_dirs(cluster_plan: ClusterPlan) -> None:
     """Reject a plan that omits a member of the existing cluster. Additional nodes are fine: they join it."""
-    names = [node.name for node in asked.nodes]
-    for place in sorted(Path(asked.data_dir).glob("*/identity")):
+    names = [node.name for node in cluster_plan.nodes]
+    for identity_path in sorted(Path(cluster_plan.data_dir).glob("*/identity")):
         try:
-            found = IdentityFile(place.parent).read()
+            identity = IdentityFile(identity_path.parent).read()
         except StorageError as error:
             raise ConfigError(str(error)) from error
-        if found is not None and found.begun and found.node not in names:
+        if identity is not None and identity.bootstrapped and identity.node not in names:
             raise ConfigError(
-                f"{place.parent} belongs to a member of the cluster in {asked.data_dir}, but --nodes {len(names)} "
+                f"{identity_path.parent} belongs to a member of the cluster in {cluster_plan.data_dir}, but --nodes {len(names)} "
                 f"would not start it. Next step: set --nodes to the cluster's size, or use another --data-dir. If "
-                f"{found.node} was removed from the cluster (durable-streams admin remove), move or delete "
-                f"{place.parent}"
+                f"{identity.node} was removed from the cluster (durable-streams admin remove), move or delete "
+                f"{identity_path.parent}"
             )
 
 
-def _check_ports(asked: Plan) -> None:
+def _check_ports(cluster_plan: ClusterPlan) -> None:
     """Raise a ConfigError that lists every port of the plan that is in use."""
-    taken = []
-    for node in asked.nodes:
+    in_use = []
+    for node in cluster_plan.nodes:
         for listener in LISTENERS:
             with socket.socket() as probe:
                 probe.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)  # The servers set this too.
@@ -93,82 +95,82 @@ def _check_ports(asked: Plan) -> None:
                 except OSError as error:
                     if error.errno != errno.EADDRINUSE:
                         raise ConfigError(f"cannot listen on {node.address(listener)}: {error.strerror}") from error
-                    taken.append(f"{node.address(listener)} ({node.name} {listener})")
-    if taken:
-        words = "is" if len(taken) == 1 else "are"
+                    in_use.append(f"{node.address(listener)} ({node.name} {listener})")
+    if in_use:
+        verb = "is" if len(in_use) == 1 else "are"
         raise ConfigError(
-            f"{', '.join(taken)} {words} in use by another process (perhaps a cluster that is still running). "
+            f"{', '.join(in_use)} {verb} in use by another process (perhaps a cluster that is still running). "
             "Next step: stop it, or choose other ports with --base-port"
         )
 
 
-def _note(asked: Plan) -> str:
+def _standalone_data_notice(cluster_plan: ClusterPlan) -> str:
     """Return a notice if the directory holds the data of a standalone ``serve``, which has the same default."""
-    if (Path(asked.data_dir) / "identity").exists():
-        return f"note: {asked.data_dir} also holds the data of a standalone node; this cluster does not use it"
+    if (Path(cluster_plan.data_dir) / "identity").exists():
+        return f"note: {cluster_plan.data_dir} also holds the data of a standalone node; this cluster does not use it"
     return ""
 
 
 # --- Running the cluster
 
 
-def _command(asked: Plan, node: LocalNode) -> Sequence[str]:
+def _node_command(cluster_plan: ClusterPlan, node: LocalNode) -> Sequence[str]:
     # -P keeps the current directory off sys.path, so that files there cannot shadow modules.
-    return (sys.executable, "-P", "-m", "durable_streams_cluster.cli.child", *asked.arguments(node))
+    return (sys.executable, "-P", "-m", "durable_streams_cluster.cli.child", *cluster_plan.arguments(node))
 
 
-async def _run(asked: Plan, screen: Screen) -> int:
-    children = Children(asked, lambda node: _command(asked, node), screen)
+async def _run(cluster_plan: ClusterPlan, console: ClusterConsole) -> int:
+    supervisor = Supervisor(cluster_plan, lambda node: _node_command(cluster_plan, node), console)
     stopping = asyncio.Event()
-    _on_signals(children, screen, stopping)
-    screen.starting(asked, _note(asked))
+    _install_signal_handlers(supervisor, console, stopping)
+    console.print_starting(cluster_plan, _standalone_data_notice(cluster_plan))
     tasks: set[asyncio.Task[None]] = set()
     try:
-        code = await _until_over(children, stopping, tasks)
+        code = await _supervise(supervisor, stopping, tasks)
     finally:
         for task in tasks:
             task.cancel()
-        clean = await children.stop()
-    return code if clean or code else EXIT_FAULT
+        is_clean = await supervisor.stop()
+    return code if is_clean or code else EXIT_FAULT
 
 
-async def _until_over(children: Children, stopping: asyncio.Event, tasks: "set[asyncio.Task[None]]") -> int:
+async def _supervise(supervisor: Supervisor, stopping: asyncio.Event, tasks: "set[asyncio.Task[None]]") -> int:
     """Run until a stop is requested, startup fails or no node is left. Return the exit code."""
-    asked = asyncio.create_task(stopping.wait(), name="stop-requested")
-    starting = asyncio.create_task(children.start_all(), name="start")
-    await asyncio.wait([asked, starting], return_when=asyncio.FIRST_COMPLETED)
+    stop_requested = asyncio.create_task(stopping.wait(), name="stop-requested")
+    starting = asyncio.create_task(supervisor.start_all(), name="start")
+    await asyncio.wait([stop_requested, starting], return_when=asyncio.FIRST_COMPLETED)
     if not starting.done():
         starting.cancel()
         await asyncio.wait([starting])
         return EXIT_OK
-    ended = starting.result()
-    if ended is not None:
-        asked.cancel()
-        return EXIT_USAGE if ended == EXIT_USAGE else EXIT_FAULT
-    _listen(children, tasks)
-    watching = asyncio.create_task(children.watch(), name="watch")
+    exit_code = starting.result()
+    if exit_code is not None:
+        stop_requested.cancel()
+        return EXIT_USAGE if exit_code == EXIT_USAGE else EXIT_FAULT
+    _restart_on_enter(supervisor, tasks)
+    watching = asyncio.create_task(supervisor.watch(), name="watch")
     tasks.add(watching)
-    await asyncio.wait([asked, watching], return_when=asyncio.FIRST_COMPLETED)
-    asked.cancel()
+    await asyncio.wait([stop_requested, watching], return_when=asyncio.FIRST_COMPLETED)
+    stop_requested.cancel()
     if watching.done():
         watching.result()
         return EXIT_FAULT
     return EXIT_OK
 
 
-def _on_signals(children: Children, screen: Screen, stopping: asyncio.Event) -> None:
+def _install_signal_handlers(supervisor: Supervisor, console: ClusterConsole, stopping: asyncio.Event) -> None:
     def on_signal() -> None:
         if stopping.is_set():
-            children.end_at_once()
+            supervisor.kill_all()
         else:
-            screen.stopping(list(children.pids()))
+            console.print_stopping(list(supervisor.pids()))
             stopping.set()
 
-    for number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP):
-        asyncio.get_running_loop().add_signal_handler(number, on_signal)
+    for signum in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP):
+        asyncio.get_running_loop().add_signal_handler(signum, on_signal)
 
 
-def _listen(children: Children, tasks: "set[asyncio.Task[None]]") -> None:
+def _restart_on_enter(supervisor: Supervisor, tasks: "set[asyncio.Task[None]]") -> None:
     """Restart the stopped nodes whenever a line arrives on standard input."""
     loop = asyncio.get_running_loop()
     # Without this, reading the terminal from a background job would suspend the process.
@@ -176,17 +178,17 @@ def _listen(children: Children, tasks: "set[asyncio.Task[None]]") -> None:
 
     def on_input() -> None:
         try:
-            given = os.read(0, 4096)
+            data = os.read(0, 4096)
         except OSError:
-            given = b""
-        if b"\n" in given:
-            task = asyncio.ensure_future(children.start_those_down())
+            data = b""
+        if b"\n" in data:
+            task = asyncio.ensure_future(supervisor.restart_stopped())
             tasks.add(task)
             task.add_done_callback(tasks.discard)
-        if not given:
+        if not data:
             loop.remove_reader(0)
-            children.can_start = False
+            supervisor.can_restart = False
 
     with contextlib.suppress(OSError):  # Standard input cannot be polled, for example if it is /dev/null.
         loop.add_reader(0, on_input)
-        children.can_start = True
+        supervisor.can_restart = True

@@ -11,41 +11,51 @@ from typing import TextIO
 from rich.console import Console
 from rich.text import Text
 
-from durable_streams_cluster.cli.devcluster.plan import COUNTS, LocalNode, Plan
+from durable_streams_cluster.cli.devcluster.plan import SIZE_LABELS, ClusterPlan, LocalNode
 
-_STYLES = ("cyan", "magenta", "yellow", "green", "blue")
-_NEWS = "bold"
-_BAD = "bold red"
+_NODE_STYLES = ("cyan", "magenta", "yellow", "green", "blue")
+_HIGHLIGHT_STYLE = "bold"
+_ERROR_STYLE = "bold red"
 
-Part = str | tuple[str, str]
+Segment = str | tuple[str, str]
 """Plain text, or a pair of text and style."""
 
 
-class Screen:
+class ClusterConsole:
     """The standard output and standard error of ``cluster up``. Output to a closed pipe is discarded."""
 
     def __init__(self, names: Sequence[str], out: TextIO, err: TextIO) -> None:
-        self._style = dict(zip(names, _STYLES, strict=False))
-        self._out = _console(out)
-        self._err = _console(err)
+        self._styles = dict(zip(names, _NODE_STYLES, strict=False))
+        self._out = _create_console(out)
+        self._err = _create_console(err)
 
     # --- Cluster events
 
-    def starting(self, plan: Plan, note: str = "") -> None:
+    def print_starting(self, plan: ClusterPlan, note: str = "") -> None:
         """Announce the start of the cluster, before the first log line."""
-        self._print(self._out, f"starting {COUNTS[len(plan.nodes)]}, data in {plan.data_dir}/ ...")
+        self._print(self._out, f"starting {SIZE_LABELS[len(plan.nodes)]}, data in {plan.data_dir}/ ...")
         if note:
             self._print(self._out, note)
 
-    def ready(self, plan: Plan, pids: Mapping[str, int], leader: str) -> None:
+    def print_ready(self, plan: ClusterPlan, pids: Mapping[str, int], leader: str) -> None:
         """Print the startup banner and the ready line. ``leader`` is empty if there is no leader."""
         nodes = plan.nodes
         self._print(self._out, "")
-        self._print(self._out, (f"{COUNTS[len(nodes)]} ready on this machine", _NEWS), f": {_survives(plan)}")
+        self._print(
+            self._out,
+            (f"{SIZE_LABELS[len(nodes)]} ready on this machine", _HIGHLIGHT_STYLE),
+            f": {_describe_durability(plan)}",
+        )
         self._print(self._out, "")
         for node in nodes:
-            leads = "  leader" if node.name == leader else ""
-            self._print(self._out, "  ", self._name(node.name), f"  {node.url}  pid {pids[node.name]}", (leads, _NEWS))
+            role = "  leader" if node.name == leader else ""
+            self._print(
+                self._out,
+                "  ",
+                self._styled_name(node.name),
+                f"  {node.url}  pid {pids[node.name]}",
+                (role, _HIGHLIGHT_STYLE),
+            )
         first, second, third = (nodes * 3)[:3]
         curl, text = "curl -i", "-H 'Content-Type: text/plain'"
         self._print(self._out, "\ntry it in another terminal, on any node:")
@@ -53,78 +63,89 @@ class Screen:
         self._print(self._out, f"  {curl} -X POST {second.url}/v1/stream/hello {text} -d 'first'")
         self._print(self._out, f"  {curl} '{third.url}/v1/stream/hello?offset=-1'")
         if len(nodes) > 1:
-            what, victim = ("the leader", leader) if leader in pids else ("a node", first.name)
-            self._print(self._out, f"\nkill {what} to test failover:  kill -9 {pids[victim]}")
+            label, victim = ("the leader", leader) if leader in pids else ("a node", first.name)
+            self._print(self._out, f"\nkill {label} to test failover:  kill -9 {pids[victim]}")
         self._print(
             self._out, "press Ctrl-C to stop all nodes" if len(nodes) > 1 else "\npress Ctrl-C to stop the node"
         )
         self._print(self._out, ready_line(plan, pids))
 
-    def leads(self, name: str) -> None:
+    def print_new_leader(self, name: str) -> None:
         """Report a new leader."""
-        self._print(self._out, self._name(name), (" is now the leader", _NEWS))
+        self._print(self._out, self._styled_name(name), (" is now the leader", _HIGHLIGHT_STYLE))
 
-    def all_run(self) -> None:
+    def print_all_running(self) -> None:
         """Report that a restart request found no stopped node."""
         self._print(self._out, "all nodes are running")
 
-    def stopping(self, names: Sequence[str]) -> None:
+    def print_stopping(self, names: Sequence[str]) -> None:
         """Report the start of a graceful shutdown."""
         if names:
-            self._print(self._out, (f"stopping {_list(names)}; press Ctrl-C again to kill", _NEWS))
+            self._print(self._out, (f"stopping {_join_names(names)}; press Ctrl-C again to kill", _HIGHLIGHT_STYLE))
 
-    def nobody_left(self) -> None:
+    def print_all_exited(self) -> None:
         """Report that every node has exited."""
-        self._print(self._out, ("all nodes have exited", _BAD))
+        self._print(self._out, ("all nodes have exited", _ERROR_STYLE))
 
     # --- Node events
 
-    def log(self, name: str, line: str) -> None:
+    def print_log(self, name: str, line: str) -> None:
         """Print one line of a node's log."""
-        self._print(self._err, self._name(f"{name} | ", name), line)
+        self._print(self._err, self._styled_name(f"{name} | ", name), line)
 
-    def back(self, node: LocalNode, pid: int) -> None:
+    def print_restarted(self, node: LocalNode, pid: int) -> None:
         """Report that a restarted node is ready."""
-        self._print(self._out, self._name(node.name), (" restarted", _NEWS), f": {node.url}, pid {pid}")
+        self._print(
+            self._out, self._styled_name(node.name), (" restarted", _HIGHLIGHT_STYLE), f": {node.url}, pid {pid}"
+        )
 
-    def ended(self, plan: Plan, node: LocalNode, code: int, up: Sequence[str], *, can_start: bool) -> None:
+    def print_exited(
+        self, plan: ClusterPlan, node: LocalNode, code: int, running: Sequence[str], *, can_restart: bool
+    ) -> None:
         """Report a node's unexpected exit, its effect on the quorum, and how to restart the node."""
-        self._print(self._out, self._name(node.name), (f" {reason(code)}", _BAD), f"; {_consequence(plan, up)}")
-        if can_start:
+        self._print(
+            self._out,
+            self._styled_name(node.name),
+            (f" {describe_exit(code)}", _ERROR_STYLE),
+            f"; {_describe_quorum(plan, running)}",
+        )
+        if can_restart:
             self._print(self._out, f"press Enter to restart {node.name}")
         else:
             self._print(self._out, f"to restart it: durable-streams {' '.join(plan.arguments(node))}")
 
-    def stopped(self, name: str, code: int) -> None:
+    def print_stopped(self, name: str, code: int) -> None:
         """Report a node's exit during shutdown."""
-        self._print(self._out, self._name(name), " stopped" if code == 0 else (f" {reason(code)}", _BAD))
+        self._print(
+            self._out, self._styled_name(name), " stopped" if code == 0 else (f" {describe_exit(code)}", _ERROR_STYLE)
+        )
 
-    def forced(self, name: str) -> None:
+    def print_killed(self, name: str) -> None:
         """Report that a node was killed during shutdown."""
-        self._print(self._out, self._name(name), (" did not stop in time and was killed", _BAD))
+        self._print(self._out, self._styled_name(name), (" did not stop in time and was killed", _ERROR_STYLE))
 
     # --- Output
 
-    def _name(self, text: str, name: str | None = None) -> Part:
-        return text, self._style.get(name or text, "")
+    def _styled_name(self, text: str, name: str | None = None) -> Segment:
+        return text, self._styles.get(name or text, "")
 
-    def _print(self, console: Console, *parts: Part) -> None:
+    def _print(self, console: Console, *parts: Segment) -> None:
         try:
             console.print(Text.assemble(*parts), soft_wrap=True)
         except OSError:
             console.quiet = True  # The reader has closed the pipe. The nodes keep running.
 
 
-def ready_line(plan: Plan, pids: Mapping[str, int]) -> str:
+def ready_line(plan: ClusterPlan, pids: Mapping[str, int]) -> str:
     """Return the ready line. Lists are in node order, and ``data=`` comes last because it may contain spaces."""
-    words = ["ready"]
-    words += [f"{each}={','.join(node.address(each) for node in plan.nodes)}" for each in ("http", "ops")]
-    words.append(f"nodes={','.join(node.name for node in plan.nodes)}")
-    words.append(f"pids={','.join(str(pids.get(node.name, '')) for node in plan.nodes)}")
-    return " ".join([*words, f"data={plan.data_dir}"])
+    fields = ["ready"]
+    fields += [f"{listener}={','.join(node.address(listener) for node in plan.nodes)}" for listener in ("http", "ops")]
+    fields.append(f"nodes={','.join(node.name for node in plan.nodes)}")
+    fields.append(f"pids={','.join(str(pids.get(node.name, '')) for node in plan.nodes)}")
+    return " ".join([*fields, f"data={plan.data_dir}"])
 
 
-def reason(code: int) -> str:
+def describe_exit(code: int) -> str:
     """Describe a process's exit code. A negative code is the negated number of the signal that killed it."""
     if code < 0:
         try:
@@ -132,29 +153,29 @@ def reason(code: int) -> str:
         except ValueError:
             name = f"signal {-code}"
         return f"was killed ({name})"
-    meaning = {0: "shut down cleanly", 2: "could not start (exit code 2): see its last log line"}
-    return meaning.get(code, f"failed (exit code {code}): see its last log line")
+    descriptions = {0: "shut down cleanly", 2: "could not start (exit code 2): see its last log line"}
+    return descriptions.get(code, f"failed (exit code {code}): see its last log line")
 
 
-def _survives(plan: Plan) -> str:
+def _describe_durability(plan: ClusterPlan) -> str:
     count = len(plan.nodes)
     if count == 1:
         return "acknowledged writes survive kill -9 and power loss"
-    lost = {1: "any one", 2: "any two"}[count - plan.majority]
-    return f"acknowledged writes are on {plan.majority} of {count} nodes, so {lost} can fail"
+    tolerated = {1: "any one", 2: "any two"}[count - plan.quorum]
+    return f"acknowledged writes are on {plan.quorum} of {count} nodes, so {tolerated} can fail"
 
 
-def _consequence(plan: Plan, up: Sequence[str]) -> str:
+def _describe_quorum(plan: ClusterPlan, running: Sequence[str]) -> str:
     count = len(plan.nodes)
-    if not up:
+    if not running:
         return "no node is running, but no acknowledged write is lost"
-    rest, verb = (_list(up), "are") if len(up) > 1 else (up[0], "is")
-    if len(up) >= plan.majority:
-        return f"{rest} {verb} still running: {len(up)} of {count} is a quorum"
-    return f"only {rest} {verb} running: {len(up)} of {count} is not a quorum, so requests will time out"
+    names, verb = (_join_names(running), "are") if len(running) > 1 else (running[0], "is")
+    if len(running) >= plan.quorum:
+        return f"{names} {verb} still running: {len(running)} of {count} is a quorum"
+    return f"only {names} {verb} running: {len(running)} of {count} is not a quorum, so requests will time out"
 
 
-def _list(names: Sequence[str]) -> str:
+def _join_names(names: Sequence[str]) -> str:
     return " and ".join(filter(None, [", ".join(names[:-1]), names[-1]]))
 
 
@@ -165,5 +186,5 @@ class _Console(Console):
         self.quiet = True
 
 
-def _console(stream: TextIO) -> Console:
+def _create_console(stream: TextIO) -> Console:
     return _Console(file=stream, highlight=False, markup=False, emoji=False)

@@ -9,9 +9,9 @@ from durable_streams_cluster.common.ids import NodeId
 LOOPBACK = "127.0.0.1"
 LISTENERS = ("http", "grpc", "peer", "ops")
 """A node's listeners, in port order."""
-PORTS_APART = 10
+PORT_STRIDE = 10
 """The distance between the first ports of consecutive nodes."""
-COUNTS: Mapping[int, str] = {1: "one node", 3: "three nodes", 5: "five nodes"}
+SIZE_LABELS: Mapping[int, str] = {1: "one node", 3: "three nodes", 5: "five nodes"}
 
 
 @dataclass(frozen=True, slots=True)
@@ -37,14 +37,14 @@ class LocalNode:
 
 
 @dataclass(frozen=True, slots=True)
-class Plan:
+class ClusterPlan:
     """The layout of a local cluster."""
 
     data_dir: str
     nodes: tuple[LocalNode, ...]
 
     @property
-    def majority(self) -> int:
+    def quorum(self) -> int:
         """The quorum size: the number of nodes that must be running to commit a write."""
         return len(self.nodes) // 2 + 1
 
@@ -59,7 +59,7 @@ class Plan:
         )
 
 
-def plan(count: int, data_dir: str, base_port: int) -> Plan:
+def plan_cluster(count: int, data_dir: str, base_port: int) -> ClusterPlan:
     """Lay out a cluster of ``count`` nodes.
 
     Node i (from 0) gets four consecutive ports starting at ``base_port + 10 * i``, and the directory ``n<i+1>`` in
@@ -68,35 +68,35 @@ def plan(count: int, data_dir: str, base_port: int) -> Plan:
     Raises:
         ConfigError: The cluster size is unsupported, a port is out of range, or ``data_dir`` is empty.
     """
-    if count not in COUNTS:
-        raise ConfigError(f"--nodes {count}: {_why_not(count)}; use 1, 3 or 5")
-    last = base_port + PORTS_APART * (count - 1) + len(LISTENERS) - 1
-    if base_port < 1 or last > 65535:
+    if count not in SIZE_LABELS:
+        raise ConfigError(f"--nodes {count}: {_explain_unsupported_size(count)}; use 1, 3 or 5")
+    last_port = base_port + PORT_STRIDE * (count - 1) + len(LISTENERS) - 1
+    if base_port < 1 or last_port > 65535:
         raise ConfigError(
-            f"--base-port {base_port}: {COUNTS[count]} would use ports {base_port} to {last}, "
+            f"--base-port {base_port}: {SIZE_LABELS[count]} would use ports {base_port} to {last_port}, "
             "but ports must be from 1 to 65535"
         )
     if not data_dir:
         raise ConfigError("--data-dir: must not be empty")
-    names = [NodeId(f"n{number}") for number in range(1, count + 1)]
-    return Plan(
+    names = [NodeId(f"n{index}") for index in range(1, count + 1)]
+    return ClusterPlan(
         data_dir,
         tuple(
-            LocalNode(name, base_port + PORTS_APART * number, f"{data_dir.rstrip('/')}/{name}")
-            for number, name in enumerate(names)
+            LocalNode(name, base_port + PORT_STRIDE * index, f"{data_dir.rstrip('/')}/{name}")
+            for index, name in enumerate(names)
         ),
     )
 
 
-def _why_not(count: int) -> str:
+def _explain_unsupported_size(count: int) -> str:
     if count < 1:
         return "a cluster needs at least one node"
     if count % 2 == 0:
-        fewer = count - 1
-        lost = (count - 1) // 2
-        survives = f"{lost} failure" if lost == 1 else f"{lost} failures"
+        odd_size = count - 1
+        tolerated = (count - 1) // 2
+        failures = f"{tolerated} failure" if tolerated == 1 else f"{tolerated} failures"
         return (
             f"an even size adds no fault tolerance: the quorum of {count} is {count // 2 + 1}, so it tolerates "
-            f"{survives}, the same as a cluster of {fewer}"
+            f"{failures}, the same as a cluster of {odd_size}"
         )
     return "every node stores all data, so more than five nodes only slow the cluster down"

@@ -7,63 +7,72 @@ from collections.abc import AsyncIterator, Iterator
 from random import Random
 from uuid import UUID
 
-from durable_streams_cluster.api.interface import Streams
+from durable_streams_cluster.api.interface import StreamService
 from durable_streams_cluster.common.clock import Clock
 from durable_streams_cluster.common.errors import ClusterError, Overloaded, ShuttingDown
 from durable_streams_cluster.common.limits import Limits
 from durable_streams_cluster.config.proxy import ProxyConfig
-from durable_streams_cluster.egress.client import Reply
-from durable_streams_cluster.features.proxy.leases import LOOK_S, Leases
-from durable_streams_cluster.features.proxy.metadata import Ending, Entry, Ledger, Opened
-from durable_streams_cluster.features.proxy.recorder import Pump
+from durable_streams_cluster.egress.client import UpstreamResponse
+from durable_streams_cluster.features.proxy.leases import LIVENESS_CHECK_INTERVAL_S, LeaseManager
+from durable_streams_cluster.features.proxy.metadata import (
+    ResponseMetadata,
+    ResponseMetadataStore,
+    ResponseOutcome,
+    StartRecord,
+)
+from durable_streams_cluster.features.proxy.recorder import ResponseRecorder
 
 log = logging.getLogger(__name__)
 
-LAST_S = 1.0
+FINAL_FLUSH_S = 1.0
 """The time reserved at the end of shutdown for storing data that was already received."""
 
 
-class Responses:
+class ResponseManager:
     """The owner of this process's recorders, and the access point for responses that other processes record."""
 
-    def __init__(self, config: ProxyConfig, streams: Streams, limits: Limits, clock: Clock, rng: Random) -> None:
+    def __init__(self, config: ProxyConfig, streams: StreamService, limits: Limits, clock: Clock, rng: Random) -> None:
         self._config = config
         self._streams = streams
         self._limits = limits
         self._clock = clock
         self._rng = rng
-        self._pumps: dict[str, tuple[Pump, asyncio.Task[None]]] = {}
-        self._guards: dict[str, tuple[asyncio.Task[None], int]] = {}
+        self._recorders: dict[str, tuple[ResponseRecorder, asyncio.Task[None]]] = {}
+        self._monitors: dict[str, tuple[asyncio.Task[None], int]] = {}
         """The monitor task and the number of local live readers, for each response that another process records."""
-        self._asking = 0
+        self._pending_requests = 0
         self._draining = False
-        self._leases = Leases(streams, self._id(), clock, lambda: bool(self._pumps or self._asking))
-        self.ledger = Ledger(streams)
+        self._leases = LeaseManager(
+            streams, self._new_id(), clock, lambda: bool(self._recorders or self._pending_requests)
+        )
+        self.metadata = ResponseMetadataStore(streams)
 
-    def _id(self) -> str:
+    def _new_id(self) -> str:
         return str(UUID(int=self._rng.getrandbits(128), version=4))
 
     # ------------------------------------------------------------------------------------------------------ recording
 
     @contextlib.contextmanager
-    def room(self) -> Iterator[None]:
+    def reserve_slot(self) -> Iterator[None]:
         """Reserve capacity for one upstream request. Raises Overloaded or ShuttingDown."""
         if self._draining:
             raise ShuttingDown("this node is shutting down; the upstream request was not sent")
-        if self._asking + len(self._pumps) >= self._config.max_requests:
+        if self._pending_requests + len(self._recorders) >= self._config.max_requests:
             limit = self._config.max_requests
             raise Overloaded(f"too many upstream requests in flight (limit {limit}); the request was not sent")
-        self._asking += 1
+        self._pending_requests += 1
         try:
             yield
         finally:
-            self._asking -= 1
+            self._pending_requests -= 1
 
-    async def store(self, reply: Reply, content_type: str, owner: str | None) -> tuple[str, int]:
-        """Start recording a response body in the background. Call this inside ``room``.
+    async def start_recording(
+        self, upstream: UpstreamResponse, content_type: str, owner: str | None
+    ) -> tuple[str, int]:
+        """Start recording a response body in the background. Call this inside ``reserve_slot``.
 
         Args:
-            reply: The upstream response.
+            upstream: The upstream response.
             content_type: The content type of the upstream response.
             owner: The principal that owns the streams, if the request has one.
 
@@ -74,20 +83,22 @@ class Responses:
             ClusterError: The cluster is unavailable. Nothing is recorded.
             RefusedError: A stream could not be created. Nothing is recorded.
         """
-        response, expires_s = self._id(), self._clock.wall_ms() // 1000 + self._config.ttl_s
-        await self._leases.hold()
-        await self.ledger.open(response, Opened(content_type, self._leases.owner), expires_s * 1000, owner)
-        sizes = self._config.max_bytes, self._limits.max_append_bytes
-        pump = Pump(self._streams, self.ledger, response, reply, *sizes)
-        task = asyncio.create_task(pump.run(), name="proxy recorder")
-        self._pumps[response] = pump, task
-        task.add_done_callback(lambda done: self._ended(response, done))
-        return response, expires_s
+        response_id, expires_s = self._new_id(), self._clock.wall_ms() // 1000 + self._config.ttl_s
+        await self._leases.acquire()
+        await self.metadata.create(response_id, StartRecord(content_type, self._leases.owner), expires_s * 1000, owner)
+        size_limits = self._config.max_bytes, self._limits.max_append_bytes
+        recorder = ResponseRecorder(self._streams, self.metadata, response_id, upstream, *size_limits)
+        task = asyncio.create_task(recorder.run(), name="proxy recorder")
+        self._recorders[response_id] = recorder, task
+        task.add_done_callback(lambda done: self._on_recorder_done(response_id, done))
+        return response_id, expires_s
 
-    def _ended(self, response: str, task: asyncio.Task[None]) -> None:
-        del self._pumps[response]
+    def _on_recorder_done(self, response_id: str, task: asyncio.Task[None]) -> None:
+        del self._recorders[response_id]
         if not task.cancelled() and (error := task.exception()) is not None:
-            log.error("failed to record upstream response", exc_info=error, extra={"fields": {"response_id": response}})
+            log.error(
+                "failed to record upstream response", exc_info=error, extra={"fields": {"response_id": response_id}}
+            )
 
     def drain(self) -> None:
         """Reject new upstream requests."""
@@ -96,24 +107,27 @@ class Responses:
     async def finish(self, timeout_s: float) -> None:
         """Wait for recordings in flight, and end the remaining ones with an error before ``timeout_s`` expires."""
         self.drain()
-        tasks = [task for _, task in self._pumps.values()]
+        tasks = [task for _, task in self._recorders.values()]
         if tasks:
-            await asyncio.wait(tasks, timeout=max(0.0, timeout_s - LAST_S))
-        for pump, _ in self._pumps.values():
-            pump.stop(Ending.ERROR)
-        left = [task for _, task in self._pumps.values()]
-        if left:
-            log.warning("shutdown is truncating upstream responses", extra={"fields": {"responses": len(left)}})
-            await asyncio.wait(left, timeout=LAST_S)
-        ending = [*(task for _, task in self._pumps.values()), *(task for task, _ in self._guards.values())]
-        for task in ending:
+            await asyncio.wait(tasks, timeout=max(0.0, timeout_s - FINAL_FLUSH_S))
+        for recorder, _ in self._recorders.values():
+            recorder.stop(ResponseOutcome.ERROR)
+        unfinished = [task for _, task in self._recorders.values()]
+        if unfinished:
+            log.warning("shutdown is truncating upstream responses", extra={"fields": {"responses": len(unfinished)}})
+            await asyncio.wait(unfinished, timeout=FINAL_FLUSH_S)
+        remaining_tasks = [
+            *(task for _, task in self._recorders.values()),
+            *(task for task, _ in self._monitors.values()),
+        ]
+        for task in remaining_tasks:
             task.cancel()
-        await asyncio.gather(*ending, return_exceptions=True)
+        await asyncio.gather(*remaining_tasks, return_exceptions=True)
         await self._leases.aclose()
 
     # -------------------------------------------------------------------------------------------------------- reading
 
-    async def find(self, response: str) -> Entry | None:
+    async def find(self, response_id: str) -> ResponseMetadata | None:
         """Return a response's metadata, or None if the response does not exist.
 
         If the recording process has lost its lease, this first closes the body.
@@ -121,34 +135,39 @@ class Responses:
         Raises:
             ClusterError: The cluster is unavailable.
         """
-        entry = await self.ledger.find(response)
-        if entry is None or entry.closed or response in self._pumps or await self._leases.lives(entry.opened.owner):
-            return entry
-        await self.ledger.settle(response, Ending.ERROR)
-        return await self.ledger.find(response, fresh=True)
+        metadata = await self.metadata.find(response_id)
+        if (
+            metadata is None
+            or metadata.is_body_closed
+            or response_id in self._recorders
+            or await self._leases.is_alive(metadata.start.owner)
+        ):
+            return metadata
+        await self.metadata.finalize(response_id, ResponseOutcome.ERROR)
+        return await self.metadata.find(response_id, fresh=True)
 
     @contextlib.asynccontextmanager
-    async def read(self, response: str, entry: Entry) -> AsyncIterator[None]:
+    async def monitor(self, response_id: str, metadata: ResponseMetadata) -> AsyncIterator[None]:
         """Monitor a response during a live read, so that the read ends if the recording process dies."""
-        if entry.closed or response in self._pumps:
+        if metadata.is_body_closed or response_id in self._recorders:
             yield
             return
-        task, readers = self._guards.get(response) or (asyncio.create_task(self._guard(response)), 0)
-        self._guards[response] = task, readers + 1
+        task, readers = self._monitors.get(response_id) or (asyncio.create_task(self._monitor_loop(response_id)), 0)
+        self._monitors[response_id] = task, readers + 1
         try:
             yield
         finally:
-            task, readers = self._guards[response]
-            self._guards[response] = task, readers - 1
+            task, readers = self._monitors[response_id]
+            self._monitors[response_id] = task, readers - 1
             if readers == 1:
-                del self._guards[response]
+                del self._monitors[response_id]
                 task.cancel()
 
-    async def _guard(self, response: str) -> None:
-        entry: Entry | None = None
-        while entry is None or not entry.closed:
-            await asyncio.sleep(LOOK_S)
+    async def _monitor_loop(self, response_id: str) -> None:
+        metadata: ResponseMetadata | None = None
+        while metadata is None or not metadata.is_body_closed:
+            await asyncio.sleep(LIVENESS_CHECK_INTERVAL_S)
             with contextlib.suppress(ClusterError):  # While the cluster is unavailable, readers are stalled anyway.
-                entry = await self.find(response)
-                if entry is None:
+                metadata = await self.find(response_id)
+                if metadata is None:
                     return

@@ -5,76 +5,88 @@ import contextlib
 from collections.abc import Awaitable, Callable
 from typing import TypeVar
 
-from durable_streams_cluster.api.interface import Streams
+from durable_streams_cluster.api.interface import StreamService
 from durable_streams_cluster.common.errors import ClusterError
-from durable_streams_cluster.egress.client import Reply, UpstreamError, UpstreamTimeout
-from durable_streams_cluster.features.proxy.metadata import BINARY, Ending, Ledger, about_path, body_path
+from durable_streams_cluster.egress.client import UpstreamError, UpstreamResponse, UpstreamTimeout
+from durable_streams_cluster.features.proxy.metadata import (
+    BINARY_TYPE,
+    ResponseMetadataStore,
+    ResponseOutcome,
+    body_path,
+    metadata_path,
+)
 from durable_streams_cluster.streams.commands import Append, Producer
 from durable_streams_cluster.streams.outcomes import Appended
 
-PIECE_BYTES = 4096
+FLUSH_BYTES = 4096
 """The amount of buffered data that is appended without delay."""
-PACE_S = 0.05
+FLUSH_INTERVAL_S = 0.05
 """The minimum time between smaller appends. A token that arrives after a pause is therefore appended immediately."""
-HELD_BYTES = 64 * 1024
+MAX_BUFFER_BYTES = 64 * 1024
 """The buffer limit. A full buffer pauses reading, which applies backpressure to the upstream server."""
-FIRST_WAIT_S, LAST_WAIT_S = 0.05, 1.0
+INITIAL_BACKOFF_S, MAX_BACKOFF_S = 0.05, 1.0
 """The bounds of the exponential backoff for failed requests to the cluster."""
 
 T = TypeVar("T")
 
 
-class _GoneError(Exception):
+class _StreamEndedError(Exception):
     """Another process closed or deleted the response's stream."""
 
 
-class Pump:
+class ResponseRecorder:
     """The recorder of one response, from the arrival of its headers until its stream is closed."""
 
     def __init__(
-        self, streams: Streams, ledger: Ledger, response: str, reply: Reply, max_bytes: int, append_bytes: int
+        self,
+        streams: StreamService,
+        metadata: ResponseMetadataStore,
+        response_id: str,
+        upstream: UpstreamResponse,
+        max_bytes: int,
+        max_append_bytes: int,
     ) -> None:
-        """Create a recorder. ``max_bytes`` limits the whole body, and ``append_bytes`` limits one append."""
+        """Create a recorder. ``max_bytes`` limits the whole body, and ``max_append_bytes`` limits one append."""
         self._streams = streams
-        self._ledger = ledger
-        self._response = response
-        self._reply = reply
-        self._left = max_bytes
-        self._most = min(HELD_BYTES, append_bytes)
-        self._held = bytearray()
+        self._metadata = metadata
+        self._response_id = response_id
+        self._upstream = upstream
+        self._remaining_bytes = max_bytes
+        self._max_append_bytes = min(MAX_BUFFER_BYTES, max_append_bytes)
+        self._buffer = bytearray()
         self._seq = 0
-        self._due_s = 0.0
-        self._ending: Ending | None = None
-        self._moved = False
-        self._changed = asyncio.Event()
-        self._room = asyncio.Event()
+        self._next_flush_s = 0.0
+        self._outcome: ResponseOutcome | None = None
+        self._metadata_changed = False
+        self._wakeup = asyncio.Event()
+        self._buffer_drained = asyncio.Event()
 
     async def run(self) -> None:
         """Record the body, store the outcome, and close the stream."""
-        with self._streams.watch(about_path(self._response)) as about:
-            about.call(self._look)
-            receiving = asyncio.ensure_future(self._receive())
+        with self._streams.watch(metadata_path(self._response_id)) as watch:
+            watch.set_callback(self._on_metadata_change)
+            receive_task = asyncio.ensure_future(self._receive())
             try:
-                await self._store(receiving)
-            except _GoneError:
+                await self._flush_loop(receive_task)
+            except _StreamEndedError:
                 pass
             finally:
-                receiving.cancel()
-                await asyncio.wait({receiving})
-                self._reply.close()
-        ending = self._ending or Ending.ABORTED
-        await _surely(lambda: self._ledger.settle(self._response, ending))
+                receive_task.cancel()
+                await asyncio.wait({receive_task})
+                self._upstream.close()
+        outcome = self._outcome or ResponseOutcome.ABORTED
+        await _retry(lambda: self._metadata.finalize(self._response_id, outcome))
 
-    def stop(self, ending: Ending) -> None:
+    def stop(self, outcome: ResponseOutcome) -> None:
         """Stop reading from the upstream server. Data that is already buffered is still stored."""
-        if self._ending is None:
-            self._ending = ending
-        self._changed.set()
+        if self._outcome is None:
+            self._outcome = outcome
+        self._wakeup.set()
 
-    def _look(self) -> None:
+    def _on_metadata_change(self) -> None:
         """Schedule a metadata check, because another process may have ended the response."""
-        self._moved = True
-        self._changed.set()
+        self._metadata_changed = True
+        self._wakeup.set()
 
     # -------------------------------------------------------------------------------------------------------- receiving
 
@@ -82,70 +94,70 @@ class Pump:
         try:
             self.stop(await self._receive_all())
         except UpstreamTimeout:
-            self.stop(Ending.TIMEOUT)
+            self.stop(ResponseOutcome.TIMEOUT)
         except UpstreamError:
-            self.stop(Ending.ERROR)
+            self.stop(ResponseOutcome.ERROR)
 
-    async def _receive_all(self) -> Ending:
-        async for piece in self._reply.pieces():
-            self._held += piece[: self._left]
-            self._left -= len(piece)
-            if self._left < 0:
-                return Ending.TOO_LARGE
-            self._changed.set()
-            while len(self._held) >= HELD_BYTES:
-                self._room.clear()
-                await self._room.wait()
-        return Ending.COMPLETE
+    async def _receive_all(self) -> ResponseOutcome:
+        async for chunk in self._upstream.iter_chunks():
+            self._buffer += chunk[: self._remaining_bytes]
+            self._remaining_bytes -= len(chunk)
+            if self._remaining_bytes < 0:
+                return ResponseOutcome.TOO_LARGE
+            self._wakeup.set()
+            while len(self._buffer) >= MAX_BUFFER_BYTES:
+                self._buffer_drained.clear()
+                await self._buffer_drained.wait()
+        return ResponseOutcome.COMPLETE
 
     # ---------------------------------------------------------------------------------------------------------- storing
 
-    async def _store(self, receiving: asyncio.Future[None]) -> None:
-        while self._held or self._ending is None:
-            await self._until_due()
-            if self._moved:
-                self._moved = False
-                entry = await _surely(lambda: self._ledger.find(self._response, fresh=True))
-                if entry is None:
-                    raise _GoneError
-                if entry.ending is not None:
-                    self.stop(entry.ending)
-            if self._ending is not None:
-                receiving.cancel()
-            if self._held:
-                await self._append(bytes(self._held[: self._most]))
+    async def _flush_loop(self, receive_task: asyncio.Future[None]) -> None:
+        while self._buffer or self._outcome is None:
+            await self._wait_for_flush()
+            if self._metadata_changed:
+                self._metadata_changed = False
+                metadata = await _retry(lambda: self._metadata.find(self._response_id, fresh=True))
+                if metadata is None:
+                    raise _StreamEndedError
+                if metadata.outcome is not None:
+                    self.stop(metadata.outcome)
+            if self._outcome is not None:
+                receive_task.cancel()
+            if self._buffer:
+                await self._append(bytes(self._buffer[: self._max_append_bytes]))
 
-    async def _until_due(self) -> None:
+    async def _wait_for_flush(self) -> None:
         """Wait until the buffer is due to be flushed, the metadata has changed, or the response has ended."""
         loop = asyncio.get_running_loop()
-        while not (self._moved or self._ending or len(self._held) >= PIECE_BYTES):
-            self._changed.clear()
-            wait_s = self._due_s - loop.time() if self._held else None
+        while not (self._metadata_changed or self._outcome or len(self._buffer) >= FLUSH_BYTES):
+            self._wakeup.clear()
+            wait_s = self._next_flush_s - loop.time() if self._buffer else None
             if wait_s is not None and wait_s <= 0:
                 return
             with contextlib.suppress(TimeoutError):
                 async with asyncio.timeout(wait_s):
-                    await self._changed.wait()
+                    await self._wakeup.wait()
 
     async def _append(self, body: bytes) -> None:
-        append = Append(body_path(self._response), BINARY, body, False, None, Producer("proxy", 0, self._seq))
-        outcome = await _surely(lambda: self._streams.append(append))
-        if not isinstance(outcome, Appended):
-            raise _GoneError
+        append = Append(body_path(self._response_id), BINARY_TYPE, body, False, None, Producer("proxy", 0, self._seq))
+        result = await _retry(lambda: self._streams.append(append))
+        if not isinstance(result, Appended):
+            raise _StreamEndedError
         self._seq += 1
-        del self._held[: len(body)]
-        self._room.set()
-        self._due_s = asyncio.get_running_loop().time() + PACE_S
+        del self._buffer[: len(body)]
+        self._buffer_drained.set()
+        self._next_flush_s = asyncio.get_running_loop().time() + FLUSH_INTERVAL_S
 
 
-async def _surely(ask: Callable[[], Awaitable[T]]) -> T:
+async def _retry(operation: Callable[[], Awaitable[T]]) -> T:
     """Retry an idempotent operation with backoff until it succeeds or fails permanently."""
-    wait_s = FIRST_WAIT_S
+    wait_s = INITIAL_BACKOFF_S
     while True:
         try:
-            return await ask()
+            return await operation()
         except ClusterError as error:
             if not (error.retryable or error.maybe_applied):
                 raise
         await asyncio.sleep(wait_s)
-        wait_s = min(2 * wait_s, LAST_WAIT_S)
+        wait_s = min(2 * wait_s, MAX_BACKOFF_S)

@@ -2,36 +2,43 @@
 
 from random import Random
 
-from durable_streams_cluster.api.interface import Streams
+from durable_streams_cluster.api.interface import StreamService
 from durable_streams_cluster.common.clock import Clock
 from durable_streams_cluster.common.limits import Limits
 from durable_streams_cluster.config.proxy import ProxyConfig
-from durable_streams_cluster.egress.client import Upstreams
+from durable_streams_cluster.egress.client import UpstreamClient
 from durable_streams_cluster.features.proxy import paths
-from durable_streams_cluster.features.proxy.manager import Responses
-from durable_streams_cluster.features.proxy.passthrough import Routes
+from durable_streams_cluster.features.proxy.manager import ResponseManager
+from durable_streams_cluster.features.proxy.passthrough import PassthroughApi
 from durable_streams_cluster.features.proxy.routes import ProxyApi
-from durable_streams_cluster.http_api.extensions import Gateway, HttpRoutes
+from durable_streams_cluster.http_api.extensions import ExtensionHost, HttpRoutes
 
 
 class ProxyService:
     """The proxy of one process. It owns ``upstreams`` and closes it in :meth:`finish`."""
 
     def __init__(
-        self, config: ProxyConfig, *, streams: Streams, upstreams: Upstreams, limits: Limits, clock: Clock, rng: Random
+        self,
+        config: ProxyConfig,
+        *,
+        streams: StreamService,
+        upstreams: UpstreamClient,
+        limits: Limits,
+        clock: Clock,
+        rng: Random,
     ) -> None:
         self._config = config
         self._streams = streams
         self._upstreams = upstreams
         self._clock = clock
-        self._responses = Responses(config, streams, limits, clock, rng)
+        self._responses = ResponseManager(config, streams, limits, clock, rng)
 
-    def http_routes(self, gateway: Gateway) -> HttpRoutes:
+    def http_routes(self, host: ExtensionHost) -> HttpRoutes:
         """Build the proxy API and the pass-through routes."""
         responses, upstreams = self._responses, self._upstreams
-        api = ProxyApi(self._config, gateway, responses, upstreams, self._clock)
-        named = dict(self._config.routes)
-        routes = Routes(named, api, gateway, responses, self._streams, upstreams, gateway.budget.page_bytes)
+        api = ProxyApi(self._config, host, responses, upstreams, self._clock)
+        base_urls = dict(self._config.routes)
+        routes = PassthroughApi(base_urls, api, host, responses, self._streams, upstreams, host.budget.page_bytes)
         return HttpRoutes(apis={paths.PROXY: api, paths.ROUTES: routes})
 
     async def finish(self, timeout_s: float) -> None:

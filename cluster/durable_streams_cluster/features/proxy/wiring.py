@@ -24,13 +24,13 @@ def _build(context: NodeContext | GatewayContext) -> Contribution:
         routes = HttpRoutes(apis=dict.fromkeys((paths.PROXY, paths.ROUTES), _DisabledApi()))
         return Contribution(http=[lambda _: routes])
     # These modules load aiohttp and ada-url, which a server without a proxy does not need.
-    from durable_streams_cluster.egress.client import HttpUpstreams
+    from durable_streams_cluster.egress.client import HttpUpstreamClient
     from durable_streams_cluster.features.proxy.service import ProxyService
 
     proxy = ProxyService(
         config,
         streams=context.streams,
-        upstreams=HttpUpstreams(config.max_requests),
+        upstreams=HttpUpstreamClient(config.max_requests),
         limits=context.config.limits,
         clock=context.clock,
         rng=context.rng,

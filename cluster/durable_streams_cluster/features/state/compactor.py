@@ -16,186 +16,198 @@ from durable_streams_cluster.common.errors import ClusterError, StorageError
 from durable_streams_cluster.common.limits import MIB
 from durable_streams_cluster.config.prefix_policies import Policies
 from durable_streams_cluster.driver.handle import GroupHandle
-from durable_streams_cluster.features.state.superseded import Void
-from durable_streams_cluster.service.prefix_rewriter import Beginnings
-from durable_streams_cluster.service.scan import PAUSE_S, Changed, Walk, appends, is_there
+from durable_streams_cluster.features.state.superseded import SupersededIndex
+from durable_streams_cluster.service.prefix_rewriter import PrefixRewriter
+from durable_streams_cluster.service.scan import (
+    PAUSE_S,
+    ConcurrentChange,
+    StreamScanner,
+    has_same_records,
+    scan_appends,
+)
 from durable_streams_cluster.storage import keys
 from durable_streams_cluster.storage.stream_reader import StreamReader
 from durable_streams_cluster.streams import compaction, retention
-from durable_streams_cluster.streams.commands import Kept
+from durable_streams_cluster.streams.commands import CompactedRecord
 from durable_streams_cluster.streams.metadata import StreamMeta, StreamRef
 
 MIN_EVENT_AGE_MS = 60_000
 """Minimum age of an event before it is compacted, so that a client that waits for its own write still sees it."""
 MAX_INDEX_BYTES = 32 * MIB
 """Memory budget for the index of one compaction. It holds on the order of 100,000 rows."""
-REMEMBERED = 10_000
-SLICE = 50
+MAX_DEFERRED_STREAMS = 10_000
+YIELD_EVERY = 50
 """Number of streams to check before yielding to the event loop."""
-AGAIN_MS = 60_000
+RETRY_DELAY_MS = 60_000
 """Delay before an aborted compaction is retried."""
 
 log = logging.getLogger(__name__)
 
 
-def _can_be(meta: StreamMeta) -> bool:
+def _is_compactable(meta: StreamMeta) -> bool:
     """Return whether a stream is eligible: it holds JSON data, is not a fork and has no forks."""
     return meta.is_json and not meta.forks and meta.parent is None and meta.head < meta.tail
 
 
-def _new(meta: StreamMeta, upto: int) -> int:
+def _uncompacted_bytes(meta: StreamMeta, upto: int) -> int:
     """Return the number of bytes before position ``upto`` that have not been compacted yet."""
     return upto - max(meta.head, meta.own_start)
 
 
-def _left(meta: StreamMeta) -> int:
+def _compacted_bytes(meta: StreamMeta) -> int:
     """Return the size of the prefix that the previous compaction produced."""
-    return meta.base.size if meta.base is not None else 0
+    return meta.compacted_prefix.size if meta.compacted_prefix is not None else 0
 
 
-class _Beginning:
+class _PrefixBuilder:
     """Computation of the compacted prefix of one stream."""
 
     def __init__(self, view: StreamReader, ref: StreamRef, meta: StreamMeta) -> None:
         self._view, self._ref, self._meta = view, ref, meta
-        self._news = max(meta.head, meta.own_start)
+        self._uncompacted_start = max(meta.head, meta.own_start)
         """Byte position at which the uncompacted data starts."""
-        self._void = Void()
-        self._may_move = True
+        self._index = SupersededIndex()
+        self._can_move_records = True
         """Whether the records of the current pass can safely move to later positions.
 
         A reader between the old and the new position of a record reads it twice. That is harmless for change events,
         but not for other messages.
         """
 
-    async def learn(self, upto: int) -> int:
+    async def build_index(self, upto: int) -> int:
         """Index the uncompacted events up to byte position ``upto``. Return the position reached within the budget."""
-        async for end, body in appends(self._view, self._ref, self._meta, self._news, upto):
-            for _ in self._void.learn(body):
+        async for end, body in scan_appends(self._view, self._ref, self._meta, self._uncompacted_start, upto):
+            for _ in self._index.add(body):
                 await asyncio.sleep(PAUSE_S)
-            if self._void.size >= MAX_INDEX_BYTES:
+            if self._index.size_bytes >= MAX_INDEX_BYTES:
                 return end
         return upto
 
-    async def head(self, old: int, upto: int) -> int:
+    async def choose_head(self, expired_upto: int, upto: int) -> int:
         """Decide whether the deletions before byte position ``expired_upto`` can be dropped.
 
         Returns:
             The value for ``Compact.head``: ``expired_upto`` if deletions are dropped and the stream now starts there, 0
             if they must be kept, or -1 if there are none.
         """
-        if not old:
+        if not expired_upto:
             return 0
-        async for each in self.rest(old, upto):
-            if each.end > upto or not self._may_move:
+        async for record in self.surviving_records(expired_upto, upto):
+            if record.end > upto or not self._can_move_records:
                 return 0
-        return old if self._void.forgot else -1
+        return expired_upto if self._index.has_dropped_deletion else -1
 
-    async def rest(self, head: int, upto: int) -> AsyncIterator[Kept]:
+    async def surviving_records(self, head: int, upto: int) -> AsyncIterator[CompactedRecord]:
         """Yield the surviving messages of each append up to byte position ``upto``.
 
         If ``head`` is not 0, deletions before it are dropped and the surviving records are placed after it.
         """
-        self._void.begin(head)
-        self._may_move = True
-        behind = head
-        async for end, body in appends(self._view, self._ref, self._meta, self._meta.head, upto):
-            rest: bytes | None = None
-            for rest in self._void.rest(end, body, learned=end > self._news):
-                if rest is None:
+        self._index.start_pass(head)
+        self._can_move_records = True
+        new_end = head
+        async for end, body in scan_appends(self._view, self._ref, self._meta, self._meta.head, upto):
+            surviving: bytes | None = None
+            for surviving in self._index.filter_append(end, body, is_indexed=end > self._uncompacted_start):
+                if surviving is None:
                     await asyncio.sleep(PAUSE_S)
-            if rest:
-                behind = max(end, behind + len(rest))
-                self._may_move = self._may_move and (behind == end or not self._void.is_strange)
-                yield Kept(behind, rest)
+            if surviving:
+                new_end = max(end, new_end + len(surviving))
+                self._can_move_records = self._can_move_records and (new_end == end or not self._index.has_non_event)
+                yield CompactedRecord(new_end, surviving)
 
 
-class Compaction:
+class StateCompactor:
     """Leader task that compacts state streams."""
 
     def __init__(self, group: GroupHandle, policies: Policies) -> None:
         self._group = group
         self._policies = policies
         self._view = self._group.view
-        self._beginnings = Beginnings(group)
-        self._walk = Walk(self._view, policies.compacted)
-        self._rests: dict[StreamRef, tuple[int, int]] = {}
+        self._rewriter = PrefixRewriter(group)
+        self._scanner = StreamScanner(self._view, policies.compaction_prefixes)
+        self._deferred: dict[StreamRef, tuple[int, int]] = {}
         """Streams to skip until their tail reaches a position (bytes) or a deadline passes (cluster time, ms)."""
-        self.puzzled = 0
+        self.unexpected_errors = 0
         """Number of compactions that failed with an unexpected exception."""
 
-    async def round(self) -> None:
+    async def run_once(self) -> None:
         """Check the next batch of streams and compact those that are due."""
-        for number, path in enumerate(self._walk.next(), 1):
+        for count, path in enumerate(self._scanner.next_batch(), 1):
             ref = self._view.find(path)
             meta = self._view.meta(ref) if ref is not None else None
             if ref is not None and meta is not None and not meta.deleted:
-                await self._look_at(path, ref, meta)
-            if number % SLICE == 0:
+                await self._maybe_compact(path, ref, meta)
+            if count % YIELD_EVERY == 0:
                 await asyncio.sleep(0)
 
-    async def _look_at(self, path: str, ref: StreamRef, meta: StreamMeta) -> None:
+    async def _maybe_compact(self, path: str, ref: StreamRef, meta: StreamMeta) -> None:
         now_ms = self._group.cluster_time_ms()
-        grown, until_ms = self._rests.get(ref, (0, 0))
-        after = self._policies.of(path).compact_state
-        if after is None or not _can_be(meta) or (meta.tail < grown and now_ms < until_ms):
+        min_tail, until_ms = self._deferred.get(ref, (0, 0))
+        threshold_bytes = self._policies.for_path(path).compact_state
+        if threshold_bytes is None or not _is_compactable(meta) or (meta.tail < min_tail and now_ms < until_ms):
             if meta.draft is not None:
-                self._beginnings.give_up(path, ref)  # Discard the unfinished compaction of an earlier leader.
+                self._rewriter.abort(path, ref)  # Discard the unfinished compaction of an earlier leader.
             return
-        if _new(meta, meta.tail) < max(after, _left(meta)):
+        if _uncompacted_bytes(meta, meta.tail) < max(threshold_bytes, _compacted_bytes(meta)):
             return
         try:
-            await self._compact(path, ref, meta, max(after, _left(meta)), now_ms - MIN_EVENT_AGE_MS)
+            await self._compact(
+                path, ref, meta, max(threshold_bytes, _compacted_bytes(meta)), now_ms - MIN_EVENT_AGE_MS
+            )
         except StorageError:
             raise
-        except (Changed, ClusterError) as error:
+        except (ConcurrentChange, ClusterError) as error:
             log.info("state compaction aborted", extra={"fields": {"path": path, "error": str(error)}})
-            self._beginnings.give_up(path, ref)
-            self._rest(ref, keys.MAX_U64, now_ms + AGAIN_MS)
+            self._rewriter.abort(path, ref)
+            self._defer(ref, keys.MAX_U64, now_ms + RETRY_DELAY_MS)
         except Exception:  # The content of a stream must never crash the leader.
             log.exception("state compaction failed", extra={"fields": {"path": path}})
-            self.puzzled += 1
-            self._rest(ref, keys.MAX_U64, keys.MAX_U64)
+            self.unexpected_errors += 1
+            self._defer(ref, keys.MAX_U64, keys.MAX_U64)
 
-    def _rest(self, ref: StreamRef, grown: int, until_ms: int) -> None:
-        self._rests.pop(ref, None)
-        if len(self._rests) >= REMEMBERED:
-            del self._rests[next(iter(self._rests))]
-        self._rests[ref] = grown, until_ms
+    def _defer(self, ref: StreamRef, min_tail: int, until_ms: int) -> None:
+        self._deferred.pop(ref, None)
+        if len(self._deferred) >= MAX_DEFERRED_STREAMS:
+            del self._deferred[next(iter(self._deferred))]
+        self._deferred[ref] = min_tail, until_ms
 
-    async def _upto(self, ref: StreamRef, meta: StreamMeta, before_ms: int) -> int:
+    async def _find_age_cutoff(self, ref: StreamRef, meta: StreamMeta, before_ms: int) -> int:
         """Return the end position of the appends that were stored before ``before_ms``. It may be the tail."""
-        looking = retention.cut_by_age(self._view, ref, meta, before_ms)
+        search = retention.trim_position_by_age(self._view, ref, meta, before_ms)
         while True:
-            if not is_there(self._view, ref, meta):
-                raise Changed("stream was deleted or trimmed")
+            if not has_same_records(self._view, ref, meta):
+                raise ConcurrentChange("stream was deleted or trimmed")
             try:
-                next(looking)
-            except StopIteration as cut:
-                return int(cut.value)
+                next(search)
+            except StopIteration as stop:
+                return int(stop.value)
             await asyncio.sleep(0)
 
-    async def _compact(self, path: str, ref: StreamRef, meta: StreamMeta, worth: int, before_ms: int) -> None:
+    async def _compact(self, path: str, ref: StreamRef, meta: StreamMeta, min_bytes: int, before_ms: int) -> None:
         """Compact a stream if at least ``min_bytes`` of its uncompacted data were stored before ``before_ms``."""
-        old = upto = await self._upto(ref, meta, before_ms)
+        age_cutoff = upto = await self._find_age_cutoff(ref, meta, before_ms)
         if upto == meta.tail:
-            upto = retention.last_begins(self._view, ref, meta)  # The last append is never compacted.
-        if _new(meta, upto) < worth:
-            if old == meta.tail:
-                self._rest(ref, meta.tail + 1, keys.MAX_U64)  # Checking again is pointless until the stream grows.
+            upto = retention.last_append_start(self._view, ref, meta)  # The last append is never compacted.
+        if _uncompacted_bytes(meta, upto) < min_bytes:
+            if age_cutoff == meta.tail:
+                self._defer(ref, meta.tail + 1, keys.MAX_U64)  # Checking again is pointless until the stream grows.
             return
-        beginning = _Beginning(self._view, ref, meta)
-        upto = await beginning.learn(upto)
-        if _new(meta, upto) < _left(meta):
+        builder = _PrefixBuilder(self._view, ref, meta)
+        upto = await builder.build_index(upto)
+        if _uncompacted_bytes(meta, upto) < _compacted_bytes(meta):
             log.warning(
                 "stream has too many rows to compact; see compact-state in docs/state.md",
                 extra={"fields": {"path": path}},
             )
-            self._rest(ref, meta.tail + _left(meta), keys.MAX_U64)
+            self._defer(ref, meta.tail + _compacted_bytes(meta), keys.MAX_U64)
             return
-        head = await beginning.head(compaction.old_deletions(meta.base, before_ms + MIN_EVENT_AGE_MS), upto)
-        left = await self._beginnings.write(path, ref, meta, beginning.rest(max(head, 0), upto), upto, before_ms, head)
+        head = await builder.choose_head(
+            compaction.tombstone_horizon(meta.compacted_prefix, before_ms + MIN_EVENT_AGE_MS), upto
+        )
+        size = await self._rewriter.rewrite(
+            path, ref, meta, builder.surviving_records(max(head, 0), upto), upto, before_ms, head
+        )
         log.info(
             "compacted state stream",
-            extra={"fields": {"path": path, "bytes_before": upto - meta.head, "bytes_after": left}},
+            extra={"fields": {"path": path, "bytes_before": upto - meta.head, "bytes_after": size}},
         )

@@ -10,7 +10,7 @@ from typing import Any, Literal
 
 import msgspec
 
-from durable_streams_cluster.streams.json_mode import messages
+from durable_streams_cluster.streams.json_mode import iter_message_batches
 
 OPERATIONS = frozenset(("insert", "update", "upsert", "delete"))
 CONTROLS = frozenset(("reset", "snapshot-start", "snapshot-end"))
@@ -31,17 +31,17 @@ class Event(msgspec.Struct, gc=False):
     """The value as undecoded JSON."""
 
 
-MOST_LENIENT = 256 * 1024
+MAX_LENIENT_BYTES = 256 * 1024
 """Maximum size of an append that is validated message by message after strict decoding has failed.
 
 That slow path would take seconds for an append with millions of messages.
 """
-MOST_FIELDS = 20_000
+MAX_FIELDS = 20_000
 """Maximum number of fields in a value that is decoded. It is estimated by counting commas."""
 Fields = dict[str, msgspec.Raw]
 
-_event = msgspec.json.Decoder(Event).decode
-_fields = msgspec.json.Decoder(Fields).decode
+_decode_event = msgspec.json.Decoder(Event).decode
+_decode_fields = msgspec.json.Decoder(Fields).decode
 _encode = msgspec.json.Encoder().encode
 
 
@@ -50,72 +50,74 @@ class _StrictHeaders(msgspec.Struct, gc=False):
     control: Literal["reset", "snapshot-start", "snapshot-end"] | msgspec.UnsetType = msgspec.UNSET
 
 
-class _Strict(msgspec.Struct, gc=False):
+class _StrictEvent(msgspec.Struct, gc=False):
     headers: _StrictHeaders
     type: str = ""
     key: str = ""
     value: msgspec.Raw = msgspec.Raw(b"null")
 
 
-_strict = msgspec.json.Decoder(list[_Strict]).decode
+_decode_strict = msgspec.json.Decoder(list[_StrictEvent]).decode
 
 
-def check(body: bytes) -> None:
+def validate_events(body: bytes) -> None:
     """Check that every message of an append is an event that the JavaScript client can process.
 
     Raises:
         ValueError: A message is invalid. The error text gives its location.
     """
     try:
-        events = _strict(b"[%b]" % body)
+        events = _decode_strict(b"[%b]" % body)
     except (msgspec.DecodeError, RecursionError) as error:
-        if len(body) <= MOST_LENIENT and all(_is_sound(bytes(each)) for part in messages(body) for each in part):
+        if len(body) <= MAX_LENIENT_BYTES and all(
+            _is_valid_event(bytes(message)) for batch in iter_message_batches(body) for message in batch
+        ):
             return  # The decoder failed only on lone surrogates, which JavaScript can produce.
         raise ValueError(str(error)) from None
-    for number, event in enumerate(events):
+    for index, event in enumerate(events):
         if event.headers.operation is msgspec.UNSET:
             if event.headers.control is msgspec.UNSET:
-                raise ValueError(f"missing `operation` or `control` - at `$[{number}].headers`")
+                raise ValueError(f"missing `operation` or `control` - at `$[{index}].headers`")
             continue
         if not (event.type and event.key):
-            raise ValueError(f"`type` and `key` are required - at `$[{number}]`")
+            raise ValueError(f"`type` and `key` are required - at `$[{index}]`")
         if event.headers.operation != "delete" and bytes(memoryview(event.value)[:1]) != b"{":
-            raise ValueError(f"row value must be an object - at `$[{number}].value`")
+            raise ValueError(f"row value must be an object - at `$[{index}].value`")
 
 
-def _is_sound(message: bytes) -> bool:
+def _is_valid_event(message: bytes) -> bool:
     """Return whether one message is a valid event, allowing lone surrogates in its strings."""
-    if _is_wide(message) or read_event(message) is None:
+    if _has_too_many_fields(message) or parse_event(message) is None:
         return False
     try:
-        found = json.loads(message)
-        headers = found["headers"]
+        document = json.loads(message)
+        headers = document["headers"]
         if "operation" not in headers:
             return headers["control"] in CONTROLS
-        named = all(isinstance(found[name], str) and found[name] for name in ("type", "key"))
-        is_row = headers["operation"] == "delete" or isinstance(found["value"], dict)
-        return named and is_row and headers["operation"] in OPERATIONS
+        has_type_and_key = all(isinstance(document[name], str) and document[name] for name in ("type", "key"))
+        has_valid_value = headers["operation"] == "delete" or isinstance(document["value"], dict)
+        return has_type_and_key and has_valid_value and headers["operation"] in OPERATIONS
     except (ValueError, TypeError, KeyError, RecursionError):
         return False
 
 
-class TooWide(ValueError):
+class TooManyFieldsError(ValueError):
     """A value that exceeds ``MAX_FIELDS``."""
 
 
-def _is_wide(text: bytes) -> bool:
-    return len(text) > MOST_FIELDS and text.count(b",") > MOST_FIELDS
+def _has_too_many_fields(text: bytes) -> bool:
+    return len(text) > MAX_FIELDS and text.count(b",") > MAX_FIELDS
 
 
-def read_event(message: bytes) -> Event | None:
+def parse_event(message: bytes) -> Event | None:
     """Decode a message as an event. Return None if it is not one."""
     if b'"headers"' not in message and b"\\" not in message:
         return None
     event: Event | None
     try:
-        event = _event(message)
+        event = _decode_event(message)
     except (msgspec.DecodeError, RecursionError):
-        event = _leniently(message)
+        event = _parse_leniently(message)
     if event is None:
         return None
     headers = event.headers
@@ -128,15 +130,15 @@ def read_event(message: bytes) -> Event | None:
     return None
 
 
-def _leniently(message: bytes) -> Event | None:
+def _parse_leniently(message: bytes) -> Event | None:
     """Decode an event that may contain escaped lone surrogates, which JavaScript allows but UTF-8 does not."""
-    if _is_wide(message):
+    if _has_too_many_fields(message):
         return None
     try:
-        found = json.loads(message)
-        headers = found["headers"]
-        value = _text(found.get("value"))
-        type_, key = found.get("type", ""), found.get("key", "")
+        document = json.loads(message)
+        headers = document["headers"]
+        value = _to_raw_json(document.get("value"))
+        type_, key = document.get("type", ""), document.get("key", "")
         if isinstance(headers, dict) and isinstance(type_, str) and isinstance(key, str):
             return Event(_Headers(headers.get("operation"), headers.get("control")), type_, key, value)
     except (ValueError, TypeError, KeyError, AttributeError, RecursionError):
@@ -144,7 +146,7 @@ def _leniently(message: bytes) -> Event | None:
     return None
 
 
-def fields_of(value: msgspec.Raw) -> Fields | None:
+def parse_fields(value: msgspec.Raw) -> Fields | None:
     """Return the fields of a JSON object with their values undecoded, or None if the value is not an object.
 
     Raises:
@@ -152,22 +154,22 @@ def fields_of(value: msgspec.Raw) -> Fields | None:
     """
     if bytes(memoryview(value)[:1]) != b"{":
         return None
-    if _is_wide(bytes(value)):
-        raise TooWide(f"a row value has more than {MOST_FIELDS} fields or nested elements")
+    if _has_too_many_fields(bytes(value)):
+        raise TooManyFieldsError(f"a row value has more than {MAX_FIELDS} fields or nested elements")
     try:
-        return _fields(value)
+        return _decode_fields(value)
     except (msgspec.DecodeError, RecursionError):  # The value may contain a lone surrogate.
         try:
-            return {name: _text(each) for name, each in json.loads(bytes(value)).items()}
+            return {name: _to_raw_json(field_value) for name, field_value in json.loads(bytes(value)).items()}
         except (ValueError, RecursionError):
             return None
 
 
-def _text(value: object) -> msgspec.Raw:
+def _to_raw_json(value: object) -> msgspec.Raw:
     return msgspec.Raw(json.dumps(value, allow_nan=False).encode())
 
 
-class Folded:
+class MaterializedRows:
     """The rows that result from a sequence of events, by type and key.
 
     A row is stored as its fields, or as raw JSON if its value is not an object.
@@ -175,44 +177,44 @@ class Folded:
 
     def __init__(self) -> None:
         self._rows: dict[tuple[str, str], Fields | msgspec.Raw] = {}
-        self.foreign = 0
+        self.non_event_count = 0
         """Number of messages that were skipped because they are not events."""
 
-    def take(self, body: bytes) -> Iterator[None]:
+    def apply(self, body: bytes) -> Iterator[None]:
         """Apply the messages of one append, yielding between batches so that the caller can pause.
 
         Raises:
             TooManyFieldsError: A value exceeds ``MAX_FIELDS``.
         """
-        for number, part in enumerate(messages(body)):
-            if number:
+        for index, batch in enumerate(iter_message_batches(body)):
+            if index:
                 yield
-            for message in part:
-                self._take(bytes(message))
+            for message in batch:
+                self._apply_message(bytes(message))
 
-    def _take(self, message: bytes) -> None:
-        event = read_event(message)
+    def _apply_message(self, message: bytes) -> None:
+        event = parse_event(message)
         if event is None:
-            self.foreign += 1
+            self.non_event_count += 1
         elif event.headers.operation is not None:
-            self._change((event.type, event.key), event.headers.operation, event.value)
+            self._apply_change((event.type, event.key), event.headers.operation, event.value)
         elif event.headers.control == "reset":
             self._rows = {}
 
-    def _change(self, row: tuple[str, str], operation: str, value: msgspec.Raw) -> None:
+    def _apply_change(self, row_id: tuple[str, str], operation: str, value: msgspec.Raw) -> None:
         if operation == "delete":
-            self._rows.pop(row, None)
+            self._rows.pop(row_id, None)
             return
-        before, fields = self._rows.get(row), fields_of(value)
-        if fields is not None and isinstance(before, dict):
-            before.update(fields)
+        existing, fields = self._rows.get(row_id), parse_fields(value)
+        if fields is not None and isinstance(existing, dict):
+            existing.update(fields)
         else:
-            self._rows[row] = value if fields is None else fields
+            self._rows[row_id] = value if fields is None else fields
 
     def events(self) -> Iterator[bytes]:
         """Yield one encoded upsert event for each row."""
-        for row, value in self._rows.items():
-            type_, key = map(_text, row)
+        for row_id, value in self._rows.items():
+            type_, key = map(_to_raw_json, row_id)
             yield b'{"type":%b,"key":%b,"value":%b,"headers":{"operation":"upsert"}}' % (
                 bytes(type_),
                 bytes(key),

@@ -2,21 +2,21 @@
 
 from functools import partial
 
-from durable_streams_cluster.api.interface import Streams
+from durable_streams_cluster.api.interface import StreamService
 from durable_streams_cluster.api.validation import BadRequest
 from durable_streams_cluster.config.prefix_policies import Policy
 from durable_streams_cluster.features.interface import Contribution, Feature, GatewayContext, NodeContext
 from durable_streams_cluster.features.state import materialize
-from durable_streams_cluster.features.state.compactor import Compaction
-from durable_streams_cluster.features.state.routes import States
-from durable_streams_cluster.http_api.extensions import Gateway, HttpRoutes
+from durable_streams_cluster.features.state.compactor import StateCompactor
+from durable_streams_cluster.features.state.routes import StateView
+from durable_streams_cluster.http_api.extensions import ExtensionHost, HttpRoutes
 from durable_streams_cluster.streams.commands import Append, Create
 from durable_streams_cluster.streams.metadata import is_json
 
 
-def http_routes(streams: Streams, gateway: Gateway) -> HttpRoutes:
+def http_routes(streams: StreamService, host: ExtensionHost) -> HttpRoutes:
     """Build the handler of ``?view=state``."""
-    return HttpRoutes(views={"state": States(streams, gateway.budget).read})
+    return HttpRoutes(views={"state": StateView(streams, host.budget).read})
 
 
 def validate_events(command: Create | Append, policy: Policy) -> None:
@@ -27,14 +27,14 @@ def validate_events(command: Create | Append, policy: Policy) -> None:
     """
     if policy.validate_state_events and command.content_type is not None and is_json(command.content_type):
         try:
-            materialize.check(command.body)
+            materialize.validate_events(command.body)
         except ValueError as error:
             raise BadRequest("body", f"must contain only change events (validate-state-events): {error}") from None
 
 
 def _on_node(context: NodeContext) -> Contribution:
-    compactor = Compaction(context.group, context.config.policies)
-    return Contribution(http=[partial(http_routes, context.streams)], leader_tasks=[compactor.round])
+    compactor = StateCompactor(context.group, context.config.policies)
+    return Contribution(http=[partial(http_routes, context.streams)], leader_tasks=[compactor.run_once])
 
 
 def _on_gateway(context: GatewayContext) -> Contribution:

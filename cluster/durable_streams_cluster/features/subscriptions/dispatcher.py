@@ -21,60 +21,60 @@ from durable_streams_cluster.common.ids import Term
 from durable_streams_cluster.driver.handle import GroupHandle
 from durable_streams_cluster.features.subscriptions import leases, schemas
 from durable_streams_cluster.features.subscriptions.errors import SubscriptionError
-from durable_streams_cluster.features.subscriptions.index import Known
+from durable_streams_cluster.features.subscriptions.index import IndexedSubscription
 from durable_streams_cluster.features.subscriptions.leases import Lease, Wake
-from durable_streams_cluster.features.subscriptions.limiter import Places, Share
-from durable_streams_cluster.features.subscriptions.model import Change, Linked
-from durable_streams_cluster.features.subscriptions.service import JSON, Subscriptions
+from durable_streams_cluster.features.subscriptions.limiter import ConcurrencyLimiter, Quota
+from durable_streams_cluster.features.subscriptions.model import Change, StreamProgress
+from durable_streams_cluster.features.subscriptions.service import JSON, SubscriptionService
 from durable_streams_cluster.features.subscriptions.signing import DAY_MS, Keyring
-from durable_streams_cluster.service.local import LocalStreams
+from durable_streams_cluster.service.local import LocalStreamService
 from durable_streams_cluster.streams.commands import Append
 from durable_streams_cluster.streams.outcomes import Appended, Outcome
 from durable_streams_cluster.telemetry.metrics import Metric, Metrics, counter, gauge
 
-LOOK_S = 0.1
+LEADER_POLL_INTERVAL_S = 0.1
 """Interval between checks for a leadership change."""
-AGAIN_S = 1.0
+RETRY_DELAY_S = 1.0
 """Delay before an operation that failed on this node is retried."""
-AT_A_TIME, MAX_IN_FLIGHT_PER_HOST, AT_AN_OWNER = 1_000, 100, 500
+MAX_IN_FLIGHT, MAX_IN_FLIGHT_PER_HOST, MAX_IN_FLIGHT_PER_OWNER = 1_000, 100, 500
 """Limits on webhook requests in flight: in total, per host and per subscription owner.
 
 They keep a slow or dead endpoint from delaying the others.
 """
-MOST_ANSWER = 64 * 1024
+MAX_RESPONSE_BYTES = 64 * 1024
 """Size at which the body of a webhook response is truncated."""
-WORKER = "webhook"
+WEBHOOK_HOLDER = "webhook"
 """Holder name recorded for a lease that a webhook accepted."""
-TOKEN_MS = 7 * DAY_MS
+TOKEN_TTL_MS = 7 * DAY_MS
 """Lifetime of a worker token."""
 
 log = logging.getLogger(__name__)
 
 
-class Unanswered(Exception):
+class WebhookError(Exception):
     """A webhook request that got no complete response. The endpoint may have received it."""
 
 
-class Unreached(Unanswered):
+class WebhookUnreachableError(WebhookError):
     """A webhook request that certainly did not reach the endpoint."""
 
 
-class Heard(Enum):
+class DeliveryOutcome(Enum):
     """Outcome of a webhook delivery. The values are metric labels."""
 
     DONE = "done"
     """The webhook processed all the work before it responded."""
-    TAKEN = "accepted"
+    ACCEPTED = "accepted"
     """The webhook accepted the work and will acknowledge it through the callback URL."""
-    LATE = "timeout"
+    TIMEOUT = "timeout"
     """The request timed out. A worker may still be processing it."""
     FAILED = "failed"
     """The request failed. A worker may still be processing it."""
-    UNREACHED = "unreachable"
+    UNREACHABLE = "unreachable"
     """The request was not delivered, so no worker is processing it."""
 
 
-class Answered(NamedTuple):
+class WebhookResponse(NamedTuple):
     """HTTP response of a webhook."""
 
     status: int
@@ -82,14 +82,14 @@ class Answered(NamedTuple):
     """Response body, truncated to ``MAX_RESPONSE_BYTES``."""
 
 
-class Hooks(Protocol):
+class WebhookSender(Protocol):
     """Sender of webhook requests."""
 
-    def host_of(self, url: str) -> str:
+    def normalized_host(self, url: str) -> str:
         """Return the normalized host of a URL, so that different spellings share one concurrency limit."""
         ...
 
-    async def ask(self, url: str, headers: dict[str, str], body: bytes) -> Answered:
+    async def post(self, url: str, headers: dict[str, str], body: bytes) -> WebhookResponse:
         """Send a POST request and return the response.
 
         Raises:
@@ -98,47 +98,47 @@ class Hooks(Protocol):
         ...
 
 
-class _Attended:
+class _DispatchState:
     """Dispatch state of a subscription that has pending work or an active wake."""
 
     def __init__(self) -> None:
-        self.news = asyncio.Event()
-        self.told: Wake | None = None
+        self.changed = asyncio.Event()
+        self.last_delivered: Wake | None = None
         """The latest wake that this leader has tried to deliver."""
         self.task: asyncio.Task[None] | None = None
 
 
-class Waking:
+class WakeDispatcher:
     """Background task that starts, delivers, retries and expires wakes while this node is the leader."""
 
     def __init__(
         self,
         group: GroupHandle,
-        streams: LocalStreams,
-        subscriptions: Subscriptions,
+        streams: LocalStreamService,
+        service: SubscriptionService,
         keys: Keyring,
-        hooks: Hooks,
+        sender: WebhookSender,
         clock: Clock,
-        random: Random,
+        rng: Random,
         metrics: Metrics,
     ) -> None:
         self._group = group
         self._streams = streams
-        self._subscriptions = subscriptions
-        self._subscribed = subscriptions.subscribed
+        self._service = service
+        self._index = service.index
         self._keys = keys
-        self._hooks = hooks
+        self._sender = sender
         self._clock = clock
-        self._random = random
+        self._rng = rng
         self._webhook_outcomes: Counter[str] = Counter()
-        self._led: Term | None = None
+        self._leader_term: Term | None = None
         """The term in which this node is the leader and has caught up with the writes of earlier leaders."""
-        self._former: set[str] = set()
+        self._inherited_wake_ids: set[str] = set()
         """IDs of the wakes that earlier leaders started and may already have delivered."""
-        self._attended: dict[Known, _Attended] = {}
-        self._posts: set[asyncio.Task[None]] = set()
-        self._places = Places(AT_A_TIME)
-        self._subscribed.on_change.append(self.look)
+        self._active: dict[IndexedSubscription, _DispatchState] = {}
+        self._deliveries: set[asyncio.Task[None]] = set()
+        self._limiter = ConcurrencyLimiter(MAX_IN_FLIGHT)
+        self._index.on_change.append(self.on_change)
         metrics.register(self._collect_metrics)
 
     async def run(self) -> None:
@@ -146,60 +146,67 @@ class Waking:
         try:
             while True:
                 term = self._group.term if self._group.is_active_leader else None
-                if term != self._led:
-                    self._led = None
-                    if term is not None and await self._knows_all():
-                        self._begin(term)
-                await asyncio.sleep(LOOK_S)
+                if term != self._leader_term:
+                    self._leader_term = None
+                    if term is not None and await self._catch_up():
+                        self._become_leader(term)
+                await asyncio.sleep(LEADER_POLL_INTERVAL_S)
         finally:
-            self._led = None
-            for task in (*self._posts, *(attended.task for attended in self._attended.values() if attended.task)):
+            self._leader_term = None
+            for task in (*self._deliveries, *(state.task for state in self._active.values() if state.task)):
                 task.cancel()
 
-    async def _knows_all(self) -> bool:
+    async def _catch_up(self) -> bool:
         """Wait until the index includes the writes of earlier leaders. Return False if reading them failed."""
         try:
-            await self._subscribed.learn()
+            await self._index.catch_up()
         except Exception as error:  # ``SubscriptionIndex.run`` handles the error.
             log.info("wake dispatch delayed; subscription index is not ready", extra={"fields": {"error": str(error)}})
             return False
         return True
 
-    def _begin(self, term: Term) -> None:
-        self._led = term
-        there = list(self._subscribed.by_name.values())
-        self._former = {known.lease.wake.id for known in there if known.lease.wake is not None}
-        for attended in self._attended.values():
-            attended.told = None
-        for known in there:
-            self.look(known)
+    def _become_leader(self, term: Term) -> None:
+        self._leader_term = term
+        subscriptions = list(self._index.by_name.values())
+        self._inherited_wake_ids = {
+            subscription.lease.wake.id for subscription in subscriptions if subscription.lease.wake is not None
+        }
+        for state in self._active.values():
+            state.last_delivered = None
+        for subscription in subscriptions:
+            self.on_change(subscription)
 
-    def look(self, known: Known) -> None:
+    def on_change(self, subscription: IndexedSubscription) -> None:
         """Notify the subscription's dispatch task of a possible change, or start a task if one is needed."""
-        attended = self._attended.get(known)
-        if attended is not None:
-            attended.news.set()
-        elif self._is_led(known) and (known.pending or known.lease.wake is not None):
-            attended = self._attended[known] = _Attended()
-            attended.task = asyncio.ensure_future(self._attend(known, attended))
+        state = self._active.get(subscription)
+        if state is not None:
+            state.changed.set()
+        elif self._should_dispatch(subscription) and (subscription.pending or subscription.lease.wake is not None):
+            state = self._active[subscription] = _DispatchState()
+            state.task = asyncio.ensure_future(self._dispatch_loop(subscription, state))
 
     def _collect_metrics(self) -> Iterator[Metric]:
-        subscriptions = self._subscribed.by_name.values()
-        counts = {"all": len(subscriptions), "pending": sum(bool(each.pending) for each in subscriptions)}
+        subscriptions = self._index.by_name.values()
+        counts = {
+            "all": len(subscriptions),
+            "pending": sum(bool(subscription.pending) for subscription in subscriptions),
+        }
         yield gauge("subscriptions", "Subscriptions: all, and those with pending work.", counts, "state")
         yield counter("webhook_deliveries", "Webhook deliveries, by outcome.", self._webhook_outcomes, "outcome")
 
-    def _is_led(self, known: Known) -> bool:
-        leads = self._led is not None and self._group.is_active_leader and self._group.term == self._led
-        return leads and self._subscribed.by_name.get(known.id) is known
+    def _should_dispatch(self, subscription: IndexedSubscription) -> bool:
+        is_leader = (
+            self._leader_term is not None and self._group.is_active_leader and self._group.term == self._leader_term
+        )
+        return is_leader and self._index.by_name.get(subscription.id) is subscription
 
-    async def _attend(self, known: Known, attended: _Attended) -> None:
+    async def _dispatch_loop(self, subscription: IndexedSubscription, state: _DispatchState) -> None:
         """Dispatch wakes for one subscription until it is idle or deleted, or this node loses leadership."""
         try:
-            while self._is_led(known):
-                attended.news.clear()
+            while self._should_dispatch(subscription):
+                state.changed.clear()
                 try:
-                    if not await self._step(known, attended):
+                    if not await self._step(subscription, state):
                         return
                     continue
                 except StorageError as error:
@@ -208,103 +215,116 @@ class Waking:
                 except (SubscriptionError, ClusterError) as error:
                     log.info(
                         "wake dispatch failed; retrying",
-                        extra={"fields": {"subscription": known.id, "error": str(error)}},
+                        extra={"fields": {"subscription": subscription.id, "error": str(error)}},
                     )
                 except Exception:  # An unexpected error must not stop dispatch for this or any other subscription.
                     log.exception(
-                        "unexpected error in wake dispatch; retrying", extra={"fields": {"subscription": known.id}}
+                        "unexpected error in wake dispatch; retrying",
+                        extra={"fields": {"subscription": subscription.id}},
                     )
-                attended.told = None  # The wake may not have been delivered.
-                await asyncio.sleep(AGAIN_S)
+                state.last_delivered = None  # The wake may not have been delivered.
+                await asyncio.sleep(RETRY_DELAY_S)
         finally:
-            del self._attended[known]
+            del self._active[subscription]
 
-    async def _step(self, known: Known, attended: _Attended) -> bool:
+    async def _step(self, subscription: IndexedSubscription, state: _DispatchState) -> bool:
         """Perform the next lease transition, or wait until it is due. Return False if the subscription is idle."""
-        lease, wanted = known.lease, known.settled.wanted
-        wake, now_ms = lease.wake, self._subscriptions.now_ms()
+        lease, spec = subscription.lease, subscription.checked_definition.spec
+        wake, now_ms = lease.wake, self._service.now_ms()
         if wake is None:
-            if not self._subscribed.has_pending(known):
+            if not self._index.has_pending(subscription):
                 return False
-            woken = leases.woken(lease, self._subscriptions.new_wake(), now_ms)
-            writes = [self._write(known, lease, woken)]
-            if wanted.type == "pull-wake":
+            new_lease = leases.start_wake(lease, self._service.new_wake_id(), now_ms)
+            writes = [self._swap_lease(subscription, lease, new_lease)]
+            if spec.type == "pull-wake":
                 # Publish the event without waiting for the lease write. If a worker claims before that write commits,
                 # the claim itself starts the wake.
-                attended.told = woken.wake
-                writes.append(self._tell(known, woken))
+                state.last_delivered = new_lease.wake
+                writes.append(self._deliver(subscription, new_lease))
             await asyncio.gather(*writes)
         elif wake.due_ms > now_ms:
-            await self._rest(attended, wake.due_ms - now_ms)
+            await self._wait_for_change(state, wake.due_ms - now_ms)
         elif wake.holder is not None:
-            await self._write(known, lease, leases.over(lease))  # The holder's lease has expired.
-        elif wanted.type == "webhook" and wake.id in self._former:
-            await self._write(known, lease, leases.anew(lease, self._subscriptions.new_wake()))
-        elif wake != attended.told:
-            attended.told = wake
-            await self._tell(known, lease)
-        elif wanted.type == "webhook":
-            await attended.news.wait()  # The delivery task records the outcome, which sets this event.
-        elif now_ms < wake.due_ms + (patience_ms := leases.patience_ms(wake, wanted.lease_ttl_ms)):
-            await self._rest(attended, wake.due_ms + patience_ms - now_ms)
+            await self._swap_lease(subscription, lease, leases.end_wake(lease))  # The holder's lease has expired.
+        elif spec.type == "webhook" and wake.id in self._inherited_wake_ids:
+            await self._swap_lease(subscription, lease, leases.replace_wake(lease, self._service.new_wake_id()))
+        elif wake != state.last_delivered:
+            state.last_delivered = wake
+            await self._deliver(subscription, lease)
+        elif spec.type == "webhook":
+            await state.changed.wait()  # The delivery task records the outcome, which sets this event.
+        elif now_ms < wake.due_ms + (delay_ms := leases.redelivery_delay_ms(wake, spec.lease_ttl_ms)):
+            await self._wait_for_change(state, wake.due_ms + delay_ms - now_ms)
         else:
-            await self._write(known, lease, leases.told_again(lease, now_ms))
+            await self._swap_lease(subscription, lease, leases.schedule_redelivery(lease, now_ms))
         return True
 
-    async def _rest(self, attended: _Attended, for_ms: int) -> None:
+    async def _wait_for_change(self, state: _DispatchState, timeout_ms: int) -> None:
         with contextlib.suppress(TimeoutError):
-            async with asyncio.timeout(for_ms / 1000):
-                await attended.news.wait()
+            async with asyncio.timeout(timeout_ms / 1000):
+                await state.changed.wait()
 
-    async def _write(self, known: Known, lease: Lease, then: Lease) -> None:
+    async def _swap_lease(self, subscription: IndexedSubscription, expected: Lease, updated: Lease) -> None:
         """Replace ``expected`` with ``updated``, unless the subscription's lease has changed in the meantime."""
 
-        def decide(now: Known) -> tuple[Change | None, None]:
-            return Change(lease=then) if now is known and now.lease == lease else None, None
+        def decide(current: IndexedSubscription) -> tuple[Change | None, None]:
+            return Change(lease=updated) if current is subscription and current.lease == expected else None, None
 
-        await self._subscriptions.change(known.id, decide)
+        await self._service.update(subscription.id, decide)
 
     # --------------------------------------------------------------------------------------------------------- delivery
 
-    async def _tell(self, known: Known, lease: Lease) -> None:
-        work = self._subscriptions.pending(known)
+    async def _deliver(self, subscription: IndexedSubscription, lease: Lease) -> None:
+        work = self._service.pending_streams(subscription)
         if not work:
-            await self._write(known, lease, leases.over(lease))
-        elif known.settled.wanted.type == "webhook":
-            post = asyncio.ensure_future(self._post(known, lease, work))
-            self._posts.add(post)
-            post.add_done_callback(self._posts.discard)
+            await self._swap_lease(subscription, lease, leases.end_wake(lease))
+        elif subscription.checked_definition.spec.type == "webhook":
+            task = asyncio.ensure_future(self._deliver_webhook(subscription, lease, work))
+            self._deliveries.add(task)
+            task.add_done_callback(self._deliveries.discard)
         else:
-            await self._say(known, lease, work[0].path)
+            await self._publish_wake_event(subscription, lease, work[0].path)
 
-    async def _say(self, known: Known, lease: Lease, path: str) -> None:
+    async def _publish_wake_event(self, subscription: IndexedSubscription, lease: Lease, path: str) -> None:
         """Append a wake event to the wake stream, and schedule a retry if the stream rejects it."""
-        wake_stream = known.settled.wanted.wake_stream
+        wake_stream = subscription.checked_definition.spec.wake_stream
         assert wake_stream is not None
-        event = schemas.encode_wake_event(known.id, path, lease.generation, self._clock.wall_ms())
-        told: Outcome | BadRequest
+        event = schemas.encode_wake_event(subscription.id, path, lease.generation, self._clock.wall_ms())
+        result: Outcome | BadRequest
         try:
-            told = await self._streams.append(Append(wake_stream, JSON, event, False, None, None))
+            result = await self._streams.append(Append(wake_stream, JSON, event, False, None, None))
         except BadRequest as error:  # For example, the stream accepts only state change events.
-            told = error
-        if not isinstance(told, Appended):
+            result = error
+        if not isinstance(result, Appended):
             log.warning(
                 "wake stream rejected wake event",
-                extra={"fields": {"subscription": known.id, "wake_stream": wake_stream, "reason": type(told).__name__}},
+                extra={
+                    "fields": {
+                        "subscription": subscription.id,
+                        "wake_stream": wake_stream,
+                        "reason": type(result).__name__,
+                    }
+                },
             )
-            await self._write(known, lease, leases.failed(lease, self._subscriptions.now_ms(), self._random.random()))
+            await self._swap_lease(
+                subscription, lease, leases.schedule_retry(lease, self._service.now_ms(), self._rng.random())
+            )
 
-    async def _post(self, known: Known, lease: Lease, work: list[Linked]) -> None:
+    async def _deliver_webhook(
+        self, subscription: IndexedSubscription, lease: Lease, work: list[StreamProgress]
+    ) -> None:
         """Call the webhook and record the outcome in the subscription's log."""
         try:
-            heard = await self._hear(known, lease, work)
+            outcome = await self._call_webhook(subscription, lease, work)
         except Exception:  # An outcome must always be recorded, or the wake would never be retried.
-            log.exception("unexpected error in webhook delivery", extra={"fields": {"subscription": known.id}})
-            heard = Heard.FAILED
-        self._webhook_outcomes[heard.value] += 1
-        while self._is_led(known):  # After a leadership change, the new leader redelivers the wake.
+            log.exception("unexpected error in webhook delivery", extra={"fields": {"subscription": subscription.id}})
+            outcome = DeliveryOutcome.FAILED
+        self._webhook_outcomes[outcome.value] += 1
+        while self._should_dispatch(subscription):  # After a leadership change, the new leader redelivers the wake.
             try:
-                await self._subscriptions.change(known.id, lambda now: (self._after(now, lease, work, heard), None))
+                await self._service.update(
+                    subscription.id, lambda current: (self._change_for_outcome(current, lease, work, outcome), None)
+                )
             except StorageError as error:
                 self._group.fail(error)
                 return
@@ -313,61 +333,69 @@ class Waking:
                     return
                 log.info(
                     "failed to record webhook outcome; retrying",
-                    extra={"fields": {"subscription": known.id, "error": str(error)}},
+                    extra={"fields": {"subscription": subscription.id, "error": str(error)}},
                 )
-                await asyncio.sleep(AGAIN_S)
+                await asyncio.sleep(RETRY_DELAY_S)
             else:
                 return
 
-    async def _hear(self, known: Known, lease: Lease, work: list[Linked]) -> Heard:
+    async def _call_webhook(
+        self, subscription: IndexedSubscription, lease: Lease, work: list[StreamProgress]
+    ) -> DeliveryOutcome:
         """Send a signed webhook request within the concurrency limits, and classify the response."""
-        made, url = known.settled, known.settled.wanted.webhook
+        definition, url = subscription.checked_definition, subscription.checked_definition.spec.webhook
         assert url is not None
-        host = self._hooks.host_of(url)
-        fields = {"subscription": known.id, "host": host}
-        shares = [Share("host", host, MAX_IN_FLIGHT_PER_HOST)]
+        host = self._sender.normalized_host(url)
+        fields = {"subscription": subscription.id, "host": host}
+        quotas = [Quota("host", host, MAX_IN_FLIGHT_PER_HOST)]
         # Without authentication there are no owners, and all subscriptions would share one limit.
-        if made.owner is not None:
-            shares.append(Share("owner", made.owner, AT_AN_OWNER))
+        if definition.owner is not None:
+            quotas.append(Quota("owner", definition.owner, MAX_IN_FLIGHT_PER_OWNER))
         try:
-            async with self._places.take(*shares):
-                if not self._is_led(known):
+            async with self._limiter.acquire(*quotas):
+                if not self._should_dispatch(subscription):
                     # The subscription was deleted, or leadership moved, while this request was queued.
-                    return Heard.UNREACHED
+                    return DeliveryOutcome.UNREACHABLE
                 key, now_ms = await self._keys.current(), self._clock.wall_ms()
-                token = key.token(known.id, lease.generation, (now_ms + TOKEN_MS) // 1000)
-                body = schemas.encode_webhook(known.id, self._subscriptions.url_of(made), lease, token, work)
-                headers = {"Content-Type": JSON, "Webhook-Signature": key.signature(body, now_ms // 1000)}
-                async with asyncio.timeout(made.wanted.lease_ttl_ms / 1000):
-                    answered = await self._hooks.ask(url, headers, body)
+                token = key.issue_token(subscription.id, lease.generation, (now_ms + TOKEN_TTL_MS) // 1000)
+                body = schemas.encode_webhook(subscription.id, self._service.base_url(definition), lease, token, work)
+                headers = {"Content-Type": JSON, "Webhook-Signature": key.sign_webhook(body, now_ms // 1000)}
+                async with asyncio.timeout(definition.spec.lease_ttl_ms / 1000):
+                    response = await self._sender.post(url, headers, body)
         except TimeoutError:
             log.warning("webhook request timed out", extra={"fields": fields})
-            return Heard.LATE
-        except Unreached as error:
+            return DeliveryOutcome.TIMEOUT
+        except WebhookUnreachableError as error:
             log.warning("webhook is unreachable", extra={"fields": {**fields, "error": str(error)}})
-            return Heard.UNREACHED
-        except (Unanswered, ClusterError) as error:
+            return DeliveryOutcome.UNREACHABLE
+        except (WebhookError, ClusterError) as error:
             log.warning("webhook request failed", extra={"fields": {**fields, "error": str(error)}})
-            return Heard.FAILED
-        if not 200 <= answered.status < 300:
-            log.warning("webhook returned non-2xx status", extra={"fields": {**fields, "status": answered.status}})
-            return Heard.FAILED
-        return Heard.DONE if schemas.is_done(answered.body) else Heard.TAKEN
+            return DeliveryOutcome.FAILED
+        if not 200 <= response.status < 300:
+            log.warning("webhook returned non-2xx status", extra={"fields": {**fields, "status": response.status}})
+            return DeliveryOutcome.FAILED
+        return DeliveryOutcome.DONE if schemas.is_done(response.body) else DeliveryOutcome.ACCEPTED
 
-    def _after(self, now: Known, lease: Lease, work: list[Linked], heard: Heard) -> Change | None:
+    def _change_for_outcome(
+        self, current: IndexedSubscription, lease: Lease, work: list[StreamProgress], outcome: DeliveryOutcome
+    ) -> Change | None:
         """Return the change that records the outcome of a delivery.
 
         Return None if the wake has already ended, or if the worker has called back and the outcome is not ``DONE``.
         """
-        wake, now_ms = now.lease.wake, self._subscriptions.now_ms()
+        wake, now_ms = current.lease.wake, self._service.now_ms()
         if wake is None or lease.wake is None or wake.id != lease.wake.id:
             return None
-        if heard is Heard.DONE:
-            return Change(lease=leases.over(now.lease), links=self._subscriptions.all_done(now, work))
+        if outcome is DeliveryOutcome.DONE:
+            return Change(
+                lease=leases.end_wake(current.lease), links=self._service.links_for_completed_work(current, work)
+            )
         if wake.holder is not None:
             return None
-        if heard is Heard.TAKEN:
-            return Change(lease=leases.heard(now.lease, now_ms, now.settled.wanted.lease_ttl_ms, WORKER))
+        if outcome is DeliveryOutcome.ACCEPTED:
+            return Change(
+                lease=leases.renew(current.lease, now_ms, current.checked_definition.spec.lease_ttl_ms, WEBHOOK_HOLDER)
+            )
         # A worker may have received the request and still be running. Retry with a new wake ID to fence it.
-        wake_id = self._subscriptions.new_wake() if heard is not Heard.UNREACHED else None
-        return Change(lease=leases.failed(now.lease, now_ms, self._random.random(), wake_id))
+        wake_id = self._service.new_wake_id() if outcome is not DeliveryOutcome.UNREACHABLE else None
+        return Change(lease=leases.schedule_retry(current.lease, now_ms, self._rng.random(), wake_id))

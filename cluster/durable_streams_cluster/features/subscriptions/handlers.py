@@ -17,14 +17,14 @@ from durable_streams_client.types import (
     SubscriptionInfo,
     SubscriptionSpec,
 )
-from durable_streams_cluster.auth.scopes import Grants, Operation
+from durable_streams_cluster.auth.scopes import Operation, Scopes
 from durable_streams_cluster.common.clock import Clock
 from durable_streams_cluster.features.subscriptions import patterns, validation
-from durable_streams_cluster.features.subscriptions.dispatcher import TOKEN_MS
+from durable_streams_cluster.features.subscriptions.dispatcher import TOKEN_TTL_MS
 from durable_streams_cluster.features.subscriptions.errors import SubscriptionError
-from durable_streams_cluster.features.subscriptions.index import SLICE, Known
-from durable_streams_cluster.features.subscriptions.model import Wanted
-from durable_streams_cluster.features.subscriptions.service import Subscriptions
+from durable_streams_cluster.features.subscriptions.index import YIELD_EVERY, IndexedSubscription
+from durable_streams_cluster.features.subscriptions.model import CanonicalSpec
+from durable_streams_cluster.features.subscriptions.service import SubscriptionService
 from durable_streams_cluster.features.subscriptions.signing import Keyring
 
 MAX_LISTED_STREAMS = 10_000
@@ -37,7 +37,7 @@ class LocalSubscriptions:
     def __init__(
         self,
         *,
-        service: Subscriptions,
+        service: SubscriptionService,
         keys: Keyring,
         is_webhook_allowed: Callable[[str], bool],
         max_path_bytes: int,
@@ -55,24 +55,26 @@ class LocalSubscriptions:
         """Create a subscription. The principal must be allowed to read every stream that it can match."""
         validation.check_size("url", len(base_url), validation.MAX_URL_BYTES)
         self._validate(name)
-        wanted = validation.normalize_spec(spec, self._max_path_bytes)
-        _require(_missing_scope_for_spec(principal, wanted))
-        if wanted.webhook is not None and not self._is_webhook_allowed(wanted.webhook):
-            reason = f"webhook URL {wanted.webhook!r} is not allowed by webhooks.allow (default: public https URLs)"
+        canonical_spec = validation.normalize_spec(spec, self._max_path_bytes)
+        _require(_missing_scope_for_spec(principal, canonical_spec))
+        if canonical_spec.webhook is not None and not self._is_webhook_allowed(canonical_spec.webhook):
+            reason = (
+                f"webhook URL {canonical_spec.webhook!r} is not allowed by webhooks.allow (default: public https URLs)"
+            )
             raise SubscriptionError("WEBHOOK_URL_REJECTED", reason)
-        created = await self._service.create(name, wanted, base_url, principal.owner)
+        created = await self._service.create(name, canonical_spec, base_url, principal.owner)
         # `get` authorizes again, because an existing subscription may have more links than its spec.
         return await self.get(name, principal), created
 
     async def get(self, name: str, principal: OnBehalfOf) -> SubscriptionInfo:
         """Return a subscription with its streams."""
         self._validate(name)
-        known = await self._service.there(name)
-        _authorize(principal, known)
-        linked = await self._service.all_linked(known, MAX_LISTED_STREAMS)
-        base_url = self._service.url_of(known.settled)
-        streams = tuple(LinkedStream(each.path, each.explicit, each.acked) for each in linked)
-        info = replace(_summary(principal, known), streams=streams)
+        subscription = await self._service.get(name)
+        _authorize(principal, subscription)
+        linked = await self._service.linked_streams(subscription, MAX_LISTED_STREAMS)
+        base_url = self._service.base_url(subscription.checked_definition)
+        streams = tuple(LinkedStream(stream.path, stream.explicit, stream.acked) for stream in linked)
+        info = replace(_summarize(principal, subscription), streams=streams)
         key = await self._keys.current()
         if info.type != "webhook":
             return info
@@ -80,29 +82,31 @@ class LocalSubscriptions:
 
     async def list_all(self, principal: OnBehalfOf) -> list[SubscriptionInfo]:
         """Return the subscriptions that the principal may read, yielding to the event loop periodically."""
-        await self._service.fresh("")
+        await self._service.find("")
         visible = []
-        for number, known in enumerate(sorted(self._service.subscribed.by_name.values(), key=lambda each: each.id), 1):
-            if known.definition is not None and _missing_scope(principal, known) is None:
-                visible.append(_summary(principal, known))
-            if number % SLICE == 0:
+        for count, subscription in enumerate(
+            sorted(self._service.index.by_name.values(), key=lambda entry: entry.id), 1
+        ):
+            if subscription.definition is not None and _missing_scope(principal, subscription) is None:
+                visible.append(_summarize(principal, subscription))
+            if count % YIELD_EVERY == 0:
                 await asyncio.sleep(0)
         return visible
 
     async def delete(self, name: str, principal: OnBehalfOf) -> None:
         """Delete a subscription, or the log of one whose creation never completed."""
         self._validate(name)
-        known = await self._service.fresh(name)
-        if known is not None:
-            if known.definition is not None:
-                _authorize_change(principal, known)
+        subscription = await self._service.find(name)
+        if subscription is not None:
+            if subscription.definition is not None:
+                _authorize_change(principal, subscription)
             await self._service.delete(name)
 
     async def link(self, name: str, paths: Sequence[str], principal: OnBehalfOf) -> None:
         """Link streams that the principal may read."""
         self._validate(name)
         paths = validation.normalize_paths(paths, self._max_path_bytes)
-        _authorize_change(principal, await self._service.there(name))
+        _authorize_change(principal, await self._service.get(name))
         _require(_missing_read_scope(principal, paths))
         await self._service.link(name, paths)
 
@@ -110,19 +114,19 @@ class LocalSubscriptions:
         """Remove explicit links."""
         self._validate(name)
         paths = validation.normalize_paths(paths, self._max_path_bytes)
-        _authorize_change(principal, await self._service.there(name))
+        _authorize_change(principal, await self._service.get(name))
         await self._service.unlink(name, paths)
 
     async def claim(self, name: str, worker: str, principal: OnBehalfOf, idempotency_key: str) -> LeaseGrant:
         """Acquire the lease and issue a worker token for it."""
         self._validate(name, idempotency_key)
         validation.check_worker(worker)
-        _authorize(principal, await self._service.there(name))
+        _authorize(principal, await self._service.get(name))
         lease, work, ttl_ms = await self._service.claim(name, worker, idempotency_key)
         assert lease.wake is not None
-        expires_s = (self._clock.wall_ms() + TOKEN_MS) // 1000
-        token = (await self._keys.current()).token(name, lease.generation, expires_s)
-        streams = tuple(each.to_pending() for each in work)
+        expires_s = (self._clock.wall_ms() + TOKEN_TTL_MS) // 1000
+        token = (await self._keys.current()).issue_token(name, lease.generation, expires_s)
+        streams = tuple(stream.to_pending() for stream in work)
         return LeaseGrant(LeaseRef(name, lease.wake.id, lease.generation, token), streams, ttl_ms / 1000)
 
     async def ack(self, lease: LeaseRef, acks: Sequence[StreamAck], idempotency_key: str, *, done: bool) -> bool:
@@ -164,23 +168,23 @@ class LocalSubscriptions:
         )
 
 
-def _summary(principal: OnBehalfOf, known: Known) -> SubscriptionInfo:
-    made, lease = known.settled, known.lease
+def _summarize(principal: OnBehalfOf, subscription: IndexedSubscription) -> SubscriptionInfo:
+    definition, lease = subscription.checked_definition, subscription.lease
     return SubscriptionInfo(
-        id=known.id,
-        type=made.wanted.type,
+        id=subscription.id,
+        type=definition.spec.type,
         status="failed" if lease.failing else "active",
-        pattern=made.wanted.pattern,
+        pattern=definition.spec.pattern,
         streams=(),
-        webhook=made.wanted.webhook if _owns(principal, known) else None,  # The URL may be a secret.
+        webhook=definition.spec.webhook if _owns(principal, subscription) else None,  # The URL may be a secret.
         jwks_url=None,
-        wake_stream=made.wanted.wake_stream,
-        lease_s=made.wanted.lease_ttl_ms / 1000,
-        description=made.wanted.description,
-        pending=bool(known.pending),
+        wake_stream=definition.spec.wake_stream,
+        lease_s=definition.spec.lease_ttl_ms / 1000,
+        description=definition.spec.description,
+        pending=bool(subscription.pending),
         holder=lease.wake.holder if lease.wake is not None else None,
         generation=lease.generation,
-        created_at_ms=made.at_ms,
+        created_at_ms=definition.created_at_ms,
         signing_key_id=None,
     )
 
@@ -188,14 +192,14 @@ def _summary(principal: OnBehalfOf, known: Known) -> SubscriptionInfo:
 # ------------------------------------------------------------------------------------------------------- authorization
 
 
-def _authorize(principal: OnBehalfOf, known: Known) -> None:
+def _authorize(principal: OnBehalfOf, subscription: IndexedSubscription) -> None:
     """Check that the principal may read the subscription and claim its work."""
-    _require(_missing_scope(principal, known))
+    _require(_missing_scope(principal, subscription))
 
 
-def _authorize_change(principal: OnBehalfOf, known: Known) -> None:
-    _authorize(principal, known)
-    if not _owns(principal, known):
+def _authorize_change(principal: OnBehalfOf, subscription: IndexedSubscription) -> None:
+    _authorize(principal, subscription)
+    if not _owns(principal, subscription):
         raise SubscriptionError("FORBIDDEN", "only the owner of a subscription or an admin may modify it")
 
 
@@ -204,38 +208,41 @@ def _require(missing_scope: str | None) -> None:
         raise SubscriptionError("FORBIDDEN", f"permission denied: the token lacks the required scope: {missing_scope}")
 
 
-def _owns(principal: OnBehalfOf, known: Known) -> bool:
-    owner = known.settled.owner
-    return owner is None or owner == principal.owner or _grants(principal.scopes).is_admin
+def _owns(principal: OnBehalfOf, subscription: IndexedSubscription) -> bool:
+    owner = subscription.checked_definition.owner
+    return owner is None or owner == principal.owner or _parse_scopes(principal.scopes).is_admin
 
 
-def _missing_scope(principal: OnBehalfOf, known: Known) -> str | None:
+def _missing_scope(principal: OnBehalfOf, subscription: IndexedSubscription) -> str | None:
     """Return a scope that the principal lacks for the spec or for a stream that was linked later."""
-    return _missing_scope_for_spec(principal, known.settled.wanted) or _missing_read_scope(
-        principal, known.explicit_paths
+    return _missing_scope_for_spec(principal, subscription.checked_definition.spec) or _missing_read_scope(
+        principal, subscription.explicit_paths
     )
 
 
 def _missing_read_scope(principal: OnBehalfOf, paths: Iterable[str]) -> str | None:
-    grants = _grants(principal.scopes)
-    return next((f"read:{quote(path)}" for path in paths if not grants.allow("read", path)), None)
+    scopes = _parse_scopes(principal.scopes)
+    return next((f"read:{quote(path)}" for path in paths if not scopes.allows("read", path)), None)
 
 
-def _missing_scope_for_spec(principal: OnBehalfOf, wanted: Wanted) -> str | None:
-    needed: list[tuple[Operation, str]] = [("read", path) for path in wanted.streams]
-    if wanted.pattern is not None:
-        prefix = patterns.beginning(wanted.pattern)
-        needed.append(("read", prefix if prefix == wanted.pattern else f"{prefix}/" if prefix else ""))
-        if prefix and wanted.pattern.removeprefix(prefix).startswith("/**"):  # `**` also matches zero segments.
-            needed.append(("read", prefix))
-    if wanted.wake_stream is not None:
+def _missing_scope_for_spec(principal: OnBehalfOf, spec: CanonicalSpec) -> str | None:
+    required: list[tuple[Operation, str]] = [("read", path) for path in spec.streams]
+    if spec.pattern is not None:
+        prefix = patterns.literal_prefix(spec.pattern)
+        required.append(("read", prefix if prefix == spec.pattern else f"{prefix}/" if prefix else ""))
+        if prefix and spec.pattern.removeprefix(prefix).startswith("/**"):  # `**` also matches zero segments.
+            required.append(("read", prefix))
+    if spec.wake_stream is not None:
         # Once a stream is used as a wake stream, no subscription's pattern matches it any more. Require the create
         # scope too, so that a principal with only the append scope cannot hide a stream from other subscribers.
-        needed += [("create", wanted.wake_stream), ("append", wanted.wake_stream)]
-    grants = _grants(principal.scopes)
-    return next((f"{each}:{quote(path) or '*'}" for each, path in needed if not grants.allow(each, path)), None)
+        required += [("create", spec.wake_stream), ("append", spec.wake_stream)]
+    scopes = _parse_scopes(principal.scopes)
+    return next(
+        (f"{operation}:{quote(path) or '*'}" for operation, path in required if not scopes.allows(operation, path)),
+        None,
+    )
 
 
 @lru_cache(maxsize=256)
-def _grants(scopes: tuple[str, ...]) -> Grants:
-    return Grants(scopes)
+def _parse_scopes(scopes: tuple[str, ...]) -> Scopes:
+    return Scopes(scopes)

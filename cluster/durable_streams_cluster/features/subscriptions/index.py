@@ -14,30 +14,30 @@ from msgspec.structs import replace
 
 from durable_streams_cluster.api.interface import Page
 from durable_streams_cluster.common.errors import StorageError
-from durable_streams_cluster.common.limits import RESERVED
+from durable_streams_cluster.common.limits import RESERVED_PREFIX
 from durable_streams_cluster.driver.handle import GroupHandle
 from durable_streams_cluster.features.subscriptions import model, patterns
-from durable_streams_cluster.features.subscriptions.model import Change, Link, Made, Subscription
-from durable_streams_cluster.features.subscriptions.patterns import Patterns
-from durable_streams_cluster.service.local import LocalStreams
+from durable_streams_cluster.features.subscriptions.model import Change, Definition, Link, Subscription
+from durable_streams_cluster.features.subscriptions.patterns import PatternTrie
+from durable_streams_cluster.service.local import LocalStreamService
 from durable_streams_cluster.streams.metadata import StreamMeta, StreamRef
 from durable_streams_cluster.streams.offsets import START, Offset
 
-LOGS = f"{RESERVED}subscriptions/"
-SLICE = 100
+LOG_PREFIX = f"{RESERVED_PREFIX}subscriptions/"
+YIELD_EVERY = 100
 """Number of streams to process before yielding to the event loop."""
 
 log = logging.getLogger(__name__)
 
 
-class Known(Subscription):
+class IndexedSubscription(Subscription):
     """A subscription together with its log position and its pending streams."""
 
     __slots__ = ("explicit_paths", "log_path", "offset", "pending", "ref")
 
     def __init__(self, name: str, ref: StreamRef) -> None:
         super().__init__(name)
-        self.log_path = LOGS + name
+        self.log_path = LOG_PREFIX + name
         self.ref = ref
         """The log stream. A subscription that is recreated under the same name has a different one."""
         self.offset: Offset = START
@@ -48,292 +48,303 @@ class Known(Subscription):
         """Paths of the streams with unacknowledged data, in order of discovery."""
 
     @property
-    def settled(self) -> Made:
+    def checked_definition(self) -> Definition:
         """The definition, for callers that know that the subscription has been fully created."""
         assert self.definition is not None
         return self.definition
 
 
-class Subscribed:
+class SubscriptionIndex:
     """Index that follows the subscription logs and tracks which streams have pending work."""
 
-    def __init__(self, group: GroupHandle, streams: LocalStreams) -> None:
+    def __init__(self, group: GroupHandle, streams: LocalStreamService) -> None:
         self._group = group
         self._view = group.view
         self._streams = streams
-        self.by_name: dict[str, Known] = {}
+        self.by_name: dict[str, IndexedSubscription] = {}
         """All subscriptions that have a log, including those whose creation is incomplete."""
-        self.on_change: list[Callable[[Known], object]] = []
+        self.on_change: list[Callable[[IndexedSubscription], object]] = []
         """Callbacks to invoke with a subscription whenever it changes or is removed."""
-        self._patterns = Patterns()
-        self._named: dict[str, dict[str, None]] = {}
+        self._patterns = PatternTrie()
+        self._explicit_links: dict[str, dict[str, None]] = {}
         """Names of the subscriptions that link a stream explicitly, by stream path."""
-        self._moved: dict[str | asyncio.Future[None], None] = {}
+        self._queue: dict[str | asyncio.Future[None], None] = {}
         """Queue of changed paths. A future in the queue is resolved once all earlier entries are processed."""
-        self._all_moved = True
-        self._some = asyncio.Event()
-        self._some.set()
-        self._learner: asyncio.Task[None] | None = None
-        self._looked = 0
-        self._wakes: Counter[str] = Counter()
+        self._needs_rebuild = True
+        self._wakeup = asyncio.Event()
+        self._wakeup.set()
+        self._update_task: asyncio.Task[None] | None = None
+        self._processed_count = 0
+        self._wake_streams: Counter[str] = Counter()
         """Number of subscriptions that use each wake stream, by path."""
-        group.notifier.subscribe(self._on_moved)
-        group.notifier.subscribe_to_resets(self._on_all_moved)
+        group.notifier.subscribe(self._on_stream_changed)
+        group.notifier.subscribe_to_resets(self._schedule_rebuild)
 
-    def _on_moved(self, path: str) -> None:
-        if path.startswith(LOGS) or (self.by_name and not path.startswith(RESERVED)):
-            self._moved[path] = None
-            self._some.set()
+    def _on_stream_changed(self, path: str) -> None:
+        if path.startswith(LOG_PREFIX) or (self.by_name and not path.startswith(RESERVED_PREFIX)):
+            self._queue[path] = None
+            self._wakeup.set()
 
-    def _on_all_moved(self) -> None:
-        self._all_moved = True
-        self._some.set()
+    def _schedule_rebuild(self) -> None:
+        self._needs_rebuild = True
+        self._wakeup.set()
 
-    def _paths(self, beginning: str) -> Iterator[str]:
+    def _scan_paths(self, prefix: str) -> Iterator[str]:
         after = ""
-        while paths := self._view.paths(beginning, after, SLICE):
+        while paths := self._view.paths(prefix, after, YIELD_EVERY):
             yield from paths
             after = paths[-1]
 
     async def run(self) -> None:
         """Keep the index up to date, from node startup until cancelled."""
         while True:
-            await self._some.wait()
-            self._some.clear()
+            await self._wakeup.wait()
+            self._wakeup.clear()
             try:
-                await self.learn()
+                await self.catch_up()
             except StorageError as error:
                 self._group.fail(error)
             except Exception:  # The content of a log must never crash the node.
                 log.exception("failed to update subscription index; rebuilding")
                 await asyncio.sleep(1)
 
-    async def learn(self) -> None:
+    async def catch_up(self) -> None:
         """Wait until the index reflects everything that the local replica had applied at the time of the call.
 
         Later changes are not awaited, because under continuous writes the queue might never become empty.
         """
-        learner = self._learner
-        if not (self._moved or self._all_moved) and (learner is None or learner.done()):
+        task = self._update_task
+        if not (self._queue or self._needs_rebuild) and (task is None or task.done()):
             return
-        known: asyncio.Future[None] = asyncio.get_running_loop().create_future()
-        self._moved[known] = None
-        if learner is None or learner.done():
+        waiter: asyncio.Future[None] = asyncio.get_running_loop().create_future()
+        self._queue[waiter] = None
+        if task is None or task.done():
             # Process the queue in a shared task. The caller may be cancelled, and other callers depend on the work that
             # it started.
-            learner = self._learner = asyncio.ensure_future(self._learn())
-            learner.add_done_callback(self._learned)
-        await known
+            task = self._update_task = asyncio.ensure_future(self._process_queue())
+            task.add_done_callback(self._on_update_done)
+        await waiter
 
-    def _learned(self, learner: "asyncio.Task[None]") -> None:
-        if self._learner is learner:
-            self._learner = None
-        failure = learner.exception() if not learner.cancelled() else None
+    def _on_update_done(self, task: "asyncio.Task[None]") -> None:
+        if self._update_task is task:
+            self._update_task = None
+        failure = task.exception() if not task.cancelled() else None
         if failure is None:
             return
-        self._on_all_moved()
-        for known in self._waiting():
-            del self._moved[known]
-            if not known.done():
-                known.set_exception(failure)
+        self._schedule_rebuild()
+        for waiter in self._waiters():
+            del self._queue[waiter]
+            if not waiter.done():
+                waiter.set_exception(failure)
 
-    def _waiting(self) -> "list[asyncio.Future[None]]":
-        return [each for each in self._moved if isinstance(each, asyncio.Future)]
+    def _waiters(self) -> "list[asyncio.Future[None]]":
+        return [entry for entry in self._queue if isinstance(entry, asyncio.Future)]
 
-    async def _learn(self) -> None:
-        while self._moved or self._all_moved:
-            if self._all_moved:
-                self._begin_anew()
+    async def _process_queue(self) -> None:
+        while self._queue or self._needs_rebuild:
+            if self._needs_rebuild:
+                self._rebuild()
                 continue
-            path = next(iter(self._moved))
-            del self._moved[path]
+            path = next(iter(self._queue))
+            del self._queue[path]
             if isinstance(path, asyncio.Future):
                 if not path.done():
                     path.set_result(None)
                 continue
-            if path.startswith(LOGS):
-                await self._read(path[len(LOGS) :])
+            if path.startswith(LOG_PREFIX):
+                await self._apply_log(path[len(LOG_PREFIX) :])
             else:
-                await self._look(path)
-            await self._yield()
+                await self._refresh_stream(path)
+            await self._maybe_yield()
 
-    def _begin_anew(self) -> None:
+    def _rebuild(self) -> None:
         """Clear the index and queue all subscription logs for reading."""
-        self._all_moved = False
-        for known in list(self.by_name.values()):
-            self._forget(known)
-        self._moved = dict.fromkeys([*self._paths(LOGS), *self._waiting()])
+        self._needs_rebuild = False
+        for subscription in list(self.by_name.values()):
+            self._remove(subscription)
+        self._queue = dict.fromkeys([*self._scan_paths(LOG_PREFIX), *self._waiters()])
 
     # ---------------------------------------------------------------------------------------------------------- logs
 
-    async def _read(self, name: str) -> None:
+    async def _apply_log(self, name: str) -> None:
         """Apply the new records of a subscription's log."""
-        found, known = self._streams.lifetimes.here(LOGS + name), self.by_name.get(name)
-        if known is not None and not (isinstance(found, tuple) and found[0] == known.ref):
-            self._forget(known)
-            known = None
-        if not isinstance(found, tuple):
+        stream, subscription = self._streams.expiry.lookup_local(LOG_PREFIX + name), self.by_name.get(name)
+        if subscription is not None and not (isinstance(stream, tuple) and stream[0] == subscription.ref):
+            self._remove(subscription)
+            subscription = None
+        if not isinstance(stream, tuple):
             return
-        if known is None:
-            known = self.by_name[name] = Known(name, found[0])
+        if subscription is None:
+            subscription = self.by_name[name] = IndexedSubscription(name, stream[0])
         try:
-            said = await self._news(known)
+            changes = await self._read_changes(subscription)
         except ValueError:  # The content of a log must never crash the node.
             log.exception("invalid subscription log; subscription disabled", extra={"fields": {"subscription": name}})
-            self._forget(known)
+            self._remove(subscription)
             return
-        if any(change.anew for change in said):
-            self._leave(known)
-        paths = dict.fromkeys(path for change in said for path in change.links)
-        begins = known.definition is None
-        for change in said:
-            known.take(change)
+        if any(change.reset for change in changes):
+            self._unindex(subscription)
+        paths = dict.fromkeys(path for change in changes for path in change.links)
+        is_new = subscription.definition is None
+        for change in changes:
+            subscription.apply(change)
         # After a restore from backup, the original cluster may have issued higher generations. Skip past them, so that
         # no generation is issued twice.
-        lost = self._view.group_state().lost_floor
-        if known.lease.generation < lost:
-            known.lease = replace(known.lease, generation=lost)
-        if known.definition is not None and begins and (wake_stream := known.definition.wanted.wake_stream) is not None:
-            self._wakes[wake_stream] += 1
-            self._moved[wake_stream] = None  # Patterns no longer match this stream, so re-evaluate it.
-        if known.definition is not None:
-            if begins:
-                paths = dict.fromkeys(path for path, link in known.links.items() if link.explicit)
-                await self._judge_matching(known, known.definition.wanted.pattern)
+        min_generation = self._view.group_state().lost_floor
+        if subscription.lease.generation < min_generation:
+            subscription.lease = replace(subscription.lease, generation=min_generation)
+        if (
+            subscription.definition is not None
+            and is_new
+            and (wake_stream := subscription.definition.spec.wake_stream) is not None
+        ):
+            self._wake_streams[wake_stream] += 1
+            self._queue[wake_stream] = None  # Patterns no longer match this stream, so re-evaluate it.
+        if subscription.definition is not None:
+            if is_new:
+                paths = dict.fromkeys(path for path, link in subscription.links.items() if link.explicit)
+                await self._index_pattern(subscription, subscription.definition.spec.pattern)
             for path in paths:
-                await self._judge_first(known, path)
-            self._tell(known)
+                await self._index_link(subscription, path)
+            self._notify(subscription)
 
-    async def _news(self, known: Known) -> list[Change]:
+    async def _read_changes(self, subscription: IndexedSubscription) -> list[Change]:
         """Read and return the changes that were appended to a subscription's log since the last read."""
-        said: list[Change] = []
+        changes: list[Change] = []
         while True:
-            page = await self._streams.read(known.log_path, known.offset, fresh=False)
+            page = await self._streams.read(subscription.log_path, subscription.offset, linearizable=False)
             if not isinstance(page, Page):
-                return said  # The log was deleted. The deletion triggers its own notification.
+                return changes  # The log was deleted. The deletion triggers its own notification.
             for body in page.bodies:
-                said += model.decode(body)
-            known.offset = page.next
+                changes += model.decode(body)
+            subscription.offset = page.next
             if page.up_to_date:
-                return said
+                return changes
 
     async def matching_paths(self, pattern: str) -> AsyncIterator[str]:
         """Yield the paths of the streams that match a pattern.
 
         The scan yields to the event loop periodically, even if few paths match.
         """
-        only = Patterns()
-        only.add(pattern, "")
-        for number, path in enumerate(self._paths(patterns.beginning(pattern)), 1):
-            if only.concerned(path) and not path.startswith(RESERVED):
+        matcher = PatternTrie()
+        matcher.add(pattern, "")
+        for count, path in enumerate(self._scan_paths(patterns.literal_prefix(pattern)), 1):
+            if matcher.match(path) and not path.startswith(RESERVED_PREFIX):
                 yield path
-            if number % SLICE == 0:
+            if count % YIELD_EVERY == 0:
                 await asyncio.sleep(0)
 
-    async def _judge_matching(self, known: Known, pattern: str | None) -> None:
+    async def _index_pattern(self, subscription: IndexedSubscription, pattern: str | None) -> None:
         if pattern is not None:
-            self._patterns.add(pattern, known.id)
+            self._patterns.add(pattern, subscription.id)
             async for path in self.matching_paths(pattern):
-                await self._judge_first(known, path)
+                await self._index_link(subscription, path)
 
-    async def _judge_first(self, known: Known, path: str) -> None:
-        self._name(known, path)
-        self.judge(known, path)
-        await self._yield()
+    async def _index_link(self, subscription: IndexedSubscription, path: str) -> None:
+        self._update_explicit_link(subscription, path)
+        self.refresh_pending(subscription, path)
+        await self._maybe_yield()
 
-    def _name(self, known: Known, path: str) -> None:
+    def _update_explicit_link(self, subscription: IndexedSubscription, path: str) -> None:
         """Update the index of explicit links for one subscription and path."""
-        link = known.links.get(path)
+        link = subscription.links.get(path)
         if link is not None and link.explicit:
-            known.explicit_paths[path] = None
-            self._named.setdefault(path, {})[known.id] = None
-        elif path in known.explicit_paths:
-            del known.explicit_paths[path]
-            self._named[path].pop(known.id, None)
-            if not self._named[path]:
-                del self._named[path]
+            subscription.explicit_paths[path] = None
+            self._explicit_links.setdefault(path, {})[subscription.id] = None
+        elif path in subscription.explicit_paths:
+            del subscription.explicit_paths[path]
+            self._explicit_links[path].pop(subscription.id, None)
+            if not self._explicit_links[path]:
+                del self._explicit_links[path]
 
-    def _leave(self, known: Known) -> None:
+    def _unindex(self, subscription: IndexedSubscription) -> None:
         """Remove a subscription's pattern, links and wake stream from the index, and clear its definition."""
-        if known.definition is not None and known.definition.wanted.pattern is not None:
-            self._patterns.remove(known.definition.wanted.pattern, known.id)
-        if known.definition is not None and (wake_stream := known.definition.wanted.wake_stream) is not None:
-            self._wakes[wake_stream] -= 1
-            if not self._wakes[wake_stream]:
-                del self._wakes[wake_stream]
-                self._moved[wake_stream] = None
-        paths, known.links, known.definition = list(known.links), {}, None
+        if subscription.definition is not None and subscription.definition.spec.pattern is not None:
+            self._patterns.remove(subscription.definition.spec.pattern, subscription.id)
+        if (
+            subscription.definition is not None
+            and (wake_stream := subscription.definition.spec.wake_stream) is not None
+        ):
+            self._wake_streams[wake_stream] -= 1
+            if not self._wake_streams[wake_stream]:
+                del self._wake_streams[wake_stream]
+                self._queue[wake_stream] = None
+        paths, subscription.links, subscription.definition = list(subscription.links), {}, None
         for path in paths:
-            self._name(known, path)
-        known.pending.clear()
+            self._update_explicit_link(subscription, path)
+        subscription.pending.clear()
 
-    def _forget(self, known: Known) -> None:
-        self._leave(known)
-        del self.by_name[known.id]
-        self._tell(known)
+    def _remove(self, subscription: IndexedSubscription) -> None:
+        self._unindex(subscription)
+        del self.by_name[subscription.id]
+        self._notify(subscription)
 
     # ------------------------------------------------------------------------------------------------------- streams
 
-    async def _look(self, path: str) -> None:
+    async def _refresh_stream(self, path: str) -> None:
         """Re-evaluate a changed stream for every subscription that covers it."""
-        for name in dict.fromkeys((*self._patterns.concerned(path), *self._named.get(path, ()))):
-            known = self.by_name.get(name)  # The subscription may have been removed while this task yielded.
-            if known is not None and self.judge(known, path):
-                self._tell(known)
-            await self._yield()
+        for name in dict.fromkeys((*self._patterns.match(path), *self._explicit_links.get(path, ()))):
+            subscription = self.by_name.get(name)  # The subscription may have been removed while this task yielded.
+            if subscription is not None and self.refresh_pending(subscription, path):
+                self._notify(subscription)
+            await self._maybe_yield()
 
-    async def _yield(self) -> None:
+    async def _maybe_yield(self) -> None:
         """Yield to the event loop periodically, because thousands of subscriptions may cover one stream."""
-        self._looked += 1
-        if self._looked % SLICE == 0:
+        self._processed_count += 1
+        if self._processed_count % YIELD_EVERY == 0:
             await asyncio.sleep(0)
 
-    def _tell(self, known: Known) -> None:
-        for told in self.on_change:
-            told(known)
+    def _notify(self, subscription: IndexedSubscription) -> None:
+        for callback in self.on_change:
+            callback(subscription)
 
-    def concerns(self, known: Known, path: str) -> bool:
+    def covers(self, subscription: IndexedSubscription, path: str) -> bool:
         """Return whether a path is linked explicitly or by pattern. The stream does not have to exist."""
-        return known.id in self._named.get(path, ()) or self.fits(known, path)
+        return subscription.id in self._explicit_links.get(path, ()) or self.matches_pattern(subscription, path)
 
-    def fits(self, known: Known, path: str) -> bool:
+    def matches_pattern(self, subscription: IndexedSubscription, path: str) -> bool:
         """Return whether the subscription's pattern matches a path.
 
         Wake streams never match. Otherwise, two subscriptions to ``**`` would wake each other in an endless loop.
         """
-        return path not in self._wakes and known.id in self._patterns.concerned(path)
+        return path not in self._wake_streams and subscription.id in self._patterns.match(path)
 
-    def judge(self, known: Known, path: str) -> bool:
+    def refresh_pending(self, subscription: IndexedSubscription, path: str) -> bool:
         """Recompute whether a stream has pending work, and return whether that status changed."""
-        found, link = self._streams.lifetimes.here(path), known.links.get(path)
-        if not isinstance(found, tuple) and link is not None and not link.explicit:
-            del known.links[path]  # A stream that is recreated at this path starts unacknowledged.
-        is_pending = isinstance(found, tuple) and found[1].tail > done(link, *found) and self.concerns(known, path)
-        if is_pending == (path in known.pending):
+        stream, link = self._streams.expiry.lookup_local(path), subscription.links.get(path)
+        if not isinstance(stream, tuple) and link is not None and not link.explicit:
+            del subscription.links[path]  # A stream that is recreated at this path starts unacknowledged.
+        is_pending = (
+            isinstance(stream, tuple)
+            and stream[1].tail > acked_position(link, *stream)
+            and self.covers(subscription, path)
+        )
+        if is_pending == (path in subscription.pending):
             return False
         if is_pending:
-            known.pending[path] = None
+            subscription.pending[path] = None
         else:
-            del known.pending[path]
+            del subscription.pending[path]
         return True
 
-    def has_pending(self, known: Known) -> bool:
+    def has_pending(self, subscription: IndexedSubscription) -> bool:
         """Return whether the subscription has pending work.
 
         Pending streams are checked again here, because retention trims a stream without a notification.
         """
-        while known.pending:
-            path = next(iter(known.pending))
-            self.judge(known, path)
-            if path in known.pending:
+        while subscription.pending:
+            path = next(iter(subscription.pending))
+            self.refresh_pending(subscription, path)
+            if path in subscription.pending:
                 return True
         return False
 
 
-def done(link: Link | None, ref: StreamRef, meta: StreamMeta) -> int:
+def acked_position(link: Link | None, ref: StreamRef, meta: StreamMeta) -> int:
     """Return the byte position up to which a stream needs no processing.
 
     This covers data that was acknowledged, predates the link, was inherited by a fork, or was trimmed by retention.
     """
-    begins = max(meta.head, meta.parent.at if meta.parent is not None else 0)
-    return max(begins, link.acked) if link is not None and link.stream == ref.id else begins
+    start = max(meta.head, meta.parent.at if meta.parent is not None else 0)
+    return max(start, link.acked) if link is not None and link.stream_id == ref.id else start

@@ -13,7 +13,7 @@ from msgspec.structs import replace
 
 from durable_streams_cluster.features.subscriptions.errors import SubscriptionError
 
-FIRST_RETRY_MS, MAX_RETRY_DELAY_MS = 1_000, 60_000
+MIN_RETRY_DELAY_MS, MAX_RETRY_DELAY_MS = 1_000, 60_000
 """Bounds of the exponential backoff after a failed delivery (PROTOCOL 7.1)."""
 JITTER = 0.2
 MAX_REDELIVERY_DELAY_MS = 600_000
@@ -33,7 +33,7 @@ class Wake(msgspec.Struct, frozen=True, omit_defaults=True):
     """Name of the worker that claimed the wake."""
     tries: int = 0
     """Number of earlier delivery attempts."""
-    by: str = msgspec.field(default="", name="by")
+    claim_key: str = msgspec.field(default="", name="by")
     """Idempotency key of the request that claimed the wake."""
 
 
@@ -53,13 +53,15 @@ class Lease(msgspec.Struct, frozen=True, omit_defaults=True):
     """Idempotency key of the request that ended the last wake."""
 
 
-def woken(lease: Lease, wake_id: str, now_ms: int) -> Lease:
+def start_wake(lease: Lease, wake_id: str, now_ms: int) -> Lease:
     """Start an unclaimed wake with the next generation. It is due for delivery immediately."""
     assert lease.wake is None
     return Lease(lease.generation + 1, Wake(wake_id, now_ms))
 
 
-def claimed(lease: Lease, worker: str, wake_id: str, now_ms: int, ttl_ms: int, *, pending: bool, by: str) -> Lease:
+def claim(
+    lease: Lease, worker: str, wake_id: str, now_ms: int, ttl_ms: int, *, has_pending: bool, idempotency_key: str
+) -> Lease:
     """Grant the lease to a worker (PROTOCOL 7.2).
 
     Args:
@@ -68,8 +70,8 @@ def claimed(lease: Lease, worker: str, wake_id: str, now_ms: int, ttl_ms: int, *
         wake_id: ID for the new wake, used only if there is no unclaimed wake.
         now_ms: Current cluster time.
         ttl_ms: Duration of the lease.
-        pending: Whether the subscription has pending work.
-        by: Idempotency key of the request. A retry of a granted claim succeeds again, because the worker may not have
+        has_pending: Whether the subscription has pending work.
+        idempotency_key: Idempotency key of the request. A retry of a granted claim succeeds again, because the worker may not have
             received the first response.
 
     Raises:
@@ -77,7 +79,7 @@ def claimed(lease: Lease, worker: str, wake_id: str, now_ms: int, ttl_ms: int, *
     """
     wake = lease.wake
     if wake is not None and wake.holder is not None and now_ms < wake.due_ms:
-        if by and wake.by == by:
+        if idempotency_key and wake.claim_key == idempotency_key:
             # The worker starts only now, so it gets a full TTL.
             return replace(lease, wake=replace(wake, due_ms=now_ms + ttl_ms))
         raise SubscriptionError(
@@ -86,14 +88,14 @@ def claimed(lease: Lease, worker: str, wake_id: str, now_ms: int, ttl_ms: int, *
             holder=wake.holder,
             generation=lease.generation,
         )
-    if not pending:
+    if not has_pending:
         raise SubscriptionError("NO_PENDING_WORK", "subscription has no pending work")
     if wake is None or wake.holder is not None:
-        return Lease(lease.generation + 1, Wake(wake_id, now_ms + ttl_ms, worker, by=by))
-    return Lease(lease.generation, replace(wake, holder=worker, due_ms=now_ms + ttl_ms, by=by))
+        return Lease(lease.generation + 1, Wake(wake_id, now_ms + ttl_ms, worker, claim_key=idempotency_key))
+    return Lease(lease.generation, replace(wake, holder=worker, due_ms=now_ms + ttl_ms, claim_key=idempotency_key))
 
 
-def check(lease: Lease, generation: int, wake_id: str) -> Wake:
+def check_not_fenced(lease: Lease, generation: int, wake_id: str) -> Wake:
     """Return the wake that a worker refers to. Raises ``FENCED`` if it has ended (PROTOCOL 7.3)."""
     wake = lease.wake
     if wake is None or (lease.generation, wake.id) != (generation, wake_id):
@@ -101,47 +103,49 @@ def check(lease: Lease, generation: int, wake_id: str) -> Wake:
     return wake
 
 
-def heard(lease: Lease, now_ms: int, ttl_ms: int, worker: str) -> Lease:
+def renew(lease: Lease, now_ms: int, ttl_ms: int, worker: str) -> Lease:
     """Extend the lease to ``ttl_ms`` from now. If the wake is unclaimed, ``worker`` becomes its holder."""
     assert lease.wake is not None
     wake = replace(lease.wake, holder=lease.wake.holder or worker, due_ms=now_ms + ttl_ms, tries=0)
     return Lease(lease.generation, wake)
 
 
-def over(lease: Lease, by: str = "") -> Lease:
+def end_wake(lease: Lease, idempotency_key: str = "") -> Lease:
     """End the wake on completion, release or expiry. The idempotency key identifies the request, if there is one."""
-    return Lease(lease.generation, ended_by=by)
+    return Lease(lease.generation, ended_by=idempotency_key)
 
 
-def failed(lease: Lease, now_ms: int, luck: float, wake_id: str | None = None) -> Lease:
+def schedule_retry(lease: Lease, now_ms: int, random_fraction: float, wake_id: str | None = None) -> Lease:
     """Record a failed delivery and schedule the next attempt with exponential backoff.
 
     Args:
         lease: The current lease, whose wake is unclaimed.
         now_ms: Current cluster time.
-        luck: Random number between 0 and 1 that determines the jitter.
+        random_fraction: Random number between 0 and 1 that determines the jitter.
         wake_id: ID of a replacement wake with the next generation. Pass it to fence a worker that may have received the
             failed delivery.
     """
     wake = lease.wake
     assert wake is not None
-    wait_ms = min(FIRST_RETRY_MS << min(wake.tries, 16), MAX_RETRY_DELAY_MS) * (1 + JITTER * (2 * luck - 1))
+    delay_ms = min(MIN_RETRY_DELAY_MS << min(wake.tries, 16), MAX_RETRY_DELAY_MS) * (
+        1 + JITTER * (2 * random_fraction - 1)
+    )
     generation = lease.generation + (wake_id is not None)
-    return Lease(generation, Wake(wake_id or wake.id, now_ms + int(wait_ms), None, wake.tries + 1), failing=True)
+    return Lease(generation, Wake(wake_id or wake.id, now_ms + int(delay_ms), None, wake.tries + 1), failing=True)
 
 
-def anew(lease: Lease, wake_id: str) -> Lease:
+def replace_wake(lease: Lease, wake_id: str) -> Lease:
     """Give the wake a new ID and generation, which fences any worker that may have received it."""
     assert lease.wake is not None
     return replace(lease, generation=lease.generation + 1, wake=replace(lease.wake, id=wake_id))
 
 
-def told_again(lease: Lease, now_ms: int) -> Lease:
+def schedule_redelivery(lease: Lease, now_ms: int) -> Lease:
     """Make an unclaimed wake due again, so that another event is appended to the wake stream."""
     assert lease.wake is not None
     return replace(lease, wake=replace(lease.wake, tries=lease.wake.tries + 1, due_ms=now_ms))
 
 
-def patience_ms(wake: Wake, ttl_ms: int) -> int:
+def redelivery_delay_ms(wake: Wake, ttl_ms: int) -> int:
     """Return how long to wait for a claim before the wake event is repeated."""
     return min(ttl_ms << min(wake.tries, 16), max(MAX_REDELIVERY_DELAY_MS, ttl_ms))

@@ -14,68 +14,71 @@ from contextlib import asynccontextmanager
 from typing import NamedTuple
 
 
-class Share(NamedTuple):
+class Quota(NamedTuple):
     """A concurrency limit for one key, such as a host or an owner."""
 
     kind: str
     name: str
-    most: int
+    limit: int
     """Maximum number of concurrent holders for this kind and name."""
 
 
-class Places:
+class ConcurrencyLimiter:
     """Limiter that serves requests for the same quotas in FIFO order, and different sets of quotas round-robin."""
 
-    def __init__(self, most: int) -> None:
+    def __init__(self, limit: int) -> None:
         """Create a limiter that allows ``limit`` concurrent holders in total."""
-        self._most = most
-        self._all = 0
-        self._taken: Counter[Share] = Counter()
-        self._waiting: dict[tuple[Share, ...], deque[asyncio.Future[None]]] = {}
+        self._limit = limit
+        self._in_use = 0
+        self._in_use_by_quota: Counter[Quota] = Counter()
+        self._waiters: dict[tuple[Quota, ...], deque[asyncio.Future[None]]] = {}
 
     @asynccontextmanager
-    async def take(self, *shares: Share) -> AsyncIterator[None]:
+    async def acquire(self, *quotas: Quota) -> AsyncIterator[None]:
         """Hold one global slot and one slot of each quota, acquired atomically."""
-        if shares in self._waiting or not self._has_room(shares):
-            turn: asyncio.Future[None] = asyncio.get_running_loop().create_future()
-            self._waiting.setdefault(shares, deque()).append(turn)
+        if quotas in self._waiters or not self._has_capacity(quotas):
+            waiter: asyncio.Future[None] = asyncio.get_running_loop().create_future()
+            self._waiters.setdefault(quotas, deque()).append(waiter)
             try:
-                await turn
+                await waiter
             except asyncio.CancelledError:
-                if not turn.cancelled():  # The slots were granted just before the cancellation.
-                    self._give_back(shares)
+                if not waiter.cancelled():  # The slots were granted just before the cancellation.
+                    self._release(quotas)
                 raise
         else:
-            self._give(shares)
+            self._grant(quotas)
         try:
             yield
         finally:
-            self._give_back(shares)
+            self._release(quotas)
 
-    def _has_room(self, shares: tuple[Share, ...]) -> bool:
-        return self._all < self._most and all(self._taken[each] < each.most for each in shares)
+    def _has_capacity(self, quotas: tuple[Quota, ...]) -> bool:
+        return self._in_use < self._limit and all(self._in_use_by_quota[quota] < quota.limit for quota in quotas)
 
-    def _give(self, shares: tuple[Share, ...]) -> None:
-        self._all += 1
-        self._taken.update(shares)
+    def _grant(self, quotas: tuple[Quota, ...]) -> None:
+        self._in_use += 1
+        self._in_use_by_quota.update(quotas)
 
-    def _give_back(self, shares: tuple[Share, ...]) -> None:
-        self._all -= 1
-        for each in shares:
-            self._taken[each] -= 1
-            if not self._taken[each]:
-                del self._taken[each]
-        while self._all < self._most and (next_in := next(filter(self._has_room, self._waiting), None)) is not None:
-            self._let_in(next_in)
+    def _release(self, quotas: tuple[Quota, ...]) -> None:
+        self._in_use -= 1
+        for quota in quotas:
+            self._in_use_by_quota[quota] -= 1
+            if not self._in_use_by_quota[quota]:
+                del self._in_use_by_quota[quota]
+        while (
+            self._in_use < self._limit
+            and (next_quotas := next(filter(self._has_capacity, self._waiters), None)) is not None
+        ):
+            self._admit_next(next_quotas)
 
-    def _let_in(self, shares: tuple[Share, ...]) -> None:
+    def _admit_next(self, quotas: tuple[Quota, ...]) -> None:
         """Admit the first waiter for these quotas, and move their queue to the end of the round-robin order."""
-        waiting = self._waiting.pop(shares)
-        while waiting:
-            turn = waiting.popleft()
-            if not turn.done():  # Skip cancelled waiters.
-                self._give(shares)
-                turn.set_result(None)
+        queue = self._waiters.pop(quotas)
+        while queue:
+            waiter = queue.popleft()
+            if not waiter.done():  # Skip cancelled waiters.
+                self._grant(quotas)
+                waiter.set_result(None)
                 break
-        if waiting:
-            self._waiting[shares] = waiting
+        if queue:
+            self._waiters[quotas] = queue

@@ -16,7 +16,7 @@ NEVER_ACKED = "-1"
 """The acknowledged offset of a stream in which nothing has been processed yet (PROTOCOL 8)."""
 
 
-class Wanted(msgspec.Struct, frozen=True, omit_defaults=True):
+class CanonicalSpec(msgspec.Struct, frozen=True, omit_defaults=True):
     """A subscription's configuration in canonical form, so that equivalent ones compare equal (PROTOCOL 6.2)."""
 
     type: Literal["webhook", "pull-wake"]
@@ -30,13 +30,13 @@ class Wanted(msgspec.Struct, frozen=True, omit_defaults=True):
     description: str | None = None
 
 
-class Made(msgspec.Struct, frozen=True, omit_defaults=True):
+class Definition(msgspec.Struct, frozen=True, omit_defaults=True):
     """The immutable part of a subscription, which is set at creation."""
 
-    wanted: Wanted = msgspec.field(name="wanted")
-    at_ms: int = msgspec.field(name="at_ms")
+    spec: CanonicalSpec = msgspec.field(name="wanted")
+    created_at_ms: int = msgspec.field(name="at_ms")
     """Creation time, in Unix milliseconds."""
-    url: str = msgspec.field(name="url")
+    base_url: str = msgspec.field(name="url")
     """URL prefix of streams as seen by the creator, such as ``https://HOST/v1/stream``."""
     owner: str | None = None
     """The principal that may modify the subscription, or None if it has no owner, as without authentication."""
@@ -45,7 +45,7 @@ class Made(msgspec.Struct, frozen=True, omit_defaults=True):
 class Link(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """A subscription's cursor in one stream."""
 
-    stream: int
+    stream_id: int
     """Stream ID, or 0 if the stream did not exist. The cursor does not apply to a stream recreated at the path."""
     acked: int
     """Acknowledged position, in bytes."""
@@ -53,7 +53,7 @@ class Link(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """Whether the stream was linked by its path rather than matched by the pattern."""
 
 
-class Linked(NamedTuple):
+class StreamProgress(NamedTuple):
     """A linked stream and the subscription's progress in it."""
 
     path: str
@@ -78,14 +78,14 @@ class Linked(NamedTuple):
 class Change(msgspec.Struct, frozen=True, omit_defaults=True):
     """One record of a subscription's log."""
 
-    anew: bool = msgspec.field(default=False, name="anew")
+    reset: bool = msgspec.field(default=False, name="anew")
     """Whether this record discards all earlier state."""
-    made: Made | None = msgspec.field(default=None, name="made")
+    definition: Definition | None = msgspec.field(default=None, name="made")
     """The definition. The subscription exists once a record with this field is applied."""
     lease: Lease | None = None
     links: dict[str, Link | None] = {}
     """Updated links, by path. None removes a link."""
-    by: str = msgspec.field(default="", name="by")
+    write_id: str = msgspec.field(default="", name="by")
     """Random ID by which the writer recognizes this record after an append with an unknown outcome."""
 
 
@@ -105,16 +105,18 @@ def decode(body: bytes) -> list[Change]:
     return _decode(b"[%b]" % body)
 
 
-def whole(made: Made, lease: Lease, links: Mapping[str, Link | None], by: str = "") -> Iterator[Change]:
+def snapshot_records(
+    definition: Definition, lease: Lease, links: Mapping[str, Link | None], write_id: str = ""
+) -> Iterator[Change]:
     """Yield the complete state of a subscription as records of bounded size.
 
     The first record resets the state. Only the last one carries the definition and the lease.
     """
     paths = list(links)
-    for begin in range(0, max(len(paths), 1), MAX_LINKS_PER_RECORD):
-        part = {path: links[path] for path in paths[begin : begin + MAX_LINKS_PER_RECORD]}
-        is_last = begin + MAX_LINKS_PER_RECORD >= len(paths)
-        yield Change(begin == 0, made if is_last else None, lease if is_last else None, part, by)
+    for start in range(0, max(len(paths), 1), MAX_LINKS_PER_RECORD):
+        batch = {path: links[path] for path in paths[start : start + MAX_LINKS_PER_RECORD]}
+        is_last = start + MAX_LINKS_PER_RECORD >= len(paths)
+        yield Change(start == 0, definition if is_last else None, lease if is_last else None, batch, write_id)
 
 
 class Subscription:
@@ -124,16 +126,16 @@ class Subscription:
 
     def __init__(self, name: str) -> None:
         self.id = name
-        self.definition: Made | None = None
+        self.definition: Definition | None = None
         """The definition, or None while the subscription is still being created."""
         self.lease = Lease()
         self.links: dict[str, Link] = {}
 
-    def take(self, change: Change) -> None:
+    def apply(self, change: Change) -> None:
         """Apply the next record of the log."""
-        if change.anew:
+        if change.reset:
             self.definition, self.lease, self.links = None, Lease(), {}
-        self.definition = change.made or self.definition
+        self.definition = change.definition or self.definition
         self.lease = change.lease or self.lease
         for path, link in change.links.items():
             if link is None:

@@ -7,10 +7,10 @@ patterns share one trie, so a lookup visits only those that match a prefix of th
 from collections.abc import Collection, Iterable, Iterator
 from itertools import takewhile
 
-ONE, ANY = "*", "**"
-CACHED = 10_000
+STAR, GLOBSTAR = "*", "**"
+MAX_CACHED_PATHS = 10_000
 """Maximum number of paths whose match results are cached."""
-MOST_ANY = 4
+MAX_GLOBSTARS = 4
 """Maximum number of ``**`` segments in a pattern."""
 
 
@@ -19,15 +19,15 @@ class _Node:
 
     __slots__ = ("children", "globstar", "is_globstar", "names", "star")
 
-    def __init__(self, *, loops: bool = False) -> None:
+    def __init__(self, *, is_globstar: bool = False) -> None:
         self.children: dict[str, _Node] = {}
         self.star: _Node | None = None
         self.globstar: _Node | None = None
-        self.is_globstar = loops
+        self.is_globstar = is_globstar
         """Whether this is a ``**`` node, which consumes any segment without advancing."""
         self.names: set[str] = set()
 
-    def go(self, segment: str) -> Iterator["_Node"]:
+    def advance(self, segment: str) -> Iterator["_Node"]:
         if self.is_globstar:
             yield self
         if segment in self.children:
@@ -40,54 +40,54 @@ class _Node:
         return not (self.children or self.star or self.globstar or self.names)
 
 
-class Patterns:
+class PatternTrie:
     """A trie that maps stream paths to the names of the subscriptions whose patterns match."""
 
     def __init__(self) -> None:
         self._root = _Node()
-        self._found: dict[str, dict[str, None]] = {}
+        self._cache: dict[str, dict[str, None]] = {}
 
-    def add(self, pattern: str, who: str) -> None:
+    def add(self, pattern: str, name: str) -> None:
         """Register a pattern for the subscription ``name``."""
         node = self._root
         for segment in pattern.split("/"):
-            node = _made(node, segment)
-        node.names.add(who)
-        self._found.clear()
+            node = _get_or_create_child(node, segment)
+        node.names.add(name)
+        self._cache.clear()
 
-    def remove(self, pattern: str, who: str) -> None:
+    def remove(self, pattern: str, name: str) -> None:
         """Unregister a pattern for the subscription ``name``. Do nothing if it is not registered."""
         segments = pattern.split("/")
         nodes = [self._root]
         for segment in segments:
-            node = _next(nodes[-1], segment)
+            node = _get_child(nodes[-1], segment)
             if node is None:
                 return
             nodes.append(node)
-        nodes[-1].names.discard(who)
+        nodes[-1].names.discard(name)
         for parent, segment, node in zip(nodes[-2::-1], segments[::-1], nodes[:0:-1], strict=True):
             if not node.is_empty:
                 break
-            _forget(parent, segment)
-        self._found.clear()
+            _remove_child(parent, segment)
+        self._cache.clear()
 
-    def concerned(self, path: str) -> Collection[str]:
+    def match(self, path: str) -> Collection[str]:
         """Return the names whose patterns match ``path``, sorted. Membership tests on the result take constant time."""
-        found = self._found.get(path)
-        if found is None:
-            if len(self._found) >= CACHED:
-                self._found.clear()
-            found = self._found[path] = dict.fromkeys(sorted(self._look(path)))
-        return found
+        names = self._cache.get(path)
+        if names is None:
+            if len(self._cache) >= MAX_CACHED_PATHS:
+                self._cache.clear()
+            names = self._cache[path] = dict.fromkeys(sorted(self._match_uncached(path)))
+        return names
 
-    def _look(self, path: str) -> set[str]:
-        here = _and_none({self._root})
+    def _match_uncached(self, path: str) -> set[str]:
+        nodes = _expand_globstars({self._root})
         for segment in path.split("/"):
-            here = _and_none(after for node in here for after in node.go(segment))
-        return {who for node in here for who in node.names}
+            nodes = _expand_globstars(successor for node in nodes for successor in node.advance(segment))
+        return {name for node in nodes for name in node.names}
 
 
-def check(pattern: str) -> str:
+def validate(pattern: str) -> str:
     """Validate a pattern and return it.
 
     Raises:
@@ -97,60 +97,60 @@ def check(pattern: str) -> str:
     if "" in segments:
         raise ValueError("must not contain an empty segment ('//')")
     for segment in segments:
-        if ONE in segment and segment not in (ONE, ANY):
+        if STAR in segment and segment not in (STAR, GLOBSTAR):
             raise ValueError(
                 f"invalid segment {segment!r}: a wildcard must be a whole segment; use %2A for a literal '*'"
             )
-    if segments.count(ANY) > MOST_ANY:
-        raise ValueError(f"must not contain more than {MOST_ANY} {ANY!r} segments")
+    if segments.count(GLOBSTAR) > MAX_GLOBSTARS:
+        raise ValueError(f"must not contain more than {MAX_GLOBSTARS} {GLOBSTAR!r} segments")
     return pattern
 
 
-def beginning(pattern: str) -> str:
+def literal_prefix(pattern: str) -> str:
     """Return the segments before the first wildcard. Every matching path starts with this prefix."""
-    return "/".join(map(_literal, takewhile(lambda segment: segment not in (ONE, ANY), pattern.split("/"))))
+    return "/".join(map(_unescape, takewhile(lambda segment: segment not in (STAR, GLOBSTAR), pattern.split("/"))))
 
 
-def _literal(segment: str) -> str:
-    return segment.replace("%2A", ONE).replace("%2a", ONE)
+def _unescape(segment: str) -> str:
+    return segment.replace("%2A", STAR).replace("%2a", STAR)
 
 
-def _next(node: _Node, segment: str) -> _Node | None:
-    if segment == ONE:
+def _get_child(node: _Node, segment: str) -> _Node | None:
+    if segment == STAR:
         return node.star
-    return node.globstar if segment == ANY else node.children.get(_literal(segment))
+    return node.globstar if segment == GLOBSTAR else node.children.get(_unescape(segment))
 
 
-def _made(node: _Node, segment: str) -> _Node:
-    found = _next(node, segment)
-    if found is None:
-        found = _Node(loops=segment == ANY)
-        if segment == ONE:
-            node.star = found
-        elif segment == ANY:
-            node.globstar = found
+def _get_or_create_child(node: _Node, segment: str) -> _Node:
+    child = _get_child(node, segment)
+    if child is None:
+        child = _Node(is_globstar=segment == GLOBSTAR)
+        if segment == STAR:
+            node.star = child
+        elif segment == GLOBSTAR:
+            node.globstar = child
         else:
-            node.children[_literal(segment)] = found
-    return found
+            node.children[_unescape(segment)] = child
+    return child
 
 
-def _forget(node: _Node, segment: str) -> None:
-    if segment == ONE:
+def _remove_child(node: _Node, segment: str) -> None:
+    if segment == STAR:
         node.star = None
-    elif segment == ANY:
+    elif segment == GLOBSTAR:
         node.globstar = None
     else:
-        del node.children[_literal(segment)]
+        del node.children[_unescape(segment)]
 
 
-def _and_none(nodes: Iterable[_Node]) -> set[_Node]:
+def _expand_globstars(nodes: Iterable[_Node]) -> set[_Node]:
     """Return the given nodes plus those that are reachable by matching ``**`` against zero segments."""
-    found = set(nodes)
-    left = [node.globstar for node in found if node.globstar is not None]
-    while left:
-        node = left.pop()
-        if node not in found:
-            found.add(node)
+    reachable = set(nodes)
+    stack = [node.globstar for node in reachable if node.globstar is not None]
+    while stack:
+        node = stack.pop()
+        if node not in reachable:
+            reachable.add(node)
             if node.globstar is not None:
-                left.append(node.globstar)
-    return found
+                stack.append(node.globstar)
+    return reachable

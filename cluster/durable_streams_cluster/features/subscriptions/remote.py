@@ -33,50 +33,54 @@ class RemoteSubscriptions:
     ) -> tuple[SubscriptionInfo, bool]:
         """Forward to ``CreateSubscription``."""
         options = CallOptions(self._timeout_s, on_behalf_of=principal, base_url=base_url)
-        return await _translate(self._rpc.create(name, spec, options))
+        return await _convert_errors(self._rpc.create(name, spec, options))
 
     async def get(self, name: str, principal: OnBehalfOf) -> SubscriptionInfo:
         """Forward to ``GetSubscription``."""
-        return await _translate(self._rpc.get(name, CallOptions(self._timeout_s, on_behalf_of=principal)))
+        return await _convert_errors(self._rpc.get(name, CallOptions(self._timeout_s, on_behalf_of=principal)))
 
     async def list_all(self, principal: OnBehalfOf) -> list[SubscriptionInfo]:
         """Forward to ``ListSubscriptions``."""
-        return await _translate(self._rpc.list_all(CallOptions(self._timeout_s, on_behalf_of=principal)))
+        return await _convert_errors(self._rpc.list_all(CallOptions(self._timeout_s, on_behalf_of=principal)))
 
     async def delete(self, name: str, principal: OnBehalfOf) -> None:
         """Forward to ``DeleteSubscription``."""
-        await _translate(self._rpc.delete(name, CallOptions(self._timeout_s, on_behalf_of=principal)))
+        await _convert_errors(self._rpc.delete(name, CallOptions(self._timeout_s, on_behalf_of=principal)))
 
     async def link(self, name: str, paths: Sequence[str], principal: OnBehalfOf) -> None:
         """Forward to ``LinkStreams``."""
-        await _translate(self._rpc.link(name, paths, CallOptions(self._timeout_s, on_behalf_of=principal)))
+        await _convert_errors(self._rpc.link(name, paths, CallOptions(self._timeout_s, on_behalf_of=principal)))
 
     async def unlink(self, name: str, paths: Sequence[str], principal: OnBehalfOf) -> None:
         """Forward to ``UnlinkStreams``."""
-        await _translate(self._rpc.unlink(name, paths, CallOptions(self._timeout_s, on_behalf_of=principal)))
+        await _convert_errors(self._rpc.unlink(name, paths, CallOptions(self._timeout_s, on_behalf_of=principal)))
 
     async def claim(self, name: str, worker: str, principal: OnBehalfOf, idempotency_key: str) -> LeaseGrant:
         """Forward to ``Claim``."""
-        return await _translate(self._rpc.claim(name, worker, CallOptions(self._timeout_s, idempotency_key, principal)))
+        return await _convert_errors(
+            self._rpc.claim(name, worker, CallOptions(self._timeout_s, idempotency_key, principal))
+        )
 
     async def ack(self, lease: LeaseRef, acks: Sequence[StreamAck], idempotency_key: str, *, done: bool) -> bool:
         """Forward to ``Ack``."""
-        return await _translate(self._rpc.ack(lease, acks, CallOptions(self._timeout_s, idempotency_key), done=done))
+        return await _convert_errors(
+            self._rpc.ack(lease, acks, CallOptions(self._timeout_s, idempotency_key), done=done)
+        )
 
     async def release(self, lease: LeaseRef, idempotency_key: str) -> None:
         """Forward to ``Release``."""
-        await _translate(self._rpc.release(lease, CallOptions(self._timeout_s, idempotency_key)))
+        await _convert_errors(self._rpc.release(lease, CallOptions(self._timeout_s, idempotency_key)))
 
     async def verify_token(self, name: str, token: str) -> None:
         """Forward to ``VerifyToken``."""
-        await _translate(self._rpc.verify_token(name, token, CallOptions(self._timeout_s)))
+        await _convert_errors(self._rpc.verify_token(name, token, CallOptions(self._timeout_s)))
 
     async def signing_keys(self) -> list[SigningKey]:
         """Forward to ``ListSigningKeys``."""
-        return await _translate(self._rpc.signing_keys(CallOptions(self._timeout_s)))
+        return await _convert_errors(self._rpc.signing_keys(CallOptions(self._timeout_s)))
 
 
-async def _translate(call: Awaitable[T]) -> T:
+async def _convert_errors(call: Awaitable[T]) -> T:
     """Await an SDK call and convert SDK exceptions to server exceptions."""
     try:
         return await call
@@ -84,7 +88,7 @@ async def _translate(call: Awaitable[T]) -> T:
         # Only an error that carries a subscription rejection was caused by the client's request. An authentication
         # error without one means that the node rejected the gateway's own token.
         if (reason := error.rejection) is None:
-            raise convert.unasked_of(error) from error
+            raise convert.to_exception(error) from error
         raise SubscriptionError(
             reason.code, reason.message, holder=reason.holder, generation=reason.generation
         ) from None

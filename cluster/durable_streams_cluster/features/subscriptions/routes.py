@@ -12,7 +12,7 @@ from durable_streams_cluster.features.subscriptions.errors import SubscriptionEr
 from durable_streams_cluster.features.subscriptions.interface import SubscriptionApi
 from durable_streams_cluster.http_api import headers as h
 from durable_streams_cluster.http_api import paths, responses
-from durable_streams_cluster.http_api.extensions import Gateway, Request
+from durable_streams_cluster.http_api.extensions import ExtensionHost, Request
 from durable_streams_cluster.http_api.headers import COMMON
 from durable_streams_cluster.http_api.responses import Response
 
@@ -97,7 +97,7 @@ class JsonHandler:
                 body = await self._decode(request, schemas.decode_ack)
                 lease = LeaseRef(name, body.wake_id, body.generation, request.worker_token)
                 if request.route.operation == "ack":
-                    return 200, schemas.encode_acked(
+                    return 200, schemas.encode_ack_response(
                         next_wake=await api.ack(lease, body.stream_acks(), key, done=body.done)
                     )
                 await api.release(lease, key)
@@ -119,8 +119,8 @@ class JsonHandler:
 class SubscriptionRoutes:
     """The HTTP sub-API below ``/v1/stream/__ds/``."""
 
-    def __init__(self, gateway: Gateway, *, handler: JsonHandler, rng: Random) -> None:
-        self._gateway = gateway
+    def __init__(self, host: ExtensionHost, *, handler: JsonHandler, rng: Random) -> None:
+        self._host = host
         self._handler = handler
         self._rng = rng
 
@@ -129,22 +129,22 @@ class SubscriptionRoutes:
 
     async def serve(self, request: Request) -> Response | None:
         """Route, authenticate and execute a request."""
-        routes = _routes(request.path[len(paths.CONTROL) :].decode("latin-1"))
+        routes = _match_routes(request.path[len(paths.CONTROL_PREFIX) :].decode("latin-1"))
         route = routes.get("GET" if request.method == "HEAD" else request.method)
         if route is None:
-            return _no_route(", ".join(routes))
+            return _no_route_response(", ".join(routes))
         headers = h.index(request.headers)
         principal, token = OnBehalfOf((), None), ""
         if route.operation in WORKER_OPERATIONS:
             scheme, _, credentials = headers.get(b"authorization", b"").decode("latin-1").partition(" ")
             token = credentials.strip() if scheme.lower() == "bearer" else ""
         elif route.operation != "keys":
-            caller = await self._gateway.who(request.scope, headers)
-            principal = OnBehalfOf(caller.grants.texts, caller.owner())
+            caller = await self._host.authenticate(request.scope, headers)
+            principal = OnBehalfOf(caller.scopes.texts, caller.owner())
         status, body = await self._handler.handle(
             RoutedRequest(
                 route=route,
-                body=await self._gateway.body(headers, request.receive),
+                body=await self._host.read_body(headers, request.receive),
                 principal=principal,
                 worker_token=token,
                 base_url=(request.origin + paths.PREFIX[:-1]).decode("latin-1"),
@@ -152,12 +152,12 @@ class SubscriptionRoutes:
                 idempotency_key=self._rng.randbytes(8).hex(),
             )
         )
-        caching = JWKS_CACHE_CONTROL if route.operation == "keys" and status == 200 else b"no-store"
+        cache_control = JWKS_CACHE_CONTROL if route.operation == "keys" and status == 200 else b"no-store"
         content_type = [(b"content-type", JWK_SET if route.operation == "keys" else JSON)] if body else []
-        return Response(status, [*COMMON, *content_type, (b"cache-control", caching)], body)
+        return Response(status, [*COMMON, *content_type, (b"cache-control", cache_control)], body)
 
 
-def _routes(path: str) -> dict[str, Route]:
+def _match_routes(path: str) -> dict[str, Route]:
     """Return the routes of a path, by method."""
     parts = path.split("/")
     name, rest = unquote(parts[1]) if len(parts) > 1 else "", parts[2:]
@@ -182,8 +182,8 @@ def _routes(path: str) -> dict[str, Route]:
             return {}
 
 
-def _no_route(methods: str) -> Response:
-    if not methods:
+def _no_route_response(allowed_methods: str) -> Response:
+    if not allowed_methods:
         return responses.problem(404, "NOT_FOUND", "unknown endpoint; see /v1/stream/__ds/subscriptions")
-    message = f"method not allowed; use {methods}"
-    return responses.problem(405, "METHOD_NOT_ALLOWED", message, ((b"allow", methods.encode()),))
+    message = f"method not allowed; use {allowed_methods}"
+    return responses.problem(405, "METHOD_NOT_ALLOWED", message, ((b"allow", allowed_methods.encode()),))

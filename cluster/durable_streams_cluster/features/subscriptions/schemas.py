@@ -15,7 +15,7 @@ from durable_streams_client import types
 from durable_streams_cluster.features.subscriptions import validation
 from durable_streams_cluster.features.subscriptions.errors import SubscriptionError
 from durable_streams_cluster.features.subscriptions.leases import Lease
-from durable_streams_cluster.features.subscriptions.model import Linked
+from durable_streams_cluster.features.subscriptions.model import StreamProgress
 
 ALGORITHM = "EdDSA"
 """The JOSE algorithm of the signing keys."""
@@ -25,7 +25,7 @@ T = TypeVar("T")
 _encode = msgspec.json.Encoder().encode
 
 
-class _Webhook(msgspec.Struct):
+class _WebhookConfig(msgspec.Struct):
     url: str
 
 
@@ -33,7 +33,7 @@ class _CreateBody(msgspec.Struct):
     type: types.SubscriptionType
     pattern: str | None = None
     streams: list[str] = []
-    webhook: _Webhook | None = None
+    webhook: _WebhookConfig | None = None
     wake_stream: str | None = None
     lease_ttl_ms: int = types.DEFAULT_LEASE_MS
     description: str | None = None
@@ -64,10 +64,10 @@ class AckBody(msgspec.Struct):
 
     def stream_acks(self) -> list[types.StreamAck]:
         """Return the acknowledged offsets."""
-        return [types.StreamAck(each.stream or each.path, each.offset) for each in self.acks]
+        return [types.StreamAck(ack.stream or ack.path, ack.offset) for ack in self.acks]
 
 
-class _WebhookResponse(msgspec.Struct):
+class _WebhookResponseBody(msgspec.Struct):
     done: bool = False
 
 
@@ -105,9 +105,9 @@ def decode_ack(body: bytes) -> AckBody:
     return document
 
 
-def _decode(body: bytes, kind: type[T]) -> T:
+def _decode(body: bytes, body_type: type[T]) -> T:
     try:
-        return msgspec.json.decode(body or b"{}", type=kind)
+        return msgspec.json.decode(body or b"{}", type=body_type)
     except (msgspec.DecodeError, RecursionError) as error:  # DecodeError includes schema violations.
         raise validation.invalid("body", f"is not a valid request: {error}") from None
 
@@ -117,12 +117,12 @@ def _decode(body: bytes, kind: type[T]) -> T:
 
 def encode_subscription(info: types.SubscriptionInfo) -> bytes:
     """Encode a subscription with its streams (PROTOCOL 6.3)."""
-    return _encode({**_summary(info), "streams": [_linked_stream(each) for each in info.streams]})
+    return _encode({**_summary(info), "streams": [_linked_stream(stream) for stream in info.streams]})
 
 
 def encode_list(subscriptions: Iterable[types.SubscriptionInfo]) -> bytes:
     """Encode a list of subscriptions."""
-    return _encode({"subscriptions": [_summary(each) for each in subscriptions]})
+    return _encode({"subscriptions": [_summary(info) for info in subscriptions]})
 
 
 def encode_grant(grant: types.LeaseGrant) -> bytes:
@@ -132,13 +132,13 @@ def encode_grant(grant: types.LeaseGrant) -> bytes:
             "wake_id": grant.lease.wake_id,
             "generation": grant.lease.generation,
             "token": grant.lease.token,
-            "streams": [_pending_stream(each) for each in grant.streams],
+            "streams": [_pending_stream(stream) for stream in grant.streams],
             "lease_ttl_ms": round(grant.lease_s * 1000),
         }
     )
 
 
-def encode_acked(*, next_wake: bool) -> bytes:
+def encode_ack_response(*, next_wake: bool) -> bytes:
     """Encode the response to an ack or a callback."""
     return _encode({"ok": True, "next_wake": next_wake})
 
@@ -203,7 +203,7 @@ def encode_wake_event(name: str, path: str, generation: int, now_ms: int) -> byt
     return _encode({"type": "wake", "subscription_id": name, "stream": path, "generation": generation, "ts": now_ms})
 
 
-def encode_webhook(name: str, base_url: str, lease: Lease, token: str, work: Iterable[Linked]) -> bytes:
+def encode_webhook(name: str, base_url: str, lease: Lease, token: str, work: Iterable[StreamProgress]) -> bytes:
     """Encode the body of a webhook request (PROTOCOL 7.1)."""
     assert lease.wake is not None
     return _encode(
@@ -211,7 +211,7 @@ def encode_webhook(name: str, base_url: str, lease: Lease, token: str, work: Ite
             "subscription_id": name,
             "wake_id": lease.wake.id,
             "generation": lease.generation,
-            "streams": [_pending_stream(each.to_pending()) for each in work],
+            "streams": [_pending_stream(stream.to_pending()) for stream in work],
             "callback_url": f"{base_url}/__ds/subscriptions/{quote(name, safe='')}/callback",
             "callback_token": token,
         }
@@ -221,6 +221,6 @@ def encode_webhook(name: str, base_url: str, lease: Lease, token: str, work: Ite
 def is_done(webhook_response: bytes) -> bool:
     """Return whether a webhook's response acknowledges all the work in its request."""
     try:
-        return msgspec.json.decode(webhook_response, type=_WebhookResponse).done
+        return msgspec.json.decode(webhook_response, type=_WebhookResponseBody).done
     except (ValueError, RecursionError):
         return False

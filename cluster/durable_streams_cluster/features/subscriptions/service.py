@@ -20,34 +20,48 @@ from durable_streams_cluster.common.errors import OutcomeUnknown
 from durable_streams_cluster.driver.handle import GroupHandle
 from durable_streams_cluster.features.subscriptions import leases, model
 from durable_streams_cluster.features.subscriptions.errors import SubscriptionError
-from durable_streams_cluster.features.subscriptions.index import LOGS, SLICE, Known, Subscribed, done
+from durable_streams_cluster.features.subscriptions.index import (
+    LOG_PREFIX,
+    YIELD_EVERY,
+    IndexedSubscription,
+    SubscriptionIndex,
+    acked_position,
+)
 from durable_streams_cluster.features.subscriptions.leases import Lease
-from durable_streams_cluster.features.subscriptions.model import NEVER_ACKED, Change, Link, Linked, Made, Wanted, encode
-from durable_streams_cluster.service.local import LocalStreams
+from durable_streams_cluster.features.subscriptions.model import (
+    NEVER_ACKED,
+    CanonicalSpec,
+    Change,
+    Definition,
+    Link,
+    StreamProgress,
+    encode,
+)
+from durable_streams_cluster.service.local import LocalStreamService
 from durable_streams_cluster.streams import offsets, read
 from durable_streams_cluster.streams.commands import Append, Create, Delete
 from durable_streams_cluster.streams.offsets import Offset
 from durable_streams_cluster.streams.outcomes import Appended
 
 JSON = "application/json"
-MOST = 10_000
+MAX_SUBSCRIPTIONS = 10_000
 """Maximum number of subscriptions in a cluster."""
 MAX_EXPLICIT_LINKS = 10_000
 """Maximum number of explicit links per subscription. Every node keeps them in memory."""
-MOST_TOLD = 1_000
+MAX_STREAMS_PER_WAKE = 1_000
 """Maximum number of streams handed to a worker at once. The remaining ones follow in later wakes."""
-TRIES = 50
+MAX_ATTEMPTS = 50
 """Maximum number of compare-and-append attempts for one operation."""
 
 T = TypeVar("T")
-Decide = Callable[[Known], tuple[Change | None, T]]
+Decide = Callable[[IndexedSubscription], tuple[Change | None, T]]
 """Function that computes the change to append, if any, and the result to return once it is committed.
 
 It may raise ``SubscriptionError``.
 """
 
 
-class Subscriptions:
+class SubscriptionService:
     """Service that reads and modifies subscriptions.
 
     Every method may raise ``ClusterError`` or ``SubscriptionError``.
@@ -56,10 +70,10 @@ class Subscriptions:
     def __init__(
         self,
         group: GroupHandle,
-        streams: LocalStreams,
-        subscribed: Subscribed,
+        streams: LocalStreamService,
+        index: SubscriptionIndex,
         clock: Clock,
-        random: Random,
+        rng: Random,
         public_url: str = "",
     ) -> None:
         """Create the service.
@@ -70,144 +84,158 @@ class Subscriptions:
         self._public_url = public_url
         self._group = group
         self._streams = streams
-        self.subscribed = subscribed
+        self.index = index
         self._clock = clock
-        self._random = random
-        self._turns: WeakValueDictionary[str, asyncio.Lock] = WeakValueDictionary()
+        self._rng = rng
+        self._locks: WeakValueDictionary[str, asyncio.Lock] = WeakValueDictionary()
 
     def now_ms(self) -> int:
         """Return the cluster time in milliseconds."""
         return self._group.cluster_time_ms()
 
-    def new_wake(self) -> str:
+    def new_wake_id(self) -> str:
         """Generate an unguessable wake ID."""
-        return f"w_{base64.urlsafe_b64encode(self._random.randbytes(12)).decode()}"
+        return f"w_{base64.urlsafe_b64encode(self._rng.randbytes(12)).decode()}"
 
-    def url_of(self, made: Made) -> str:
+    def base_url(self, definition: Definition) -> str:
         """Return the URL prefix of streams for the workers of a subscription."""
-        return self._public_url or made.url
+        return self._public_url or definition.base_url
 
-    def _new_name(self) -> str:
-        return self._random.randbytes(6).hex()
+    def _new_write_id(self) -> str:
+        return self._rng.randbytes(6).hex()
 
     # ---------------------------------------------------------------------------------------------------- lifecycle
 
-    async def create(self, name: str, wanted: Wanted, url: str, owner: str | None) -> bool:
+    async def create(self, name: str, spec: CanonicalSpec, base_url: str, owner: str | None) -> bool:
         """Create a subscription, unless it exists with the same spec. Return whether it is new (PROTOCOL 6.2)."""
-        for _ in range(TRIES):
-            known = await self.fresh(name)
-            if known is not None and known.definition is not None:
-                if known.definition.wanted != wanted:
-                    what = (
+        for _ in range(MAX_ATTEMPTS):
+            subscription = await self.find(name)
+            if subscription is not None and subscription.definition is not None:
+                if subscription.definition.spec != spec:
+                    message = (
                         f"subscription {name!r} already exists with a different configuration; "
                         "delete it or use another name"
                     )
-                    raise SubscriptionError("SUBSCRIPTION_ALREADY_EXISTS", what)
+                    raise SubscriptionError("SUBSCRIPTION_ALREADY_EXISTS", message)
                 return False
-            if known is None:
-                if len(self.subscribed.by_name) >= MOST:
+            if subscription is None:
+                if len(self.index.by_name) >= MAX_SUBSCRIPTIONS:
                     raise SubscriptionError(
-                        "TOO_MANY_SUBSCRIPTIONS", f"cluster has reached its limit of {MOST} subscriptions"
+                        "TOO_MANY_SUBSCRIPTIONS", f"cluster has reached its limit of {MAX_SUBSCRIPTIONS} subscriptions"
                     )
-                await self._streams.create(Create(LOGS + name, JSON, None, None, False, b"", None, owner=owner))
+                await self._streams.create(Create(LOG_PREFIX + name, JSON, None, None, False, b"", None, owner=owner))
                 continue
-            made = Made(wanted, self._clock.wall_ms(), url, owner)
-            if await self._write_all(known, made):
-                await self.fresh(name)
+            definition = Definition(spec, self._clock.wall_ms(), base_url, owner)
+            if await self._write_snapshot(subscription, definition):
+                await self.find(name)
                 return True
-        raise _too_busy()
+        raise _conflict_error()
 
-    async def _write_all(self, known: Known, made: Made) -> bool:
+    async def _write_snapshot(self, subscription: IndexedSubscription, definition: Definition) -> bool:
         """Write the initial snapshot of a subscription. Return False if another writer appended to the log first."""
         # Read the offset before the first await. A later value could lie after the records of a concurrent create, and
         # this snapshot would then overwrite that subscription.
-        offset = known.offset
-        for change in model.whole(made, Lease(), await self._begin(made.wanted)):
-            told = await self._streams.append(_append(known.log_path, change, offset))
-            if not isinstance(told, Appended):
+        offset = subscription.offset
+        for change in model.snapshot_records(definition, Lease(), await self._initial_links(definition.spec)):
+            outcome = await self._streams.append(_append_command(subscription.log_path, change, offset))
+            if not isinstance(outcome, Appended):
                 return False
-            offset = told.next_offset
+            offset = outcome.next_offset
         return True
 
-    async def _begin(self, wanted: Wanted) -> dict[str, Link | None]:
+    async def _initial_links(self, spec: CanonicalSpec) -> dict[str, Link | None]:
         """Link every covered stream at its tail, so that only later appends count as pending work."""
-        links: dict[str, Link | None] = {path: self._at_tail(path, explicit=True) for path in wanted.streams}
-        if wanted.pattern is not None:
-            async for path in self.subscribed.matching_paths(wanted.pattern):
+        links: dict[str, Link | None] = {path: self._link_at_tail(path, explicit=True) for path in spec.streams}
+        if spec.pattern is not None:
+            async for path in self.index.matching_paths(spec.pattern):
                 if path not in links:
-                    links[path] = self._at_tail(path, explicit=False)
+                    links[path] = self._link_at_tail(path, explicit=False)
         return links
 
-    def _at_tail(self, path: str, *, explicit: bool) -> Link:
-        found = self._streams.lifetimes.here(path)
-        return Link(found[0].id, found[1].tail, explicit) if isinstance(found, tuple) else Link(0, 0, explicit)
+    def _link_at_tail(self, path: str, *, explicit: bool) -> Link:
+        stream = self._streams.expiry.lookup_local(path)
+        return Link(stream[0].id, stream[1].tail, explicit) if isinstance(stream, tuple) else Link(0, 0, explicit)
 
     async def delete(self, name: str) -> None:
         """Delete a subscription. Later requests of its workers fail with ``SUBSCRIPTION_NOT_FOUND``."""
-        await self._streams.delete(Delete(LOGS + name))
+        await self._streams.delete(Delete(LOG_PREFIX + name))
 
     async def link(self, name: str, paths: Iterable[str]) -> None:
         """Link streams explicitly (PROTOCOL 6.4). A new link starts at the tail; an existing one keeps its cursor."""
 
-        def decide(known: Known) -> tuple[Change | None, None]:
+        def decide(subscription: IndexedSubscription) -> tuple[Change | None, None]:
             links: dict[str, Link | None] = {}
             for path in paths:
-                link = known.links.get(path)
-                if path == known.settled.wanted.wake_stream:
+                link = subscription.links.get(path)
+                if path == subscription.checked_definition.spec.wake_stream:
                     raise SubscriptionError(
                         "INVALID_REQUEST", f"cannot link the wake stream {path!r}: each wake would trigger another one"
                     )
                 if link is not None and link.explicit:
                     continue
-                linked = self.linked(known, path) if self.subscribed.concerns(known, path) else None
-                links[path] = self._at_tail(path, explicit=True) if linked is None else _named(link, linked)
-            if len(known.explicit_paths) + len(links) > MAX_EXPLICIT_LINKS:
-                why = (
+                progress = self.get_progress(subscription, path) if self.index.covers(subscription, path) else None
+                links[path] = (
+                    self._link_at_tail(path, explicit=True) if progress is None else _to_explicit_link(link, progress)
+                )
+            if len(subscription.explicit_paths) + len(links) > MAX_EXPLICIT_LINKS:
+                message = (
                     f"a subscription can link at most {MAX_EXPLICIT_LINKS} streams explicitly; "
                     "use a pattern or another subscription"
                 )
-                raise SubscriptionError("INVALID_REQUEST", why)
+                raise SubscriptionError("INVALID_REQUEST", message)
             return Change(links=links) if links else None, None
 
-        await self.change(name, decide, fresh=True)
+        await self.update(name, decide, fresh=True)
 
     async def unlink(self, name: str, paths: Iterable[str]) -> None:
         """Remove explicit links. A stream that matches the pattern stays linked and keeps its cursor."""
 
-        def decide(known: Known) -> tuple[Change | None, None]:
+        def decide(subscription: IndexedSubscription) -> tuple[Change | None, None]:
             links: dict[str, Link | None] = {}
             for path in paths:
-                link = known.links.get(path)
+                link = subscription.links.get(path)
                 if link is not None and link.explicit:
-                    links[path] = Link(link.stream, link.acked) if self.subscribed.fits(known, path) else None
+                    links[path] = (
+                        Link(link.stream_id, link.acked) if self.index.matches_pattern(subscription, path) else None
+                    )
             return Change(links=links) if links else None, None
 
-        await self.change(name, decide)
+        await self.update(name, decide)
 
     # -------------------------------------------------------------------------------------------------------- workers
 
-    async def claim(self, name: str, worker: str, idempotency_key: str) -> tuple[Lease, list[Linked], int]:
+    async def claim(self, name: str, worker: str, idempotency_key: str) -> tuple[Lease, list[StreamProgress], int]:
         """Claim the pending work (PROTOCOL 7.2). A retry with the same idempotency key succeeds again.
 
         Returns:
             The lease, the pending streams, and the lease TTL in milliseconds.
         """
-        wake_id = self.new_wake()
+        wake_id = self.new_wake_id()
 
-        def decide(known: Known) -> tuple[Change | None, tuple[Lease, list[Linked], int]]:
-            wanted = known.settled.wanted
-            if wanted.type != "pull-wake":
+        def decide(subscription: IndexedSubscription) -> tuple[Change | None, tuple[Lease, list[StreamProgress], int]]:
+            spec = subscription.checked_definition.spec
+            if spec.type != "pull-wake":
                 raise SubscriptionError(
                     "INVALID_REQUEST", "cannot claim a webhook subscription; claims require type pull-wake"
                 )
-            pending, ttl_ms = self.subscribed.has_pending(known), wanted.lease_ttl_ms
-            lease = leases.claimed(
-                known.lease, worker, wake_id, self.now_ms(), ttl_ms, pending=pending, by=idempotency_key
+            has_pending, ttl_ms = self.index.has_pending(subscription), spec.lease_ttl_ms
+            lease = leases.claim(
+                subscription.lease,
+                worker,
+                wake_id,
+                self.now_ms(),
+                ttl_ms,
+                has_pending=has_pending,
+                idempotency_key=idempotency_key,
             )
-            return Change(lease=lease) if lease != known.lease else None, (lease, self.pending(known), ttl_ms)
+            return Change(lease=lease) if lease != subscription.lease else None, (
+                lease,
+                self.pending_streams(subscription),
+                ttl_ms,
+            )
 
         # Use a linearizable read, so that the pending work includes every append that completed before this claim.
-        return await self.change(name, decide, fresh=True)
+        return await self.update(name, decide, fresh=True)
 
     async def ack(
         self, lease: LeaseRef, token_generation: int, acks: Sequence[StreamAck], idempotency_key: str, *, done: bool
@@ -218,102 +246,110 @@ class Subscriptions:
             Whether the lease ended with work still pending. Until the next wake, a retry of that request succeeds.
         """
 
-        def decide(known: Known) -> tuple[Change | None, bool]:
-            if idempotency_key and known.lease.ended_by == idempotency_key:
-                return None, self.subscribed.has_pending(known)
-            for given in (token_generation, lease.generation):
-                leases.check(known.lease, given, lease.wake_id)
-            links = self._acked(known, acks)
-            left = any(path not in links for path in known.pending) or any(map(self._has_more, links, links.values()))
+        def decide(subscription: IndexedSubscription) -> tuple[Change | None, bool]:
+            if idempotency_key and subscription.lease.ended_by == idempotency_key:
+                return None, self.index.has_pending(subscription)
+            for generation in (token_generation, lease.generation):
+                leases.check_not_fenced(subscription.lease, generation, lease.wake_id)
+            links = self._links_for_acks(subscription, acks)
+            has_pending = any(path not in links for path in subscription.pending) or any(
+                map(self._has_unacked_data, links, links.values())
+            )
             if done:
-                return Change(lease=leases.over(known.lease, idempotency_key), links=links), left
-            ttl_ms = known.settled.wanted.lease_ttl_ms
-            return Change(lease=leases.heard(known.lease, self.now_ms(), ttl_ms, "webhook"), links=links), False
+                return Change(lease=leases.end_wake(subscription.lease, idempotency_key), links=links), has_pending
+            ttl_ms = subscription.checked_definition.spec.lease_ttl_ms
+            return Change(lease=leases.renew(subscription.lease, self.now_ms(), ttl_ms, "webhook"), links=links), False
 
-        return await self.change(lease.subscription, decide)
+        return await self.update(lease.subscription, decide)
 
-    def _has_more(self, path: str, link: Link | None) -> bool:
-        found = self._streams.lifetimes.here(path)
-        return isinstance(found, tuple) and done(link, *found) < found[1].tail
+    def _has_unacked_data(self, path: str, link: Link | None) -> bool:
+        stream = self._streams.expiry.lookup_local(path)
+        return isinstance(stream, tuple) and acked_position(link, *stream) < stream[1].tail
 
-    def _acked(self, known: Known, acks: Sequence[StreamAck]) -> dict[str, Link | None]:
+    def _links_for_acks(self, subscription: IndexedSubscription, acks: Sequence[StreamAck]) -> dict[str, Link | None]:
         """Return the links that the acks advance. Acks for deleted streams or earlier offsets are ignored."""
         links: dict[str, Link | None] = {}
         for ack in acks:
             path = ack.path.strip("/")
-            found = self._streams.lifetimes.here(path)
-            if ack.offset == NEVER_ACKED or not isinstance(found, tuple):
+            stream = self._streams.expiry.lookup_local(path)
+            if ack.offset == NEVER_ACKED or not isinstance(stream, tuple):
                 continue
-            ref, meta = found
-            if not self.subscribed.concerns(known, path):
+            ref, meta = stream
+            if not self.index.covers(subscription, path):
                 continue  # The stream was unlinked after the wake was delivered. The other acks still apply.
             try:
                 offset = offsets.parse(ack.offset)
             except ValueError as error:
                 raise SubscriptionError("INVALID_OFFSET", f"{path!r}: {error}") from None
-            place = read.locate(self._group.view, ref, meta, offset)
-            if place in (read.Place.INSIDE, read.Place.BEYOND_TAIL):
+            location = read.classify_offset(self._group.view, ref, meta, offset)
+            if location in (read.OffsetStatus.INSIDE_APPEND, read.OffsetStatus.BEYOND_TAIL):
                 raise SubscriptionError("INVALID_OFFSET", f"{path!r}: offset {offset} is not the end of an append")
-            link = known.links.get(path)
-            if place is read.Place.BOUNDARY and offset.position > done(link, ref, meta):
+            link = subscription.links.get(path)
+            if location is read.OffsetStatus.BOUNDARY and offset.position > acked_position(link, ref, meta):
                 links[path] = Link(ref.id, offset.position, link is not None and link.explicit)
         return links
 
-    def all_done(self, known: Known, work: Iterable[Linked]) -> dict[str, Link | None]:
+    def links_for_completed_work(
+        self, subscription: IndexedSubscription, work: Iterable[StreamProgress]
+    ) -> dict[str, Link | None]:
         """Return the links that acknowledge all of ``work``. A cursor that is already further ahead is unchanged."""
         links: dict[str, Link | None] = {}
-        for path, _, _, _, then in work:
-            link, found = known.links.get(path) or Link(0, 0), self._streams.lifetimes.here(path)
-            if not isinstance(found, tuple) or found[0].id != then.stream or not self.subscribed.concerns(known, path):
+        for path, _, _, _, completed in work:
+            link, stream = subscription.links.get(path) or Link(0, 0), self._streams.expiry.lookup_local(path)
+            if (
+                not isinstance(stream, tuple)
+                or stream[0].id != completed.stream_id
+                or not self.index.covers(subscription, path)
+            ):
                 continue  # The stream was deleted, recreated or unlinked in the meantime.
-            if link.stream != then.stream or link.acked < then.acked:
-                links[path] = Link(then.stream, then.acked, link.explicit)
+            if link.stream_id != completed.stream_id or link.acked < completed.acked:
+                links[path] = Link(completed.stream_id, completed.acked, link.explicit)
         return links
 
     # ---------------------------------------------------------------------------------------------------------- queries
 
-    def pending(self, known: Known) -> list[Linked]:
+    def pending_streams(self, subscription: IndexedSubscription) -> list[StreamProgress]:
         """Return up to ``MAX_STREAMS_PER_WAKE`` streams with pending work."""
-        found: list[Linked] = []
-        for path in list(known.pending):
-            linked = self.linked(known, path)
-            if linked.is_pending:
-                found.append(linked)
-            if len(found) == MOST_TOLD:
+        streams: list[StreamProgress] = []
+        for path in list(subscription.pending):
+            progress = self.get_progress(subscription, path)
+            if progress.is_pending:
+                streams.append(progress)
+            if len(streams) == MAX_STREAMS_PER_WAKE:
                 break
-        return found
+        return streams
 
-    def linked(self, known: Known, path: str) -> Linked:
+    def get_progress(self, subscription: IndexedSubscription, path: str) -> StreamProgress:
         """Return the subscription's progress in one stream."""
-        found, link = self._streams.lifetimes.here(path), known.links.get(path)
+        stream, link = self._streams.expiry.lookup_local(path), subscription.links.get(path)
         explicit = link is not None and link.explicit
-        if not isinstance(found, tuple):
-            return Linked(path, explicit, NEVER_ACKED, "", Link(0, 0, explicit))
-        ref, meta = found
-        acked = done(link, ref, meta)
+        if not isinstance(stream, tuple):
+            return StreamProgress(path, explicit, NEVER_ACKED, "", Link(0, 0, explicit))
+        ref, meta = stream
+        acked = acked_position(link, ref, meta)
         offset = str(meta.offset_at(acked)) if acked else NEVER_ACKED
-        return Linked(path, explicit, offset, str(meta.tail_offset), Link(ref.id, meta.tail, explicit))
+        return StreamProgress(path, explicit, offset, str(meta.tail_offset), Link(ref.id, meta.tail, explicit))
 
-    async def all_linked(self, known: Known, most: int) -> list[Linked]:
+    async def linked_streams(self, subscription: IndexedSubscription, limit: int) -> list[StreamProgress]:
         """Return up to ``limit`` linked streams, with explicit links first."""
-        paths = list(islice(known.explicit_paths, most))
-        found: list[Linked] = []
-        for number, path in enumerate(paths, 1):
-            found.append(self.linked(known, path))
-            if number % SLICE == 0:
+        paths = list(islice(subscription.explicit_paths, limit))
+        streams: list[StreamProgress] = []
+        for count, path in enumerate(paths, 1):
+            streams.append(self.get_progress(subscription, path))
+            if count % YIELD_EVERY == 0:
                 await asyncio.sleep(0)
-        pattern = known.settled.wanted.pattern
-        if pattern is not None and len(found) < most:
-            async for path in self.subscribed.matching_paths(pattern):
-                if path not in known.explicit_paths and self.subscribed.concerns(known, path):
-                    found.append(self.linked(known, path))
-                    if len(found) == most:
+        pattern = subscription.checked_definition.spec.pattern
+        if pattern is not None and len(streams) < limit:
+            async for path in self.index.matching_paths(pattern):
+                if path not in subscription.explicit_paths and self.index.covers(subscription, path):
+                    streams.append(self.get_progress(subscription, path))
+                    if len(streams) == limit:
                         break
-        return found
+        return streams
 
     # ---------------------------------------------------------------------------------------------------------- changes
 
-    async def change(self, name: str, decide: Decide[T], *, fresh: bool = False) -> T:
+    async def update(self, name: str, decide: Decide[T], *, fresh: bool = False) -> T:
         """Append the change that ``decide`` computes from the current state, and return its result.
 
         Unless ``fresh`` is set, the first attempt optimistically uses the local state, which may be stale. If the
@@ -321,77 +357,77 @@ class Subscriptions:
         linearizable read.
         """
         # Serialize the changes on this node. Otherwise, most concurrent attempts would conflict and be wasted.
-        turn = self._turns.get(name)
-        if turn is None:
-            turn = self._turns[name] = asyncio.Lock()
-        async with turn:
-            return await self._change(name, decide, fresh=fresh)
+        lock = self._locks.get(name)
+        if lock is None:
+            lock = self._locks[name] = asyncio.Lock()
+        async with lock:
+            return await self._update_with_retries(name, decide, fresh=fresh)
 
-    async def _change(self, name: str, decide: Decide[T], *, fresh: bool) -> T:
-        by = self._new_name()
-        perhaps: tuple[Offset, T] | None = None
-        for _ in range(TRIES):
-            known = await self.there(name) if fresh else self.subscribed.by_name.get(name)
+    async def _update_with_retries(self, name: str, decide: Decide[T], *, fresh: bool) -> T:
+        write_id = self._new_write_id()
+        unconfirmed: tuple[Offset, T] | None = None
+        for _ in range(MAX_ATTEMPTS):
+            subscription = await self.get(name) if fresh else self.index.by_name.get(name)
             was_fresh, fresh = fresh, True
-            if known is None or known.definition is None:
+            if subscription is None or subscription.definition is None:
                 continue
-            if perhaps is not None and await self._is_written(known, perhaps[0], by):
-                return perhaps[1]
+            if unconfirmed is not None and await self._is_written(subscription, unconfirmed[0], write_id):
+                return unconfirmed[1]
             try:
-                change, answer = decide(known)
+                change, result = decide(subscription)
             except SubscriptionError:
                 if was_fresh:
                     raise
                 continue
             if change is None:
                 if was_fresh:
-                    return answer
+                    return result
                 continue
-            at = known.offset
+            offset = subscription.offset
             try:
-                told = await self._streams.append(_append(known.log_path, change, at, by))
+                outcome = await self._streams.append(_append_command(subscription.log_path, change, offset, write_id))
             except OutcomeUnknown:
                 # The append may still commit, but only at this offset. Once the retry or any other append commits
                 # there, it no longer can.
-                perhaps = at, answer
+                unconfirmed = offset, result
                 continue
-            if isinstance(told, Appended):
-                await self.subscribed.learn()
-                return answer
-        raise _too_busy()
+            if isinstance(outcome, Appended):
+                await self.index.catch_up()
+                return result
+        raise _conflict_error()
 
-    async def _is_written(self, known: Known, at: Offset, by: str) -> bool:
-        page = await self._streams.read(known.log_path, at, fresh=False)
-        return isinstance(page, Page) and bool(page.bodies) and model.decode(page.bodies[0])[0].by == by
+    async def _is_written(self, subscription: IndexedSubscription, offset: Offset, write_id: str) -> bool:
+        page = await self._streams.read(subscription.log_path, offset, linearizable=False)
+        return isinstance(page, Page) and bool(page.bodies) and model.decode(page.bodies[0])[0].write_id == write_id
 
-    async def fresh(self, name: str) -> Known | None:
+    async def find(self, name: str) -> IndexedSubscription | None:
         """Return a subscription after a linearizable read, or None if it has no log. Its creation may be incomplete."""
-        await self._streams.head(LOGS + name)
-        await self.subscribed.learn()
-        return self.subscribed.by_name.get(name)
+        await self._streams.head(LOG_PREFIX + name)
+        await self.index.catch_up()
+        return self.index.by_name.get(name)
 
-    async def there(self, name: str) -> Known:
+    async def get(self, name: str) -> IndexedSubscription:
         """Return a fully created subscription after a linearizable read.
 
         Raises:
             SubscriptionError: The subscription does not exist.
         """
-        known = await self.fresh(name)
-        if known is None or known.definition is None:
+        subscription = await self.find(name)
+        if subscription is None or subscription.definition is None:
             raise SubscriptionError("SUBSCRIPTION_NOT_FOUND", f"subscription {name!r} does not exist")
-        return known
+        return subscription
 
 
-def _append(log: str, change: Change, at: Offset, by: str = "") -> Append:
-    if by:
-        change = Change(change.anew, change.made, change.lease, change.links, by)
-    return Append(log, JSON, encode(change), False, None, None, at)
+def _append_command(log_path: str, change: Change, offset: Offset, write_id: str = "") -> Append:
+    if write_id:
+        change = Change(change.reset, change.definition, change.lease, change.links, write_id)
+    return Append(log_path, JSON, encode(change), False, None, None, offset)
 
 
-def _named(link: Link | None, linked: Linked) -> Link:
+def _to_explicit_link(link: Link | None, progress: StreamProgress) -> Link:
     """Convert a pattern match into an explicit link with the same cursor."""
-    return Link(link.stream, link.acked, True) if link is not None else Link(linked.link.stream, 0, True)
+    return Link(link.stream_id, link.acked, True) if link is not None else Link(progress.link.stream_id, 0, True)
 
 
-def _too_busy() -> SubscriptionError:
+def _conflict_error() -> SubscriptionError:
     return SubscriptionError("CONFLICT", "too many concurrent changes to this subscription; retry the request")

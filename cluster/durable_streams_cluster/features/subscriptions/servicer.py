@@ -13,7 +13,7 @@ from durable_streams_cluster.features.subscriptions import validation
 from durable_streams_cluster.features.subscriptions.errors import SubscriptionError
 from durable_streams_cluster.features.subscriptions.interface import SubscriptionApi
 from durable_streams_cluster.grpc_api.auth import Caller
-from durable_streams_cluster.grpc_api.errors import Failed
+from durable_streams_cluster.grpc_api.errors import RpcFailure
 from durable_streams_cluster.grpc_api.extensions import RpcHandlers
 from durable_streams_proto.v1 import subscriptions_pb2 as pb
 from durable_streams_proto.v1.streams_pb2 import Error
@@ -66,10 +66,10 @@ class SubscriptionsServicer:
             "VerifyToken": self._verify_token,
             "ListSigningKeys": self._list_signing_keys,
         }
-        return {each.full_name: partial(_handle, methods[each.name]) for each in SERVICE.methods}
+        return {method.full_name: partial(_handle, methods[method.name]) for method in SERVICE.methods}
 
     async def _create(self, caller: Principal, request: pb.CreateSubscriptionRequest) -> pb.CreateSubscriptionResponse:
-        base_url = request.base_url if request.base_url and caller.grants.is_gateway else self._base_url()
+        base_url = request.base_url if request.base_url and caller.scopes.is_gateway else self._base_url()
         spec = _decode_spec(request.spec)
         info, created = await self._api.create(request.subscription_id, spec, _principal(caller, request), base_url)
         return pb.CreateSubscriptionResponse(subscription=_encode_info(info), created=created)
@@ -103,15 +103,15 @@ class SubscriptionsServicer:
             token=grant.lease.token,
             streams=[
                 pb.PendingStream(
-                    path=each.path, explicit=each.explicit, acked_offset=each.offset, tail_offset=each.tail
+                    path=stream.path, explicit=stream.explicit, acked_offset=stream.offset, tail_offset=stream.tail
                 )
-                for each in grant.streams
+                for stream in grant.streams
             ],
             lease_ttl_ms=round(grant.lease_s * 1000),
         )
 
     async def _ack(self, _: Principal, request: pb.AckRequest) -> pb.AckResponse:
-        acks = [types.StreamAck(each.path, each.offset) for each in request.acks]
+        acks = [types.StreamAck(ack.path, ack.offset) for ack in request.acks]
         next_wake = await self._api.ack(_decode_lease(request.lease), acks, request.idempotency_key, done=request.done)
         return pb.AckResponse(next_wake=next_wake)
 
@@ -131,23 +131,23 @@ class SubscriptionsServicer:
 async def _handle(method: _Method, caller: Caller, request: Message) -> Message:
     """Charge the caller's rate limit, run the method, and convert a rejection to an ``Error``."""
     size = request.ByteSize()
-    principal = await caller.asks(size)
+    principal = await caller.admit(size)
     try:
         # A gateway is exempt: it has already limited the HTTP body, and its request adds further fields.
-        if not principal.grants.is_gateway:
+        if not principal.scopes.is_gateway:
             validation.check_size("request", size, validation.MAX_REQUEST_BYTES)
         return await method(principal, request)
     except SubscriptionError as rejection:
         error = Error(code=_GENERAL_CODES.get(rejection.code, Error.SUBSCRIPTION), message=str(rejection))
         code = pb.SubscriptionError.Code.Value(rejection.code)
         error.detail.Pack(pb.SubscriptionError(code=code, holder=rejection.holder, generation=rejection.generation))
-        raise Failed(error) from None
+        raise RpcFailure(error) from None
 
 
 def _principal(caller: Principal, request: _Delegable) -> types.OnBehalfOf:
     """Return the principal to authorize. Only a gateway may act on behalf of another principal."""
-    is_delegated = caller.grants.is_gateway and request.HasField("on_behalf_of")
-    scopes = tuple(request.on_behalf_of.scopes) if is_delegated else caller.grants.texts
+    is_delegated = caller.scopes.is_gateway and request.HasField("on_behalf_of")
+    scopes = tuple(request.on_behalf_of.scopes) if is_delegated else caller.scopes.texts
     return types.OnBehalfOf(scopes, caller.owner(request.on_behalf_of.owner))
 
 
@@ -184,7 +184,8 @@ def _encode_info(info: types.SubscriptionInfo) -> pb.SubscriptionInfo:
         generation=info.generation,
         holder=info.holder,
         streams=[
-            pb.LinkedStream(path=each.path, explicit=each.explicit, acked_offset=each.offset) for each in info.streams
+            pb.LinkedStream(path=stream.path, explicit=stream.explicit, acked_offset=stream.offset)
+            for stream in info.streams
         ],
         signing_key_id=info.signing_key_id,
         jwks_url=info.jwks_url,

@@ -17,14 +17,14 @@ from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 from cryptography.hazmat.primitives.serialization import Encoding, PublicFormat
 
 from durable_streams_client.types import SigningKey
-from durable_streams_cluster.api.interface import Page, Streams
+from durable_streams_cluster.api.interface import Page, StreamService
 from durable_streams_cluster.common.errors import Unavailable
-from durable_streams_cluster.common.limits import RESERVED
+from durable_streams_cluster.common.limits import RESERVED_PREFIX
 from durable_streams_cluster.features.subscriptions.schemas import ALGORITHM, base64url, public_jwk
 from durable_streams_cluster.streams.commands import Append, Create
 from durable_streams_cluster.streams.offsets import START
 
-LOG = f"{RESERVED}signing-keys"
+KEY_STREAM = f"{RESERVED_PREFIX}signing-keys"
 JSON = "application/json"
 DAY_MS = 24 * 3_600_000
 ROTATION_MS = 90 * DAY_MS
@@ -37,7 +37,7 @@ class StoredKey(msgspec.Struct, frozen=True):
 
     secret: bytes
     """The private key: 32 random bytes."""
-    made_ms: int = msgspec.field(name="made_ms")
+    created_at_ms: int = msgspec.field(name="made_ms")
     """Creation time, in Unix milliseconds. The encoded name is part of the stored format."""
 
 
@@ -57,12 +57,12 @@ class Key:
         self.id = f"ds_{base64url(thumbprint.digest())[:22]}"
         self.published = SigningKey(self.id, public_key)
 
-    def signature(self, body: bytes, now_s: int) -> str:
+    def sign_webhook(self, body: bytes, now_s: int) -> str:
         """Return the value of the ``Webhook-Signature`` header."""
         signed = self._private.sign(b"%d.%b" % (now_s, body))
         return f"t={now_s},kid={self.id},ed25519={base64url(signed)}"
 
-    def token(self, subscription: str, generation: int, expires_s: int) -> str:
+    def issue_token(self, subscription: str, generation: int, expires_s: int) -> str:
         """Issue a worker token for one wake. ``expires_s`` is Unix time."""
         claims = {"sub": subscription, "generation": generation, "exp": expires_s}
         return jwt.encode(claims, self._private, ALGORITHM, {"kid": self.id})
@@ -87,7 +87,7 @@ class Key:
 class Keyring:
     """One node's view of the cluster's keys. Every method may raise ``ClusterError``."""
 
-    def __init__(self, streams: Streams, now_ms: Callable[[], int], random_bytes: Callable[[int], bytes]) -> None:
+    def __init__(self, streams: StreamService, now_ms: Callable[[], int], random_bytes: Callable[[int], bytes]) -> None:
         """Create the keyring. ``now_ms`` returns Unix time, and ``random_bytes`` must be cryptographically secure."""
         self._streams = streams
         self._now_ms = now_ms
@@ -95,25 +95,27 @@ class Keyring:
         self._keys: list[Key] = []
         """All keys read so far, oldest first."""
         self._offset = START
-        self._reading = asyncio.Lock()
+        self._lock = asyncio.Lock()
 
     async def current(self) -> Key:
         """Return the current signing key, and generate its successor if rotation is due."""
         if self._is_next_key_due():
-            async with self._reading:
+            async with self._lock:
                 await self._read()
                 if self._is_next_key_due():
                     await self._generate()
         now_ms = self._now_ms()
-        return next((key for key in reversed(self._keys) if self._signs_from(key) <= now_ms), self._keys[0])
+        return next((key for key in reversed(self._keys) if self._active_from_ms(key) <= now_ms), self._keys[0])
 
     async def published(self) -> list[SigningKey]:
         """Return the public keys that a receiver may encounter, oldest first."""
         await self.current()
         now_ms = self._now_ms()
         # A key signs until its successor starts.
-        ends = [self._signs_from(key) for key in self._keys[1:]]
-        recent = [key for key, end_ms in zip(self._keys, ends, strict=False) if end_ms + PUBLISH_AFTER_MS > now_ms]
+        retired_at_ms = [self._active_from_ms(key) for key in self._keys[1:]]
+        recent = [
+            key for key, end_ms in zip(self._keys, retired_at_ms, strict=False) if end_ms + PUBLISH_AFTER_MS > now_ms
+        ]
         return [key.published for key in [*recent, self._keys[-1]]]
 
     async def find(self, token: str) -> Key | None:
@@ -123,7 +125,7 @@ class Keyring:
         except (jwt.PyJWTError, ValueError):
             return None
         if key_id and self._cached(key_id) is None:
-            async with self._reading:
+            async with self._lock:
                 await self._read()
         return self._cached(key_id)
 
@@ -131,23 +133,23 @@ class Keyring:
         return next((key for key in self._keys if key.id == key_id), None)
 
     def _is_next_key_due(self) -> bool:
-        return not self._keys or self._keys[-1].stored.made_ms + ROTATION_MS - PUBLISH_BEFORE_MS <= self._now_ms()
+        return not self._keys or self._keys[-1].stored.created_at_ms + ROTATION_MS - PUBLISH_BEFORE_MS <= self._now_ms()
 
-    def _signs_from(self, key: Key) -> int:
-        return key.stored.made_ms + (PUBLISH_BEFORE_MS if key is not self._keys[0] else 0)
+    def _active_from_ms(self, key: Key) -> int:
+        return key.stored.created_at_ms + (PUBLISH_BEFORE_MS if key is not self._keys[0] else 0)
 
     async def _read(self) -> None:
-        page = await self._streams.read(LOG, self._offset)
+        page = await self._streams.read(KEY_STREAM, self._offset)
         if isinstance(page, Page):
             self._keys += [Key(stored) for body in page.bodies for stored in _decode(b"[%b]" % body)]
             self._offset = page.next
 
     async def _generate(self) -> None:
         """Append a new key. The append is conditional, so only one of several racing nodes succeeds."""
-        new = _encode(StoredKey(self._random_bytes(32), self._now_ms()))
+        record = _encode(StoredKey(self._random_bytes(32), self._now_ms()))
         if not self._keys:
-            await self._streams.create(Create(LOG, JSON, None, None, False, b"", None))
-        await self._streams.append(Append(LOG, JSON, new, False, None, None, self._offset))
+            await self._streams.create(Create(KEY_STREAM, JSON, None, None, False, b"", None))
+        await self._streams.append(Append(KEY_STREAM, JSON, record, False, None, None, self._offset))
         await self._read()
         if not self._keys:
             raise Unavailable("failed to read the cluster's webhook signing keys")

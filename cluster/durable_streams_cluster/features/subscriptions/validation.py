@@ -3,10 +3,10 @@
 from collections.abc import Sequence, Sized
 
 from durable_streams_client.types import SubscriptionSpec
-from durable_streams_cluster.api.validation import BadRequest, stream_path
+from durable_streams_cluster.api.validation import BadRequest, validate_path
 from durable_streams_cluster.features.subscriptions import patterns
 from durable_streams_cluster.features.subscriptions.errors import SubscriptionError
-from durable_streams_cluster.features.subscriptions.model import Wanted
+from durable_streams_cluster.features.subscriptions.model import CanonicalSpec
 
 MAX_REQUEST_BYTES = 1 << 20
 MAX_URL_BYTES = 2048
@@ -46,7 +46,7 @@ def check_acks(acks: Sized) -> None:
         raise invalid("acks", f"has more than {MAX_STREAMS_PER_REQUEST} streams")
 
 
-def normalize_spec(spec: SubscriptionSpec, max_path_bytes: int) -> Wanted:
+def normalize_spec(spec: SubscriptionSpec, max_path_bytes: int) -> CanonicalSpec:
     """Validate a configuration and return its canonical form, in which equivalent ones compare equal."""
     is_webhook = spec.type == "webhook"
     if is_webhook and spec.webhook is None:
@@ -63,7 +63,7 @@ def normalize_spec(spec: SubscriptionSpec, max_path_bytes: int) -> Wanted:
         raise invalid("pattern", "is required unless streams is given")
     if pattern is not None:
         try:
-            _check_path(patterns.check(pattern).strip("/"), "pattern", max_path_bytes)
+            _check_path(patterns.validate(pattern).strip("/"), "pattern", max_path_bytes)
         except ValueError as error:
             raise invalid("pattern", str(error)) from None
     wake_stream = (
@@ -72,18 +72,18 @@ def normalize_spec(spec: SubscriptionSpec, max_path_bytes: int) -> Wanted:
     if wake_stream in streams:
         raise invalid("wake_stream", "must not be listed in streams: each wake would trigger another one")
     webhook = spec.webhook if is_webhook else None
-    return Wanted(spec.type, pattern, streams, webhook, wake_stream, spec.lease_ttl_ms, spec.description)
+    return CanonicalSpec(spec.type, pattern, streams, webhook, wake_stream, spec.lease_ttl_ms, spec.description)
 
 
 def normalize_paths(paths: Sequence[str], max_path_bytes: int) -> tuple[str, ...]:
     """Validate stream paths and return them sorted, without duplicates or surrounding slashes."""
     if len(paths) > MAX_STREAMS_PER_REQUEST:
         raise invalid("streams", f"has more than {MAX_STREAMS_PER_REQUEST} entries; use a pattern instead")
-    return tuple(sorted({_check_path(each.strip("/"), "streams", max_path_bytes) for each in paths}))
+    return tuple(sorted({_check_path(path.strip("/"), "streams", max_path_bytes) for path in paths}))
 
 
 def _check_path(path: str, field: str, max_bytes: int) -> str:
     try:
-        return stream_path(path, field, max_bytes)
+        return validate_path(path, field, max_bytes)
     except BadRequest as error:
         raise invalid(field, error.rule) from None

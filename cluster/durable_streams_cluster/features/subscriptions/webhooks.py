@@ -3,75 +3,77 @@
 from typing import TYPE_CHECKING
 
 from durable_streams_cluster.features.subscriptions.dispatcher import (
-    AT_A_TIME,
-    MOST_ANSWER,
-    Answered,
-    Unanswered,
-    Unreached,
+    MAX_IN_FLIGHT,
+    MAX_RESPONSE_BYTES,
+    WebhookError,
+    WebhookResponse,
+    WebhookUnreachableError,
 )
 
 if TYPE_CHECKING:
-    from durable_streams_cluster.egress.allowlist import Allowed
-    from durable_streams_cluster.egress.client import Upstreams
+    from durable_streams_cluster.egress.allowlist import Allowlist
+    from durable_streams_cluster.egress.client import UpstreamClient
 
 
-class Webhooks:
+class WebhookClient:
     """HTTP client for webhooks that enforces the ``webhooks.allow`` setting."""
 
     def __init__(self, patterns: tuple[str, ...]) -> None:
         """Create the client. ``patterns`` are URL patterns in the format of ``egress.allowlist``."""
         self._patterns = patterns
-        self._allowed: Allowed | None = None
-        self._upstreams: Upstreams | None = None
+        self._allowlist: Allowlist | None = None
+        self._client: UpstreamClient | None = None
 
-    def may_ask(self, url: str) -> bool:
+    def is_allowed(self, url: str) -> bool:
         """Return whether the allowlist permits a URL. The resolved addresses are checked later, on delivery."""
-        return self._know().target(url) is not None
+        return self._get_allowlist().match(url) is not None
 
-    def host_of(self, url: str) -> str:
+    def normalized_host(self, url: str) -> str:
         """Return the normalized host of a URL, or an empty string if the URL is not allowed."""
-        target = self._know().target(url)
+        target = self._get_allowlist().match(url)
         return target.host if target is not None else ""
 
-    def _know(self) -> "Allowed":
-        if self._allowed is None:
+    def _get_allowlist(self) -> "Allowlist":
+        if self._allowlist is None:
             from durable_streams_cluster.egress import allowlist
 
-            self._allowed = allowlist.Allowed(self._patterns)
-        return self._allowed
+            self._allowlist = allowlist.Allowlist(self._patterns)
+        return self._allowlist
 
-    async def ask(self, url: str, headers: dict[str, str], body: bytes) -> Answered:
+    async def post(self, url: str, headers: dict[str, str], body: bytes) -> WebhookResponse:
         """Send a POST request and return the response, without following redirects.
 
         Raises:
             WebhookUnreachableError: The URL is not allowed, or the request was certainly not delivered.
             WebhookError: No complete response was received.
         """
-        target = self._know().target(url)
+        target = self._get_allowlist().match(url)
         if target is None:
-            raise Unreached("URL is no longer allowed by webhooks.allow")
+            raise WebhookUnreachableError("URL is no longer allowed by webhooks.allow")
         from durable_streams_cluster.egress import client
 
-        if self._upstreams is None:
-            self._upstreams = client.HttpUpstreams(AT_A_TIME)
-        sent = [(name.lower().encode(), value.encode()) for name, value in headers.items()]
+        if self._client is None:
+            self._client = client.HttpUpstreamClient(MAX_IN_FLIGHT)
+        raw_headers = [(name.lower().encode(), value.encode()) for name, value in headers.items()]
         try:
-            reply = await self._upstreams.ask("POST", target, sent, body)
+            response = await self._client.request("POST", target, raw_headers, body)
         except client.UpstreamError as error:
-            raise (Unreached if isinstance(error, client.UpstreamUnreached) else Unanswered)(str(error)) from None
-        told = b""
+            raise (WebhookUnreachableError if isinstance(error, client.UpstreamUnreachable) else WebhookError)(
+                str(error)
+            ) from None
+        content = b""
         try:
-            async for piece in reply.pieces():
-                told += piece
-                if len(told) > MOST_ANSWER:
+            async for chunk in response.iter_chunks():
+                content += chunk
+                if len(content) > MAX_RESPONSE_BYTES:
                     break
         except client.UpstreamError as error:
-            raise Unanswered(str(error)) from None
+            raise WebhookError(str(error)) from None
         finally:
-            reply.close()
-        return Answered(reply.status, told[:MOST_ANSWER])
+            response.close()
+        return WebhookResponse(response.status, content[:MAX_RESPONSE_BYTES])
 
     async def aclose(self) -> None:
         """Close all connections."""
-        if self._upstreams is not None:
-            await self._upstreams.aclose()
+        if self._client is not None:
+            await self._client.aclose()

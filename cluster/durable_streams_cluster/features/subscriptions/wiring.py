@@ -9,39 +9,39 @@ from durable_streams_cluster.common.limits import Limits
 from durable_streams_cluster.driver.handle import GroupHandle
 from durable_streams_cluster.features.interface import Contribution, Feature, GatewayContext, NodeContext
 from durable_streams_cluster.features.subscriptions import dispatcher
-from durable_streams_cluster.features.subscriptions.compactor import Abridging
+from durable_streams_cluster.features.subscriptions.compactor import SubscriptionLogCompactor
 from durable_streams_cluster.features.subscriptions.handlers import LocalSubscriptions
-from durable_streams_cluster.features.subscriptions.index import Subscribed
+from durable_streams_cluster.features.subscriptions.index import SubscriptionIndex
 from durable_streams_cluster.features.subscriptions.remote import RemoteSubscriptions
 from durable_streams_cluster.features.subscriptions.routes import JsonHandler, SubscriptionRoutes
-from durable_streams_cluster.features.subscriptions.service import Subscriptions
+from durable_streams_cluster.features.subscriptions.service import SubscriptionService
 from durable_streams_cluster.features.subscriptions.servicer import SERVICE, SubscriptionsServicer
 from durable_streams_cluster.features.subscriptions.signing import Keyring
-from durable_streams_cluster.features.subscriptions.webhooks import Webhooks
-from durable_streams_cluster.gateway.remote import LATER_S
+from durable_streams_cluster.features.subscriptions.webhooks import WebhookClient
+from durable_streams_cluster.gateway.remote import TIMEOUT_MARGIN_S
 from durable_streams_cluster.http_api import paths
-from durable_streams_cluster.http_api.extensions import Gateway, HttpRoutes
+from durable_streams_cluster.http_api.extensions import ExtensionHost, HttpRoutes
 from durable_streams_cluster.service.background import Task
-from durable_streams_cluster.service.local import LocalStreams
+from durable_streams_cluster.service.local import LocalStreamService
 from durable_streams_cluster.telemetry.metrics import Metrics
 
 
-class Hooks(dispatcher.Hooks, Protocol):
+class AllowlistedWebhookSender(dispatcher.WebhookSender, Protocol):
     """A webhook sender that also checks URLs against an allowlist."""
 
-    def may_ask(self, url: str) -> bool:
+    def is_allowed(self, url: str) -> bool:
         """Return whether webhooks may be sent to a URL."""
         ...
 
 
-class Subscribing:
+class SubscriptionComponents:
     """The subscription components that run on a node."""
 
     def __init__(
         self,
         group: GroupHandle,
-        streams: LocalStreams,
-        hooks: Hooks,
+        streams: LocalStreamService,
+        sender: AllowlistedWebhookSender,
         limits: Limits,
         clock: Clock,
         rng: Random,
@@ -52,46 +52,46 @@ class Subscribing:
 
         ``rng`` must be cryptographically secure. ``public_url`` is the configured URL prefix of streams, if any.
         """
-        subscribed = self.subscribed = Subscribed(group, streams)
-        subscriptions = Subscriptions(group, streams, subscribed, clock, rng, public_url)
+        index = self.index = SubscriptionIndex(group, streams)
+        service = SubscriptionService(group, streams, index, clock, rng, public_url)
         keys = Keyring(streams, clock.wall_ms, rng.randbytes)
-        waker = dispatcher.Waking(group, streams, subscriptions, keys, hooks, clock, rng, metrics)
+        wake_dispatcher = dispatcher.WakeDispatcher(group, streams, service, keys, sender, clock, rng, metrics)
         self.api = LocalSubscriptions(
-            service=subscriptions,
+            service=service,
             keys=keys,
-            is_webhook_allowed=hooks.may_ask,
+            is_webhook_allowed=sender.is_allowed,
             max_path_bytes=limits.max_path_bytes,
             clock=clock,
         )
-        abridging = Abridging(group, subscribed)
-        subscribed.on_change.append(abridging.look)
-        self.chores: list[Task] = [subscribed.run, waker.run, abridging.run]
+        compactor = SubscriptionLogCompactor(group, index)
+        index.on_change.append(compactor.on_change)
+        self.tasks: list[Task] = [index.run, wake_dispatcher.run, compactor.run]
         """Background tasks that run from node startup until they are cancelled."""
 
 
-def http_routes(handler: JsonHandler, rng: Random, gateway: Gateway) -> HttpRoutes:
+def http_routes(handler: JsonHandler, rng: Random, host: ExtensionHost) -> HttpRoutes:
     """Build the HTTP API of subscriptions."""
-    return HttpRoutes(apis={paths.CONTROL: SubscriptionRoutes(gateway, handler=handler, rng=rng)})
+    return HttpRoutes(apis={paths.CONTROL_PREFIX: SubscriptionRoutes(host, handler=handler, rng=rng)})
 
 
 def _on_node(context: NodeContext) -> Contribution:
     config = context.config
-    webhooks = Webhooks(config.webhooks)
+    webhooks = WebhookClient(config.webhooks)
     url = "" if config.public_url is None else config.public_url + paths.PREFIX[:-1].decode()
-    parts = Subscribing(
+    components = SubscriptionComponents(
         context.group, context.streams, webhooks, config.limits, context.clock, context.rng, context.metrics, url
     )
     return Contribution(
-        http=[partial(http_routes, JsonHandler(parts.api, config.limits.max_path_bytes), context.rng)],
-        rpc_handlers=SubscriptionsServicer(parts.api, context.base_url).handlers(),
-        tasks=parts.chores,
+        http=[partial(http_routes, JsonHandler(components.api, config.limits.max_path_bytes), context.rng)],
+        rpc_handlers=SubscriptionsServicer(components.api, context.base_url).handlers(),
+        tasks=components.tasks,
         on_close=[webhooks.aclose],
     )
 
 
 def _on_gateway(context: GatewayContext) -> Contribution:
     limits = context.config.limits
-    api = RemoteSubscriptions(context.transport.subscriptions, limits.proposal_timeout_s + LATER_S)
+    api = RemoteSubscriptions(context.transport.subscriptions, limits.proposal_timeout_s + TIMEOUT_MARGIN_S)
     return Contribution(http=[partial(http_routes, JsonHandler(api, limits.max_path_bytes), context.rng)])
 
 

@@ -18,34 +18,34 @@ from collections import deque
 from collections.abc import Iterable, Iterator
 from functools import lru_cache
 
-from durable_streams_client._internal.lib0 import number
+from durable_streams_client._internal.lib0 import encode_varint
 from durable_streams_cluster.common.limits import KIB
 from durable_streams_cluster.features.yjs.update_codec import (
-    ABSENT,
     DELETED,
     FORMAT,
-    GONE,
-    LISTS,
+    GC,
+    LIST_KINDS,
+    SKIP,
     TEXT,
     TYPE,
-    Piece,
-    Range,
-    parent_of,
-    read,
-    write,
+    DeletedRange,
+    Item,
+    decode_update,
+    encode_item,
+    parent_id,
 )
 
-LONGEST = 64 * KIB
+MAX_JOINED_LENGTH = 64 * KIB
 """Length beyond which items are not joined, so that the result can be split into several updates."""
-PLACE_BYTES = 16
+ITEM_OVERHEAD_BYTES = 16
 """Estimated encoded size of an item without its content."""
-CUT = "\N{REPLACEMENT CHARACTER}"
+REPLACEMENT_CHAR = "\N{REPLACEMENT CHARACTER}"
 """Replacement for each half of a surrogate pair that was split."""
-GROWING = (GONE, DELETED, TEXT, *LISTS)
+JOINABLE_KINDS = (GC, DELETED, TEXT, *LIST_KINDS)
 """Item kinds that can be joined."""
 
 
-def merge(updates: Iterable[bytes], most: int) -> list[bytes]:
+def merge(updates: Iterable[bytes], max_bytes: int) -> list[bytes]:
     """Merge updates into one, or into several if the result exceeds about ``max_bytes``.
 
     The result is always a single update if the document contains formatted text.
@@ -53,171 +53,193 @@ def merge(updates: Iterable[bytes], most: int) -> list[bytes]:
     Raises:
         ValueError: An update is malformed.
     """
-    written: dict[int, list[Piece]] = {}
+    items_by_client: dict[int, list[Item]] = {}
     deleted: dict[int, list[tuple[int, int]]] = {}
     for update in updates:
-        for each in read(update):
-            if isinstance(each, Range):
-                deleted.setdefault(each.client, []).append((each.clock, each.clock + each.size))
+        for entry in decode_update(update):
+            if isinstance(entry, DeletedRange):
+                deleted.setdefault(entry.client, []).append((entry.clock, entry.clock + entry.length))
             else:
-                _add(written.setdefault(each.client, []), each)
-    gone = {client: _united(ranges) for client, ranges in deleted.items()}
-    kept = {client: list(_one_piece(_without(pieces, gone.get(client, [])))) for client, pieces in written.items()}
+                _insert_item(items_by_client.setdefault(entry.client, []), entry)
+    delete_set = {client: _merge_ranges(ranges) for client, ranges in deleted.items()}
+    kept = {
+        client: list(_join_runs(_apply_deletions(items, delete_set.get(client, []))))
+        for client, items in items_by_client.items()
+    }
     # Browser clients clean up formatting after each update that they apply. If the text between two formatting marks
     # were in a later update, they would delete the marks and send that deletion to the other clients.
-    if any(piece.kind == FORMAT for pieces in kept.values() for piece in pieces):
-        most = sys.maxsize
-    parts, size = [dict[int, list[Piece]]()], 0
-    for piece in _in_order(kept):
-        if size > most:
+    if any(item.kind == FORMAT for items in kept.values() for item in items):
+        max_bytes = sys.maxsize
+    parts, size = [dict[int, list[Item]]()], 0
+    for item in _in_dependency_order(kept):
+        if size > max_bytes:
             parts.append({})
             size = 0
-        parts[-1].setdefault(piece.client, []).append(piece)
-        size += PLACE_BYTES + (len(piece.content) if isinstance(piece.content, str) else sum(map(len, piece.content)))
-    return [*(_update(part, {}) for part in parts[:-1]), _update(parts[-1], gone)]
+        parts[-1].setdefault(item.client, []).append(item)
+        size += ITEM_OVERHEAD_BYTES + (
+            len(item.content) if isinstance(item.content, str) else sum(map(len, item.content))
+        )
+    return [*(_encode_update(part, {}) for part in parts[:-1]), _encode_update(parts[-1], delete_set)]
 
 
-def _update(written: dict[int, list[Piece]], gone: dict[int, list[tuple[int, int]]]) -> bytes:
-    parts = [number(len(written))]
+def _encode_update(items_by_client: dict[int, list[Item]], delete_set: dict[int, list[tuple[int, int]]]) -> bytes:
+    parts = [encode_varint(len(items_by_client))]
     # Clients apply an update faster if client IDs are in descending order.
-    for client in sorted(written, reverse=True):
-        pieces = list(_without_gaps(written[client]))
-        parts += number(len(pieces)), number(client), number(pieces[0].clock), *map(write, pieces)
-    parts.append(number(len(gone)))
-    for client, ranges in gone.items():
-        parts += number(client), number(len(ranges))
-        parts += (number(begin) + number(end - begin) for begin, end in ranges)
+    for client in sorted(items_by_client, reverse=True):
+        items = list(_fill_gaps(items_by_client[client]))
+        parts += (
+            encode_varint(len(items)),
+            encode_varint(client),
+            encode_varint(items[0].clock),
+            *map(encode_item, items),
+        )
+    parts.append(encode_varint(len(delete_set)))
+    for client, ranges in delete_set.items():
+        parts += encode_varint(client), encode_varint(len(ranges))
+        parts += (encode_varint(start) + encode_varint(end - start) for start, end in ranges)
     return b"".join(parts)
 
 
-def _without_gaps(pieces: list[Piece]) -> Iterator[Piece]:
-    end = pieces[0].clock
-    for piece in pieces:
-        if end < piece.clock:
-            yield Piece(piece.client, end, piece.clock - end, ABSENT)
-        yield piece
-        end = piece.end
+def _fill_gaps(items: list[Item]) -> Iterator[Item]:
+    end = items[0].clock
+    for item in items:
+        if end < item.clock:
+            yield Item(item.client, end, item.clock - end, SKIP)
+        yield item
+        end = item.end
 
 
-def _in_order(written: dict[int, list[Piece]]) -> Iterator[Piece]:
+def _in_dependency_order(items_by_client: dict[int, list[Item]]) -> Iterator[Item]:
     """Yield all items, each after its dependencies.
 
     Otherwise, clients would have to buffer an item and retry it after every update.
     """
-    waiting = {client: deque(pieces) for client, pieces in written.items()}
-    for first, pieces in written.items():
-        stack, wanted = [(first, pieces[-1].clock)], {first}
+    queues = {client: deque(items) for client, items in items_by_client.items()}
+    for root_client, items in items_by_client.items():
+        stack, on_stack = [(root_client, items[-1].clock)], {root_client}
         """Pairs of a client and the clock up to which its items are needed. The top entry is processed first."""
         while stack:
             client, upto = stack[-1]
-            left = waiting[client]
-            if not left or left[0].clock > upto:
+            queue = queues[client]
+            if not queue or queue[0].clock > upto:
                 stack.pop()
-                wanted.discard(client)
+                on_stack.discard(client)
                 continue
-            for needed, clock in filter(None, (left[0].origin, left[0].right, parent_of(left[0]))):
-                if needed not in wanted and (others := waiting.get(needed)) and others[0].clock <= clock:
-                    stack.append((needed, clock))
-                    wanted.add(needed)
+            for dependency_client, clock in filter(None, (queue[0].origin, queue[0].right_origin, parent_id(queue[0]))):
+                if (
+                    dependency_client not in on_stack
+                    and (dependency_queue := queues.get(dependency_client))
+                    and dependency_queue[0].clock <= clock
+                ):
+                    stack.append((dependency_client, clock))
+                    on_stack.add(dependency_client)
                     break
             else:
-                yield left.popleft()
+                yield queue.popleft()
 
 
-def _add(pieces: list[Piece], new: Piece) -> None:
+def _insert_item(items: list[Item], new: Item) -> None:
     """Insert the parts of ``new`` that are not yet present into the sorted items of its client."""
-    if not pieces or new.clock >= pieces[-1].end:
-        pieces.append(new)
+    if not items or new.clock >= items[-1].end:
+        items.append(new)
         return
-    at = bisect_right(pieces, new.clock, key=lambda piece: piece.clock)
-    begin = max(new.clock, pieces[at - 1].end if at else 0)
-    while begin < new.end:
-        end = min(new.end, pieces[at].clock) if at < len(pieces) else new.end
-        if begin < end:
-            pieces.insert(at, _part(new, begin, end))
-            at += 1
-        begin = pieces[at].end if at < len(pieces) else new.end
-        at += 1
+    index = bisect_right(items, new.clock, key=lambda item: item.clock)
+    start = max(new.clock, items[index - 1].end if index else 0)
+    while start < new.end:
+        end = min(new.end, items[index].clock) if index < len(items) else new.end
+        if start < end:
+            items.insert(index, _slice_item(new, start, end))
+            index += 1
+        start = items[index].end if index < len(items) else new.end
+        index += 1
 
 
-def _part(piece: Piece, begin: int, end: int) -> Piece:
+def _slice_item(item: Item, start: int, end: int) -> Item:
     """Return the part of an item from clock ``start`` up to, but excluding, clock ``end``."""
-    if (begin, end) == (piece.clock, piece.end):
-        return piece
-    first, behind = begin - piece.clock, end - piece.clock
-    content = piece.content
-    content = _text(content, first, behind) if isinstance(content, str) else content[first:behind]
-    part = piece._replace(clock=begin, size=end - begin, content=content)
-    return part if not first or piece.kind == GONE else part._replace(origin=(piece.client, begin - 1), within=b"")
+    if (start, end) == (item.clock, item.end):
+        return item
+    start_index, end_index = start - item.clock, end - item.clock
+    content = item.content
+    content = (
+        _slice_text(content, start_index, end_index) if isinstance(content, str) else content[start_index:end_index]
+    )
+    part = item._replace(clock=start, length=end - start, content=content)
+    return (
+        part if not start_index or item.kind == GC else part._replace(origin=(item.client, start - 1), parent_info=b"")
+    )
 
 
-def _text(text: str, first: int, behind: int) -> str:
+def _slice_text(text: str, start: int, end: int) -> str:
     if text.isascii():
-        return text[first:behind]
-    found = _units(text)[2 * first : 2 * behind].decode("utf-16-le", "surrogatepass")
-    return "".join(CUT if "\ud800" <= each <= "\udfff" else each for each in found)
+        return text[start:end]
+    sliced = _encode_utf16(text)[2 * start : 2 * end].decode("utf-16-le", "surrogatepass")
+    return "".join(REPLACEMENT_CHAR if "\ud800" <= char <= "\udfff" else char for char in sliced)
 
 
 @lru_cache(maxsize=1)
-def _units(text: str) -> bytes:
+def _encode_utf16(text: str) -> bytes:
     """Encode text as UTF-16. The cache avoids encoding a text again for each of its many splits."""
     return text.encode("utf-16-le")
 
 
-def _united(ranges: list[tuple[int, int]]) -> list[tuple[int, int]]:
+def _merge_ranges(ranges: list[tuple[int, int]]) -> list[tuple[int, int]]:
     """Return the union of the ranges as a sorted list of disjoint ranges."""
-    found: list[tuple[int, int]] = []
-    for begin, end in sorted(ranges):
-        if found and begin <= found[-1][1]:
-            found[-1] = found[-1][0], max(end, found[-1][1])
+    merged: list[tuple[int, int]] = []
+    for start, end in sorted(ranges):
+        if merged and start <= merged[-1][1]:
+            merged[-1] = merged[-1][0], max(end, merged[-1][1])
         else:
-            found.append((begin, end))
-    return found
+            merged.append((start, end))
+    return merged
 
 
-def _without(pieces: list[Piece], gone: list[tuple[int, int]]) -> Iterator[Piece]:
+def _apply_deletions(items: list[Item], deleted_ranges: list[tuple[int, int]]) -> Iterator[Item]:
     """Yield the items with deleted ranges replaced by tombstones. Types are kept, because their children need them."""
-    at = 0
-    for piece in pieces:
-        while at < len(gone) and gone[at][1] <= piece.clock:
-            at += 1
-        begin, here = piece.clock, at
-        while piece.kind not in (GONE, DELETED, TYPE) and here < len(gone) and gone[here][0] < piece.end:
-            first, behind = max(gone[here][0], begin), min(gone[here][1], piece.end)
-            if begin < first:
-                yield _part(piece, begin, first)
-            yield _part(piece, first, behind)._replace(kind=DELETED, content=())
-            begin, here = behind, here + 1
-        if begin < piece.end:
-            yield _part(piece, begin, piece.end)
+    index = 0
+    for item in items:
+        while index < len(deleted_ranges) and deleted_ranges[index][1] <= item.clock:
+            index += 1
+        start, cursor = item.clock, index
+        while (
+            item.kind not in (GC, DELETED, TYPE)
+            and cursor < len(deleted_ranges)
+            and deleted_ranges[cursor][0] < item.end
+        ):
+            overlap_start, overlap_end = max(deleted_ranges[cursor][0], start), min(deleted_ranges[cursor][1], item.end)
+            if start < overlap_start:
+                yield _slice_item(item, start, overlap_start)
+            yield _slice_item(item, overlap_start, overlap_end)._replace(kind=DELETED, content=())
+            start, cursor = overlap_end, cursor + 1
+        if start < item.end:
+            yield _slice_item(item, start, item.end)
 
 
-def _one_piece(pieces: Iterable[Piece]) -> Iterator[Piece]:
+def _join_runs(items: Iterable[Item]) -> Iterator[Item]:
     """Join runs of consecutive items into single items."""
-    run: list[Piece] = []
-    for piece in pieces:
-        if run and not (_goes_on(run[-1], piece) and piece.end - run[0].clock < LONGEST):
-            yield _joined(run)
+    run: list[Item] = []
+    for item in items:
+        if run and not (_can_join(run[-1], item) and item.end - run[0].clock < MAX_JOINED_LENGTH):
+            yield _join(run)
             run = []
-        run.append(piece)
+        run.append(item)
     if run:
-        yield _joined(run)
+        yield _join(run)
 
 
-def _goes_on(left: Piece, piece: Piece) -> bool:
-    if (left.end, left.kind) != (piece.clock, piece.kind) or piece.kind not in GROWING:
+def _can_join(previous: Item, item: Item) -> bool:
+    if (previous.end, previous.kind) != (item.clock, item.kind) or item.kind not in JOINABLE_KINDS:
         return False
-    if piece.kind == GONE:
+    if item.kind == GC:
         return True
     # Values of a map key are never joined: only the last one is live, and the earlier ones are deleted.
-    follows = piece.origin == (piece.client, piece.clock - 1) and piece.right == left.right
-    return follows and (piece.kind not in LISTS or not (piece.keyed or left.keyed))
+    is_adjacent = item.origin == (item.client, item.clock - 1) and item.right_origin == previous.right_origin
+    return is_adjacent and (item.kind not in LIST_KINDS or not (item.has_key or previous.has_key))
 
 
-def _joined(run: list[Piece]) -> Piece:
+def _join(run: list[Item]) -> Item:
     first = run[0]
     if len(run) == 1:
         return first
-    text = "".join(each.content for each in run if isinstance(each.content, str))
-    values = tuple(value for each in run if isinstance(each.content, tuple) for value in each.content)
-    return first._replace(size=run[-1].end - first.clock, content=text or values)
+    text = "".join(item.content for item in run if isinstance(item.content, str))
+    values = tuple(value for item in run if isinstance(item.content, tuple) for value in item.content)
+    return first._replace(length=run[-1].end - first.clock, content=text or values)

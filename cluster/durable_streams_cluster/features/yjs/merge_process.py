@@ -10,20 +10,20 @@ from asyncio.subprocess import Process
 
 from durable_streams_client._internal import lib0
 from durable_streams_cluster.common.errors import Unavailable
-from durable_streams_cluster.features.yjs.merge_worker import CHECK, DONE, MERGE, message
+from durable_streams_cluster.features.yjs.merge_worker import MERGE, OK, VALIDATE, encode_message
 
-IDLE_S = 10.0
+IDLE_TIMEOUT_S = 10.0
 """Idle time after which the subprocess exits. Starting it again takes about 0.2 seconds."""
-LIMIT_S = 120.0
+REQUEST_TIMEOUT_S = 120.0
 
 
-class Merger:
+class MergeProcess:
     """Handle to the subprocess, which is started on demand and handles one request at a time."""
 
     def __init__(self) -> None:
-        self._turn = asyncio.Lock()
+        self._lock = asyncio.Lock()
         self._process: Process | None = None
-        self._idle: asyncio.TimerHandle | None = None
+        self._idle_timer: asyncio.TimerHandle | None = None
 
     async def merge(self, updates: bytes) -> list[bytes]:
         """Merge updates into a few equivalent ones. Every input and output update is length-prefixed.
@@ -32,33 +32,33 @@ class Merger:
             ValueError: An update is malformed.
             Unavailable: The subprocess failed or timed out.
         """
-        return list(map(lib0.frame, lib0.split(await self._ask(MERGE, updates))))
+        return list(map(lib0.frame, lib0.split(await self._call(MERGE, updates))))
 
-    async def check(self, updates: bytes) -> None:
+    async def validate(self, updates: bytes) -> None:
         """Check that clients can decode the length-prefixed updates.
 
         Raises:
             ValueError: An update is invalid.
             Unavailable: The subprocess failed or timed out.
         """
-        await self._ask(CHECK, updates)
+        await self._call(VALIDATE, updates)
 
     async def aclose(self) -> None:
         """Kill the subprocess, even if it is handling a request."""
         process, self._process = self._process, None
-        if self._idle is not None:
-            self._idle.cancel()
+        if self._idle_timer is not None:
+            self._idle_timer.cancel()
         if process is not None and process.returncode is None:
             with contextlib.suppress(ProcessLookupError):
                 process.kill()
             await process.wait()
 
-    async def _ask(self, kind: bytes, updates: bytes) -> bytes:
-        asked = message(kind, updates)
-        async with self._turn:
+    async def _call(self, kind: bytes, updates: bytes) -> bytes:
+        request = encode_message(kind, updates)
+        async with self._lock:
             try:
-                async with asyncio.timeout(LIMIT_S):
-                    done, answer = await self._answer(asked)
+                async with asyncio.timeout(REQUEST_TIMEOUT_S):
+                    is_ok, response = await self._exchange(request)
             except (OSError, asyncio.IncompleteReadError, TimeoutError) as error:
                 await self.aclose()
                 raise Unavailable(f"Yjs merge process failed: {type(error).__name__} {error}") from None
@@ -66,27 +66,27 @@ class Merger:
             except BaseException:
                 await self.aclose()
                 raise
-            self._idle = asyncio.get_running_loop().call_later(IDLE_S, self._rest)
-        if not done:
-            raise ValueError(answer.decode())
-        return answer
+            self._idle_timer = asyncio.get_running_loop().call_later(IDLE_TIMEOUT_S, self._stop_idle_process)
+        if not is_ok:
+            raise ValueError(response.decode())
+        return response
 
-    async def _answer(self, asked: bytes) -> tuple[bool, bytes]:
-        if self._idle is not None:
-            self._idle.cancel()
+    async def _exchange(self, request: bytes) -> tuple[bool, bytes]:
+        if self._idle_timer is not None:
+            self._idle_timer.cancel()
         if self._process is None or self._process.returncode is not None:
             command = (sys.executable, "-m", "durable_streams_cluster.features.yjs.merge_worker")
             pipe = asyncio.subprocess.PIPE
             self._process = await asyncio.create_subprocess_exec(*command, stdin=pipe, stdout=pipe)
-        to, out = self._process.stdin, self._process.stdout
-        assert to is not None
-        assert out is not None
-        to.write(asked)
-        await to.drain()
-        head = await out.readexactly(5)
-        return head[:1] == DONE, await out.readexactly(int.from_bytes(head[1:], "big"))
+        stdin, stdout = self._process.stdin, self._process.stdout
+        assert stdin is not None
+        assert stdout is not None
+        stdin.write(request)
+        await stdin.drain()
+        header = await stdout.readexactly(5)
+        return header[:1] == OK, await stdout.readexactly(int.from_bytes(header[1:], "big"))
 
-    def _rest(self) -> None:
+    def _stop_idle_process(self) -> None:
         """Close the stdin of the subprocess, which makes it exit."""
         if self._process is not None and self._process.stdin is not None:
             self._process.stdin.close()

@@ -12,42 +12,42 @@ from typing import BinaryIO
 from durable_streams_client._internal import lib0
 from durable_streams_cluster.common.limits import KIB
 from durable_streams_cluster.features.yjs import merge
-from durable_streams_cluster.features.yjs.update_codec import check
+from durable_streams_cluster.features.yjs.update_codec import validate_update
 
 NICE = 10
 TARGET_UPDATE_BYTES = 256 * KIB
 """Target size of one merged update. Storing a larger one at once would delay writes to other streams."""
-MERGE, CHECK, DONE, FAILED = b"m", b"c", b"+", b"-"
+MERGE, VALIDATE, OK, FAILED = b"m", b"c", b"+", b"-"
 
 
-def message(kind: bytes, content: bytes) -> bytes:
+def encode_message(kind: bytes, payload: bytes) -> bytes:
     """Encode a request or a response."""
-    return kind + len(content).to_bytes(4, "big") + content
+    return kind + len(payload).to_bytes(4, "big") + payload
 
 
-def done(kind: bytes, content: bytes) -> bytes:
+def handle_request(kind: bytes, payload: bytes) -> bytes:
     """Execute a request and return the payload of its response.
 
     Raises:
         ValueError: An update is invalid.
     """
-    updates = lib0.split(content)
+    updates = lib0.split(payload)
     if kind == MERGE:
         return b"".join(map(lib0.frame, merge.merge(updates, TARGET_UPDATE_BYTES)))
-    for each in updates:
-        check(each)
+    for update in updates:
+        validate_update(update)
     return b""
 
 
-def main(asked: BinaryIO, told: BinaryIO) -> None:
+def main(stdin: BinaryIO, stdout: BinaryIO) -> None:
     """Serve requests until the end of the input."""
-    while head := asked.read(5):
+    while header := stdin.read(5):
         try:
-            answer = message(DONE, done(head[:1], asked.read(int.from_bytes(head[1:], "big"))))
+            response = encode_message(OK, handle_request(header[:1], stdin.read(int.from_bytes(header[1:], "big"))))
         except Exception as error:  # A bad update must not affect later requests.
-            answer = message(FAILED, f"{type(error).__name__}: {error}".encode())
-        told.write(answer)
-        told.flush()
+            response = encode_message(FAILED, f"{type(error).__name__}: {error}".encode())
+        stdout.write(response)
+        stdout.flush()
 
 
 if __name__ == "__main__":

@@ -10,35 +10,35 @@ from durable_streams_cluster.http_api.responses import Response
 
 METHODS = ("GET", "HEAD", "POST", "PUT", "DELETE")
 """HTTP methods that documents and awareness streams support."""
-_CODES: Mapping[int, str] = {
+_ERROR_CODES: Mapping[int, str] = {
     401: "UNAUTHORIZED",
     403: "FORBIDDEN",
     404: "DOCUMENT_NOT_FOUND",
     410: "OFFSET_EXPIRED",
     429: "RATE_LIMITED",
 }
-_MADE_ANEW = {name for name, _ in COMMON} | {b"content-type", b"cache-control"}
+_REGENERATED_HEADERS = {name for name, _ in COMMON} | {b"content-type", b"cache-control"}
 
 
-def live_query(query: Mapping[str, str], mode: str) -> bytes:
+def to_read_query(query: Mapping[str, str], mode: str) -> bytes:
     """Convert a query to that of a base-protocol read, replacing ``live=true`` with ``live=<mode>``."""
     return urlencode({**query, "live": mode} if query.get("live") == "true" else query).encode()
 
 
-def not_allowed() -> Response:
+def method_not_allowed() -> Response:
     """Return the 405 response for an unsupported method."""
     methods = ", ".join(METHODS)
     message = f"method not allowed; use {methods}"
     return responses.problem(405, "INVALID_REQUEST", message, ((b"allow", methods.encode()),))
 
 
-def of_protocol(response: Response) -> Response:
+def translate_error(response: Response) -> Response:
     """Translate the code of an error response to the Yjs protocol. Other responses are returned unchanged."""
     if response.status < 400:
         return response
     error = json.loads(response.body)["error"]
     code, message = error.pop("code"), error.pop("message")
     if not code.isupper():
-        code = _CODES.get(response.status, "INTERNAL_ERROR" if response.status >= 500 else "INVALID_REQUEST")
-    kept = tuple(each for each in response.headers if each[0] not in _MADE_ANEW)
-    return responses.problem(response.status, code, message, kept, **error)
+        code = _ERROR_CODES.get(response.status, "INTERNAL_ERROR" if response.status >= 500 else "INVALID_REQUEST")
+    headers = tuple(header for header in response.headers if header[0] not in _REGENERATED_HEADERS)
+    return responses.problem(response.status, code, message, headers, **error)

@@ -14,13 +14,13 @@ import asyncio
 from collections.abc import Iterator
 from contextlib import contextmanager
 
-from durable_streams_cluster.api.interface import Described, Streams
+from durable_streams_cluster.api.interface import StreamInfo, StreamService
 from durable_streams_cluster.api.validation import BadRequest
 from durable_streams_cluster.common.clock import Clock
 from durable_streams_cluster.common.errors import ClusterError, Overloaded
 from durable_streams_cluster.common.limits import KIB, Limits
 from durable_streams_cluster.features.yjs import merge_worker
-from durable_streams_cluster.features.yjs.merge_process import Merger
+from durable_streams_cluster.features.yjs.merge_process import MergeProcess
 from durable_streams_cluster.features.yjs.paths import BINARY, Document
 from durable_streams_cluster.http_api import responses
 from durable_streams_cluster.http_api.headers import COMMON, Headers
@@ -28,23 +28,23 @@ from durable_streams_cluster.http_api.responses import Response
 from durable_streams_cluster.streams.commands import Append
 from durable_streams_cluster.streams.outcomes import Appended, Outcome
 
-CHECKED_HERE = 2 * KIB
+MAX_INLINE_VALIDATION_BYTES = 2 * KIB
 """Maximum size of a body that is validated on the event loop, where it takes about a millisecond."""
-PATIENCE_S = 35.0
+RETRY_TIMEOUT_S = 35.0
 """Time for which an append is retried. It outlasts an election and the shutdown of a leader."""
-PAUSE_S = 0.25
+RETRY_DELAY_S = 0.25
 
 
-class Writing:
+class UpdateWriter:
     """Writer that validates updates and appends them to the streams of their documents."""
 
-    def __init__(self, streams: Streams, merger: Merger, limits: Limits, clock: Clock) -> None:
+    def __init__(self, streams: StreamService, merger: MergeProcess, limits: Limits, clock: Clock) -> None:
         """Create the writer. ``merger`` validates large bodies outside the event loop."""
         self._streams = streams
         self._merger = merger
         self._limits = limits
         self._clock = clock
-        self._waiting = 0
+        self._inflight_bytes = 0
         """Total size of the updates that are being validated or stored, in bytes."""
 
     async def append(self, document: Document, headers: Headers, body: bytes) -> Response:
@@ -55,62 +55,64 @@ class Writing:
             ClusterError: The updates could not be validated or stored.
         """
         if not body and headers.get(b"stream-closed", b"").lower() == b"true":
-            found = await self._streams.head(document.log)
-            return Response(204, [*COMMON]) if isinstance(found, Described) else responses.of_read(found)
-        with self._holding(len(body)):
+            info = await self._streams.head(document.log_path)
+            return Response(204, [*COMMON]) if isinstance(info, StreamInfo) else responses.from_read_rejection(info)
+        with self._reserve(len(body)):
             try:
-                await self._check(body)
+                await self._validate(body)
             except BadRequest:
-                found = await self._streams.head(document.log)
-                if not isinstance(found, Described):
-                    return responses.of_read(found)  # A missing document takes precedence over an invalid body.
+                info = await self._streams.head(document.log_path)
+                if not isinstance(info, StreamInfo):
+                    return responses.from_read_rejection(
+                        info
+                    )  # A missing document takes precedence over an invalid body.
                 raise
-            outcome = await self._store(Append(document.log, BINARY, body, False, None, None))
-        response = responses.of(outcome)
+            outcome = await self._append_with_retries(Append(document.log_path, BINARY, body, False, None, None))
+        response = responses.from_outcome(outcome)
         if isinstance(outcome, Appended) and b"producer-id" in headers:
             response.status = 200
-            given = (b"producer-epoch", b"producer-seq")
-            response.headers += [(name, headers[name]) for name in given if name in headers]
+            echoed = (b"producer-epoch", b"producer-seq")
+            response.headers += [(name, headers[name]) for name in echoed if name in headers]
         return response
 
-    async def check(self, body: bytes) -> None:
+    async def validate_initial_body(self, body: bytes) -> None:
         """Validate the initial content of a document, which may be empty.
 
         Raises:
             BadRequest: The body does not consist of valid updates.
         """
         if body:
-            with self._holding(len(body)):
-                await self._check(body)
+            with self._reserve(len(body)):
+                await self._validate(body)
 
-    async def _check(self, body: bytes) -> None:
+    async def _validate(self, body: bytes) -> None:
         try:
-            if len(body) > CHECKED_HERE:
-                await self._merger.check(body)
+            if len(body) > MAX_INLINE_VALIDATION_BYTES:
+                await self._merger.validate(body)
             else:
-                merge_worker.done(merge_worker.CHECK, body)
+                merge_worker.handle_request(merge_worker.VALIDATE, body)
         except ValueError as error:
-            what = "must consist of Yjs updates, each with a lib0 length prefix"
-            raise BadRequest("body", f"{what}: {error}") from None
+            rule = "must consist of Yjs updates, each with a lib0 length prefix"
+            raise BadRequest("body", f"{rule}: {error}") from None
         if not body:
             raise BadRequest("body", "is empty")
 
     @contextmanager
-    def _holding(self, size: int) -> Iterator[None]:
-        if self._waiting and self._waiting + size > self._limits.max_inflight_bytes:
+    def _reserve(self, size: int) -> Iterator[None]:
+        if self._inflight_bytes and self._inflight_bytes + size > self._limits.max_inflight_bytes:
             raise Overloaded("too many Yjs updates are in flight")
-        self._waiting += size
+        self._inflight_bytes += size
         try:
             yield
         finally:
-            self._waiting -= size
+            self._inflight_bytes -= size
 
-    async def _store(self, command: Append) -> Outcome:
-        until_ms = self._clock.steady_ms() + 1000 * PATIENCE_S
+    async def _append_with_retries(self, command: Append) -> Outcome:
+        deadline_ms = self._clock.monotonic_ms() + 1000 * RETRY_TIMEOUT_S
         while True:
             try:
                 return await self._streams.append(command)
             except ClusterError as error:
-                if not (error.retryable or error.maybe_applied) or self._clock.steady_ms() >= until_ms:
+                if not (error.retryable or error.maybe_applied) or self._clock.monotonic_ms() >= deadline_ms:
                     raise
-            await asyncio.sleep(PAUSE_S)
+            await asyncio.sleep(RETRY_DELAY_S)

@@ -11,19 +11,24 @@ from rocksdict import Rdict
 
 from durable_streams_cluster.common.limits import MIB, DiskPlan
 from durable_streams_cluster.storage import io_errors
-from durable_streams_cluster.storage.ballast import Share, measure
-from durable_streams_cluster.storage.kv import Family, Space
-from durable_streams_cluster.storage.rocksdb.lsm_levels import change, largest_rewrite, level_sizes, table_bytes
+from durable_streams_cluster.storage.ballast import DiskBudget, stat_disk
+from durable_streams_cluster.storage.kv import ColumnFamily, SpaceReport
+from durable_streams_cluster.storage.rocksdb.lsm_levels import (
+    level_sizes,
+    max_compaction_bytes,
+    set_option,
+    target_file_bytes,
+)
 
 _log: Final = logging.getLogger(__name__)
 
-_CALM: Final = 4
+_AMPLE_RESERVE_FACTOR: Final = 4
 """If free space is at least this multiple of the reserve, compaction sizes are not estimated."""
-_STEADY: Final = 5
+_MIN_STABLE_CHECKS: Final = 5
 """Consecutive checks without a drop in free space that are required before the ballast is released."""
-_REST: Final = 10
+_COOLDOWN_CHECKS: Final = 10
 """Checks to pause compactions for after one ran out of space. RocksDB polls for free space every five seconds."""
-_OPENING: Final = 8 * MIB
+_OPEN_OVERHEAD_BYTES: Final = 8 * MIB
 """Space needed to open the store, excluding the memtable flush: a new MANIFEST, OPTIONS file and info log."""
 
 _PROPERTIES: Final = {
@@ -35,7 +40,7 @@ _PROPERTIES: Final = {
 }
 
 
-def make_room(database: Path, share: Share) -> bool:
+def free_space_for_open(database: Path, budget: DiskBudget) -> bool:
     """Shrink the ballast if the store would otherwise lack the disk space to open.
 
     Returns:
@@ -44,13 +49,13 @@ def make_room(database: Path, share: Share) -> bool:
     Raises:
         OSError: The disk cannot be measured or the ballast cannot be truncated.
     """
-    found = share.measure(database)
-    if found.free < _OPENING + wal_bytes(database) and not found.few_files:
-        _give_room(database, share, found.free)
-    return found.free >= 2 * share.plan.reserve
+    stats = budget.stat_disk(database)
+    if stats.free_bytes < _OPEN_OVERHEAD_BYTES + wal_bytes(database) and not stats.is_out_of_inodes:
+        _release_ballast(database, budget, stats.free_bytes)
+    return stats.free_bytes >= 2 * budget.plan.reserve
 
 
-def make_hidden_room(database: Path, share: Share) -> bool:
+def free_quota_for_open(database: Path, budget: DiskBudget) -> bool:
     """Shrink the ballast after an open failed for lack of space, if the cause is an exhausted quota.
 
     A quota is assumed if the file system reports enough free space.
@@ -61,20 +66,26 @@ def make_hidden_room(database: Path, share: Share) -> bool:
     Raises:
         OSError: The disk cannot be measured or the ballast cannot be truncated.
     """
-    enough = share.measure(database).free >= _OPENING + wal_bytes(database)
-    return enough and _give_room(database, share, 0)
+    has_free_space = budget.stat_disk(database).free_bytes >= _OPEN_OVERHEAD_BYTES + wal_bytes(database)
+    return has_free_space and _release_ballast(database, budget, 0)
 
 
-def _give_room(database: Path, share: Share, free: int) -> bool:
-    needed = _OPENING + wal_bytes(database)
+def _release_ballast(database: Path, budget: DiskBudget, free_bytes: int) -> bool:
+    needed = _OPEN_OVERHEAD_BYTES + wal_bytes(database)
     # Release only what is needed: another process may be filling the disk, and reclaiming deleted data needs space too.
-    given = share.ballast.give(needed - free)
-    if given:
+    released = budget.ballast.release(needed - free_bytes)
+    if released:
         _log.warning(
             "disk is full; shrank the ballast file to open the store",
-            extra={"fields": {"free_mib": free // MIB, "required_mib": needed // MIB, "released_mib": given // MIB}},
+            extra={
+                "fields": {
+                    "free_mib": free_bytes // MIB,
+                    "required_mib": needed // MIB,
+                    "released_mib": released // MIB,
+                }
+            },
         )
-    return given > 0
+    return released > 0
 
 
 def wal_bytes(database: Path) -> int:
@@ -90,62 +101,68 @@ def wal_bytes(database: Path) -> int:
     return total
 
 
-class Room:
-    """The disk space monitor of an open store. ``look`` runs on the disk thread; any thread can query the state."""
+class DiskGuard:
+    """The disk space monitor of an open store. ``check`` runs on the disk thread; any thread can query the state."""
 
     def __init__(
-        self, database: Rdict, families: tuple[Rdict, ...], path: Path, share: Share | None, *, compacting: bool
+        self,
+        database: Rdict,
+        families: tuple[Rdict, ...],
+        path: Path,
+        budget: DiskBudget | None,
+        *,
+        compaction_enabled: bool,
     ) -> None:
         """Initialize the monitor.
 
         Args:
             database: The default column family.
-            families: The other column families, in the order of ``Family``.
+            families: The other column families, in the order of ``ColumnFamily``.
             path: The RocksDB directory.
-            share: The disk space budget, or None to disable monitoring.
-            compacting: Whether the store was opened with compactions enabled.
+            budget: The disk space budget, or None to disable monitoring.
+            compaction_enabled: Whether the store was opened with compactions enabled.
         """
-        self._all = (*families, database)
+        self._all_families = (*families, database)
         self._families = families
         self._path = path
-        self._share = share
-        self._allowed = [compacting] * len(families)
+        self._budget = budget
+        self._compaction_enabled = [compaction_enabled] * len(families)
         """Whether each column family may compact. The default column family is tiny and always may."""
-        self._said = False
-        self._free = 0
+        self._has_logged_state = False
+        self._last_free_bytes = 0
         """Free bytes at the last check."""
-        self._steady = 0
+        self._stable_checks = 0
         """Consecutive checks at which free space has not dropped."""
-        self._errors = 0
+        self._handled_errors = 0
         """The number of RocksDB background errors that were already handled."""
-        self._untold = False
+        self._is_awaiting_info_log = False
         """Whether the last error was missing from the info log. RocksDB counts an error before it logs it."""
-        self._rest = 0
+        self._cooldown_checks = 0
         """Remaining checks until compactions may resume."""
-        self.low = False
+        self.is_low = False
         """Whether free space is so low that reclaiming it takes priority."""
-        if not compacting:
-            _let_rewrite(database, on=True)
+        if not compaction_enabled:
+            _set_auto_compaction(database, enabled=True)
 
     @property
-    def rewritten(self) -> Sequence[bool]:
-        """Whether each column family may compact, in the order of ``Family``, followed by the default one."""
-        return (*self._allowed, True)
+    def compaction_enabled(self) -> Sequence[bool]:
+        """Whether each column family may compact, in the order of ``ColumnFamily``, followed by the default one."""
+        return (*self._compaction_enabled, True)
 
     @property
-    def compacting(self) -> bool:
+    def can_compact_data(self) -> bool:
         """Whether the DATA column family may compact."""
-        return self._allowed[Family.DATA]
+        return self._compaction_enabled[ColumnFamily.DATA]
 
-    def writing_out(self) -> bool:
+    def is_flushing(self) -> bool:
         """Return whether a memtable flush is in progress."""
-        return any(family.property_int_value("rocksdb.num-immutable-mem-table") for family in self._all)
+        return any(family.property_int_value("rocksdb.num-immutable-mem-table") for family in self._all_families)
 
-    def lacked(self) -> bool:
+    def has_recent_failure(self) -> bool:
         """Return whether a compaction may have failed recently."""
-        return self._rest > 0 or self._failures() > self._errors
+        return self._cooldown_checks > 0 or self._background_error_count() > self._handled_errors
 
-    def background_failure(self) -> tuple[str, Exception] | None:
+    def poll_background_error(self) -> tuple[str, Exception] | None:
         """Return the name and error of a fatally failed background job, or None.
 
         Without this check, an error would surface only at the next write, and some errors never would.
@@ -154,37 +171,43 @@ class Room:
         second such failure, RocksDB flushes its memtables when it finds free space again, and so switches the WAL on
         its own. Compactions are therefore paused after the first failure, and a second one is fatal.
 
-        RocksDB defers the compactions that were pending at the first failure (``io_errors.is_put_off``). It counts one
+        RocksDB defers the compactions that were pending at the first failure (``io_errors.is_compaction_deferred``). It counts one
         error per column family for that, which is ignored. Several errors can occur between two checks, so they are
         classified from the info log.
 
         Raises:
             OSError: The disk cannot be measured.
         """
-        failures = self._failures()
-        if failures == self._errors:
+        error_count = self._background_error_count()
+        if error_count == self._handled_errors:
             return None
-        found = io_errors.background_errors(self._path / "LOG", measure(self._path).free, self._errors, failures)
-        if not self._untold and any(work == io_errors.UNTOLD for work, _ in found):
-            self._untold = True
+        new_errors = io_errors.read_background_errors(
+            self._path / "LOG", stat_disk(self._path).free_bytes, self._handled_errors, error_count
+        )
+        if not self._is_awaiting_info_log and any(job == io_errors.UNKNOWN_JOB for job, _ in new_errors):
+            self._is_awaiting_info_log = True
             return None
-        self._errors, self._untold = failures, False
-        failed = [each for each in found if not io_errors.is_put_off(each[1])]
-        first = next((each for each in failed if self._is_shortage(*each)), None) if not self._rest else None
-        if rest := [each for each in failed if each is not first]:
-            return rest[-1]
-        if first is not None:
-            _log.warning("compaction ran out of disk space; will retry", extra={"fields": {"error": str(first[1])}})
-        self._rest = _REST
+        self._handled_errors, self._is_awaiting_info_log = error_count, False
+        failed = [entry for entry in new_errors if not io_errors.is_compaction_deferred(entry[1])]
+        tolerated = (
+            next((entry for entry in failed if self._is_compaction_no_space(*entry)), None)
+            if not self._cooldown_checks
+            else None
+        )
+        if fatal := [entry for entry in failed if entry is not tolerated]:
+            return fatal[-1]
+        if tolerated is not None:
+            _log.warning("compaction ran out of disk space; will retry", extra={"fields": {"error": str(tolerated[1])}})
+        self._cooldown_checks = _COOLDOWN_CHECKS
         return None
 
-    def _is_shortage(self, work: str, error: Exception) -> bool:
-        return self._share is not None and work == "compaction" and io_errors.is_short(error)
+    def _is_compaction_no_space(self, job: str, error: Exception) -> bool:
+        return self._budget is not None and job == "compaction" and io_errors.is_no_space(error)
 
-    def _failures(self) -> int:
-        return self._all[-1].property_int_value("rocksdb.background-errors") or 0
+    def _background_error_count(self) -> int:
+        return self._all_families[-1].property_int_value("rocksdb.background-errors") or 0
 
-    def look(self, unwritten: int, *, deleted: bool) -> Space | None:
+    def check(self, memtable_bytes: int, *, has_deleted_data: bool) -> SpaceReport | None:
         """Measure free space, pause or resume compactions, and shrink or regrow the ballast.
 
         Only a compaction frees the space of deleted data. If there is too little space to run one, the ballast is
@@ -192,8 +215,8 @@ class Room:
         remaining ballast suffices for the next open.
 
         Args:
-            unwritten: The size of the memtables, in bytes.
-            deleted: Whether deleted data is waiting to be reclaimed.
+            memtable_bytes: The size of the memtables, in bytes.
+            has_deleted_data: Whether deleted data is waiting to be reclaimed.
 
         Returns:
             The disk space, or None if monitoring is disabled.
@@ -202,64 +225,84 @@ class Room:
             OSError: The disk cannot be measured or the ballast cannot be resized.
             Exception: A RocksDB call failed.
         """
-        if self._share is None:
+        if self._budget is None:
             return None
-        plan, ballast, _ = self._share
-        free, size, few_files = self._share.measure(self._path)
-        rewrites = self._largest_rewrites(plan) if free < _CALM * plan.reserve else [0] * len(self._families)
+        plan, ballast, _ = self._budget
+        free_bytes, total_bytes, is_out_of_inodes = self._budget.stat_disk(self._path)
+        compaction_sizes = (
+            self._max_compaction_sizes(plan)
+            if free_bytes < _AMPLE_RESERVE_FACTOR * plan.reserve
+            else [0] * len(self._families)
+        )
         # Leave space for the memtable flushes that happen during a compaction.
         needed = [
-            rewrite + max((1 if allowed else 2) * plan.flush_bytes, unwritten)
-            for rewrite, allowed in zip(rewrites, self._allowed, strict=True)
+            compaction_bytes + max((1 if enabled else 2) * plan.flush_bytes, memtable_bytes)
+            for compaction_bytes, enabled in zip(compaction_sizes, self._compaction_enabled, strict=True)
         ]
-        self._steady = self._steady + 1 if free >= self._free - MIB and not few_files else 0
-        missing = needed[Family.DATA] - free
-        if missing > 0 and deleted and unwritten <= _OPENING and self._steady >= _STEADY:
-            if given := ballast.give(missing, keep=2 * _OPENING, enough=True):
+        self._stable_checks = (
+            self._stable_checks + 1 if free_bytes >= self._last_free_bytes - MIB and not is_out_of_inodes else 0
+        )
+        shortfall = needed[ColumnFamily.DATA] - free_bytes
+        if (
+            shortfall > 0
+            and has_deleted_data
+            and memtable_bytes <= _OPEN_OVERHEAD_BYTES
+            and self._stable_checks >= _MIN_STABLE_CHECKS
+        ):
+            if released := ballast.release(shortfall, keep_bytes=2 * _OPEN_OVERHEAD_BYTES, all_or_nothing=True):
                 _log.warning(
-                    "shrank the ballast file to compact deleted data", extra={"fields": {"released_mib": given // MIB}}
+                    "shrank the ballast file to compact deleted data",
+                    extra={"fields": {"released_mib": released // MIB}},
                 )
-            free = self._share.measure(self._path).free
-        self._free = free
-        self._rest = max(0, self._rest - 1)
-        self._allow([free >= each and not self._rest for each in needed], free, rewrites[Family.DATA])
-        wanted = max(plan.reserve, max(rewrites) + 2 * plan.flush_bytes)
-        if 0 < ballast.missing() <= free - wanted - wanted // 4:
-            ballast.make()
-            free = self._share.measure(self._path).free
-        wanted += ballast.missing()  # Appends must not use the space that the ballast released.
-        self.low = free < wanted + wanted // 4
-        return Space(free, size, wanted, unwritten, min(4 * plan.flush_bytes, plan.reserve // 2))
+            free_bytes = self._budget.stat_disk(self._path).free_bytes
+        self._last_free_bytes = free_bytes
+        self._cooldown_checks = max(0, self._cooldown_checks - 1)
+        self._set_compaction_enabled(
+            [free_bytes >= required and not self._cooldown_checks for required in needed],
+            free_bytes,
+            compaction_sizes[ColumnFamily.DATA],
+        )
+        reserve_bytes = max(plan.reserve, max(compaction_sizes) + 2 * plan.flush_bytes)
+        if 0 < ballast.missing_bytes() <= free_bytes - reserve_bytes - reserve_bytes // 4:
+            ballast.allocate()
+            free_bytes = self._budget.stat_disk(self._path).free_bytes
+        reserve_bytes += ballast.missing_bytes()  # Appends must not use the space that the ballast released.
+        self.is_low = free_bytes < reserve_bytes + reserve_bytes // 4
+        return SpaceReport(
+            free_bytes, total_bytes, reserve_bytes, memtable_bytes, min(4 * plan.flush_bytes, plan.reserve // 2)
+        )
 
-    def sizes(self) -> dict[str, int]:
+    def statistics(self) -> dict[str, int]:
         """Return storage statistics: sizes in bytes and the number of immutable memtables."""
-        found = {
-            name: sum(family.property_int_value(source) or 0 for family in self._all)
+        totals = {
+            name: sum(family.property_int_value(source) or 0 for family in self._all_families)
             for name, source in _PROPERTIES.items()
         }
-        return {"wal_bytes": wal_bytes(self._path), **found}
+        return {"wal_bytes": wal_bytes(self._path), **totals}
 
-    def _allow(self, allowed: list[bool], free: int, rewrite: int) -> None:
-        """Enable or disable compactions per column family. ``free`` and ``rewrite`` are only logged."""
-        if allowed[Family.DATA] != self.compacting or not (allowed[Family.DATA] or self._said):
-            self._said = True
-            fields = {"free_mib": free // MIB, "max_compaction_mib": rewrite // MIB}
-            if allowed[Family.DATA]:
+    def _set_compaction_enabled(self, enabled: list[bool], free_bytes: int, compaction_bytes: int) -> None:
+        """Enable or disable compactions per column family. ``free_bytes`` and ``compaction_bytes`` are only logged."""
+        if enabled[ColumnFamily.DATA] != self.can_compact_data or not (
+            enabled[ColumnFamily.DATA] or self._has_logged_state
+        ):
+            self._has_logged_state = True
+            fields = {"free_mib": free_bytes // MIB, "max_compaction_mib": compaction_bytes // MIB}
+            if enabled[ColumnFamily.DATA]:
                 _log.info("disk space available; resuming compactions", extra={"fields": fields})
             else:
                 _log.warning(
                     "low disk space; pausing compactions, so deletions will not free space", extra={"fields": fields}
                 )
-        for family, before, now in zip(self._families, self._allowed, allowed, strict=True):
-            if before != now:
-                _let_rewrite(family, on=now)
-        self._allowed = allowed
+        for family, was_enabled, is_enabled in zip(self._families, self._compaction_enabled, enabled, strict=True):
+            if was_enabled != is_enabled:
+                _set_auto_compaction(family, enabled=is_enabled)
+        self._compaction_enabled = enabled
 
-    def _largest_rewrites(self, plan: DiskPlan) -> list[int]:
+    def _max_compaction_sizes(self, plan: DiskPlan) -> list[int]:
         """Return an upper bound on the size of a single compaction in each column family, in bytes."""
-        table = table_bytes(plan.flush_bytes)
-        return [largest_rewrite(level_sizes(family), table) for family in self._families]
+        file_bytes = target_file_bytes(plan.flush_bytes)
+        return [max_compaction_bytes(level_sizes(family), file_bytes) for family in self._families]
 
 
-def _let_rewrite(family: Rdict, *, on: bool) -> None:
-    change(family, "disable_auto_compactions", str(not on).lower())
+def _set_auto_compaction(family: Rdict, *, enabled: bool) -> None:
+    set_option(family, "disable_auto_compactions", str(not enabled).lower())

@@ -26,47 +26,52 @@ from rocksdict import (
 from durable_streams_cluster.common.errors import CorruptData, StorageError
 from durable_streams_cluster.common.limits import MIB, STORE_OPEN_FILES
 from durable_streams_cluster.storage import io_errors
-from durable_streams_cluster.storage.kv import Family
-from durable_streams_cluster.storage.rocksdb.corruption import describe, full_wals, wals
-from durable_streams_cluster.storage.rocksdb.lsm_levels import FANOUT, REFUSES_WITH, REWRITTEN_WITH, table_bytes
-from durable_streams_cluster.storage.rocksdb.reclaim import MARK
+from durable_streams_cluster.storage.kv import ColumnFamily
+from durable_streams_cluster.storage.rocksdb.corruption import describe_corruption, list_nonempty_wals, list_wals
+from durable_streams_cluster.storage.rocksdb.lsm_levels import (
+    FANOUT,
+    L0_COMPACTION_TRIGGER,
+    L0_SLOWDOWN_TRIGGER,
+    target_file_bytes,
+)
+from durable_streams_cluster.storage.rocksdb.reclaim import MARKER_PREFIX
 from durable_streams_cluster.storage.rocksdb.wal_recovery import (
-    FAMILY_TURN,
-    FIRST_TURNS,
-    NEXT_STEP,
+    FAMILY_SEQ_KEY,
+    INITIAL_SEQS,
+    RECOVERY_ADVICE,
     check_families,
-    check_turns,
-    find_damage,
-    find_pitfall,
+    check_seq_keys,
+    find_corrupt_record,
+    find_unsafe_record,
     read_current,
-    turn_key,
+    seq_key,
 )
 
-TURNS: Final = "default"
+SEQ_FAMILY: Final = "default"
 """The column family of the batch sequence keys. The default one always exists, and WAL records omit its ID."""
 
-FAMILIES: Final = {Family.LOG: "log", Family.DATA: "data"}
+FAMILY_NAMES: Final = {ColumnFamily.LOG: "log", ColumnFamily.DATA: "data"}
 
-WRITE_BUFFER: Final = 1024 * MIB
+WRITE_BUFFER_BYTES: Final = 1024 * MIB
 """The memtable size in bytes at which RocksDB would switch the memtable and WAL on its own.
 
 ``RocksKv`` stalls writes long before that. The value is no larger because a RocksDB build with fallocate preallocates
 1.1 times this size for each WAL file.
 """
 
-_NEVER: Final = 1 << 50
+_UNLIMITED_BYTES: Final = 1 << 50
 
 _log: Final = logging.getLogger(__name__)
 
 
 @dataclass(frozen=True, slots=True)
-class Setup:
+class RocksConfig:
     """The parameters from which the RocksDB options are derived. All column families share one block cache."""
 
     cache_bytes: int
     flush_bytes: int
     """The flush threshold. SST file and level sizes scale with it, so compactions fit in the ``DiskPlan`` reserve."""
-    compacting: bool = True
+    compaction_enabled: bool = True
     """False if disk space is too low to start with compactions. ``disk_guard`` enables them later."""
 
     def open(self, path: Path, mode: DBRecoveryMode, *, read_only: bool = False, wal_dir: Path | None = None) -> Rdict:
@@ -75,20 +80,23 @@ class Setup:
         options = _database_options(mode)
         if wal_dir is not None:
             options.set_wal_dir(str(wal_dir))
-        families = {FAMILIES[Family.LOG]: _log_options(cache), FAMILIES[Family.DATA]: _data_options(cache)}
-        families[TURNS] = _log_options(cache)
+        families = {
+            FAMILY_NAMES[ColumnFamily.LOG]: _log_options(cache),
+            FAMILY_NAMES[ColumnFamily.DATA]: _data_options(cache),
+        }
+        families[SEQ_FAMILY] = _log_options(cache)
         for family in families.values():
             # A compaction covers at most four level 0 files and level 1, or one file and ten of the next level.
             family.set_max_bytes_for_level_base(max(2 * self.flush_bytes, 4 * MIB))
-            family.set_target_file_size_base(table_bytes(self.flush_bytes))
+            family.set_target_file_size_base(target_file_bytes(self.flush_bytes))
             # The default would let ``reclaim`` compact 25 files at once.
-            family.set_max_compaction_bytes(FANOUT * table_bytes(self.flush_bytes))
-            family.set_disable_auto_compactions(not self.compacting)
+            family.set_max_compaction_bytes(FANOUT * target_file_bytes(self.flush_bytes))
+            family.set_disable_auto_compactions(not self.compaction_enabled)
         access = AccessType.read_only(False) if read_only else AccessType.read_write()
         return Rdict(str(path), options, families, access)
 
 
-def open_checked(path: Path, setup: Setup, durable_turn: int) -> tuple[Rdict, int]:
+def open_verified(path: Path, config: RocksConfig, synced_seq: int) -> tuple[Rdict, int]:
     """Open the database for writing and verify it. Create it if it has never been used.
 
     The database is first verified in read-only mode, because opening it for writing discards the WAL. A rejected
@@ -96,134 +104,136 @@ def open_checked(path: Path, setup: Setup, durable_turn: int) -> tuple[Rdict, in
 
     Args:
         path: The RocksDB directory.
-        setup: The RocksDB parameters.
-        durable_turn: The sequence number of the last batch known to be synced, or 0.
+        config: The RocksDB parameters.
+        synced_seq: The sequence number of the last batch known to be synced, or 0.
 
     Returns:
         The database and the sequence number of its last batch, which is durable.
 
     Raises:
-        CorruptData: A batch up to ``durable_turn`` is missing, or RocksDB reports corruption.
+        CorruptData: A batch up to ``synced_seq`` is missing, or RocksDB reports corruption.
     """
-    if not _is_used(path, durable_turn):
+    if not _is_used(path, synced_seq):
         # Remove anything, valid or not, that an earlier start left before it wrote the initial keys.
         shutil.rmtree(path, ignore_errors=True)
-        return _create(path, setup), 0
-    mode, turn = _judge(path, setup, durable_turn)
+        return _create(path, config), 0
+    mode, seq = _plan_recovery(path, config, synced_seq)
     try:
-        database = setup.open(path, mode)
+        database = config.open(path, mode)
     except Exception as error:
-        raise _refusal(path, error) from error
-    found = _newest_turn(database, path)
-    if found is None:  # Power was lost after the database was created and before its initial keys were written.
-        _write_first_turns(database)
-    _check_families(database, path, turn)
-    assert (found or 0) == turn, f"{path}: last batch is {found} in read-write mode but {turn} in read-only mode"
-    return database, turn
+        raise _to_open_error(path, error) from error
+    recovered_seq = _read_last_seq(database, path)
+    if recovered_seq is None:  # Power was lost after the database was created and before its initial keys were written.
+        _write_initial_keys(database)
+    _verify_families(database, path, seq)
+    assert (recovered_seq or 0) == seq, (
+        f"{path}: last batch is {recovered_seq} in read-write mode but {seq} in read-only mode"
+    )
+    return database, seq
 
 
-def open_to_read(path: Path, setup: Setup, durable_turn: int) -> Rdict:
-    """Open the database read-only, with the same content that ``open_checked`` would recover.
+def open_read_only(path: Path, config: RocksConfig, synced_seq: int) -> Rdict:
+    """Open the database read-only, with the same content that ``open_verified`` would recover.
 
     The only possible modification is the truncation of unsynced bytes, which a normal start would also perform.
 
     Raises:
         CorruptData: A synced batch is missing, RocksDB reports corruption, or the database was never used.
     """
-    if not _is_used(path, durable_turn):
+    if not _is_used(path, synced_seq):
         raise CorruptData(f"{path} is empty: the database was never used")
-    mode, _ = _judge(path, setup, durable_turn)
+    mode, _ = _plan_recovery(path, config, synced_seq)
     try:
-        return setup.open(path, mode, read_only=True)
+        return config.open(path, mode, read_only=True)
     except Exception as error:
-        raise _refusal(path, error) from error
+        raise _to_open_error(path, error) from error
 
 
-def _is_used(path: Path, durable_turn: int) -> bool:
+def _is_used(path: Path, synced_seq: int) -> bool:
     """Return whether the database was ever written to. Raise ``CorruptData`` if it was and is now missing."""
-    made, holds_data = (path / "CURRENT").exists(), _holds_data(path)
-    if not made and durable_turn:
-        raise CorruptData(f"{path} contains no database although batch {durable_turn} was synced. {NEXT_STEP}")
-    if not made and holds_data:
-        raise CorruptData(f"{path / 'CURRENT'} is missing although data files exist. {NEXT_STEP}")
-    return bool(durable_turn) or holds_data
+    has_current, has_data = (path / "CURRENT").exists(), _has_data_files(path)
+    if not has_current and synced_seq:
+        raise CorruptData(f"{path} contains no database although batch {synced_seq} was synced. {RECOVERY_ADVICE}")
+    if not has_current and has_data:
+        raise CorruptData(f"{path / 'CURRENT'} is missing although data files exist. {RECOVERY_ADVICE}")
+    return bool(synced_seq) or has_data
 
 
-def _judge(path: Path, setup: Setup, durable_turn: int) -> tuple[DBRecoveryMode, int]:
-    """Run ``_inspect``. If it fails, try to truncate a corrupt MANIFEST tail and run it again."""
+def _plan_recovery(path: Path, config: RocksConfig, synced_seq: int) -> tuple[DBRecoveryMode, int]:
+    """Run ``_choose_recovery_mode``. If it fails, try to truncate a corrupt MANIFEST tail and run it again."""
     try:
-        return _inspect(path, setup, durable_turn)
+        return _choose_recovery_mode(path, config, synced_seq)
     except StorageError:
-        if not _cut_manifest(path, setup, durable_turn):
+        if not _try_truncate_manifest(path, config, synced_seq):
             raise
-    return _inspect(path, setup, durable_turn)
+    return _choose_recovery_mode(path, config, synced_seq)
 
 
-def _holds_data(path: Path) -> bool:
+def _has_data_files(path: Path) -> bool:
     """Return whether any data files exist. The initial keys are flushed to an SST file before first use."""
-    return any(path.glob("*.sst")) or bool(full_wals(path))
+    return any(path.glob("*.sst")) or bool(list_nonempty_wals(path))
 
 
-def _cut_pitfall(path: Path, setup: Setup, durable_turn: int) -> None:
-    """Truncate a WAL at a record that RocksDB would mishandle (``find_pitfall``), unless synced data would be lost."""
+def _truncate_unsafe_wal_tail(path: Path, config: RocksConfig, synced_seq: int) -> None:
+    """Truncate a WAL at a record that RocksDB would mishandle (``find_unsafe_record``), unless synced data would be lost."""
     manifest = read_current(path)
-    if (at := find_pitfall(manifest)) is not None:
-        raise CorruptData(f"{manifest} is corrupt at byte {at}. {NEXT_STEP}")
-    logs = wals(path)
-    for place, wal in enumerate(logs):
-        at = find_pitfall(wal)
-        if at is None:
+    if (offset := find_unsafe_record(manifest)) is not None:
+        raise CorruptData(f"{manifest} is corrupt at byte {offset}. {RECOVERY_ADVICE}")
+    wal_files = list_wals(path)
+    for index, wal in enumerate(wal_files):
+        offset = find_unsafe_record(wal)
+        if offset is None:
             continue
-        if any(later.stat().st_size for later in logs[place + 1 :]):
+        if any(later.stat().st_size for later in wal_files[index + 1 :]):
             # A WAL is synced completely before the next one is created.
-            raise CorruptData(f"{wal} is corrupt at byte {at} and is not the newest WAL. {NEXT_STEP}")
-        turn = _turn_when_cut(path, setup, wal, at)
-        if turn < durable_turn:
+            raise CorruptData(f"{wal} is corrupt at byte {offset} and is not the newest WAL. {RECOVERY_ADVICE}")
+        seq = _last_seq_if_truncated(path, config, wal, offset)
+        if seq < synced_seq:
             raise CorruptData(
-                f"{wal} is corrupt at byte {at}: batch {durable_turn} was synced, but the store ends at batch {turn}. "
-                f"{NEXT_STEP}"
+                f"{wal} is corrupt at byte {offset}: batch {synced_seq} was synced, but the store ends at batch {seq}. "
+                f"{RECOVERY_ADVICE}"
             )
-        _warn(f"{wal} is corrupt at byte {at}", durable_turn, turn)
-        _truncate(wal, at)
+        _log_discarded_tail(f"{wal} is corrupt at byte {offset}", synced_seq, seq)
+        _truncate(wal, offset)
 
 
-def _turn_when_cut(path: Path, setup: Setup, damaged: Path, at: int) -> int:
-    """Return the last batch that would survive truncating ``damaged`` at byte ``at``, without modifying it."""
-    with _aside(path, wals(path), {damaged: at}) as aside:
+def _last_seq_if_truncated(path: Path, config: RocksConfig, corrupt_wal: Path, offset: int) -> int:
+    """Return the last batch that would survive truncating ``corrupt_wal`` at byte ``offset``, without modifying it."""
+    with _scratch_copy(path, list_wals(path), {corrupt_wal: offset}) as scratch_dir:
         try:
-            database = setup.open(path, DBRecoveryMode.point_in_time(), read_only=True, wal_dir=aside)
+            database = config.open(path, DBRecoveryMode.point_in_time(), read_only=True, wal_dir=scratch_dir)
             try:
-                return _newest_turn(database, path) or 0
+                return _read_last_seq(database, path) or 0
             finally:
                 database.close()
         except StorageError:
             raise
         except Exception as error:
-            raise _refusal(path, error) from error
+            raise _to_open_error(path, error) from error
 
 
 @contextlib.contextmanager
-def _aside(path: Path, files: Iterable[Path], cut: Mapping[Path, int]) -> Iterator[Path]:
+def _scratch_copy(path: Path, files: Iterable[Path], truncate_at: Mapping[Path, int]) -> Iterator[Path]:
     """Yield a scratch directory with hard links to ``files``, for a read-only trial open.
 
-    Files in ``cut`` are instead copied up to the given length.
+    Files in ``truncate_at`` are instead copied up to the given length.
     """
-    aside = path.with_name("inspect")
-    shutil.rmtree(aside, ignore_errors=True)
-    aside.mkdir()
+    scratch_dir = path.with_name("inspect")
+    shutil.rmtree(scratch_dir, ignore_errors=True)
+    scratch_dir.mkdir()
     try:
         for file in files:
-            if file not in cut:
-                (aside / file.name).hardlink_to(file)
+            if file not in truncate_at:
+                (scratch_dir / file.name).hardlink_to(file)
                 continue
-            with file.open("rb") as source, (aside / file.name).open("wb") as target:
-                target.write(source.read(cut[file]))
-        yield aside
+            with file.open("rb") as source, (scratch_dir / file.name).open("wb") as target:
+                target.write(source.read(truncate_at[file]))
+        yield scratch_dir
     finally:
-        shutil.rmtree(aside, ignore_errors=True)
+        shutil.rmtree(scratch_dir, ignore_errors=True)
 
 
-def _cut_manifest(path: Path, setup: Setup, durable_turn: int) -> bool:
+def _try_truncate_manifest(path: Path, config: RocksConfig, synced_seq: int) -> bool:
     """Truncate the MANIFEST at its first corrupt record, provided that every synced batch is still recovered.
 
     RocksDB tolerates a torn last record, but rejects other effects of a power loss on unsynced bytes. At worst, the
@@ -236,25 +246,30 @@ def _cut_manifest(path: Path, setup: Setup, durable_turn: int) -> bool:
         Whether the MANIFEST was truncated.
     """
     manifest = read_current(path)
-    at = min((at for at in (find_damage(manifest), find_pitfall(manifest)) if at is not None), default=None)
-    if at is None:
+    offset = min(
+        (offset for offset in (find_corrupt_record(manifest), find_unsafe_record(manifest)) if offset is not None),
+        default=None,
+    )
+    if offset is None:
         return False
-    logs = wals(path)
-    cut = {wal: end for wal in logs if (end := find_pitfall(wal)) is not None}
-    with _aside(path, [path / "CURRENT", manifest, *path.glob("*.sst"), *logs], cut | {manifest: at}) as aside:
+    wal_files = list_wals(path)
+    truncate_at = {wal: end for wal in wal_files if (end := find_unsafe_record(wal)) is not None}
+    with _scratch_copy(
+        path, [path / "CURRENT", manifest, *path.glob("*.sst"), *wal_files], truncate_at | {manifest: offset}
+    ) as scratch_dir:
         try:
-            database = setup.open(aside, DBRecoveryMode.point_in_time(), read_only=True)
+            database = config.open(scratch_dir, DBRecoveryMode.point_in_time(), read_only=True)
             try:
-                turn = _newest_turn(database, path) or 0
-                _check_families(database, path, turn)
+                seq = _read_last_seq(database, path) or 0
+                _verify_families(database, path, seq)
             finally:
                 database.close()
         except Exception:  # The caller's error, from the untruncated file, is more informative.
             return False
-    if turn < durable_turn:
+    if seq < synced_seq:
         return False
-    _warn(f"{manifest} is corrupt at byte {at}", durable_turn, turn)
-    _truncate(manifest, at)
+    _log_discarded_tail(f"{manifest} is corrupt at byte {offset}", synced_seq, seq)
+    _truncate(manifest, offset)
     return True
 
 
@@ -264,100 +279,102 @@ def _truncate(path: Path, size: int) -> None:
         os.fsync(file.fileno())
 
 
-def _warn(damage: str, durable_turn: int, turn: int) -> None:
+def _log_discarded_tail(detail: str, synced_seq: int, seq: int) -> None:
     _log.warning(
         "discarding a corrupt unsynced tail, which is expected after a power loss",
-        extra={"fields": {"detail": damage, "synced_batch": durable_turn, "recovered_batch": turn}},
+        extra={"fields": {"detail": detail, "synced_batch": synced_seq, "recovered_batch": seq}},
     )
 
 
-def _inspect(path: Path, setup: Setup, durable_turn: int) -> tuple[DBRecoveryMode, int]:
+def _choose_recovery_mode(path: Path, config: RocksConfig, synced_seq: int) -> tuple[DBRecoveryMode, int]:
     """Return a WAL recovery mode that loses no synced batch, and the last batch that this mode recovers."""
-    _cut_pitfall(path, setup, durable_turn)
+    _truncate_unsafe_wal_tail(path, config, synced_seq)
     mode = DBRecoveryMode.tolerate_corrupted_tail_records()
-    damage = None
+    detail = None
     try:
-        database = setup.open(path, mode, read_only=True)
-    except Exception as refused:
+        database = config.open(path, mode, read_only=True)
+    except Exception as strict_error:
         # Either synced bytes are corrupt, or a power loss left a hole in unsynced bytes. The last batch before the
         # corruption distinguishes the two cases.
-        damage = describe(path, refused)
+        detail = describe_corruption(path, strict_error)
         mode = DBRecoveryMode.point_in_time()
         try:
-            database = setup.open(path, mode, read_only=True)
+            database = config.open(path, mode, read_only=True)
         except Exception as error:
-            raise _refusal(path, error) from error
+            raise _to_open_error(path, error) from error
     try:
-        turn = _newest_turn(database, path) or 0
-        _check_families(database, path, turn)
+        seq = _read_last_seq(database, path) or 0
+        _verify_families(database, path, seq)
     finally:
         database.close()
-    if turn < durable_turn:
-        left = ", ".join(wal.name for wal in wals(path)) or "none"
-        reason = damage or (
-            f"in {path}, a WAL file is missing or truncated (found: {left}), or {read_current(path).name} is stale"
+    if seq < synced_seq:
+        wal_names = ", ".join(wal.name for wal in list_wals(path)) or "none"
+        reason = detail or (
+            f"in {path}, a WAL file is missing or truncated (found: {wal_names}), or {read_current(path).name} is stale"
         )
-        raise CorruptData(f"{reason}: batch {durable_turn} was synced, but the store ends at batch {turn}. {NEXT_STEP}")
-    if damage is not None:
-        _warn(damage, durable_turn, turn)
-    return mode, turn
+        raise CorruptData(
+            f"{reason}: batch {synced_seq} was synced, but the store ends at batch {seq}. {RECOVERY_ADVICE}"
+        )
+    if detail is not None:
+        _log_discarded_tail(detail, synced_seq, seq)
+    return mode, seq
 
 
-def _create(path: Path, setup: Setup) -> Rdict:
+def _create(path: Path, config: RocksConfig) -> Rdict:
     try:
-        database = setup.open(path, DBRecoveryMode.tolerate_corrupted_tail_records())
+        database = config.open(path, DBRecoveryMode.tolerate_corrupted_tail_records())
     except Exception as error:
         raise StorageError(f"cannot create {path}: {error}") from error
-    _write_first_turns(database)
+    _write_initial_keys(database)
     return database
 
 
-def _write_first_turns(database: Rdict) -> None:
+def _write_initial_keys(database: Rdict) -> None:
     # Flush the keys to an SST file. If they were only in the WAL, losing the entire first WAL would go undetected.
-    rows = WriteBatch(True)
-    for turn in FIRST_TURNS:
-        rows.put(turn_key(turn), b"")
-    for name in FAMILIES.values():
-        rows.put(FAMILY_TURN, (0).to_bytes(8, "big"), database.get_column_family_handle(name))
-    database.write(rows)
+    batch = WriteBatch(True)
+    for seq in INITIAL_SEQS:
+        batch.put(seq_key(seq), b"")
+    for name in FAMILY_NAMES.values():
+        batch.put(FAMILY_SEQ_KEY, (0).to_bytes(8, "big"), database.get_column_family_handle(name))
+    database.write(batch)
     database.flush_wal(True)
-    for family in (*map(database.get_column_family, FAMILIES.values()), database):
+    for family in (*map(database.get_column_family, FAMILY_NAMES.values()), database):
         family.flush(True)
 
 
-def _newest_turn(database: Rdict, path: Path) -> int | None:
+def _read_last_seq(database: Rdict, path: Path) -> int | None:
     """Return the sequence number of the last batch, or None if the database has never been written to."""
     keys = []
     try:
         cursor = database.iter(ReadOptions())
         cursor.seek_to_first()
-        while cursor.valid() and (key := cursor.key()) < MARK:
+        while cursor.valid() and (key := cursor.key()) < MARKER_PREFIX:
             keys.append(key)
             cursor.next()
         cursor.status()
-        logs = [wal.name for wal in full_wals(path)]
-        return check_turns(keys, read_current(path), logs) if keys else None
+        wal_files = [wal.name for wal in list_nonempty_wals(path)]
+        return check_seq_keys(keys, read_current(path), wal_files) if keys else None
     except CorruptData:
         raise
     except Exception as error:
-        raise _refusal(path, error) from error
+        raise _to_open_error(path, error) from error
 
 
-def _check_families(database: Rdict, path: Path, turn: int) -> None:
+def _verify_families(database: Rdict, path: Path, seq: int) -> None:
     try:
-        found = {name: database.get_column_family(name).get(FAMILY_TURN) for name in FAMILIES.values()}
+        family_seqs = {name: database.get_column_family(name).get(FAMILY_SEQ_KEY) for name in FAMILY_NAMES.values()}
     except Exception as error:
-        raise _refusal(path, error) from error
-    check_families(found, turn, read_current(path))
+        raise _to_open_error(path, error) from error
+    check_families(family_seqs, seq, read_current(path))
 
 
-def _refusal(path: Path, error: Exception) -> StorageError:
+def _to_open_error(path: Path, error: Exception) -> StorageError:
     text = str(error)
     if "orruption" in text or "No such file" in text:
-        return CorruptData(f"{describe(path, error)}. {NEXT_STEP}")
-    if io_errors.is_full(error):
-        return StorageError(f"cannot open {path}: {text}. {io_errors.NO_ROOM}")
-    return StorageError(f"cannot open {path}: {text}. {io_errors.UNREADABLE}")
+        return CorruptData(f"{describe_corruption(path, error)}. {RECOVERY_ADVICE}")
+    if io_errors.is_disk_full(error):
+        return StorageError(f"cannot open {path}: {text}. {io_errors.FREE_SPACE_ADVICE}")
+    return StorageError(f"cannot open {path}: {text}. {io_errors.ACCESS_ADVICE}")
 
 
 def write_options() -> WriteOptions:
@@ -377,7 +394,7 @@ def _database_options(mode: DBRecoveryMode) -> Options:
     # If RocksDB switches the WAL on its own, it leaves the old file unsynced. The possible triggers are a full
     # memtable, this limit on the total WAL size, the two limits on the total memtable size (off by default) and a
     # flush. See RocksKv.flush.
-    options.set_max_total_wal_size(_NEVER)
+    options.set_max_total_wal_size(_UNLIMITED_BYTES)
     options.set_max_background_jobs(2)
     options.set_bytes_per_sync(MIB)  # Smooths the write-back of SST files. RocksKv syncs the WAL itself.
     options.set_avoid_unnecessary_blocking_io(True)  # Delete obsolete files in the background, not in a reader.
@@ -394,12 +411,12 @@ def _database_options(mode: DBRecoveryMode) -> Options:
 def _log_options(cache: Cache | None) -> Options:
     """Return options for the Raft log and sequence keys, which are rarely read, short-lived and uncompressed."""
     options = Options(raw_mode=True)
-    options.set_write_buffer_size(WRITE_BUFFER)
+    options.set_write_buffer_size(WRITE_BUFFER_BYTES)
     # One active memtable and two being flushed (``MemoryShares``). A further flush waits for the older of the two.
     options.set_max_write_buffer_number(3)
     # A flush blocks if it would bring level 0 to the slowdown trigger, and every sync then waits for that flush.
-    options.set_level_zero_file_num_compaction_trigger(REWRITTEN_WITH)
-    options.set_level_zero_slowdown_writes_trigger(REFUSES_WITH)
+    options.set_level_zero_file_num_compaction_trigger(L0_COMPACTION_TRIGGER)
+    options.set_level_zero_slowdown_writes_trigger(L0_SLOWDOWN_TRIGGER)
     options.set_level_zero_stop_writes_trigger(60)
     options.set_compression_type(DBCompressionType.none())
     if cache is not None:

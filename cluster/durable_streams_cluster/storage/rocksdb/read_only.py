@@ -15,19 +15,19 @@ from durable_streams_cluster.common.errors import StorageError
 from durable_streams_cluster.common.limits import MIB
 from durable_streams_cluster.storage import io_errors
 from durable_streams_cluster.storage.data_dir import DataDir
-from durable_streams_cluster.storage.kv import Family
-from durable_streams_cluster.storage.rocksdb.open import FAMILIES, Setup, open_to_read
+from durable_streams_cluster.storage.kv import ColumnFamily
+from durable_streams_cluster.storage.rocksdb.open import FAMILY_NAMES, RocksConfig, open_read_only
 from durable_streams_cluster.storage.rocksdb.reader import RocksReader
-from durable_streams_cluster.storage.rocksdb.wal_recovery import DurableTurn
+from durable_streams_cluster.storage.rocksdb.wal_recovery import SyncedBatchFile
 
-_SETUP: Final = Setup(cache_bytes=32 * MIB, flush_bytes=4 * MIB)
+_CONFIG: Final = RocksConfig(cache_bytes=32 * MIB, flush_bytes=4 * MIB)
 
 
-class RocksLook(RocksReader):
+class ReadOnlyStore(RocksReader):
     """A ``KvView`` of a data directory, which stays locked until ``close`` is called."""
 
     def __init__(self, directory: DataDir, database: Rdict) -> None:
-        families = tuple(database.get_column_family(FAMILIES[family]) for family in Family)
+        families = tuple(database.get_column_family(FAMILY_NAMES[family]) for family in ColumnFamily)
         super().__init__(directory.path, families)
         self._directory = directory
         self._database = database
@@ -43,14 +43,14 @@ class RocksLook(RocksReader):
         """
         directory = DataDir.open(path)
         try:
-            durable = DurableTurn.open(directory.durable_turn, directory.db)
+            synced_file = SyncedBatchFile.open(directory.synced_batch, directory.db)
             try:
-                return cls(directory, open_to_read(directory.db, _SETUP, durable.expected))
+                return cls(directory, open_read_only(directory.db, _CONFIG, synced_file.expected_seq))
             finally:
-                durable.close()
+                synced_file.close()
         except OSError as error:
             directory.close()
-            raise StorageError(f"cannot use the data directory {path}: {error}. {io_errors.UNREADABLE}") from error
+            raise StorageError(f"cannot use the data directory {path}: {error}. {io_errors.ACCESS_ADVICE}") from error
         except BaseException:
             directory.close()
             raise

@@ -8,8 +8,8 @@ from rocksdict import Rdict, RdictIter, ReadOptions
 
 from durable_streams_cluster.common.errors import StorageError
 from durable_streams_cluster.storage import io_errors
-from durable_streams_cluster.storage.kv import Family
-from durable_streams_cluster.storage.rocksdb.corruption import find_file
+from durable_streams_cluster.storage.kv import ColumnFamily
+from durable_streams_cluster.storage.rocksdb.corruption import find_failed_file
 
 
 class RocksReader:
@@ -20,13 +20,13 @@ class RocksReader:
 
         Args:
             path: The data directory, for error messages.
-            families: The column families, in the order of ``Family``.
+            families: The column families, in the order of ``ColumnFamily``.
         """
         self._path = path
         self._families = families
         self._fault: str | None = None
 
-    def get(self, family: Family, key: bytes) -> bytes | None:
+    def get(self, family: ColumnFamily, key: bytes) -> bytes | None:
         """Return the value of ``key``, or None. A read from disk holds the GIL and blocks the entire process.
 
         Raises:
@@ -34,14 +34,14 @@ class RocksReader:
             StorageError: The store has failed or is closed.
         """
         if self._fault is not None:
-            self._refuse()
+            self._raise_fault()
         try:
             value: bytes | None = self._families[family].get(key)
         except Exception as error:
-            raise self._fail("get", error) from error
+            raise self._record_fault("get", error) from error
         return value
 
-    def first_key(self, family: Family, start: bytes, end: bytes) -> bytes | None:
+    def first_key(self, family: ColumnFamily, start: bytes, end: bytes) -> bytes | None:
         """Return the first key with ``start <= key < end``, or None. Blocks like ``get`` but does not copy the value.
 
         With 16 MiB values, this takes 2 µs instead of 18 ms in a memtable, and 1.7 ms instead of 2.6 ms in an SST file,
@@ -52,21 +52,23 @@ class RocksReader:
             StorageError: The store has failed or is closed.
         """
         if self._fault is not None:
-            self._refuse()
+            self._raise_fault()
         if start >= end:
             return None
         try:  # This frame keeps ``end`` alive.
             cursor = self._families[family].iter(_read_options(end))
             cursor.seek(start)
         except Exception as error:
-            raise self._fail("seek", error) from error
+            raise self._record_fault("seek", error) from error
         if cursor.valid():
             key: bytes = cursor.key()
             return key
         self._check_cursor(cursor, "seek")
         return None
 
-    def scan(self, family: Family, start: bytes, end: bytes, *, reverse: bool = False) -> Iterator[tuple[bytes, bytes]]:
+    def scan(
+        self, family: ColumnFamily, start: bytes, end: bytes, *, reverse: bool = False
+    ) -> Iterator[tuple[bytes, bytes]]:
         """Iterate over the pairs with ``start <= key < end`` in key order, or in reverse order.
 
         The iterator reads a snapshot taken at the time of the call. It pins memtables and SST files, so release it when
@@ -76,7 +78,7 @@ class RocksReader:
             StorageError: The store has failed or is closed.
         """
         if self._fault is not None:
-            self._refuse()
+            self._raise_fault()
         if start >= end:
             return iter(())
         try:
@@ -87,8 +89,8 @@ class RocksReader:
             else:
                 cursor.seek(start)
         except Exception as error:
-            raise self._fail("scan", error) from error
-        return self._backward(cursor, start, end) if reverse else self._forward(cursor, end)
+            raise self._record_fault("scan", error) from error
+        return self._iter_backward(cursor, start, end) if reverse else self._iter_forward(cursor, end)
 
     # RocksDB keeps a pointer to the bytes of ``end``, but rocksdict holds no reference to them. A cursor that outlives
     # them compares keys with freed memory (measured: 50 of 50 scans were wrong). The frames of ``first_key`` and of the
@@ -96,13 +98,13 @@ class RocksReader:
     #
     # Cursors are advanced manually. RdictItems is twice as fast but mistakes a corrupt block for the end of the range.
 
-    def _forward(self, cursor: RdictIter, _end: bytes) -> Iterator[tuple[bytes, bytes]]:
+    def _iter_forward(self, cursor: RdictIter, _end: bytes) -> Iterator[tuple[bytes, bytes]]:
         while cursor.valid():
             yield cursor.key(), cursor.value()
             cursor.next()
         self._check_cursor(cursor)
 
-    def _backward(self, cursor: RdictIter, start: bytes, _end: bytes) -> Iterator[tuple[bytes, bytes]]:
+    def _iter_backward(self, cursor: RdictIter, start: bytes, _end: bytes) -> Iterator[tuple[bytes, bytes]]:
         while cursor.valid():
             key = cursor.key()
             if key < start:
@@ -111,22 +113,22 @@ class RocksReader:
             cursor.prev()
         self._check_cursor(cursor)
 
-    def _check_cursor(self, cursor: RdictIter, call: str = "scan") -> None:
+    def _check_cursor(self, cursor: RdictIter, operation: str = "scan") -> None:
         try:
             cursor.status()
         except Exception as error:
-            raise self._fail(call, error) from error
+            raise self._record_fault(operation, error) from error
 
-    def _fail(self, call: str, error: BaseException) -> StorageError:
+    def _record_fault(self, operation: str, error: BaseException) -> StorageError:
         """Latch a failure and return the exception to raise."""
-        file = None if io_errors.names_file(error) else find_file(self._path / "db", call, error)
-        fault = io_errors.while_running(call, self._path, error, file)
+        file = None if io_errors.names_file(error) else find_failed_file(self._path / "db", operation, error)
+        fault = io_errors.to_storage_error(operation, self._path, error, file)
         if self._fault is None:
             # Keep only the text. The exception's traceback would keep cursors, and so the database, alive.
             self._fault = f"the store is unusable: {fault}"
         return fault
 
-    def _refuse(self) -> NoReturn:
+    def _raise_fault(self) -> NoReturn:
         raise StorageError(self._fault)
 
 

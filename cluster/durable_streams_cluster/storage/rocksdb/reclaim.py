@@ -3,7 +3,7 @@
 A deletion only hides data until its SST files are compacted. RocksDB compacts a level only when later writes push it
 over its size limit, so a deleted 1 GB stream could stay on disk for days. Compacting immediately would cost more than
 it frees if most of a file is still live. Ranges therefore wait until a fifth of their overlapping files is dead
-(``choose``). Each pending range is persisted as a marker key in the same batch as its deletion, so it survives a
+(``select_ranges``). Each pending range is persisted as a marker key in the same batch as its deletion, so it survives a
 restart.
 """
 
@@ -18,258 +18,271 @@ from typing import Final, NamedTuple
 from durable_streams_cluster.common.errors import CorruptData
 from durable_streams_cluster.common.limits import MIB
 
-WORTH_BYTES: Final = 64 * MIB
-"""Flush immediately if the memtable holds deletions of this many bytes, and otherwise after ``PATIENCE_MS``."""
-PATIENCE_MS: Final = 20_000
-URGENT_BYTES: Final = MIB
-URGENT_MS: Final = 1_000
-"""On a nearly full disk, the delay before flushing deletions of at least ``URGENT_BYTES``.
+FLUSH_THRESHOLD_BYTES: Final = 64 * MIB
+"""Flush immediately if the memtable holds deletions of this many bytes, and otherwise after ``FLUSH_DELAY_MS``."""
+FLUSH_DELAY_MS: Final = 20_000
+URGENT_FLUSH_BYTES: Final = MIB
+URGENT_FLUSH_DELAY_MS: Final = 1_000
+"""On a nearly full disk, the delay before flushing deletions of at least ``URGENT_FLUSH_BYTES``.
 
-Smaller deletions are flushed after ``AGAIN_MS``. Shorter delays would be wasteful: the disk can stay nearly full for
+Smaller deletions are flushed after ``ACTIVE_INTERVAL_MS``. Shorter delays would be wasteful: the disk can stay nearly full for
 hours while a client keeps deleting small amounts, and each flush leads to a compaction.
 """
-SPARE_BYTES: Final = 64 * MIB
-"""On a nearly full disk, the budget per ``LATER_MS`` for compacting files with less than ``DEAD_SHARE`` dead data.
+URGENT_BUDGET_BYTES: Final = 64 * MIB
+"""On a nearly full disk, the budget per ``IDLE_INTERVAL_MS`` for compacting files with less than ``MIN_DEAD_RATIO`` dead data.
 
 The levels above add about the same amount. Without a budget, deleting one 20 kB stream per second caused 50 MB/s of
 compaction.
 """
-AGAIN_MS: Final = 5_000
-LATER_MS: Final = 30_000
+ACTIVE_INTERVAL_MS: Final = 5_000
+IDLE_INTERVAL_MS: Final = 30_000
 """The delay after a check that selected nothing, because the result rarely changes soon."""
-DEAD_SHARE: Final = 0.2
+MIN_DEAD_RATIO: Final = 0.2
 """The fraction of dead data at which a file is compacted. On average, dead data stays below 25 % of live data."""
 
-MOST: Final = 20_000
+MAX_PENDING_RANGES: Final = 20_000
 """Maximum pending ranges, to bound memory. Above it, neighbouring ranges, which share a file, are coalesced."""
-CORRECTED: Final = 500
+MAX_UPDATES_PER_WRITE: Final = 500
 """Maximum marker updates per write, because a write blocks the event loop."""
 
-MARK: Final = b"\1"
+MARKER_PREFIX: Final = b"\1"
 """The prefix of marker keys. The batch sequence keys in the same column family start with a zero byte."""
-_VALUE: Final = Struct(">Q")
+_MARKER_SIZE: Final = Struct(">Q")
 
 
-class Range(NamedTuple):
+class DeletedRange(NamedTuple):
     """A deleted key range ``[start, end)`` and the estimated size of its data in bytes."""
 
     start: bytes
     end: bytes
-    frees: int
+    reclaim_bytes: int
 
 
-class Correction(NamedTuple):
-    """A pending change to the marker of a range: overwrite it if ``stays`` is true, and otherwise delete it."""
+class MarkerUpdate(NamedTuple):
+    """A pending change to the marker of a range: overwrite it if ``keep`` is true, and otherwise delete it."""
 
-    dead: Range
-    stays: bool
+    deleted_range: DeletedRange
+    keep: bool
 
 
-class File(NamedTuple):
+class SstFile(NamedTuple):
     """An SST file: its level, its size in bytes, and its first and last key."""
 
     level: int
     size: int
-    first: bytes
-    last: bytes
+    first_key: bytes
+    last_key: bytes
 
 
-def mark_key(dead: Range) -> bytes:
+def marker_key(deleted_range: DeletedRange) -> bytes:
     """Return the key of the marker that persists a pending range."""
-    return MARK + dead.start
+    return MARKER_PREFIX + deleted_range.start
 
 
-def mark_value(dead: Range) -> bytes:
+def marker_value(deleted_range: DeletedRange) -> bytes:
     """Return the value of the marker that persists a pending range."""
-    return _VALUE.pack(dead.frees) + dead.end
+    return _MARKER_SIZE.pack(deleted_range.reclaim_bytes) + deleted_range.end
 
 
-def read_mark(key: bytes, value: bytes) -> Range:
+def decode_marker(key: bytes, value: bytes) -> DeletedRange:
     """Decode a marker into its range, or raise ``CorruptData``."""
-    if len(value) < _VALUE.size:
-        raise CorruptData(f"reclaim marker has {len(value)} bytes, expected at least {_VALUE.size}")
-    return Range(key[len(MARK) :], value[_VALUE.size :], int(_VALUE.unpack_from(value)[0]))
+    if len(value) < _MARKER_SIZE.size:
+        raise CorruptData(f"reclaim marker has {len(value)} bytes, expected at least {_MARKER_SIZE.size}")
+    return DeletedRange(key[len(MARKER_PREFIX) :], value[_MARKER_SIZE.size :], int(_MARKER_SIZE.unpack_from(value)[0]))
 
 
-def choose(waiting: Sequence[Range], files: Iterable[File], spare: int = 0) -> list[Range]:
-    """Return the ranges whose SST files contain at least ``DEAD_SHARE`` dead data. This function is pure.
+def select_ranges(
+    pending: Sequence[DeletedRange], files: Iterable[SstFile], budget_bytes: int = 0
+) -> list[DeletedRange]:
+    """Return the ranges whose SST files contain at least ``MIN_DEAD_RATIO`` dead data. This function is pure.
 
     Only the deepest level that overlaps a range counts. The levels above it hold little data and are compacted with it.
 
     Args:
-        waiting: The pending ranges.
+        pending: The pending ranges.
         files: All live SST files.
-        spare: The budget in bytes for also compacting files below the threshold, in order of decreasing dead fraction.
+        budget_bytes: The budget in bytes for also compacting files below the threshold, in order of decreasing dead fraction.
             If it is nonzero, at least one range is selected.
     """
-    tables = _Tables(files)
-    around = [tables.around(dead) for dead in waiting]
-    dead_in: dict[File, float] = {}
-    for dead, touched in zip(waiting, around, strict=True):
-        for file in touched:
-            dead_in[file] = dead_in.get(file, 0.0) + dead.frees / len(touched)
-    shares = [_share(touched, dead_in) for touched in around]
-    chosen = {place for place, share in enumerate(shares) if share >= DEAD_SHARE}
-    rewritten = {file for place in chosen for file in around[place]}
-    for place in sorted(set(range(len(waiting))) - chosen, key=lambda place: -shares[place]) if spare else ():
-        more = set(around[place]) - rewritten
-        spare -= sum(file.size for file in more)
-        if spare < 0 and chosen:
+    sst_index = _SstIndex(files)
+    overlaps = [sst_index.find_overlapping(deleted_range) for deleted_range in pending]
+    dead_bytes: dict[SstFile, float] = {}
+    for deleted_range, overlapping in zip(pending, overlaps, strict=True):
+        for file in overlapping:
+            dead_bytes[file] = dead_bytes.get(file, 0.0) + deleted_range.reclaim_bytes / len(overlapping)
+    ratios = [_dead_ratio(overlapping, dead_bytes) for overlapping in overlaps]
+    selected = {index for index, ratio in enumerate(ratios) if ratio >= MIN_DEAD_RATIO}
+    selected_files = {file for index in selected for file in overlaps[index]}
+    for index in sorted(set(range(len(pending))) - selected, key=lambda index: -ratios[index]) if budget_bytes else ():
+        extra_files = set(overlaps[index]) - selected_files
+        budget_bytes -= sum(file.size for file in extra_files)
+        if budget_bytes < 0 and selected:
             break
-        chosen.add(place)
-        rewritten |= more
-    return [dead for place, dead in enumerate(waiting) if place in chosen]
+        selected.add(index)
+        selected_files |= extra_files
+    return [deleted_range for index, deleted_range in enumerate(pending) if index in selected]
 
 
-def _share(touched: Sequence[File], dead_in: Mapping[File, float]) -> float:
+def _dead_ratio(overlapping: Sequence[SstFile], dead_bytes: Mapping[SstFile, float]) -> float:
     """Return the dead fraction of the files, or 1.0 if there are none, so that the range's marker is removed."""
-    return sum(dead_in[file] for file in touched) / sum(file.size for file in touched) if touched else 1.0
+    return (
+        sum(dead_bytes[file] for file in overlapping) / sum(file.size for file in overlapping) if overlapping else 1.0
+    )
 
 
-def thinned(waiting: Sequence[Range]) -> tuple[list[Range], list[Correction]]:
-    """Coalesce ranges until at most ``MOST`` remain. Return them with the marker updates. This function is pure.
+def limit_ranges(pending: Sequence[DeletedRange]) -> tuple[list[DeletedRange], list[MarkerUpdate]]:
+    """Coalesce ranges until at most ``MAX_PENDING_RANGES`` remain. Return them with the marker updates. This function is pure.
 
     Of each pair of neighbours, the larger range is kept and takes over the size of the other.
     """
-    left, corrections = list(waiting), list[Correction]()
-    while len(left) > MOST:
-        ordered = sorted(left)
-        left = [ordered.pop()] if len(ordered) % 2 else []
+    remaining, updates = list(pending), list[MarkerUpdate]()
+    while len(remaining) > MAX_PENDING_RANGES:
+        ordered = sorted(remaining)
+        remaining = [ordered.pop()] if len(ordered) % 2 else []
         for pair in zip(ordered[::2], ordered[1::2], strict=True):
-            goes, stays = sorted(pair, key=lambda dead: dead.frees)
-            stays = stays._replace(frees=goes.frees + stays.frees)
-            left.append(stays)
-            corrections += [Correction(goes, stays=False), Correction(stays, stays=True)]
-    return left, corrections
+            dropped, kept = sorted(pair, key=lambda deleted_range: deleted_range.reclaim_bytes)
+            kept = kept._replace(reclaim_bytes=dropped.reclaim_bytes + kept.reclaim_bytes)
+            remaining.append(kept)
+            updates += [MarkerUpdate(dropped, keep=False), MarkerUpdate(kept, keep=True)]
+    return remaining, updates
 
 
-class _Tables:
+class _SstIndex:
     """An index of SST files by level, for overlap queries. Files in the same level are disjoint, except in level 0."""
 
-    def __init__(self, files: Iterable[File]) -> None:
-        levels: dict[int, list[File]] = {}
-        for file in sorted(files, key=lambda each: each.first):
+    def __init__(self, files: Iterable[SstFile]) -> None:
+        levels: dict[int, list[SstFile]] = {}
+        for file in sorted(files, key=lambda sst: sst.first_key):
             levels.setdefault(file.level, []).append(file)
         self._levels = [
-            (levels[level], [file.last for file in levels[level]]) for level in sorted(levels, reverse=True)
+            (levels[level], [file.last_key for file in levels[level]]) for level in sorted(levels, reverse=True)
         ]
 
-    def around(self, dead: Range) -> list[File]:
-        for files, lasts in self._levels:
-            begin = bisect_left(lasts, dead.start) if files[0].level else 0
-            touched = []
+    def find_overlapping(self, deleted_range: DeletedRange) -> list[SstFile]:
+        for files, last_keys in self._levels:
+            begin = bisect_left(last_keys, deleted_range.start) if files[0].level else 0
+            overlapping = []
             for file in islice(files, begin, None):
-                if file.first >= dead.end:
+                if file.first_key >= deleted_range.end:
                     break
-                if file.last >= dead.start:
-                    touched.append(file)
-            if touched:
-                return touched
+                if file.last_key >= deleted_range.start:
+                    overlapping.append(file)
+            if overlapping:
+                return overlapping
         return []
 
 
-class Waiting:
+class ReclaimQueue:
     """The thread-safe queue of deleted ranges awaiting compaction. The store reports its writes and flushes to it."""
 
-    def __init__(self, found: Iterable[Range], now_ms: int) -> None:
+    def __init__(self, persisted: Iterable[DeletedRange], now_ms: int) -> None:
         self._lock = threading.Lock()
-        self._ready, corrections = thinned(list(found))
+        self._eligible, updates = limit_ranges(list(persisted))
         """Ranges deleted before the last flush, which are no longer in the active memtable."""
-        self._fresh: list[Range] = []
-        self._fresh_since_ms = now_ms
+        self._unflushed: list[DeletedRange] = []
+        self._unflushed_since_ms = now_ms
         # Keep running totals, because they are read after every write.
-        self._ready_bytes = _frees(self._ready)
-        self._fresh_bytes = 0
-        self._look_ms = now_ms
+        self._eligible_bytes = _total_bytes(self._eligible)
+        self._unflushed_bytes = 0
+        self._next_check_ms = now_ms
         """The time of the next check."""
-        self._looked_ms = now_ms - AGAIN_MS
-        self._spare_ms = now_ms
-        """The earliest time at which the ``SPARE_BYTES`` budget is available again."""
-        self._corrections = deque(corrections)
+        self._last_check_ms = now_ms - ACTIVE_INTERVAL_MS
+        self._next_budget_ms = now_ms
+        """The earliest time at which the ``URGENT_BUDGET_BYTES`` budget is available again."""
+        self._marker_updates = deque(updates)
         """Marker updates in order. The reclaim thread appends to the queue, and the writer consumes from the front."""
-        self.urgent = False
+        self.is_urgent = False
         """Whether the disk is nearly full. If so, even small deletions are reclaimed soon, within a budget."""
 
     @property
-    def waiting_bytes(self) -> int:
+    def pending_bytes(self) -> int:
         """The estimated size of the data that is deleted but not yet reclaimed."""
-        return self._ready_bytes + self._fresh_bytes
+        return self._eligible_bytes + self._unflushed_bytes
 
-    def corrections(self) -> list[Correction]:
+    def marker_updates(self) -> list[MarkerUpdate]:
         """Return the marker updates to include in the next write."""
-        due = self._corrections
+        updates = self._marker_updates
         # Use indexing: a deque iterator fails if the reclaim thread appends concurrently.
-        return [due[place] for place in range(min(len(due), CORRECTED))]
+        return [updates[index] for index in range(min(len(updates), MAX_UPDATES_PER_WRITE))]
 
-    def written(self, dead: Iterable[Range], corrected: Sequence[Correction], now_ms: int) -> None:
-        """Record a completed write that deleted the ranges ``dead`` and applied the marker updates ``corrected``."""
-        for _ in corrected:
-            self._corrections.popleft()
+    def on_write(
+        self, deleted_ranges: Iterable[DeletedRange], applied_updates: Sequence[MarkerUpdate], now_ms: int
+    ) -> None:
+        """Record a completed write that deleted the ranges ``deleted_ranges`` and applied the marker updates ``applied_updates``."""
+        for _ in applied_updates:
+            self._marker_updates.popleft()
         with self._lock:
-            for each in dead:
-                if not self._fresh:
-                    self._fresh_since_ms = now_ms
-                self._fresh.append(each)
-                self._fresh_bytes += each.frees
+            for deleted_range in deleted_ranges:
+                if not self._unflushed:
+                    self._unflushed_since_ms = now_ms
+                self._unflushed.append(deleted_range)
+                self._unflushed_bytes += deleted_range.reclaim_bytes
 
     def needs_flush(self, now_ms: int) -> bool:
         """Return whether the deletions in the active memtable justify an early flush."""
-        if not self._fresh:
+        if not self._unflushed:
             return False
-        patience_ms = PATIENCE_MS
-        if self.urgent:
-            patience_ms = URGENT_MS if self._fresh_bytes >= URGENT_BYTES else AGAIN_MS
-        return now_ms - self._fresh_since_ms >= patience_ms or self._fresh_bytes >= WORTH_BYTES
+        delay_ms = FLUSH_DELAY_MS
+        if self.is_urgent:
+            delay_ms = URGENT_FLUSH_DELAY_MS if self._unflushed_bytes >= URGENT_FLUSH_BYTES else ACTIVE_INTERVAL_MS
+        return now_ms - self._unflushed_since_ms >= delay_ms or self._unflushed_bytes >= FLUSH_THRESHOLD_BYTES
 
-    def flushed(self) -> None:
+    def on_flush(self) -> None:
         """Record a memtable switch, after which the ranges deleted so far are eligible for compaction."""
         with self._lock:
-            self._ready += self._fresh
-            self._ready_bytes += self._fresh_bytes
-            self._fresh, self._fresh_bytes = [], 0
+            self._eligible += self._unflushed
+            self._eligible_bytes += self._unflushed_bytes
+            self._unflushed, self._unflushed_bytes = [], 0
 
-    def due(self, now_ms: int) -> bool:
-        """Return whether it is time to call ``take``."""
-        look_ms = min(self._look_ms, self._looked_ms + AGAIN_MS) if self.urgent else self._look_ms
-        return bool(self._ready) and now_ms >= look_ms
+    def is_due(self, now_ms: int) -> bool:
+        """Return whether it is time to call ``dequeue``."""
+        check_ms = (
+            min(self._next_check_ms, self._last_check_ms + ACTIVE_INTERVAL_MS)
+            if self.is_urgent
+            else self._next_check_ms
+        )
+        return bool(self._eligible) and now_ms >= check_ms
 
-    def ready(self) -> tuple[Range, ...]:
+    def eligible_ranges(self) -> tuple[DeletedRange, ...]:
         """Return the ranges deleted before the last flush. Call this before checking for immutable memtables."""
         with self._lock:
-            return tuple(self._ready)
+            return tuple(self._eligible)
 
-    def take(self, ready: Sequence[Range], files: Iterable[File], now_ms: int) -> list[Range]:
-        """Select the ranges of ``ready`` that are worth compacting now, and remove them from the queue."""
-        spare = SPARE_BYTES if self.urgent and now_ms >= self._spare_ms else 0
-        if spare:
-            self._spare_ms = now_ms + LATER_MS
-        chosen = dict.fromkeys(choose(ready, files, spare))
+    def dequeue(self, eligible: Sequence[DeletedRange], files: Iterable[SstFile], now_ms: int) -> list[DeletedRange]:
+        """Select the ranges of ``eligible`` that are worth compacting now, and remove them from the queue."""
+        budget_bytes = URGENT_BUDGET_BYTES if self.is_urgent and now_ms >= self._next_budget_ms else 0
+        if budget_bytes:
+            self._next_budget_ms = now_ms + IDLE_INTERVAL_MS
+        selected = dict.fromkeys(select_ranges(eligible, files, budget_bytes))
         with self._lock:
-            waiting, self._ready = self._ready, []
+            pending, self._eligible = self._eligible, []
         # Do the slow part without the lock, which the event loop thread may be waiting for.
-        left, corrections = thinned([dead for dead in waiting if dead not in chosen])
-        self._corrections.extend(corrections)
+        remaining, updates = limit_ranges([deleted_range for deleted_range in pending if deleted_range not in selected])
+        self._marker_updates.extend(updates)
         with self._lock:
-            self._ready += left
-            self._ready_bytes = _frees(self._ready)
-            self._looked_ms, self._look_ms = now_ms, now_ms + (AGAIN_MS if chosen else LATER_MS)
-        return list(chosen)
+            self._eligible += remaining
+            self._eligible_bytes = _total_bytes(self._eligible)
+            self._last_check_ms, self._next_check_ms = (
+                now_ms,
+                now_ms + (ACTIVE_INTERVAL_MS if selected else IDLE_INTERVAL_MS),
+            )
+        return list(selected)
 
-    def ended(self, taken: Sequence[Range], *, done: bool) -> None:
-        """Schedule the removal of the markers of ``taken`` if ``done`` is true, and otherwise requeue the ranges."""
-        if done:
-            self._corrections.extend(Correction(dead, stays=False) for dead in taken)
+    def on_compaction_end(self, ranges: Sequence[DeletedRange], *, succeeded: bool) -> None:
+        """Schedule the removal of the markers of ``ranges`` if ``succeeded`` is true, and otherwise requeue the ranges."""
+        if succeeded:
+            self._marker_updates.extend(MarkerUpdate(deleted_range, keep=False) for deleted_range in ranges)
             return
         with self._lock:
-            self._ready += taken
-            self._ready_bytes = _frees(self._ready)
+            self._eligible += ranges
+            self._eligible_bytes = _total_bytes(self._eligible)
 
 
-def _frees(ranges: Iterable[Range]) -> int:
-    return sum(dead.frees for dead in ranges)
+def _total_bytes(ranges: Iterable[DeletedRange]) -> int:
+    return sum(deleted_range.reclaim_bytes for deleted_range in ranges)
 
 
-def last_before(end: bytes) -> bytes:
+def inclusive_end(end: bytes) -> bytes:
     """Return an inclusive upper bound for the keys below ``end``, because ``compact_range`` includes its end key.
 
     The result sorts before ``end`` and after every smaller key of the schema. Passing ``end`` itself would flush a
@@ -279,13 +292,13 @@ def last_before(end: bytes) -> bytes:
     return body[:-1] + bytes((body[-1] - 1,)) + b"\xff" * 16 if body else end
 
 
-def joined(ranges: Iterable[Range]) -> list[Range]:
+def merge_adjacent(ranges: Iterable[DeletedRange]) -> list[DeletedRange]:
     """Sort the ranges and merge adjacent ones, so that a stream trimmed in several steps is compacted only once."""
-    found: list[Range] = []
-    for dead in sorted(ranges):
-        if found and found[-1].end == dead.start:
-            last = found.pop()
-            found.append(Range(last.start, dead.end, last.frees + dead.frees))
+    merged: list[DeletedRange] = []
+    for deleted_range in sorted(ranges):
+        if merged and merged[-1].end == deleted_range.start:
+            last = merged.pop()
+            merged.append(DeletedRange(last.start, deleted_range.end, last.reclaim_bytes + deleted_range.reclaim_bytes))
         else:
-            found.append(dead)
-    return found
+            merged.append(deleted_range)
+    return merged

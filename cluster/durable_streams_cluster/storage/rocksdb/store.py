@@ -17,24 +17,38 @@ from durable_streams_cluster.common.clock import Clock, SystemClock
 from durable_streams_cluster.common.errors import StorageError
 from durable_streams_cluster.common.limits import DiskPlan, MemoryShares
 from durable_streams_cluster.storage import io_errors
-from durable_streams_cluster.storage.ballast import Ballast, Measure, Share, measure
-from durable_streams_cluster.storage.data_dir import SMALL_FILES, DataDir, make_directory, sync_directory
-from durable_streams_cluster.storage.kv import Delete, Deleted, Family, Put, Space, WriteBatch, WriteStalled
+from durable_streams_cluster.storage.ballast import Ballast, DiskBudget, StatDisk, stat_disk
+from durable_streams_cluster.storage.data_dir import METADATA_FILES, DataDir, make_directory, sync_directory
+from durable_streams_cluster.storage.kv import (
+    ColumnFamily,
+    Delete,
+    Put,
+    ReclaimHint,
+    SpaceReport,
+    WriteBatch,
+    WriteStalled,
+)
 from durable_streams_cluster.storage.rocksdb import reclaim
-from durable_streams_cluster.storage.rocksdb.disk_guard import Room, make_hidden_room, make_room
-from durable_streams_cluster.storage.rocksdb.lsm_levels import Levels
-from durable_streams_cluster.storage.rocksdb.open import FAMILIES, WRITE_BUFFER, Setup, open_checked, write_options
+from durable_streams_cluster.storage.rocksdb.disk_guard import DiskGuard, free_quota_for_open, free_space_for_open
+from durable_streams_cluster.storage.rocksdb.lsm_levels import LevelBalancer
+from durable_streams_cluster.storage.rocksdb.open import (
+    FAMILY_NAMES,
+    WRITE_BUFFER_BYTES,
+    RocksConfig,
+    open_verified,
+    write_options,
+)
 from durable_streams_cluster.storage.rocksdb.reader import RocksReader
-from durable_streams_cluster.storage.rocksdb.reclaim import MARK, Range, Waiting, read_mark
-from durable_streams_cluster.storage.rocksdb.wal_recovery import FAMILY_TURN, SEQ_WINDOW, DurableTurn, turn_key
+from durable_streams_cluster.storage.rocksdb.reclaim import MARKER_PREFIX, DeletedRange, ReclaimQueue, decode_marker
+from durable_streams_cluster.storage.rocksdb.wal_recovery import FAMILY_SEQ_KEY, SEQ_WINDOW, SyncedBatchFile, seq_key
 
-_RECORD_EVERY_MS: Final = 1000
+_PERSIST_INTERVAL_MS: Final = 1000
 """The minimum interval between periodic fsyncs of the ``synced-batch`` file."""
 
-_OP_OVERHEAD: Final = 64
+_OP_OVERHEAD_BYTES: Final = 64
 """Memtable bytes per entry in addition to its key and value, rounded up (measured: 35)."""
 
-_OWN_OPS: Final = 4
+_INTERNAL_OPS: Final = 4
 """Operations that ``write`` adds to every batch: two on sequence keys, and one per column family."""
 
 
@@ -50,38 +64,40 @@ class RocksKv(RocksReader):
         self,
         *,
         directory: DataDir,
-        durable: DurableTurn,
+        synced_file: SyncedBatchFile,
         database: Rdict,
-        turn: int,
-        setup: Setup,
-        share: Share | None,
+        seq: int,
+        config: RocksConfig,
+        disk_budget: DiskBudget | None,
         clock: Clock,
     ) -> None:
-        families = tuple(database.get_column_family(FAMILIES[family]) for family in Family)
+        families = tuple(database.get_column_family(FAMILY_NAMES[family]) for family in ColumnFamily)
         super().__init__(directory.path, families)
         self._directory = directory
-        self._durable = durable
+        self._synced_file = synced_file
         self._clock = clock
         self._database = database
-        self._handles = tuple(database.get_column_family_handle(FAMILIES[family]) for family in Family)
+        self._handles = tuple(database.get_column_family_handle(FAMILY_NAMES[family]) for family in ColumnFamily)
         database.set_write_options(write_options())
-        self._turn = turn
-        self._synced = turn
-        self._recorded_ms = clock.steady_ms()
-        self._unflushed = 0
-        self._moved = 0
+        self._last_seq = seq
+        self._synced_seq = seq
+        self._persisted_ms = clock.monotonic_ms()
+        self._unflushed_bytes = 0
+        self._flushing_bytes = 0
         """Bytes in the memtables of the flush in progress, or 0 once it has finished."""
-        self._flush_bytes = setup.flush_bytes
+        self._flush_bytes = config.flush_bytes
         self._flushed_ms = 0
-        self._room = Room(database, families, directory.db, share, compacting=setup.compacting)
-        self._levels = Levels((*families, database), families[Family.DATA], setup.flush_bytes)
+        self._disk_guard = DiskGuard(
+            database, families, directory.db, disk_budget, compaction_enabled=config.compaction_enabled
+        )
+        self._level_balancer = LevelBalancer((*families, database), families[ColumnFamily.DATA], config.flush_bytes)
         self._closed = False
-        self._disk = threading.Lock()
+        self._sync_lock = threading.Lock()
         """Held during a sync, flush or close."""
-        self._gate = threading.Lock()
+        self._write_lock = threading.Lock()
         """Held during a write, and during a flush including the sync that precedes it."""
-        self._waiting = Waiting(_marks(database), clock.steady_ms())
-        self._reclaiming = threading.Lock()
+        self._reclaim_queue = ReclaimQueue(_read_markers(database), clock.monotonic_ms())
+        self._reclaim_lock = threading.Lock()
         """Held during ``reclaim``."""
         self.sync_count = 0
         """The number of WAL fsyncs actually performed."""
@@ -95,7 +111,7 @@ class RocksKv(RocksReader):
         flush_bytes: int | None = None,
         clock: Clock | None = None,
         plan: DiskPlan | None = None,
-        measure: Measure = measure,
+        stat_disk: StatDisk = stat_disk,
     ) -> Self:
         """Open the store in a data directory, and create it if it does not exist.
 
@@ -106,60 +122,70 @@ class RocksKv(RocksReader):
                 derived from the memory budget.
             clock: The clock that paces flushes, reclamation and fsyncs of the ``synced-batch`` file.
             plan: The disk space plan. None disables the ballast and disk space monitoring.
-            measure: The function that measures free disk space.
+            stat_disk: The function that measures free disk space.
 
         Raises:
             DataDirLocked: Another process has locked the directory.
             CorruptData: Synced data is missing or corrupt. Nothing was changed.
             StorageError: The directory or the database cannot be used.
         """
-        shares = MemoryShares.of(memory_budget)
+        shares = MemoryShares.from_budget(memory_budget)
         flush_bytes = flush_bytes or shares.flush_bytes
-        assert 0 < flush_bytes * 8 <= WRITE_BUFFER, "flush_bytes must stay far below RocksDB's own flush threshold"
+        assert 0 < flush_bytes * 8 <= WRITE_BUFFER_BYTES, (
+            "flush_bytes must stay far below RocksDB's own flush threshold"
+        )
         directory = DataDir.open(path)
-        durable = None
-        share = Share(plan, Ballast(directory.ballast, plan.ballast), measure) if plan is not None else None
+        synced_file = None
+        disk_budget = (
+            DiskBudget(plan, Ballast(directory.ballast, plan.ballast), stat_disk) if plan is not None else None
+        )
         try:
-            setup = Setup(shares.cache_bytes, flush_bytes, compacting=share is None or make_room(directory.db, share))
-            durable = DurableTurn.open(directory.durable_turn, directory.db)
+            config = RocksConfig(
+                shares.cache_bytes,
+                flush_bytes,
+                compaction_enabled=disk_budget is None or free_space_for_open(directory.db, disk_budget),
+            )
+            synced_file = SyncedBatchFile.open(directory.synced_batch, directory.db)
             try:
-                database, turn = open_checked(directory.db, setup, durable.expected)
+                database, seq = open_verified(directory.db, config, synced_file.expected_seq)
             except StorageError as error:
-                if share is None or not (io_errors.is_full(error) and make_hidden_room(directory.db, share)):
+                if disk_budget is None or not (
+                    io_errors.is_disk_full(error) and free_quota_for_open(directory.db, disk_budget)
+                ):
                     raise
-                database, turn = open_checked(directory.db, setup, durable.expected)
+                database, seq = open_verified(directory.db, config, synced_file.expected_seq)
             # RocksDB syncs the contents of ``db`` but not its entry in the data directory. Sync at every open, because
             # an earlier process may have died between creating an entry and syncing it.
             sync_directory(path)
-            if turn != durable.turn:
-                durable.record(turn)  # Recovery has flushed these batches to SST files.
-            opened = cls(
+            if seq != synced_file.persisted_seq:
+                synced_file.persist(seq)  # Recovery has flushed these batches to SST files.
+            store = cls(
                 directory=directory,
-                durable=durable,
+                synced_file=synced_file,
                 database=database,
-                turn=turn,
-                setup=setup,
-                share=share,
+                seq=seq,
+                config=config,
+                disk_budget=disk_budget,
                 clock=clock or SystemClock(),
             )
         except OSError as error:
-            _release(directory, durable)
-            advice = io_errors.NO_ROOM if io_errors.is_full(error) else io_errors.UNREADABLE
+            _release(directory, synced_file)
+            advice = io_errors.FREE_SPACE_ADVICE if io_errors.is_disk_full(error) else io_errors.ACCESS_ADVICE
             raise StorageError(f"cannot use the data directory {path}: {error}. {advice}") from error
         except BaseException:
-            _release(directory, durable)
+            _release(directory, synced_file)
             raise
         try:
-            opened.tend()
+            store.check_health()
         except StorageError:
-            opened.close()
+            store.close()
             raise
-        return opened
+        return store
 
     @property
     def last_seq(self) -> int:
         """The sequence number of the last batch, or 0 if the store has never been written to."""
-        return self._turn
+        return self._last_seq
 
     def write(self, batch: WriteBatch) -> None:
         """Apply ``batch`` with the next sequence number, without syncing it.
@@ -169,55 +195,55 @@ class RocksKv(RocksReader):
             StorageError: The outcome is unknown, or the store has already failed or is closed.
         """
         if self._fault is not None:
-            self._refuse()
-        if self._unflushed >= 2 * self._flush_bytes:
-            raise WriteStalled(f"flush is overdue: {self._unflushed} bytes in memtables")
+            self._raise_fault()
+        if self._unflushed_bytes >= 2 * self._flush_bytes:
+            raise WriteStalled(f"flush is overdue: {self._unflushed_bytes} bytes in memtables")
         # Never wait for the lock: a flush can block, and this is the event loop thread.
-        if not self._gate.acquire(blocking=False):
+        if not self._write_lock.acquire(blocking=False):
             raise WriteStalled("flush in progress")
         try:
-            turn = self._turn + 1
-            cost = batch.size + _OP_OVERHEAD * (len(batch.ops) + _OWN_OPS)
-            assert cost <= WRITE_BUFFER // 4, f"batch of {batch.size} bytes is too large"
-            rows = RocksBatch(True)
+            seq = self._last_seq + 1
+            cost = batch.size + _OP_OVERHEAD_BYTES * (len(batch.ops) + _INTERNAL_OPS)
+            assert cost <= WRITE_BUFFER_BYTES // 4, f"batch of {batch.size} bytes is too large"
+            rocks_batch = RocksBatch(True)
             handles = self._handles
-            dead: list[Range] = []
+            deleted_ranges: list[DeletedRange] = []
             for op in batch.ops:
                 if isinstance(op, Put):
-                    rows.put(op.key, op.value, handles[op.family])
+                    rocks_batch.put(op.key, op.value, handles[op.family])
                 elif isinstance(op, Delete):
-                    rows.delete(op.key, handles[op.family])
-                elif isinstance(op, Deleted):
-                    dead.append(Range(op.start, op.end, op.frees))
+                    rocks_batch.delete(op.key, handles[op.family])
+                elif isinstance(op, ReclaimHint):
+                    deleted_ranges.append(DeletedRange(op.start, op.end, op.reclaim_bytes))
                 elif op.start < op.end:  # RocksDB rejects an inverted range.
-                    rows.delete_range(op.start, op.end, handles[op.family])
-                    if op.frees:
-                        dead.append(Range(op.start, op.end, op.frees))
-            rows.put(turn_key(turn), b"")
-            rows.delete(turn_key(turn - SEQ_WINDOW))
+                    rocks_batch.delete_range(op.start, op.end, handles[op.family])
+                    if op.reclaim_bytes:
+                        deleted_ranges.append(DeletedRange(op.start, op.end, op.reclaim_bytes))
+            rocks_batch.put(seq_key(seq), b"")
+            rocks_batch.delete(seq_key(seq - SEQ_WINDOW))
             for handle in handles:
-                rows.put(FAMILY_TURN, turn.to_bytes(8, "big"), handle)
-            for each in dead:
-                rows.put(reclaim.mark_key(each), reclaim.mark_value(each))
-            corrections = self._waiting.corrections()
-            for each, stays in corrections:
-                if stays:
-                    rows.put(reclaim.mark_key(each), reclaim.mark_value(each))
+                rocks_batch.put(FAMILY_SEQ_KEY, seq.to_bytes(8, "big"), handle)
+            for deleted_range in deleted_ranges:
+                rocks_batch.put(reclaim.marker_key(deleted_range), reclaim.marker_value(deleted_range))
+            marker_updates = self._reclaim_queue.marker_updates()
+            for deleted_range, keep in marker_updates:
+                if keep:
+                    rocks_batch.put(reclaim.marker_key(deleted_range), reclaim.marker_value(deleted_range))
                 else:
-                    rows.delete(reclaim.mark_key(each))
-            self._database.write(rows)
-            if dead or corrections:
-                self._waiting.written(dead, corrections, self._clock.steady_ms())
+                    rocks_batch.delete(reclaim.marker_key(deleted_range))
+            self._database.write(rocks_batch)
+            if deleted_ranges or marker_updates:
+                self._reclaim_queue.on_write(deleted_ranges, marker_updates, self._clock.monotonic_ms())
             # Publish the sequence number last, so that a concurrent sync does not count an unfinished write.
-            self._turn = turn
-            self._unflushed += cost
+            self._last_seq = seq
+            self._unflushed_bytes += cost
         except BaseException as error:
             message = str(error)
             if message.startswith("Result incomplete") and "stall" in message:
                 raise WriteStalled(message) from None
-            raise self._fail("write", error) from error
+            raise self._record_fault("write", error) from error
         finally:
-            self._gate.release()
+            self._write_lock.release()
 
     def sync(self) -> int:
         """Make every completed write durable. Blocks until the WAL is synced.
@@ -228,24 +254,26 @@ class RocksKv(RocksReader):
         Raises:
             StorageError: The durable state is unknown, or the store has already failed or is closed.
         """
-        with self._disk:
-            return self._sync(record=False)
+        with self._sync_lock:
+            return self._sync(force_persist=False)
 
     def flush_due(self) -> bool:
         """Return whether the memtables have reached the flush threshold or hold deletions that should be reclaimed.
 
-        Return False while a flush would block in RocksDB and delay every sync, and while ``Levels`` paces flushes
+        Return False while a flush would block in RocksDB and delay every sync, and while ``LevelBalancer`` paces flushes
         because compaction cannot keep up with writes.
         """
         # On a nearly full disk, keep the memtables small so that the next open needs little space.
-        most = self._flush_bytes // 8 if self._room.low else self._flush_bytes
+        threshold_bytes = self._flush_bytes // 8 if self._disk_guard.is_low else self._flush_bytes
         # Flush deletions early only if they can be compacted. Otherwise, each flush would just add a file.
-        reclaims = self._room.compacting and self._waiting.needs_flush(self._clock.steady_ms())
-        due = self._unflushed >= most or reclaims
-        if not due or self._fault is not None or self._room.writing_out():
+        should_reclaim = self._disk_guard.can_compact_data and self._reclaim_queue.needs_flush(
+            self._clock.monotonic_ms()
+        )
+        due = self._unflushed_bytes >= threshold_bytes or should_reclaim
+        if not due or self._fault is not None or self._disk_guard.is_flushing():
             return False
-        pause_ms = self._levels.pause_ms(self._room.rewritten)
-        return pause_ms is not None and self._clock.steady_ms() - self._flushed_ms >= pause_ms
+        interval_ms = self._level_balancer.flush_interval_ms(self._disk_guard.compaction_enabled)
+        return interval_ms is not None and self._clock.monotonic_ms() - self._flushed_ms >= interval_ms
 
     def flush(self) -> None:
         """Switch to new memtables and a new WAL file, and start flushing the old memtables.
@@ -258,52 +286,60 @@ class RocksKv(RocksReader):
         Raises:
             StorageError: The durable state is unknown, or the store has already failed or is closed.
         """
-        with self._disk, self._gate:
-            self._sync(record=True)
-            unwritten = self._unwritten()
+        with self._sync_lock, self._write_lock:
+            self._sync(force_persist=True)
+            memtable_bytes = self._memtable_bytes()
             try:
                 # The first flush starts a new WAL. The others find it empty and keep it.
                 for family in (*self._families, self._database):
                     family.flush(False)
             except BaseException as error:
-                raise self._fail("flush", error) from error
-            self._moved, self._unflushed, self._flushed_ms = unwritten, 0, self._clock.steady_ms()
-            self._waiting.flushed()
+                raise self._record_fault("flush", error) from error
+            self._flushing_bytes, self._unflushed_bytes, self._flushed_ms = (
+                memtable_bytes,
+                0,
+                self._clock.monotonic_ms(),
+            )
+            self._reclaim_queue.on_flush()
 
-    def copy(self, place: Path) -> None:
-        """Create a checkpoint: a data directory at ``place`` that contains all writes so far.
+    def create_checkpoint(self, destination: Path) -> None:
+        """Create a checkpoint: a data directory at ``destination`` that contains all writes so far.
 
-        SST files are hard-linked, so ``place`` must be on the same file system. Writes stall until the memtables are
+        SST files are hard-linked, so ``destination`` must be on the same file system. Writes stall until the memtables are
         flushed, so call ``flush`` shortly before to keep that stall short.
 
         Raises:
             OSError: The checkpoint cannot be created. The store is unaffected.
             StorageError: The durable state is unknown, or the store has already failed or is closed.
         """
-        with self._disk, self._gate:
-            self._sync(record=True)
-            make_directory(place)
-            for name in SMALL_FILES:
-                shutil.copyfile(self._directory.path / name, place / name)
+        with self._sync_lock, self._write_lock:
+            self._sync(force_persist=True)
+            make_directory(destination)
+            for name in METADATA_FILES:
+                shutil.copyfile(self._directory.path / name, destination / name)
             try:
                 # Flush explicitly. Otherwise, create_checkpoint flushes while it holds the GIL.
                 for family in (*self._families, self._database):
                     family.flush(True)
-                Checkpoint(self._database).create_checkpoint(str(place / self._directory.db.name))
+                Checkpoint(self._database).create_checkpoint(str(destination / self._directory.db.name))
             except Exception as error:
                 raise OSError(f"RocksDB checkpoint failed: {error}") from error
-            self._moved = self._unflushed = 0
-            self._waiting.flushed()
+            self._flushing_bytes = self._unflushed_bytes = 0
+            self._reclaim_queue.on_flush()
 
-    def is_writing_out(self) -> bool:
+    def is_flushing(self) -> bool:
         """Return whether a memtable flush is in progress."""
-        return self._room.writing_out()
+        return self._disk_guard.is_flushing()
 
     def reclaim_due(self) -> bool:
         """Return whether flushed deletions are pending and it is time to consider compacting them."""
-        return self._fault is None and self._room.compacting and self._waiting.due(self._clock.steady_ms())
+        return (
+            self._fault is None
+            and self._disk_guard.can_compact_data
+            and self._reclaim_queue.is_due(self._clock.monotonic_ms())
+        )
 
-    def tend(self) -> Space | None:
+    def check_health(self) -> SpaceReport | None:
         """Check for background errors, measure free disk space and adjust compactions.
 
         Returns:
@@ -313,20 +349,24 @@ class RocksKv(RocksReader):
             CorruptData: A compaction found corrupt data.
             StorageError: A background job or the disk check failed, or the store has already failed.
         """
-        with self._disk:
+        with self._sync_lock:
             if self._fault is not None:
-                self._refuse()
+                self._raise_fault()
             try:
-                failed = self._room.background_failure()
-                deleted = self._waiting.waiting_bytes > 0
-                space = self._room.look(self._unwritten(), deleted=deleted) if failed is None else None
-                if failed is None:
-                    self._levels.balance()
+                background_error = self._disk_guard.poll_background_error()
+                has_deleted_data = self._reclaim_queue.pending_bytes > 0
+                space = (
+                    self._disk_guard.check(self._memtable_bytes(), has_deleted_data=has_deleted_data)
+                    if background_error is None
+                    else None
+                )
+                if background_error is None:
+                    self._level_balancer.balance()
             except Exception as error:
-                raise self._fail("disk check", error) from error
-            if failed is not None:
-                raise self._fail(*failed)
-            self._waiting.urgent = self._room.low
+                raise self._record_fault("disk check", error) from error
+            if background_error is not None:
+                raise self._record_fault(*background_error)
+            self._reclaim_queue.is_urgent = self._disk_guard.is_low
             return space
 
     def reclaim(self) -> None:
@@ -335,36 +375,36 @@ class RocksKv(RocksReader):
         If a memtable holds a key in the compacted range or at its end, RocksDB flushes it and so switches the WAL on
         its own. Three rules prevent that. A range is compacted only after its deletion is completely flushed. The range
         is never written again (``kv.DeleteRange``). The end key passed to RocksDB is below the end of the range
-        (``last_before``).
+        (``inclusive_end``).
 
         Raises:
             StorageError: The compaction failed. The error is fatal.
         """
-        with self._reclaiming:
-            data = self._families[Family.DATA]
+        with self._reclaim_lock:
+            data = self._families[ColumnFamily.DATA]
             try:
                 # Read the ranges before checking for immutable memtables. A flush can start at any time and add ranges
                 # whose deletions are not yet in an SST file.
-                ready = self._waiting.ready()
+                eligible = self._reclaim_queue.eligible_ranges()
                 if self._closed or data.property_int_value("rocksdb.num-immutable-mem-table"):
                     return
                 files = [
-                    reclaim.File(each["level"], each["size"], each["start_key"], each["end_key"])
-                    for each in self._database.live_files()
+                    reclaim.SstFile(info["level"], info["size"], info["start_key"], info["end_key"])
+                    for info in self._database.live_files()
                 ]
-                taken = self._waiting.take(ready, files, self._clock.steady_ms())
-                for dead in reclaim.joined(taken):
+                selected = self._reclaim_queue.dequeue(eligible, files, self._clock.monotonic_ms())
+                for deleted_range in reclaim.merge_adjacent(selected):
                     if self._closed:
                         return
-                    if self._room.lacked():  # ``compact_range`` does not report failures.
+                    if self._disk_guard.has_recent_failure():  # ``compact_range`` does not report failures.
                         break
                     options = CompactOptions()
                     options.set_exclusive_manual_compaction(False)
-                    data.compact_range(dead.start, reclaim.last_before(dead.end), options)
-                self._waiting.ended(taken, done=not self._room.lacked())
+                    data.compact_range(deleted_range.start, reclaim.inclusive_end(deleted_range.end), options)
+                self._reclaim_queue.on_compaction_end(selected, succeeded=not self._disk_guard.has_recent_failure())
             except Exception as error:
                 if not self._closed:
-                    raise self._fail("reclaim", error) from error
+                    raise self._record_fault("reclaim", error) from error
 
     def close(self) -> None:
         """Sync, close the database and unlock the directory. This method is idempotent.
@@ -375,26 +415,26 @@ class RocksKv(RocksReader):
         Raises:
             StorageError: The final sync failed. The store is closed nevertheless.
         """
-        with self._disk, self._gate:
+        with self._sync_lock, self._write_lock:
             if self._closed:
                 return
             self._closed = True
             try:
                 if self._fault is None:
-                    self._sync(record=True)
+                    self._sync(force_persist=True)
             finally:
                 self._fault = self._fault or "the store is closed"
                 # RocksDB closes when the last reference is dropped. Closing a column family also flushes it. That fails
                 # after a fault, with an error that adds no information.
                 self._handles = ()
-                if self._reclaiming.locked():
+                if self._reclaim_lock.locked():
                     self._database.cancel_all_background(False)  # With wait=True, the call would hold the GIL.
-                with self._reclaiming:
+                with self._reclaim_lock:
                     pass
                 for family in (*self._families, self._database):
                     with contextlib.suppress(Exception):
                         family.close()
-                _release(self._directory, self._durable)
+                _release(self._directory, self._synced_file)
 
     def properties(self) -> dict[str, int]:
         """Return storage statistics for metrics: sizes in bytes and the number of immutable memtables.
@@ -403,47 +443,53 @@ class RocksKv(RocksReader):
             StorageError: The store has failed or is closed.
         """
         if self._fault is not None:
-            self._refuse()
-        return {"unflushed_bytes": self._unflushed, "dead_bytes": self._waiting.waiting_bytes, **self._room.sizes()}
+            self._raise_fault()
+        return {
+            "unflushed_bytes": self._unflushed_bytes,
+            "dead_bytes": self._reclaim_queue.pending_bytes,
+            **self._disk_guard.statistics(),
+        }
 
-    def _sync(self, *, record: bool) -> int:
+    def _sync(self, *, force_persist: bool) -> int:
         if self._fault is not None:
-            self._refuse()
-        turn = self._turn
+            self._raise_fault()
+        seq = self._last_seq
         try:
-            if turn != self._synced:
+            if seq != self._synced_seq:
                 self._database.flush_wal(True)
                 self.sync_count += 1
-                self._synced = turn
-                self._durable.note(turn)
-            now = self._clock.steady_ms()
-            if turn != self._durable.turn and (record or now - self._recorded_ms >= _RECORD_EVERY_MS):
-                self._durable.record(turn)
-                self._recorded_ms = now
+                self._synced_seq = seq
+                self._synced_file.write_hint(seq)
+            now = self._clock.monotonic_ms()
+            if seq != self._synced_file.persisted_seq and (
+                force_persist or now - self._persisted_ms >= _PERSIST_INTERVAL_MS
+            ):
+                self._synced_file.persist(seq)
+                self._persisted_ms = now
         except BaseException as error:
-            raise self._fail("sync", error) from error
-        return turn
+            raise self._record_fault("sync", error) from error
+        return seq
 
-    def _unwritten(self) -> int:
+    def _memtable_bytes(self) -> int:
         """Return the bytes in all memtables, including those being flushed."""
-        if self._moved and not self._room.writing_out():
-            self._moved = 0
-        return self._unflushed + self._moved
+        if self._flushing_bytes and not self._disk_guard.is_flushing():
+            self._flushing_bytes = 0
+        return self._unflushed_bytes + self._flushing_bytes
 
 
-def _marks(database: Rdict) -> list[Range]:
+def _read_markers(database: Rdict) -> list[DeletedRange]:
     """Return the persisted ranges that are deleted but not yet reclaimed."""
     cursor = database.iter(ReadOptions())
-    cursor.seek(MARK)
-    found = []
+    cursor.seek(MARKER_PREFIX)
+    ranges = []
     while cursor.valid():
-        found.append(read_mark(cursor.key(), cursor.value()))
+        ranges.append(decode_marker(cursor.key(), cursor.value()))
         cursor.next()
     cursor.status()
-    return found
+    return ranges
 
 
-def _release(directory: DataDir, durable: DurableTurn | None) -> None:
-    if durable is not None:
-        durable.close()
+def _release(directory: DataDir, synced_file: SyncedBatchFile | None) -> None:
+    if synced_file is not None:
+        synced_file.close()
     directory.close()

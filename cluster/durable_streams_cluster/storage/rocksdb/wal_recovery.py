@@ -21,46 +21,46 @@ from typing import Final, Self
 
 from durable_streams_cluster.common.errors import CorruptData
 from durable_streams_cluster.storage import io_errors
-from durable_streams_cluster.storage.data_dir import named, write_file
+from durable_streams_cluster.storage.data_dir import annotate_errors, write_file_atomic
 
 SEQ_WINDOW: Final = 64
 """Every batch adds the key of its own sequence number and deletes the key from this many batches earlier."""
 
 _MAGIC: Final = b"dturn\x00\x00\x01"
 _RECORD: Final = struct.Struct(">8sQI")
-_SLOT: Final = 4096
+_SLOT_BYTES: Final = 4096
 """The slot size in bytes. Each record is in its own page, so a torn write can corrupt only one of them."""
-_NOTE: Final = 2 * _SLOT
+_HINT_OFFSET: Final = 2 * _SLOT_BYTES
 """The offset of the third record, which is never synced explicitly."""
 
-_CURRENT: Final = re.compile(rb"MANIFEST-[0-9]{6,}\n")
+_CURRENT_PATTERN: Final = re.compile(rb"MANIFEST-[0-9]{6,}\n")
 
-BLOCK: Final = 32 * 1024
+BLOCK_BYTES: Final = 32 * 1024
 """The block size of a WAL or MANIFEST, in bytes."""
-HEADER: Final = 7
+HEADER_BYTES: Final = 7
 """The size of a record header in a WAL or MANIFEST, in bytes."""
 _RECYCLABLE_TYPES: Final = frozenset({5, 6, 7, 8, 11, 131})
 """Record types that occur only in recycled log files. This store does not recycle log files."""
-_FIRST: Final = 2
-_MIDDLE: Final = 3
-_GO_ON: Final = frozenset({3, 4})
+_FIRST_TYPE: Final = 2
+_MIDDLE_TYPE: Final = 3
+_CONTINUATION_TYPES: Final = frozenset({3, 4})
 """The record types that continue a record from an earlier block (kMiddleType and kLastType)."""
 
-NEXT_STEP: Final = f"Nothing was changed. {io_errors.NEXT_STEP}"
+RECOVERY_ADVICE: Final = f"Nothing was changed. {io_errors.CORRUPTION_ADVICE}"
 
-FAMILY_TURN: Final = b"\xff\xffturn"
+FAMILY_SEQ_KEY: Final = b"\xff\xffturn"
 """The key under which each column family stores the last batch sequence number. It sorts after all other keys."""
 
-FIRST_TURNS: Final = range(1 - SEQ_WINDOW, 1)
+INITIAL_SEQS: Final = range(1 - SEQ_WINDOW, 1)
 """Sequence numbers whose keys a new store starts with, so that the first batches also have a key to delete."""
 
 
-def turn_key(turn: int) -> bytes:
-    """Return the key that records that the batch with sequence number ``turn`` was written."""
-    return (turn + SEQ_WINDOW).to_bytes(8, "big")
+def seq_key(seq: int) -> bytes:
+    """Return the key that records that the batch with sequence number ``seq`` was written."""
+    return (seq + SEQ_WINDOW).to_bytes(8, "big")
 
 
-def check_turns(keys: Sequence[bytes], manifest: Path, logs: Sequence[str] = ()) -> int:
+def check_seq_keys(keys: Sequence[bytes], manifest: Path, wal_names: Sequence[str] = ()) -> int:
     """Verify that the sequence keys have no gap, and return the sequence number of the last batch.
 
     An intact store holds exactly the keys of its last ``SEQ_WINDOW`` batches. A store that lost batches i to j still
@@ -71,42 +71,42 @@ def check_turns(keys: Sequence[bytes], manifest: Path, logs: Sequence[str] = ())
     Args:
         keys: The sequence keys in the store, in order.
         manifest: The current MANIFEST, for the error message.
-        logs: The names of the WAL files, for the error message.
+        wal_names: The names of the WAL files, for the error message.
 
     Raises:
         CorruptData: A batch before the last one is missing.
     """
-    found = [int.from_bytes(key, "big") - SEQ_WINDOW for key in keys]
-    newest = found[-1] if found else 0
-    if found == list(range(newest - SEQ_WINDOW + 1, newest + 1)):
-        return newest
-    present = set(found)
-    lost = next((turn for turn in range(newest - 1, -SEQ_WINDOW, -1) if turn not in present), newest)
+    seqs = [int.from_bytes(key, "big") - SEQ_WINDOW for key in keys]
+    last_seq = seqs[-1] if seqs else 0
+    if seqs == list(range(last_seq - SEQ_WINDOW + 1, last_seq + 1)):
+        return last_seq
+    present = set(seqs)
+    lost = next((seq for seq in range(last_seq - 1, -SEQ_WINDOW, -1) if seq not in present), last_seq)
     raise CorruptData(
-        f"{manifest.parent} has a gap in its writes (batch {lost} is missing, but batch {newest} is present): "
-        f"a WAL file (found: {', '.join(logs) or 'none'}) or the end of {manifest.name} is missing. {NEXT_STEP}"
+        f"{manifest.parent} has a gap in its writes (batch {lost} is missing, but batch {last_seq} is present): "
+        f"a WAL file (found: {', '.join(wal_names) or 'none'}) or the end of {manifest.name} is missing. {RECOVERY_ADVICE}"
     )
 
 
-def check_families(turns: Mapping[str, bytes | None], newest: int, manifest: Path) -> None:
+def check_families(family_seqs: Mapping[str, bytes | None], last_seq: int, manifest: Path) -> None:
     """Verify that every column family contains the last batch.
 
     Args:
-        turns: The value of ``FAMILY_TURN`` in each column family. It is None before the store's first write.
-        newest: The sequence number of the last batch, from ``check_turns``.
+        family_seqs: The value of ``FAMILY_SEQ_KEY`` in each column family. It is None before the store's first write.
+        last_seq: The sequence number of the last batch, from ``check_seq_keys``.
         manifest: The current MANIFEST, which assigns SST files to column families.
 
     Raises:
         CorruptData: A column family ends at a different batch than the store.
     """
-    if newest == 0 and all(turn is None for turn in turns.values()):
+    if last_seq == 0 and all(value is None for value in family_seqs.values()):
         return
-    for family, turn in turns.items():
-        found = -1 if turn is None else int.from_bytes(turn, "big")
-        if found != newest:
+    for family, value in family_seqs.items():
+        family_seq = -1 if value is None else int.from_bytes(value, "big")
+        if family_seq != last_seq:
             raise CorruptData(
-                f"{manifest} is corrupt or truncated: the store ends at batch {newest}, but column family {family} "
-                f"ends at batch {found}, so some SST files are not listed. {NEXT_STEP}"
+                f"{manifest} is corrupt or truncated: the store ends at batch {last_seq}, but column family {family} "
+                f"ends at batch {family_seq}, so some SST files are not listed. {RECOVERY_ADVICE}"
             )
 
 
@@ -119,15 +119,15 @@ def read_current(path: Path) -> Path:
     """
     current = path / "CURRENT"
     content = current.read_bytes()
-    if not _CURRENT.fullmatch(content):
-        raise CorruptData(f"{current} is corrupt: unexpected content {content[:64]!r}. {NEXT_STEP}")
+    if not _CURRENT_PATTERN.fullmatch(content):
+        raise CorruptData(f"{current} is corrupt: unexpected content {content[:64]!r}. {RECOVERY_ADVICE}")
     manifest = path / content.decode().strip()
     if not manifest.is_file():
-        raise CorruptData(f"{current} points to {manifest.name}, which does not exist. {NEXT_STEP}")
+        raise CorruptData(f"{current} points to {manifest.name}, which does not exist. {RECOVERY_ADVICE}")
     return manifest
 
 
-def find_pitfall(path: Path) -> int | None:
+def find_unsafe_record(path: Path) -> int | None:
     """Return the offset in a WAL or MANIFEST at which RocksDB would hang or silently skip records, or None.
 
     RocksDB hangs on a record type that occurs only in recycled files. Its reader treats the record as bad but does not
@@ -143,26 +143,26 @@ def find_pitfall(path: Path) -> int | None:
         OSError: The file cannot be read.
     """
     with path.open("rb") as file:
-        start = 0
+        block_start = 0
         hole: int | None = None
-        while block := file.read(BLOCK):
-            at, last = 0, len(block) - HEADER
-            while at <= last:
-                kind = block[at + 6]
-                length = block[at + 4] | block[at + 5] << 8
-                if kind == length == 0:
-                    hole = start + at if hole is None else hole
+        while block := file.read(BLOCK_BYTES):
+            offset, last_offset = 0, len(block) - HEADER_BYTES
+            while offset <= last_offset:
+                record_type = block[offset + 6]
+                length = block[offset + 4] | block[offset + 5] << 8
+                if record_type == length == 0:
+                    hole = block_start + offset if hole is None else hole
                     break
                 if hole is not None:
                     return hole
-                if kind in _RECYCLABLE_TYPES:
-                    return start + at
-                at += HEADER + length
-            start += len(block)
+                if record_type in _RECYCLABLE_TYPES:
+                    return block_start + offset
+                offset += HEADER_BYTES + length
+            block_start += len(block)
     return None
 
 
-def find_damage(path: Path) -> int | None:
+def find_corrupt_record(path: Path) -> int | None:
     """Return the offset of the first corrupt record in a MANIFEST, or None. A torn final header is not corruption.
 
     This is slow (0.1 µs per byte), so call it only for a file that RocksDB has rejected.
@@ -171,30 +171,34 @@ def find_damage(path: Path) -> int | None:
         OSError: The file cannot be read.
     """
     with path.open("rb") as file:
-        start = 0
-        begun: int | None = None
+        block_start = 0
+        fragment_start: int | None = None
         """The start offset of the fragmented record that continues in this block."""
-        while block := file.read(BLOCK):
-            at, last = 0, len(block) - HEADER
-            while at <= last:
-                kind = block[at + 6]
-                length = block[at + 4] | block[at + 5] << 8
-                if kind == length == 0 and begun is None:
+        while block := file.read(BLOCK_BYTES):
+            offset, last_offset = 0, len(block) - HEADER_BYTES
+            while offset <= last_offset:
+                record_type = block[offset + 6]
+                length = block[offset + 4] | block[offset + 5] << 8
+                if record_type == length == 0 and fragment_start is None:
                     break
-                end = at + HEADER + length
-                goes_on = kind in _GO_ON
-                if goes_on == (begun is None) or end > len(block) or not _is_sound(block[at:end]):
-                    return start + at if begun is None else begun
-                if kind == _FIRST:
-                    begun = start + at
-                elif kind != _MIDDLE:
-                    begun = None
-                at = end
-            start += len(block)
+                end = offset + HEADER_BYTES + length
+                is_continuation = record_type in _CONTINUATION_TYPES
+                if (
+                    is_continuation == (fragment_start is None)
+                    or end > len(block)
+                    or not _has_valid_checksum(block[offset:end])
+                ):
+                    return block_start + offset if fragment_start is None else fragment_start
+                if record_type == _FIRST_TYPE:
+                    fragment_start = block_start + offset
+                elif record_type != _MIDDLE_TYPE:
+                    fragment_start = None
+                offset = end
+            block_start += len(block)
     return None
 
 
-def _is_sound(record: bytes) -> bool:
+def _has_valid_checksum(record: bytes) -> bool:
     """Return whether a record's checksum is valid: the CRC-32C of its type and payload, masked as in LevelDB."""
     crc = 0xFFFFFFFF
     for byte in record[6:]:
@@ -204,16 +208,16 @@ def _is_sound(record: bytes) -> bool:
     return masked == int.from_bytes(record[:4], "little")
 
 
-def _crc32c_of(byte: int) -> int:
+def _crc32c_table_entry(byte: int) -> int:
     for _ in range(8):
         byte = byte >> 1 ^ (0x82F63B78 if byte & 1 else 0)
     return byte
 
 
-_CRC32C: Final = tuple(map(_crc32c_of, range(256)))
+_CRC32C: Final = tuple(map(_crc32c_table_entry, range(256)))
 
 
-class DurableTurn:
+class SyncedBatchFile:
     """The ``synced-batch`` file, which holds the sequence number of a synced batch that recovery must find.
 
     Two records are overwritten alternately and fsynced, at most once per second. A third record, the hint, is written
@@ -222,13 +226,13 @@ class DurableTurn:
     an unsynced tail.
     """
 
-    def __init__(self, path: Path, handle: int, turn: int, slot: int, noted: int) -> None:
+    def __init__(self, path: Path, fd: int, seq: int, slot: int, hint_seq: int) -> None:
         self._path = path
-        self._handle: int | None = handle
+        self._fd: int | None = fd
         self._slot = slot
-        self.turn = turn
+        self.persisted_seq = seq
         """The highest sequence number that is durably stored in this file."""
-        self.expected = max(turn, noted)
+        self.expected_seq = max(seq, hint_seq)
         """The sequence number that the store must have reached when it is opened."""
 
     @classmethod
@@ -243,61 +247,61 @@ class DurableTurn:
         """
         if not path.exists():
             if database.exists():
-                raise CorruptData(f"{path} is missing although {database} exists. {NEXT_STEP}")
-            first = _pack(0)
-            write_file(path, first.ljust(_SLOT, b"\0") + first.ljust(_SLOT, b"\0"))
+                raise CorruptData(f"{path} is missing although {database} exists. {RECOVERY_ADVICE}")
+            initial_record = _pack(0)
+            write_file_atomic(path, initial_record.ljust(_SLOT_BYTES, b"\0") + initial_record.ljust(_SLOT_BYTES, b"\0"))
         content = path.read_bytes()
-        found = [(turn, slot) for slot in (0, 1) if (turn := _unpack(content, slot * _SLOT)) is not None]
-        if not found:
-            raise CorruptData(f"{path} is corrupt: both of its records are invalid. {NEXT_STEP}")
-        turn, slot = max(found)
-        noted = _unpack(content, _NOTE) or 0
-        return cls(path, os.open(path, os.O_RDWR | os.O_CLOEXEC), turn, slot, noted)
+        valid_records = [(seq, slot) for slot in (0, 1) if (seq := _unpack(content, slot * _SLOT_BYTES)) is not None]
+        if not valid_records:
+            raise CorruptData(f"{path} is corrupt: both of its records are invalid. {RECOVERY_ADVICE}")
+        seq, slot = max(valid_records)
+        hint_seq = _unpack(content, _HINT_OFFSET) or 0
+        return cls(path, os.open(path, os.O_RDWR | os.O_CLOEXEC), seq, slot, hint_seq)
 
-    def record(self, turn: int) -> None:
-        """Write ``turn`` and block until it is fsynced.
+    def persist(self, seq: int) -> None:
+        """Write ``seq`` and block until it is fsynced.
 
         Raises:
             OSError: The write failed. The error is fatal, because the state on disk is unknown.
         """
-        assert self._handle is not None, "file is closed"
+        assert self._fd is not None, "file is closed"
         # Overwrite the older record, so that the newer one stays intact if this write is torn.
         slot = 1 - self._slot
-        self._write(turn, slot * _SLOT)
-        with named(self._path):
-            os.fdatasync(self._handle)
+        self._write(seq, slot * _SLOT_BYTES)
+        with annotate_errors(self._path):
+            os.fdatasync(self._fd)
         self._slot = slot
-        self.turn = turn
+        self.persisted_seq = seq
 
-    def note(self, turn: int) -> None:
-        """Write ``turn`` as the hint, with one system call. The hint survives a process crash but not a power loss.
+    def write_hint(self, seq: int) -> None:
+        """Write ``seq`` as the hint, with one system call. The hint survives a process crash but not a power loss.
 
         Raises:
             OSError: The write failed. The error is fatal.
         """
-        self._write(turn, _NOTE)
+        self._write(seq, _HINT_OFFSET)
 
-    def _write(self, turn: int, at: int) -> None:
-        assert self._handle is not None, "file is closed"
-        record = _pack(turn)
-        with named(self._path):
-            if os.pwrite(self._handle, record, at) != len(record):
+    def _write(self, seq: int, offset: int) -> None:
+        assert self._fd is not None, "file is closed"
+        record = _pack(seq)
+        with annotate_errors(self._path):
+            if os.pwrite(self._fd, record, offset) != len(record):
                 raise OSError(errno.EIO, "short write")
 
     def close(self) -> None:
         """Close the file. This method is idempotent."""
-        if self._handle is not None:
-            os.close(self._handle)
-            self._handle = None
+        if self._fd is not None:
+            os.close(self._fd)
+            self._fd = None
 
 
-def _pack(turn: int) -> bytes:
-    return _RECORD.pack(_MAGIC, turn, zlib.crc32(_MAGIC + turn.to_bytes(8, "big")))
+def _pack(seq: int) -> bytes:
+    return _RECORD.pack(_MAGIC, seq, zlib.crc32(_MAGIC + seq.to_bytes(8, "big")))
 
 
-def _unpack(content: bytes, at: int) -> int | None:
-    record = content[at : at + _RECORD.size]
+def _unpack(content: bytes, offset: int) -> int | None:
+    record = content[offset : offset + _RECORD.size]
     if len(record) != _RECORD.size:
         return None
-    turn: int = _RECORD.unpack(record)[1]
-    return turn if record == _pack(turn) else None
+    seq: int = _RECORD.unpack(record)[1]
+    return seq if record == _pack(seq) else None

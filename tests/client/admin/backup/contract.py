@@ -4,22 +4,22 @@ import io
 
 import pytest
 
-from durable_streams_client.admin.backup.repository import Place
+from durable_streams_client.admin.backup.repository import Repository
 
 
-def check(place: Place) -> None:
+def check_repository(repository: Repository) -> None:
     """Exercise put, open, list and delete on an empty repository."""
-    assert place.names("files") == []
+    assert repository.list_names("files") == []
     for name, content in (("files/b", b"2"), ("files/a", b"1" * 100_000), ("backups/x.json", b"{}")):
-        place.put(name, io.BytesIO(content))
-    place.put("files/b", io.BytesIO(b"3"))
-    assert place.names("files") == ["a", "b"]
-    assert place.names("backups") == ["x.json"]
+        repository.put(name, io.BytesIO(content))
+    repository.put("files/b", io.BytesIO(b"3"))
+    assert repository.list_names("files") == ["a", "b"]
+    assert repository.list_names("backups") == ["x.json"]
     for name, content in (("files/a", b"1" * 100_000), ("files/b", b"3")):
-        with place.open(name) as file:
+        with repository.open(name) as file:
             assert file.read() == content
-    place.delete("files/a")
-    place.delete("files/a")
-    assert place.names("files") == ["b"]
+    repository.delete("files/a")
+    repository.delete("files/a")
+    assert repository.list_names("files") == ["b"]
     with pytest.raises(FileNotFoundError):
-        place.open("files/a")
+        repository.open("files/a")

@@ -5,24 +5,24 @@ from dataclasses import replace
 
 import pytest
 
-from durable_streams_client.admin.backup.manifest import Manifest, StoredFile, known, parse
+from durable_streams_client.admin.backup.manifest import Manifest, StoredFile, index_immutable_files, parse_manifest
 
 SST = StoredFile("db/000009.sst", 7, "0" * 64, "mark")
 CURRENT = StoredFile("db/CURRENT", 16, "1" * 64, "")
 BACKUP = Manifest("x-7", "2026-12-20T05:52:38Z", "c-1", "n1", "9", 2, 7, "0.1.0", 6, (SST, CURRENT))
 
 
-def test_it_comes_back() -> None:
-    assert parse(BACKUP.to_json()) == BACKUP
+def test_json_round_trip() -> None:
+    assert parse_manifest(BACKUP.to_json()) == BACKUP
     assert BACKUP.size == 23
 
 
-def test_only_what_never_changes_is_known_and_only_of_the_same_directory() -> None:
+def test_indexes_only_immutable_files_of_same_instance() -> None:
     other = replace(BACKUP, incarnation="8", files=(replace(SST, sha256="2" * 64),))
-    assert known([BACKUP, other], "9") == {("db/000009.sst", 7, "mark"): "0" * 64}
+    assert index_immutable_files([BACKUP, other], "9") == {("db/000009.sst", 7, "mark"): "0" * 64}
 
 
-def damaged(**changes: object) -> bytes:
+def with_file_fields(**changes: object) -> bytes:
     document = json.loads(BACKUP.to_json())
     document["files"][0] |= changes
     return json.dumps(document).encode()
@@ -36,16 +36,16 @@ def damaged(**changes: object) -> bytes:
         b"{}",
         b"[" * 100_000,
         BACKUP.to_json().replace(b'"format": 1', b'"format": 2'),
-        damaged(path="../identity"),
-        damaged(path="/etc/passwd"),
-        damaged(path=""),
-        damaged(sha256="../x"),
-        damaged(size=-1),
-        damaged(more=1),
+        with_file_fields(path="../identity"),
+        with_file_fields(path="/etc/passwd"),
+        with_file_fields(path=""),
+        with_file_fields(sha256="../x"),
+        with_file_fields(size=-1),
+        with_file_fields(more=1),
     ],
     ids=range(11),
 )
-def test_what_is_damaged_is_refused(text: bytes) -> None:
+def test_rejects_corrupt_manifest(text: bytes) -> None:
     with pytest.raises(ValueError, match=r".") as raised:
-        parse(text)
+        parse_manifest(text)
     assert type(raised.value) is not UnicodeDecodeError

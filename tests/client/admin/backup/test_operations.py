@@ -13,192 +13,208 @@ import pytest
 
 from durable_streams_client.admin.backup import operations
 from durable_streams_client.admin.backup.manifest import Manifest
-from durable_streams_client.admin.backup.repository import Folder
+from durable_streams_client.admin.backup.repository import FileRepository
 from durable_streams_client.cli import main as cli
-from durable_streams_client.errors import AdminError, PlaceError
+from durable_streams_client.errors import AdminError, RepositoryError
 from durable_streams_proto.v1.admin_pb2 import CheckpointFile, CheckpointManifest
 
 NOW = datetime(2026, 12, 20, tzinfo=UTC)
-PIECE = 3
+CHUNK_SIZE = 3
 
 
-class Node:
+class FakeCheckpoint:
     """A checkpoint of the given files. ``_`` in a name stands for ``.``, and ``.sst`` files are immutable."""
 
-    def __init__(self, incarnation: int = 1, index: int = 1, **files: bytes) -> None:
+    def __init__(self, instance_id: int = 1, index: int = 1, **files: bytes) -> None:
         self.contents = [*files.values()]
-        self.asked: list[str] = []
-        self.breaks_after = 1 << 30
-        listed = [
+        self.requested: list[str] = []
+        self.chunks_until_failure = 1 << 30
+        entries = [
             CheckpointFile(path=name.replace("_", "."), size=len(text), content_id="m" if name.endswith("sst") else "")
             for name, text in files.items()
         ]
-        self.made = CheckpointManifest(cluster="c", node="n1", instance_id=incarnation, index=index, files=listed)
+        self.manifest = CheckpointManifest(cluster="c", node="n1", instance_id=instance_id, index=index, files=entries)
 
-    async def pieces(self, wanted: Sequence[int]) -> AsyncIterator[bytes]:
-        self.asked = [self.made.files[number].path for number in wanted]
-        for number in wanted:
-            for start in range(0, len(self.contents[number]), PIECE):
-                self.breaks_after -= 1
-                if self.breaks_after < 0:
+    async def read_files(self, file_indexes: Sequence[int]) -> AsyncIterator[bytes]:
+        self.requested = [self.manifest.files[file_index].path for file_index in file_indexes]
+        for file_index in file_indexes:
+            for start in range(0, len(self.contents[file_index]), CHUNK_SIZE):
+                self.chunks_until_failure -= 1
+                if self.chunks_until_failure < 0:
                     raise AdminError("the node aborted the backup")
-                yield self.contents[number][start : start + PIECE]
+                yield self.contents[file_index][start : start + CHUNK_SIZE]
 
 
-def take(node: Node, place: Folder, later: int = 0, moved: operations.Moved = lambda *_: None) -> Manifest:
-    async def go() -> Manifest:
-        began = NOW + timedelta(seconds=later)
-        async with operations.running(place, began):
-            return await operations.take(node, place, began, moved)
+def back_up(
+    checkpoint: FakeCheckpoint,
+    repository: FileRepository,
+    delay_s: int = 0,
+    on_progress: operations.ProgressCallback = lambda *_: None,
+) -> Manifest:
+    async def main() -> Manifest:
+        started_at = NOW + timedelta(seconds=delay_s)
+        async with operations.backup_marker(repository, started_at):
+            return await operations.create_backup(checkpoint, repository, started_at, on_progress)
 
-    return asyncio.run(go())
-
-
-def content(place: Folder, backup: Manifest) -> dict[str, bytes]:
-    found = {}
-    for each in backup.files:
-        with place.open(f"files/{each.sha256}") as file:
-            found[each.path] = file.read()
-    return found
+    return asyncio.run(main())
 
 
-def test_what_is_there_is_not_asked_for_again(tmp_path: Path) -> None:
-    place, moved = Folder(tmp_path), list[tuple[int, int]]()
-    first = Node(a_sst=b"unchanging", CURRENT=b"one", empty=b"")
-    one = take(first, place, moved=lambda count, total: moved.append((count, total)))
-    assert first.asked == ["a.sst", "CURRENT", "empty"]
-    assert (sum(count for count, _ in moved), moved[0][1]) == (13, 13)
-    second = Node(index=2, a_sst=b"unchanging", b_sst=b"new", CURRENT=b"two", empty=b"")
-    two = take(second, place, later=1)
-    assert second.asked == ["b.sst", "CURRENT", "empty"]
-    assert operations.listed(place).backups == [one, two]
-    assert content(place, one) == {"a.sst": b"unchanging", "CURRENT": b"one", "empty": b""}
-    assert content(place, two) == {"a.sst": b"unchanging", "b.sst": b"new", "CURRENT": b"two", "empty": b""}
-    assert place.names("running") == []
+def read_backup(repository: FileRepository, backup: Manifest) -> dict[str, bytes]:
+    contents = {}
+    for entry in backup.files:
+        with repository.open(f"files/{entry.sha256}") as file:
+            contents[entry.path] = file.read()
+    return contents
 
 
-def test_another_directory_has_other_files_of_the_same_name(tmp_path: Path) -> None:
-    place = Folder(tmp_path)
-    take(Node(a_sst=b"unchanging"), place)
-    other = Node(incarnation=2, a_sst=b"0123456789")
-    assert content(place, take(other, place, later=1)) == {"a.sst": b"0123456789"}
+def test_reuses_stored_immutable_files(tmp_path: Path) -> None:
+    repository, progress = FileRepository(tmp_path), list[tuple[int, int]]()
+    first = FakeCheckpoint(a_sst=b"unchanging", CURRENT=b"one", empty=b"")
+    first_backup = back_up(first, repository, on_progress=lambda count, total: progress.append((count, total)))
+    assert first.requested == ["a.sst", "CURRENT", "empty"]
+    assert (sum(count for count, _ in progress), progress[0][1]) == (13, 13)
+    second = FakeCheckpoint(index=2, a_sst=b"unchanging", b_sst=b"new", CURRENT=b"two", empty=b"")
+    second_backup = back_up(second, repository, delay_s=1)
+    assert second.requested == ["b.sst", "CURRENT", "empty"]
+    assert operations.list_backups(repository).backups == [first_backup, second_backup]
+    assert read_backup(repository, first_backup) == {"a.sst": b"unchanging", "CURRENT": b"one", "empty": b""}
+    assert read_backup(repository, second_backup) == {
+        "a.sst": b"unchanging",
+        "b.sst": b"new",
+        "CURRENT": b"two",
+        "empty": b"",
+    }
+    assert repository.list_names("running") == []
 
 
-def test_one_that_broke_off_is_no_backup_and_what_it_stored_is_not_stored_twice(tmp_path: Path) -> None:
-    place, node = Folder(tmp_path), Node(a_sst=b"first", b_sst=b"second")
-    node.breaks_after = 3
+def test_does_not_reuse_files_of_another_instance(tmp_path: Path) -> None:
+    repository = FileRepository(tmp_path)
+    back_up(FakeCheckpoint(a_sst=b"unchanging"), repository)
+    other = FakeCheckpoint(instance_id=2, a_sst=b"0123456789")
+    assert read_backup(repository, back_up(other, repository, delay_s=1)) == {"a.sst": b"0123456789"}
+
+
+def test_aborted_backup_is_not_listed_and_can_be_retried(tmp_path: Path) -> None:
+    repository, checkpoint = FileRepository(tmp_path), FakeCheckpoint(a_sst=b"first", b_sst=b"second")
+    checkpoint.chunks_until_failure = 3
     with pytest.raises(AdminError):
-        take(node, place)
-    assert operations.listed(place).backups == []
-    assert len(place.names("files")) == 1
-    assert place.names("running") == []
-    node.breaks_after = 100
-    assert content(place, take(node, place, later=1)) == {"a.sst": b"first", "b.sst": b"second"}
+        back_up(checkpoint, repository)
+    assert operations.list_backups(repository).backups == []
+    assert len(repository.list_names("files")) == 1
+    assert repository.list_names("running") == []
+    checkpoint.chunks_until_failure = 100
+    assert read_backup(repository, back_up(checkpoint, repository, delay_s=1)) == {
+        "a.sst": b"first",
+        "b.sst": b"second",
+    }
 
 
-def test_a_damaged_or_missing_file_is_found_and_stored_anew_once_it_is_gone(tmp_path: Path) -> None:
-    place, node = Folder(tmp_path), Node(a_sst=b"first", b_sst=b"second")
-    backup = take(node, place)
-    assert operations.check([backup], place, lambda *_: None) == []
-    first, second = (f"files/{each.sha256}" for each in backup.files)
-    place.put(first, io.BytesIO(b"f1rst"))
-    place.delete(second)
-    wrong = operations.check([backup], place, lambda *_: None)
-    assert wrong == [
+def test_verify_finds_bad_files_and_next_backup_replaces_them(tmp_path: Path) -> None:
+    repository, checkpoint = FileRepository(tmp_path), FakeCheckpoint(a_sst=b"first", b_sst=b"second")
+    backup = back_up(checkpoint, repository)
+    assert operations.verify_backups([backup], repository, lambda *_: None) == []
+    first, second = (f"files/{file.sha256}" for file in backup.files)
+    repository.put(first, io.BytesIO(b"f1rst"))
+    repository.delete(second)
+    problems = operations.verify_backups([backup], repository, lambda *_: None)
+    assert problems == [
         f"a.sst of {backup.id} is corrupt: checksum mismatch in {first}",
         f"b.sst of {backup.id} is missing",
     ]
-    place.delete(first)
-    take(node, place, later=1)
-    assert operations.check(operations.listed(place).backups, place, lambda *_: None) == []
+    repository.delete(first)
+    back_up(checkpoint, repository, delay_s=1)
+    assert operations.verify_backups(operations.list_backups(repository).backups, repository, lambda *_: None) == []
 
 
-def test_old_ones_go_with_what_only_they_have(tmp_path: Path) -> None:
-    place = Folder(tmp_path)
-    backups = [take(Node(index=n, a_sst=b"same", CURRENT=b"%d" % n), place, later=n) for n in range(1, 5)]
-    gone = operations.tidy(place, 2, NOW, "c")
-    assert gone == [each.id for each in backups[:2]]
-    assert operations.listed(place).backups == backups[2:]
+def test_prune_deletes_old_backups_and_unreferenced_files(tmp_path: Path) -> None:
+    repository = FileRepository(tmp_path)
+    backups = [
+        back_up(FakeCheckpoint(index=n, a_sst=b"same", CURRENT=b"%d" % n), repository, delay_s=n) for n in range(1, 5)
+    ]
+    deleted = operations.prune(repository, 2, NOW, "c")
+    assert deleted == [backup.id for backup in backups[:2]]
+    assert operations.list_backups(repository).backups == backups[2:]
     needed = {hashlib.sha256(text).hexdigest() for text in (b"same", b"3", b"4")}
-    assert set(place.names("files")) == needed
+    assert set(repository.list_names("files")) == needed
 
 
-def test_nothing_is_tidied_away_under_one_that_is_being_made(tmp_path: Path) -> None:
-    place = Folder(tmp_path)
+def test_prune_keeps_files_while_a_backup_is_running(tmp_path: Path) -> None:
+    repository = FileRepository(tmp_path)
     for n in (1, 2):
-        take(Node(index=n, CURRENT=b"%d" % n), place, later=n)
-    place.put("running/20261220T000000Z-backups-1", io.BytesIO(b""))
-    assert len(operations.tidy(place, 1, NOW + timedelta(hours=1), "c")) == 1
-    assert len(place.names("files")) == 2
-    operations.tidy(place, 1, NOW + timedelta(days=2), "c")
-    assert len(place.names("files")) == 1
+        back_up(FakeCheckpoint(index=n, CURRENT=b"%d" % n), repository, delay_s=n)
+    repository.put("running/20261220T000000Z-backups-1", io.BytesIO(b""))
+    assert len(operations.prune(repository, 1, NOW + timedelta(hours=1), "c")) == 1
+    assert len(repository.list_names("files")) == 2
+    operations.prune(repository, 1, NOW + timedelta(days=2), "c")
+    assert len(repository.list_names("files")) == 1
 
 
-def test_one_that_is_not_there_or_damaged_is_told(tmp_path: Path) -> None:
-    place = Folder(tmp_path)
-    with pytest.raises(PlaceError, match="backup x not found"):
-        operations.read(place, "x")
-    place.put("backups/x.json", io.BytesIO(b"{}"))
-    with pytest.raises(PlaceError, match="the manifest of backup x is corrupt"):
-        operations.read(place, "x")
+def test_read_manifest_reports_missing_or_corrupt_backup(tmp_path: Path) -> None:
+    repository = FileRepository(tmp_path)
+    with pytest.raises(RepositoryError, match="backup x not found"):
+        operations.read_manifest(repository, "x")
+    repository.put("backups/x.json", io.BytesIO(b"{}"))
+    with pytest.raises(RepositoryError, match="the manifest of backup x is corrupt"):
+        operations.read_manifest(repository, "x")
 
 
-def test_a_damaged_one_stops_no_other_and_costs_no_file(tmp_path: Path) -> None:
-    place = Folder(tmp_path)
-    take(Node(index=1, CURRENT=b"1"), place)
-    place.put("backups/x.json", io.BytesIO(b"{}"))
-    newest = take(Node(index=2, CURRENT=b"2"), place, later=1)
-    assert len(operations.tidy(place, 1, NOW, "c")) == 1
-    backups, damaged = operations.listed(place)
+def test_corrupt_manifest_blocks_only_file_deletion(tmp_path: Path) -> None:
+    repository = FileRepository(tmp_path)
+    back_up(FakeCheckpoint(index=1, CURRENT=b"1"), repository)
+    repository.put("backups/x.json", io.BytesIO(b"{}"))
+    newest = back_up(FakeCheckpoint(index=2, CURRENT=b"2"), repository, delay_s=1)
+    assert len(operations.prune(repository, 1, NOW, "c")) == 1
+    backups, corrupt = operations.list_backups(repository)
     assert backups == [newest]
-    assert "backups/x.json is corrupt" in damaged[0]
-    assert len(place.names("files")) == 2
+    assert "backups/x.json is corrupt" in corrupt[0]
+    assert len(repository.list_names("files")) == 2
 
 
-def test_two_clusters_may_make_one_in_the_same_second(tmp_path: Path) -> None:
+def test_simultaneous_backups_of_two_clusters_have_distinct_ids(tmp_path: Path) -> None:
     """Regression test: idle clusters also have the same index, so one backup overwrote the other."""
-    place, nodes = Folder(tmp_path), [Node(1, CURRENT=b"one"), Node(2, CURRENT=b"two")]
-    for node, cluster in zip(nodes, ("c-0123456789abcdef", "c-fedcba9876543210"), strict=True):
-        node.made.cluster = cluster
-        take(node, place)
-    assert len({each.id for each in operations.listed(place).backups}) == 2
+    repository, checkpoints = (
+        FileRepository(tmp_path),
+        [FakeCheckpoint(1, CURRENT=b"one"), FakeCheckpoint(2, CURRENT=b"two")],
+    )
+    for checkpoint, cluster in zip(checkpoints, ("c-0123456789abcdef", "c-fedcba9876543210"), strict=True):
+        checkpoint.manifest.cluster = cluster
+        back_up(checkpoint, repository)
+    assert len({backup.id for backup in operations.list_backups(repository).backups}) == 2
 
 
-def test_another_cluster_keeps_its_own(tmp_path: Path) -> None:
-    place, other = Folder(tmp_path), Node(index=1, CURRENT=b"1")
-    other.made.cluster = "other"
-    kept = [take(other, place), take(Node(index=2, CURRENT=b"2"), place, later=1)]
-    assert operations.tidy(place, 1, NOW, "c") == []
-    assert operations.listed(place).backups == kept
+def test_prune_ignores_other_clusters(tmp_path: Path) -> None:
+    repository, other = FileRepository(tmp_path), FakeCheckpoint(index=1, CURRENT=b"1")
+    other.manifest.cluster = "other"
+    expected = [back_up(other, repository), back_up(FakeCheckpoint(index=2, CURRENT=b"2"), repository, delay_s=1)]
+    assert operations.prune(repository, 1, NOW, "c") == []
+    assert operations.list_backups(repository).backups == expected
 
 
-class Meeting(Folder):
+class RacingRepository(FileRepository):
     """A repository that runs a callback just before its n-th list or delete call, to simulate a race."""
 
-    def __init__(self, path: Path, at: int, meet: Callable[[], object]) -> None:
+    def __init__(self, path: Path, race_at: int, race: Callable[[], object]) -> None:
         super().__init__(path)
-        self.left, self.meet = at, meet
+        self.calls_left, self.race = race_at, race
 
-    def names(self, folder: str) -> list[str]:
-        self.left -= 1
-        if self.left == 0:
-            self.meet()
-        return super().names(folder)
+    def list_names(self, folder: str) -> list[str]:
+        self.calls_left -= 1
+        if self.calls_left == 0:
+            self.race()
+        return super().list_names(folder)
 
     def delete(self, name: str) -> None:
-        self.left -= 1
-        if self.left == 0:
-            self.meet()
+        self.calls_left -= 1
+        if self.calls_left == 0:
+            self.race()
         super().delete(name)
 
 
 @pytest.mark.parametrize("race_at", range(1, 8))
-def test_who_tidies_takes_no_file_of_a_backup_made_meanwhile(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, race_at: int
-) -> None:
-    place = Folder(tmp_path)
+def test_prune_keeps_files_of_concurrent_backup(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, race_at: int) -> None:
+    repository = FileRepository(tmp_path)
     for n in (1, 2, 3):
-        take(Node(index=n, a_sst=b"%d" % n), place, later=n)
+        back_up(FakeCheckpoint(index=n, a_sst=b"%d" % n), repository, delay_s=n)
     waited = []
 
     async def wait(_: float) -> None:
@@ -207,18 +223,18 @@ def test_who_tidies_takes_no_file_of_a_backup_made_meanwhile(
 
     monkeypatch.setattr(operations, "_sleep", wait)
 
-    def meet() -> None:
+    def race() -> None:
         with contextlib.suppress(InterruptedError):
-            take(Node(index=4, a_sst=b"1"), place, later=4)
+            back_up(FakeCheckpoint(index=4, a_sst=b"1"), repository, delay_s=4)
 
-    operations.tidy(Meeting(tmp_path, race_at, meet), 1, datetime.now(UTC), "c")
-    backups = operations.listed(place).backups
+    operations.prune(RacingRepository(tmp_path, race_at, race), 1, datetime.now(UTC), "c")
+    backups = operations.list_backups(repository).backups
     assert backups[-1].index == (3 if waited else 4)
-    assert operations.check(backups, place, lambda *_: None) == []
+    assert operations.verify_backups(backups, repository, lambda *_: None) == []
 
 
-def test_no_more_than_so_much_a_second(monkeypatch: pytest.MonkeyPatch) -> None:
-    async def play() -> list[float]:
+def test_rate_limit_allows_no_burst(monkeypatch: pytest.MonkeyPatch) -> None:
+    async def main() -> list[float]:
         loop = asyncio.get_running_loop()
         now, slept = [100.0], list[float]()
         monkeypatch.setattr(loop, "time", lambda: now[0])
@@ -228,15 +244,15 @@ def test_no_more_than_so_much_a_second(monkeypatch: pytest.MonkeyPatch) -> None:
             now[0] += max(0.0, seconds)
 
         monkeypatch.setattr(operations, "_sleep", sleep)
-        async for _ in operations._paced(Node(a=b"123456789").pieces([0]), 3, lambda _: None):
+        async for _ in operations._throttled(FakeCheckpoint(a=b"123456789").read_files([0]), 3, lambda _: None):
             now[0] += 10 * (len(slept) == 1)  # Storing the first chunk is slow, which must not allow a burst.
         return slept
 
-    assert asyncio.run(play()) == [1.0, 1.0, 1.0]
+    assert asyncio.run(main()) == [1.0, 1.0, 1.0]
 
 
-def test_who_verifies_keeps_the_pace(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    take(Node(a=b"1234567890"), Folder(tmp_path))
+def test_verify_respects_rate_limit(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    back_up(FakeCheckpoint(a=b"1234567890"), FileRepository(tmp_path))
     slept = list[float]()
 
     async def sleep(seconds: float) -> None:
@@ -247,46 +263,46 @@ def test_who_verifies_keeps_the_pace(tmp_path: Path, monkeypatch: pytest.MonkeyP
     assert slept == pytest.approx([2.0])
 
 
-def test_nothing_is_done_away_with_while_one_is_restored(tmp_path: Path) -> None:
-    place = Folder(tmp_path)
+def test_prune_deletes_nothing_during_restore(tmp_path: Path) -> None:
+    repository = FileRepository(tmp_path)
     for n in (1, 2):
-        take(Node(index=n, CURRENT=b"%d" % n), place, later=n)
-    with operations.restoring(place, NOW):
-        assert operations.tidy(place, 1, NOW, "c") == []
-    assert len(operations.tidy(place, 1, NOW, "c")) == 1
+        back_up(FakeCheckpoint(index=n, CURRENT=b"%d" % n), repository, delay_s=n)
+    with operations.restore_marker(repository, NOW):
+        assert operations.prune(repository, 1, NOW, "c") == []
+    assert len(operations.prune(repository, 1, NOW, "c")) == 1
 
 
-def test_the_newest_is_the_one_that_holds_most_whatever_a_clock_said(tmp_path: Path) -> None:
-    place = Folder(tmp_path)
-    ahead = take(Node(index=1, CURRENT=b"1"), place, later=30 * 86_400)
-    newest = take(Node(index=2, CURRENT=b"2"), place)
-    assert operations.tidy(place, 1, NOW, "c") == [ahead.id]
-    assert operations.listed(place).backups == [newest]
+def test_prune_orders_backups_by_log_position(tmp_path: Path) -> None:
+    repository = FileRepository(tmp_path)
+    ahead = back_up(FakeCheckpoint(index=1, CURRENT=b"1"), repository, delay_s=30 * 86_400)
+    newest = back_up(FakeCheckpoint(index=2, CURRENT=b"2"), repository)
+    assert operations.prune(repository, 1, NOW, "c") == [ahead.id]
+    assert operations.list_backups(repository).backups == [newest]
 
 
-def test_one_that_takes_days_is_not_forgotten(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_long_backup_renews_its_marker(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """Regression test: the marker of a long backup was considered abandoned, and its files were pruned."""
-    monkeypatch.setattr(operations, "RENEWED_S", 0.01)
-    place = Folder(tmp_path)
+    monkeypatch.setattr(operations, "MARKER_RENEWAL_INTERVAL_S", 0.01)
+    repository = FileRepository(tmp_path)
 
     async def main() -> None:
-        async with operations.running(place, NOW - timedelta(days=3)):
-            while len(place.names("running")) < 3:  # noqa: ASYNC110
+        async with operations.backup_marker(repository, NOW - timedelta(days=3)):
+            while len(repository.list_names("running")) < 3:  # noqa: ASYNC110
                 await asyncio.sleep(0.01)
-            assert not operations.tidy(place, 1, datetime.now(UTC), "c")
-            assert place.names("running")
-        assert place.names("running") == []
+            assert not operations.prune(repository, 1, datetime.now(UTC), "c")
+            assert repository.list_names("running")
+        assert repository.list_names("running") == []
 
     asyncio.run(main())
 
 
-def test_what_was_done_away_with_meanwhile_makes_no_backup(tmp_path: Path) -> None:
-    class DeletingRepository(Folder):
+def test_backup_fails_if_its_files_are_deleted(tmp_path: Path) -> None:
+    class DeletingRepository(FileRepository):
         def put(self, name: str, content: IO[bytes]) -> None:
             super().put(name, content)
-            for each in self.names("files"):
-                self.delete(f"files/{each}")
+            for stored_name in self.list_names("files"):
+                self.delete(f"files/{stored_name}")
 
-    with pytest.raises(PlaceError, match="files were deleted from the repository during the backup"):
-        take(Node(CURRENT=b"1"), DeletingRepository(tmp_path))
-    assert operations.listed(Folder(tmp_path)).backups == []
+    with pytest.raises(RepositoryError, match="files were deleted from the repository during the backup"):
+        back_up(FakeCheckpoint(CURRENT=b"1"), DeletingRepository(tmp_path))
+    assert operations.list_backups(FileRepository(tmp_path)).backups == []

@@ -13,26 +13,26 @@ from tests.support.cluster_process import kill, running_cluster
 pytestmark = pytest.mark.integration
 
 
-async def until_it_knows(transport: GrpcTransport, leader: str) -> None:
+async def wait_for_leader_route(transport: GrpcTransport, leader: str) -> None:
     async with asyncio.timeout(20):
         while transport._routes.leader != leader:  # noqa: ASYNC110  # There is no event to wait for.
             await asyncio.sleep(0.01)
 
 
-def test_one_node_is_enough_to_find_the_others(tmp_path: Path) -> None:
+def test_discovers_cluster_from_one_seed(tmp_path: Path) -> None:
     async def main() -> None:
         with running_cluster(folder=tmp_path) as cluster:
             leader = cluster.leader()
             targets = dict(zip(cluster.names, cluster.targets, strict=True))
-            named = random.choice([name for name in cluster.names if name != leader])
-            async with Client(targets[named]) as client:
+            seed = random.choice([name for name in cluster.names if name != leader])
+            async with Client(targets[seed]) as client:
                 assert isinstance(client.session.transport, GrpcTransport)
                 stream = client.stream("s")
                 await stream.create(content_type="text/plain", body="1 ")
-                await until_it_knows(client.session.transport, targets[leader])
+                await wait_for_leader_route(client.session.transport, targets[leader])
                 await stream.append("2 ")
                 assert client.session.transport._writer._target == targets[leader]
-                kill(cluster.pids[named])
+                kill(cluster.pids[seed])
                 await stream.append("3")
                 assert (await stream.read()).data == b"1 2 3"
 

@@ -8,8 +8,8 @@ import grpc
 from grpc.aio import AioRpcError, Metadata
 
 from durable_streams_client.transport.grpc.routing import (
-    AVOIDED_S,
     DISCOVERY_DELAY_S,
+    FAILURE_COOLDOWN_S,
     PROBE_INTERVAL_S,
     PROBE_TIMEOUT_S,
     NodeDiscovery,
@@ -20,26 +20,26 @@ from tests.client.fake_transport import settle
 from tests.support.virtual_time_node import simulate
 
 
-def told(by: str, leader: str = "", cluster: str = "c-1", **targets: str) -> pb.TopologyResponse:
+def make_topology(responder: str, leader: str = "", cluster: str = "c-1", **targets: str) -> pb.TopologyResponse:
     nodes = [pb.Node(name=name, target=target) for name, target in targets.items()]
-    return pb.TopologyResponse(cluster=cluster, node=by, nodes=nodes, leader=leader)
+    return pb.TopologyResponse(cluster=cluster, node=responder, nodes=nodes, leader=leader)
 
 
-class Call:
+class FakeWatch:
     """One fake ``WatchTopology`` call."""
 
     def __init__(self, target: str) -> None:
         self.target = target
-        self.says: asyncio.Queue[Any] = asyncio.Queue()
+        self.responses: asyncio.Queue[Any] = asyncio.Queue()
         self.cancelled = False
 
     async def read(self) -> Any:
-        found = await self.says.get()
-        if isinstance(found, grpc.StatusCode):
-            raise AioRpcError(found, Metadata(), Metadata(), "injected failure")
-        return found
+        response = await self.responses.get()
+        if isinstance(response, grpc.StatusCode):
+            raise AioRpcError(response, Metadata(), Metadata(), "injected failure")
+        return response
 
-    def __aiter__(self) -> "Call":
+    def __aiter__(self) -> "FakeWatch":
         return self
 
     async def __anext__(self) -> Any:
@@ -50,32 +50,32 @@ class Call:
 
 
 class World:
-    """Discovery against fake nodes. ``first`` holds each target's first response."""
+    """Discovery against fake nodes. ``first_responses`` holds each target's first response."""
 
-    def __init__(self, *named: str) -> None:
-        self.first: dict[str, pb.TopologyResponse | grpc.StatusCode] = {}
-        self.calls: list[Call] = []
+    def __init__(self, *seeds: str) -> None:
+        self.first_responses: dict[str, pb.TopologyResponse | grpc.StatusCode] = {}
+        self.calls: list[FakeWatch] = []
         self.leaders: list[str] = []
-        self.routes = Routes(named)
-        self.discovery = NodeDiscovery(named, self.routes, self._stub, tuple, self.leaders.append)
+        self.routes = Routes(seeds)
+        self.discovery = NodeDiscovery(seeds, self.routes, self._stub, tuple, self.leaders.append)
 
     def _stub(self, target: str) -> Any:
         class Stub:
             @staticmethod
-            def WatchTopology(request: object, metadata: object) -> Call:  # noqa: N802
-                call = Call(target)
-                if (first := self.first.get(target)) is not None:
-                    call.says.put_nowait(first)
+            def WatchTopology(request: object, metadata: object) -> FakeWatch:  # noqa: N802
+                call = FakeWatch(target)
+                if (first := self.first_responses.get(target)) is not None:
+                    call.responses.put_nowait(first)
                 self.calls.append(call)
                 return call
 
         return Stub
 
     @property
-    def asked(self) -> list[str]:
+    def called_targets(self) -> list[str]:
         return [call.target for call in self.calls]
 
-    async def begin(self) -> Call:
+    async def start(self) -> FakeWatch:
         """Start discovery, and return its long-lived watch call."""
         self.discovery.start()
         self.discovery.start()
@@ -84,9 +84,9 @@ class World:
         return self.calls[0]
 
 
-def play(script: Callable[[World], Any], *named: str) -> World:
+def run_script(script: Callable[[World], Any], *seeds: str) -> World:
     async def main() -> World:
-        world = World(*named)
+        world = World(*seeds)
         await script(world)
         await world.discovery.aclose()
         assert all(call.cancelled for call in world.calls)
@@ -95,132 +95,134 @@ def play(script: Callable[[World], Any], *named: str) -> World:
     return simulate(main)
 
 
-THREE: Mapping[str, str] = {"n1": "10.0.0.1:1", "n2": "10.0.0.2:1", "n3": "10.0.0.3:1"}
+TARGETS: Mapping[str, str] = {"n1": "10.0.0.1:1", "n2": "10.0.0.2:1", "n3": "10.0.0.3:1"}
 
 
-def test_nodes_that_are_told_are_asked_who_they_are_and_then_used() -> None:
+def test_probes_advertised_nodes_before_use() -> None:
     async def script(world: World) -> None:
         for name in ("n2", "n3"):
-            world.first[THREE[name]] = told(name, "n2", **THREE)
-        call = await world.begin()
-        assert world.asked == ["db:1"]
-        call.says.put_nowait(told("n1", "n2", **THREE))
+            world.first_responses[TARGETS[name]] = make_topology(name, "n2", **TARGETS)
+        call = await world.start()
+        assert world.called_targets == ["db:1"]
+        call.responses.put_nowait(make_topology("n1", "n2", **TARGETS))
         await settle()
         # n1 is reached only through the seed address.
-        assert sorted(world.asked[1:]) == ["10.0.0.2:1", "10.0.0.3:1"]
+        assert sorted(world.called_targets[1:]) == ["10.0.0.2:1", "10.0.0.3:1"]
         assert world.leaders == ["10.0.0.2:1"]
         assert world.routes.choose_for_writes(0) == "10.0.0.2:1"
         assert world.routes.choose(0) == "db:1"
-        world.routes.failed("db:1", 0)
+        world.routes.mark_failed("db:1", 0)
         assert world.routes.choose(0) in ("10.0.0.2:1", "10.0.0.3:1")
         # A leader change triggers no new probes.
-        call.says.put_nowait(told("n1", "n1", **THREE))
+        call.responses.put_nowait(make_topology("n1", "n1", **TARGETS))
         await settle()
         assert world.leaders == ["10.0.0.2:1", "db:1"]
-        call.says.put_nowait(told("n1", "", **THREE))
+        call.responses.put_nowait(make_topology("n1", "", **TARGETS))
         await settle()
         assert world.routes.leader is None
         assert len(world.calls) == 3
 
-    play(script, "db:1")
+    run_script(script, "db:1")
 
 
-def test_who_is_another_one_here_than_was_told_is_not_used() -> None:
+def test_ignores_target_with_wrong_identity() -> None:
     async def script(world: World) -> None:
-        world.first[THREE["n2"]] = told("n2", "n2", cluster="c-2", n2=THREE["n2"])  # Another cluster.
-        world.first[THREE["n3"]] = told("n9", "n2", **THREE)  # Another node.
-        call = await world.begin()
-        call.says.put_nowait(told("n1", "n2", **THREE))
+        world.first_responses[TARGETS["n2"]] = make_topology(
+            "n2", "n2", cluster="c-2", n2=TARGETS["n2"]
+        )  # Another cluster.
+        world.first_responses[TARGETS["n3"]] = make_topology("n9", "n2", **TARGETS)  # Another node.
+        call = await world.start()
+        call.responses.put_nowait(make_topology("n1", "n2", **TARGETS))
         await settle()
-        assert sorted(world.asked[1:]) == ["10.0.0.2:1", "10.0.0.3:1"]
+        assert sorted(world.called_targets[1:]) == ["10.0.0.2:1", "10.0.0.3:1"]
         assert world.leaders == []
-        world.routes.failed("db:1", 0)
+        world.routes.mark_failed("db:1", 0)
         assert world.routes.choose(0.1) == "db:1", "no other target may have been added"
         # The target is probed again later, because the mismatch may have been caught during a change.
-        world.first[THREE["n2"]] = told("n2", "n2", **THREE)
+        world.first_responses[TARGETS["n2"]] = make_topology("n2", "n2", **TARGETS)
         await asyncio.sleep(PROBE_INTERVAL_S)
-        call.says.put_nowait(told("n1", "n3", **THREE))
-        call.says.put_nowait(told("n1", "n2", **THREE))
+        call.responses.put_nowait(make_topology("n1", "n3", **TARGETS))
+        call.responses.put_nowait(make_topology("n1", "n2", **TARGETS))
         await settle()
         assert world.leaders == ["10.0.0.2:1"]
 
-    play(script, "db:1")
+    run_script(script, "db:1")
 
 
-def test_who_does_not_answer_is_not_waited_for_longer_than_that() -> None:
+def test_probe_times_out() -> None:
     async def script(world: World) -> None:
-        world.first[THREE["n3"]] = grpc.StatusCode.UNAVAILABLE
-        call = await world.begin()
-        call.says.put_nowait(told("n1", "n2", **THREE))
+        world.first_responses[TARGETS["n3"]] = grpc.StatusCode.UNAVAILABLE
+        call = await world.start()
+        call.responses.put_nowait(make_topology("n1", "n2", **TARGETS))
         await settle()
         await asyncio.sleep(PROBE_TIMEOUT_S)
         await settle()
-        assert all(each.cancelled for each in world.calls[1:])
+        assert all(probe.cancelled for probe in world.calls[1:])
         assert world.leaders == []
 
-    play(script, "db:1")
+    run_script(script, "db:1")
 
 
-def test_those_that_were_named_come_before_what_they_call_themselves() -> None:
+def test_prefers_seeds_to_advertised_addresses() -> None:
     async def script(world: World) -> None:
-        call = await world.begin()
-        assert world.asked == ["a:1"]
-        world.first["b:1"] = told("n2", "n3", **THREE)
-        world.first[THREE["n3"]] = told("n3", "n3", **THREE)
-        call.says.put_nowait(told("n1", "n3", **THREE))
+        call = await world.start()
+        assert world.called_targets == ["a:1"]
+        world.first_responses["b:1"] = make_topology("n2", "n3", **TARGETS)
+        world.first_responses[TARGETS["n3"]] = make_topology("n3", "n3", **TARGETS)
+        call.responses.put_nowait(make_topology("n1", "n3", **TARGETS))
         await settle()
         # The other seeds are probed first, then n3, which is not a seed. A dead seed delays this only until its probe
         # times out.
-        assert world.asked == ["a:1", "b:1", "down:1"]
+        assert world.called_targets == ["a:1", "b:1", "down:1"]
         await asyncio.sleep(PROBE_TIMEOUT_S)
         await settle()
-        assert world.asked == ["a:1", "b:1", "down:1", THREE["n3"]]
-        assert world.leaders == [THREE["n3"]]
+        assert world.called_targets == ["a:1", "b:1", "down:1", TARGETS["n3"]]
+        assert world.leaders == [TARGETS["n3"]]
 
-    play(script, "a:1", "b:1", "down:1")
+    run_script(script, "a:1", "b:1", "down:1")
 
 
-def test_a_node_that_moved_is_found_where_it_is() -> None:
+def test_follows_address_change() -> None:
     async def script(world: World) -> None:
-        world.first[THREE["n2"]] = told("n2", "n2", **THREE)
-        call = await world.begin()
-        call.says.put_nowait(told("n1", "n2", n1=THREE["n1"], n2=THREE["n2"]))
+        world.first_responses[TARGETS["n2"]] = make_topology("n2", "n2", **TARGETS)
+        call = await world.start()
+        call.responses.put_nowait(make_topology("n1", "n2", n1=TARGETS["n1"], n2=TARGETS["n2"]))
         await settle()
-        world.first["10.0.0.22:1"] = told("n2", "n2", n2="10.0.0.22:1")
-        call.says.put_nowait(told("n1", "n2", n1=THREE["n1"], n2="10.0.0.22:1"))
+        world.first_responses["10.0.0.22:1"] = make_topology("n2", "n2", n2="10.0.0.22:1")
+        call.responses.put_nowait(make_topology("n1", "n2", n1=TARGETS["n1"], n2="10.0.0.22:1"))
         await settle()
-        assert world.leaders == [THREE["n2"], "10.0.0.22:1"]
+        assert world.leaders == [TARGETS["n2"], "10.0.0.22:1"]
 
-    play(script, "db:1")
+    run_script(script, "db:1")
 
 
-def test_it_goes_on_elsewhere_and_leaves_old_servers_alone() -> None:
+def test_watch_fails_over_and_stops_if_unimplemented() -> None:
     async def script(world: World) -> None:
-        call = await world.begin()
-        call.says.put_nowait(grpc.StatusCode.UNAVAILABLE)
-        await asyncio.sleep(AVOIDED_S)
-        assert world.asked == ["a:1", "b:1"]
-        world.calls[1].says.put_nowait(grpc.StatusCode.UNIMPLEMENTED)
+        call = await world.start()
+        call.responses.put_nowait(grpc.StatusCode.UNAVAILABLE)
+        await asyncio.sleep(FAILURE_COOLDOWN_S)
+        assert world.called_targets == ["a:1", "b:1"]
+        world.calls[1].responses.put_nowait(grpc.StatusCode.UNIMPLEMENTED)
         await asyncio.sleep(PROBE_INTERVAL_S)
-        assert world.asked == ["a:1", "b:1"]
+        assert world.called_targets == ["a:1", "b:1"]
 
-    play(script, "a:1", "b:1")
+    run_script(script, "a:1", "b:1")
 
 
-def test_who_is_closed_at_once_asks_nothing() -> None:
+def test_short_lived_client_skips_discovery() -> None:
     async def script(world: World) -> None:
         world.discovery.start()
         await settle()
 
-    assert play(script, "a:1").asked == []
+    assert run_script(script, "a:1").called_targets == []
 
 
-def test_the_leader_comes_first_unless_it_failed() -> None:
+def test_writes_go_to_leader_unless_it_failed() -> None:
     routes = Routes(["a", "b"])
     routes.add("c")
     routes.add("a")
     routes.leader = "c"
     assert routes.choose_for_writes(0) == "c"
-    routes.failed("c", 0)
+    routes.mark_failed("c", 0)
     assert routes.choose_for_writes(0.1) == "a"
-    assert routes.choose_for_writes(AVOIDED_S) == "c"
+    assert routes.choose_for_writes(FAILURE_COOLDOWN_S) == "c"

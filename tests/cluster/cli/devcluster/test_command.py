@@ -17,18 +17,18 @@ from durable_streams_client.cli import main as command
 from durable_streams_cluster.common.ids import NodeId
 from durable_streams_cluster.raft import Member
 from durable_streams_cluster.storage.identity import IdentityFile, StoredIdentity
-from tests.support.cluster_process import LocalCluster, kill, running_cluster, typed_to, until_gone
-from tests.support.server_process import LOOPBACK, STOP_LIMIT
+from tests.support.cluster_process import LocalCluster, kill, running_cluster, running_interactively, wait_for_exit
+from tests.support.server_process import LOOPBACK, STOP_TIMEOUT_S
 
 pytestmark = pytest.mark.integration
 
 TEXT = {"Content-Type": "text/plain"}
 
 
-def run(cluster: LocalCluster, *more: str) -> tuple[int, str, str]:
+def run(cluster: LocalCluster, *extra_args: str) -> tuple[int, str, str]:
     """Run the command to completion. Return its exit code, standard output and standard error."""
-    done = subprocess.run(
-        [*cluster.command(), *more],
+    result = subprocess.run(
+        [*cluster.command(), *extra_args],
         env=cluster.environment(),
         cwd=cluster.folder,
         stdin=subprocess.DEVNULL,
@@ -37,7 +37,7 @@ def run(cluster: LocalCluster, *more: str) -> tuple[int, str, str]:
         timeout=60,
         check=False,
     )
-    return done.returncode, done.stdout, done.stderr
+    return result.returncode, result.stdout, result.stderr
 
 
 # --- Preflight checks
@@ -45,7 +45,7 @@ def run(cluster: LocalCluster, *more: str) -> tuple[int, str, str]:
 
 def test_help(capsys: pytest.CaptureFixture[str]) -> None:
     assert command.main(["cluster", "up", "--help"]) == 0
-    said = capsys.readouterr().out
+    output = capsys.readouterr().out
     for text in (
         "--nodes N",
         "(default 3)",
@@ -55,7 +55,7 @@ def test_help(capsys: pytest.CaptureFixture[str]) -> None:
         "examples:",
         "exit codes:",
     ):
-        assert text in said
+        assert text in output
     assert command.main(["--help"]) == 0
     assert "durable-streams cluster up" in capsys.readouterr().out
 
@@ -78,15 +78,15 @@ def test_bad_usage(argv: list[str], expected: str, capsys: pytest.CaptureFixture
     assert out == ""
 
 
-def test_ports_in_use_are_all_named_and_nothing_is_started(tmp_path: Path) -> None:
+def test_reports_all_ports_in_use_before_starting(tmp_path: Path) -> None:
     cluster = LocalCluster(tmp_path)
-    taken = [cluster.base_port + 1, cluster.base_port + 22]
-    with contextlib.ExitStack() as held:
-        for port in taken:
-            held.enter_context(socket.create_server((LOOPBACK, port)))
+    busy_ports = [cluster.base_port + 1, cluster.base_port + 22]
+    with contextlib.ExitStack() as stack:
+        for port in busy_ports:
+            stack.enter_context(socket.create_server((LOOPBACK, port)))
         code, out, err = run(cluster)
     assert (code, out) == (2, "")
-    names = f"{LOOPBACK}:{taken[0]} (n1 grpc), {LOOPBACK}:{taken[1]} (n3 peer)"
+    names = f"{LOOPBACK}:{busy_ports[0]} (n1 grpc), {LOOPBACK}:{busy_ports[1]} (n3 peer)"
     assert err == (
         f"durable-streams: error: {names} are in use by another process (perhaps a cluster that is still running). "
         "Next step: stop it, or choose other ports with --base-port\n"
@@ -94,15 +94,15 @@ def test_ports_in_use_are_all_named_and_nothing_is_started(tmp_path: Path) -> No
     assert not (tmp_path / "data").exists()
 
 
-def identity(folder: Path, members: list[str]) -> None:
+def write_identity(folder: Path, members: list[str]) -> None:
     folder.mkdir(parents=True)
-    record = tuple(Member(NodeId(name), number) for number, name in enumerate(members, 1))
-    IdentityFile(folder).write(StoredIdentity(record[0].node, 1, "c-1", record, begun=True))
+    founding_members = tuple(Member(NodeId(name), number) for number, name in enumerate(members, 1))
+    IdentityFile(folder).write(StoredIdentity(founding_members[0].node, 1, "c-1", founding_members, bootstrapped=True))
 
 
-def test_a_member_is_not_left_out(tmp_path: Path) -> None:
+def test_rejects_plan_that_omits_a_member(tmp_path: Path) -> None:
     cluster = LocalCluster(tmp_path, nodes=3)
-    identity(tmp_path / "data" / "n5", ["n5", "n2", "n3"])
+    write_identity(tmp_path / "data" / "n5", ["n5", "n2", "n3"])
     assert run(cluster) == (
         2,
         "",
@@ -112,7 +112,7 @@ def test_a_member_is_not_left_out(tmp_path: Path) -> None:
     )
 
 
-def test_a_damaged_directory_is_refused(tmp_path: Path) -> None:
+def test_rejects_corrupt_identity_file(tmp_path: Path) -> None:
     (tmp_path / "data" / "n1").mkdir(parents=True)
     (tmp_path / "data" / "n1" / "identity").write_text("{")
     code, out, err = run(LocalCluster(tmp_path))
@@ -129,7 +129,7 @@ def three_nodes(tmp_path_factory: pytest.TempPathFactory) -> Iterator[LocalClust
         yield cluster
 
 
-def test_what_one_node_takes_every_node_shows(three_nodes: LocalCluster) -> None:
+def test_writes_are_visible_on_every_node(three_nodes: LocalCluster) -> None:
     streams = [f"{url}/v1/stream/hello" for url in three_nodes.urls]
     assert httpx.put(streams[0], headers=TEXT).status_code == 201
     for number, stream in enumerate(streams):
@@ -137,22 +137,20 @@ def test_what_one_node_takes_every_node_shows(three_nodes: LocalCluster) -> None
     assert [httpx.get(stream).text for stream in streams] == ["0 1 2 "] * 3
 
 
-def test_logs_have_the_name_of_their_node_in_front(tmp_path: Path) -> None:
+def test_log_lines_are_prefixed_with_node_name(tmp_path: Path) -> None:
     """A healthy cluster also logs nothing above INFO, from bootstrap through Ctrl-C."""
     with running_cluster(folder=tmp_path) as cluster:
         assert cluster.process is not None
         leader = cluster.leader()
         os.kill(cluster.process.pid, signal.SIGINT)
         assert cluster.process.wait() == 0
-        lines = cluster.process.errors.splitlines()
+        lines = cluster.process.stderr.splitlines()
     assert {line[:5] for line in lines} == {f"{name} | " for name in cluster.names}
     assert any("became leader" in line for line in lines if line.startswith(leader))
     assert [line for line in lines if not re.match(r"n\d \| \S+ INFO ", line)] == []
 
 
-def test_a_second_cluster_on_the_same_directory_is_refused_and_its_nodes_are_ended(
-    three_nodes: LocalCluster, tmp_path: Path
-) -> None:
+def test_second_cluster_on_same_directory_fails_to_start(three_nodes: LocalCluster, tmp_path: Path) -> None:
     second = LocalCluster(tmp_path)
     code, out, err = run(second, "--data-dir", str(three_nodes.folder / "data"))
     assert code == 2
@@ -161,41 +159,41 @@ def test_a_second_cluster_on_the_same_directory_is_refused_and_its_nodes_are_end
     assert "ready " not in out
 
 
-def test_the_leader_is_killed_and_started_again(tmp_path: Path) -> None:
+def test_leader_failover_and_restart(tmp_path: Path) -> None:
     cluster = LocalCluster(tmp_path)
-    with typed_to(cluster) as process:
+    with running_interactively(cluster) as process:
         leader = cluster.leader()
-        assert f"kill -9 {cluster.pids[leader]}" in "\n".join(process.said)
+        assert f"kill -9 {cluster.pids[leader]}" in "\n".join(process.stdout_lines)
         url = next(url for name, url in zip(cluster.names, cluster.urls, strict=True) if name != leader)
         stream = f"{url}/v1/stream/hello"
         assert httpx.put(stream, headers=TEXT, content="before ").status_code == 201
         kill(cluster.pids[leader])
-        said = process.wait_line(rf"{leader} was killed \(SIGKILL\); ")
+        output = process.wait_line(rf"{leader} was killed \(SIGKILL\); ")
         others = " and ".join(name for name in cluster.names if name != leader)
-        assert said.endswith(f"{others} are still running: 2 of 3 is a quorum")
+        assert output.endswith(f"{others} are still running: 2 of 3 is a quorum")
         process.wait_line(f"press Enter to restart {leader}")
         assert httpx.post(stream, headers=TEXT, content="after", timeout=30).status_code == 204
         process.wait_line(r"n\d is now the leader")
-        process.type("\n")
-        back = process.wait_line(f"{leader} restarted: http")
-        process.type("\n")
+        process.write_stdin("\n")
+        restart_line = process.wait_line(f"{leader} restarted: http")
+        process.write_stdin("\n")
         process.wait_line("all nodes are running")
-        assert httpx.get(f"{back.split()[2].rstrip(',')}/v1/stream/hello", timeout=30).text == "before after"
+        assert httpx.get(f"{restart_line.split()[2].rstrip(',')}/v1/stream/hello", timeout=30).text == "before after"
         assert process.terminate() == 0
-        assert sorted(process.said_after("stopping")) == ["n1 stopped", "n2 stopped", "n3 stopped"]
-        lines = process.errors.splitlines()
+        assert sorted(process.lines_after("stopping")) == ["n1 stopped", "n2 stopped", "n3 stopped"]
+        lines = process.stderr.splitlines()
         assert [line for line in lines if not re.match(r"n[123] \| \d{4}-\d\d-\d\dT\S+Z ", line)] == []
 
 
-def test_no_node_outlives_a_process_that_is_killed(tmp_path: Path) -> None:
+def test_nodes_exit_when_supervisor_is_killed(tmp_path: Path) -> None:
     cluster = LocalCluster(tmp_path)
     cluster.start()
     pids = list(cluster.pids.values())
     cluster.kill()
-    until_gone(pids)
+    wait_for_exit(pids)
 
 
-def test_ctrl_c_ends_it_while_it_starts(tmp_path: Path) -> None:
+def test_ctrl_c_during_startup_exits_cleanly(tmp_path: Path) -> None:
     cluster = LocalCluster(tmp_path)
     process = cluster.launch()
     process.wait_line("starting three nodes")
@@ -203,7 +201,7 @@ def test_ctrl_c_ends_it_while_it_starts(tmp_path: Path) -> None:
     assert process.wait() == 0
 
 
-def test_a_node_that_hangs_is_ended_by_the_second_ctrl_c(tmp_path: Path) -> None:
+def test_second_ctrl_c_kills_hung_node(tmp_path: Path) -> None:
     cluster = LocalCluster(tmp_path)
     process = cluster.start()
     os.kill(cluster.pids["n2"], signal.SIGSTOP)
@@ -213,20 +211,20 @@ def test_a_node_that_hangs_is_ended_by_the_second_ctrl_c(tmp_path: Path) -> None
     process.wait_line("n[13] stopped")
     os.kill(process.pid, signal.SIGINT)
     assert process.wait() == 1
-    assert "n2 did not stop in time and was killed" in process.said
-    until_gone(list(cluster.pids.values()))
+    assert "n2 did not stop in time and was killed" in process.stdout_lines
+    wait_for_exit(list(cluster.pids.values()))
 
 
-def test_without_anybody_to_start_them_it_ends_with_the_last_node(tmp_path: Path) -> None:
+def test_exits_with_last_node_when_stdin_is_closed(tmp_path: Path) -> None:
     cluster = LocalCluster(tmp_path, nodes=1)
     process = cluster.start()
     kill(cluster.pids["n1"])
     assert process.wait() == 1
-    assert process.said[-2].startswith("to restart it: durable-streams serve --node n1 ")
-    assert process.said[-1] == "all nodes have exited"
+    assert process.stdout_lines[-2].startswith("to restart it: durable-streams serve --node n1 ")
+    assert process.stdout_lines[-1] == "all nodes have exited"
 
 
-def test_nobody_reads_what_it_says(tmp_path: Path) -> None:
+def test_keeps_running_when_output_is_closed(tmp_path: Path) -> None:
     cluster = LocalCluster(tmp_path, nodes=1)
     with subprocess.Popen(
         cluster.command(),
@@ -240,40 +238,38 @@ def test_nobody_reads_what_it_says(tmp_path: Path) -> None:
         assert process.stderr is not None
         process.stdout.close()
         process.stderr.close()
-        deadline = time.monotonic() + STOP_LIMIT
+        deadline = time.monotonic() + STOP_TIMEOUT_S
         while True:
             with contextlib.suppress(httpx.TransportError):
                 if httpx.get(f"{cluster.url}/v1/stream/x").status_code == 404:
                     break
             assert time.monotonic() < deadline
         process.terminate()
-        assert process.wait(STOP_LIMIT) == 0
+        assert process.wait(STOP_TIMEOUT_S) == 0
 
 
 @pytest.mark.parametrize("missing_file", ["db/CURRENT", "format"])
-def test_a_member_whose_store_is_damaged_gets_another_from_the_others(tmp_path: Path, missing_file: str) -> None:
+def test_member_with_corrupt_store_is_repaired_from_peers(tmp_path: Path, missing_file: str) -> None:
     stream = "/v1/stream/kept"
     with running_cluster(folder=tmp_path) as cluster:
         httpx.put(
             cluster.urls[0] + stream, headers={"content-type": "text/plain"}, content="all of it"
         ).raise_for_status()
-    place = tmp_path / "data" / "n2"
-    (place / missing_file).unlink()
-    before = IdentityFile(place).read()
+    data_dir = tmp_path / "data" / "n2"
+    (data_dir / missing_file).unlink()
+    before = IdentityFile(data_dir).read()
     with running_cluster(folder=tmp_path) as cluster:
         assert httpx.get(cluster.urls[1] + stream).text == "all of it"
-    after = IdentityFile(place).read()
+    after = IdentityFile(data_dir).read()
     assert before is not None
     assert after is not None
     assert (after.cluster, after.node) == (before.cluster, before.node)
-    assert after.incarnation != before.incarnation, "a node that lost its Raft state needs a new instance ID"
-    assert (place / "damaged-1" / "db").is_dir()
-    assert not (place / "needs-repair").exists()
+    assert after.instance_id != before.instance_id, "a node that lost its Raft state needs a new instance ID"
+    assert (data_dir / "damaged-1" / "db").is_dir()
+    assert not (data_dir / "needs-repair").exists()
 
 
-def test_nodes_serve_on_a_python_that_was_built_for_old_kernels(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_runs_on_python_built_for_old_kernels(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """Such builds, like the one from conda-forge, lack constants for features that all current kernels have."""
     (tmp_path / "sitecustomize.py").write_text("import socket\nvars(socket).pop('TCP_NOTSENT_LOWAT', None)\n")
     monkeypatch.setenv("PYTHONPATH", str(tmp_path))

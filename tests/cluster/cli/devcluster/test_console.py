@@ -4,12 +4,12 @@ import io
 
 import pytest
 
-from durable_streams_cluster.cli.devcluster.console import Screen, ready_line, reason
-from durable_streams_cluster.cli.devcluster.plan import plan
+from durable_streams_cluster.cli.devcluster.console import ClusterConsole, describe_exit, ready_line
+from durable_streams_cluster.cli.devcluster.plan import plan_cluster
 
-THREE = plan(3, "./data", 4437)
+THREE_NODES = plan_cluster(3, "./data", 4437)
 PIDS = {"n1": 11, "n2": 12, "n3": 13}
-FIRST = """\
+BANNER = """\
 
 three nodes ready on this machine: acknowledged writes are on 2 of 3 nodes, so any one can fail
 
@@ -29,7 +29,7 @@ nodes=n1,n2,n3 pids=11,12,13 data=./data
 """
 
 
-class Terminal(io.StringIO):
+class FakeTerminal(io.StringIO):
     """A text buffer that reports itself as a terminal."""
 
     def isatty(self) -> bool:
@@ -42,33 +42,33 @@ def out() -> io.StringIO:
 
 
 @pytest.fixture
-def console(out: io.StringIO) -> Screen:
-    return Screen(list(PIDS), out, out)
+def console(out: io.StringIO) -> ClusterConsole:
+    return ClusterConsole(list(PIDS), out, out)
 
 
-def test_the_first_screen(console: Screen, out: io.StringIO) -> None:
-    console.ready(THREE, PIDS, "n2")
-    assert out.getvalue() == FIRST
+def test_banner(console: ClusterConsole, out: io.StringIO) -> None:
+    console.print_ready(THREE_NODES, PIDS, "n2")
+    assert out.getvalue() == BANNER
 
 
-def test_the_first_screen_of_one_node(console: Screen, out: io.StringIO) -> None:
-    console.ready(plan(1, "d", 80), {"n1": 11}, "n1")
-    said = out.getvalue()
-    assert "one node ready on this machine: acknowledged writes survive kill -9 and power loss" in said
-    assert "kill -9 11" not in said
-    assert said.endswith(
+def test_single_node_banner(console: ClusterConsole, out: io.StringIO) -> None:
+    console.print_ready(plan_cluster(1, "d", 80), {"n1": 11}, "n1")
+    output = out.getvalue()
+    assert "one node ready on this machine: acknowledged writes survive kill -9 and power loss" in output
+    assert "kill -9 11" not in output
+    assert output.endswith(
         "\npress Ctrl-C to stop the node\nready http=127.0.0.1:80 ops=127.0.0.1:83 nodes=n1 pids=11 data=d\n"
     )
 
 
-def test_without_a_leader_any_node_is_offered_to_be_killed(console: Screen, out: io.StringIO) -> None:
-    console.ready(THREE, PIDS, "")
+def test_banner_without_leader_suggests_killing_first_node(console: ClusterConsole, out: io.StringIO) -> None:
+    console.print_ready(THREE_NODES, PIDS, "")
     assert "kill a node to test failover:  kill -9 11" in out.getvalue()
     assert "  leader" not in out.getvalue()
 
 
-def test_the_ready_line_holds_a_place_for_a_node_that_died_meanwhile() -> None:
-    assert " pids=11,,13 " in ready_line(THREE, {"n1": 11, "n3": 13})
+def test_ready_line_has_empty_pid_for_exited_node() -> None:
+    assert " pids=11,,13 " in ready_line(THREE_NODES, {"n1": 11, "n3": 13})
 
 
 @pytest.mark.parametrize(
@@ -85,34 +85,34 @@ def test_the_ready_line_holds_a_place_for_a_node_that_died_meanwhile() -> None:
         (2, ["n2", "n3"], "n1 could not start (exit code 2): see its last log line; n2 and n3 are still running"),
     ],
 )
-def test_why_a_node_ended_and_what_that_means(
-    code: int, running: list[str], expected: str, console: Screen, out: io.StringIO
+def test_reports_exit_reason_and_quorum(
+    code: int, running: list[str], expected: str, console: ClusterConsole, out: io.StringIO
 ) -> None:
-    console.ended(THREE, THREE.nodes[0], code, running, can_start=True)
+    console.print_exited(THREE_NODES, THREE_NODES.nodes[0], code, running, can_restart=True)
     assert expected in out.getvalue()
     assert out.getvalue().endswith("\npress Enter to restart n1\n")
 
 
-def test_five_nodes_go_on_without_two(console: Screen, out: io.StringIO) -> None:
-    five = plan(5, "d", 4437)
-    console.ended(five, five.nodes[4], -9, ["n1", "n2", "n3"], can_start=True)
+def test_five_nodes_keep_quorum_after_two_failures(console: ClusterConsole, out: io.StringIO) -> None:
+    five_nodes = plan_cluster(5, "d", 4437)
+    console.print_exited(five_nodes, five_nodes.nodes[4], -9, ["n1", "n2", "n3"], can_restart=True)
     assert "; n1, n2 and n3 are still running: 3 of 5 is a quorum\n" in out.getvalue()
 
 
-def test_where_nobody_can_press_enter_the_command_is_said(console: Screen, out: io.StringIO) -> None:
-    console.ended(THREE, THREE.nodes[1], -9, ["n1", "n3"], can_start=False)
+def test_prints_restart_command_without_stdin(console: ClusterConsole, out: io.StringIO) -> None:
+    console.print_exited(THREE_NODES, THREE_NODES.nodes[1], -9, ["n1", "n3"], can_restart=False)
     assert "to restart it: durable-streams serve --node n2 --data-dir ./data/n2 --http 127.0.0.1:4447" in (
         out.getvalue()
     )
 
 
-def test_reasons_of_signals_without_a_name() -> None:
-    assert reason(-64 - 9) == "was killed (signal 73)"
+def test_describes_unnamed_signal() -> None:
+    assert describe_exit(-64 - 9) == "was killed (signal 73)"
 
 
-def test_a_log_line_is_not_changed_nor_wrapped(console: Screen, out: io.StringIO) -> None:
+def test_log_line_is_printed_verbatim(console: ClusterConsole, out: io.StringIO) -> None:
     line = "INFO [bold]not markup[/bold] :smile: /a/path 127.0.0.1 " + "x" * 500
-    console.log("n2", line)
+    console.print_log("n2", line)
     assert out.getvalue() == f"n2 | {line}\n"
 
 
@@ -126,19 +126,19 @@ def test_colors_respect_no_color(
         monkeypatch.delenv(name, raising=False)
     for name, value in environment.items():
         monkeypatch.setenv(name, value)
-    terminal = Terminal()
-    Screen(list(PIDS), terminal, terminal).log("n1", "hello")
+    terminal = FakeTerminal()
+    ClusterConsole(list(PIDS), terminal, terminal).print_log("n1", "hello")
     assert terminal.getvalue() == ("\x1b[36mn1 | \x1b[0mhello\n" if is_colored else "n1 | hello\n")
 
 
-def test_a_reader_that_went_away_is_not_missed() -> None:
+def test_ignores_broken_pipe() -> None:
     class Closed(io.StringIO):
         def write(self, _: str) -> int:
             raise BrokenPipeError(32, "Broken pipe")
 
     out = io.StringIO()
-    console = Screen(list(PIDS), Closed(), out)
-    console.leads("n2")
-    console.leads("n3")
-    console.log("n1", "still logged")
+    console = ClusterConsole(list(PIDS), Closed(), out)
+    console.print_new_leader("n2")
+    console.print_new_leader("n3")
+    console.print_log("n1", "still logged")
     assert out.getvalue() == "n1 | still logged\n"

@@ -3,26 +3,26 @@
 import pytest
 
 from durable_streams_client.cli.main import build_parser
-from durable_streams_cluster.cli.devcluster.plan import plan
+from durable_streams_cluster.cli.devcluster.plan import plan_cluster
 from durable_streams_cluster.cli.serve import load_node_config
 from durable_streams_cluster.common.errors import ConfigError
 
 
-def test_ports_and_directories_follow_from_the_first_port_and_the_directory() -> None:
-    three = plan(3, "./data", 4437)
-    assert [(node.name, node.url, node.data_dir) for node in three.nodes] == [
+def test_derives_ports_and_directories() -> None:
+    layout = plan_cluster(3, "./data", 4437)
+    assert [(node.name, node.url, node.data_dir) for node in layout.nodes] == [
         ("n1", "http://127.0.0.1:4437", "./data/n1"),
         ("n2", "http://127.0.0.1:4447", "./data/n2"),
         ("n3", "http://127.0.0.1:4457", "./data/n3"),
     ]
-    assert [three.nodes[2].address(each) for each in ("http", "grpc", "peer", "ops")] == [
+    assert [layout.nodes[2].address(listener) for listener in ("http", "grpc", "peer", "ops")] == [
         f"127.0.0.1:{port}" for port in (4457, 4458, 4459, 4460)
     ]
 
 
 @pytest.mark.parametrize("count", [1, 3, 5])
-def test_each_node_is_told_what_serve_takes(count: int) -> None:
-    layout = plan(count, "/tmp/some data/", 5000)
+def test_node_arguments_are_valid_for_serve(count: int) -> None:
+    layout = plan_cluster(count, "/tmp/some data/", 5000)
     configs = [load_node_config(*build_parser().resolve(layout.arguments(node)), {}) for node in layout.nodes]
     assert [config.node for config in configs] == [node.name for node in layout.nodes]
     assert [config.data_dir for config in configs] == [f"/tmp/some data/n{number + 1}" for number in range(count)]
@@ -32,8 +32,8 @@ def test_each_node_is_told_what_serve_takes(count: int) -> None:
 
 
 @pytest.mark.parametrize(("count", "majority"), [(1, 1), (3, 2), (5, 3)])
-def test_a_majority(count: int, majority: int) -> None:
-    assert plan(count, "d", 1000).majority == majority
+def test_quorum_size(count: int, majority: int) -> None:
+    assert plan_cluster(count, "d", 1000).quorum == majority
 
 
 @pytest.mark.parametrize(
@@ -56,12 +56,12 @@ def test_a_majority(count: int, majority: int) -> None:
         (5, 65_500, "--base-port 65500: five nodes would use ports 65500 to 65543, but ports must be from 1 to 65535"),
     ],
 )
-def test_what_cannot_be(count: int, base: int, expected: str) -> None:
-    with pytest.raises(ConfigError, match=r".") as refused:
-        plan(count, "d", base)
-    assert expected in str(refused.value)
+def test_rejects_invalid_size_or_ports(count: int, base: int, expected: str) -> None:
+    with pytest.raises(ConfigError, match=r".") as raised:
+        plan_cluster(count, "d", base)
+    assert expected in str(raised.value)
 
 
-def test_a_directory_must_be_named() -> None:
+def test_rejects_empty_data_dir() -> None:
     with pytest.raises(ConfigError, match="--data-dir: must not be empty"):
-        plan(3, "", 4437)
+        plan_cluster(3, "", 4437)

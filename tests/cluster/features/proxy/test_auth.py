@@ -1,48 +1,50 @@
 """The proxy with authentication enabled, where a token can replace the proxy secret."""
 
-from durable_streams_cluster.auth.authenticator import Guard
-from durable_streams_cluster.auth.jwks import Keys
+from durable_streams_cluster.auth.authenticator import Authenticator
+from durable_streams_cluster.auth.jwks import JwksCache
 from durable_streams_cluster.auth.policy import parse
-from tests.cluster.auth.factories import POLICY, minted
-from tests.cluster.features.proxy.servers import ASK, SECRET, Process, Said
-from tests.support.asgi import shown
-from tests.support.virtual_time_node import WALL_START_MS, World, simulate, started
+from tests.cluster.auth.factories import POLICY, mint_token
+from tests.cluster.features.proxy.servers import CREATE_REQUEST, SECRET, FakeResponse, ProxyProcess
+from tests.support.asgi import format_response
+from tests.support.virtual_time_node import WALL_START_MS, World, simulate, start_node
 
-END_S = WALL_START_MS // 1000 + 60
+EXPIRES_S = WALL_START_MS // 1000 + 60
 
 
-async def nothing(_: str) -> bytes:
+async def fail_fetch(_: str) -> bytes:
     raise OSError("unexpected JWKS request")
 
 
-def process(world: World, *answers: Said) -> Process:
-    guard = Guard(parse(POLICY), Keys(nothing, world.clock), world.clock)
-    return Process(world, *answers, guard=guard)
+def make_process(world: World, *responses: FakeResponse) -> ProxyProcess:
+    authenticator = Authenticator(parse(POLICY), JwksCache(fail_fetch, world.clock), world.clock)
+    return ProxyProcess(world, *responses, authenticator=authenticator)
 
 
 def bearer(scope: str) -> str:
-    return f"Bearer {minted(scope, exp=END_S)}"
+    return f"Bearer {mint_token(scope, exp=EXPIRES_S)}"
 
 
-def test_a_token_that_allows_it_does_what_the_secret_does() -> None:
+def test_accepts_token_with_proxy_scope() -> None:
     async def main() -> None:
-        it = process(await started(), Said().end(), Said().end())
+        proxy = make_process(await start_node(), FakeResponse().end(), FakeResponse().end())
         for scope, status in (("proxy", 201), ("all:*", 403)):
-            made = await it.ask(ASK.replace(f"?secret={SECRET}", "") + f"\nauthorization: {bearer(scope)}")
-            assert made.status == status, shown(made)
-        assert (await it.ask(ASK)).status == 201, "the secret is still accepted"
+            response = await proxy.request(
+                CREATE_REQUEST.replace(f"?secret={SECRET}", "") + f"\nauthorization: {bearer(scope)}"
+            )
+            assert response.status == status, format_response(response)
+        assert (await proxy.request(CREATE_REQUEST)).status == 201, "the secret is still accepted"
 
     simulate(main)
 
 
-def test_below_a_route_the_token_is_the_proxys_and_the_other_header_the_servers() -> None:
+def test_passthrough_authenticates_with_proxy_authorization() -> None:
     async def main() -> None:
-        it = process(await started(), Said().say(b"x").end())
+        proxy = make_process(await start_node(), FakeResponse().emit(b"x").end())
         request = "GET /x/model/a\nauthorization: Bearer of-the-model\n"
-        assert (await it.ask(request)).status == 401
-        assert (await it.ask(f"{request}proxy-authorization: {bearer('read:*')}\n")).status == 403
-        assert (await it.ask(f"{request}proxy-authorization: {bearer('proxy')}\n")).status == 200
-        ((_, _, headers, _),) = it.servers.asked
+        assert (await proxy.request(request)).status == 401
+        assert (await proxy.request(f"{request}proxy-authorization: {bearer('read:*')}\n")).status == 403
+        assert (await proxy.request(f"{request}proxy-authorization: {bearer('proxy')}\n")).status == 200
+        ((_, _, headers, _),) = proxy.upstream.requests
         assert headers[b"authorization"] == b"Bearer of-the-model"
         assert b"proxy-authorization" not in headers
 

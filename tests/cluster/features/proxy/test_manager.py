@@ -5,11 +5,11 @@ import asyncio
 from durable_streams_cluster.common.errors import OutcomeUnknown, Unavailable
 from durable_streams_cluster.egress.client import UpstreamError, UpstreamTimeout
 from durable_streams_cluster.streams.commands import Append
-from tests.cluster.features.proxy.servers import Process, Said
+from tests.cluster.features.proxy.servers import FakeResponse, ProxyProcess
 from tests.support.asgi import Exchange
-from tests.support.virtual_time_node import settle, simulate, started
+from tests.support.virtual_time_node import settle, simulate, start_node
 
-WITHIN_S = 10
+DETECTION_TIMEOUT_S = 10
 """The maximum time from the death of a recording process until its readers are notified."""
 
 
@@ -17,18 +17,22 @@ def outcome(exchange: Exchange) -> tuple[bytes, bytes | None, bytes | None]:
     return exchange.body, exchange.header(b"upstream-outcome"), exchange.header(b"stream-closed")
 
 
-def test_each_way_to_end_is_told_apart() -> None:
+def test_reports_each_outcome() -> None:
     async def main() -> None:
-        broken, late, large = Said().say(b"some"), Said().say(b"some"), Said().say(b"12345", b"67890")
+        broken, timed_out, large = (
+            FakeResponse().emit(b"some"),
+            FakeResponse().emit(b"some"),
+            FakeResponse().emit(b"12345", b"67890"),
+        )
         broken.fail(UpstreamError("reset"))
-        late.fail(UpstreamTimeout("timed out"))
-        one = Process(await started(), broken, late, large, Said(204, {}).end(), max_bytes=7)
-        found = []
+        timed_out.fail(UpstreamTimeout("timed out"))
+        proxy = ProxyProcess(await start_node(), broken, timed_out, large, FakeResponse(204, {}).end(), max_bytes=7)
+        outcomes = []
         for _ in range(4):
-            url = await one.url()
+            url = await proxy.create_response()
             await asyncio.sleep(1)
-            found.append(outcome(await one.ask(f"GET {url}")))
-        assert found == [
+            outcomes.append(outcome(await proxy.request(f"GET {url}")))
+        assert outcomes == [
             (b"some", b"error", b"true"),
             (b"some", b"timeout", b"true"),
             (b"1234567", b"too-large", b"true"),
@@ -39,154 +43,154 @@ def test_each_way_to_end_is_told_apart() -> None:
     simulate(main)
 
 
-def test_readers_are_told_when_the_process_that_stores_it_dies() -> None:
+def test_live_read_ends_when_recorder_dies() -> None:
     async def main() -> None:
-        world = await started()
-        one, other = Process(world, Said().say(b"some")), Process(world, seed=2)
-        url = await one.url()
-        live = await other.begin(f"GET {url}&offset=-1&live=sse")
+        world = await start_node()
+        proxy, peer = ProxyProcess(world, FakeResponse().emit(b"some")), ProxyProcess(world, seed=2)
+        url = await proxy.create_response()
+        live = await peer.start_request(f"GET {url}&offset=-1&live=sse")
         await asyncio.sleep(30)  # The recorder is alive, so the response stays open.
         assert not live.done
-        await one.die()
-        async with asyncio.timeout(WITHIN_S):
+        await proxy.kill()
+        async with asyncio.timeout(DETECTION_TIMEOUT_S):
             await live.finish()
-        assert outcome(await other.ask(f"GET {url}")) == (b"some", b"error", b"true")
+        assert outcome(await peer.request(f"GET {url}")) == (b"some", b"error", b"true")
 
     simulate(main)
 
 
-def test_who_comes_later_is_told_at_once() -> None:
+def test_later_read_detects_dead_recorder() -> None:
     async def main() -> None:
-        world = await started()
-        one, other = Process(world, Said().say(b"some")), Process(world, seed=2)
-        url = await one.url()
+        world = await start_node()
+        proxy, peer = ProxyProcess(world, FakeResponse().emit(b"some")), ProxyProcess(world, seed=2)
+        url = await proxy.create_response()
         await settle()
-        await one.die()
+        await proxy.kill()
         await asyncio.sleep(3600)
-        assert outcome(await other.ask(f"GET {url}")) == (b"some", b"error", b"true")
+        assert outcome(await peer.request(f"GET {url}")) == (b"some", b"error", b"true")
 
     simulate(main)
 
 
-def test_a_body_is_closed_also_when_its_process_died_in_between() -> None:
+def test_closes_aborted_body_of_dead_recorder() -> None:
     """Regression: the outcome was already recorded, so no process ever closed the body."""
 
     async def main() -> None:
-        world = await started()
-        one, other = Process(world, Said().say(b"some")), Process(world, seed=2)
-        url = await one.url()
+        world = await start_node()
+        proxy, peer = ProxyProcess(world, FakeResponse().emit(b"some")), ProxyProcess(world, seed=2)
+        url = await proxy.create_response()
         await settle()
-        await one.die()
-        assert (await other.ask(f"PATCH {url}&action=abort")).status == 204
-        assert outcome(await other.ask(f"GET {url}"))[1:] == (b"aborted", None)
-        live = await other.begin(f"GET {url}&offset=-1&live=sse")
-        async with asyncio.timeout(WITHIN_S):
+        await proxy.kill()
+        assert (await peer.request(f"PATCH {url}&action=abort")).status == 204
+        assert outcome(await peer.request(f"GET {url}"))[1:] == (b"aborted", None)
+        live = await peer.start_request(f"GET {url}&offset=-1&live=sse")
+        async with asyncio.timeout(DETECTION_TIMEOUT_S):
             await live.finish()
-        assert outcome(await other.ask(f"GET {url}")) == (b"some", b"aborted", b"true")
+        assert outcome(await peer.request(f"GET {url}")) == (b"some", b"aborted", b"true")
 
     simulate(main)
 
 
-def test_any_process_ends_it() -> None:
+def test_any_process_can_abort() -> None:
     async def main() -> None:
-        world = await started()
-        answer = Said().say(b"some")
-        one, other = Process(world, answer), Process(world, seed=2)
-        url = await one.url()
+        world = await start_node()
+        upstream = FakeResponse().emit(b"some")
+        proxy, peer = ProxyProcess(world, upstream), ProxyProcess(world, seed=2)
+        url = await proxy.create_response()
         await settle()
-        assert (await other.ask(f"PATCH {url}&action=abort")).status == 204
+        assert (await peer.request(f"PATCH {url}&action=abort")).status == 204
         await settle()
-        assert answer.closed
-        assert outcome(await other.ask(f"GET {url}")) == (b"some", b"aborted", b"true")
+        assert upstream.closed
+        assert outcome(await peer.request(f"GET {url}")) == (b"some", b"aborted", b"true")
 
     simulate(main)
 
 
-def test_it_is_stored_once_whatever_the_cluster_answers() -> None:
+def test_records_exactly_once_despite_cluster_errors() -> None:
     async def main() -> None:
-        world = await started()
-        answer = Said()
-        one = Process(world, answer)
-        url = await one.url()
-        append, refusals = world.streams.append, [Unavailable("no leader"), OutcomeUnknown("timed out"), None] * 9
+        world = await start_node()
+        upstream = FakeResponse()
+        proxy = ProxyProcess(world, upstream)
+        url = await proxy.create_response()
+        append, failures = world.streams.append, [Unavailable("no leader"), OutcomeUnknown("timed out"), None] * 9
 
-        def failing(command: Append) -> object:
-            error = refusals.pop() if refusals else None
+        def flaky_append(command: Append) -> object:
+            error = failures.pop() if failures else None
             if error is None or isinstance(error, OutcomeUnknown):
                 stored = append(command)
                 if error is None:
                     return stored
             raise error
 
-        world.streams.append = failing  # type: ignore[method-assign, assignment]
-        for number in range(8):
-            answer.say(b"%d" % number)
+        world.streams.append = flaky_append  # type: ignore[method-assign, assignment]
+        for index in range(8):
+            upstream.emit(b"%d" % index)
             await asyncio.sleep(1)
-        answer.end()
+        upstream.end()
         await asyncio.sleep(10)
-        assert outcome(await one.ask(f"GET {url}")) == (b"01234567", b"complete", b"true")
+        assert outcome(await proxy.request(f"GET {url}")) == (b"01234567", b"complete", b"true")
 
     simulate(main)
 
 
-def test_who_is_held_dead_and_is_not_stops() -> None:
+def test_recorder_stops_after_losing_lease() -> None:
     async def main() -> None:
-        world = await started()
-        answer = Said().say(b"some")
-        one, other = Process(world, answer), Process(world, seed=2)
-        url = await one.url()
+        world = await start_node()
+        upstream = FakeResponse().emit(b"some")
+        proxy, peer = ProxyProcess(world, upstream), ProxyProcess(world, seed=2)
+        url = await proxy.create_response()
         read = world.streams.read
         await settle()
 
-        async def cut_off(*_: object, **__: object) -> None:
+        async def unavailable(*_: object, **__: object) -> None:
             raise Unavailable("no leader")
 
-        world.streams.read = cut_off  # type: ignore[method-assign, assignment]
-        await asyncio.sleep(WITHIN_S)  # The lease is not renewed and expires.
+        world.streams.read = unavailable  # type: ignore[method-assign, assignment]
+        await asyncio.sleep(DETECTION_TIMEOUT_S)  # The lease is not renewed and expires.
         world.streams.read = read  # type: ignore[method-assign]
-        assert outcome(await other.ask(f"GET {url}")) == (b"some", b"error", b"true")
-        answer.say(b"more")
+        assert outcome(await peer.request(f"GET {url}")) == (b"some", b"error", b"true")
+        upstream.emit(b"more")
         await asyncio.sleep(1)
-        assert answer.closed
-        assert outcome(await other.ask(f"GET {url}")) == (b"some", b"error", b"true")
+        assert upstream.closed
+        assert outcome(await peer.request(f"GET {url}")) == (b"some", b"error", b"true")
 
     simulate(main)
 
 
-def test_a_server_is_not_read_faster_than_it_is_stored() -> None:
+def test_applies_backpressure_to_upstream() -> None:
     async def main() -> None:
-        world = await started()
-        answer = Said()
-        one = Process(world, answer)
-        url = await one.url()
+        world = await start_node()
+        upstream = FakeResponse()
+        proxy = ProxyProcess(world, upstream)
+        url = await proxy.create_response()
         await settle()
         world.disk.hold = True
-        answer.say(*[b"x" * 10_000] * 100).end()
+        upstream.emit(*[b"x" * 10_000] * 100).end()
         await settle()
-        assert answer.taken < 20
+        assert upstream.chunks_read < 20
         world.disk.release()
         await asyncio.sleep(5)
-        assert outcome(await one.ask(f"GET {url}")) == (b"x" * 1_000_000, b"complete", b"true")
+        assert outcome(await proxy.request(f"GET {url}")) == (b"x" * 1_000_000, b"complete", b"true")
 
     simulate(main)
 
 
-def test_what_is_under_way_at_the_end_of_a_process_comes_to_its_end_or_says_so() -> None:
+def test_shutdown_completes_or_fails_responses_in_flight() -> None:
     async def main() -> None:
-        world = await started()
-        quick, slow = Said().say(b"some"), Said().say(b"some")
-        one, other = Process(world, quick, slow), Process(world, seed=2)
-        urls = [await one.url(), await one.url()]
-        one.app.drain()
-        finishing = asyncio.ensure_future(one.proxy.finish(10))
+        world = await start_node()
+        fast, slow = FakeResponse().emit(b"some"), FakeResponse().emit(b"some")
+        proxy, peer = ProxyProcess(world, fast, slow), ProxyProcess(world, seed=2)
+        urls = [await proxy.create_response(), await proxy.create_response()]
+        proxy.app.drain()
+        shutdown = asyncio.ensure_future(proxy.proxy.finish(10))
         await asyncio.sleep(5)
-        quick.say(b" more").end()
-        assert (await one.ask("POST /v1/proxy")).status == 401
+        fast.emit(b" more").end()
+        assert (await proxy.request("POST /v1/proxy")).status == 401
         await asyncio.sleep(4)
-        assert not finishing.done()
+        assert not shutdown.done()
         await asyncio.sleep(1)
-        assert finishing.done()
-        assert [outcome(await other.ask(f"GET {url}")) for url in urls] == [
+        assert shutdown.done()
+        assert [outcome(await peer.request(f"GET {url}")) for url in urls] == [
             (b"some more", b"complete", b"true"),
             (b"some", b"error", b"true"),
         ]
@@ -194,20 +198,20 @@ def test_what_is_under_way_at_the_end_of_a_process_comes_to_its_end_or_says_so()
     simulate(main)
 
 
-def test_a_look_at_an_old_answer_does_not_end_a_new_one() -> None:
+def test_expired_lease_is_not_cached() -> None:
     """Regression: an idle recorder was cached as dead, so the response that it started a second later was closed."""
 
     async def main() -> None:
-        world = await started()
-        fresh = Said().say(b"new ")
-        one, other = Process(world, Said().say(b"old").end(), fresh), Process(world, seed=2)
-        old = await one.url()
+        world = await start_node()
+        new_upstream = FakeResponse().emit(b"new ")
+        proxy, peer = ProxyProcess(world, FakeResponse().emit(b"old").end(), new_upstream), ProxyProcess(world, seed=2)
+        old = await proxy.create_response()
         await asyncio.sleep(10)
-        assert outcome(await other.ask(f"GET {old}")) == (b"old", b"complete", b"true")
-        new = await one.url()
-        await other.ask(f"GET {new}")
-        fresh.say(b"answer").end()
+        assert outcome(await peer.request(f"GET {old}")) == (b"old", b"complete", b"true")
+        new = await proxy.create_response()
+        await peer.request(f"GET {new}")
+        new_upstream.emit(b"answer").end()
         await asyncio.sleep(2)
-        assert outcome(await other.ask(f"GET {new}")) == (b"new answer", b"complete", b"true")
+        assert outcome(await peer.request(f"GET {new}")) == (b"new answer", b"complete", b"true")
 
     simulate(main)

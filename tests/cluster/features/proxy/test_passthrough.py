@@ -6,86 +6,92 @@ import pytest
 
 from durable_streams_cluster.common.errors import Unavailable
 from durable_streams_cluster.egress.client import UpstreamError
-from durable_streams_cluster.http_api.extensions import BrokenOff
-from tests.cluster.features.proxy.servers import Process, Said, where
+from durable_streams_cluster.http_api.extensions import ResponseAborted
+from tests.cluster.features.proxy.servers import FakeResponse, ProxyProcess, location_of
 from tests.support import asgi
-from tests.support.virtual_time_node import settle, simulate, started
+from tests.support.virtual_time_node import settle, simulate, start_node
 
 
-def test_who_asks_gets_the_answer_as_it_is_and_where_to_read_on() -> None:
+def test_forwards_response_and_adds_location() -> None:
     async def main() -> None:
-        answer = Said(200, {"content-type": "text/event-stream", "x-request-id": "7"}).say(b"one")
-        one = Process(await started(), answer)
-        live = await one.begin("POST /x/model/chat?a=b\nAuthorization: Bearer sk\n\n{}")
-        assert one.servers.asked == [("POST", "http://model/api/chat?a=b", {b"authorization": b"Bearer sk"}, b"{}")]
+        upstream = FakeResponse(200, {"content-type": "text/event-stream", "x-request-id": "7"}).emit(b"one")
+        proxy = ProxyProcess(await start_node(), upstream)
+        live = await proxy.start_request("POST /x/model/chat?a=b\nAuthorization: Bearer sk\n\n{}")
+        assert proxy.upstream.requests == [
+            ("POST", "http://model/api/chat?a=b", {b"authorization": b"Bearer sk"}, b"{}")
+        ]
         assert (live.status, live.body, live.header(b"x-request-id")) == (200, b"one", b"7")
         assert live.header(b"content-type") == b"text/event-stream"
-        answer.say(b"two").end()
+        upstream.emit(b"two").end()
         await live.finish()
         assert live.ended
         assert live.body == b"onetwo"
-        assert (await one.ask(f"GET {where(live)}")).body == b"onetwo"
+        assert (await proxy.request(f"GET {location_of(live)}")).body == b"onetwo"
 
     simulate(main)
 
 
-def test_who_leaves_stops_nothing() -> None:
+def test_recording_continues_after_client_disconnects() -> None:
     async def main() -> None:
-        answer = Said().say(b"one")
-        one = Process(await started(), answer)
-        live = await one.begin("POST /x/model/chat")
-        live.leave()
-        with pytest.raises(BrokenOff):
+        upstream = FakeResponse().emit(b"one")
+        proxy = ProxyProcess(await start_node(), upstream)
+        live = await proxy.start_request("POST /x/model/chat")
+        live.disconnect()
+        with pytest.raises(ResponseAborted):
             await live.finish()
-        answer.say(b"two").end()
+        upstream.emit(b"two").end()
         await asyncio.sleep(1)
-        read = await one.ask(f"GET {where(live)}")
+        read = await proxy.request(f"GET {location_of(live)}")
         assert (read.body, read.header(b"upstream-outcome")) == (b"onetwo", b"complete")
 
     simulate(main)
 
 
-def test_an_answer_that_breaks_off_does_not_look_whole() -> None:
+def test_upstream_failure_aborts_response() -> None:
     async def main() -> None:
-        stored, told = Said().say(b"one"), Said(500).say(b"one")
-        one = Process(await started(), stored, told)
-        for answer in (stored, told):
-            live = await one.begin("POST /x/model/chat")
-            answer.fail(UpstreamError("reset"))
-            with pytest.raises(BrokenOff):
+        recorded, unrecorded = FakeResponse().emit(b"one"), FakeResponse(500).emit(b"one")
+        proxy = ProxyProcess(await start_node(), recorded, unrecorded)
+        for upstream in (recorded, unrecorded):
+            live = await proxy.start_request("POST /x/model/chat")
+            upstream.fail(UpstreamError("reset"))
+            with pytest.raises(ResponseAborted):
                 await live.finish()
             assert (live.body, live.ended) == (b"one", False)
 
     simulate(main)
 
 
-def test_what_is_no_success_or_cannot_be_stored_is_handed_on() -> None:
+def test_forwards_responses_that_are_not_recorded() -> None:
     async def main() -> None:
-        world = await started()
-        failed, moved, paid = Said(429).say(b"slow"), Said(302, {"location": "/b"}), Said().say(b"paid")
-        one = Process(world, failed.end(), moved.end(), paid.end())
-        found = [await one.ask("GET /x/model/a") for _ in range(2)]
-        assert [(each.status, each.body) for each in found] == [(429, b"slow"), (302, b"")]
-        assert found[1].header(b"location") == b"/b"
+        world = await start_node()
+        failed, redirect, successful = (
+            FakeResponse(429).emit(b"slow"),
+            FakeResponse(302, {"location": "/b"}),
+            FakeResponse().emit(b"paid"),
+        )
+        proxy = ProxyProcess(world, failed.end(), redirect.end(), successful.end())
+        responses = [await proxy.request("GET /x/model/a") for _ in range(2)]
+        assert [(response.status, response.body) for response in responses] == [(429, b"slow"), (302, b"")]
+        assert responses[1].header(b"location") == b"/b"
 
-        def refuse(_: object) -> None:
+        def reject(_: object) -> None:
             raise Unavailable("no leader")
 
-        world.streams.create = refuse  # type: ignore[method-assign, assignment]
-        live = await one.ask("GET /x/model/a")
+        world.streams.create = reject  # type: ignore[method-assign, assignment]
+        live = await proxy.request("GET /x/model/a")
         assert (live.status, live.body, live.header(b"location")) == (200, b"paid", None)
 
     simulate(main)
 
 
-def test_a_location_of_its_own_stays() -> None:
+def test_keeps_upstream_location_header() -> None:
     async def main() -> None:
-        one = Process(await started(), Said(201, {"location": "/files/1"}).say(b"{}").end())
-        made = await one.ask("POST /x/model/files")
-        assert made.header(b"location") == b"/files/1"
-        url = made.header(b"content-location")
+        proxy = ProxyProcess(await start_node(), FakeResponse(201, {"location": "/files/1"}).emit(b"{}").end())
+        response = await proxy.request("POST /x/model/files")
+        assert response.header(b"location") == b"/files/1"
+        url = response.header(b"content-location")
         assert url is not None
-        assert (await one.ask(f"GET {url.decode().removeprefix('http://h')}")).body == b"{}"
+        assert (await proxy.request(f"GET {url.decode().removeprefix('http://h')}")).body == b"{}"
 
     simulate(main)
 
@@ -106,11 +112,11 @@ def test_a_location_of_its_own_stays() -> None:
         ("GET /x/model/a;..%25", "502"),
     ],
 )
-def test_a_route_leads_nowhere_else(request_: str, expected: str) -> None:
+def test_request_cannot_escape_route(request_: str, expected: str) -> None:
     async def main() -> None:
-        one = Process(await started(), UpstreamError("reached the upstream"))
-        assert asgi.shown(await one.ask(request_)).startswith(expected)
+        proxy = ProxyProcess(await start_node(), UpstreamError("reached the upstream"))
+        assert asgi.format_response(await proxy.request(request_)).startswith(expected)
         await settle()
-        assert all(url.startswith("http://model/api/") for _, url, _, _ in one.servers.asked)
+        assert all(url.startswith("http://model/api/") for _, url, _, _ in proxy.upstream.requests)
 
     simulate(main)

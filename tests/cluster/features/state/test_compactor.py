@@ -9,18 +9,18 @@ from typing import Any
 import pytest
 from msgspec.structs import replace
 
-from durable_streams_client.state.events import change
-from durable_streams_cluster.api.interface import From, OffsetGone, Page
+from durable_streams_client.state.events import build_change
+from durable_streams_cluster.api.interface import OffsetGone, OffsetSentinel, Page
 from durable_streams_cluster.api.validation import BadRequest
 from durable_streams_cluster.common.errors import Overloaded, StorageError, StorageFull
 from durable_streams_cluster.common.limits import Limits
 from durable_streams_cluster.config.prefix_policies import parse_policies
 from durable_streams_cluster.features.state import compactor
-from durable_streams_cluster.features.state.materialize import Folded
+from durable_streams_cluster.features.state.materialize import MaterializedRows
 from durable_streams_cluster.features.state.wiring import validate_events
 from durable_streams_cluster.replica.replica import Replica
 from durable_streams_cluster.service import local, prefix_rewriter, scan
-from durable_streams_cluster.storage.kv import Family
+from durable_streams_cluster.storage.kv import ColumnFamily
 from durable_streams_cluster.streams import retention
 from durable_streams_cluster.streams.commands import Append, Delete, Fork
 from durable_streams_cluster.streams.compaction import TOMBSTONE_RETENTION_MS
@@ -39,29 +39,29 @@ class StateWorld(World):
     def __init__(self, policy: str) -> None:
         super().__init__(StallingKv(), Limits(), SimulatedClock(5_000))
         policies = parse_policies(policy)
-        self.streams = local.LocalStreams(
-            self.driver.group, self.limits, policies=policies, guard=None, validators=[validate_events]
+        self.streams = local.LocalStreamService(
+            self.driver.group, self.limits, policies=policies, authenticator=None, validators=[validate_events]
         )
-        self.compactor = compactor.Compaction(self.driver.group, policies)
+        self.compactor = compactor.StateCompactor(self.driver.group, policies)
 
 
-def play(main: Callable[[StateWorld], Awaitable[None]], policy: str = "rooms/ compact-state=2KiB") -> None:
+def run_scenario(main: Callable[[StateWorld], Awaitable[None]], policy: str = "rooms/ compact-state=2KiB") -> None:
     async def run() -> None:
         world = StateWorld(policy)
-        await world.driver.start(world.streams.lifetimes)
+        await world.driver.start(world.streams.expiry)
         await world.streams.create(replace(create(PATH), content_type=JSON))
         await main(world)
 
     simulate(run)
 
 
-def appended(body: bytes) -> Append:
+def json_append(body: bytes) -> Append:
     return replace(append(PATH, body), content_type=JSON)
 
 
 async def write(world: StateWorld, *events: Any) -> Offset:
     body = ",".join(map(json.dumps, events)).encode()
-    outcome = await world.streams.append(appended(body))
+    outcome = await world.streams.append(json_append(body))
     assert isinstance(outcome, Appended)
     return outcome.next_offset
 
@@ -69,175 +69,175 @@ async def write(world: StateWorld, *events: Any) -> Offset:
 async def compact(world: StateWorld, after_s: float = 61) -> StreamMeta:
     """Advance the clock by ``after_s``, run the compactor once, and return the stream's metadata."""
     await asyncio.sleep(after_s)
-    await world.compactor.round()
-    found = world.streams.lifetimes.here(PATH)
-    assert isinstance(found, tuple)
-    return found[1]
+    await world.compactor.run_once()
+    stream = world.streams.expiry.lookup_local(PATH)
+    assert isinstance(stream, tuple)
+    return stream[1]
 
 
-async def read(world: StateWorld, at: Offset | From = From.START) -> tuple[dict[str, Any], int]:
+async def read(world: StateWorld, at: Offset | OffsetSentinel = OffsetSentinel.START) -> tuple[dict[str, Any], int]:
     """Return the materialized rows and the number of bytes read."""
-    folded, size = Folded(), 0
+    rows, size = MaterializedRows(), 0
     while True:
         page = await world.streams.read(PATH, at, 500)
         assert isinstance(page, Page)
         for body in page.bodies:
             size += len(body)
-            for _ in folded.take(body):
+            for _ in rows.apply(body):
                 pass
         at = page.next
         if page.up_to_date:
-            return {each["key"]: each["value"] for each in map(json.loads, folded.events())}, size
+            return {event["key"]: event["value"] for event in map(json.loads, rows.events())}, size
 
 
-def keys_of(world: StateWorld) -> int:
+def count_records(world: StateWorld) -> int:
     """Return the number of records in the store."""
-    return sum(key[15:16] == b"R" for key, _ in world.kv.scan(Family.DATA, b"S", b"T"))
+    return sum(key[15:16] == b"R" for key, _ in world.kv.scan(ColumnFamily.DATA, b"S", b"T"))
 
 
 async def fill(world: StateWorld, count: int = 200) -> list[Offset]:
     """Append ``count`` upserts that cycle through five rows."""
-    return [await write(world, change("upsert", "t", str(n % 5), {"n": n, "x": "x" * 50})) for n in range(count)]
+    return [await write(world, build_change("upsert", "t", str(n % 5), {"n": n, "x": "x" * 50})) for n in range(count)]
 
 
-def test_what_changed_since_is_left_out_and_all_go_on_from_where_they_are() -> None:
+def test_drops_superseded_events_and_keeps_offsets_valid() -> None:
     async def main(world: StateWorld) -> None:
         offsets = await fill(world)
-        truth, before = await read(world)
+        expected, before = await read(world)
         meta = await compact(world)
-        assert meta.base is not None
-        assert meta.base.upto == offsets[-2].position, "the last append is never compacted"
-        assert (await read(world)) == (truth, meta.stored)
-        assert meta.stored < 6 * 150 < before
-        assert keys_of(world) == 6
+        assert meta.compacted_prefix is not None
+        assert meta.compacted_prefix.upto == offsets[-2].position, "the last append is never compacted"
+        assert (await read(world)) == (expected, meta.stored_bytes)
+        assert meta.stored_bytes < 6 * 150 < before
+        assert count_records(world) == 6
         for number, offset in enumerate(offsets):
-            rest = (await read(world, offset))[0]
-            assert rest == {key: value for key, value in truth.items() if value["n"] > number}
+            remaining_rows = (await read(world, offset))[0]
+            assert remaining_rows == {key: value for key, value in expected.items() if value["n"] > number}
 
-    play(main)
+    run_scenario(main)
 
 
-def test_it_is_done_again_when_there_is_as_much_new(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_compacts_again_after_enough_new_data(monkeypatch: pytest.MonkeyPatch) -> None:
     async def main(world: StateWorld) -> None:
         monkeypatch.setattr(prefix_rewriter, "PART_APPENDS", 2)
         await fill(world)
         first = await compact(world)
         assert await compact(world) == first, "there is no new data"
         await fill(world, 10)
-        assert (await compact(world)).base == first.base, "the new data is below the threshold"
+        assert (await compact(world)).compacted_prefix == first.compacted_prefix, "the new data is below the threshold"
         await fill(world, 50)
-        truth, _ = await read(world)
+        expected, _ = await read(world)
         second = await compact(world)
-        assert second.base is not None
-        assert second.base != first.base
+        assert second.compacted_prefix is not None
+        assert second.compacted_prefix != first.compacted_prefix
         assert second.draft is None
-        assert (await read(world)) == (truth, second.stored)
-        assert keys_of(world) == 6
+        assert (await read(world)) == (expected, second.stored_bytes)
+        assert count_records(world) == 6
 
-    play(main)
+    run_scenario(main)
 
 
-def test_what_is_younger_than_a_minute_is_left_alone() -> None:
+def test_keeps_events_younger_than_one_minute() -> None:
     async def main(world: StateWorld) -> None:
         await fill(world)
-        assert (await compact(world, after_s=50)).base is None
+        assert (await compact(world, after_s=50)).compacted_prefix is None
         await fill(world, 20)
         meta = await compact(world, after_s=15)
-        assert meta.base is not None
-        assert keys_of(world) == 5 + 20
+        assert meta.compacted_prefix is not None
+        assert count_records(world) == 5 + 20
 
-    play(main)
+    run_scenario(main)
 
 
-def test_a_deletion_is_forgotten_after_a_day() -> None:
+def test_drops_deletion_after_one_day() -> None:
     async def main(world: StateWorld) -> None:
-        offsets = [await write(world, change("insert", "t", "gone", {}))]
-        offsets += [await write(world, change("delete", "t", "gone")), *await fill(world)]
+        offsets = [await write(world, build_change("insert", "t", "gone", {}))]
+        offsets += [await write(world, build_change("delete", "t", "gone")), *await fill(world)]
         await compact(world)
         await fill(world)
         assert b'"gone"' in await content(world, PATH), "a reader may still resume from before the deletion"
         await compact(world, TOMBSTONE_RETENTION_MS / 1000)
         assert b'"gone"' not in await content(world, PATH)
-        begins = (await world.streams.head(PATH)).first_offset  # type: ignore[union-attr]
-        assert await world.streams.read(PATH, offsets[0]) == OffsetGone(begins)
-        assert (await read(world, begins))[0] == (await read(world))[0]
+        first_offset = (await world.streams.head(PATH)).first_offset  # type: ignore[union-attr]
+        assert await world.streams.read(PATH, offsets[0]) == OffsetGone(first_offset)
+        assert (await read(world, first_offset))[0] == (await read(world))[0]
         assert len((await read(world))[0]) == 5
 
-    play(main)
+    run_scenario(main)
 
 
 @pytest.mark.parametrize("first_operation", ["insert", "delete"])
-def test_rows_that_come_and_go_leave_nothing_behind(first_operation: str) -> None:
+def test_deleted_rows_do_not_accumulate(first_operation: str) -> None:
     async def main(world: StateWorld) -> None:
-        await write(world, change(first_operation, "t", "1", {}))  # type: ignore[arg-type]
+        await write(world, build_change(first_operation, "t", "1", {}))  # type: ignore[arg-type]
         await fill(world, 30)
         await compact(world)
-        left = []
+        deletion_counts = []
         for day in range(6):
             for number in range(40):
-                await write(world, change("insert", "t", f"{day} {number}", {"x": "x" * 50}))
-                await write(world, change("delete", "t", f"{day} {number}"))
+                await write(world, build_change("insert", "t", f"{day} {number}", {"x": "x" * 50}))
+                await write(world, build_change("delete", "t", f"{day} {number}"))
             await fill(world, 5)
             await compact(world, TOMBSTONE_RETENTION_MS / 1000 + 100)
-            left.append((await content(world, PATH)).count(b'"delete"'))
-        assert max(left) <= 80, "at most two days of deletions are kept"
+            deletion_counts.append((await content(world, PATH)).count(b'"delete"'))
+        assert max(deletion_counts) <= 80, "at most two days of deletions are kept"
         assert len((await read(world))[0]) == 5
 
-    play(main)
+    run_scenario(main)
 
 
-def test_a_store_that_cannot_be_read_ends_the_node(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_storage_error_propagates(monkeypatch: pytest.MonkeyPatch) -> None:
     async def main(world: StateWorld) -> None:
         await fill(world)
 
-        def broken(*_: object) -> None:
+        def fail_read(*_: object) -> None:
             raise StorageError("a block is corrupt")
 
-        monkeypatch.setattr(scan.read, "records", broken)
+        monkeypatch.setattr(scan.read, "records", fail_read)
         await asyncio.sleep(61)
         with pytest.raises(StorageError):
-            await world.compactor.round()
+            await world.compactor.run_once()
 
-    play(main)
+    run_scenario(main)
 
 
-def test_a_few_rows_are_learned_at_a_time(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_small_index_budget_preserves_rows(monkeypatch: pytest.MonkeyPatch) -> None:
     async def main(world: StateWorld) -> None:
         monkeypatch.setattr(compactor, "MAX_INDEX_BYTES", 20_000)
         for number in range(100):
-            await write(world, change("insert", "t", str(number), {"x": "x" * 50}))
-        truth, _ = await read(world)
+            await write(world, build_change("insert", "t", str(number), {"x": "x" * 50}))
+        expected, _ = await read(world)
         meta = await compact(world)
-        assert meta.base is not None
-        assert keys_of(world) == 100
-        assert (await read(world))[0] == truth
+        assert meta.compacted_prefix is not None
+        assert count_records(world) == 100
+        assert (await read(world))[0] == expected
 
-    play(main)
+    run_scenario(main)
 
 
-def test_what_is_no_event_stays() -> None:
+def test_keeps_non_event_messages() -> None:
     async def main(world: StateWorld) -> None:
-        await write(world, {"say": "hi"}, change("upsert", "t", "1", {"n": 0, "x": ""}))
+        await write(world, {"say": "hi"}, build_change("upsert", "t", "1", {"n": 0, "x": ""}))
         await fill(world)
         await compact(world)
         assert (await content(world, PATH)).startswith(b'{"say": "hi"}{"type"')
 
-    play(main)
+    run_scenario(main)
 
 
 @pytest.mark.parametrize("interference", ["delete", "fork", "leadership lost", "disk full"])
-def test_whoever_changes_the_stream_meanwhile_ends_it(
+def test_interference_aborts_compaction(
     interference: str, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     async def main(world: StateWorld) -> None:
         monkeypatch.setattr(prefix_rewriter, "PART_APPENDS", 1)
         await fill(world)
-        truth, _ = await read(world)
-        propose, seen = world.driver.group.propose, list[Any]()
+        expected, _ = await read(world)
+        propose, proposals = world.driver.group.propose, list[Any]()
 
-        def meddling(command: Any, size: int) -> Any:
-            seen.append(command)
-            if len(seen) == 3:
+        def propose_with_interference(command: Any, size: int) -> Any:
+            proposals.append(command)
+            if len(proposals) == 3:
                 match interference:
                     case "delete":
                         propose(Delete(PATH), 1)
@@ -249,134 +249,134 @@ def test_whoever_changes_the_stream_meanwhile_ends_it(
                         raise StorageFull("the disk is almost full")
             return propose(command, size)
 
-        monkeypatch.setattr(world.driver.group, "propose", meddling)
+        monkeypatch.setattr(world.driver.group, "propose", propose_with_interference)
         with caplog.at_level(logging.INFO):
             await asyncio.sleep(61)
-            await world.compactor.round()
+            await world.compactor.run_once()
         monkeypatch.undo()
         aborted = [record for record in caplog.records if record.message == "state compaction aborted"]
         assert [vars(record)["fields"]["path"] for record in aborted] == [PATH]
         if interference == "delete":
-            assert keys_of(world) == 0
+            assert count_records(world) == 0
             return
-        assert (await read(world))[0] == truth
+        assert (await read(world))[0] == expected
         assert (await compact(world)).draft is None, "the unfinished compaction is discarded"
-        assert keys_of(world) == (200 if interference == "fork" else 6)
+        assert count_records(world) == (200 if interference == "fork" else 6)
 
-    play(main)
+    run_scenario(main)
 
 
-def test_a_busy_node_is_asked_again(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_retries_proposal_when_overloaded(monkeypatch: pytest.MonkeyPatch) -> None:
     async def main(world: StateWorld) -> None:
         await fill(world)
-        propose, refused = world.driver.group.propose, [3]
+        propose, rejections_left = world.driver.group.propose, [3]
 
-        def busy(command: Any, size: int) -> Any:
-            if refused[0]:
-                refused[0] -= 1
+        def propose_when_overloaded(command: Any, size: int) -> Any:
+            if rejections_left[0]:
+                rejections_left[0] -= 1
                 raise Overloaded("too many writes in flight")
             return propose(command, size)
 
-        monkeypatch.setattr(world.driver.group, "propose", busy)
-        assert (await compact(world)).base is not None
+        monkeypatch.setattr(world.driver.group, "propose", propose_when_overloaded)
+        assert (await compact(world)).compacted_prefix is not None
 
-    play(main)
+    run_scenario(main)
 
 
-DIGITS = "1" * 5000
+HUGE_NUMBER = "1" * 5000
 """A number that exceeds Python's limit for converting a string to an integer."""
 
 
 @pytest.mark.parametrize(
     "unusual",
     [
-        f'{{"type":"t","key":"odd","value":{DIGITS},"headers":{{"operation":"upsert"}}}}',
-        f'{{"type":"t","key":"odd","value":[{DIGITS}],"headers":{{"operation":"upsert"}}}}',
-        f'{{"type":"t","key":"odd","value":{{"a":{DIGITS},"b":"\\ud83d"}},"headers":{{"operation":"upsert"}}}}',
+        f'{{"type":"t","key":"odd","value":{HUGE_NUMBER},"headers":{{"operation":"upsert"}}}}',
+        f'{{"type":"t","key":"odd","value":[{HUGE_NUMBER}],"headers":{{"operation":"upsert"}}}}',
+        f'{{"type":"t","key":"odd","value":{{"a":{HUGE_NUMBER},"b":"\\ud83d"}},"headers":{{"operation":"upsert"}}}}',
         f'{{"type":"t","key":"odd","value":{"[" * 900}{"]" * 900},"headers":{{"operation":"upsert"}}}}',
         '{"type":"t","key":"odd","value":{},"headers":{"operation":"upsert","control":"reset"}}',
         '{"type":"","key":"t0","headers":{"operation":"delete"}},{"type":"t","key":"","headers":{"operation":"delete"}}',
         ",".join(["1"] * 100_000),
     ],
 )
-def test_whatever_is_in_a_stream_its_rows_stay(unusual: str) -> None:
+def test_unusual_messages_preserve_rows(unusual: str) -> None:
     async def main(world: StateWorld) -> None:
         await fill(world)
-        assert isinstance(await world.streams.append(appended(unusual.encode())), Appended)
+        assert isinstance(await world.streams.append(json_append(unusual.encode())), Appended)
         await fill(world)
-        page = await world.streams.read(PATH, From.START)
+        page = await world.streams.read(PATH, OffsetSentinel.START)
         assert isinstance(page, Page)
-        assert (await compact(world)).base is not None
-        assert world.compactor.puzzled == 0
-        after = await world.streams.read(PATH, From.START)
+        assert (await compact(world)).compacted_prefix is not None
+        assert world.compactor.unexpected_errors == 0
+        after = await world.streams.read(PATH, OffsetSentinel.START)
         assert isinstance(after, Page)
         assert after.size < page.size
-        assert rows_of(after) == rows_of(page)
+        assert materialize_page(after) == materialize_page(page)
 
-    play(main)
+    run_scenario(main)
 
 
-def rows_of(page: Page) -> dict[bytes, bytes]:
-    folded = Folded()
+def materialize_page(page: Page) -> dict[bytes, bytes]:
+    rows = MaterializedRows()
     for body in page.bodies:
-        for _ in folded.take(body):
+        for _ in rows.apply(body):
             pass
-    return {event[:30]: event for event in folded.events()}
+    return {event[:30]: event for event in rows.events()}
 
 
 @pytest.mark.parametrize(
     "policy", ["* compact-state=2KiB, rooms/ event-offsets=off", "rooms/ compact-state=4MiB, rooms/1 ttl=1d"]
 )
-def test_the_longest_prefix_decides_alone(policy: str) -> None:
+def test_only_longest_prefix_policy_applies(policy: str) -> None:
     async def main(world: StateWorld) -> None:
-        assert (await compact(world)).base is None, "the stream is empty"
+        assert (await compact(world)).compacted_prefix is None, "the stream is empty"
         await fill(world)
-        assert (await compact(world)).base is None
+        assert (await compact(world)).compacted_prefix is None
 
-    play(main, policy)
+    run_scenario(main, policy)
 
 
-def test_a_fork_of_it_is_trimmed_and_read_like_others(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_fork_of_compacted_stream_can_be_read_and_trimmed(monkeypatch: pytest.MonkeyPatch) -> None:
     async def main(world: StateWorld) -> None:
         await fill(world)
         await compact(world)
         await fill(world)
         await world.streams.create(replace(create("forks/1", fork=Fork(PATH, None, 0)), content_type=JSON))
-        monkeypatch.setattr(local, "FIRST_RECORDS", 1)
-        reading = asyncio.ensure_future(world.streams.read("forks/1", From.START))
+        monkeypatch.setattr(local, "FIRST_SLICE_RECORDS", 1)
+        reading = asyncio.ensure_future(world.streams.read("forks/1", OffsetSentinel.START))
         await asyncio.sleep(0)
         page = await reading
         assert isinstance(page, Page)
         assert len(page.bodies) == 6 + 200
         await asyncio.sleep(61)
-        await world.streams.retention.round()
+        await world.streams.retention.run_round()
         assert (await world.streams.head("forks/1")).first_offset == page.next  # type: ignore[union-attr]
-        reading = asyncio.ensure_future(world.streams.read(PATH, From.START))
+        reading = asyncio.ensure_future(world.streams.read(PATH, OffsetSentinel.START))
         await asyncio.sleep(0)
         await asyncio.gather(
             world.driver.group.propose(Delete("forks/1"), 1), world.driver.group.propose(Delete(PATH), 1)
         )
         assert isinstance(await reading, Page), "a read in flight completes despite the deletion"
 
-    play(main, "rooms/ compact-state=2KiB, forks/ retain-age=60s")
+    run_scenario(main, "rooms/ compact-state=2KiB, forks/ retain-age=60s")
 
 
-def test_what_does_not_grow_is_not_looked_at_again(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_skips_stream_until_it_grows(monkeypatch: pytest.MonkeyPatch) -> None:
     async def main(world: StateWorld) -> None:
-        await write(world, change("insert", "t", "1", {"x": "x" * 5000}))
+        await write(world, build_change("insert", "t", "1", {"x": "x" * 5000}))
         await compact(world)
-        monkeypatch.setattr(retention, "cut_by_age", None)
-        assert (await compact(world)).base is None
+        monkeypatch.setattr(retention, "trim_position_by_age", None)
+        assert (await compact(world)).compacted_prefix is None
 
-    play(main)
+    run_scenario(main)
 
 
-def test_other_streams_are_left_alone() -> None:
+def test_ignores_streams_without_policy() -> None:
     async def main(world: StateWorld) -> None:
         await fill(world)
-        assert (await compact(world)).base is None
+        assert (await compact(world)).compacted_prefix is None
 
-    play(main, "halls/ compact-state=2KiB")
+    run_scenario(main, "halls/ compact-state=2KiB")
 
 
 @pytest.mark.parametrize(
@@ -394,35 +394,37 @@ def test_other_streams_are_left_alone() -> None:
         ({"headers": {"operation": None, "control": "reset"}}, "at `$[1].headers.operation`"),
     ],
 )
-def test_a_stream_may_take_events_only(event: Any, message: str) -> None:
+def test_validation_policy_rejects_invalid_events(event: Any, message: str) -> None:
     async def main(world: StateWorld) -> None:
-        good = change("insert", "t", "1", {}, headers={"txid": "x", "more": 1})
-        before = await write(world, good, {"headers": {"control": "reset"}})
-        with pytest.raises(BadRequest) as refused:
-            await write(world, good, event)
-        assert message in str(refused.value)
+        valid_event = build_change("insert", "t", "1", {}, headers={"txid": "x", "more": 1})
+        before = await write(world, valid_event, {"headers": {"control": "reset"}})
+        with pytest.raises(BadRequest) as caught:
+            await write(world, valid_event, event)
+        assert message in str(caught.value)
         assert (await world.streams.head(PATH)).next_offset == before  # type: ignore[union-attr]
         await world.streams.create(create("rooms/text"))
         assert isinstance(await world.streams.append(append("rooms/text", b"anything")), Appended)
 
-    play(main, "rooms/ validate-state-events=on")
+    run_scenario(main, "rooms/ validate-state-events=on")
 
 
-def test_a_stream_that_is_forked_and_deleted_meanwhile() -> None:
+def test_tolerates_concurrent_fork_and_delete() -> None:
     async def main(world: StateWorld) -> None:
-        for turns in (0, 1, 2, 3, 5, 8, 12, 20, 40):
-            path = f"rooms/{turns + 2}"
+        for iterations in (0, 1, 2, 3, 5, 8, 12, 20, 40):
+            path = f"rooms/{iterations + 2}"
             await world.streams.create(replace(create(path), content_type=JSON))
             for number in range(60):
-                event = json.dumps(change("upsert", "t", f"{number % 3}", "x" * 3_000)).encode()
+                event = json.dumps(build_change("upsert", "t", f"{number % 3}", "x" * 3_000)).encode()
                 await world.streams.append(replace(append(path, event), content_type=JSON))
             await asyncio.sleep(61)
-            compacting = asyncio.ensure_future(world.compactor.round())
-            for _ in range(turns):
+            compacting = asyncio.ensure_future(world.compactor.run_once())
+            for _ in range(iterations):
                 await asyncio.sleep(0)
-            await world.streams.create(replace(create(f"fork/{turns}"), content_type=None, fork=Fork(path, START, 0)))
+            await world.streams.create(
+                replace(create(f"fork/{iterations}"), content_type=None, fork=Fork(path, START, 0))
+            )
             await world.streams.delete(Delete(path))
             await compacting
-        assert world.compactor.puzzled == 0
+        assert world.compactor.unexpected_errors == 0
 
-    play(main)
+    run_scenario(main)

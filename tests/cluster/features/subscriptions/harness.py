@@ -9,76 +9,76 @@ from random import Random
 from typing import Any
 
 from durable_streams_client.types import OnBehalfOf
-from durable_streams_cluster.api.interface import Described, From, Page
-from durable_streams_cluster.auth.principal import ANYONE
-from durable_streams_cluster.features.subscriptions.dispatcher import Answered
+from durable_streams_cluster.api.interface import OffsetSentinel, Page, StreamInfo
+from durable_streams_cluster.auth.principal import UNRESTRICTED_PRINCIPAL
+from durable_streams_cluster.features.subscriptions.dispatcher import WebhookResponse
 from durable_streams_cluster.features.subscriptions.routes import JsonHandler, Operation, Route, RoutedRequest
 from durable_streams_cluster.features.subscriptions.signing import Key, Keyring
-from durable_streams_cluster.features.subscriptions.wiring import Subscribing
+from durable_streams_cluster.features.subscriptions.wiring import SubscriptionComponents
 from durable_streams_cluster.streams.commands import Append, Create
-from tests.support.virtual_time_node import World, simulate, started
+from tests.support.virtual_time_node import World, simulate, start_node
 
-URL = "http://node.test/v1/stream"
-HOOK = "https://worker.test/hook"
+BASE_URL = "http://node.test/v1/stream"
+WEBHOOK_URL = "https://worker.test/hook"
 JSON = "application/json"
 
 
-class _Hook:
+class _FakeSender:
     """Webhook sender that allows only ``WEBHOOK_URL`` and passes requests to the harness."""
 
-    def __init__(self, office: "Office") -> None:
-        self.ask = office.ask_hook
+    def __init__(self, node: "SubscriptionNode") -> None:
+        self.post = node.receive_webhook
 
-    def may_ask(self, url: str) -> bool:
-        return url == HOOK
+    def is_allowed(self, url: str) -> bool:
+        return url == WEBHOOK_URL
 
-    def host_of(self, url: str) -> str:
+    def normalized_host(self, url: str) -> str:
         return "worker.test"
 
 
-def routed(
+def make_request(
     operation: Operation, name: str = "sub", body: object = None, token: str = "", *, key: str = "", **principal: Any
 ) -> RoutedRequest:
     """Build a request. ``principal`` may contain ``scopes``, which default to all, and an ``owner``."""
     return RoutedRequest(
         route=Route(operation, name),
         body=json.dumps(body).encode() if body is not None else b"",
-        principal=OnBehalfOf(principal.get("scopes", ANYONE.grants.texts), principal.get("owner")),
+        principal=OnBehalfOf(principal.get("scopes", UNRESTRICTED_PRINCIPAL.scopes.texts), principal.get("owner")),
         worker_token=token,
-        base_url=URL,
+        base_url=BASE_URL,
         idempotency_key=key,
     )
 
 
-class Office:
+class SubscriptionNode:
     """A node with the subscriptions feature, and a fake webhook whose response the test controls."""
 
     def __init__(self, world: World, seed: int = 1) -> None:
         self.world = world
-        self.hooks: list[tuple[str, dict[str, str], dict[str, Any]]] = []
+        self.deliveries: list[tuple[str, dict[str, str], dict[str, Any]]] = []
         """URL, headers and decoded body of each request that the webhook received."""
-        self.answer: Callable[[dict[str, Any]], Awaitable[Answered]] = done
-        self._asked = count(100 * seed)
-        given = _Hook(self), world.limits, world.clock, Random(seed), world.metrics
-        subscribing = Subscribing(world.driver.group, world.streams, *given)
-        self.subscribed, self.api = subscribing.subscribed, subscribing.api
+        self.webhook_handler: Callable[[dict[str, Any]], Awaitable[WebhookResponse]] = respond_done
+        self._request_ids = count(100 * seed)
+        dependencies = _FakeSender(self), world.limits, world.clock, Random(seed), world.metrics
+        components = SubscriptionComponents(world.driver.group, world.streams, *dependencies)
+        self.index, self.api = components.index, components.api
         self.handler = JsonHandler(self.api, world.limits.max_path_bytes)
-        self.running = [asyncio.ensure_future(chore()) for chore in subscribing.chores]
+        self.tasks = [asyncio.ensure_future(task()) for task in components.tasks]
 
-    def end(self) -> None:
-        for each in self.running:
-            each.cancel()
+    def stop(self) -> None:
+        for task in self.tasks:
+            task.cancel()
 
-    async def ask_hook(self, url: str, headers: dict[str, str], body: bytes) -> Answered:
-        told = json.loads(body)
-        self.hooks.append((url, headers, told))
-        return await self.answer(told)
+    async def receive_webhook(self, url: str, headers: dict[str, str], body: bytes) -> WebhookResponse:
+        payload = json.loads(body)
+        self.deliveries.append((url, headers, payload))
+        return await self.webhook_handler(payload)
 
-    async def ask(
+    async def request(
         self, operation: Any, name: str = "sub", body: Any = None, token: str = "", **principal: Any
     ) -> tuple[int, Any]:
         """Send a request as the HTTP routes would. An unlink sends one request for each of ``body["streams"]``."""
-        request = routed(operation, name, body, token, key=f"{next(self._asked)}", **principal)
+        request = make_request(operation, name, body, token, key=f"{next(self._request_ids)}", **principal)
         for stream in body["streams"] if operation == "unlink" else [""]:
             status, response = await self.handler.handle(replace(request, route=Route(operation, name, stream)))
             if status >= 300:
@@ -86,62 +86,62 @@ class Office:
         return status, json.loads(response) if response else None
 
     async def claim(self, worker: str = "Ada", name: str = "sub") -> Any:
-        status, told = await self.ask("claim", name, {"worker": worker})
-        assert status == 200, told
-        return told
+        status, response = await self.request("claim", name, {"worker": worker})
+        assert status == 200, response
+        return response
 
-    async def report(self, claimed: Any, *, done: bool = True, acks: Any = None, operation: str = "ack") -> Any:
+    async def ack(self, grant: Any, *, done: bool = True, acks: Any = None, operation: str = "ack") -> Any:
         if acks is None:
-            acks = [{"stream": each["path"], "offset": each["tail_offset"]} for each in claimed["streams"]]
-        given = {"wake_id": claimed["wake_id"], "generation": claimed["generation"], "acks": acks, "done": done}
-        token = claimed.get("token") or claimed["callback_token"]
-        return await self.ask(operation, body=given, token=token)
+            acks = [{"stream": stream["path"], "offset": stream["tail_offset"]} for stream in grant["streams"]]
+        body = {"wake_id": grant["wake_id"], "generation": grant["generation"], "acks": acks, "done": done}
+        token = grant.get("token") or grant["callback_token"]
+        return await self.request(operation, body=body, token=token)
 
     async def write(self, path: str, *messages: int) -> None:
         """Create the stream if necessary, and append each message separately."""
         await self.world.streams.create(Create(path, JSON, None, None, False, b"", None))
-        for each in messages:
-            await self.world.streams.append(Append(path, JSON, b"%d" % each, False, None, None))
+        for message in messages:
+            await self.world.streams.append(Append(path, JSON, b"%d" % message, False, None, None))
 
-    async def events(self, path: str = "wake") -> list[Any]:
-        page = await self.world.streams.read(path, From.START)
+    async def wake_events(self, path: str = "wake") -> list[Any]:
+        page = await self.world.streams.read(path, OffsetSentinel.START)
         assert isinstance(page, Page)
         return list(json.loads(page.content))
 
-    async def key(self) -> Key:
+    async def signing_key(self) -> Key:
         """Return the key that currently signs worker tokens."""
         return await Keyring(self.world.streams, self.world.clock.wall_ms, Random(9).randbytes).current()
 
     async def tail(self, path: str) -> str:
-        found = await self.world.streams.head(path)
-        assert isinstance(found, Described)
-        return str(found.next_offset)
+        info = await self.world.streams.head(path)
+        assert isinstance(info, StreamInfo)
+        return str(info.next_offset)
 
-    async def acked(self, name: str = "sub") -> dict[str, str]:
-        _, told = await self.ask("read", name)
-        return {each["path"]: each["acked_offset"] for each in told["streams"]}
-
-
-async def done(_: dict[str, Any]) -> Answered:
-    return Answered(200, b'{"done": true}')
+    async def acked_offsets(self, name: str = "sub") -> dict[str, str]:
+        _, response = await self.request("read", name)
+        return {stream["path"]: stream["acked_offset"] for stream in response["streams"]}
 
 
-async def taken(_: dict[str, Any]) -> Answered:
-    return Answered(202, b"")
+async def respond_done(_: dict[str, Any]) -> WebhookResponse:
+    return WebhookResponse(200, b'{"done": true}')
 
 
-def play(main: Callable[[Office], Awaitable[None]]) -> None:
+async def respond_accepted(_: dict[str, Any]) -> WebhookResponse:
+    return WebhookResponse(202, b"")
+
+
+def run_scenario(main: Callable[[SubscriptionNode], Awaitable[None]]) -> None:
     async def run() -> None:
-        office = Office(await started())
-        await main(office)
-        office.end()
+        node = SubscriptionNode(await start_node())
+        await main(node)
+        node.stop()
 
     simulate(run)
 
 
-def webhook(**more: Any) -> dict[str, Any]:
-    return {"type": "webhook", "pattern": "a/*", "webhook": {"url": HOOK}, **more}
+def webhook_spec(**overrides: Any) -> dict[str, Any]:
+    return {"type": "webhook", "pattern": "a/*", "webhook": {"url": WEBHOOK_URL}, **overrides}
 
 
-def pull(**more: Any) -> dict[str, Any]:
-    return {"type": "pull-wake", "pattern": "a/*", "wake_stream": "wake", "lease_ttl_ms": 1000, **more}
+def pull_spec(**overrides: Any) -> dict[str, Any]:
+    return {"type": "pull-wake", "pattern": "a/*", "wake_stream": "wake", "lease_ttl_ms": 1000, **overrides}

@@ -5,50 +5,56 @@ import asyncio
 import pytest
 
 from durable_streams_cluster.features.subscriptions import compactor
-from durable_streams_cluster.features.subscriptions.index import LOGS, Known
+from durable_streams_cluster.features.subscriptions.index import LOG_PREFIX, IndexedSubscription
 from durable_streams_cluster.streams.commands import Delete
 from durable_streams_cluster.streams.metadata import StreamMeta
-from tests.cluster.features.subscriptions.harness import Office, play, pull
+from tests.cluster.features.subscriptions.harness import SubscriptionNode, pull_spec, run_scenario
 
 
-def state(known: Known) -> object:
-    return known.definition, known.lease, known.links, list(known.pending), known.offset
+def state(subscription: IndexedSubscription) -> object:
+    return (
+        subscription.definition,
+        subscription.lease,
+        subscription.links,
+        list(subscription.pending),
+        subscription.offset,
+    )
 
 
-def log_of(office: Office) -> StreamMeta:
-    found = office.world.streams.lifetimes.here(f"{LOGS}sub")
-    assert isinstance(found, tuple)
-    return found[1]
+def log_meta(node: SubscriptionNode) -> StreamMeta:
+    stream = node.world.streams.expiry.lookup_local(f"{LOG_PREFIX}sub")
+    assert isinstance(stream, tuple)
+    return stream[1]
 
 
 @pytest.mark.parametrize("links_per_record", [3, 1000])
-def test_a_log_that_is_written_to_all_the_time(links_per_record: int, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_busy_log_stays_small_and_replays_to_same_state(links_per_record: int, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(compactor, "COMPACTION_THRESHOLD_BYTES", 4000)
     monkeypatch.setattr("durable_streams_cluster.features.subscriptions.model.MAX_LINKS_PER_RECORD", links_per_record)
 
-    async def main(office: Office) -> None:
-        await office.write("wake")
+    async def main(node: SubscriptionNode) -> None:
+        await node.write("wake")
         for number in range(10):
-            await office.write(f"a/{number}", 1)
-        await office.ask("create", body=pull(streams=["b"]))
-        late = Office(office.world, seed=2)
+            await node.write(f"a/{number}", 1)
+        await node.request("create", body=pull_spec(streams=["b"]))
+        lagging = SubscriptionNode(node.world, seed=2)
         await asyncio.sleep(0.1)
-        late.end()
+        lagging.stop()
         for number in range(100):
-            await office.write(f"a/{number % 20}", number)
-            await office.report(await office.claim())
+            await node.write(f"a/{number % 20}", number)
+            await node.ack(await node.claim())
             if number == 50:
-                await office.world.streams.delete(Delete("a/7"))
+                await node.world.streams.delete(Delete("a/7"))
         await asyncio.sleep(1)
-        log = log_of(office)
-        assert log.base is not None
+        log = log_meta(node)
+        assert log.compacted_prefix is not None
         assert log.tail > 20_000
-        assert log.tail - log.base.upto + log.base.size < 8_000
-        known = office.subscribed.by_name["sub"]
-        assert known.links["b"].explicit
-        for reader in (Office(office.world, seed=3), late):
-            await reader.subscribed.learn()
-            assert state(reader.subscribed.by_name["sub"]) == state(known)
-            reader.end()
+        assert log.tail - log.compacted_prefix.upto + log.compacted_prefix.size < 8_000
+        subscription = node.index.by_name["sub"]
+        assert subscription.links["b"].explicit
+        for reader in (SubscriptionNode(node.world, seed=3), lagging):
+            await reader.index.catch_up()
+            assert state(reader.index.by_name["sub"]) == state(subscription)
+            reader.stop()
 
-    play(main)
+    run_scenario(main)

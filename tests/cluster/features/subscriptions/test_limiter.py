@@ -5,92 +5,92 @@ from collections.abc import Awaitable, Callable
 
 import pytest
 
-from durable_streams_cluster.features.subscriptions.limiter import Places, Share
+from durable_streams_cluster.features.subscriptions.limiter import ConcurrencyLimiter, Quota
 from tests.support.virtual_time_node import settle, simulate
 
-A, B = Share("owner", "a", 2), Share("owner", "b", 2)
-BUSY, FREE = Share("host", "busy", 2), Share("host", "free", 2)
+OWNER_A, OWNER_B = Quota("owner", "a", 2), Quota("owner", "b", 2)
+BUSY_HOST, IDLE_HOST = Quota("host", "busy", 2), Quota("host", "free", 2)
 
 
-class Hall:
+class Holders:
     """Named tasks that acquire slots and hold them until the test releases them."""
 
-    def __init__(self, most: int) -> None:
-        self.places = Places(most)
-        self.inside: dict[str, asyncio.Event] = {}
+    def __init__(self, limit: int) -> None:
+        self.limiter = ConcurrencyLimiter(limit)
+        self.admitted: dict[str, asyncio.Event] = {}
         self.tasks: dict[str, asyncio.Task[None]] = {}
 
-    async def come(self, name: str, *shares: Share) -> None:
-        async def stay() -> None:
-            async with self.places.take(*shares):
-                gone = self.inside[name] = asyncio.Event()
-                await gone.wait()
-                del self.inside[name]
+    async def acquire(self, name: str, *quotas: Quota) -> None:
+        async def hold() -> None:
+            async with self.limiter.acquire(*quotas):
+                released = self.admitted[name] = asyncio.Event()
+                await released.wait()
+                del self.admitted[name]
 
-        self.tasks[name] = asyncio.ensure_future(stay())
+        self.tasks[name] = asyncio.ensure_future(hold())
         await settle()
 
-    async def leave(self, *names: str) -> None:
+    async def release(self, *names: str) -> None:
         for name in names:
-            self.inside[name].set()
+            self.admitted[name].set()
         await settle()
 
 
-def play(main: Callable[[], Awaitable[None]]) -> None:
+def run_scenario(main: Callable[[], Awaitable[None]]) -> None:
     simulate(main)
 
 
-def test_who_waits_for_his_owner_keeps_nobody_from_a_host() -> None:
+def test_waiting_for_owner_quota_does_not_block_host() -> None:
     async def main() -> None:
-        hall = Hall(9)
+        holders = Holders(9)
         for name in ("a1", "a2"):
-            await hall.come(name, FREE, A)
+            await holders.acquire(name, IDLE_HOST, OWNER_A)
         for name in ("a3", "a4"):
-            await hall.come(name, BUSY, A)
-        await hall.come("b1", BUSY, B)
-        assert list(hall.inside) == ["a1", "a2", "b1"]
-        await hall.leave("a1")
-        assert list(hall.inside) == ["a2", "b1", "a3"]
-        await hall.leave("a2", "a3")
-        assert list(hall.inside) == ["b1", "a4"]
+            await holders.acquire(name, BUSY_HOST, OWNER_A)
+        await holders.acquire("b1", BUSY_HOST, OWNER_B)
+        assert list(holders.admitted) == ["a1", "a2", "b1"]
+        await holders.release("a1")
+        assert list(holders.admitted) == ["a2", "b1", "a3"]
+        await holders.release("a2", "a3")
+        assert list(holders.admitted) == ["b1", "a4"]
 
-    play(main)
+    run_scenario(main)
 
 
-def test_in_all_there_are_so_many_and_each_kind_has_its_turn() -> None:
+def test_global_slots_are_granted_round_robin() -> None:
     async def main() -> None:
-        hall = Hall(1)
-        await hall.come("first")
-        for name, share in (("a1", A), ("a2", A), ("a3", A), ("b1", B)):
-            await hall.come(name, share)
-        came = []
-        while hall.inside:
-            (name,) = hall.inside
-            came.append(name)
-            await hall.leave(name)
-        assert came == ["first", "a1", "b1", "a2", "a3"]
-        assert not hall.places._waiting
-        assert not hall.places._taken
+        holders = Holders(1)
+        await holders.acquire("first")
+        for name, quota in (("a1", OWNER_A), ("a2", OWNER_A), ("a3", OWNER_A), ("b1", OWNER_B)):
+            await holders.acquire(name, quota)
+        order = []
+        while holders.admitted:
+            (name,) = holders.admitted
+            order.append(name)
+            await holders.release(name)
+        assert order == ["first", "a1", "b1", "a2", "a3"]
+        assert not holders.limiter._waiters
+        assert not holders.limiter._in_use_by_quota
 
-    play(main)
+    run_scenario(main)
 
 
 @pytest.mark.parametrize("is_granted_first", [False, True])
-def test_who_is_called_off_takes_no_place(*, is_granted_first: bool) -> None:
+def test_cancelled_waiter_does_not_leak_slot(*, is_granted_first: bool) -> None:
     async def main() -> None:
-        hall = Hall(1)
-        hall.places._give((A,))
+        holders = Holders(1)
+        holders.limiter._grant((OWNER_A,))
         for name in ("cancelled", "next"):
-            await hall.come(name, A)
+            await holders.acquire(name, OWNER_A)
         if is_granted_first:
-            hall.places._give_back((A,))
-            hall.tasks["cancelled"].cancel()
+            holders.limiter._release((OWNER_A,))
+            holders.tasks["cancelled"].cancel()
         else:
-            hall.tasks["cancelled"].cancel()
-            hall.places._give_back((A,))
+            holders.tasks["cancelled"].cancel()
+            holders.limiter._release((OWNER_A,))
         await settle()
-        assert list(hall.inside) == ["next"]
-        await hall.leave("next")
-        assert hall.places._all == 0
+        assert list(holders.admitted) == ["next"]
+        await holders.release("next")
+        assert holders.limiter._in_use == 0
 
-    play(main)
+    run_scenario(main)

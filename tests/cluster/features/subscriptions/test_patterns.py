@@ -7,18 +7,18 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from durable_streams_cluster.features.subscriptions import patterns
-from durable_streams_cluster.features.subscriptions.patterns import Patterns
+from durable_streams_cluster.features.subscriptions.patterns import PatternTrie
 
 SEGMENTS = st.sampled_from(["a", "b", "*", "**", "%2A"])
 PATTERNS = st.lists(SEGMENTS, min_size=1, max_size=5).map("/".join)
 PATHS = st.lists(st.sampled_from(["a", "b", "c", "*"]), min_size=1, max_size=5).map("/".join)
 
 
-def fits(pattern: str, path: str) -> bool:
+def reference_match(pattern: str, path: str) -> bool:
     """Match with a regular expression in which every segment includes its trailing slash."""
     parts = {"*": "[^/]+/", "**": "(?:[^/]+/)*", "%2A": r"\*/"}
-    text = "".join(parts.get(each, re.escape(each) + "/") for each in pattern.split("/"))
-    return re.fullmatch(text, path + "/") is not None
+    regex = "".join(parts.get(segment, re.escape(segment) + "/") for segment in pattern.split("/"))
+    return re.fullmatch(regex, path + "/") is not None
 
 
 @pytest.mark.parametrize(
@@ -39,41 +39,41 @@ def fits(pattern: str, path: str) -> bool:
         ("a/%2A", "a/b", False),
     ],
 )
-def test_one_pattern(pattern: str, path: str, is_match: bool) -> None:
-    found = Patterns()
-    found.add(pattern, "me")
-    assert (list(found.concerned(path)) == ["me"]) == is_match == fits(pattern, path)
+def test_matches_single_pattern(pattern: str, path: str, is_match: bool) -> None:
+    trie = PatternTrie()
+    trie.add(pattern, "me")
+    assert (list(trie.match(path)) == ["me"]) == is_match == reference_match(pattern, path)
 
 
 @given(st.lists(PATTERNS, max_size=8), st.lists(st.integers(0, 7), max_size=8), st.lists(PATHS, max_size=5))
-def test_many_and_some_that_were_removed(added: list[str], removed: list[int], paths: list[str]) -> None:
-    found, left = Patterns(), dict(enumerate(added))
-    for number, pattern in left.items():
-        found.add(pattern, str(number))
+def test_agrees_with_reference_after_adds_and_removes(added: list[str], removed: list[int], paths: list[str]) -> None:
+    trie, remaining = PatternTrie(), dict(enumerate(added))
+    for number, pattern in remaining.items():
+        trie.add(pattern, str(number))
     for number in removed:
-        if number in left:
-            found.remove(left.pop(number), str(number))
+        if number in remaining:
+            trie.remove(remaining.pop(number), str(number))
     for path in paths:
-        expected = tuple(str(number) for number, pattern in left.items() if fits(pattern, path))
-        assert tuple(found.concerned(path)) == expected
-        assert all(path.startswith(patterns.beginning(left[int(number)])) for number in expected)
-    if not left:
-        assert found._root.is_empty, "removal prunes all nodes"
+        expected = tuple(str(number) for number, pattern in remaining.items() if reference_match(pattern, path))
+        assert tuple(trie.match(path)) == expected
+        assert all(path.startswith(patterns.literal_prefix(remaining[int(number)])) for number in expected)
+    if not remaining:
+        assert trie._root.is_empty, "removal prunes all nodes"
 
 
-def test_what_is_removed_and_was_never_there() -> None:
-    found = Patterns()
-    found.add("a/*", "me")
-    found.remove("a/b", "me")
-    found.remove("a/*", "you")
-    assert list(found.concerned("a/b")) == ["me"]
+def test_removing_unknown_pattern_has_no_effect() -> None:
+    trie = PatternTrie()
+    trie.add("a/*", "me")
+    trie.remove("a/b", "me")
+    trie.remove("a/*", "you")
+    assert list(trie.match("a/b")) == ["me"]
 
 
-def test_a_new_pattern_counts_for_paths_that_were_asked_for_before() -> None:
-    found = Patterns()
-    assert not found.concerned("a/b")
-    found.add("a/*", "me")
-    assert list(found.concerned("a/b")) == ["me"]
+def test_add_invalidates_cached_matches() -> None:
+    trie = PatternTrie()
+    assert not trie.match("a/b")
+    trie.add("a/*", "me")
+    assert list(trie.match("a/b")) == ["me"]
 
 
 @pytest.mark.parametrize(
@@ -84,10 +84,10 @@ def test_a_new_pattern_counts_for_paths_that_were_asked_for_before() -> None:
         ("**/a/**/b/**/c/**/d/**", "more than 4 '**' segments"),
     ],
 )
-def test_what_is_no_pattern(pattern: str, message: str) -> None:
+def test_rejects_invalid_pattern(pattern: str, message: str) -> None:
     with pytest.raises(ValueError, match=re.escape(message)):
-        patterns.check(pattern)
+        patterns.validate(pattern)
 
 
-def test_what_is_one() -> None:
-    assert patterns.check("a/*/**/%2A") == "a/*/**/%2A"
+def test_accepts_valid_pattern() -> None:
+    assert patterns.validate("a/*/**/%2A") == "a/*/**/%2A"

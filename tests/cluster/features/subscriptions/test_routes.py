@@ -6,41 +6,43 @@ from random import Random
 
 import pytest
 
-from durable_streams_cluster.auth.principal import ANYONE
+from durable_streams_cluster.auth.principal import UNRESTRICTED_PRINCIPAL
 from durable_streams_cluster.features.subscriptions.routes import JsonHandler, RoutedRequest
 from durable_streams_cluster.features.subscriptions.wiring import http_routes
 from tests.support.asgi import Exchange
 from tests.support.http_stack import http_app
-from tests.support.virtual_time_node import World, simulate, started
+from tests.support.virtual_time_node import World, simulate, start_node
 
-AT = "/v1/stream/__ds/subscriptions"
+SUBSCRIPTIONS_PATH = "/v1/stream/__ds/subscriptions"
 
 
 class RecordingHandler(JsonHandler):
     """Records requests and returns a fixed response."""
 
-    def __init__(self, answer: tuple[int, bytes]) -> None:
-        self.asked: list[RoutedRequest] = []
-        self._answer = answer
+    def __init__(self, response: tuple[int, bytes]) -> None:
+        self.requests: list[RoutedRequest] = []
+        self._response = response
 
     async def handle(self, request: RoutedRequest) -> tuple[int, bytes]:
-        self.asked.append(request)
-        return self._answer
+        self.requests.append(request)
+        return self._response
 
 
 HEADERS = [(b"host", b"node.test"), (b"authorization", b"Bearer token")]
 
 
-def play(method: str, path: str, answer: tuple[int, bytes] = (200, b"{}")) -> tuple[RecordingHandler, Exchange]:
+def send_request(
+    method: str, path: str, response: tuple[int, bytes] = (200, b"{}")
+) -> tuple[RecordingHandler, Exchange]:
     async def main() -> tuple[RecordingHandler, Exchange]:
-        world: World = await started()
-        handler = RecordingHandler(answer)
+        world: World = await start_node()
+        handler = RecordingHandler(response)
         routes = partial(http_routes, handler, Random(1))
         world.app = http_app(world.streams, world.limits, world.clock, world.metrics, extensions=[routes])
-        made = Exchange(method, path.encode(), HEADERS, [b"{}"])
-        made.begin(world.app)
-        await made.finish()
-        return handler, made
+        exchange = Exchange(method, path.encode(), HEADERS, [b"{}"])
+        exchange.start(world.app)
+        await exchange.finish()
+        return handler, exchange
 
     return simulate(main)
 
@@ -61,37 +63,43 @@ def play(method: str, path: str, answer: tuple[int, bytes] = (200, b"{}")) -> tu
         ("POST", "/a/release", "release", "a"),
     ],
 )
-def test_what_is_asked_for(method: str, path: str, operation: str, name: str) -> None:
-    handler, _ = play(method, AT + path)
-    (asked,) = handler.asked
-    assert (asked.route.operation, asked.route.name, asked.base_url) == (operation, name, "http://node.test/v1/stream")
-    assert (asked.body, asked.route.stream) == (b"{}", "x/y/z" if operation == "unlink" else "")
-    is_workers = operation in ("ack", "release")
-    assert (asked.worker_token, asked.principal.scopes) == (("token", ()) if is_workers else ("", ANYONE.grants.texts))
+def test_routes_request_to_operation(method: str, path: str, operation: str, name: str) -> None:
+    handler, _ = send_request(method, SUBSCRIPTIONS_PATH + path)
+    (request,) = handler.requests
+    assert (request.route.operation, request.route.name, request.base_url) == (
+        operation,
+        name,
+        "http://node.test/v1/stream",
+    )
+    assert (request.body, request.route.stream) == (b"{}", "x/y/z" if operation == "unlink" else "")
+    is_worker_operation = operation in ("ack", "release")
+    assert (request.worker_token, request.principal.scopes) == (
+        ("token", ()) if is_worker_operation else ("", UNRESTRICTED_PRINCIPAL.scopes.texts)
+    )
 
 
-def test_keys_may_be_kept_for_a_while() -> None:
-    handler, answer = play("GET", "/v1/stream/__ds/jwks.json", (200, b'{"keys": []}'))
-    assert handler.asked[0].route.operation == "keys"
-    assert (b"content-type", b"application/jwk-set+json") in answer.answered
-    assert (b"cache-control", b"public, max-age=300") in answer.answered
+def test_jwks_is_cacheable() -> None:
+    handler, response = send_request("GET", "/v1/stream/__ds/jwks.json", (200, b'{"keys": []}'))
+    assert handler.requests[0].route.operation == "keys"
+    assert (b"content-type", b"application/jwk-set+json") in response.response_headers
+    assert (b"cache-control", b"public, max-age=300") in response.response_headers
 
 
-def test_nothing_has_no_type() -> None:
-    _, answer = play("DELETE", f"{AT}/a", (204, b""))
-    assert (answer.status, answer.body, b"content-type" in dict(answer.answered)) == (204, b"", False)
+def test_empty_response_has_no_content_type() -> None:
+    _, response = send_request("DELETE", f"{SUBSCRIPTIONS_PATH}/a", (204, b""))
+    assert (response.status, response.body, b"content-type" in dict(response.response_headers)) == (204, b"", False)
 
 
 @pytest.mark.parametrize(
     ("method", "path", "status", "code"),
     [
-        ("PATCH", f"{AT}/a", 405, "METHOD_NOT_ALLOWED"),
-        ("GET", f"{AT}/a/claim", 405, "METHOD_NOT_ALLOWED"),
-        ("GET", f"{AT}/a/other", 404, "NOT_FOUND"),
+        ("PATCH", f"{SUBSCRIPTIONS_PATH}/a", 405, "METHOD_NOT_ALLOWED"),
+        ("GET", f"{SUBSCRIPTIONS_PATH}/a/claim", 405, "METHOD_NOT_ALLOWED"),
+        ("GET", f"{SUBSCRIPTIONS_PATH}/a/other", 404, "NOT_FOUND"),
         ("PUT", "/v1/stream/__ds/yjs/x", 404, "NOT_FOUND"),
         ("GET", "/v1/stream/__ds/jwks.json/x", 404, "NOT_FOUND"),
     ],
 )
-def test_what_is_not_there(method: str, path: str, status: int, code: str) -> None:
-    handler, answer = play(method, path)
-    assert (answer.status, json.loads(answer.body)["error"]["code"], handler.asked) == (status, code, [])
+def test_rejects_unknown_path_or_method(method: str, path: str, status: int, code: str) -> None:
+    handler, response = send_request(method, path)
+    assert (response.status, json.loads(response.body)["error"]["code"], handler.requests) == (status, code, [])

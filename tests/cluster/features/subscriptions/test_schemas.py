@@ -8,20 +8,20 @@ import pytest
 from durable_streams_client.types import StreamAck
 from durable_streams_cluster.features.subscriptions import schemas, validation
 from durable_streams_cluster.features.subscriptions.errors import SubscriptionError
-from durable_streams_cluster.features.subscriptions.model import Wanted
+from durable_streams_cluster.features.subscriptions.model import CanonicalSpec
 
-HOOK = {"type": "webhook", "webhook": {"url": "https://worker.test/hook"}}
+WEBHOOK = {"type": "webhook", "webhook": {"url": "https://worker.test/hook"}}
 PULL = {"type": "pull-wake", "wake_stream": "wake/pool"}
 
 
-def wanted(**given: Any) -> Wanted:
-    return validation.normalize_spec(schemas.decode_spec(json.dumps(given).encode()), 1024)
+def normalize(**fields: Any) -> CanonicalSpec:
+    return validation.normalize_spec(schemas.decode_spec(json.dumps(fields).encode()), 1024)
 
 
-def test_one_form() -> None:
-    expected = Wanted("webhook", "events/*", ("a", "b/c"), "https://worker.test/hook")
-    assert wanted(**HOOK, pattern="/events/*/", streams=["/b/c", "a", "a/"], wake_stream="ignored") == expected
-    assert wanted(**PULL, streams=["a"], lease_ttl_ms=1000, description="text") == Wanted(
+def test_normalizes_spec() -> None:
+    expected = CanonicalSpec("webhook", "events/*", ("a", "b/c"), "https://worker.test/hook")
+    assert normalize(**WEBHOOK, pattern="/events/*/", streams=["/b/c", "a", "a/"], wake_stream="ignored") == expected
+    assert normalize(**PULL, streams=["a"], lease_ttl_ms=1000, description="text") == CanonicalSpec(
         "pull-wake", streams=("a",), wake_stream="wake/pool", lease_ttl_ms=1000, description="text"
     )
 
@@ -33,42 +33,42 @@ def test_one_form() -> None:
         ({"type": "email", "pattern": "a"}, "Invalid enum value 'email' - at `$.type`"),
         ({"type": "webhook", "pattern": "a"}, "webhook: is required for type webhook"),
         ({"type": "pull-wake", "pattern": "a"}, "wake_stream: is required for type pull-wake"),
-        (HOOK, "pattern: is required unless streams is given"),
-        ({**HOOK, "pattern": "/"}, "pattern: is required unless streams is given"),
-        ({**HOOK, "pattern": "user-*"}, "pattern: invalid segment 'user-*': a wildcard must be a whole segment"),
-        ({**HOOK, "pattern": "a/../b"}, "pattern: has a '.' or '..' segment"),
-        ({**HOOK, "pattern": "__ds/*"}, "pattern: begins with __ds"),
-        ({**HOOK, "streams": ["a", "a//b"]}, "streams: has an empty segment"),
-        ({**HOOK, "streams": [5]}, "Expected `str`, got `int` - at `$.streams[0]`"),
-        ({**HOOK, "streams": [str(number) for number in range(1_001)]}, "streams: has more than 1000 entries"),
-        ({**HOOK, "pattern": "a", "lease_ttl_ms": 999}, "lease_ttl_ms: must be an integer from 1000 to 600000"),
-        ({**HOOK, "pattern": "a", "lease_ttl_ms": 600_001}, "lease_ttl_ms: must be"),
-        ({**HOOK, "pattern": "a", "description": "x" * 1025}, "description: is longer than 1024"),
+        (WEBHOOK, "pattern: is required unless streams is given"),
+        ({**WEBHOOK, "pattern": "/"}, "pattern: is required unless streams is given"),
+        ({**WEBHOOK, "pattern": "user-*"}, "pattern: invalid segment 'user-*': a wildcard must be a whole segment"),
+        ({**WEBHOOK, "pattern": "a/../b"}, "pattern: has a '.' or '..' segment"),
+        ({**WEBHOOK, "pattern": "__ds/*"}, "pattern: begins with __ds"),
+        ({**WEBHOOK, "streams": ["a", "a//b"]}, "streams: has an empty segment"),
+        ({**WEBHOOK, "streams": [5]}, "Expected `str`, got `int` - at `$.streams[0]`"),
+        ({**WEBHOOK, "streams": [str(number) for number in range(1_001)]}, "streams: has more than 1000 entries"),
+        ({**WEBHOOK, "pattern": "a", "lease_ttl_ms": 999}, "lease_ttl_ms: must be an integer from 1000 to 600000"),
+        ({**WEBHOOK, "pattern": "a", "lease_ttl_ms": 600_001}, "lease_ttl_ms: must be"),
+        ({**WEBHOOK, "pattern": "a", "description": "x" * 1025}, "description: is longer than 1024"),
         ({**PULL, "streams": ["wake/pool"]}, "wake_stream: must not be listed in streams"),
     ],
 )
-def test_what_breaks_a_rule(fields: dict[str, Any], message: str) -> None:
+def test_rejects_invalid_spec(fields: dict[str, Any], message: str) -> None:
     with pytest.raises(SubscriptionError) as caught:
-        wanted(**fields)
+        normalize(**fields)
     assert message in str(caught.value)
     assert caught.value.code == "INVALID_REQUEST"
 
 
-def test_what_workers_say() -> None:
+def test_decodes_link_claim_and_ack_bodies() -> None:
     assert validation.normalize_paths(schemas.decode_paths(b'{"streams": ["b", "/a/"]}'), 99) == ("a", "b")
     assert schemas.decode_worker(b'{"worker": "Ada"}') == "Ada"
-    said = b'{"wake_id": "w", "generation": 7, "acks": [{"stream": "a", "offset": "1_2"}], "done": true, "new": 1}'
-    ack = schemas.decode_ack(said)
+    body = b'{"wake_id": "w", "generation": 7, "acks": [{"stream": "a", "offset": "1_2"}], "done": true, "new": 1}'
+    ack = schemas.decode_ack(body)
     assert (ack.wake_id, ack.generation, ack.stream_acks(), ack.done) == ("w", 7, [StreamAck("a", "1_2")], True)
 
 
 @pytest.mark.parametrize("body", [b"", b"[]", b"{", b'{"worker": ""}', b'{"worker": 5}', b"\xff", b"[" * 100_000])
-def test_what_they_do_not_say(body: bytes) -> None:
-    for read in (
-        lambda each: validation.check_worker(schemas.decode_worker(each)),
+def test_rejects_malformed_bodies(body: bytes) -> None:
+    for decode in (
+        lambda data: validation.check_worker(schemas.decode_worker(data)),
         schemas.decode_ack,
         schemas.decode_paths,
     ):
         with pytest.raises(SubscriptionError) as caught:
-            read(body)
+            decode(body)
         assert caught.value.code == "INVALID_REQUEST"

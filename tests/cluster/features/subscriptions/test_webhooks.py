@@ -7,25 +7,27 @@ from typing import Any
 import pytest
 
 from durable_streams_cluster.config.node import Config
-from durable_streams_cluster.features.subscriptions.dispatcher import MOST_ANSWER, Answered, Unanswered
+from durable_streams_cluster.features.subscriptions.dispatcher import MAX_RESPONSE_BYTES, WebhookError, WebhookResponse
 from durable_streams_cluster.features.subscriptions.schemas import is_done
-from durable_streams_cluster.features.subscriptions.webhooks import Webhooks
-from tests.cluster.auth.factories import looped
-from tests.support.fake_webhook import Hooks, Told, hooks, response
+from durable_streams_cluster.features.subscriptions.webhooks import WebhookClient
+from tests.cluster.auth.factories import async_test
+from tests.support.fake_webhook import Delivery, FakeWebhookServer, response, running_webhook_server
 
-HERE = ("http://127.0.0.1:*",)
+ALLOW_LOOPBACK = ("http://127.0.0.1:*",)
 
 
-async def told(there: Hooks, answer: bytes, patterns: tuple[str, ...] = HERE) -> Answered:
-    async def say(_: Told) -> bytes:
-        return answer
+async def post_webhook(
+    server: FakeWebhookServer, raw_response: bytes, patterns: tuple[str, ...] = ALLOW_LOOPBACK
+) -> WebhookResponse:
+    async def respond(_: Delivery) -> bytes:
+        return raw_response
 
-    there.answer = say
-    asks = Webhooks(patterns)
+    server.responder = respond
+    client = WebhookClient(patterns)
     try:
-        return await asks.ask(there.url, {"Webhook-Signature": "t=1"}, b'{"a": 1}')
+        return await client.post(server.url, {"Webhook-Signature": "t=1"}, b'{"a": 1}')
     finally:
-        await asks.aclose()
+        await client.aclose()
 
 
 @pytest.mark.parametrize(
@@ -44,103 +46,105 @@ async def told(there: Hooks, answer: bytes, patterns: tuple[str, ...] = HERE) ->
         ("nothing", False),
     ],
 )
-def test_by_default_only_the_public_internet_is_told(url: str, is_allowed: bool) -> None:
-    assert Webhooks(Config.of({}).webhooks).may_ask(url) == is_allowed
+def test_default_allows_only_public_https_urls(url: str, is_allowed: bool) -> None:
+    assert WebhookClient(Config.from_arguments({}).webhooks).is_allowed(url) == is_allowed
 
 
 @pytest.mark.parametrize("setting", [[], "none"])
-def test_none_at_all(setting: object) -> None:
-    assert not Webhooks(Config.of({"webhooks.allow": setting}).webhooks).may_ask("https://worker.example/")
+def test_empty_allowlist_rejects_all_urls(setting: object) -> None:
+    assert not WebhookClient(Config.from_arguments({"webhooks.allow": setting}).webhooks).is_allowed(
+        "https://worker.example/"
+    )
 
 
-@looped
-async def test_what_it_says_comes_back() -> None:
-    async with hooks() as there:
-        assert await told(there, response(200, b'{"done": true}')) == Answered(200, b'{"done": true}')
-        assert there.told[0].body == b'{"a": 1}'
-        assert there.told[0].headers["webhook-signature"] == "t=1"
+@async_test
+async def test_posts_request_and_returns_response() -> None:
+    async with running_webhook_server() as server:
+        assert await post_webhook(server, response(200, b'{"done": true}')) == WebhookResponse(200, b'{"done": true}')
+        assert server.deliveries[0].body == b'{"a": 1}'
+        assert server.deliveries[0].headers["webhook-signature"] == "t=1"
 
 
-@looped
-async def test_a_redirect_is_an_answer_and_leads_nowhere() -> None:
-    async with hooks() as there:
-        answered = await told(there, response(307, b"", f"location: {there.url}/other\r\n"))
-        assert answered.status == 307
-        assert len(there.told) == 1
+@async_test
+async def test_does_not_follow_redirect() -> None:
+    async with running_webhook_server() as server:
+        result = await post_webhook(server, response(307, b"", f"location: {server.url}/other\r\n"))
+        assert result.status == 307
+        assert len(server.deliveries) == 1
 
 
-@looped
-async def test_ten_megabytes_are_not_read() -> None:
-    async with hooks() as there:
-        answered = await told(there, response(200, b'{"done": true, "x": "' + b"x" * (10 << 20) + b'"}'))
-        assert len(answered.body) == MOST_ANSWER
-        assert not is_done(answered.body)
+@async_test
+async def test_truncates_large_response() -> None:
+    async with running_webhook_server() as server:
+        result = await post_webhook(server, response(200, b'{"done": true, "x": "' + b"x" * (10 << 20) + b'"}'))
+        assert len(result.body) == MAX_RESPONSE_BYTES
+        assert not is_done(result.body)
 
 
 @pytest.mark.parametrize(
     "raw_response", [b"", b"nonsense\r\n\r\n", b"HTTP/1.1 200 OK\r\ncontent-length: 99\r\n\r\n{}", b"HTTP/1.1 200 O"]
 )
-@looped
-async def test_who_breaks_off_or_talks_nonsense_was_not_told(raw_response: bytes) -> None:
-    async with hooks() as there:
+@async_test
+async def test_incomplete_or_malformed_response_raises(raw_response: bytes) -> None:
+    async with running_webhook_server() as server:
 
-        async def break_off(_: Told) -> bytes:
-            asyncio.get_running_loop().call_later(0.05, there.end)
+        async def respond_and_disconnect(_: Delivery) -> bytes:
+            asyncio.get_running_loop().call_later(0.05, server.close_connections)
             return raw_response
 
-        there.answer = break_off
-        asks = Webhooks(HERE)
-        with pytest.raises(Unanswered):
-            await asks.ask(there.url, {}, b"{}")
-        await asks.aclose()
+        server.responder = respond_and_disconnect
+        client = WebhookClient(ALLOW_LOOPBACK)
+        with pytest.raises(WebhookError):
+            await client.post(server.url, {}, b"{}")
+        await client.aclose()
 
 
-@looped
-async def test_who_is_not_there() -> None:
-    async with hooks() as there:
-        url = there.url
-    asks = Webhooks(HERE)
-    with pytest.raises(Unanswered, match=r"127\.0\.0\.1"):
-        await asks.ask(url, {}, b"{}")
-    await asks.aclose()
+@async_test
+async def test_refused_connection_raises() -> None:
+    async with running_webhook_server() as server:
+        url = server.url
+    client = WebhookClient(ALLOW_LOOPBACK)
+    with pytest.raises(WebhookError, match=r"127\.0\.0\.1"):
+        await client.post(url, {}, b"{}")
+    await client.aclose()
 
 
-@looped
-async def test_what_is_no_name_is_told_at_once() -> None:
+@async_test
+async def test_invalid_host_name_fails_immediately() -> None:
     """Regression: the DNS lookup never completed, and 100 of them used up the slots for all other lookups."""
-    asks = Webhooks(("http://*:*",))
+    client = WebhookClient(("http://*:*",))
     for name in ("a..b", "a" * 64 + ".example"):
-        assert asks.may_ask(f"http://{name}/")
+        assert client.is_allowed(f"http://{name}/")
         async with asyncio.timeout(5):
-            with pytest.raises(Unanswered, match="invalid host name"):
-                await asks.ask(f"http://{name}/", {}, b"{}")
-    await asks.aclose()
+            with pytest.raises(WebhookError, match="invalid host name"):
+                await client.post(f"http://{name}/", {}, b"{}")
+    await client.aclose()
 
 
-@looped
-async def test_a_name_that_leads_elsewhere_by_the_time_it_is_told(monkeypatch: pytest.MonkeyPatch) -> None:
+@async_test
+async def test_blocks_dns_rebinding(monkeypatch: pytest.MonkeyPatch) -> None:
     """A host that was public at creation may be rebound later, so each connection resolves and checks it once."""
-    asked = list[str]()
+    lookups = list[str]()
 
-    def look_up(host: str, port: int, *_: object, **__: object) -> list[Any]:
-        asked.append(host)
+    def getaddrinfo(host: str, port: int, *_: object, **__: object) -> list[Any]:
+        lookups.append(host)
         return [(socket.AF_INET, socket.SOCK_STREAM, 6, "", ("127.0.0.1", port))]
 
-    monkeypatch.setattr(socket, "getaddrinfo", look_up)
-    async with hooks() as there:
-        port = there.url.split(":")[2].split("/")[0]
-        asks = Webhooks(("http://*:*",))
+    monkeypatch.setattr(socket, "getaddrinfo", getaddrinfo)
+    async with running_webhook_server() as server:
+        port = server.url.split(":")[2].split("/")[0]
+        client = WebhookClient(("http://*:*",))
         url = f"http://rebinding.example:{port}/"
-        assert asks.may_ask(url)
-        with pytest.raises(Unanswered, match="public internet"):
-            await asks.ask(url, {}, b"{}")
-        await asks.aclose()
-        assert asked == ["rebinding.example"]
-        assert there.told == []
+        assert client.is_allowed(url)
+        with pytest.raises(WebhookError, match="public internet"):
+            await client.post(url, {}, b"{}")
+        await client.aclose()
+        assert lookups == ["rebinding.example"]
+        assert server.deliveries == []
 
 
 @pytest.mark.parametrize(
     "body", [b"", b"{}", b"[]", b"true", b'{"done": false}', b'{"done": "yes"}', b"\xff", b"[" * 9999]
 )
-def test_only_done_is_done(body: bytes) -> None:
+def test_is_done_requires_literal_true(body: bytes) -> None:
     assert not is_done(body)

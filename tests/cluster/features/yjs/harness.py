@@ -9,18 +9,18 @@ from typing import NamedTuple
 
 from tests.support.server_process import LOOPBACK, Server
 
-MERGE_AFTER = 1500
-DOCS = "/v1/yjs/test/docs/"
+COMPACTION_THRESHOLD_BYTES = 1500
+DOCS_PATH = "/v1/yjs/test/docs/"
 
 
-class Merging(Server):
+class CompactingServer(Server):
     """A server that compacts documents after ``COMPACTION_THRESHOLD_BYTES`` of updates."""
 
     def environment(self) -> dict[str, str]:
-        return super().environment() | {"DURABLE_STREAMS_YJS_COMPACTION_THRESHOLD": str(MERGE_AFTER)}
+        return super().environment() | {"DURABLE_STREAMS_YJS_COMPACTION_THRESHOLD": str(COMPACTION_THRESHOLD_BYTES)}
 
 
-class Answer(NamedTuple):
+class HttpResponse(NamedTuple):
     status: int
     headers: Mapping[str, str]
     body: bytes
@@ -32,35 +32,35 @@ class Answer(NamedTuple):
         return code
 
     @property
-    def next(self) -> str:
+    def next_offset(self) -> str:
         return self.headers["stream-next-offset"]
 
 
-class Asking:
+class DocumentClient:
     """HTTP client that sends document requests over one connection."""
 
     def __init__(self, server: Server) -> None:
         self._connection = http.client.HTTPConnection(LOOPBACK, server.ports["http"], timeout=30)
 
-    def __call__(self, method: str, doc: str, body: bytes = b"", **headers: str) -> Answer:
+    def __call__(self, method: str, doc: str, body: bytes = b"", **headers: str) -> HttpResponse:
         """Send a request. ``doc`` is the rest of the URL, and ``_`` in a header name stands for ``-``."""
-        given = {name.replace("_", "-"): value for name, value in headers.items()}
-        self._connection.request(method, DOCS + doc, body or None, given)
-        answer = self._connection.getresponse()
-        found = {name.lower(): value for name, value in answer.getheaders()}
-        return Answer(answer.status, found, answer.read())
+        request_headers = {name.replace("_", "-"): value for name, value in headers.items()}
+        self._connection.request(method, DOCS_PATH + doc, body or None, request_headers)
+        response = self._connection.getresponse()
+        response_headers = {name.lower(): value for name, value in response.getheaders()}
+        return HttpResponse(response.status, response_headers, response.read())
 
     @contextlib.contextmanager
-    def slowly(self, doc: str) -> Iterator[http.client.HTTPResponse]:
+    def slow_get(self, doc: str) -> Iterator[http.client.HTTPResponse]:
         """Start a GET on a socket with a small receive buffer, so that the server stalls until the body is read."""
-        other = http.client.HTTPConnection(self._connection.host, self._connection.port)
-        with contextlib.closing(other), socket.socket() as small:
-            small.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, 4096)
-            small.settimeout(30)
-            small.connect((other.host, other.port))
-            other.sock = small
-            other.request("GET", DOCS + doc)
-            yield other.getresponse()
+        connection = http.client.HTTPConnection(self._connection.host, self._connection.port)
+        with contextlib.closing(connection), socket.socket() as sock:
+            sock.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, 4096)
+            sock.settimeout(30)
+            sock.connect((connection.host, connection.port))
+            connection.sock = sock
+            connection.request("GET", DOCS_PATH + doc)
+            yield connection.getresponse()
 
     def close(self) -> None:
         self._connection.close()

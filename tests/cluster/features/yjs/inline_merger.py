@@ -4,16 +4,16 @@ import asyncio
 from collections.abc import Callable
 
 from durable_streams_cluster.features.yjs import merge_worker
-from durable_streams_cluster.features.yjs.merge_process import Merger
+from durable_streams_cluster.features.yjs.merge_process import MergeProcess
 
 
-class Here(Merger):
+class InlineMerger(MergeProcess):
     """Merger that runs on the event loop, after a delay of ``delay_s()`` seconds."""
 
-    def __init__(self, takes_s: Callable[[], float] = lambda: 0.0) -> None:
+    def __init__(self, delay_s: Callable[[], float] = lambda: 0.0) -> None:
         super().__init__()
-        self._takes_s = takes_s
+        self._delay_s = delay_s
 
-    async def _ask(self, kind: bytes, updates: bytes) -> bytes:
-        await asyncio.sleep(self._takes_s())
-        return merge_worker.done(kind, updates)
+    async def _call(self, kind: bytes, updates: bytes) -> bytes:
+        await asyncio.sleep(self._delay_s())
+        return merge_worker.handle_request(kind, updates)

@@ -8,21 +8,21 @@ import pytest
 from durable_streams_cluster.config.node import Config
 from durable_streams_cluster.features.interface import NodeContext
 from durable_streams_cluster.features.yjs.wiring import FEATURE
-from tests.cluster.http_api.test_auth import Guarded
+from tests.cluster.http_api.test_auth import AuthenticatedApp
 from tests.support import asgi
 from tests.support.http_stack import http_app
-from tests.support.virtual_time_node import World, settle, simulate, started
+from tests.support.virtual_time_node import World, settle, simulate, start_node
 
 DOC = "/v1/yjs/notes/docs/plan"
 
 
-class Documents(Guarded):
+class AuthenticatedYjsApp(AuthenticatedApp):
     """An authenticated HTTP app that serves Yjs documents."""
 
     def __init__(self, world: World) -> None:
         super().__init__(world)
         context = NodeContext(
-            config=Config.of({"in-memory": True}),
+            config=Config.from_arguments({"in-memory": True}),
             streams=world.streams,
             group=world.driver.group,
             base_url=str,
@@ -33,7 +33,7 @@ class Documents(Guarded):
         )
         routes = FEATURE.on_node(context).http
         self.app = http_app(
-            world.streams, world.limits, world.clock, world.metrics, authenticator=self.guard, extensions=routes
+            world.streams, world.limits, world.clock, world.metrics, authenticator=self.authenticator, extensions=routes
         )
 
 
@@ -52,43 +52,43 @@ class Documents(Guarded):
         (f"DELETE {DOC}", "delete"),
     ],
 )
-def test_each_operation_takes_its_grant(request_text: str, operation: str) -> None:
+def test_operation_requires_its_scope(request_text: str, operation: str) -> None:
     async def main() -> None:
-        gateway = Documents(await started())
-        assert (await gateway.ask(f"PUT {DOC}", "all:yjs/notes/")).status == 201
-        answer = await gateway.ask(request_text)
-        assert (answer.status, b"UNAUTHORIZED" in answer.body) == (401, request_text[:4] != "HEAD")
-        others = "+".join({"read", "append", "create", "delete"} - {operation})
-        for scope in (f"{operation}:yjs/other/", f"{operation}:plan", f"{others}:yjs/notes/"):
-            answer = await gateway.ask(request_text, scope)
-            assert answer.status == 403, (scope, asgi.shown(answer))
-        answer = await gateway.ask(request_text, f"{operation}:yjs/notes/plan")
-        assert answer.status is not None
-        assert answer.status < 400, asgi.shown(answer)
+        gateway = AuthenticatedYjsApp(await start_node())
+        assert (await gateway.request(f"PUT {DOC}", "all:yjs/notes/")).status == 201
+        response = await gateway.request(request_text)
+        assert (response.status, b"UNAUTHORIZED" in response.body) == (401, request_text[:4] != "HEAD")
+        other_operations = "+".join({"read", "append", "create", "delete"} - {operation})
+        for scope in (f"{operation}:yjs/other/", f"{operation}:plan", f"{other_operations}:yjs/notes/"):
+            response = await gateway.request(request_text, scope)
+            assert response.status == 403, (scope, asgi.format_response(response))
+        response = await gateway.request(request_text, f"{operation}:yjs/notes/plan")
+        assert response.status is not None
+        assert response.status < 400, asgi.format_response(response)
 
     simulate(main)
 
 
-def test_who_may_read_no_more_hears_no_more() -> None:
+def test_reauthentication_ends_awareness_read() -> None:
     async def main() -> None:
-        gateway = Documents(await started())
-        await gateway.ask(f"PUT {DOC}", "all:yjs/")
-        listening = gateway.begin(f"GET {DOC}?awareness=default&offset=now&live=sse", "read:yjs/")
+        gateway = AuthenticatedYjsApp(await start_node())
+        await gateway.request(f"PUT {DOC}", "all:yjs/")
+        sse_read = gateway.begin(f"GET {DOC}?awareness=default&offset=now&live=sse", "read:yjs/")
         await settle()
-        assert (listening.status, listening.done) == (200, False)
-        gateway.guard.judge_again()
+        assert (sse_read.status, sse_read.done) == (200, False)
+        gateway.authenticator.invalidate_principals()
         await asyncio.sleep(5)
-        assert listening.done
+        assert sse_read.done
 
     simulate(main)
 
 
-def test_the_stream_of_a_document_is_no_stream_for_others() -> None:
+def test_document_stream_is_not_accessible_through_base_api() -> None:
     async def main() -> None:
-        gateway = Documents(await started())
-        assert (await gateway.ask(f"PUT {DOC}", "all:*")).status == 201
+        gateway = AuthenticatedYjsApp(await start_node())
+        assert (await gateway.request(f"PUT {DOC}", "all:*")).status == 201
         for method in ("GET", "POST", "PUT", "DELETE"):
-            answer = await gateway.ask(f"{method} /v1/stream/__ds/yjs/notes/plan", "all:*")
-            assert answer.status in {400, 403, 404}, asgi.shown(answer)
+            response = await gateway.request(f"{method} /v1/stream/__ds/yjs/notes/plan", "all:*")
+            assert response.status in {400, 403, 404}, asgi.format_response(response)
 
     simulate(main)

@@ -7,11 +7,11 @@ from typing import Any
 import pytest
 from pycrdt import Doc, get_update
 
-from durable_streams_client.yjs.updates import joined
+from durable_streams_client.yjs.updates import merge_all
 from durable_streams_cluster.features.yjs import merge as merging
-from durable_streams_cluster.features.yjs.update_codec import DELETED, TEXT, Piece, read
-from tests.client.yjs.test_updates import placed
-from tests.client.yjs.writers import Writer, seen, written
+from durable_streams_cluster.features.yjs.update_codec import DELETED, TEXT, Item, decode_update
+from tests.client.yjs.test_updates import apply_batches
+from tests.client.yjs.writers import Writer, contents, generate_updates
 
 
 def merge(updates: Sequence[bytes]) -> bytes:
@@ -20,90 +20,92 @@ def merge(updates: Sequence[bytes]) -> bytes:
 
 
 @pytest.mark.parametrize("rng_seed", range(40))
-def test_merged_in_parts_with_gaps_between(rng_seed: int) -> None:
-    updates, wanted = written(rng_seed)
+def test_incremental_merge_with_gaps_and_duplicates(rng_seed: int) -> None:
+    updates, expected = generate_updates(rng_seed)
     rng = Random(rng_seed)
     rng.shuffle(updates)
     first, second = sorted(rng.randrange(1, len(updates) + 1) for _ in range(2))
     merged = merge(updates[:first])
     merged = merge([merged, *updates[rng.randrange(first + 1) : second]])  # The overlap adds duplicates.
-    assert seen(placed([merged, *updates[second:]])) == wanted
-    assert seen(placed([merged], *([each] for each in updates[second:]))) == wanted
+    assert contents(apply_batches([merged, *updates[second:]])) == expected
+    assert contents(apply_batches([merged], *([update] for update in updates[second:]))) == expected
 
 
-def test_what_nobody_has_missed_is_written_down_shortest() -> None:
+def test_merge_joins_items_and_drops_deleted_content() -> None:
     updates = list[bytes]()
     writer = Writer(1, updates)
     for _ in range(200):
         writer.text += "a"
     del writer.text[10:190]
-    assert len(merge(updates)) < 60 < len(joined(updates)) < sum(map(len, updates))
+    assert len(merge(updates)) < 60 < len(merge_all(updates)) < sum(map(len, updates))
 
 
-def test_a_deletion_of_what_has_not_come_yet_is_kept() -> None:
+def test_keeps_deletion_of_missing_item() -> None:
     updates = list[bytes]()
     writer = Writer(1, updates)
     writer.text += "abc"
     del writer.text[0:2]
     writer.map["x"] = 1
     insertion, deletion, other = updates
-    assert seen(placed([merge([deletion])], [insertion]))[0] == "c"
-    assert seen(placed([merge([merge([deletion, other])])], [insertion])) == ("c", {"x": 1}, [])
+    assert contents(apply_batches([merge([deletion])], [insertion]))[0] == "c"
+    assert contents(apply_batches([merge([merge([deletion, other])])], [insertion])) == ("c", {"x": 1}, [])
 
 
-def test_half_an_emoji() -> None:
+def test_split_surrogate_pair_becomes_replacement_character() -> None:
     """As in a browser, each half of a split surrogate pair becomes a replacement character."""
-    whole = b"\1\1\5\0\4\1\1a\6a\xf0\x9f\x98\x80b\0"
-    second_half_gone = b"\0\1\5\1\2\1"
-    (first, gone, last, _) = read(merge([whole, second_half_gone]))
-    assert isinstance(first, Piece)
-    assert isinstance(gone, Piece)
-    assert isinstance(last, Piece)
-    assert (first.content, gone.kind, last.content) == ("a\ufffd", DELETED, "b")
+    insertion = b"\1\1\5\0\4\1\1a\6a\xf0\x9f\x98\x80b\0"
+    delete_low_surrogate = b"\0\1\5\1\2\1"
+    (first, tombstone, last, _) = decode_update(merge([insertion, delete_low_surrogate]))
+    assert isinstance(first, Item)
+    assert isinstance(tombstone, Item)
+    assert isinstance(last, Item)
+    assert (first.content, tombstone.kind, last.content) == ("a\ufffd", DELETED, "b")
 
 
-def test_of_what_comes_twice_the_first_counts() -> None:
-    def piece(clock: int, text: str, origin: bool = False) -> bytes:
-        head = bytes([0x84, 5, clock - 1]) if origin else b"\4\1\1a"
+def test_first_of_overlapping_items_wins() -> None:
+    def make_update(clock: int, text: str, has_origin: bool = False) -> bytes:
+        head = bytes([0x84, 5, clock - 1]) if has_origin else b"\4\1\1a"
         return bytes([1, 1, 5, clock]) + head + bytes([len(text)]) + text.encode() + b"\0"
 
-    merged = merge([piece(0, "abc"), piece(6, "ghi", True), piece(2, "XdefXX", True), piece(1, "XX", True)])
-    assert list(read(merged)) == [Piece(5, 0, 9, TEXT, "abcdefghi", within=b"\1\1a")]
+    merged = merge(
+        [make_update(0, "abc"), make_update(6, "ghi", True), make_update(2, "XdefXX", True), make_update(1, "XX", True)]
+    )
+    assert list(decode_update(merged)) == [Item(5, 0, 9, TEXT, "abcdefghi", parent_info=b"\1\1a")]
 
 
-def test_what_is_missing_may_still_come() -> None:
+def test_gap_can_be_filled_later() -> None:
     updates = list[bytes]()
     writer = Writer(1, updates)
-    for each in "abc":
-        writer.text += each
+    for char in "abc":
+        writer.text += char
     merged = merge([updates[2], updates[0]])
-    assert seen(placed([merged], [updates[1]]))[0] == "abc"
+    assert contents(apply_batches([merged], [updates[1]]))[0] == "abc"
     assert merge([merged, updates[1]]) == merge(updates)
 
 
-def test_values_of_a_key_stay_apart() -> None:
+def test_does_not_join_values_of_map_key() -> None:
     updates = list[bytes]()
     writer = Writer(1, updates)
     writer.map["a"] = 1
     writer.map["a"] = 2
-    (*pieces, _) = read(merge(updates))
-    assert [each.size for each in pieces] == [1, 1]
+    (*items, _) = decode_update(merge(updates))
+    assert [item.length for item in items] == [1, 1]
 
 
 @pytest.mark.parametrize("rng_seed", range(20))
-def test_of_several_each_can_be_read_at_once(rng_seed: int) -> None:
-    updates, wanted = written(rng_seed, 200)
+def test_split_updates_are_in_dependency_order(rng_seed: int) -> None:
+    updates, expected = generate_updates(rng_seed, 200)
     parts = merging.merge(updates, 50)
     doc: Doc[Any] = Doc()
-    for each in parts:
-        doc.apply_update(each)
-        assert get_update(each, doc.get_state())[0] == 0, "no item depends on a later update"
-    assert seen(doc) == wanted
+    for update in parts:
+        doc.apply_update(update)
+        assert get_update(update, doc.get_state())[0] == 0, "no item depends on a later update"
+    assert contents(doc) == expected
     assert len(parts) > 1 or len(parts[0]) < 150
     assert merge(parts) == merge(updates)
 
 
-def test_formatted_text_is_one_update() -> None:
+def test_does_not_split_formatted_text() -> None:
     """If it were split, a browser could see two marks without the text between them and delete them for all."""
     updates = list[bytes]()
     writer = Writer(1, updates)

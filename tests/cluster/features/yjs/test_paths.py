@@ -3,7 +3,7 @@
 import pytest
 
 from durable_streams_cluster.api.validation import BadRequest
-from durable_streams_cluster.features.yjs.paths import Document, document
+from durable_streams_cluster.features.yjs.paths import Document, parse_document
 
 
 @pytest.mark.parametrize(
@@ -15,11 +15,11 @@ from durable_streams_cluster.features.yjs.paths import Document, document
         (b"notes/docs/docs/docs", "notes", "docs/docs"),
     ],
 )
-def test_a_document(url: bytes, service: str, name: str) -> None:
-    found = document(url)
-    assert found == Document(service, name)
-    assert found.log == f"__ds/yjs/{service}/{name}"
-    assert found.presence("default").startswith(found.presences)
+def test_parses_document_url(url: bytes, service: str, name: str) -> None:
+    parsed = parse_document(url)
+    assert parsed == Document(service, name)
+    assert parsed.log_path == f"__ds/yjs/{service}/{name}"
+    assert parsed.awareness_path("default").startswith(parsed.awareness_prefix)
 
 
 @pytest.mark.parametrize(
@@ -38,16 +38,16 @@ def test_a_document(url: bytes, service: str, name: str) -> None:
         *(b"notes/docs/" + b"a" * 257, b"s" * 257 + b"/docs/a"),
     ],
 )
-def test_no_document(url: bytes) -> None:
+def test_rejects_invalid_document_url(url: bytes) -> None:
     with pytest.raises(BadRequest):
-        document(url)
+        parse_document(url)
 
 
 @pytest.mark.parametrize("name", ["", "a/b", "..", "ä", "a" * 257])
-def test_no_presence(name: str) -> None:
+def test_rejects_invalid_awareness_name(name: str) -> None:
     with pytest.raises(BadRequest):
-        Document("notes", "plan").presence(name)
+        Document("notes", "plan").awareness_path(name)
 
 
-def test_documents_keep_apart() -> None:
-    assert document(b"a/docs/b/c").log != document(b"a-b/docs/c").log
+def test_different_documents_have_different_streams() -> None:
+    assert parse_document(b"a/docs/b/c").log_path != parse_document(b"a-b/docs/c").log_path

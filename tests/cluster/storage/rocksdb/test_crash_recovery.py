@@ -11,30 +11,30 @@ from rocksdict import Options, Rdict
 from durable_streams_cluster.common.errors import CorruptData, StorageError
 from durable_streams_cluster.storage.kv import WriteBatch
 from durable_streams_cluster.storage.rocksdb.store import RocksKv
-from durable_streams_cluster.storage.rocksdb.wal_recovery import BLOCK, DurableTurn, find_pitfall
+from durable_streams_cluster.storage.rocksdb.wal_recovery import BLOCK_BYTES, SyncedBatchFile, find_unsafe_record
 from tests.cluster.storage.crashes import (
     DATA,
     LOG,
     MIB,
     PAGE,
     ManualClock,
-    assert_refused,
+    assert_open_rejected,
+    batch_key,
     crash,
-    cut,
-    damage,
-    flip,
-    headers,
-    make_endless,
-    name,
+    flip_bit,
+    header_offsets,
+    list_wals,
+    overwrite,
     reopen,
-    synced_and_recorded,
-    turns,
+    set_recyclable_type,
+    stored_seqs,
+    truncate,
     wal_size,
-    wals,
     write,
+    write_and_persist,
     zero_page_after,
 )
-from tests.support.kv import has
+from tests.support.kv import has_key
 
 pytestmark = pytest.mark.real_disk
 
@@ -42,7 +42,7 @@ pytestmark = pytest.mark.real_disk
 
 
 @pytest.mark.parametrize("flushes", [0, 1, 2])
-def test_a_crash_loses_nothing_synced(kv: RocksKv, tmp_path: Path, flushes: int) -> None:
+def test_crash_loses_no_synced_batch(kv: RocksKv, tmp_path: Path, flushes: int) -> None:
     for _ in range(flushes):
         write(kv, 100)
         kv.sync()
@@ -51,37 +51,37 @@ def test_a_crash_loses_nothing_synced(kv: RocksKv, tmp_path: Path, flushes: int)
             family.flush(True)  # Wait, so that no SST file is written during the copy.
     write(kv, 30)
     synced = kv.sync()
-    size = wals(tmp_path / "kv")[-1].stat().st_size
+    size = list_wals(tmp_path / "kv")[-1].stat().st_size
     write(kv, 30)
     path = crash(tmp_path / "kv")
-    cut(wals(path)[-1], size)
-    opened = reopen(path)
-    assert turns(opened) == list(range(1, synced + 1))
-    assert opened.last_seq == opened.sync() == synced
-    opened.close()
+    truncate(list_wals(path)[-1], size)
+    store = reopen(path)
+    assert stored_seqs(store) == list(range(1, synced + 1))
+    assert store.last_seq == store.sync() == synced
+    store.close()
 
 
 @pytest.mark.parametrize("lost", [1, 7, 1000, 1500, 5000])
-def test_a_torn_tail_is_cut(kv: RocksKv, tmp_path: Path, clock: ManualClock, lost: int) -> None:
+def test_truncates_torn_wal_tail(kv: RocksKv, tmp_path: Path, clock: ManualClock, lost: int) -> None:
     write(kv, 20)
     clock.now = 1000
     kv.sync()
     write(kv, 20)
     path = crash(tmp_path / "kv")
-    wal = wals(path)[-1]
-    cut(wal, wal.stat().st_size - lost)
-    opened = reopen(path)
-    left = opened.last_seq
-    assert 20 <= left < 40
-    assert turns(opened) == list(range(1, left + 1))
-    write(opened, 5)
-    opened.close()
-    opened = reopen(path)
-    assert turns(opened) == list(range(1, left + 6))
-    opened.close()
+    wal = list_wals(path)[-1]
+    truncate(wal, wal.stat().st_size - lost)
+    store = reopen(path)
+    last_seq = store.last_seq
+    assert 20 <= last_seq < 40
+    assert stored_seqs(store) == list(range(1, last_seq + 1))
+    write(store, 5)
+    store.close()
+    store = reopen(path)
+    assert stored_seqs(store) == list(range(1, last_seq + 6))
+    store.close()
 
 
-def test_a_zero_page_in_the_unsynced_tail_is_cut(
+def test_truncates_zero_page_in_unsynced_tail(
     kv: RocksKv, tmp_path: Path, clock: ManualClock, caplog: pytest.LogCaptureFixture
 ) -> None:
     write(kv, 20)
@@ -90,27 +90,27 @@ def test_a_zero_page_in_the_unsynced_tail_is_cut(
     synced = wal_size(kv)
     write(kv, 20)
     path = crash(tmp_path / "kv")
-    damaged = wals(path)[-1]
-    zero_page_after(damaged, synced)
+    corrupt_wal = list_wals(path)[-1]
+    zero_page_after(corrupt_wal, synced)
     with caplog.at_level(logging.WARNING):
-        opened = reopen(path)
-    left = opened.last_seq
-    assert 20 <= left < 40
-    assert turns(opened) == list(range(1, left + 1))
+        store = reopen(path)
+    last_seq = store.last_seq
+    assert 20 <= last_seq < 40
+    assert stored_seqs(store) == list(range(1, last_seq + 1))
     assert "discarding a corrupt unsynced tail" in caplog.records[-1].message
     fields = vars(caplog.records[-1])["fields"]
-    assert f"{damaged} is corrupt" in fields["detail"]
-    assert fields["recovered_batch"] == left
+    assert f"{corrupt_wal} is corrupt" in fields["detail"]
+    assert fields["recovered_batch"] == last_seq
     # New writes must not be appended after the corruption: open retires the old WAL before it returns.
-    write(opened, 20)
-    opened.sync()
-    again = crash(path)
-    opened.close()
+    write(store, 20)
+    store.sync()
+    second_image = crash(path)
+    store.close()
     caplog.clear()
-    opened = reopen(again)
-    assert turns(opened) == list(range(1, left + 21))
+    store = reopen(second_image)
+    assert stored_seqs(store) == list(range(1, last_seq + 21))
     assert not caplog.records
-    opened.close()
+    store.close()
 
 
 def fill_block(kv: RocksKv, wal: Path) -> None:
@@ -123,76 +123,78 @@ def fill_block(kv: RocksKv, wal: Path) -> None:
         return wal.stat().st_size - before
 
     overhead = put(1000) - 1000
-    put(-wal.stat().st_size % BLOCK - overhead)
-    assert wal.stat().st_size % BLOCK == 0
+    put(-wal.stat().st_size % BLOCK_BYTES - overhead)
+    assert wal.stat().st_size % BLOCK_BYTES == 0
 
 
 @pytest.mark.parametrize("synced", [False, True])
 def test_hole_before_a_record_is_truncated_only_if_unsynced(kv: RocksKv, tmp_path: Path, synced: bool) -> None:
     """RocksDB silently skips such a hole, so a power loss would look like lost writes in the middle of the log."""
-    wal = wals(tmp_path / "kv")[-1]
-    while not 5_000 < -wal.stat().st_size % BLOCK < 15_000:  # Keeps both length varints of fill_block at two bytes.
+    wal = list_wals(tmp_path / "kv")[-1]
+    while (
+        not 5_000 < -wal.stat().st_size % BLOCK_BYTES < 15_000
+    ):  # Keeps both length varints of fill_block at two bytes.
         write(kv)
     kv.sync()
-    at, last = wal.stat().st_size, kv.last_seq
+    offset, last = wal.stat().st_size, kv.last_seq
     fill_block(kv, wal)
     write(kv)
     if synced:
         kv.sync()
     crashed = crash(tmp_path / "kv")
-    damage(wals(crashed)[-1], at, bytes(-at % BLOCK))
+    overwrite(list_wals(crashed)[-1], offset, bytes(-offset % BLOCK_BYTES))
     if synced:
-        assert_refused(crashed, f"batch {last + 3} was synced, but the store ends at batch {last}\\.")
+        assert_open_rejected(crashed, f"batch {last + 3} was synced, but the store ends at batch {last}\\.")
     else:
         recovered = reopen(crashed)
-        assert turns(recovered) == list(range(1, last + 1))
+        assert stored_seqs(recovered) == list(range(1, last + 1))
         recovered.close()
 
 
-def test_a_tail_of_zeros_or_of_garbage_is_cut(kv: RocksKv, tmp_path: Path) -> None:
+def test_truncates_tail_of_zeros_or_garbage(kv: RocksKv, tmp_path: Path) -> None:
     write(kv, 20)
     kv.sync()
     for tail in (bytes(9000), bytes(range(256)) * 40):
         path = crash(tmp_path / "kv")
-        with wals(path)[-1].open("ab") as file:
+        with list_wals(path)[-1].open("ab") as file:
             file.write(tail)
-        opened = reopen(path)
-        assert turns(opened) == list(range(1, 21))
-        opened.close()
+        store = reopen(path)
+        assert stored_seqs(store) == list(range(1, 21))
+        store.close()
 
 
 # --- Corruption of synced data
 
 
 @pytest.mark.parametrize("fraction", [0.1, 0.5, 0.95])
-def test_a_flipped_bit_is_refused(kv: RocksKv, tmp_path: Path, clock: ManualClock, fraction: float) -> None:
-    synced_and_recorded(kv, clock, 40)
+def test_rejects_bit_flip_in_synced_wal(kv: RocksKv, tmp_path: Path, clock: ManualClock, fraction: float) -> None:
+    write_and_persist(kv, clock, 40)
     size = wal_size(kv)
     write(kv, 10)
     path = crash(tmp_path / "kv")
-    wal = wals(path)[-1]
-    flip(wal, int(size * fraction))
-    assert_refused(path, rf"{wal} is corrupt .*batch 40 was synced, but the store ends at batch \d+")
+    wal = list_wals(path)[-1]
+    flip_bit(wal, int(size * fraction))
+    assert_open_rejected(path, rf"{wal} is corrupt .*batch 40 was synced, but the store ends at batch \d+")
 
 
-def test_a_wal_cut_below_what_was_synced_is_refused(kv: RocksKv, tmp_path: Path, clock: ManualClock) -> None:
-    synced_and_recorded(kv, clock, 40)
+def test_rejects_wal_truncated_within_synced_data(kv: RocksKv, tmp_path: Path, clock: ManualClock) -> None:
+    write_and_persist(kv, clock, 40)
     path = crash(tmp_path / "kv")
-    cut(wals(path)[-1], wal_size(kv) - 1)
-    assert_refused(
+    truncate(list_wals(path)[-1], wal_size(kv) - 1)
+    assert_open_rejected(
         path, r"is missing or truncated \(found: \d+\.log\), .*: batch 40 was synced, but the store ends at batch 39"
     )
 
 
-def test_a_missing_wal_is_refused(kv: RocksKv, tmp_path: Path, clock: ManualClock) -> None:
-    synced_and_recorded(kv, clock, 40)
+def test_rejects_missing_wal(kv: RocksKv, tmp_path: Path, clock: ManualClock) -> None:
+    write_and_persist(kv, clock, 40)
     path = crash(tmp_path / "kv")
-    wals(path)[-1].unlink()
-    assert_refused(path, "batch 40 was synced, but the store ends at batch 0")
+    list_wals(path)[-1].unlink()
+    assert_open_rejected(path, "batch 40 was synced, but the store ends at batch 0")
 
 
-def test_a_missing_database_is_refused(kv: RocksKv, tmp_path: Path, clock: ManualClock) -> None:
-    synced_and_recorded(kv, clock, 40)
+def test_rejects_missing_database(kv: RocksKv, tmp_path: Path, clock: ManualClock) -> None:
+    write_and_persist(kv, clock, 40)
     path = crash(tmp_path / "kv")
     shutil.rmtree(path / "db")
     with pytest.raises(CorruptData, match="contains no database although batch 40 was synced"):
@@ -200,7 +202,7 @@ def test_a_missing_database_is_refused(kv: RocksKv, tmp_path: Path, clock: Manua
     assert not (path / "db").exists()
 
 
-def test_a_database_whose_making_was_cut_short_is_made_again(tmp_path: Path) -> None:
+def test_recreates_partially_created_database(tmp_path: Path) -> None:
     """The process died after creating the first column family, before the second one and before any key."""
     path = tmp_path / "kv"
     reopen(path).close()
@@ -213,33 +215,33 @@ def test_a_database_whose_making_was_cut_short_is_made_again(tmp_path: Path) -> 
     write(kv, 3)
     kv.close()
     kv = reopen(path)
-    assert turns(kv) == [1, 2, 3]
+    assert stored_seqs(kv) == [1, 2, 3]
     kv.close()
 
 
-def test_the_name_of_the_database_is_synced_at_every_open(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_every_open_syncs_data_directory(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     synced: list[Path] = []
     fsync = os.fsync
 
-    def note(handle: int) -> None:
-        path = Path(os.readlink(f"/proc/self/fd/{handle}"))
+    def record_fsync(fd: int) -> None:
+        path = Path(os.readlink(f"/proc/self/fd/{fd}"))
         if (tmp_path / "kv" / "db" / "CURRENT").exists():
             synced.append(path)
-        fsync(handle)
+        fsync(fd)
 
-    monkeypatch.setattr(os, "fsync", note)
+    monkeypatch.setattr(os, "fsync", record_fsync)
     for _ in range(2):
         synced.clear()
         reopen(tmp_path / "kv").close()
         assert tmp_path / "kv" in synced
 
 
-def test_a_damaged_table_file_is_an_error_and_not_an_end(tmp_path: Path) -> None:
+def test_corrupt_sst_block_raises_instead_of_ending_scan(tmp_path: Path) -> None:
     kv = reopen(tmp_path / "kv")
     write(kv, 400)
     kv.close()
-    largest = max((tmp_path / "kv" / "db").glob("*.sst"), key=lambda each: each.stat().st_size)
-    flip(largest, largest.stat().st_size // 2)
+    largest = max((tmp_path / "kv" / "db").glob("*.sst"), key=lambda entry: entry.stat().st_size)
+    flip_bit(largest, largest.stat().st_size // 2)
     for reverse in (False, True):
         kv = reopen(tmp_path / "kv")
         with pytest.raises(CorruptData, match="scan failed"):
@@ -247,90 +249,92 @@ def test_a_damaged_table_file_is_an_error_and_not_an_end(tmp_path: Path) -> None
         with pytest.raises(StorageError, match="is unusable"):
             kv.get(LOG, b"k")
         kv.close()
-    for call, said in ((RocksKv.get, "get"), (has, "seek")):
+    for call, operation in ((RocksKv.get, "get"), (has_key, "seek")):
         kv = reopen(tmp_path / "kv")
-        with pytest.raises(CorruptData, match=f"{said} failed"):  # noqa: PT012 - any key may be in the corrupt block
-            for turn in range(1, 401):
-                call(kv, DATA, name(turn))
+        with pytest.raises(CorruptData, match=f"{operation} failed"):  # noqa: PT012 - any key may be in the corrupt block
+            for seq in range(1, 401):
+                call(kv, DATA, batch_key(seq))
         with pytest.raises(StorageError, match="is unusable"):
-            has(kv, LOG, b"k")
+            has_key(kv, LOG, b"k")
         kv.close()
 
 
-# --- Recyclable record types: without ``find_pitfall``, RocksDB hangs in each of these tests
+# --- Recyclable record types: without ``find_unsafe_record``, RocksDB hangs in each of these tests
 
 
-def test_endless_damage_to_the_unsynced_tail_is_cut(
+def test_truncates_recyclable_record_in_unsynced_tail(
     kv: RocksKv, tmp_path: Path, clock: ManualClock, caplog: pytest.LogCaptureFixture
 ) -> None:
-    synced_and_recorded(kv, clock, 40)
+    write_and_persist(kv, clock, 40)
     size = wal_size(kv)
     write(kv, 40)
     path = crash(tmp_path / "kv")
-    wal = wals(path)[-1]
-    at = next(each for each in headers(wal)[60:] if each >= size)
-    make_endless(wal, at)
-    opened = reopen(path)
-    assert [vars(record)["fields"]["detail"] for record in caplog.records] == [f"{wal} is corrupt at byte {at}"]
-    left = opened.last_seq
-    assert 40 <= left < 80
-    assert turns(opened) == list(range(1, left + 1))
-    write(opened, 5)
-    opened.close()
-    opened = reopen(path)
-    assert turns(opened) == list(range(1, left + 6))
-    opened.close()
-    assert sorted(each.name for each in path.iterdir()) == ["db", "format", "lock", "synced-batch"]
+    wal = list_wals(path)[-1]
+    offset = next(entry for entry in header_offsets(wal)[60:] if entry >= size)
+    set_recyclable_type(wal, offset)
+    store = reopen(path)
+    assert [vars(synced_file)["fields"]["detail"] for synced_file in caplog.records] == [
+        f"{wal} is corrupt at byte {offset}"
+    ]
+    last_seq = store.last_seq
+    assert 40 <= last_seq < 80
+    assert stored_seqs(store) == list(range(1, last_seq + 1))
+    write(store, 5)
+    store.close()
+    store = reopen(path)
+    assert stored_seqs(store) == list(range(1, last_seq + 6))
+    store.close()
+    assert sorted(entry.name for entry in path.iterdir()) == ["db", "format", "lock", "synced-batch"]
 
 
-def test_endless_damage_to_what_was_synced_is_refused(kv: RocksKv, tmp_path: Path, clock: ManualClock) -> None:
-    synced_and_recorded(kv, clock, 40)
+def test_rejects_recyclable_record_in_synced_data(kv: RocksKv, tmp_path: Path, clock: ManualClock) -> None:
+    write_and_persist(kv, clock, 40)
     path = crash(tmp_path / "kv")
-    wal = wals(path)[-1]
-    make_endless(wal, headers(wal)[20])
-    assert_refused(path, rf"{wal} is corrupt at byte \d+: batch 40 was synced, but the store ends at batch \d+")
+    wal = list_wals(path)[-1]
+    set_recyclable_type(wal, header_offsets(wal)[20])
+    assert_open_rejected(path, rf"{wal} is corrupt at byte \d+: batch 40 was synced, but the store ends at batch \d+")
 
 
-def test_endless_damage_behind_other_damage_is_refused_or_cut_like_it(
-    kv: RocksKv, tmp_path: Path, clock: ManualClock
-) -> None:
-    synced_and_recorded(kv, clock, 20)
+def test_earlier_bit_flip_decides_outcome_of_recyclable_record(kv: RocksKv, tmp_path: Path, clock: ManualClock) -> None:
+    write_and_persist(kv, clock, 20)
     size = wal_size(kv)
     write(kv, 60)
-    for first, kept in ((size + 2000, True), (size - 2000, False)):
+    for first, is_recoverable in ((size + 2000, True), (size - 2000, False)):
         path = crash(tmp_path / "kv")
-        wal = wals(path)[-1]
-        flip(wal, first)
-        make_endless(wal, headers(wal)[-5])
-        if kept:
-            opened = reopen(path)
-            assert turns(opened) == list(range(1, opened.last_seq + 1))
-            assert 20 <= opened.last_seq < 25
-            opened.close()
+        wal = list_wals(path)[-1]
+        flip_bit(wal, first)
+        set_recyclable_type(wal, header_offsets(wal)[-5])
+        if is_recoverable:
+            store = reopen(path)
+            assert stored_seqs(store) == list(range(1, store.last_seq + 1))
+            assert 20 <= store.last_seq < 25
+            store.close()
         else:
-            assert_refused(path, rf"{wal} is corrupt at byte \d+: batch 20 was synced")
+            assert_open_rejected(path, rf"{wal} is corrupt at byte \d+: batch 20 was synced")
 
 
-def test_endless_damage_to_a_manifest_is_refused(kv: RocksKv, tmp_path: Path) -> None:
+def test_rejects_recyclable_record_in_manifest(kv: RocksKv, tmp_path: Path) -> None:
     write(kv, 40)
     path = crash(tmp_path / "kv")
     manifest = next((path / "db").glob("MANIFEST-*"))
-    make_endless(manifest, headers(manifest)[1])
-    assert_refused(path, rf"{manifest} is corrupt at byte \d+")
+    set_recyclable_type(manifest, header_offsets(manifest)[1])
+    assert_open_rejected(path, rf"{manifest} is corrupt at byte \d+")
 
 
-def test_a_sound_file_has_no_endless_damage(kv: RocksKv, tmp_path: Path) -> None:
+def test_intact_wal_has_no_unsafe_record(kv: RocksKv, tmp_path: Path) -> None:
     """Covers records that end at the last bytes of a block and records that span several blocks."""
     for length in (1, 7, 100, 32_000, 32_768, 100_000, 300_000):
-        for off in range(12):
+        for extra in range(12):
             batch = WriteBatch()
-            batch.put(DATA, b"k", b"\5" * (length + off))
+            batch.put(DATA, b"k", b"\5" * (length + extra))
             kv.write(batch)
-    wal = wals(tmp_path / "kv")[-1]
+    wal = list_wals(tmp_path / "kv")[-1]
     assert wal.stat().st_size > 5 * MIB
-    assert find_pitfall(wal) is None
+    assert find_unsafe_record(wal) is None
     content = wal.read_bytes()
-    assert {content[at + 6] for at in headers(wal)} == {1, 2, 3, 4}, "expected full, first, middle and last records"
+    assert {content[offset + 6] for offset in header_offsets(wal)} == {1, 2, 3, 4}, (
+        "expected full, first, middle and last records"
+    )
 
 
 # --- Two live WAL files
@@ -347,62 +351,62 @@ def two_wals(kv: RocksKv, tmp_path: Path) -> tuple[Path, int]:
     kv._families[LOG].flush(True)
     write(kv, 100)
     path = crash(tmp_path / "kv")
-    assert len(wals(path)) == 2
-    assert DurableTurn.open(path / "synced-batch", path).turn == 0
-    return path, wals(path)[0].stat().st_size
+    assert len(list_wals(path)) == 2
+    assert SyncedBatchFile.open(path / "synced-batch", path).persisted_seq == 0
+    return path, list_wals(path)[0].stat().st_size
 
 
-def test_two_live_wals_are_read_in_turn(two_wals: tuple[Path, int]) -> None:
-    opened = reopen(two_wals[0])
-    assert turns(opened) == list(range(1, 201))
-    opened.close()
+def test_replays_two_live_wals_in_order(two_wals: tuple[Path, int]) -> None:
+    store = reopen(two_wals[0])
+    assert stored_seqs(store) == list(range(1, 201))
+    store.close()
 
 
 @pytest.mark.parametrize("lost", [1, 20_000, 100_000, None])
-def test_a_loss_in_the_middle_is_refused(two_wals: tuple[Path, int], lost: int | None) -> None:
+def test_rejects_gap_between_wals(two_wals: tuple[Path, int], lost: int | None) -> None:
     """Only the older WAL loses data. RocksDB opens it and leaves a gap, of 100 batches if the file is missing."""
     path, size = two_wals
     if lost is None:
-        wals(path)[0].unlink()
+        list_wals(path)[0].unlink()
     else:
-        cut(wals(path)[0], size - lost)
-    assert_refused(path, "has a gap in its writes")
+        truncate(list_wals(path)[0], size - lost)
+    assert_open_rejected(path, "has a gap in its writes")
 
 
-def test_damage_to_the_first_of_two_wals_is_refused_once_on_record(two_wals: tuple[Path, int]) -> None:
+def test_rejects_corrupt_older_wal_recorded_as_synced(two_wals: tuple[Path, int]) -> None:
     path, size = two_wals
-    record = DurableTurn.open(path / "synced-batch", path)
-    record.record(100)  # flush() does this before it switches the WAL.
-    record.close()
-    old = wals(path)[0]
-    flip(old, size - 10)
-    assert_refused(path, rf"{old} or .* is corrupt \(.*SST file is ahead of WALs")
+    synced_file = SyncedBatchFile.open(path / "synced-batch", path)
+    synced_file.persist(100)  # flush() does this before it switches the WAL.
+    synced_file.close()
+    old = list_wals(path)[0]
+    flip_bit(old, size - 10)
+    assert_open_rejected(path, rf"{old} or .* is corrupt \(.*SST file is ahead of WALs")
 
 
-def test_endless_damage_to_the_first_of_two_wals_is_refused(two_wals: tuple[Path, int]) -> None:
-    old = wals(two_wals[0])[0]
-    make_endless(old, headers(old)[-1])
-    assert_refused(two_wals[0], rf"{old} is corrupt at byte \d+ and is not the newest WAL")
+def test_rejects_recyclable_record_in_older_wal(two_wals: tuple[Path, int]) -> None:
+    old = list_wals(two_wals[0])[0]
+    set_recyclable_type(old, header_offsets(old)[-1])
+    assert_open_rejected(two_wals[0], rf"{old} is corrupt at byte \d+ and is not the newest WAL")
 
 
-def test_a_zero_page_in_the_second_of_two_wals_is_cut(two_wals: tuple[Path, int]) -> None:
+def test_truncates_zero_page_in_newer_wal(two_wals: tuple[Path, int]) -> None:
     path, _ = two_wals
-    zero_page_after(wals(path)[1], 3 * PAGE)
-    opened = reopen(path)
-    assert 100 < opened.last_seq < 200
-    assert turns(opened) == list(range(1, opened.last_seq + 1))
-    opened.close()
+    zero_page_after(list_wals(path)[1], 3 * PAGE)
+    store = reopen(path)
+    assert 100 < store.last_seq < 200
+    assert stored_seqs(store) == list(range(1, store.last_seq + 1))
+    store.close()
 
 
-def test_flush_puts_all_before_it_on_record(kv: RocksKv, tmp_path: Path) -> None:
+def test_flush_persists_synced_seq(kv: RocksKv, tmp_path: Path) -> None:
     write(kv, 5)
     kv.flush()  # The clock has not advanced, and sync() was never called.
     assert kv.sync_count == 1
-    assert DurableTurn.open(tmp_path / "kv" / "synced-batch", tmp_path).turn == 5
+    assert SyncedBatchFile.open(tmp_path / "kv" / "synced-batch", tmp_path).persisted_seq == 5
 
 
 @pytest.mark.parametrize("content", [b"", bytes(8192), b"x" * 8192])
-def test_a_file_without_a_sound_record_is_refused(tmp_path: Path, content: bytes) -> None:
+def test_rejects_synced_batch_file_without_valid_record(tmp_path: Path, content: bytes) -> None:
     reopen(tmp_path).close()
     (tmp_path / "synced-batch").write_bytes(content)
-    assert_refused(tmp_path, "synced-batch is corrupt: both of its records are invalid")
+    assert_open_rejected(tmp_path, "synced-batch is corrupt: both of its records are invalid")

@@ -8,16 +8,21 @@ import pytest
 
 from durable_streams_cluster.common.limits import MIB
 from durable_streams_cluster.storage.kv import WriteBatch
-from durable_streams_cluster.storage.rocksdb.lsm_levels import Levels, largest_rewrite, level_sizes, read_sizes
-from tests.cluster.storage.crashes import DATA, ManualClock, reopen, write, written_out
-from tests.support.server_process import until
+from durable_streams_cluster.storage.rocksdb.lsm_levels import (
+    LevelBalancer,
+    level_sizes,
+    max_compaction_bytes,
+    parse_level_stats,
+)
+from tests.cluster.storage.crashes import DATA, ManualClock, reopen, wait_for_flush, write
+from tests.support.server_process import wait_until
 
 TRIGGER = "level0_file_num_compaction_trigger"
-MANY = 500_000
+KEY_COUNT = 500_000
 
 
-class Family:
-    """A fake of the column family methods that ``Levels`` uses."""
+class FakeColumnFamily:
+    """A fake of the column family methods that ``LevelBalancer`` uses."""
 
     def __init__(self) -> None:
         self.files = 0
@@ -28,15 +33,15 @@ class Family:
         return self.files
 
     def property_value(self, _: str) -> str:
-        return listed(self.sizes)
+        return format_level_stats(self.sizes)
 
     def set_options(self, options: dict[str, str]) -> None:
         self.options.append(options)
 
 
-def listed(sizes: dict[int, int]) -> str:
+def format_level_stats(sizes: dict[int, int]) -> str:
     """Format level sizes, given in MiB, like ``rocksdb.levelstats``."""
-    rows = (f"  {each}        {int(each in sizes)}      {sizes.get(each, 0)}\n" for each in range(7))
+    rows = (f"  {level}        {int(level in sizes)}      {sizes.get(level, 0)}\n" for level in range(7))
     return "Level Files Size(MB)\n--------------------\n" + "".join(rows)
 
 
@@ -52,44 +57,46 @@ def listed(sizes: dict[int, int]) -> str:
         ({5: 7, 6: 8}, 15),
     ],
 )
-def test_the_largest_rewrite(sizes: dict[int, int], expected_mib: int) -> None:
-    assert largest_rewrite(read_sizes(listed(sizes)), 4 * MIB) == expected_mib * MIB
+def test_max_compaction_bytes(sizes: dict[int, int], expected_mib: int) -> None:
+    assert max_compaction_bytes(parse_level_stats(format_level_stats(sizes)), 4 * MIB) == expected_mib * MIB
 
 
-def test_level_0_waits_while_the_level_below_it_is_too_large() -> None:
-    family = Family()
+def test_defers_l0_compaction_while_base_level_is_too_large() -> None:
+    family = FakeColumnFamily()
     data = cast("Any", family)
-    levels = Levels((data,), data, flush_bytes=10 * MIB)
-    seen = []
+    levels = LevelBalancer((data,), data, flush_bytes=10 * MIB)
+    option_changes = []
     for base in (0, 40, 41, 90, 21, 20, 40):
         family.sizes, family.options = {0: 500, 4: base, 5: 1000}, []
         levels.balance()
-        seen.append(family.options)
-    assert seen == [[], [], [{TRIGGER: "20"}], [], [], [{TRIGGER: "4"}], []]
+        option_changes.append(family.options)
+    assert option_changes == [[], [], [{TRIGGER: "20"}], [], [], [{TRIGGER: "4"}], []]
 
 
-def test_flushes_pause_the_longer_the_more_files_wait_in_level_0() -> None:
-    log, data = Family(), Family()
-    levels = Levels((cast("Any", log), cast("Any", data)), cast("Any", data), flush_bytes=MIB)
+def test_flush_interval_grows_with_l0_file_count() -> None:
+    log, data = FakeColumnFamily(), FakeColumnFamily()
+    levels = LevelBalancer((cast("Any", log), cast("Any", data)), cast("Any", data), flush_bytes=MIB)
     pauses = []
     for log.files, data.files in ((0, 12), (0, 13), (20, 13), (0, 35), (36, 0)):
-        pauses.append(levels.pause_ms((True, True)))
+        pauses.append(levels.flush_interval_ms((True, True)))
     assert pauses == [0, 100, 800, 2300, None]
     data.files = 50
-    assert levels.pause_ms((True, True)) is None
+    assert levels.flush_interval_ms((True, True)) is None
     log.files = 0
-    assert levels.pause_ms((True, False)) == 0, "a column family with paused compactions must not delay flushes"
+    assert levels.flush_interval_ms((True, False)) == 0, (
+        "a column family with paused compactions must not delay flushes"
+    )
 
 
-def test_a_store_is_not_due_before_its_pause_is_over(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_flush_is_not_due_within_flush_interval(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     clock = ManualClock()
     kv = reopen(tmp_path, clock, flush_bytes=1000)
-    monkeypatch.setattr(Levels, "pause_ms", lambda *_: 500)
+    monkeypatch.setattr(LevelBalancer, "flush_interval_ms", lambda *_: 500)
     write(kv)
     clock.now += 500
     assert kv.flush_due()
     kv.flush()
-    written_out(kv)
+    wait_for_flush(kv)
     write(kv)
     clock.now += 499
     assert not kv.flush_due()
@@ -98,7 +105,7 @@ def test_a_store_is_not_due_before_its_pause_is_over(tmp_path: Path, monkeypatch
     kv.close()
 
 
-def test_small_flushes_beside_a_large_base_never_end_all_flushing(tmp_path: Path) -> None:
+def test_small_flushes_continue_with_large_base_level(tmp_path: Path) -> None:
     kv = reopen(tmp_path, flush_bytes=MIB)
     batch = WriteBatch()
     for number in range(12):
@@ -106,22 +113,25 @@ def test_small_flushes_beside_a_large_base_never_end_all_flushing(tmp_path: Path
     kv.write(batch)
     kv.flush()
     data = kv._families[DATA]
-    until(lambda: any(level_sizes(data)) and 0 not in level_sizes(data), "level 0 was not compacted")
-    kv.tend()
-    assert kv._levels._trigger > 4
+    wait_until(lambda: any(level_sizes(data)) and 0 not in level_sizes(data), "level 0 was not compacted")
+    kv.check_health()
+    assert kv._level_balancer._trigger > 4
     for _ in range(50):
-        until(lambda: kv._levels.pause_ms(kv._room.rewritten) is not None, "flushes stopped")
+        wait_until(
+            lambda: kv._level_balancer.flush_interval_ms(kv._disk_guard.compaction_enabled) is not None,
+            "flushes stopped",
+        )
         write(kv)
         kv.flush()
-        written_out(kv)
+        wait_for_flush(kv)
     kv.close()
 
 
-def test_a_small_cache_is_enough_to_know_what_is_not_there(tmp_path: Path) -> None:
+def test_negative_lookups_are_cheap_with_small_block_cache(tmp_path: Path) -> None:
     """Unpartitioned, the filter of an SST file with many small keys would exceed a cache shard and be reread."""
     kv = reopen(tmp_path, flush_bytes=64 * MIB)
     try:
-        for first in range(0, MANY, 50_000):
+        for first in range(0, KEY_COUNT, 50_000):
             batch = WriteBatch()
             for number in range(first, first + 50_000):
                 batch.put(DATA, b"%08d" % (2 * number), b"")
@@ -133,9 +143,9 @@ def test_a_small_cache_is_enough_to_know_what_is_not_there(tmp_path: Path) -> No
     # Reopen, because the filter of a file that was in level 0 stays pinned regardless of its size.
     kv = reopen(tmp_path)
     try:
-        begun = _read_bytes()
-        assert not any(kv.get(DATA, b"%08d" % (2 * number + 1)) for number in range(0, MANY, MANY // 1000))
-        assert _read_bytes() - begun < 50 * MIB
+        bytes_before = _read_bytes()
+        assert not any(kv.get(DATA, b"%08d" % (2 * number + 1)) for number in range(0, KEY_COUNT, KEY_COUNT // 1000))
+        assert _read_bytes() - bytes_before < 50 * MIB
     finally:
         kv.close()
 

@@ -9,89 +9,89 @@ import pytest
 
 from durable_streams_cluster.storage.kv import WriteBatch
 from durable_streams_cluster.storage.rocksdb import reclaim
-from durable_streams_cluster.storage.rocksdb.reclaim import PATIENCE_MS, Range, Waiting
+from durable_streams_cluster.storage.rocksdb.reclaim import FLUSH_DELAY_MS, DeletedRange, ReclaimQueue
 from durable_streams_cluster.storage.rocksdb.store import RocksKv
-from tests.cluster.storage.crashes import DATA, ManualClock, crash, reopen, wals
+from tests.cluster.storage.crashes import DATA, ManualClock, crash, list_wals, reopen
 
 KIB = 1024
 
 
-def filled(kv: RocksKv, streams: int = 4, each: int = 40) -> None:
+def fill_streams(kv: RocksKv, streams: int = 4, records: int = 40) -> None:
     """Write streams of 2.5 MB each, numbered from 0, and flush them to SST files."""
     for stream in range(streams):
-        for number in range(each):
+        for number in range(records):
             batch = WriteBatch()
             batch.put(DATA, bytes([stream, number]), os.urandom(64 * KIB))
             kv.write(batch)
         kv.sync()
-        flushed(kv)
+        flush_and_wait(kv)
 
 
-def flushed(kv: RocksKv) -> None:
+def flush_and_wait(kv: RocksKv) -> None:
     kv.flush()
     for family in (*kv._families, kv._database):
         family.flush(True)  # Wait for the flush to finish.
 
 
-def drop(kv: RocksKv, stream: int, start: int = 0, end: int = 255) -> None:
+def delete_records(kv: RocksKv, stream: int, start: int = 0, end: int = 255) -> None:
     batch = WriteBatch()
-    batch.delete_range(DATA, bytes([stream, start]), bytes([stream, end]), frees=(end - start) * 64 * KIB)
+    batch.delete_range(DATA, bytes([stream, start]), bytes([stream, end]), reclaim_bytes=(end - start) * 64 * KIB)
     kv.write(batch)
 
 
-def on_disk(path: Path) -> int:
+def sst_bytes(path: Path) -> int:
     size = 0
-    for each in (path / "db").glob("*.sst"):
+    for file in (path / "db").glob("*.sst"):
         with contextlib.suppress(FileNotFoundError):  # RocksDB deletes compacted files in the background.
-            size += each.stat().st_size
+            size += file.stat().st_size
     return size
 
 
-def found(kv: RocksKv) -> list[bytes]:
+def stored_keys(kv: RocksKv) -> list[bytes]:
     return [key for key, _ in kv.scan(DATA, b"", b"\xff")]
 
 
-def test_a_deleted_range_leaves_the_disk_and_the_wal_stays(kv: RocksKv, tmp_path: Path, clock: ManualClock) -> None:
-    filled(kv)
-    before = on_disk(tmp_path / "kv")
-    drop(kv, 1)
-    drop(kv, 3, 0, 20)
-    drop(kv, 3, 20, 40)
+def test_reclaim_frees_space_without_switching_wal(kv: RocksKv, tmp_path: Path, clock: ManualClock) -> None:
+    fill_streams(kv)
+    before = sst_bytes(tmp_path / "kv")
+    delete_records(kv, 1)
+    delete_records(kv, 3, 0, 20)
+    delete_records(kv, 3, 20, 40)
     assert not kv.reclaim_due(), "the deletions are still in the memtable"
-    clock.now += PATIENCE_MS
+    clock.now += FLUSH_DELAY_MS
     assert kv.flush_due()
     kv.sync()
-    flushed(kv)
+    flush_and_wait(kv)
     assert kv.reclaim_due()
-    wal = wals(tmp_path / "kv")[-1]
+    wal = list_wals(tmp_path / "kv")[-1]
     unsynced = WriteBatch()
     unsynced.put(DATA, b"\7", b"not synced")
     kv.write(unsynced)
     kv.reclaim()
-    assert wals(tmp_path / "kv")[-1] == wal, "RocksDB must not switch the WAL on its own"
-    assert on_disk(tmp_path / "kv") < before * 0.55
-    assert found(kv) == [bytes([stream, number]) for stream in (0, 2) for number in range(40)] + [b"\7"]
+    assert list_wals(tmp_path / "kv")[-1] == wal, "RocksDB must not switch the WAL on its own"
+    assert sst_bytes(tmp_path / "kv") < before * 0.55
+    assert stored_keys(kv) == [bytes([stream, number]) for stream in (0, 2) for number in range(40)] + [b"\7"]
     assert kv.properties()["dead_bytes"] == 0
 
 
-def waiting_drop(kv: RocksKv, clock: ManualClock) -> None:
+def delete_and_flush(kv: RocksKv, clock: ManualClock) -> None:
     """Delete records 0 to 38 of stream 1 and flush, so that the range is eligible for reclaiming."""
-    filled(kv)
-    drop(kv, 1, 0, 39)
-    clock.now += PATIENCE_MS
+    fill_streams(kv)
+    delete_records(kv, 1, 0, 39)
+    clock.now += FLUSH_DELAY_MS
     kv.sync()
-    flushed(kv)
+    flush_and_wait(kv)
 
 
 @pytest.mark.parametrize(
     "neighbour", ["put at the end", "delete at the end", "range from the end", "range to the start"]
 )
-def test_neighbours_in_the_memtable_switch_no_wal(
+def test_adjacent_memtable_keys_do_not_switch_wal(
     kv: RocksKv, tmp_path: Path, clock: ManualClock, neighbour: str
 ) -> None:
     """``compact_range`` includes its end key, which is exactly where the next trim of the stream starts."""
-    waiting_drop(kv, clock)
-    wal = wals(tmp_path / "kv")[-1]
+    delete_and_flush(kv, clock)
+    wal = list_wals(tmp_path / "kv")[-1]
     batch = WriteBatch()
     match neighbour:
         case "put at the end":
@@ -99,122 +99,124 @@ def test_neighbours_in_the_memtable_switch_no_wal(
         case "delete at the end":
             batch.delete(DATA, bytes([1, 39]))
         case "range from the end":
-            batch.delete_range(DATA, bytes([1, 39]), bytes([1, 45]), frees=1)
+            batch.delete_range(DATA, bytes([1, 39]), bytes([1, 45]), reclaim_bytes=1)
         case _:
-            batch.delete_range(DATA, bytes([0, 39]), bytes([1, 0]), frees=1)
+            batch.delete_range(DATA, bytes([0, 39]), bytes([1, 0]), reclaim_bytes=1)
     kv.write(batch)
     kv.reclaim()
-    assert wals(tmp_path / "kv")[-1] == wal, "RocksDB must not switch the WAL on its own"
+    assert list_wals(tmp_path / "kv")[-1] == wal, "RocksDB must not switch the WAL on its own"
     assert kv.properties()["dead_bytes"] < 39 * 64 * KIB, "the range must be reclaimed"
 
 
-def test_a_flush_between_two_steps_of_a_reclaim_switches_no_wal(
+def test_reclaim_skips_ranges_of_concurrent_flush(
     kv: RocksKv, tmp_path: Path, clock: ManualClock, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """A range whose memtable is still being flushed waits for the next reclaim."""
-    waiting_drop(kv, clock)
+    delete_and_flush(kv, clock)
     database = kv._database
 
-    class Database:
+    class DatabaseProxy:
         """A database proxy that deletes another stream and starts a flush during ``live_files``."""
 
         def __getattr__(self, name: str) -> object:
             return getattr(database, name)
 
         def live_files(self) -> object:
-            drop(kv, 2)
+            delete_records(kv, 2)
             kv.sync()
             kv.flush()
             return database.live_files()
 
-    monkeypatch.setattr(kv, "_database", Database())
-    taken: list[Range] = []
-    monkeypatch.setattr(reclaim, "joined", lambda ranges: taken.extend(ranges) or taken)
+    monkeypatch.setattr(kv, "_database", DatabaseProxy())
+    selected: list[DeletedRange] = []
+    monkeypatch.setattr(reclaim, "merge_adjacent", lambda ranges: selected.extend(ranges) or selected)
     kv.reclaim()
-    assert [dead.start for dead in taken] == [bytes([1, 0])]
+    assert [deleted_range.start for deleted_range in selected] == [bytes([1, 0])]
 
 
-def test_what_is_deleted_key_by_key_leaves_the_disk_too(kv: RocksKv, tmp_path: Path, clock: ManualClock) -> None:
-    filled(kv)
-    before = on_disk(tmp_path / "kv")
+def test_reclaims_range_deleted_key_by_key(kv: RocksKv, tmp_path: Path, clock: ManualClock) -> None:
+    fill_streams(kv)
+    before = sst_bytes(tmp_path / "kv")
     batch = WriteBatch()
     for number in range(40):
         batch.delete(DATA, bytes([1, number]))
-    batch.deleted(DATA, bytes([1, 0]), bytes([1, 40]), 40 * 64 * KIB)
+    batch.add_reclaim_hint(DATA, bytes([1, 0]), bytes([1, 40]), 40 * 64 * KIB)
     kv.write(batch)
-    clock.now += PATIENCE_MS
+    clock.now += FLUSH_DELAY_MS
     assert kv.flush_due()
     kv.sync()
-    flushed(kv)
+    flush_and_wait(kv)
     kv.reclaim()
-    assert on_disk(tmp_path / "kv") < before * 0.8
+    assert sst_bytes(tmp_path / "kv") < before * 0.8
     assert kv.properties()["dead_bytes"] == 0
 
 
-def test_what_waits_is_known_after_a_restart(kv: RocksKv, tmp_path: Path) -> None:
-    filled(kv)
-    drop(kv, 1)
+def test_pending_ranges_survive_restart(kv: RocksKv, tmp_path: Path) -> None:
+    fill_streams(kv)
+    delete_records(kv, 1)
     kv.sync()
     path = crash(tmp_path / "kv")
-    before = on_disk(path)
-    opened = reopen(path)
-    assert opened.properties()["dead_bytes"] == 255 * 64 * KIB
-    assert opened.reclaim_due(), "recovery flushes all memtables"
-    opened.reclaim()
-    assert on_disk(path) < before * 0.8
+    before = sst_bytes(path)
+    store = reopen(path)
+    assert store.properties()["dead_bytes"] == 255 * 64 * KIB
+    assert store.reclaim_due(), "recovery flushes all memtables"
+    store.reclaim()
+    assert sst_bytes(path) < before * 0.8
     # The next write deletes the marker.
     batch = WriteBatch()
     batch.put(DATA, b"k", b"v")
-    opened.write(batch)
-    opened.close()
-    opened = reopen(path)
-    assert opened.properties()["dead_bytes"] == 0
-    assert not opened.reclaim_due()
-    opened.close()
+    store.write(batch)
+    store.close()
+    store = reopen(path)
+    assert store.properties()["dead_bytes"] == 0
+    assert not store.reclaim_due()
+    store.close()
 
 
-def test_a_little_in_a_large_file_waits(kv: RocksKv, tmp_path: Path, clock: ManualClock) -> None:
-    filled(kv)
-    drop(kv, 1, 0, 2)
-    clock.now += PATIENCE_MS
+def test_skips_small_range_in_large_file(kv: RocksKv, tmp_path: Path, clock: ManualClock) -> None:
+    fill_streams(kv)
+    delete_records(kv, 1, 0, 2)
+    clock.now += FLUSH_DELAY_MS
     kv.sync()
-    flushed(kv)
+    flush_and_wait(kv)
     kv.reclaim()
-    assert on_disk(tmp_path / "kv") >= 4 * 40 * 64 * KIB
+    assert sst_bytes(tmp_path / "kv") >= 4 * 40 * 64 * KIB
     assert kv.properties()["dead_bytes"] == 2 * 64 * KIB
     assert not kv.reclaim_due()
 
 
-def test_what_was_reclaimed_is_on_record_until_the_next_write(kv: RocksKv, tmp_path: Path, clock: ManualClock) -> None:
-    filled(kv)
-    drop(kv, 1)
-    clock.now += PATIENCE_MS
+def test_marker_remains_until_next_write(kv: RocksKv, tmp_path: Path, clock: ManualClock) -> None:
+    fill_streams(kv)
+    delete_records(kv, 1)
+    clock.now += FLUSH_DELAY_MS
     kv.sync()
-    flushed(kv)
+    flush_and_wait(kv)
     kv.reclaim()
     kv.close()
-    opened = reopen(tmp_path / "kv")
-    assert opened.properties()["dead_bytes"] == 255 * 64 * KIB, "the marker remains, which is harmless"
-    opened.reclaim()
-    assert opened.properties()["dead_bytes"] == 0
-    opened.close()
+    store = reopen(tmp_path / "kv")
+    assert store.properties()["dead_bytes"] == 255 * 64 * KIB, "the marker remains, which is harmless"
+    store.reclaim()
+    assert store.properties()["dead_bytes"] == 0
+    store.close()
 
 
-def test_close_ends_a_reclaim(kv: RocksKv, tmp_path: Path, clock: ManualClock, monkeypatch: pytest.MonkeyPatch) -> None:
-    filled(kv)
-    drop(kv, 1)
-    clock.now += PATIENCE_MS
+def test_close_cancels_reclaim(
+    kv: RocksKv, tmp_path: Path, clock: ManualClock, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    fill_streams(kv)
+    delete_records(kv, 1)
+    clock.now += FLUSH_DELAY_MS
     kv.sync()
-    flushed(kv)
-    begun, closing = threading.Event(), threading.Event()
-    take, cancel = Waiting.take, kv._database.cancel_all_background
+    flush_and_wait(kv)
+    started, closing = threading.Event(), threading.Event()
+    dequeue, cancel = ReclaimQueue.dequeue, kv._database.cancel_all_background
 
-    def slowly(self: Waiting, *args: object) -> list[Range]:
-        begun.set()
+    def blocking_dequeue(self: ReclaimQueue, *args: object) -> list[DeletedRange]:
+        started.set()
         assert closing.wait(30)
-        return take(self, *args)  # type: ignore[arg-type]
+        return dequeue(self, *args)  # type: ignore[arg-type]
 
-    class Database:
+    class DatabaseProxy:
         """A database proxy that signals when background work is cancelled."""
 
         def __getattr__(self, name: str) -> object:
@@ -225,34 +227,34 @@ def test_close_ends_a_reclaim(kv: RocksKv, tmp_path: Path, clock: ManualClock, m
             closing.set()
 
     database = kv._database
-    monkeypatch.setattr(Waiting, "take", slowly)
-    monkeypatch.setattr(kv, "_database", Database())
-    reclaiming = threading.Thread(target=kv.reclaim)
-    reclaiming.start()
-    assert begun.wait(30)
+    monkeypatch.setattr(ReclaimQueue, "dequeue", blocking_dequeue)
+    monkeypatch.setattr(kv, "_database", DatabaseProxy())
+    reclaim_thread = threading.Thread(target=kv.reclaim)
+    reclaim_thread.start()
+    assert started.wait(30)
     kv.close()
-    reclaiming.join(30)
+    reclaim_thread.join(30)
     monkeypatch.undo()
-    opened = reopen(tmp_path / "kv")
-    assert found(opened) == [bytes([stream, number]) for stream in (0, 2, 3) for number in range(40)]
-    assert opened.properties()["dead_bytes"] == 255 * 64 * KIB
-    opened.close()
+    store = reopen(tmp_path / "kv")
+    assert stored_keys(store) == [bytes([stream, number]) for stream in (0, 2, 3) for number in range(40)]
+    assert store.properties()["dead_bytes"] == 255 * 64 * KIB
+    store.close()
 
 
-def test_while_a_memtable_is_written_out_nothing_is_compacted(kv: RocksKv, clock: ManualClock) -> None:
+def test_does_not_compact_during_flush(kv: RocksKv, clock: ManualClock) -> None:
     """RocksDB would flush the active memtable too."""
-    filled(kv)
-    drop(kv, 1)
-    clock.now += PATIENCE_MS
+    fill_streams(kv)
+    delete_records(kv, 1)
+    clock.now += FLUSH_DELAY_MS
     kv.sync()
-    flushed(kv)
+    flush_and_wait(kv)
 
-    class Busy:
+    class FlushingFamily:
         def property_int_value(self, name: str) -> int:
             return int(name == "rocksdb.num-immutable-mem-table")
 
     families = kv._families
-    kv._families = (families[0], Busy())  # type: ignore[assignment]
+    kv._families = (families[0], FlushingFamily())  # type: ignore[assignment]
     kv.reclaim()
     kv._families = families
     assert kv.properties()["dead_bytes"] == 255 * 64 * KIB

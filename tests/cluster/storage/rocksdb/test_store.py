@@ -10,32 +10,32 @@ import pytest
 from durable_streams_cluster.common.errors import CorruptData, DataDirLocked, StorageError
 from durable_streams_cluster.storage.kv import WriteBatch, WriteStalled
 from durable_streams_cluster.storage.rocksdb.store import RocksKv
-from durable_streams_cluster.storage.rocksdb.wal_recovery import DurableTurn, turn_key
+from durable_streams_cluster.storage.rocksdb.wal_recovery import SyncedBatchFile, seq_key
 from tests.cluster.storage.crashes import (
     DATA,
     LOG,
     MIB,
     ManualClock,
-    after,
-    assert_refused,
+    assert_open_rejected,
+    batch_value,
     crash,
+    list_wals,
     reopen,
-    row,
-    turns,
+    seq_keys_after_loss,
+    stored_seqs,
+    wait_for_flush,
     wal_size,
-    wals,
     write,
-    written_out,
 )
 
 # --- Reopening
 
 
-def test_everything_is_there_after_a_close(tmp_path: Path) -> None:
-    for opened in range(3):
+def test_data_survives_close_and_reopen(tmp_path: Path) -> None:
+    for cycle in range(3):
         kv = reopen(tmp_path)
-        assert kv.last_seq == kv.sync() == opened * 100
-        assert turns(kv) == list(range(1, opened * 100 + 1))
+        assert kv.last_seq == kv.sync() == cycle * 100
+        assert stored_seqs(kv) == list(range(1, cycle * 100 + 1))
         write(kv, 100)
         kv.close()
 
@@ -44,10 +44,10 @@ def test_close_syncs(kv: RocksKv, tmp_path: Path) -> None:
     write(kv, 3)
     kv.close()
     assert kv.sync_count == 1
-    assert DurableTurn.open(tmp_path / "kv" / "synced-batch", tmp_path).turn == 3
+    assert SyncedBatchFile.open(tmp_path / "kv" / "synced-batch", tmp_path).persisted_seq == 3
 
 
-def test_one_process_holds_it(kv: RocksKv, tmp_path: Path) -> None:
+def test_open_store_locks_directory(kv: RocksKv, tmp_path: Path) -> None:
     with pytest.raises(DataDirLocked, match="is in use by another process"):
         reopen(tmp_path / "kv")
     write(kv)
@@ -55,15 +55,15 @@ def test_one_process_holds_it(kv: RocksKv, tmp_path: Path) -> None:
     reopen(tmp_path / "kv").close()
 
 
-def test_a_lost_current_beside_data_is_refused(kv: RocksKv, tmp_path: Path) -> None:
+def test_rejects_data_files_without_current(kv: RocksKv, tmp_path: Path) -> None:
     """RocksDB would create a new database and ignore the existing files."""
     write(kv)
     path = crash(tmp_path / "kv")
     (path / "db" / "CURRENT").unlink()
-    assert_refused(path, "CURRENT is missing although data files exist")
+    assert_open_rejected(path, "CURRENT is missing although data files exist")
 
 
-def test_a_failed_open_lets_go_of_the_directory(tmp_path: Path) -> None:
+def test_failed_open_unlocks_directory(tmp_path: Path) -> None:
     reopen(tmp_path).close()
     (tmp_path / "synced-batch").rename(tmp_path / "aside")
     for _ in range(2):  # The second attempt must not raise DataDirLocked.
@@ -73,34 +73,34 @@ def test_a_failed_open_lets_go_of_the_directory(tmp_path: Path) -> None:
     reopen(tmp_path).close()
 
 
-def test_a_newer_format_is_not_opened(tmp_path: Path) -> None:
+def test_rejects_newer_format(tmp_path: Path) -> None:
     reopen(tmp_path).close()
     (tmp_path / "format").write_text('{"format": 5}')
     with pytest.raises(StorageError, match="data format 5"):
         reopen(tmp_path)
 
 
-def test_a_crash_before_the_first_turn_is_no_damage(tmp_path: Path) -> None:
+def test_opens_after_crash_before_initial_keys(tmp_path: Path) -> None:
     """Power was lost after RocksDB created its directory and before the initial keys were written."""
     kv = reopen(tmp_path / "kv")
     path = crash(tmp_path / "kv")
     kv.close()
-    for each in [*wals(path), *(path / "db").glob("*.sst")]:
-        each.unlink()
+    for file in [*list_wals(path), *(path / "db").glob("*.sst")]:
+        file.unlink()
     shutil.rmtree(path / "db")
     (path / "db").mkdir()
-    opened = reopen(path)
-    write(opened, 70)
-    opened.close()
-    opened = reopen(path)
-    assert opened.last_seq == 70
-    opened.close()
+    store = reopen(path)
+    write(store, 70)
+    store.close()
+    store = reopen(path)
+    assert store.last_seq == 70
+    store.close()
 
 
 # --- Only the store switches the WAL
 
 
-def every_operation(count: int, value: bytes) -> WriteBatch:
+def mixed_batch(count: int, value: bytes) -> WriteBatch:
     batch = WriteBatch()
     batch.put(LOG, b"%d" % count, value)
     batch.put(DATA, b"%d" % (count // 2), value)
@@ -109,30 +109,30 @@ def every_operation(count: int, value: bytes) -> WriteBatch:
     return batch
 
 
-def test_rocksdb_never_switches_the_wal_by_itself(kv: RocksKv, tmp_path: Path) -> None:
+def test_rocksdb_never_switches_wal_on_its_own(kv: RocksKv, tmp_path: Path) -> None:
     """The WAL file stays the same between flushes, even when the memtables grow until writes stall."""
-    seen = [wals(tmp_path / "kv")[-1]]
+    seen_wals = [list_wals(tmp_path / "kv")[-1]]
     for _ in range(3):
         for count in range(10_000):
             try:
-                kv.write(every_operation(count, bytes(range(256)) * 64))
+                kv.write(mixed_batch(count, bytes(range(256)) * 64))
             except WriteStalled as stalled:
                 assert "flush is overdue" in str(stalled)  # noqa: PT017 - the number of writes does not matter
                 break
-            assert wals(tmp_path / "kv")[-1] == seen[-1]
+            assert list_wals(tmp_path / "kv")[-1] == seen_wals[-1]
         else:
             pytest.fail("writes never stalled")
         assert kv.flush_due()
         kv.sync()
         kv.flush()
         assert not kv.flush_due()
-        written_out(kv)
-        new = [each for each in wals(tmp_path / "kv") if each > seen[-1]]
+        wait_for_flush(kv)
+        new = [file for file in list_wals(tmp_path / "kv") if file > seen_wals[-1]]
         assert len(new) == 1, "flushing three column families must create one WAL"
-        seen += new
+        seen_wals += new
 
 
-def test_flush_is_due_after_so_many_bytes(tmp_path: Path) -> None:
+def test_flush_is_due_at_threshold(tmp_path: Path) -> None:
     kv = reopen(tmp_path, flush_bytes=100_000)
     assert not kv.flush_due()
     size = 0
@@ -146,34 +146,34 @@ def test_flush_is_due_after_so_many_bytes(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("length", [0, 10, 100, 1000])
-def test_memtables_are_not_underestimated(tmp_path: Path, length: int) -> None:
+def test_memtable_size_is_not_underestimated(tmp_path: Path, length: int) -> None:
     kv = reopen(tmp_path)
-    for turn in range(4 * MIB // (600 + 2 * length)):
+    for seq in range(4 * MIB // (600 + 2 * length)):
         batch = WriteBatch()
-        batch.put(LOG, b"%08d" % turn, bytes(length))
-        batch.put(DATA, b"%08d" % turn, bytes(length))
-        batch.delete(LOG, b"%08d" % (turn - 9))
+        batch.put(LOG, b"%08d" % seq, bytes(length))
+        batch.put(DATA, b"%08d" % seq, bytes(length))
+        batch.delete(LOG, b"%08d" % (seq - 9))
         kv.write(batch)
-    found = kv.properties()
+    result = kv.properties()
     # RocksDB allocates memory in 1 MiB blocks, so it overcounts by up to one block for each of three column families.
-    assert found["memtable_bytes"] - 3 * MIB < found["unflushed_bytes"] < 4 * MIB
+    assert result["memtable_bytes"] - 3 * MIB < result["unflushed_bytes"] < 4 * MIB
     kv.close()
 
 
-def test_a_write_during_a_flush_is_refused(kv: RocksKv) -> None:
+def test_write_stalls_during_flush(kv: RocksKv) -> None:
     """Such a write would remain unsynced in the old WAL when the new WAL is synced."""
     write(kv)
     stalls = []
     families = kv._families
 
-    class During:
+    class WritingFamily:
         def flush(self, wait: bool) -> None:
             with pytest.raises(WriteStalled, match="flush in progress") as stalled:
                 write(kv)
             stalls.append(stalled)
             assert not wait
 
-    kv._families = (During(), *families[1:])  # type: ignore[arg-type]
+    kv._families = (WritingFamily(), *families[1:])  # type: ignore[arg-type]
     kv.flush()
     kv._families = families
     assert len(stalls) == 1
@@ -185,7 +185,7 @@ def test_a_write_during_a_flush_is_refused(kv: RocksKv) -> None:
 # --- Write stalls and disk errors
 
 
-def test_a_stalled_write_wrote_nothing_and_may_be_tried_again(kv: RocksKv, tmp_path: Path) -> None:
+def test_stalled_write_has_no_effect_and_can_be_retried(kv: RocksKv, tmp_path: Path) -> None:
     data: Any = kv._families[DATA]
     triggers = ("level0_slowdown_writes_trigger", "level0_stop_writes_trigger")
     data.set_options({"level0_file_num_compaction_trigger": "50"})
@@ -200,17 +200,17 @@ def test_a_stalled_write_wrote_nothing_and_may_be_tried_again(kv: RocksKv, tmp_p
             write(kv)
     assert wal_size(kv) == size
     assert kv.last_seq == kv.sync() == 2
-    assert turns(kv) == [1, 2]
+    assert stored_seqs(kv) == [1, 2]
     data.set_options(dict.fromkeys(triggers, "50"))
     write(kv)
     assert kv.sync() == 3
     kv.close()
-    opened = reopen(tmp_path / "kv")
-    assert turns(opened) == [1, 2, 3]
-    opened.close()
+    store = reopen(tmp_path / "kv")
+    assert stored_seqs(store) == [1, 2, 3]
+    store.close()
 
 
-class Broken:
+class FailingDatabase:
     """A database proxy whose method ``call`` fails with a disk error."""
 
     def __init__(self, real: Any, call: str) -> None:
@@ -232,20 +232,20 @@ class Broken:
 @pytest.mark.parametrize(
     ("broken", "call"), [("write", write), ("flush_wal", RocksKv.sync), ("flush_wal", RocksKv.flush)]
 )
-def test_a_failure_is_for_ever_and_never_retried(kv: RocksKv, broken: str, call: Callable[[RocksKv], object]) -> None:
+def test_disk_error_is_permanent_and_not_retried(kv: RocksKv, broken: str, call: Callable[[RocksKv], object]) -> None:
     write(kv, 2)
-    disk: Any = Broken(kv._database, broken)
+    disk: Any = FailingDatabase(kv._database, broken)
     kv._database = disk
     with pytest.raises(StorageError, match=r"failed in .*No space left on device"):
         call(kv)
-    for again in (write, RocksKv.sync, RocksKv.flush, RocksKv.properties, lambda kv: kv.get(LOG, b"")):
+    for later_call in (write, RocksKv.sync, RocksKv.flush, RocksKv.properties, lambda kv: kv.get(LOG, b"")):
         with pytest.raises(StorageError, match=r"the store is unusable: .*No space left on device"):
-            again(kv)
+            later_call(kv)
     kv.close()
     assert disk.calls == 1
 
 
-def test_a_failed_record_is_for_ever(kv: RocksKv, clock: ManualClock, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_synced_batch_file_error_is_permanent(kv: RocksKv, clock: ManualClock, monkeypatch: pytest.MonkeyPatch) -> None:
     write(kv)
     clock.now = 1000
 
@@ -260,11 +260,11 @@ def test_a_failed_record_is_for_ever(kv: RocksKv, clock: ManualClock, monkeypatc
         kv.sync()
 
 
-def test_a_sync_counts_only_writes_that_were_done_when_it_began(kv: RocksKv) -> None:
+def test_sync_excludes_concurrent_writes(kv: RocksKv) -> None:
     write(kv, 3)
     real: Any = kv._database
 
-    class Overtaken:
+    class RacingDatabase:
         def __getattr__(self, name: str) -> Any:
             return getattr(real, name)
 
@@ -272,7 +272,7 @@ def test_a_sync_counts_only_writes_that_were_done_when_it_began(kv: RocksKv) -> 
             real.flush_wal(sync)
             write(kv, 2)  # Simulates writes on the event loop thread during the fdatasync.
 
-    kv._database = Overtaken()  # type: ignore[assignment]
+    kv._database = RacingDatabase()  # type: ignore[assignment]
     assert kv.sync() == 3
     kv._database = real
     assert kv.sync() == 5
@@ -282,50 +282,50 @@ def test_a_sync_counts_only_writes_that_were_done_when_it_began(kv: RocksKv) -> 
 # --- Other behaviour
 
 
-def test_a_sync_of_nothing_new_is_none(kv: RocksKv) -> None:
+def test_sync_without_new_writes_skips_fsync(kv: RocksKv) -> None:
     write(kv)
     for _ in range(3):
         assert kv.sync() == 1
     assert kv.sync_count == 1
 
 
-def test_properties_are_numbers(kv: RocksKv) -> None:
+def test_properties_are_integers(kv: RocksKv) -> None:
     write(kv, 100)
     kv.sync()
-    found = kv.properties()
-    assert found["wal_bytes"] > 100 * len(row(0))
-    assert found["memtable_bytes"] > 100 * len(row(0))
-    assert found["sst_bytes"] > 0  # The initial keys.
-    assert all(type(value) is int for value in found.values())
+    result = kv.properties()
+    assert result["wal_bytes"] > 100 * len(batch_value(0))
+    assert result["memtable_bytes"] > 100 * len(batch_value(0))
+    assert result["sst_bytes"] > 0  # The initial keys.
+    assert all(type(value) is int for value in result.values())
 
 
-def test_a_scan_outlives_the_store(kv: RocksKv) -> None:
+def test_scan_outlives_close(kv: RocksKv) -> None:
     write(kv, 10)
-    found = kv.scan(LOG, b"", b"\xff")
+    result = kv.scan(LOG, b"", b"\xff")
     kv.close()
-    assert len(list(found)) == 10
+    assert len(list(result)) == 10
 
 
-def test_a_turn_is_recorded_at_most_once_a_second(kv: RocksKv, clock: ManualClock, tmp_path: Path) -> None:
-    recorded = []
+def test_persists_synced_seq_at_most_once_per_second(kv: RocksKv, clock: ManualClock, tmp_path: Path) -> None:
+    persisted = []
     for now in (0, 500, 999, 1000, 1500, 1999, 2000, 2001):
         clock.now = now
         write(kv)
         kv.sync()
-        recorded.append(DurableTurn.open(tmp_path / "kv" / "synced-batch", tmp_path).turn)
-    assert recorded == [0, 0, 0, 4, 4, 4, 7, 7]
+        persisted.append(SyncedBatchFile.open(tmp_path / "kv" / "synced-batch", tmp_path).persisted_seq)
+    assert persisted == [0, 0, 0, 4, 4, 4, 7, 7]
 
 
-def test_the_last_turn_is_recorded_by_a_sync_of_nothing(kv: RocksKv, clock: ManualClock, tmp_path: Path) -> None:
+def test_idle_sync_persists_last_seq(kv: RocksKv, clock: ManualClock, tmp_path: Path) -> None:
     write(kv)
     kv.sync()
     clock.now = 1000
     assert kv.sync() == 1
     assert kv.sync_count == 1
-    assert DurableTurn.open(tmp_path / "kv" / "synced-batch", tmp_path).turn == 1
+    assert SyncedBatchFile.open(tmp_path / "kv" / "synced-batch", tmp_path).persisted_seq == 1
 
 
-def test_the_store_keeps_the_keys_of_its_newest_turns(kv: RocksKv) -> None:
+def test_keeps_seq_keys_of_recent_batches(kv: RocksKv) -> None:
     write(kv, 200)
     keys = [key for key, _ in kv._database.items()]
-    assert keys == [turn_key(turn) for turn in range(137, 201)] == after(range(0), 200)
+    assert keys == [seq_key(seq) for seq in range(137, 201)] == seq_keys_after_loss(range(0), 200)
