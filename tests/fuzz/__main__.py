@@ -38,7 +38,8 @@ class Report:
     def format_row(self) -> str:
         rate = self.inputs / self.seconds if self.seconds else 0
         edges = str(self.edges) if self.edges else "-"
-        return f"{self.target.name:<14}{self.inputs:>12,}{self.seconds:>9.0f}{rate:>11,.0f}{edges:>8}{len(self.failures):>7}"
+        failures = len(self.failures)
+        return f"{self.target.name:<14}{self.inputs:>12,}{self.seconds:>9.0f}{rate:>11,.0f}{edges:>8}{failures:>7}"
 
 
 HEADER = f"{'target':<14}{'inputs':>12}{'seconds':>9}{'inputs/s':>11}{'edges':>8}{'failed':>7}"

@@ -45,7 +45,7 @@ def trace_edges(target: Target, data: bytes) -> set[Edge]:
 
 
 def update_corpus(target: Target, input_dir: Path) -> int:
-    """Rewrite the target's corpus file from the inputs in ``input_dir``, and return their number, excluding the seeds."""
+    """Rewrite the target's corpus file from ``input_dir``. Return the number of inputs, excluding the seeds."""
     target.check(b"")  # Run one-time initialization before measuring coverage.
     covered: set[Edge] = set()
     for seed in target.seeds:

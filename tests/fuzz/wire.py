@@ -132,8 +132,8 @@ class Session:
         assert sum(len(name) + len(value) for name, value in connection.headers or ()) <= MAX_BUFFERED_BYTES
         waiting = [exchange for exchange, _ in connection.pipeline]
         body_bytes = sum(
-            len(exchange_in_flight.body)
-            for exchange_in_flight in [*waiting, *((connection.active_exchange,) if connection.active_exchange else ())]
+            len(exchange.body)
+            for exchange in [*waiting, *((connection.active_exchange,) if connection.active_exchange else ())]
         )
         assert body_bytes <= MAX_BUFFERED_BYTES
 

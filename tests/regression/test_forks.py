@@ -233,7 +233,10 @@ def test_sub_offset_counts_messages_not_commas(messages: str, count: int, inheri
     async def main() -> None:
         world = await start_node()
         await send_request(world, f"PUT {stream_url('j')}\ncontent-type: application/json\n\n{messages}")
-        fork = f"PUT {stream_url('f')}\n{forked_from_header('j')}\nstream-fork-offset: -1\nstream-fork-sub-offset: {count}\n\n"
+        fork = (
+            f"PUT {stream_url('f')}\n{forked_from_header('j')}\n"
+            f"stream-fork-offset: -1\nstream-fork-sub-offset: {count}\n\n"
+        )
         assert (await send_request(world, fork)).status == 201
         assert (await get(world, "f")).body == inherited
 

@@ -55,7 +55,7 @@ class Authenticator:
         self._principals: dict[Credentials, Principal] = {}
         self._rate_limiters: dict[str, RateLimiter] = {}
         self.counters: defaultdict[str, UsageCounters] = defaultdict(UsageCounters)
-        """Usage counters by policy entry. Entries are named and few, so they are safe as metric labels."""
+        """Usage counters by policy entry. There are few entries, so their names are safe as metric labels."""
         self.on_change: list[Callable[[], None]] = []
         """Callbacks that run when previously authenticated principals may have lost access."""
 

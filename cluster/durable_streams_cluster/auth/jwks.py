@@ -49,7 +49,10 @@ class JwksCache:
         return self._cache[issuer.jwks][1]
 
     async def refresh(self, issuer: Issuer) -> None:
-        """Reload the issuer's keys, at most once per ``MIN_REFRESH_INTERVAL_MS``. Concurrent callers share one fetch."""
+        """Reload the issuer's keys, at most once per ``MIN_REFRESH_INTERVAL_MS``.
+
+        Concurrent callers share one fetch.
+        """
         location = issuer.jwks
         fetch = self._fetches.get(location)
         if fetch is None:

@@ -65,7 +65,8 @@ class Principal:
     def owner(self, on_behalf_of: str = "") -> str | None:
         """Return the owner to record for a stream that this principal creates.
 
-        A gateway creates streams on behalf of the principal ``on_behalf_of``. The argument is ignored for all other callers.
+        A gateway creates streams on behalf of the principal ``on_behalf_of``. For all other callers, the
+        argument is ignored.
         """
         return (on_behalf_of or None) if self.scopes.is_gateway else self._name
 

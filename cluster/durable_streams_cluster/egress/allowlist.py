@@ -78,7 +78,8 @@ class Allowlist:
         matching = [pattern for pattern in self._patterns if pattern.matches(url)] if url is not None else []
         if url is None or not matching:
             return None
-        host, allow_private = _strip_brackets(url.hostname), any(each.is_exact_host for each in matching)
+        host = _strip_brackets(url.hostname)
+        allow_private = any(pattern.is_exact_host for pattern in matching)
         address = _parse_ip(host)
         if address is not None and not allow_private and not is_public(address):
             return None
@@ -142,7 +143,7 @@ def _compile_glob(path: str | None) -> re.Pattern[str] | None:
     if path in (None, "/**"):
         return None
     assert path is not None
-    parts = (".*" if token == "**" else "[^/]*" if token == "*" else re.escape(token) for token in _split_glob(path))
+    parts = (".*" if part == "**" else "[^/]*" if part == "*" else re.escape(part) for part in _split_glob(path))
     return re.compile("".join(parts))
 
 

@@ -24,7 +24,7 @@ CONNECT_TIMEOUT_S = 10.0
 READ_TIMEOUT_S = 600.0
 """The timeout for the response headers, and between two chunks of the body.
 
-It is long because many models send nothing until they have finished.
+It is long because many LLM APIs send nothing until the whole response is generated.
 """
 MAX_CONCURRENT_LOOKUPS = 100
 """The maximum number of concurrent DNS lookups. Each one occupies a thread, even after its caller is cancelled."""
@@ -90,9 +90,8 @@ class HttpUpstreamClient:
         if session is None:
             session = self._sessions[target.allow_private] = self._create_session(allow_private=target.allow_private)
         try:
-            text_headers = [
-                (name.decode(), value.decode()) for name, value in headers
-            ]  # UnicodeDecodeError is a ValueError
+            # A header that is not UTF-8 raises UnicodeDecodeError, which is caught below as a ValueError.
+            text_headers = [(name.decode(), value.decode()) for name, value in headers]
             async with asyncio.timeout(READ_TIMEOUT_S):
                 response = await session.request(
                     method,

@@ -43,7 +43,7 @@ _ReadTask = asyncio.Task[Page | ReadRejected]
 
 
 class RemoteStreamService:
-    """A ``Streams`` implementation that forwards operations to the cluster."""
+    """A ``StreamService`` implementation that forwards operations to the cluster."""
 
     def __init__(self, transport: Transport, limits: Limits) -> None:
         self._transport = transport

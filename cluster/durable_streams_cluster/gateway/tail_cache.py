@@ -50,8 +50,8 @@ class TailCache:
         self._end_page = replace(page, start=page.next, records=[], encoded={}, after_cr=False)
         if page.records:
             if self._pages and previous is not None:
-                # The previous page is no longer at the tail. Its cached encodings still mark it as up to date, so drop
-                # them.
+                # The previous page is no longer at the tail. Drop its cached encodings, which still mark it as
+                # up to date.
                 self._pages[-1] = replace(self._pages[-1], up_to_date=False, encoded={})
             self._pages.append(page)
             self.size += page.size

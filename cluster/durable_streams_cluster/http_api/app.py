@@ -175,7 +175,10 @@ class HttpApp:
                 return _not_allowed()
 
     async def authenticate(self, scope: Mapping[str, Any], headers: Headers) -> Principal:
-        """Authenticate and charge one request. Call it first: even a stream's existence is access-controlled."""
+        """Authenticate a request and charge it to the principal's rate limit.
+
+        Call this before any lookup, because even a stream's existence is access-controlled.
+        """
         principal = await self.auth.authenticate(scope, headers)
         self.auth.charge(principal, requests=1)
         return principal
@@ -285,7 +288,7 @@ class HttpApp:
         if content_length is not None:
             validation.check_body_size(int(content_length), self._limits)
         # Most bodies arrive together with their head, and setting a timeout costs a tenth of an append's CPU time. So
-        # drive receive() by hand first, and set the timeout only if the body is not complete yet.
+        # step the receive() coroutine manually first, and set the timeout only if the body is not complete yet.
         receiver = receive().__await__()
         awaited = message = None
         try:
@@ -347,7 +350,7 @@ class HttpApp:
             *COMMON,
             (b"content-type", info.content_type.encode()),
             responses.next_offset(info.next_offset),
-            *responses.lifetime_headers(info.ttl_s, info.expires_at_ms),
+            *responses.expiry_headers(info.ttl_s, info.expires_at_ms),
             (b"cache-control", caching.NO_STORE),
         ]
         if info.first_offset.position:
@@ -374,7 +377,7 @@ class HttpApp:
 
 @types.coroutine
 def _resume(generator: Generator[Any, Any, Message], awaited: Any) -> Generator[Any, Any, Message]:
-    """Resume an awaitable that the caller has driven by hand up to its first suspension."""
+    """Resume an awaitable that the caller has stepped manually up to its first suspension."""
     try:
         while True:
             try:

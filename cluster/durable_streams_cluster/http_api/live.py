@@ -214,17 +214,17 @@ class LiveReads:
                     page, cursor, sent_ms = position.page, position.cursor, position.sent_ms
                 if reader.is_disconnected:
                     return None
-                next_page = await self._read_next_page(path, page, fresh=not woken)
+                next_page = await self._read_next_page(path, page, linearizable=not woken)
                 if next_page is None:
                     await send(_chunk(b"", more=False))
                     return None
                 cursor = caching.advance_cursor(cursor, self._clock.wall_ms())
                 page = next_page
 
-    async def _read_next_page(self, path: str, page: Page, *, fresh: bool) -> Page | None:
+    async def _read_next_page(self, path: str, page: Page, *, linearizable: bool) -> Page | None:
         """Read the next page. Return None if the read fails, the stream was replaced, or the budget is exhausted."""
         try:
-            result = await self._streams.read(path, page.next, self._budget.page_bytes(), linearizable=fresh)
+            result = await self._streams.read(path, page.next, self._budget.page_bytes(), linearizable=linearizable)
         except ClusterError:
             return None
         if not isinstance(result, Page) or result.stream_id != page.stream_id:
@@ -261,7 +261,7 @@ class _Reader:
         self._open_reads = open_reads
         self._metrics = metrics
         self._mode = mode
-        self._usage = principal.rate_limiter
+        self._rate_limiter = principal.rate_limiter
         self._disconnect_task: asyncio.Task[None] | None = None
 
     def end(self) -> None:
@@ -270,8 +270,8 @@ class _Reader:
         self.watch.wake()
 
     def __enter__(self) -> Self:
-        if self._usage is not None:
-            self._usage.begin_live_read()
+        if self._rate_limiter is not None:
+            self._rate_limiter.begin_live_read()
         self.watch.__enter__()
         self._open_reads[id(self)] = self
         self._metrics.live_readers[self._mode] += 1
@@ -284,8 +284,8 @@ class _Reader:
         self._metrics.live_readers[self._mode] -= 1
         del self._open_reads[id(self)]
         self.watch.__exit__(*exc)
-        if self._usage is not None:
-            self._usage.end_live_read()
+        if self._rate_limiter is not None:
+            self._rate_limiter.end_live_read()
 
     async def _wait_for_disconnect(self) -> None:
         while (await self._receive())["type"] != "http.disconnect":

@@ -64,16 +64,16 @@ class MountedApp:
     async def drain(self, timeout_s: float) -> bool:
         """Reject new requests and wait for those in flight. Return False if some were cancelled at the timeout."""
         self.reject(ShuttingDown("this node is shutting down; nothing was stored"))
-        clean = True
+        is_drained = True
         try:
             async with asyncio.timeout(timeout_s):
                 while self._in_flight:
                     self._request_ended.clear()
                     await self._request_ended.wait()
         except TimeoutError:
-            clean = False
+            is_drained = False
         await self.cancel_requests()
-        return clean
+        return is_drained
 
     async def stop(self) -> None:
         """Cancel the requests in flight and return to the state before ``start``."""
@@ -120,7 +120,7 @@ class MountedApp:
             self._request_ended.set()
 
     async def _run(self, app: App, scope: Scope, receive: Receive, exchange: "_Exchange") -> None:
-        # The response is incomplete, so the host's server closes the connection.
+        # After either error the response is incomplete, so the host's server closes the connection.
         with contextlib.suppress(_WriteTimeoutError, ResponseAborted):
             await app(scope, receive, exchange.send)
 

@@ -1,6 +1,7 @@
 """Responses for pages and stream listings (PROTOCOL 5.6, 9.1.5).
 
-:func:`response` and :func:`listing` are pure. :class:`PageRenderer` encodes large pages ahead of them.
+:func:`response` and :func:`listing` are pure. :class:`PageRenderer` encodes a large page incrementally
+before :func:`response` is called.
 """
 
 import asyncio

@@ -2,8 +2,8 @@
 
 ``%2F`` is a slash, so ``a%2Fb`` and ``a/b`` are the same stream (clients encode IDs with ``encodeURIComponent``). A
 path is rejected if it is too long or contains an empty segment, a ``.`` or ``..`` segment in any encoding, a control
-character, invalid UTF-8 or invalid percent-encoding. The first segment ``__ds`` is reserved for control APIs (PROTOCOL
-6).
+character, invalid UTF-8 or invalid percent-encoding. The first segment ``__ds`` is reserved for control APIs
+(PROTOCOL 6).
 """
 
 import re

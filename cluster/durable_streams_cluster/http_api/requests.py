@@ -27,7 +27,7 @@ MAX_LIST_LIMIT = 1000
 """The maximum number of streams in one listing response."""
 
 
-ACCESS_TOKEN_PARAMETER = "access_token"
+ACCESS_TOKEN_PARAMETER = "access_token"  # noqa: S105  # A parameter name, not a secret.
 """The token query parameter, for readers that cannot set headers: EventSource, images, links (RFC 6750 section 2.3)."""
 
 
@@ -57,7 +57,7 @@ class ReadRequest(msgspec.Struct, frozen=True):
     view: str | None = None
     """The name of the read view to return instead of the stream's messages (see ``extensions``)."""
     has_credentials: bool = False
-    """Whether the request has credentials, possibly for a proxy in front. If so, the response is marked private."""
+    """Whether the request has credentials, possibly for a reverse proxy. If so, the response is marked private."""
 
 
 class ListRequest(msgspec.Struct, frozen=True):

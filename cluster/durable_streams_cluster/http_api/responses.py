@@ -150,7 +150,7 @@ def created(outcome: Created, location: bytes) -> Response:
         *COMMON,
         (b"content-type", outcome.content_type.encode()),
         next_offset(outcome.next_offset),
-        *lifetime_headers(outcome.ttl_s, outcome.expires_at_ms),
+        *expiry_headers(outcome.ttl_s, outcome.expires_at_ms),
         (b"location", location),
     ]
     if outcome.closed:
@@ -178,7 +178,7 @@ def appended(outcome: Appended, *, stored: bool) -> Response:
     return Response(200 if stored and not outcome.duplicate else 204, headers)
 
 
-def lifetime_headers(ttl_s: int | None, expires_at_ms: int | None) -> list[Header]:
+def expiry_headers(ttl_s: int | None, expires_at_ms: int | None) -> list[Header]:
     """Return the Stream-TTL or Stream-Expires-At header, if the stream has one."""
     headers = []
     if ttl_s is not None:
@@ -291,6 +291,7 @@ def no_retry_headers(producer: Producer | None) -> tuple[Header, ...]:
     """
     if producer is None:
         return ()
-    return integer_header(b"producer-expected-seq", producer.seq), integer_header(
-        b"producer-received-seq", producer.seq
+    return (
+        integer_header(b"producer-expected-seq", producer.seq),
+        integer_header(b"producer-received-seq", producer.seq),
     )

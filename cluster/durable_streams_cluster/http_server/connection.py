@@ -212,7 +212,7 @@ class Connection(HttpToolsProtocol):
             self.since_ms = self.server_state.now_ms
         self.unparsed_bytes += len(data)
         if self.unparsed_bytes > self.max_head_bytes and (self.in_head or self.is_rejected):
-            self._feed_long(data)
+            self._feed_in_pieces(data)
             return
         if self.is_rejected:
             return
@@ -449,8 +449,8 @@ class Connection(HttpToolsProtocol):
             self.reject(cause.status if isinstance(cause, _RejectedError) else 400)
         return b""
 
-    def _feed_long(self, data: bytes) -> None:
-        """Feed a read that exceeds the remaining head limit in pieces, so that the limit is exact."""
+    def _feed_in_pieces(self, data: bytes) -> None:
+        """Split a read that exceeds the remaining head limit, so that the limit is enforced exactly."""
         if self.is_rejected:
             if self.unparsed_bytes > LINGER_BYTES:
                 self.abort("")

@@ -45,7 +45,7 @@ _log = logging.getLogger(__name__)
 
 
 class WriteCoalescer:
-    """Write coalescing ("corking"): delays the small of a listener's responses until the next event loop iteration.
+    """Write coalescing ("corking"): delays a listener's small responses until the next event loop iteration.
 
     Appends that share a batch are answered in one iteration. If each response were sent immediately, it would wake a
     client that takes the CPU and sleeps again before the next response is ready. Sending them back to back halved the
@@ -205,7 +205,7 @@ class Exchange(RequestResponseCycle):
     async def send(self, message: ASGISendEvent) -> None:
         """Send an ASGI message and wait until the transport has drained. Do nothing after a disconnect.
 
-        The last message of a response is not waited for. While waiting, only the transport holds the body.
+        The call does not wait after the last message of a response. During the wait, only the transport holds the body.
         """
         if self.flow.write_paused and not self.disconnected:
             await self.flow.drain()

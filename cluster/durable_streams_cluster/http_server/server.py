@@ -131,9 +131,9 @@ class HttpServer:
         """Stop accepting connections, wait for the requests in flight, and close.
 
         The port is closed before the first wait, so a client that reconnects gets a connection error and tries another
-        node. Every response from now on has ``connection: close``. Idle connections stay open for ``DRAIN_IDLE_GRACE_S``, so
-        that a request that is already on the wire gets a response. Live reads count as in flight until the application
-        ends them.
+        node. Every response from now on has ``connection: close``. Idle connections stay open for
+        ``DRAIN_IDLE_GRACE_S``, so that a request that is already on the wire gets a response. Live reads count as in
+        flight until the application ends them.
 
         Returns:
             False if the timeout expired and the remaining requests were aborted.
@@ -146,7 +146,7 @@ class HttpServer:
             await acceptor.wait_for_pending()
         for connection in list(state.connections):
             cast("Connection", connection).announce_close()
-        clean = await self._wait_for_drain(timeout_s)
+        is_drained = await self._wait_for_drain(timeout_s)
         for remaining in [*state.connections, *state.lingering]:
             cast("Connection", remaining).abort("drain")
         for task in list(state.tasks):
@@ -155,7 +155,7 @@ class HttpServer:
         if self._timer is not None:
             self._timer.cancel()
             self._timer = None
-        return clean
+        return is_drained
 
     async def stop(self) -> None:
         """Close immediately and abort the requests in flight."""

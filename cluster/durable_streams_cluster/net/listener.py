@@ -1,10 +1,10 @@
 """Listening sockets, and an accept loop that survives running out of file descriptors.
 
-No event loop's own server handles EMFILE and ENFILE. libuv before 1.49 reports the error, and uvloop then closes the
-listener permanently, which leaves the node unreachable. Later versions retry in a busy loop, as asyncio does, with a
-traceback each time.
+The servers built into asyncio and uvloop mishandle EMFILE and ENFILE. libuv before 1.49 reports the error, and uvloop
+then closes the listener permanently, which leaves the node unreachable. Later versions retry in a busy loop, as asyncio
+does, with a traceback each time.
 
-The accept loop also limits concurrent TLS handshakes and returns the memory that they leave behind.
+The accept loop also limits concurrent TLS handshakes and returns their freed memory to the operating system.
 """
 
 import asyncio
@@ -21,21 +21,23 @@ from durable_streams_cluster.common.errors import ConfigError
 from durable_streams_cluster.common.limits import ACCEPT_BATCH
 
 BACKLOG = 2048
-"""Connections that the kernel queues until they are accepted."""
+"""Maximum number of connections that the kernel queues until they are accepted."""
 RETRY_S = 0.5
 """Delay after a failed accept. Meanwhile, connections wait in the backlog."""
 HANDSHAKE_TIMEOUT_S = 5.0
 """Timeout of a TLS handshake."""
 MAX_HANDSHAKES = 1000
-"""Concurrent TLS handshakes. Each takes about 50 KB, mostly in OpenSSL; an established connection takes half of
-that."""
-TRIM_EVERY = 1000
+"""Maximum number of concurrent TLS handshakes.
+
+Each takes about 50 KB, mostly in OpenSSL. An established connection takes half of that.
+"""
+CONNECTIONS_PER_TRIM = 1000
 """Trim the heap after this many TLS connections. uvloop allocates 256 KB for each and touches a few pages, different
 ones on each reuse. Without trimming, resident memory grows towards the full size and looks like a leak."""
 BURST_HANDSHAKES = 100
 """After more concurrent handshakes than this, trim the heap as soon as the last one ends."""
 DRAIN_BATCHES = 128
-"""Batches accepted on close: enough to empty the backlog."""
+"""Maximum number of batches that ``Acceptor.close`` accepts: enough to empty the backlog."""
 
 _TCP_NOTSENT_LOWAT = 25
 """From ``linux/tcp.h`` (3.12 and later). Python builds for older kernels, such as conda-forge's, lack the constant."""
@@ -77,8 +79,8 @@ class Acceptor:
         protocol: Creates the protocol of each connection.
         retry_s: Delay after a failed accept.
         tls: None disables TLS.
-        free_slots: Returns how many more connections the server allows. TLS connections beyond that are closed before the
-            handshake. Plaintext connections are always passed on, so that the protocol can send an error.
+        free_slots: Returns how many more connections the server allows. TLS connections beyond that are closed before
+            the handshake. Plaintext connections are always passed on, so that the protocol can send an error.
     """
 
     def __init__(
@@ -157,7 +159,7 @@ class Acceptor:
                 self._handshakes[task] = connection
                 self._tls_accepted += 1
                 self._had_burst |= len(self._handshakes) > BURST_HANDSHAKES
-                if self._tls_accepted >= TRIM_EVERY:
+                if self._tls_accepted >= CONNECTIONS_PER_TRIM:
                     self._trim()
                 if len(self._handshakes) > MAX_HANDSHAKES:
                     self._abort_oldest_handshake()

@@ -34,6 +34,5 @@ def test_response_drops_hop_by_hop_and_cors_headers() -> None:
         (b"x-a", b"1"),
     ]
     assert response_headers(upstream_headers) == [length, (b"x-a", b"1")]
-    assert response_headers([*upstream_headers, (b"content-encoding", b"gzip")]) == [
-        (b"x-a", b"1")
-    ]  # The body was decompressed.
+    # The client decompresses the body, so its length and encoding no longer apply.
+    assert response_headers([*upstream_headers, (b"content-encoding", b"gzip")]) == [(b"x-a", b"1")]

@@ -309,7 +309,7 @@ class FailingTransport:
 def _make_error(kind: type[errors.DurableStreamError]) -> errors.DurableStreamError:
     if kind is errors.ForkSourceError:
         return errors.ForkSourceError("message", "source_deleted")
-    if issubclass(kind, errors._AtOffset):
+    if issubclass(kind, errors._OffsetError):
         return kind("message", str(START))  # type: ignore[call-arg]
     return kind("message")
 
@@ -335,7 +335,7 @@ def test_reports_every_sdk_error_type(kind: type[errors.DurableStreamError], syn
         for write in WRITES:
             results: list[WriteResult] = []
             try:
-                write(streams).then(results.append)
+                write(streams).add_done_callback(results.append)
             except ClusterError as raised:
                 results.append(raised)
             await asyncio.sleep(2)

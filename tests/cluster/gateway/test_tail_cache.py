@@ -182,8 +182,10 @@ class CacheSimulation:
             assert page.next == end, "page is marked up to date, but the cache has more data"
             assert page.bodies or not reader.is_lagging, "got an empty page after a page that was not up to date"
         assert not page.closed or (history.closed and page.next == history.ends[-1] and page.up_to_date)
-        last = self.cache.get(end, None)
-        assert page.closed or page.next != end or last is None or not last.closed, "last page is not marked closed"
+        end_page = self.cache.get(end, None)
+        assert page.closed or page.next != end or end_page is None or not end_page.closed, (
+            "last page is not marked closed"
+        )
         encoding = f"{page.start}{page.next}{page.bodies}{page.up_to_date}{page.closed}{page.after_cr}".encode()
         assert page.encoded.setdefault("form", encoding) == encoding
         self.served.append((page, copy.deepcopy(page)))

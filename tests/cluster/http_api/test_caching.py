@@ -16,7 +16,7 @@ JITTER = st.floats(0, 1, exclude_max=True)
 
 def page(**changes: object) -> Page:
     fields: dict[str, object] = {
-        "stream": "1-1",
+        "stream_id": "1-1",
         "content_type": "text/plain",
         "is_json": False,
         "start": START,
@@ -83,7 +83,7 @@ def test_cursor_jitter_is_at_most_one_hour(request_cursor: int, wall_ms: int, ji
 # --------------------------------------------------------------------------------------------------------------- ETag
 
 CHANGES: list[dict[str, object]] = [
-    {"stream": "1-2"},
+    {"stream_id": "1-2"},
     {"start": Offset(1, 1)},
     {"next": Offset(1, 4)},
     {"next": Offset(2, 3)},

@@ -31,7 +31,7 @@ class FakeStreamService:
         self.pending.append((command, WriteFuture()))
         return self.pending[-1][1]
 
-    def read_now(self, path: str, at: Any, max_bytes: int | None = None) -> None:
+    def read_nowait(self, path: str, at: Any, max_bytes: int | None = None) -> None:
         """Never serve a read synchronously."""
 
     async def head(self, path: str) -> NotFound:
@@ -156,7 +156,7 @@ async def test_pipelined_appends_need_no_tasks() -> None:
 async def test_rejection_is_sent_after_coalesced_response() -> None:
     async with serve_fast_path() as world:
         client = await start_append(world, post(b"1"))
-        (connection,) = (each for each in world.connections if each.is_busy)
+        (connection,) = (candidate for candidate in world.connections if candidate.is_busy)
         world.streams.complete()
         assert not connection.is_busy
         connection.data_received(b"nonsense\r\n\r\n")  # In the same event loop iteration as the response.
@@ -167,7 +167,7 @@ async def test_rejection_is_sent_after_coalesced_response() -> None:
 async def test_coalesced_response_is_flushed_before_close() -> None:
     async with serve_fast_path() as world:
         client = await start_append(world, post(b"1"))
-        (connection,) = (each for each in world.connections if each.is_busy)
+        (connection,) = (candidate for candidate in world.connections if candidate.is_busy)
         world.streams.complete()
         assert not connection.is_busy
         connection.shutdown()
@@ -178,7 +178,7 @@ async def test_coalesced_response_is_flushed_before_close() -> None:
 async def test_stalled_client_uses_asgi_path_and_gets_backpressure() -> None:
     async with serve_fast_path() as world:
         client = await world.connect_and_wait()
-        (connection,) = (each for each in world.connections if each.cycle is None)
+        (connection,) = (candidate for candidate in world.connections if candidate.cycle is None)
         connection.pause_writing()  # As the transport does when the client stops reading.
         client.send(post(b"1"))
         await wait_until(lambda: bool(world.streams.pending))

@@ -37,7 +37,7 @@ class FakeStreamService:
         self.read_offsets: list[Offset | OffsetSentinel] = []
         self.release: asyncio.Event | None = None
 
-    def read_now(
+    def read_nowait(
         self, path: str, at: Offset | OffsetSentinel, max_bytes: int | None = None
     ) -> Page | ReadRejected | None:
         if not self.is_synchronous:

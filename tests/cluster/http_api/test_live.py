@@ -18,25 +18,25 @@ def test_read_barrier_is_used_after_timeout_but_not_after_wakeup() -> None:
     async def main() -> None:
         world = await start_node()
         await put(world, "s", "one")
-        fresh_flags: list[bool] = []
+        linearizable_flags: list[bool] = []
         read = world.streams.read
 
         async def recording_read(
             path: str, at: Offset | OffsetSentinel, max_bytes: int | None = None, *, linearizable: bool = True
         ) -> Any:
-            fresh_flags.append(linearizable)
+            linearizable_flags.append(linearizable)
             return await read(path, at, max_bytes, linearizable=linearizable)
 
         world.streams.read = recording_read  # type: ignore[method-assign]
         stream, poll = await sse(world, "s"), await long_poll(world, "s")
-        assert fresh_flags == [True, True]
+        assert linearizable_flags == [True, True]
         await post(world, "s", "two")
         await settle()
         assert sse_data(stream).endswith("two")
         assert summarize(poll)[1] == b"two"
-        assert fresh_flags == [True, True, False, False]
+        assert linearizable_flags == [True, True, False, False]
         await asyncio.sleep(Limits().sse_keepalive_s + 1)
-        assert fresh_flags == [True, True, False, False, True]
+        assert linearizable_flags == [True, True, False, False, True]
         stream.disconnect()
         await stream.finish()
 
