@@ -19,7 +19,7 @@ from durable_streams_client.errors import AdminError
 from durable_streams_proto.v1.peer_pb2 import Member, MemberChangeRequest, MemberChangeResponse
 
 _EPILOG = """\
-Any node answers at its --grpc address, and forwards changes to the leader.
+Any node accepts these commands on its --grpc address, and forwards changes to the leader.
 
 examples:
   durable-streams admin status
@@ -111,7 +111,7 @@ def _configure_backup(parser: CommandParser) -> None:
         "--keep",
         metavar="N",
         type=argtypes.positive_int,
-        help="then delete all but the newest N backups of this cluster",
+        help="afterwards, delete all but the newest N backups of this cluster",
     )
     _add_options(create)
     common.add_output_option(add_action("list", "list the backups", "List the backups."))
@@ -123,7 +123,7 @@ def _configure_backup(parser: CommandParser) -> None:
             metavar="SIZE",
             type=argtypes.size,
             default=backup.DEFAULT_RATE,
-            help="read limit per second (default 50MiB)",
+            help="maximum bytes read per second (default 50MiB)",
         )
 
 

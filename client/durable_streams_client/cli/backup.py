@@ -77,7 +77,10 @@ async def _create(repository: Repository, options: argparse.Namespace) -> str:
         )
     if options.output == "json":
         return _format_json([manifest])
-    summary = f"{manifest.id}: {_format_size(manifest.size)} from {manifest.node} at index {manifest.index}; {_format_size(bar.transferred_bytes)} transferred\n"
+    summary = (
+        f"{manifest.id}: {_format_size(manifest.size)} from {manifest.node} at index {manifest.index}; "
+        f"{_format_size(bar.transferred_bytes)} transferred\n"
+    )
     return summary + "".join(f"deleted: {backup_id}\n" for backup_id in deleted)
 
 

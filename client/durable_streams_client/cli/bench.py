@@ -42,8 +42,9 @@ PROGRESS_INTERVAL_S = 0.2
 _HEADER = ("PHASE", "RECORDS", "SECONDS", "RECORDS/S", "MB/S", "P50 MS", "P99 MS", "MAX MS")
 _DESCRIPTION = f"""\
 Run a quick benchmark. IT WRITES TO THE CLUSTER as fast as the cluster allows: each phase appends for --seconds, up to
---count records or {MAX_PHASE_MIB} MiB. It uses its own streams, PATH/bench-RANDOM/PHASE, and deletes them at the end, even
-after an interrupt or a failure. A stream that cannot be deleted is reported, and expires an hour after its last use.
+--count records or {MAX_PHASE_MIB} MiB. It uses its own streams, PATH/bench-RANDOM/PHASE, and deletes them at the end,
+even after an interrupt or a failure. A stream that cannot be deleted is reported, and expires an hour after its last
+use.
 """
 _PHASES = "\n".join(f"  {name:<8} {summary}" for name, summary in PHASES.items())
 _EPILOG = f"""\
@@ -251,7 +252,7 @@ class _Phase:
             if self._phase == "read" and is_new:
                 self._reset(write_limit)
                 await self._produce(stream)
-            # Reads use no disk space, so PHASE_MIB does not apply to them.
+            # Reads use no disk space, so MAX_PHASE_MIB does not apply to them.
             self._reset(self._options.count if self._phase == "read" else write_limit)
             await runners[self._phase](stream)
             seconds = self._now() - self._started_s
@@ -263,8 +264,8 @@ class _Phase:
     # --- Phases
 
     async def _produce(self, stream: Stream) -> None:
-        limits = ProducerConfig(delivery_timeout_s=self._options.timeout)
-        async with stream.producer(config=limits) as producer:
+        config = ProducerConfig(delivery_timeout_s=self._options.timeout)
+        async with stream.producer(config=config) as producer:
             while self._claim_record():
                 await producer.append(self._record)
 

@@ -203,8 +203,8 @@ async def _check_reachable(targets: list[str]) -> None:
             return
     addresses = targets[0] if len(targets) == 1 else f"any of {', '.join(targets)}"
     raise errors.UnavailableError(
-        f"cannot connect to {addresses}. Next step: start a node with durable-streams serve, or pass the --grpc address of "
-        "a running node with --target HOST:PORT"
+        f"cannot connect to {addresses}. Next step: start a node with durable-streams serve, or pass the --grpc "
+        "address of a running node with --target HOST:PORT"
     )
 
 

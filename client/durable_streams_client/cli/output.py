@@ -18,7 +18,7 @@ def format_table_lines(rows: Sequence[Sequence[str]]) -> list[str]:
 
 
 class ProgressBar:
-    """A progress bar on standard error. It draws nothing unless ``shown`` is true."""
+    """A progress bar on standard error. It draws nothing unless ``enabled`` is true."""
 
     WIDTH = 30
 
@@ -39,7 +39,7 @@ class ProgressBar:
             self.show(None, f"{self.transferred_bytes / 1e6:.1f} MB")
 
     def show(self, fraction: float | None, text: str) -> None:
-        """Draw the bar at fraction ``fraction`` (0 to 1, or None if unknown), followed by ``text``."""
+        """Draw the bar filled to ``fraction`` (0 to 1, or None if unknown), followed by ``text``."""
         if not self._enabled:
             return
         line = text

@@ -45,7 +45,8 @@ def add_type_options(parser: argparse.ArgumentParser, *, batch: bool = False) ->
     """Add the options that select the stream's content type."""
     group = parser.add_mutually_exclusive_group()
     group.add_argument("--content-type", metavar="TYPE", help="the stream's content type, such as text/plain")
-    group.add_argument("--json", action="store_true", help=f"use {JSON}; DATA is one message")
+    json_help = f"use {JSON}; DATA is one message" if batch else f"same as --content-type {JSON}"
+    group.add_argument("--json", action="store_true", help=json_help)
     if batch:
         group.add_argument("--batch-json", action="store_true", help=f"use {JSON}; DATA is an array of messages")
 
@@ -144,7 +145,11 @@ def _configure_fork(parser: CommandParser) -> None:
     parser.add_argument("fork", metavar="FORK", help="the path of the new stream")
     parser.add_argument("--offset", metavar="OFFSET", help="the fork point (default: the tail of PATH)")
     parser.add_argument(
-        "--sub-offset", metavar="N", type=argtypes.positive_int, default=0, help="include N more messages or bytes"
+        "--sub-offset",
+        metavar="N",
+        type=argtypes.positive_int,
+        default=0,
+        help="also include the first N messages (JSON stream) or bytes after --offset",
     )
     _add_expiry_options(parser)
     _define(
@@ -293,9 +298,8 @@ async def _list(client: Client, options: argparse.Namespace) -> int:
             }
             _print_lines(json.dumps(row, ensure_ascii=False))
         else:
-            _print_lines(
-                f"{stream.next_offset}  {'closed' if stream.closed else '      '}  {stream.content_type:<24}  {stream.path}"
-            )
+            state = "closed" if stream.closed else ""
+            _print_lines(f"{stream.next_offset}  {state:<6}  {stream.content_type:<24}  {stream.path}")
         remaining -= 1
         if not remaining:
             sys.stderr.write(f"there may be more streams: raise --limit, or continue with --after {stream.path!r}\n")

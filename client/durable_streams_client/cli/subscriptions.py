@@ -59,8 +59,12 @@ def _configure(parser: CommandParser) -> None:
         return child
 
     create = add_action("create", "create a subscription, or confirm that an identical one exists", _create)
-    create.add_argument("pattern", metavar="PATTERN", nargs="?", help="path glob: * is one segment, ** is any number")
-    create.add_argument("--stream", metavar="PATH", action="append", default=[], help="link this stream; repeatable")
+    create.add_argument(
+        "pattern", metavar="PATTERN", nargs="?", help="path glob: * matches one segment, ** any number of segments"
+    )
+    create.add_argument(
+        "--stream", metavar="PATH", action="append", default=[], help="add this stream explicitly; repeatable"
+    )
     delivery = create.add_mutually_exclusive_group()
     delivery.add_argument("--webhook", metavar="URL", help="send wakes to this URL (default: workers claim them)")
     delivery.add_argument("--wake-stream", metavar="PATH", help="stream that notifies workers (default wakes/ID)")
@@ -69,7 +73,7 @@ def _configure(parser: CommandParser) -> None:
     )
     create.add_argument("--description", metavar="TEXT", help="free-form description")
     add_action("list", "list all subscriptions", _list)
-    add_action("show", "show a subscription and the processed offsets of its streams", _read)
+    add_action("show", "show a subscription and the processed offsets of its streams", _show)
     add_action("delete", "delete a subscription", _delete)
     link = add_action("link", "add streams to a subscription", _link)
     unlink = add_action("unlink", "remove streams from a subscription", _unlink)
@@ -114,7 +118,7 @@ async def _list(client: Client, options: argparse.Namespace) -> int:
     return _print("\n".join(format_table_lines(rows)))
 
 
-async def _read(client: Client, options: argparse.Namespace) -> int:
+async def _show(client: Client, options: argparse.Namespace) -> int:
     return _print_subscription(await client.subscription(options.id).read(), options)
 
 

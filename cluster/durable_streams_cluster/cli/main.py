@@ -11,13 +11,13 @@ def register(root: CommandParser) -> None:
     """Add the server's commands to the command tree."""
     root.add_command("serve", "run a node", _serve)
     root.add_command("gateway", "run an HTTP gateway in front of a remote cluster", _gateway)
-    root.add_command("cluster", "run a local development cluster").add_command(
-        "up", "run a cluster on this machine", _cluster_up
-    )
+    cluster = root.add_command("cluster", "run a local development cluster")
+    cluster.define(None, "Run a local development cluster.")
+    cluster.add_command("up", "run a cluster on this machine", _cluster_up)
     root.add_command("secure", "generate certificates, a signing key and settings", _secure)
-    root.add_command("config", "check a configuration").add_command(
-        "check", "print the effective configuration", _config_check
-    )
+    config = root.add_command("config", "check a configuration")
+    config.define(None, "Check a node's configuration without starting the node.")
+    config.add_command("check", "print the effective configuration", _config_check)
     root.commands["admin"].defer(_add_offline_commands)
 
 

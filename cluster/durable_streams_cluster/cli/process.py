@@ -173,8 +173,8 @@ def _fit_open_files(limits: Limits, *, has_store: bool) -> Limits:
     if plan.connections < min_connections:
         raise ConfigError(
             f"the open-file limit of {allowed} is too low: {required.reserved} files are reserved for internal use, "
-            f"which leaves {plan.connections} of {required.connections} connections, and at least {min_connections} are required; "
-            f"{advice}"
+            f"which leaves {plan.connections} of {required.connections} connections, and at least {min_connections} "
+            f"are required; {advice}"
         )
     _log.warning(
         "open-file limit is too low; reducing max connections and rejecting the excess with 503",

@@ -21,7 +21,7 @@ _DESCRIPTION = """\
 Recover a cluster after a majority of its nodes and their disks are permanently lost. This creates a new one-node
 cluster from the most up-to-date data directory. Writes that only the lost nodes had are lost, even if acknowledged.
 
-Without --unsafe, nothing in the data changes: the command reads the directories, which must be writable, and reports
+Without --unsafe, no data is changed: the command reads the directories, which must be writable, and reports
 what it would do. Name every remaining directory, including corrupt ones, and stop their nodes first. Recovery is
 rejected if a majority of the directories is intact (start those nodes instead), or if one is inaccessible, because it
 may still be intact.
@@ -58,17 +58,17 @@ def _run(parser: CommandParser, argv: list[str], _environ: Mapping[str, str]) ->
         parser.error("--yes requires --unsafe")
     try:
         reports = [inspect_data_dir(path) for path in dict.fromkeys(map(Path, options.directories))]
-        choice = plan_recovery(reports, str(Path(options.source)) if options.source is not None else None)
+        plan = plan_recovery(reports, str(Path(options.source)) if options.source is not None else None)
         as_json = options.output == "json"
         if not as_json:
-            _print(_format_table(reports, choice))
-        recovered = _recover(options, choice)
+            _print(_format_table(reports, plan))
+        recovered = _recover(options, plan)
     except DataDirLocked as error:
         raise ConfigError(f"{error}. Next step: stop that node and all other nodes of the cluster") from error
     except (StorageError, ValueError) as error:
         return _report(f"error: {error}", EXIT_REJECTED)
     _print(
-        _format_json(reports, choice, recovered)
+        _format_json(reports, plan, recovered)
         if as_json
         else _format_result(recovered)
         if recovered is not None
@@ -76,22 +76,23 @@ def _run(parser: CommandParser, argv: list[str], _environ: Mapping[str, str]) ->
     )
     if recovered is not None and recovered.identity_file_error:
         _report(
-            f"WARNING: recovered, but the file 'identity' will be written at the next start: {recovered.identity_file_error}",
+            "WARNING: recovered, but the file 'identity' will be written at the next start: "
+            f"{recovered.identity_file_error}",
             EXIT_OK,
         )
-    is_rejected = choice.source is None or (options.unsafe and recovered is None)
+    is_rejected = plan.source is None or (options.unsafe and recovered is None)
     return EXIT_REJECTED if is_rejected else EXIT_OK
 
 
-def _recover(options: argparse.Namespace, choice: RecoveryPlan) -> RecoveryResult | None:
+def _recover(options: argparse.Namespace, plan: RecoveryPlan) -> RecoveryResult | None:
     """Perform the recovery if ``--unsafe`` is set and the user confirms. Return None otherwise."""
-    if choice.source is None:
-        _report(f"rejected: {choice.rejection}", EXIT_REJECTED)
+    if plan.source is None:
+        _report(f"rejected: {plan.rejection}", EXIT_REJECTED)
         return None
-    cluster = choice.source.cluster
+    cluster = plan.source.cluster
     verb = "replaces" if options.unsafe else "would replace"
-    _report(f"WARNING: this {verb} cluster {cluster} with a new one, created from {choice.source.directory}", EXIT_OK)
-    for text in choice.possible_losses:
+    _report(f"WARNING: this {verb} cluster {cluster} with a new one, created from {plan.source.directory}", EXIT_OK)
+    for text in plan.possible_losses:
         _report(f"WARNING: {text}", EXIT_OK)
     if not options.unsafe:
         _report("dry run: nothing was changed. To recover, repeat the command with --unsafe", EXIT_OK)
@@ -107,15 +108,15 @@ def _recover(options: argparse.Namespace, choice: RecoveryPlan) -> RecoveryResul
             f"rejected: {confirmation!r} does not match the cluster ID {cluster}. Nothing was changed", EXIT_REJECTED
         )
         return None
-    return recover(choice.source, SystemRandom().randrange)
+    return recover(plan.source, SystemRandom().randrange)
 
 
 # --- Output
 
 
-def _format_table(reports: Sequence[DataDirInfo], choice: RecoveryPlan) -> str:
+def _format_table(reports: Sequence[DataDirInfo], plan: RecoveryPlan) -> str:
     rows = [["DIRECTORY", "NODE", "INSTANCE ID", "CLUSTER", "VOTERS", "TERM", "LAST TERM", "LAST", "APPLIED", "STATE"]]
-    rows += [_table_row(report, choice) for report in reports]
+    rows += [_table_row(report, plan) for report in reports]
     widths = [max(map(len, column)) for column in zip(*rows, strict=True)]
     lines = ["  ".join(cell.ljust(width) for cell, width in zip(row, widths, strict=True)).rstrip() for row in rows]
     notes = [f"{report.directory} is corrupt: {report.corruption}" for report in reports if report.corruption]
@@ -131,21 +132,21 @@ def _format_result(recovered: RecoveryResult) -> str:
     )
 
 
-def _table_row(report: DataDirInfo, choice: RecoveryPlan) -> list[str]:
+def _table_row(report: DataDirInfo, plan: RecoveryPlan) -> list[str]:
     identity_cells = [report.directory, report.node or "-", str(report.instance_id or "-"), report.cluster or "-"]
-    state = "corrupt" if report.corruption else "chosen" if report is choice.source else "intact"
+    state = "corrupt" if report.corruption else "chosen" if report is plan.source else "intact"
     if (log_state := report.summary) is None:
         return [*identity_cells, "-", "-", "-", "-", "-", state]
     numbers = (log_state.term, log_state.last.term, log_state.last.index, log_state.applied.index)
     return [*identity_cells, ",".join(log_state.membership.voters), *map(str, numbers), state]
 
 
-def _format_json(reports: Sequence[DataDirInfo], choice: RecoveryPlan, recovered: RecoveryResult | None) -> str:
+def _format_json(reports: Sequence[DataDirInfo], plan: RecoveryPlan, recovered: RecoveryResult | None) -> str:
     document = {
         "directories": [_directory_fields(report) for report in reports],
-        "chosen": choice.source.directory if choice.source is not None else None,
-        "rejection": choice.rejection or None,
-        "may_be_lost": list(choice.possible_losses),
+        "chosen": plan.source.directory if plan.source is not None else None,
+        "rejection": plan.rejection or None,
+        "may_be_lost": list(plan.possible_losses),
         "recovered": None
         if recovered is None
         else {

@@ -51,22 +51,22 @@ keys = ["{key}"]
 # allow = ["read:public/"]
 """
 _NODE_TEMPLATE = """\
-# durable-streams serve --config {folder}/node.toml
-auth-file = "{folder}/auth.toml"
+# durable-streams serve --config {directory}/node.toml
+auth-file = "{directory}/auth.toml"
 
 [tls]
-cert = "{folder}/node.crt"
-key = "{folder}/node.key"
-peer-cert = "{folder}/node.crt"
-peer-key = "{folder}/node.key"
-peer-ca = "{folder}/ca.crt"
+cert = "{directory}/node.crt"
+key = "{directory}/node.key"
+peer-cert = "{directory}/node.crt"
+peer-key = "{directory}/node.key"
+peer-ca = "{directory}/ca.crt"
 """
 
 
 def configure(parser: CommandParser) -> None:
     """Define ``secure``."""
     parser.define(_run, _DESCRIPTION, _EPILOG)
-    parser.add_argument("folder", metavar="DIR", help="the directory to create")
+    parser.add_argument("directory", metavar="DIR", help="the directory to create")
     parser.add_argument(
         "--host",
         metavar="HOST",
@@ -81,7 +81,7 @@ def configure(parser: CommandParser) -> None:
 @reports_config_errors
 def _run(parser: CommandParser, argv: list[str], _environ: Mapping[str, str]) -> int:
     options = parser.parse_args(argv)
-    directory = Path(options.folder).absolute()
+    directory = Path(options.directory).absolute()
     now = datetime.now(UTC)
     try:
         ca = _load_ca(directory) if options.renew else _initialize_directory(directory, now)
@@ -93,9 +93,9 @@ def _run(parser: CommandParser, argv: list[str], _environ: Mapping[str, str]) ->
         reason = f"{error.filename}: {error.strerror}" if isinstance(error, OSError) else str(error)
         raise ConfigError(f"cannot create the security files: {reason}") from None
     sys.stdout.write(
-        f"written: {options.folder}/ node.toml, auth.toml, node.crt, node.key, ca.crt, ca.key\n"
-        f"next:    durable-streams serve --config {options.folder}/node.toml\n"
-        f"then:    durable-streams token mint --auth-file {options.folder}/auth.toml --read chats/42 --ttl 1h\n"
+        f"written: {options.directory}/ node.toml, auth.toml, node.crt, node.key, ca.crt, ca.key\n"
+        f"next:    durable-streams serve --config {options.directory}/node.toml\n"
+        f"then:    durable-streams token mint --auth-file {options.directory}/auth.toml --read chats/42 --ttl 1h\n"
     )
     return 0
 
@@ -113,7 +113,7 @@ def _initialize_directory(directory: Path, now: datetime) -> CertKeyPair:
     _write_atomically(directory / "ca.key", ca.key, secret=True)
     _write_atomically(directory / "ca.crt", ca.certificate)
     _write_atomically(directory / "auth.toml", _AUTH_TEMPLATE.format(key=secrets.token_hex(32)).encode(), secret=True)
-    _write_atomically(directory / "node.toml", _NODE_TEMPLATE.format(folder=directory).encode())
+    _write_atomically(directory / "node.toml", _NODE_TEMPLATE.format(directory=directory).encode())
     return ca
 
 

@@ -18,10 +18,14 @@ from durable_streams_cluster.config.schema import BY_KEY, ENV_PREFIX, SETTINGS, 
 
 EPILOG = """\
 Each setting can also be given as an environment variable (DURABLE_STREAMS_DATA_DIR=/data) or in the TOML file
-(data-dir = "/data"). A flag overrides the environment, which overrides the file. These settings have no flag:
-log.format (text, json) and log.level, as in DURABLE_STREAMS_LOG_FORMAT=json or [log] format = "json"; drain-timeout,
-the time that requests in flight get after SIGTERM (10s); traces = true, which enables OpenTelemetry; and [proxy], which
-configures the durable proxy (docs/proxy.md).
+(data-dir = "/data"). A flag overrides the environment, which overrides the file.
+
+Many settings have no flag; durable-streams config check lists all node settings. For example:
+  log.format, log.level  text or json; debug, info, warning or error (DURABLE_STREAMS_LOG_FORMAT=json)
+  drain-timeout          how long in-flight requests may take to finish after SIGTERM (default 10s)
+  traces                 true exports OpenTelemetry traces
+  proxy.*                the durable proxy (docs/proxy.md)
+
 Times: 500ms, 30s, 2m. Sizes: 16MiB, 1GB, or plain bytes. Port 0 selects a free port, which the ready line reports.
 
 exit codes: 0 clean shutdown, 1 failure, 2 usage or configuration error, or a locked data directory
@@ -92,7 +96,7 @@ def _serve(parser: CommandParser, argv: list[str], environ: Mapping[str, str]) -
 def parse_strictly(
     parser: argparse.ArgumentParser, argv: Sequence[str], known_settings: Mapping[str, Setting]
 ) -> argparse.Namespace:
-    """Parse the arguments. For an unknown flag, raise ConfigError and suggest the closest ``known_settings`` setting."""
+    """Parse the arguments. For an unknown flag, raise ConfigError and suggest the most similar setting."""
     options, unknown = parser.parse_known_args(argv)
     for argument in unknown:
         flag = argument.partition("=")[0]

@@ -13,8 +13,8 @@ A command that the stream state machine rejects produces an ``Outcome``, never a
     ├── StorageError                       the store failed or cannot be opened; the process exits
     │   ├── DataDirLocked                  another process has locked the data directory
     │   ├── CorruptData                    stored data is corrupt
-    │   ├── FromNewerBuild                 the data was written by a newer build
-    │   └── DiskHangs                      the store cannot be closed because the disk is unresponsive
+    │   ├── NewerBuildRequired             the data was written by a newer build
+    │   └── DiskUnresponsive               the store cannot be closed because the disk is unresponsive
     └── ConfigError                        a setting is invalid (exit code 2)
 """
 

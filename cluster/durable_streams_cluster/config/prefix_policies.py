@@ -36,10 +36,10 @@ class Policy:
     retain_age_s: int | None = None
     """Retention by age: older appends are trimmed."""
     event_offsets: int | None = None
-    """0 disables offset injection, so HTTP readers receive Durable State events exactly as they were appended."""
+    """If 0 (``off``), offsets are not injected: HTTP readers get Durable State events exactly as they were appended."""
 
     validate_state_events: int | None = None
-    """1 rejects an append to a JSON stream if any of its messages is not a Durable State change event."""
+    """If 1 (``on``), an append to a JSON stream is rejected unless all its messages are Durable State change events."""
     compact_state: int | None = None
     """Growth in bytes that triggers compaction of a stream of change events, which drops superseded events."""
 
@@ -205,6 +205,7 @@ def _parse_policy(raw_prefix: str, rules: list[str]) -> Policy:
     policy = Policy(**fields)
     if policy.compact_state is not None and policy.has_retention:
         raise ValueError(
-            f"{raw_prefix!r}: compact-state cannot be combined with retain-bytes or retain-age, which would drop live rows"
+            f"{raw_prefix!r}: compact-state cannot be combined with retain-bytes or retain-age, "
+            "which would drop live rows"
         )
     return policy

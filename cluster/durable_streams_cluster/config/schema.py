@@ -33,7 +33,11 @@ class Setting:
 
     @property
     def env(self) -> str:
-        """The environment variable. It never ends in ``_PORT`` or contains ``_SERVICE_``, as Kubernetes' own do."""
+        """The environment variable's name.
+
+        It never ends in ``_PORT`` or contains ``_SERVICE_``, to avoid collisions with variables that Kubernetes
+        injects.
+        """
         return ENV_PREFIX + re.sub("[-.]", "_", self.key).upper()
 
 

@@ -1,8 +1,9 @@
 """Log formatting, as one text or JSON line per record. ``cli`` configures it once at startup.
 
 Records contain client input such as paths and headers. Both formats therefore escape all control characters, so that a
-value cannot forge a log line or control a terminal. Log a constant message, and put variable data in ``extra={"fields":
-{...}}``.
+value cannot forge a log line or control a terminal.
+
+Log a constant message, and put variable data in ``extra={"fields": {...}}``.
 """
 
 import json

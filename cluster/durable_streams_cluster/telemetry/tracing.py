@@ -1,4 +1,4 @@
-"""Optional tracing. OpenTelemetry is imported only if the ``create_traces`` setting is on."""
+"""Optional tracing. OpenTelemetry is imported only if the ``traces`` setting is on."""
 
 import contextlib
 from collections.abc import Iterator

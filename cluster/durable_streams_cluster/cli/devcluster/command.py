@@ -27,7 +27,7 @@ _EPILOG = """\
 Node i (from 0) listens on 127.0.0.1 at ports BASE+10i (http), +1 (grpc), +2 (peer) and +3 (ops). The nodes keep their
 data in DIR/n1, DIR/n2 and so on, and reuse it when started again with the same DIR.
 All nodes read settings from the environment: DURABLE_STREAMS_LOG_LEVEL=debug, DURABLE_STREAMS_CONFIG=all.toml.
-`durable-streams serve --help` lists the settings.
+`durable-streams serve --help` describes the settings.
 
 examples:
   durable-streams cluster up
@@ -48,13 +48,13 @@ def configure(parser: CommandParser) -> None:
 @reports_config_errors
 def _up(parser: CommandParser, argv: list[str], environ: Mapping[str, str]) -> int:
     options = parser.parse_args(argv)
-    cluster_plan = plan_cluster(
+    plan = plan_cluster(
         options.nodes, options.data_dir or environ.get(f"{ENV_PREFIX}DATA_DIR") or "./data", options.base_port
     )
-    _check_data_dirs(cluster_plan)
-    _check_ports(cluster_plan)
-    console = ClusterConsole([node.name for node in cluster_plan.nodes], sys.stdout, sys.stderr)
-    code = asyncio.run(_run(cluster_plan, console))
+    _check_data_dirs(plan)
+    _check_ports(plan)
+    console = ClusterConsole([node.name for node in plan.nodes], sys.stdout, sys.stderr)
+    code = asyncio.run(_run(plan, console))
     for stream in (sys.stdout, sys.stderr):
         try:
             stream.flush()
@@ -66,27 +66,27 @@ def _up(parser: CommandParser, argv: list[str], environ: Mapping[str, str]) -> i
 # --- Preflight checks
 
 
-def _check_data_dirs(cluster_plan: ClusterPlan) -> None:
+def _check_data_dirs(plan: ClusterPlan) -> None:
     """Reject a plan that omits a member of the existing cluster. Additional nodes are fine: they join it."""
-    names = [node.name for node in cluster_plan.nodes]
-    for identity_path in sorted(Path(cluster_plan.data_dir).glob("*/identity")):
+    names = [node.name for node in plan.nodes]
+    for identity_path in sorted(Path(plan.data_dir).glob("*/identity")):
         try:
             identity = IdentityFile(identity_path.parent).read()
         except StorageError as error:
             raise ConfigError(str(error)) from error
         if identity is not None and identity.bootstrapped and identity.node not in names:
             raise ConfigError(
-                f"{identity_path.parent} belongs to a member of the cluster in {cluster_plan.data_dir}, but --nodes {len(names)} "
-                f"would not start it. Next step: set --nodes to the cluster's size, or use another --data-dir. If "
-                f"{identity.node} was removed from the cluster (durable-streams admin remove), move or delete "
-                f"{identity_path.parent}"
+                f"{identity_path.parent} belongs to a member of the cluster in {plan.data_dir}, but --nodes "
+                f"{len(names)} would not start it. Next step: set --nodes to the cluster's size, or use another "
+                f"--data-dir. If {identity.node} was removed from the cluster (durable-streams admin remove), move or "
+                f"delete {identity_path.parent}"
             )
 
 
-def _check_ports(cluster_plan: ClusterPlan) -> None:
+def _check_ports(plan: ClusterPlan) -> None:
     """Raise a ConfigError that lists every port of the plan that is in use."""
     in_use = []
-    for node in cluster_plan.nodes:
+    for node in plan.nodes:
         for listener in LISTENERS:
             with socket.socket() as probe:
                 probe.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)  # The servers set this too.
@@ -104,26 +104,26 @@ def _check_ports(cluster_plan: ClusterPlan) -> None:
         )
 
 
-def _standalone_data_notice(cluster_plan: ClusterPlan) -> str:
+def _standalone_data_notice(plan: ClusterPlan) -> str:
     """Return a notice if the directory holds the data of a standalone ``serve``, which has the same default."""
-    if (Path(cluster_plan.data_dir) / "identity").exists():
-        return f"note: {cluster_plan.data_dir} also holds the data of a standalone node; this cluster does not use it"
+    if (Path(plan.data_dir) / "identity").exists():
+        return f"note: {plan.data_dir} also holds the data of a standalone node; this cluster does not use it"
     return ""
 
 
 # --- Running the cluster
 
 
-def _node_command(cluster_plan: ClusterPlan, node: LocalNode) -> Sequence[str]:
+def _node_command(plan: ClusterPlan, node: LocalNode) -> Sequence[str]:
     # -P keeps the current directory off sys.path, so that files there cannot shadow modules.
-    return (sys.executable, "-P", "-m", "durable_streams_cluster.cli.child", *cluster_plan.arguments(node))
+    return (sys.executable, "-P", "-m", "durable_streams_cluster.cli.child", *plan.arguments(node))
 
 
-async def _run(cluster_plan: ClusterPlan, console: ClusterConsole) -> int:
-    supervisor = Supervisor(cluster_plan, lambda node: _node_command(cluster_plan, node), console)
+async def _run(plan: ClusterPlan, console: ClusterConsole) -> int:
+    supervisor = Supervisor(plan, lambda node: _node_command(plan, node), console)
     stopping = asyncio.Event()
     _install_signal_handlers(supervisor, console, stopping)
-    console.print_starting(cluster_plan, _standalone_data_notice(cluster_plan))
+    console.print_starting(plan, _standalone_data_notice(plan))
     tasks: set[asyncio.Task[None]] = set()
     try:
         code = await _supervise(supervisor, stopping, tasks)

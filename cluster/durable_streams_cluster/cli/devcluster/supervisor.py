@@ -18,7 +18,7 @@ from durable_streams_cluster.cli.devcluster.plan import LOOPBACK, ClusterPlan, L
 from durable_streams_cluster.common.ids import NodeId
 
 STOP_TIMEOUT_S = 20.0
-"""The drain timeout. A node allows itself 10 seconds for requests, and 2 or 3 more for its disk and peers."""
+"""The time that a node gets to stop: 10 seconds to drain requests, 2 or 3 for its disk and peers, and a margin."""
 PROBE_INTERVAL_S = 0.5
 """The interval between polls for the leader."""
 MAX_LINE_BYTES = 64 * 1024
