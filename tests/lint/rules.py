@@ -1,6 +1,6 @@
 """Determinism and repository hygiene rules that neither ruff nor import-linter can express.
 
-A rule is a function that yields the violations in one file; its docstring says how to fix them. ``test_rejects_invalid_settings.py`` runs
+A rule is a function that yields the violations in one file; its docstring says how to fix them. ``test_rules.py`` runs
 every rule over every tracked file. The import contracts are in ``pyproject.toml``.
 """
 

@@ -30,7 +30,10 @@ class Exchange:
         self.pushed = 0
         """Number of chunks that arrived through the push extension instead of ``send``."""
         self.paused = self.pause_after_push = False
-        """Whether the client stops reading now, or after the next pushed chunk. ``send`` blocks until ``resume_reading``."""
+        """Whether the client stops reading now, or after the next pushed chunk.
+
+        ``send`` then blocks until ``resume_reading`` is called.
+        """
         self.more_body = False
         """Whether the request body continues after the queued chunks."""
         self._request_changed = asyncio.Event()

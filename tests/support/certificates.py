@@ -23,7 +23,7 @@ class CertificateAuthority:
         return issue_certificate(self._ca_pair, name, HOSTS, datetime.now(UTC), lifetime)
 
     def files(self, name: str, *, verify_peers: bool = False) -> TlsFiles:
-        """Issue a certificate for ``name`` and return its files. With ``verify_peers``, include the CA to verify peers."""
+        """Issue a certificate for ``name`` and return its files. With ``verify_peers``, include the CA."""
         self.write(name, self.issue(name))
         return TlsFiles(
             str(self.folder / f"{name}.crt"), str(self.folder / f"{name}.key"), str(self.ca) if verify_peers else None

@@ -123,7 +123,7 @@ class Process:
     def __init__(
         self, command: Sequence[str], env: Mapping[str, str], cwd: Path, log: Path, *, interactive: bool = False
     ) -> None:
-        """Start the process. With ``interactive``, its standard input is a pipe for ``write_stdin``; otherwise it is empty."""
+        """Start the process. Its standard input is empty, or with ``interactive`` a pipe for ``write_stdin``."""
         self.command = list(command)
         self.log = log
         self.ready_line = ""
@@ -165,7 +165,10 @@ class Process:
         self.ready_line = self.wait_line(r"ready ", timeout_s)
 
     def wait_line(self, pattern: str, timeout_s: float = READY_TIMEOUT_S) -> str:
-        """Return the next output line that starts with a match of ``pattern``. All lines read are added to ``stdout_lines``."""
+        """Return the next output line that starts with a match of ``pattern``.
+
+        All lines read are added to ``stdout_lines``.
+        """
         deadline = time.monotonic() + timeout_s
         while True:
             try:

@@ -23,7 +23,7 @@ from durable_streams_cluster.storage.identity import StoredIdentity
 from durable_streams_proto.v1.admin_pb2 import CheckpointFile, CheckpointManifest, CheckpointRequest, CheckpointResponse
 
 CHUNK_BYTES = 256 * KIB
-"""Larger chunks cost the node more time: measured at 9 ms per MiB with 1 MiB chunks, and 5 ms with these."""
+"""Size of one file chunk. Larger ones cost the node more time: 9 ms per MiB with 1 MiB chunks, 5 ms with these."""
 CONTENT_ID_BYTES = 4096
 """Size of the tail of an SST file that is hashed for its content ID. RocksDB stores the file's unique ID there."""
 IDLE_TIMEOUT_S = 600.0
@@ -54,7 +54,7 @@ class CheckpointStore(Protocol):
 
 
 class CheckpointService:
-    """Creator and sender of store checkpoints, one at a time."""
+    """Service that creates store checkpoints and streams them to clients, one at a time."""
 
     def __init__(self, directory: Path, kv: CheckpointStore, driver: Driver, stored: StoredIdentity) -> None:
         """Initialize the service for the node whose data directory is ``directory``."""

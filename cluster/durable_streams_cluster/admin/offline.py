@@ -41,8 +41,9 @@ class RecoveryResult(NamedTuple):
 def inspect_data_dir(path: Path) -> DataDirInfo:
     """Read a whole data directory and report its contents or its corruption.
 
-    Only definite corruption is reported as such. A store that cannot be read, or that needs another build, may be
-    intact and may complete a majority that has lost nothing. See ``ReadOnlyStore`` for the files that inspection writes.
+    Only definite corruption is reported as such. A store that cannot be read, or that needs another build, may still be
+    intact, and the cluster may need it to regain a quorum without data loss. See ``ReadOnlyStore`` for the files that
+    inspection writes.
 
     Raises:
         ConfigError: The path is not a data directory.
@@ -72,9 +73,9 @@ def _inspect(path: Path) -> DataDirInfo:
         with contextlib.closing(ReadOnlyStore.open(path)) as kv:
             stored = _read_identity(path, kv)
             quarantine.check_not_marked(path)
-            raft_state = unsafe_recovery.inspect_log(kv, stored.initial_membership) if stored.bootstrapped else None
+            summary = unsafe_recovery.inspect_log(kv, stored.initial_membership) if stored.bootstrapped else None
             unsafe_recovery.verify_data(kv)
-            return _build_report(report, stored, raft_state)
+            return _build_report(report, stored, summary)
     except CorruptData as error:
         return _build_report(report, stored or _try_read_identity_file(path), corruption=error.diagnosis)
 
@@ -109,12 +110,12 @@ def recover(report: DataDirInfo, randrange: Callable[[int], int], name: str | No
     kv = RocksKv.open(path, memory_budget=limits.memory_budget, flush_bytes=plan.flush_bytes, plan=plan)
     try:
         stored = _read_identity(path, kv)
-        raft_state = unsafe_recovery.inspect_log(kv, stored.initial_membership)
-        if (stored.instance_id, raft_state) != (report.instance_id, report.summary):
+        summary = unsafe_recovery.inspect_log(kv, stored.initial_membership)
+        if (stored.instance_id, summary) != (report.instance_id, report.summary):
             raise StorageError(
                 f"{path} has changed since it was inspected. Nothing was modified. Next step: run the command again"
             )
-        new_identity, batch = _build_recovery_batch(kv, stored, raft_state, randrange, NodeId(name or stored.node))
+        new_identity, batch = _build_recovery_batch(kv, stored, summary, randrange, NodeId(name or stored.node))
         kv.write(batch)
         kv.sync()
         identity_file_error = _try_write_identity(path, new_identity)
@@ -132,12 +133,12 @@ def _try_write_identity(path: Path, new_identity: StoredIdentity) -> str:
 
 
 def _build_recovery_batch(
-    kv: KvView, stored: StoredIdentity, raft_state: LogSummary, randrange: Callable[[int], int], name: NodeId
+    kv: KvView, stored: StoredIdentity, summary: LogSummary, randrange: Callable[[int], int], name: NodeId
 ) -> tuple[StoredIdentity, WriteBatch]:
-    old_member = raft_state.membership.member(stored.node)
+    old_member = summary.membership.member(stored.node)
     member = Member(name, randrange(2**63 - 1) + 1, old_member.address if old_member is not None else "")
     new_identity = StoredIdentity(name, member.instance_id, derive_cluster_id((member,)), bootstrapped=True)
-    batch = unsafe_recovery.force_new_cluster(kv, raft_state, member, randrange(MAX_LOST_GENERATIONS))
+    batch = unsafe_recovery.force_new_cluster(kv, summary, member, randrange(MAX_LOST_GENERATIONS))
     batch.put(ColumnFamily.LOG, keys.INSTANCE_ID, member.instance_id.to_bytes(8, "big"))
     batch.put(ColumnFamily.LOG, keys.RECOVERED_IDENTITY, identity.encode(new_identity))
     return new_identity, batch
@@ -162,9 +163,9 @@ def _try_read_identity_file(path: Path) -> StoredIdentity | None:
 
 
 def _build_report(
-    report: DataDirInfo, stored: StoredIdentity | None, raft_state: LogSummary | None = None, corruption: str = ""
+    report: DataDirInfo, stored: StoredIdentity | None, summary: LogSummary | None = None, corruption: str = ""
 ) -> DataDirInfo:
     if stored is None:
         return DataDirInfo(report.directory, corruption=corruption)
     cluster = stored.cluster if stored.bootstrapped else ""
-    return DataDirInfo(report.directory, stored.node, stored.instance_id, cluster, raft_state, corruption)
+    return DataDirInfo(report.directory, stored.node, stored.instance_id, cluster, summary, corruption)

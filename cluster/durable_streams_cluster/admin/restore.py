@@ -154,9 +154,8 @@ def _move_into_place(staging_dir: Path, directory: Path) -> StoredIdentity:
     for name in remaining:
         (staging_dir / name).rename(directory / name)
     sync_directory(directory)
-    staging_dir.rename(
-        directory / CHECKPOINT_DIR
-    )  # If the deletion is interrupted, the next start removes this directory.
+    # If the deletion is interrupted, the next start removes the directory under this name.
+    staging_dir.rename(directory / CHECKPOINT_DIR)
     shutil.rmtree(directory / CHECKPOINT_DIR)
     stored = IdentityFile(directory).read()
     assert stored is not None

@@ -18,7 +18,7 @@ READ_BARRIER_TIMEOUT_S = 1.0
 """Time to wait for a read barrier that makes the membership current. After it, the local view is reported."""
 
 USAGE_PAGE_SIZE = 1000
-"""Page size of the ``RateLimiter`` RPC; see admin.proto."""
+"""Page size of the ``Usage`` RPC; see admin.proto."""
 
 _ROLES: Mapping[Role, "NodeStatusResponse.Role.ValueType"] = {
     Role.FOLLOWER: NodeStatusResponse.FOLLOWER,
@@ -96,10 +96,9 @@ class StatusReporter:
 
     def usage(self, after: str) -> UsageResponse:
         """Return the storage usage of the owners that sort after ``after``, according to the local replica."""
-        accounts = self._driver.group.view.list_usage(after, USAGE_PAGE_SIZE)
+        page = self._driver.group.view.list_usage(after, USAGE_PAGE_SIZE)
         owners = [
-            OwnerUsage(owner=name, streams=account.streams, stored_bytes=account.stored_bytes)
-            for name, account in accounts
+            OwnerUsage(owner=name, streams=usage.streams, stored_bytes=usage.stored_bytes) for name, usage in page
         ]
         return UsageResponse(owners=owners)
 

@@ -64,7 +64,7 @@ def _serve(config: GatewayConfig, worker: int | None) -> int:
             replace(config, limits=limits),
             stopping,
             lambda addresses: on_ready(_ready_line(addresses)),
-            shares_port=worker is not None,
+            reuse_port=worker is not None,
         )
 
     service = "durable-streams-gateway" if config.traces else ""

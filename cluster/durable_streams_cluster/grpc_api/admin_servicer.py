@@ -48,7 +48,7 @@ class AdminOperations(Protocol):
         ...
 
 
-def serve_admin(server: grpc.aio.Server, operations: AdminOperations, callers: CallerFactory) -> None:
+def add_admin_service(server: grpc.aio.Server, operations: AdminOperations, callers: CallerFactory) -> None:
     """Register the ``Admin`` service with ``server``."""
     add_AdminServicer_to_server(_AdminServicer(operations, callers), server)
 

@@ -1,4 +1,4 @@
-"""Handlers of the ``StreamService`` RPCs. They apply the same validation and authorization as the HTTP API."""
+"""Handlers of the ``Streams`` RPCs. They apply the same validation and authorization as the HTTP API."""
 
 import asyncio
 from collections.abc import Awaitable, Callable
@@ -44,14 +44,14 @@ T = TypeVar("T")
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class StreamsBackend:
-    """The services behind the ``StreamService`` RPCs, available once the node has joined a cluster."""
+    """The services behind the ``Streams`` RPCs, available once the node has joined a cluster."""
 
     streams: StreamService
     topology: TopologyPublisher
 
 
 class StreamsHandlers:
-    """Handlers of the ``StreamService`` RPCs, and the registry of open streaming calls.
+    """Handlers of the ``Streams`` RPCs, and the registry of open streaming calls.
 
     Every handler authenticates the caller before it reads any state, and may raise ``BadRequest``, ``ClusterError`` or
     ``RpcFailure``.
@@ -114,7 +114,7 @@ class StreamsHandlers:
     # ------------------------------------------------------------------------------------------------------ unary RPCs
 
     async def execute(self, caller: Caller, request: WriteOperation, traceparent: str = "") -> codec.EncodedOutcome:
-        """Execute a create, append or delete. A rejection raises ``RpcFailure``, so the result is never an ``Error``."""
+        """Execute a create, append or delete. A rejection is raised as ``RpcFailure``, never returned."""
         response = codec.encode_outcome(await self.submit(await self.decode(caller, request), traceparent))
         if isinstance(response, pb.Error):
             raise RpcFailure(response)
@@ -209,7 +209,7 @@ class StreamsHandlers:
         return backend
 
     async def decode(self, caller: Caller, request: WriteOperation) -> Command:
-        """Authorize and validate a request, and return its command. Raises BadRequest, Failed or ClusterError."""
+        """Authorize and validate a request, and return its command. Raises BadRequest, RpcFailure or ClusterError."""
         path, limits = self._validate_path(request.path), self._limits
         match request:
             case pb.AppendRequest():
@@ -283,5 +283,5 @@ class StreamsHandlers:
 
 
 async def _run_decoder(size: int, decode: Callable[[], T]) -> T:
-    """Call ``decode``, in a thread if the body is large, so that the event loop runs between its slices."""
+    """Call ``decode``, in a thread if the body is large, so that it does not block the event loop."""
     return decode() if size <= MAX_INLINE_DECODE_BYTES else await asyncio.to_thread(decode)

@@ -89,7 +89,7 @@ class HealthService(HealthServicer):
             changed.set()
 
 
-def serve_standard(server: grpc.aio.Server, servicer: HealthService, feature_services: Iterable[str]) -> None:
+def add_standard_services(server: grpc.aio.Server, servicer: HealthService, feature_services: Iterable[str]) -> None:
     """Register the health and reflection services. ``feature_services`` are full service names."""
     add_HealthServicer_to_server(servicer, server)
     names = (STREAMS_SERVICE, ADMIN_SERVICE, *feature_services, health.SERVICE_NAME, reflection.SERVICE_NAME)

@@ -35,8 +35,9 @@ class SlowClientInterceptor(grpc.aio.ServerInterceptor):
 
         Args:
             max_slow_requests: The maximum number of slow requests that may be arriving at once.
-            large_methods: The methods whose responses may be large. Writing a response explicitly costs one extra packet.
-            send_with_timeout: Awaits the sending of the given number of bytes, and returns whether it completed in time.
+            large_methods: The methods whose responses may be large. The interceptor writes these responses itself,
+                which costs one extra packet.
+            send_with_timeout: Awaits a send of the given number of bytes, and returns whether it completed in time.
         """
         self._max_slow_requests = max_slow_requests
         self._large_methods = large_methods

@@ -18,14 +18,14 @@ from durable_streams_cluster.common.errors import ConfigError
 from durable_streams_cluster.common.limits import GRPC_CALLS, KIB, MIB, GrpcLimits
 from durable_streams_cluster.common.write_once import WriteOnce
 from durable_streams_cluster.config.schema import Address
-from durable_streams_cluster.grpc_api.admin_servicer import AdminOperations, serve_admin
+from durable_streams_cluster.grpc_api.admin_servicer import AdminOperations, add_admin_service
 from durable_streams_cluster.grpc_api.auth import CallerFactory
 from durable_streams_cluster.grpc_api.extensions import RpcHandlers, add_feature_service
 from durable_streams_cluster.grpc_api.handlers import StreamsHandlers
-from durable_streams_cluster.grpc_api.health import HealthService, serve_standard
+from durable_streams_cluster.grpc_api.health import HealthService, add_standard_services
 from durable_streams_cluster.grpc_api.limits import SlowClientInterceptor
 from durable_streams_cluster.grpc_api.runner import RpcRunner
-from durable_streams_cluster.grpc_api.streams_servicer import LARGE_RESPONSE_METHODS, serve_streams
+from durable_streams_cluster.grpc_api.streams_servicer import LARGE_RESPONSE_METHODS, add_streams_service
 from durable_streams_cluster.net.tls import PemBundle, TlsReloader
 from durable_streams_cluster.telemetry.metrics import Metrics
 
@@ -210,11 +210,11 @@ class GrpcServer:
         server = grpc.aio.server(
             interceptors=[interceptor], options=channel_options(self._limits), maximum_concurrent_rpcs=GRPC_CALLS
         )
-        serve_admin(server, self._admin, self._callers)
-        serve_streams(server, self.streams, self._runner)
+        add_admin_service(server, self._admin, self._callers)
+        add_streams_service(server, self.streams, self._runner)
         for service in features:
             add_feature_service(server, service, self._feature_handlers, self._runner)
-        serve_standard(server, self.health, (service.full_name for service in features))
+        add_standard_services(server, self.health, (service.full_name for service in features))
         credentials = server_credentials(self._certificates) if self._certificates is not None else None
         self.port = await bind(server, "grpc", self._address, credentials)
         self._server = server

@@ -25,7 +25,7 @@ LARGE_RESPONSE_METHODS = frozenset(
 """Methods whose responses may exceed one packet."""
 
 
-def serve_streams(server: grpc.aio.Server, handlers: StreamsHandlers, runner: RpcRunner) -> None:
+def add_streams_service(server: grpc.aio.Server, handlers: StreamsHandlers, runner: RpcRunner) -> None:
     """Register the ``Streams`` service with ``server``."""
     add_StreamsServicer_to_server(_StreamsServicer(handlers, runner), server)
 
@@ -71,9 +71,8 @@ class _StreamsServicer(StreamsServicer):
             await abort(context, encode_cluster_error(ShuttingDown("this node is shutting down; nothing was stored")))
 
         async def write(caller: Caller) -> None:
-            await (
-                caller.authenticate()
-            )  # Authenticate before the client sends anything, so that it knows nothing was applied.
+            # Authenticate before the client sends anything, so that it knows nothing was applied.
+            await caller.authenticate()
             # Advertise the limit, because a single oversized message would fail the whole call.
             await context.send_initial_metadata(((MAX_APPEND_BYTES_KEY, str(self._handlers.max_append_bytes)),))
             await self._handlers.write(caller, context.read, context.write)

@@ -18,7 +18,7 @@ from durable_streams_proto.v1 import streams_pb2 as pb
 log = logging.getLogger(__name__)
 
 DRAIN_TIMEOUT_S = 0.5
-"""Grace period for further requests after the client is told to reconnect.
+"""Grace period for further requests after the ``draining`` notice asks the client to reconnect.
 
 It must be shorter than ``server.SHUTDOWN_GRACE_S``, so that the last responses can still be sent at shutdown.
 """
@@ -36,7 +36,7 @@ class CommandHandler(Protocol):
     """The part of ``StreamsHandlers`` that decodes requests and proposes commands."""
 
     async def decode(self, caller: Caller, request: WriteOperation) -> Command:
-        """Authorize and validate a request, and return its command. Raises BadRequest, Failed or ClusterError."""
+        """Authorize and validate a request, and return its command. Raises BadRequest, RpcFailure or ClusterError."""
         ...
 
     def submit(self, command: Command, traceparent: str) -> WriteFuture:

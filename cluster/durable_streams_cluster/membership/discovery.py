@@ -51,8 +51,8 @@ async def rediscover_members(
             if info is not None and info.bootstrapped and info.cluster != local_info.cluster:
                 conflict = (
                     f"seed address {address} belongs to cluster {info.cluster}, but this node belongs to cluster "
-                    f"{local_info.cluster}, so clients that use both see different streams. Next step: stop one of the two "
-                    "nodes and restart it with an empty --data-dir"
+                    f"{local_info.cluster}, so clients that use both see different streams. Next step: stop one of "
+                    "the two nodes and restart it with an empty --data-dir"
                 )
                 if conflict not in logged:
                     log.error("seed address belongs to another cluster", extra={"fields": {"error": conflict}})

@@ -59,7 +59,7 @@ def build_bootstrap_info(stored: StoredIdentity) -> BootstrapInfo:
 
 
 class ClusterJoiner:
-    """Driver of the bootstrap and join protocols. Afterwards it only answers bootstrap RPCs.
+    """Runner of the bootstrap and join protocols. Once the node has joined, it only answers bootstrap RPCs.
 
     Attributes:
         stored: The identity as last persisted.

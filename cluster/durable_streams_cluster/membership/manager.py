@@ -33,12 +33,16 @@ log = logging.getLogger(__name__)
 CHANGE_TIMEOUT_S = 15.0
 NEXT_STEPS: Mapping[ConfChangeRejection, str] = {
     ConfChangeRejection.IN_FLIGHT: "retry when that change has finished",
-    ConfChangeRejection.NAME_IN_USE: "stop that member first, or choose another name. A node at a different address can take over the "
-    "name after 30 seconds, or as soon as the member is removed",
+    ConfChangeRejection.NAME_IN_USE: (
+        "stop that member first, or choose another name. A node at a different address can take over the name after "
+        "30 seconds, or as soon as the member is removed"
+    ),
     ConfChangeRejection.TOO_MANY_MEMBERS: "remove a member first",
     ConfChangeRejection.UNKNOWN_MEMBER: "list the members with durable-streams admin status",
     ConfChangeRejection.LAST_VOTER: "add a voter first; to shut down the cluster, stop its node",
-    ConfChangeRejection.NOT_CAUGHT_UP: "check its lag with durable-streams admin status, and retry when the lag is small",
+    ConfChangeRejection.NOT_CAUGHT_UP: (
+        "check its lag with durable-streams admin status, and retry when the lag is small"
+    ),
     ConfChangeRejection.QUORUM_AT_RISK: "start the voters that are down, and remove those that are permanently lost",
 }
 """Advice for the operator, for rejections whose reason does not already give it."""
@@ -146,10 +150,13 @@ class MembershipManager:
     def check_peer(self, peer: PeerIdentity) -> HandshakeError | None:
         """Return the reason to reject ``peer``, or None to accept it.
 
-        Three kinds of peer are accepted although the local membership does not list them. An unknown node may have been
-        added recently. A new data directory of a member may have replaced the known one and become the leader, and this
-        node can learn that only from it. A node whose removal is uncommitted may lead those that lack that entry, in
-        which case this node has to roll the entry back.
+        Three kinds of peer are accepted although the local membership does not list them:
+
+        * An unknown node, which may have been added recently.
+        * A member with a new data directory. It may have replaced the known one and become the leader, and this node
+          can learn that only from it.
+        * A node whose removal is uncommitted. Voters that lack the removal entry may elect it, and this node must then
+          truncate that entry.
         """
         if peer.instance_id in self._driver.status().removed_instances:
             return HandshakeError(
@@ -256,7 +263,10 @@ class MembershipManager:
         """Execute a membership change on the leader, or forward it there unless it has already been forwarded."""
         local_cluster = self._stored.cluster
         if cluster not in ("", local_cluster):
-            text = f"this is cluster {local_cluster}, not {cluster}. A node from another cluster needs an empty --data-dir to join"
+            text = (
+                f"this is cluster {local_cluster}, not {cluster}. "
+                "A node from another cluster needs an empty --data-dir to join"
+            )
             return MemberChangeResponse(result=MemberChangeResponse.REJECTED, message=text)
         if self._driver.status().is_leader and request == Remove(self._stored.node):
             # Peers disconnect a removed node, so a leader that removes itself would never learn of the commit.

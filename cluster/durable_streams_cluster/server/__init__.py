@@ -10,7 +10,7 @@ Modules:
     readiness: The checks behind ``/readyz``.
     open_store: Opens and validates the data directory.
 
-A node starts in two stages. Its ops, gRPC and peer listeners start first and receive a ``Deferred[NodeServices]``.
+A node starts in two stages. Its ops, gRPC and peer listeners start first and receive a ``WriteOnce[NodeServices]``.
 Once the node has joined a cluster, it builds ``NodeServices`` and resolves that holder.
 
 May depend on every package except ``cli``.

@@ -75,7 +75,7 @@ class EmbeddedNode:
                 URL cannot be derived from requests.
             settings: Any limit, by its configuration name (``max_append_bytes="16MiB"``, ``sse_lifetime="30s"``). Also
                 ``node`` (the node name), ``auth_file`` (if the application does not authenticate requests itself),
-                ``allow_unauthenticated`` (for a ``grpc`` address that other machines can reach) and ``create_traces`` (to
+                ``allow_unauthenticated`` (for a ``grpc`` address that other machines can reach) and ``traces`` (to
                 record writes as child spans of the application's spans).
 
         Raises:
@@ -159,7 +159,8 @@ class EmbeddedNode:
         """Drain and stop the node, in bounded time.
 
         Raises:
-            DiskUnresponsive: The store could not be closed. Its threads keep the process alive, so only ``os._exit`` ends it.
+            DiskUnresponsive: The store could not be closed. Its threads keep the process alive, so only ``os._exit``
+                ends it.
             StorageError: The error that made the node fail, unless another exception is already propagating.
         """
         run = self._run
@@ -284,7 +285,7 @@ class _Run:
         self._grpc.health.poll()
 
     async def stop(self) -> None:
-        """Drain, and close the listener and the store. Raises DiskHangs."""
+        """Drain, and close the listener and the store. Raises DiskUnresponsive."""
         self.drain()
         try:
             if self._services.value is not None:
@@ -316,8 +317,9 @@ def _to_setting_keys(settings: Mapping[str, object]) -> dict[str, object]:
         if key not in BY_KEY:
             reject_unknown_key(key, "EmbeddedNode", SUPPORTED_SETTINGS)
         if key not in SUPPORTED_SETTINGS:
+            supported = ", ".join(SUPPORTED_SETTINGS)
             raise ConfigError(
-                f"EmbeddedNode: {name} applies only to durable-streams serve; supported settings: {', '.join(SUPPORTED_SETTINGS)}"
+                f"EmbeddedNode: {name} applies only to durable-streams serve; supported settings: {supported}"
             )
         values[key] = os.fspath(value) if isinstance(value, os.PathLike) else value
     return values

@@ -58,7 +58,7 @@ If its connection closed without a response, a client might repeat an append tha
 
 
 async def run_gateway(
-    config: GatewayConfig, stopping: asyncio.Event, on_ready: Callable[[Addresses], None], *, shares_port: bool = False
+    config: GatewayConfig, stopping: asyncio.Event, on_ready: Callable[[Addresses], None], *, reuse_port: bool = False
 ) -> None:
     """Run a gateway until ``stopping`` is set, then drain it.
 
@@ -66,7 +66,7 @@ async def run_gateway(
         config: The gateway's configuration.
         stopping: Set by a signal handler.
         on_ready: Called once, with the bound addresses, when the gateway serves requests.
-        shares_port: Whether other worker processes listen on the same address.
+        reuse_port: Whether other worker processes listen on the same address.
 
     Raises:
         ConfigError: An address is in use, or a configured file is invalid.
@@ -78,7 +78,7 @@ async def run_gateway(
         transport = GrpcTransport(config.target, token, _upstream_tls(config), retry_on_overload=False)
     except OSError as error:
         raise ConfigError(f"target-ca: {error}") from None
-    gateway = Gateway(config=config, security=security, transport=transport, clock=clock, shares_port=shares_port)
+    gateway = Gateway(config=config, security=security, transport=transport, clock=clock, reuse_port=reuse_port)
     starting = asyncio.create_task(gateway.start(on_ready), name="start")
     stopped = asyncio.create_task(stopping.wait(), name="stopping")
     try:
@@ -150,7 +150,7 @@ class Gateway:
         security: Security,
         transport: GrpcTransport,
         clock: Clock,
-        shares_port: bool = False,
+        reuse_port: bool = False,
     ) -> None:
         """Build the gateway. It takes ownership of ``transport`` and closes it in :meth:`stop`."""
         limits = config.limits
@@ -193,7 +193,7 @@ class Gateway:
             limits,
             budget=app.budget,
             origins=config.origins,
-            reuse_port=shares_port,
+            reuse_port=reuse_port,
             tls=security.client_certificates,
         )
         self._readiness = Readiness({"cluster": self._probe.check})

@@ -235,7 +235,7 @@ class Node:
             starting.cancel()
 
     async def stop(self) -> None:
-        """Report not ready, drain, and close the listeners and the store. Raises DiskHangs."""
+        """Report not ready, drain, and close the listeners and the store. Raises DiskUnresponsive."""
         self._readiness.draining = True
         self._gc_monitor.stop()
         if self._security_task is not None:

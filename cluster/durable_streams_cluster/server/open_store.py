@@ -44,7 +44,7 @@ def open_directory(config: Config) -> OpenDataDir:
 
     Raises:
         DataDirLocked, StorageError: The store cannot be opened.
-        ConfigError: See :func:`identity`.
+        ConfigError: See :func:`load_identity`.
         CorruptData: The store is corrupt, is marked as corrupt, or does not match the identity file.
     """
     path = Path(config.data_dir)
@@ -52,7 +52,7 @@ def open_directory(config: Config) -> OpenDataDir:
     quarantine.check_not_marked(path)
     config, kv = open_store(config)
     try:
-        return OpenDataDir(config, identity(config, kv, file), file, kv)
+        return OpenDataDir(config, load_identity(config, kv, file), file, kv)
     except BaseException:
         kv.close()
         raise
@@ -144,7 +144,7 @@ def _single_node_identity(node: NodeId, instance_id: int) -> StoredIdentity:
     return StoredIdentity(node, instance_id, derive_cluster_id(founding_members), founding_members, bootstrapped=True)
 
 
-def identity(config: Config, kv: Kv, file: IdentityFile) -> StoredIdentity:
+def load_identity(config: Config, kv: Kv, file: IdentityFile) -> StoredIdentity:
     """Load or create the directory's identity, and check that the identity file and the store agree.
 
     Raises:
@@ -155,10 +155,8 @@ def identity(config: Config, kv: Kv, file: IdentityFile) -> StoredIdentity:
     if (recovered_identity := read_recovered_identity(kv, stored)) is not None:
         file.write(recovered_identity)  # ``admin recover`` was interrupted before it wrote the file.
         stored = recovered_identity
-    stored_id, has_data = (
-        kv.get(ColumnFamily.LOG, keys.INSTANCE_ID),
-        any(True for _ in kv.scan(ColumnFamily.LOG, b"", b"\xff")),
-    )
+    stored_id = kv.get(ColumnFamily.LOG, keys.INSTANCE_ID)
+    has_data = any(True for _ in kv.scan(ColumnFamily.LOG, b"", b"\xff"))
     is_mismatch = (
         int.from_bytes(stored_id, "big") != stored.instance_id
         if stored_id is not None
@@ -178,10 +176,10 @@ def identity(config: Config, kv: Kv, file: IdentityFile) -> StoredIdentity:
         )
     names = [member.node for member in config.initial_cluster]
     if len(stored.founding_members) > 1 and not stored.bootstrapped and len(names) <= 1 and not config.join:
+        founders = ", ".join(member.node for member in stored.founding_members)
         raise ConfigError(
-            f"{config.data_dir} was bootstrapping a cluster with {', '.join(each.node for each in stored.founding_members)}, "
-            "which may already be running. Next step: pass the same --initial-cluster as before, or use an empty "
-            "--data-dir"
+            f"{config.data_dir} was bootstrapping a cluster with {founders}, which may already be running. "
+            "Next step: pass the same --initial-cluster as before, or use an empty --data-dir"
         )
     membership = StreamStore(kv).membership() or stored.initial_membership
     if len(names) > 1 and len(stored.founding_members) == 1 and membership.nodes == (stored.node,):

@@ -353,7 +353,8 @@ async def close_store(services: NodeServices[Any] | None, kv: Kv | None) -> None
     """Close the store, through the driver if there is one.
 
     Raises:
-        DiskUnresponsive: The disk does not respond. RocksDB's threads then block a normal exit; only ``os._exit`` works.
+        DiskUnresponsive: The disk does not respond. RocksDB's threads then block a normal exit, so only ``os._exit``
+            ends the process.
     """
     if services is not None:
         if not await asyncio.to_thread(services.driver.close):

@@ -143,7 +143,7 @@ class Connection(asyncio.Protocol):
     def write(self, buffers: list[bytes]) -> None:
         """Write without blocking, regardless of backpressure. Do nothing if the connection is closing."""
         if self.transport.is_closing():
-            return  # uvloop would raise, and the caller may not have seen ``ended`` resolve yet.
+            return  # uvloop would raise, and the caller may not have seen ``closed`` resolve yet.
         if len(buffers) == 1 or sum(map(len, buffers)) <= MAX_COALESCE_BYTES:
             self.transport.write(b"".join(buffers))
         else:

@@ -159,7 +159,7 @@ class Dialer:
             await _cancel_and_wait(task)
 
     def send(self, payload: bytes, kind: PayloadKind) -> bool:
-        """Queue a payload and return whether it was accepted. See ``Peers.send``."""
+        """Queue a payload and return whether it was accepted. See ``TcpTransport.send``."""
         queue = self._queue
         if self._connection is None:
             queue.check_size(payload, kind)
@@ -205,13 +205,8 @@ class Dialer:
             return f"unreachable: {str(error) or 'connect timed out'}"
         self._was_unreachable = False
         try:
-            connection.write(
-                [
-                    encode_frame(
-                        HELLO, encode_hello((*build_hello(context.identity, self.peer), (LANE, self.lane.value)))
-                    )
-                ]
-            )
+            hello = (*build_hello(context.identity, self.peer), (LANE, self.lane.value))
+            connection.write([encode_frame(HELLO, encode_hello(hello))])
             outcomes: set[asyncio.Future[Any]] = {connection.peer_hello, connection.closed}
             await asyncio.wait(outcomes, timeout=timeout_s, return_when=asyncio.FIRST_COMPLETED)
             if connection.peer_hello.done():

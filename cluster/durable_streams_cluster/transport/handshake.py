@@ -2,7 +2,8 @@
 
 Addresses are reused (a pod's within seconds), node names are configured twice by mistake, and disks are wiped, copied
 and restored. No payload may be accepted from the wrong node in any of these cases. This module checks the cluster ID
-and the node names. At both ends, an ``PeerValidator`` callback then checks the instance ID and detects a stale data directory.
+and the node names. At both ends, a ``PeerValidator`` callback then checks the instance ID and detects a stale data
+directory.
 """
 
 import re

@@ -13,7 +13,10 @@ from durable_streams_proto.v1.peer_pb2 import MemberChangeResponse, NodeStatusRe
 
 
 class Transport(Protocol):
-    """Sender of payloads to peers. Received payloads go to ``Driver.deliver``, losses to ``Driver.report_unreachable``."""
+    """Sender of payloads to peers.
+
+    The transport passes received payloads to ``Driver.deliver`` and reports losses to ``Driver.report_unreachable``.
+    """
 
     def send(self, to: NodeId, payload: bytes, kind: PayloadKind) -> bool:
         """Queue a payload without blocking, and return whether it was accepted."""

@@ -273,20 +273,20 @@ class TcpTransport:
         return LaneStatus(address, dialer.is_connected, dialer.queued_bytes, dialer.dropped, dialer.last_error)
 
     def _collect_metrics(self) -> Iterator[Metric]:
-        def by_stream(read: Callable[[Dialer], int]) -> dict[tuple[str, str], int]:
+        def by_lane(read: Callable[[Dialer], int]) -> dict[tuple[str, str], int]:
             return {(node, lane.value): read(dialer) for (node, lane), dialer in self._dialers.items()}
 
         for family, name, help_text, samples in (
-            (gauge, "connected", "1 while this stream to the peer is open.", by_stream(lambda d: d.is_connected)),
-            (gauge, "queued_bytes", "Bytes queued for the peer.", by_stream(lambda d: d.queued_bytes)),
-            (counter, "sent_bytes", "Payload bytes sent to the peer.", by_stream(lambda d: d.sent_bytes)),
-            (counter, "sent_payloads", "Payloads sent to the peer.", by_stream(lambda d: d.sent_payloads)),
-            (counter, "dropped_payloads", "Payloads dropped instead of sent.", by_stream(lambda d: d.dropped)),
+            (gauge, "connected", "1 while this connection to the peer is open.", by_lane(lambda d: d.is_connected)),
+            (gauge, "queued_bytes", "Bytes queued for the peer.", by_lane(lambda d: d.queued_bytes)),
+            (counter, "sent_bytes", "Payload bytes sent to the peer.", by_lane(lambda d: d.sent_bytes)),
+            (counter, "sent_payloads", "Payloads sent to the peer.", by_lane(lambda d: d.sent_payloads)),
+            (counter, "dropped_payloads", "Payloads dropped instead of sent.", by_lane(lambda d: d.dropped)),
         ):
             yield family(f"peer_{name}", help_text, samples, "peer", "stream")
         received = {str(node): size for node, size in self._listener.received_bytes.items()}
         yield counter("peer_received_bytes", "Payload bytes received from the peer.", received, "peer")
-        yield counter("peer_rejected", "Inbound peer streams rejected, by reason.", self._listener.rejected, "reason")
+        yield counter("peer_rejected", "Inbound handshakes rejected, by reason.", self._listener.rejected, "reason")
 
     def _schedule_loss_report(self, node: NodeId) -> None:
         """Schedule ``on_lost`` for the next loop iteration, so that it never re-enters a caller of ``send``."""

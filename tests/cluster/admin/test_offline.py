@@ -18,7 +18,7 @@ from durable_streams_cluster.config.node import Config
 from durable_streams_cluster.raft import FEATURE_LEVEL, Entry, EntryKind, Member, Membership
 from durable_streams_cluster.raft.messages import entry_crc
 from durable_streams_cluster.replica import unsafe_recovery
-from durable_streams_cluster.server.open_store import identity
+from durable_streams_cluster.server import open_store
 from durable_streams_cluster.storage import codecs, io_errors, keys, quarantine
 from durable_streams_cluster.storage.data_dir import DataDir
 from durable_streams_cluster.storage.identity import IdentityFile, StoredIdentity
@@ -79,7 +79,7 @@ def load_identity(path: Path) -> StoredIdentity:
     """Return the identity that a node would load when it starts on this directory."""
     kv = RocksKv.open(path, memory_budget=64 * MIB)
     try:
-        return identity(Config.load({"data-dir": str(path)}, {}, None), kv, IdentityFile(path))
+        return open_store.load_identity(Config.load({"data-dir": str(path)}, {}, None), kv, IdentityFile(path))
     finally:
         kv.close()
 

@@ -9,6 +9,7 @@ import urllib.request
 from collections.abc import Callable, Iterator
 from dataclasses import replace
 from pathlib import Path
+from unittest import mock
 
 import pytest
 
@@ -40,7 +41,8 @@ def backups(tmp_path_factory: pytest.TempPathFactory) -> FileRepository:
         for text in APPENDS:
             stream.append(text.encode())
             if text != APPENDS[-1]:
-                assert main.main(["admin", "backup", "create", str(folder / "kept"), *target]) == 0
+                with mock.patch("os.setpriority"):  # The command would permanently lower this process's priority.
+                    assert main.main(["admin", "backup", "create", str(folder / "kept"), *target]) == 0
         (folder / "kept" / "lost").write_text(stream.head().offset)
         (folder / "kept" / "cluster").write_text(fetch_readiness(node))
     return FileRepository(folder / "kept")

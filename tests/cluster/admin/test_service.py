@@ -24,7 +24,7 @@ class FakeEndpoint:
     """A fake peer endpoint of n1 in cluster c-1, with scripted responses from the leader and from d:4439."""
 
     bootstrap_info = LOCAL_INFO
-    waits_for = ""
+    wait_reason = ""
 
     def __init__(
         self, *peer_responses: BootstrapInfo | ConnectionError, result: "MemberChangeResponse.Result.ValueType"
@@ -35,7 +35,7 @@ class FakeEndpoint:
         self.changes: list[tuple[MembershipRequest, str]] = []
         self.response = MemberChangeResponse(result=result, message="scripted", members=members_to_wire([N1, N4]))
 
-    async def introduce(self, address: str, info: BootstrapInfo) -> BootstrapInfo:
+    async def exchange_bootstrap_info(self, address: str, info: BootstrapInfo) -> BootstrapInfo:
         assert address == "d:4439"
         self.sent.append(info)
         peer_response = self.peer_responses.pop(0)
@@ -43,8 +43,10 @@ class FakeEndpoint:
             raise peer_response
         return peer_response
 
-    async def change(self, change: MembershipRequest, cluster: str, *, handed_on: bool) -> MemberChangeResponse:
-        assert not handed_on
+    async def change_membership(
+        self, change: MembershipRequest, cluster: str, *, forwarded: bool
+    ) -> MemberChangeResponse:
+        assert not forwarded
         self.changes.append((change, cluster))
         return self.response
 
@@ -129,7 +131,7 @@ def test_rejects_malformed_request() -> None:
 
 def test_reports_no_leader_before_joining_cluster() -> None:
     endpoint = FakeEndpoint(result=MemberChangeResponse.DONE)
-    endpoint.waits_for = "waiting for n2 to bootstrap"
+    endpoint.wait_reason = "waiting for n2 to bootstrap"
     response = asyncio.run(admin_service(WriteOnce(), endpoint).change_membership(ADD_REQUEST))
     assert response.result == MemberChangeResponse.NO_LEADER
     assert response.message == "this node has not joined a cluster yet: waiting for n2 to bootstrap"

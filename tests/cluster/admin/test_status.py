@@ -29,7 +29,7 @@ class FakePeerRpc:
         self.reports = {f"h{name[1:]}:4439": report for name, report in reports.items()}
         self.requests: list[tuple[str, str]] = []
 
-    async def report(self, address: str, cluster: str) -> NodeStatusResponse:
+    async def get_status(self, address: str, cluster: str) -> NodeStatusResponse:
         self.requests.append((address, cluster))
         if address not in self.reports:
             raise ConnectionError(f"{address}: no answer within 2 s")

@@ -57,7 +57,7 @@ async def intercept(interceptor: SlowClientInterceptor, method: str = "/x/Head")
 
 
 def test_limits_number_and_duration_of_slow_requests(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Otherwise an unauthenticated client could exhaust the node's memory with many half-sent large requests."""
+    """Without these limits, an unauthenticated client could exhaust the node's memory with half-sent requests."""
     monkeypatch.setattr(limits, "SLOW_REQUEST_THRESHOLD_S", 0)
 
     async def scenario() -> None:

@@ -119,7 +119,7 @@ def test_draining_call_does_not_submit_unanswered_requests(monkeypatch: pytest.M
             await wait_until(lambda: node.world.driver.admission.pending_writes == 5)
             (write_call,) = await wait_for_write_call(node)
             write_call.end()
-            await wait_until(lambda: write_call._leaves)
+            await wait_until(lambda: write_call._is_stopped)
             node.world.disk.release()
             node.world.disk.hold = False
             answered = []

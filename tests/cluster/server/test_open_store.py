@@ -38,7 +38,7 @@ class Directory:
 
     def open(self, **settings: str) -> StoredIdentity:
         config = Config.load({"data-dir": str(self.path), **settings}, {}, None)
-        return open_store.identity(config, self.kv, self.file)
+        return open_store.load_identity(config, self.kv, self.file)
 
     def bootstrap(self, founding_members: tuple[Member, ...] = (), *, bootstrapped: bool = True) -> StoredIdentity:
         """Write the identity that ``ClusterJoiner`` persists after the first start."""

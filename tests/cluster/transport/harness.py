@@ -56,7 +56,7 @@ def run(test: Coroutine[Any, Any, None], loop: Loop = uvloop.new_event_loop) -> 
 
 
 class FirstInstanceOnly:
-    """An ``PeerValidator`` that admits only the first data directory seen under each node name."""
+    """A ``PeerValidator`` that admits only the first data directory seen under each node name."""
 
     def __init__(self) -> None:
         self._instance_ids: dict[NodeId, int] = {}

@@ -139,7 +139,7 @@ def test_stale_peer_is_rejected_in_both_directions_and_notified() -> None:
     run(main())
 
 
-@pytest.mark.parametrize("reason", [each for each in RejectionReason if each is not RejectionReason.STALE_DATA_DIR])
+@pytest.mark.parametrize("reason", [r for r in RejectionReason if r is not RejectionReason.STALE_DATA_DIR])
 def test_other_rejections_do_not_report_stale_data_dir(reason: RejectionReason) -> None:
     async def main() -> None:
         one, two = Node("n1", accept=lambda _: HandshakeError(reason, "no")), Node("n2", "n1")

@@ -205,7 +205,8 @@ def _check_existence(path: PathHistory) -> Iterator[str]:
             continue
         before = gone.before(op.sent)
         if op.kind != "create" and not path.may_be_created(before, op):
-            yield f"{describe(op)} found a stream that was not created since {describe(before) if before else 'the start'}"
+            since = describe(before) if before else "the start"
+            yield f"{describe(op)} found a stream that was not created since {since}"
 
 
 def _check_freshness(path: PathHistory) -> Iterator[str]:
@@ -235,7 +236,10 @@ def _check_no_resurrection(path: PathHistory) -> Iterator[str]:
     for first, last in spans.values():
         for delete in path.deletes:
             if delete.outcome == "acked" and _response_time(first) < delete.sent and _response_time(delete) < last.sent:
-                yield f"{describe(last)} saw the same stream as {describe(first)}, which was deleted by {describe(delete)}"
+                yield (
+                    f"{describe(last)} saw the same stream as {describe(first)}, "
+                    f"which was deleted by {describe(delete)}"
+                )
 
 
 def _check_closed(path: PathHistory) -> Iterator[str]:

@@ -86,7 +86,8 @@ class Content:
             index = fragment.start - start
             if run[index : index + len(fragment.data)] != fragment.data[: len(run) - index]:
                 self.violations.append(
-                    f"{key[0]}: {describe(fragment.op)} and {describe(witness)} disagree on the bytes from {fragment.start}"
+                    f"{key[0]}: {describe(fragment.op)} and {describe(witness)} "
+                    f"disagree on the bytes from {fragment.start}"
                 )
             elif index + len(fragment.data) > len(run):
                 run[index:], witness = fragment.data, fragment.op

@@ -259,6 +259,8 @@ def test_verify_respects_rate_limit(tmp_path: Path, monkeypatch: pytest.MonkeyPa
         slept.append(seconds)
 
     monkeypatch.setattr(operations, "_sleep", sleep)
+    # The command would permanently lower this process's priority.
+    monkeypatch.setattr("os.setpriority", lambda *_: None)
     assert cli.main(["admin", "backup", "verify", str(tmp_path), "--rate", "5"]) == 0
     assert slept == pytest.approx([2.0])
 
