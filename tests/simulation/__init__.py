@@ -1,7 +1,7 @@
 """Deterministic simulation of a cluster in one process, with virtual time and seeded fault injection.
 
-The nodes run production code: ``Replica``, ``Driver``, ``ExpiryManager``, ``LocalStreamService``, ``BackgroundTasks``, ``HttpApp``,
-``PeerEndpoint`` and ``MembershipManager``. Only their environment is simulated:
+The nodes run production code: ``Replica``, ``Driver``, ``ExpiryManager``, ``LocalStreamService``, ``BackgroundTasks``,
+``HttpApp``, ``PeerEndpoint`` and ``MembershipManager``. Only their environment is simulated:
 
 * ``loop``: processes that can be killed or paused, and whose clocks drift.
 * ``disk``: slow, stalled and failing fsyncs, corrupt values, and power loss, which keeps the synced writes and a prefix

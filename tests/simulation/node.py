@@ -190,7 +190,7 @@ class NodeProcess:
             max_feature_level=node.level,
         )
         now = Now(clock.monotonic_ms(), clock.wall_ms())
-        self.replica = Replica(identity, kv, now, random=node.election_jitter, settings=node.world.settings)
+        self.replica = Replica(identity, kv, now, random=node.election_jitter, config=node.world.settings)
         self.driver = Driver(
             replica=self.replica,
             kv=kv,

@@ -11,7 +11,7 @@ from random import Random
 import pytest
 
 from durable_streams_cluster.raft import leader
-from durable_streams_cluster.replica.read_barrier import ReadIndexQueue
+from durable_streams_cluster.replica.read_barrier import ReadBarrierQueue
 from durable_streams_cluster.replica.sessions import Sessions
 from durable_streams_cluster.storage.kv import ColumnFamily, WriteBatch, WriteStalled
 from tests.simulation import runner
@@ -82,11 +82,11 @@ def test_detects_proposal_applied_twice(monkeypatch: pytest.MonkeyPatch) -> None
 
 @pytest.mark.slow
 def test_detects_read_that_skips_barrier(monkeypatch: pytest.MonkeyPatch) -> None:
-    def visible(self: ReadIndexQueue, index: int) -> list[object]:
+    def visible(self: ReadBarrierQueue, index: int) -> list[object]:
         reached, self._awaiting_apply = self._awaiting_apply, []
         return [barrier.token for _, barriers in reached for barrier in barriers]
 
-    monkeypatch.setattr(ReadIndexQueue, "take_ready", visible)
+    monkeypatch.setattr(ReadBarrierQueue, "take_ready", visible)
     assert finds_violation()
 
 

@@ -249,7 +249,7 @@ class Driver:
                 pressure=core.disk_pressure,
                 summary=str(self.space),
             ),
-            quorum_lacks_space=core.is_quorum_low_on_disk,
+            is_quorum_low_on_disk=core.is_quorum_low_on_disk,
             removal_notice=self._removal.notice,
         )
 

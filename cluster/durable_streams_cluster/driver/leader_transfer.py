@@ -59,7 +59,7 @@ class LeaderTransfer:
         ready_loop.subscribe(self._on_event)
 
     async def run(self, to: NodeId | None) -> bool:
-        """Transfer leadership to ``to``, or to the best voter, within ``ATTEMPTS * ATTEMPT_S`` seconds.
+        """Transfer leadership to ``to``, or to the best voter, within ``MAX_ATTEMPTS * ATTEMPT_TIMEOUT_S`` seconds.
 
         Returns:
             Whether this node is no longer the leader.
@@ -103,7 +103,7 @@ class DiskPressureMonitor:
         self._low_checks = 0
         self._not_before_ms = 0
         self._task: asyncio.Task[bool] | None = None
-        self._quorum_lacked_space = self._was_full = False
+        self._was_quorum_low_on_disk = self._was_full = False
 
     def check(self) -> None:
         """Log changes in disk pressure and start a transfer if one is due. Call this once per second."""
@@ -124,8 +124,8 @@ class DiskPressureMonitor:
 
     def _log_changes(self) -> None:
         core = self._replica.core
-        if core.is_quorum_low_on_disk != self._quorum_lacked_space:
-            self._quorum_lacked_space = core.is_quorum_low_on_disk
+        if core.is_quorum_low_on_disk != self._was_quorum_low_on_disk:
+            self._was_quorum_low_on_disk = core.is_quorum_low_on_disk
             if core.is_quorum_low_on_disk:
                 log.warning("too many members are low on disk space; rejecting appends and new streams with 507")
             else:

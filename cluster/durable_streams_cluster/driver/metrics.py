@@ -31,7 +31,7 @@ _EVENT_HELP: Mapping[str, str] = {
 
 
 class DriverCollector:
-    """Collects the metrics of a node that has joined a cluster. Register :meth:`collect` with ``Metrics``."""
+    """Collector of the metrics of a node that has joined a cluster. Register :meth:`collect` with ``Metrics``."""
 
     def __init__(self, driver: Driver, *, kv: Kv, clock: Clock, cluster: str) -> None:
         self._driver = driver

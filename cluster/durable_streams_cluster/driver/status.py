@@ -37,7 +37,7 @@ class DriverStatus:
         removed_instances: Instance IDs whose removal has been applied and is therefore final.
         followers: Replication progress by member; empty unless this node is the leader.
         feature_level: The highest feature level applied.
-        quorum_lacks_space: Whether this leader rejects appends because too many members are low on disk space.
+        is_quorum_low_on_disk: Whether this leader rejects appends because too many members are low on disk space.
         removal_notice: Instructions for the operator if this node was removed from the cluster, otherwise empty.
     """
 
@@ -56,7 +56,7 @@ class DriverStatus:
     followers: Mapping[NodeId, FollowerStatus]
     feature_level: int
     disk: DiskStatus
-    quorum_lacks_space: bool
+    is_quorum_low_on_disk: bool
     removal_notice: str
 
     @property

@@ -7,14 +7,13 @@ from durable_streams_cluster.driver.ready_loop import ReadyLoop
 from durable_streams_cluster.replica.effects import ReplicaEvent
 
 TICK_S = 0.05
-"""The unit of the timeouts in ``raft.Settings``."""
+"""The unit of the timeouts in ``raft.RaftConfig``."""
 
 
 class Ticker:
     """Source of Raft ticks, which pauses while this node is the only member and the leader.
 
-    A single member can need ticks more than once: the last member of a cluster may step down again because of a member
-    that was just removed.
+    Ticks must be able to resume even on a sole member: a node that was just removed can still make it step down.
     """
 
     def __init__(self, replica: NodeReplica, ready_loop: ReadyLoop) -> None:

@@ -89,7 +89,7 @@ class RaftCore:
         self.feature_level = FEATURE_LEVEL
         """The feature level that this node records in the entries it proposes."""
         self.rollback_detector = RollbackDetector()
-        """Detects peers with stale data directories. The transport calls ``RollbackDetector.check`` on each connection."""
+        """Detector of peers with stale data directories. Its ``check`` must be called for each new connection."""
         self._submitted_hard_state = hard_state
         self._durable_hard_state = hard_state
         self._ready_seq = 0

@@ -109,9 +109,10 @@ class Progress:
         self.probe_sent = True
 
     def tick(self, *, retry_full_disk: bool) -> None:
-        """Advance the timers by one tick. With ``retry_full_disk``, allow the next probe to a follower whose disk is full.
+        """Advance the timers by one tick.
 
-        Retrying on each reply instead would resend the dropped entries in a busy loop.
+        With ``retry_full_disk``, allow the next probe to a follower whose disk is full. Retrying on each reply instead
+        would resend the dropped entries in a busy loop.
         """
         self.idle_ticks += 1
         self._large_message_ticks = max(0, self._large_message_ticks - 1)
@@ -154,7 +155,7 @@ class Progress:
         return True
 
     def on_heartbeat_reply(self, leader_last: EntryId, disk_pressure: DiskPressure = DiskPressure.NORMAL) -> None:
-        """Handle a heartbeat reply. Suspect message loss if a lagging follower made no progress since the last."""
+        """Handle a heartbeat reply. Suspect message loss if a lagging follower's match index has not advanced."""
         self.recent_active, self.idle_ticks = True, 0
         self.disk_pressure = disk_pressure
         if disk_pressure is DiskPressure.FULL:

@@ -39,7 +39,7 @@ class LogTruncated(msgspec.Struct, frozen=True):
 
 
 class SnapshotNeeded(msgspec.Struct, frozen=True):
-    """``node`` needs compacted entries. The caller sends a snapshot and then calls ``RaftCore.report_snapshot_done``."""
+    """``node`` needs compacted entries. The caller sends a snapshot, then calls ``RaftCore.report_snapshot_done``."""
 
     node: NodeId
 

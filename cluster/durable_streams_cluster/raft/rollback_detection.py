@@ -104,7 +104,7 @@ class _PeerRecord:
 
 
 class RollbackDetector:
-    """Tracks the durable watermarks of all peers that this node has connected with since it started."""
+    """Tracker of the durable watermarks of all peers that this node has connected with since it started."""
 
     def __init__(self) -> None:
         self._peers: dict[NodeId, _PeerRecord] = {}
@@ -139,5 +139,6 @@ def _rollback_error(node: NodeId, startup_state: StartupState, watermark: Durabl
     entry = f" and durable index {watermark.last_index}" if watermark.last_index else ""
     return (
         f"the data directory of {node} was rolled back to an older copy: it had reached term {watermark.term}{entry}, "
-        f"but started with term {startup_state.term} and last index {startup_state.last.index} (from term {startup_state.last.term})"
+        f"but started with term {startup_state.term} and last index {startup_state.last.index} "
+        f"(from term {startup_state.last.term})"
     )

@@ -147,9 +147,11 @@ class Bootstrap:
                 return self._follow_bootstrapped_peer(info)
         for info in self._reports.values():
             if info.initial_cluster and info.initial_cluster != tuple(self._initial_cluster.items()):
+                remote = _format_initial_cluster(info.initial_cluster)
+                local = _format_initial_cluster(tuple(self._initial_cluster.items()))
                 return BootstrapConflict(
-                    f"the initial cluster of {info.node} ({_format_initial_cluster(info.initial_cluster)}) differs from that of this node "
-                    f"({_format_initial_cluster(tuple(self._initial_cluster.items()))}). Next step: use the same --initial-cluster on all nodes"
+                    f"the initial cluster of {info.node} ({remote}) differs from that of this node ({local}). "
+                    "Next step: use the same --initial-cluster on all nodes"
                 )
         missing = tuple(node for node in self.peers if node not in self._reports)
         if missing:

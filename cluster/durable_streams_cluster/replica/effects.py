@@ -18,7 +18,7 @@ from durable_streams_cluster.streams.outcomes import Outcome
 
 
 class RemoteRead(msgspec.Struct, frozen=True):
-    """A follower's read index request (``messages.ReadIndexRequest``) that needs an expiry check on the leader first."""
+    """A follower's ``ReadIndexRequest`` that needs an expiry check on the leader first."""
 
     sender: NodeId
     request_id: int

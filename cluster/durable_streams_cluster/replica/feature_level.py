@@ -8,8 +8,9 @@ at the highest level its members support.
 The level never decreases. Once a level has been applied, the data directory is marked with it (``storage.data_dir``)
 and older builds refuse to open it: they would silently diverge by rewriting state that they do not understand.
 
-To add a level, increment ``raft.FEATURE_LEVEL``, propose the new commands only if ``FeatureLevels.active`` has reached it, and
-add a fixture to ``tests/compat``. A change to how an existing command is applied must depend on the entry's level.
+To add a level, increment ``raft.FEATURE_LEVEL``, propose the new commands only if ``FeatureLevels.active`` has reached
+it, and add a fixture to ``tests/compat``. A change to how an existing command is applied must depend on the entry's
+level.
 """
 
 from collections.abc import Iterable

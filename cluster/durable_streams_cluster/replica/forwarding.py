@@ -25,7 +25,7 @@ from durable_streams_cluster.replica.messages import (
     RejectReason,
 )
 from durable_streams_cluster.replica.proposals import ProposalQueue, W
-from durable_streams_cluster.replica.read_barrier import R, ReadIndexQueue
+from durable_streams_cluster.replica.read_barrier import R, ReadBarrierQueue
 from durable_streams_cluster.storage.codecs import Proposal
 from durable_streams_cluster.streams.commands import consumes_disk_space
 
@@ -57,7 +57,7 @@ class _OldestRequest:
 class ProposalForwarder(Generic[W, R]):
     """Sender of this node's open writes and reads to the current leader."""
 
-    def __init__(self, proposals: ProposalQueue[W], barriers: ReadIndexQueue[R]) -> None:
+    def __init__(self, proposals: ProposalQueue[W], barriers: ReadBarrierQueue[R]) -> None:
         self._proposals = proposals
         self._barriers = barriers
         self._target = _NO_LEADER

@@ -16,7 +16,7 @@ class ForwardedBatch(msgspec.Struct, frozen=True, array_like=True, tag=20):
 
     proposals: tuple[Proposal, ...]
     term: Term
-    """The term in which the sender believes the receiver to be the leader.
+    """The term in which the sender regards the receiver as the leader.
 
     A leader of a later term rejects the batch, because it may follow writes that were rejected. The sender resends all
     of its writes to that leader in order.

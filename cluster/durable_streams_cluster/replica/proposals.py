@@ -149,11 +149,15 @@ class ProposalQueue(Generic[W]):
         Returns:
             If ``is_final``, the writes that are certainly in no log. They are removed and never resent.
         """
-        rejected = [self._open[item] for item in sequences if item in self._open]
-        for item in rejected:
-            if attempt in item.sent_attempts:
-                item.sent_attempts.remove(attempt)
-        return [self._remove(item.proposal.origin.sequence) for item in rejected if is_final and not item.sent_attempts]
+        rejected = [self._open[sequence] for sequence in sequences if sequence in self._open]
+        for pending in rejected:
+            if attempt in pending.sent_attempts:
+                pending.sent_attempts.remove(attempt)
+        return [
+            self._remove(pending.proposal.origin.sequence)
+            for pending in rejected
+            if is_final and not pending.sent_attempts
+        ]
 
     def reject_unsent(self, predicate: Callable[[Command], bool]) -> list[PendingProposal[W]]:
         """Remove and return the writes that match ``predicate`` and are certainly in no log."""
@@ -181,9 +185,9 @@ class ProposalQueue(Generic[W]):
         abandoned = [self._remove(sequence) for sequence in overdue]
         while self._unsent and self._unsent[0].proposal.origin.sequence not in self._open:
             self._unsent.popleft()  # Without a leader nothing drains this queue, so the writes would stay in memory.
-        return [pending.token for pending in abandoned if not pending.sent_attempts], [
-            pending.token for pending in abandoned if pending.sent_attempts
-        ]
+        withdrawn = [pending.token for pending in abandoned if not pending.sent_attempts]
+        unknown = [pending.token for pending in abandoned if pending.sent_attempts]
+        return withdrawn, unknown
 
 
 DELETE_OVERHEAD_BYTES = 7 * KIB

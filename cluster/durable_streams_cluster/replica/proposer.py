@@ -187,7 +187,7 @@ class Proposer(Generic[W]):
         return self._local.unsent_count + len(self._forwarded)
 
     def delay_ms(self, now: Now, *, syncing: bool) -> int | None:
-        """Return what ``append`` would return if it only waited, or None if it would act."""
+        """Return how many milliseconds ``append`` would hold the queued writes, or None if it has work to do now."""
         if self._linger.expected:
             return self._linger.remaining_ms(self._waiting, now.monotonic_ms) or None
         if not self._waiting:

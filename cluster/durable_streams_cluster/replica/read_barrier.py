@@ -26,7 +26,7 @@ class ReadBarrier(msgspec.Struct, Generic[R]):
     """Whether the read restarts that stream's sliding TTL."""
 
 
-class ReadIndexQueue(Generic[R]):
+class ReadBarrierQueue(Generic[R]):
     """The waiting reads, in three stages: unsent, awaiting a read index, and awaiting the apply of that index."""
 
     def __init__(self, run_id: int) -> None:
@@ -98,7 +98,6 @@ class ReadIndexQueue(Generic[R]):
         for barriers in (self._unsent, *self._requested.values(), *(group for _, group in self._awaiting_apply)):
             abandoned += [barrier.token for barrier in barriers if barrier.since_ms < before_ms]
             barriers[:] = [barrier for barrier in barriers if barrier.since_ms >= before_ms]
-        self._awaiting_apply = [
-            group for group in self._awaiting_apply if group[1]
-        ]  # Drop empty groups: every step scans this list.
+        # Drop empty groups, because every step scans this list.
+        self._awaiting_apply = [group for group in self._awaiting_apply if group[1]]
         return abandoned

@@ -50,7 +50,7 @@ from durable_streams_cluster.replica.messages import (
 from durable_streams_cluster.replica.policy import AdmissionPolicy, Prepare
 from durable_streams_cluster.replica.proposals import ProposalQueue, W, estimate_size
 from durable_streams_cluster.replica.proposer import Proposer
-from durable_streams_cluster.replica.read_barrier import R, ReadBarrier, ReadIndexQueue
+from durable_streams_cluster.replica.read_barrier import R, ReadBarrier, ReadBarrierQueue
 from durable_streams_cluster.replica.snapshot_transfer import SnapshotTransfer
 from durable_streams_cluster.replica.snapshots import ReceivedSnapshot, SnapshotInstalled
 from durable_streams_cluster.storage.kv import KvView, WriteBatch
@@ -81,7 +81,7 @@ class Replica(Generic[W, R]):
         now: Now,
         *,
         random: Callable[[int], int],
-        settings: RaftConfig | None = None,
+        config: RaftConfig | None = None,
     ) -> None:
         self.identity = identity
         self.store = StreamStore(kv)
@@ -94,7 +94,7 @@ class Replica(Generic[W, R]):
             self.log,
             EntryId(Term(applied.term), Index(applied.index)),
             random=random,
-            config=settings,
+            config=config,
         )
         self.startup_state = StartupState(identity.run_id, self.core.term, self.core.log.last_id)
         self.time = ClusterTime(applied.cluster_ms, now)
@@ -102,7 +102,7 @@ class Replica(Generic[W, R]):
         self.conf_changes = ConfChangeQueue(self.core)
         self.leaderless_ticks = 0 if self.is_sole_voter else _INITIAL_LEADERLESS_TICKS
         self._proposals = ProposalQueue[W](identity.run_id)
-        self._barriers = ReadIndexQueue[R](identity.run_id)
+        self._barriers = ReadBarrierQueue[R](identity.run_id)
         self.proposer = Proposer(
             core=self.core, log=self.log, time=self.time, levels=self.levels, proposals=self._proposals
         )
@@ -200,7 +200,7 @@ class Replica(Generic[W, R]):
         return was_transferee
 
     def propose(self, command: Command, token: W, monotonic_ms: int) -> None:
-        """Queue a command. ``token`` comes back in ``Effects.completions``, ``refusals`` or ``unknown``."""
+        """Queue a command. ``token`` comes back in ``Effects.completions``, ``rejections`` or ``unknown``."""
         self._proposals.add(command, token, estimate_size(command), monotonic_ms)
 
     def read(self, barrier: ReadBarrier[R]) -> None:
@@ -227,12 +227,12 @@ class Replica(Generic[W, R]):
             self._must_record_time = required or self.store.committed.has_ttl_streams()
         return self._must_record_time
 
-    def abandon_requests(self, before_ms: int, *, sent: bool = True) -> Abandoned[W, R]:
+    def abandon_requests(self, before_ms: int, *, include_sent: bool = True) -> Abandoned[W, R]:
         """Stop tracking requests that have waited since before ``before_ms`` on the monotonic clock.
 
-        With ``sent=False``, keep the writes that a leader may have received.
+        With ``include_sent=False``, keep the writes that a leader may have received.
         """
-        withdrawn, unknown = self._proposals.abandon(before_ms, include_sent=sent)
+        withdrawn, unknown = self._proposals.abandon(before_ms, include_sent=include_sent)
         return Abandoned(withdrawn=withdrawn, unknown=unknown, reads=self._barriers.abandon(before_ms))
 
     def on_written(self) -> list[R]:

@@ -22,10 +22,10 @@ MAX_HOLES = 1024
 class _MutableSession:
     """A mutable copy of a ``Session``, which avoids an allocation per command."""
 
-    __slots__ = ("holes", "index", "newest")
+    __slots__ = ("index", "max_sequence", "missing")
 
     def __init__(self, session: Session) -> None:
-        self.index, self.newest, self.holes = session.index, session.max_sequence, session.missing
+        self.index, self.max_sequence, self.missing = session.index, session.max_sequence, session.missing
 
 
 class Sessions:
@@ -42,7 +42,7 @@ class Sessions:
         if not sequence:
             return True
         session = self._sessions.get(origin)
-        return session is None or sequence > session.newest or sequence in session.holes
+        return session is None or sequence > session.max_sequence or sequence in session.missing
 
     def mark_applied(self, origin: int, sequence: int, index: Index) -> None:
         """Record that the command was applied as part of log entry ``index``."""
@@ -54,13 +54,13 @@ class Sessions:
             self._sessions[origin] = session
             session.index = index
             self._changed.add(origin)
-        if sequence == session.newest + 1:
-            session.newest = sequence
-        elif sequence > session.newest:
-            skipped = range(max(session.newest + 1, sequence - MAX_HOLES), sequence)
-            session.newest, session.holes = sequence, (*session.holes, *skipped)[-MAX_HOLES:]
+        if sequence == session.max_sequence + 1:
+            session.max_sequence = sequence
+        elif sequence > session.max_sequence:
+            skipped = range(max(session.max_sequence + 1, sequence - MAX_HOLES), sequence)
+            session.max_sequence, session.missing = sequence, (*session.missing, *skipped)[-MAX_HOLES:]
         else:
-            session.holes = tuple(hole for hole in session.holes if hole != sequence)
+            session.missing = tuple(hole for hole in session.missing if hole != sequence)
         if len(self._sessions) > MAX_ORIGINS:
             self._evict_oldest()
 
@@ -69,7 +69,7 @@ class Sessions:
         changed, self._changed = self._changed, set()
         sessions = ((origin, self._sessions.get(origin)) for origin in sorted(changed))
         return {
-            origin: Session(session.index, session.newest, session.holes) if session else None
+            origin: Session(session.index, session.max_sequence, session.missing) if session else None
             for origin, session in sessions
         }
 

@@ -59,7 +59,7 @@ class SnapshotTransfer:
         return chunk.term == self._core.term and self._complete is None
 
     def on_chunk(self, effects: Effects[W], leader: NodeId, chunk: SnapshotChunk) -> None:
-        """Stage a wanted chunk, and acknowledge it unless it completes the snapshot."""
+        """Stage a chunk that passed ``accepts``, and acknowledge it unless it completes the snapshot."""
         result = self.receiver.on_chunk(effects.batch, leader, chunk)
         if isinstance(result, ReceivedSnapshot):
             self._levels.check(result.applied.feature_level, f"the snapshot from {leader}")

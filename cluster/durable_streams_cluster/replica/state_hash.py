@@ -115,8 +115,8 @@ class StateHasher:
                 agreeing = [node for node in mismatched if mismatched[node] == crc]
                 if is_majority(agreeing, voters):
                     raise CorruptData(
-                        f"state hash mismatch: the hash of {_format_window(local.last_index)} differs from that of the majority "
-                        f"({', '.join(sorted(agreeing))}): this node has diverged. "
+                        f"state hash mismatch: the hash of {_format_window(local.last_index)} differs from that of "
+                        f"the majority ({', '.join(sorted(agreeing))}): this node has diverged. "
                         "Keep a copy of its data directory for a bug report"
                     )
             self.mismatches += [

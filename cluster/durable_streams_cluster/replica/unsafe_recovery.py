@@ -134,8 +134,9 @@ def plan_recovery(directories: Sequence[DataDirInfo], requested: str | None = No
     if is_majority(intact_voters, voters):
         return RecoveryPlan(
             None,
-            f"{_format_names(intact_voters)} {_is_or_are(intact_voters)} intact, which is a majority of the voters ({_format_names(voters)}), so no "
-            "recovery is needed. Next step: start these nodes. A corrupt node then restores itself from them. "
+            f"{_format_names(intact_voters)} {_is_or_are(intact_voters)} intact, which is a majority of the voters "
+            f"({_format_names(voters)}), so no recovery is needed. "
+            "Next step: start these nodes. A corrupt node then restores itself from them. "
             "To replace a lost node, start an empty one under its name with --join",
         )
     if best.summary.last.index == 0:
@@ -196,20 +197,21 @@ def _describe_losses(
         f"{_format_names(missing)} may have stored and acknowledged writes after entry {summary.last.index} of term "
         f"{summary.last.term}, the last entry in {source.directory}; any such writes are permanently lost"
     )
-    not_given = [node for node in missing if not any(info.node == node for info in directories)]
-    if not_given:
-        yield f"no directory was given for {_format_names(not_given)}; if one still exists, pass it too, as it may be newer"
+    omitted = [node for node in missing if not any(info.node == node for info in directories)]
+    if omitted:
+        names = _format_names(omitted)
+        yield f"no directory was given for {names}; if one still exists, pass it too, as it may be newer"
     if best.summary is not None and _log_position(best) > _log_position(source):
         yield (
-            f"{best.directory} has a newer log (entry {best.summary.last.index} of term {best.summary.last.term}) but was "
-            "not chosen; writes that exist only there are lost"
+            f"{best.directory} has a newer log (entry {best.summary.last.index} of term {best.summary.last.term}) "
+            "but was not chosen; writes that exist only there are lost"
         )
     if summary.last.index > summary.applied.index:
         yield (
             f"entries {summary.applied.index + 1} to {summary.last.index} are not known to be committed; they are "
             "retained, but their appends get new offsets, which differ from any that clients received"
         )
-    yield ("reads at an offset of lost data return 410; any lost creation, deletion or closure of a stream is undone")
+    yield "reads at an offset of lost data return 410; any lost creation, deletion or closure of a stream is undone"
 
 
 def _format_names(nodes: Sequence[str]) -> str:
@@ -233,7 +235,8 @@ def force_new_cluster(kv: KvView, summary: LogSummary, member: Member, random_of
         kv: The store.
         summary: The store's Raft state.
         member: This node with its new instance ID. It becomes the only member.
-        random_offset: A random number that separates the generations of different recoveries (see ``skip_lost_generations``).
+        random_offset: A random number that separates the generations of different recoveries (see
+            ``skip_lost_generations``).
 
     Raises:
         CorruptData: An entry is corrupt.

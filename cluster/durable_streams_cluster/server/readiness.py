@@ -83,7 +83,7 @@ def check_disk(status: DriverStatus) -> tuple[bool, str]:
     if status.is_leader or status.is_sole_voter:
         if rejects_writes:
             return status.is_sole_voter, f"{space}: appends are rejected"
-        if status.quorum_lacks_space:
+        if status.is_quorum_low_on_disk:
             return True, f"{space}; too many other voters are low on disk space: appends are rejected"
         return True, space
     if status.disk.pressure is DiskPressure.FULL:

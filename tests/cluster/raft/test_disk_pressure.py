@@ -175,7 +175,7 @@ def test_snapshot_waits_until_follower_has_space() -> None:
     world.nodes[N3].core.set_disk_pressure(DiskPressure.NORMAL)
     world.advance(20)
     assert world.counters["snapshot sent"] == 1
-    assert world.nodes[N3].core.log.newest == world.nodes[N1].core.log.newest
+    assert world.nodes[N3].core.log.last_id == world.nodes[N1].core.log.last_id
 
 
 def test_full_follower_replies_to_empty_append() -> None:

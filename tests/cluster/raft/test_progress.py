@@ -41,8 +41,13 @@ def test_probe_waits_for_reply() -> None:
     progress.on_sent(Index(14), 40, Index(3))
     assert progress.is_paused
     assert (progress.next, progress.commit_sent) == (11, 3)
-    assert progress.acked(Index(14))
-    assert (progress.state, progress.match, progress.next, progress.paused) == (ProgressState.REPLICATE, 14, 15, False)
+    assert progress.on_ack(Index(14))
+    assert (progress.state, progress.match, progress.next, progress.is_paused) == (
+        ProgressState.REPLICATE,
+        14,
+        15,
+        False,
+    )
 
 
 def test_heartbeat_reply_allows_another_probe() -> None:
@@ -76,7 +81,7 @@ def test_window_limits_message_count() -> None:
     progress.on_ack(Index(11))
     assert not progress.is_paused
     send(progress, 1)
-    progress.acked(Index(14))
+    progress.on_ack(Index(14))
     assert (progress.match, progress.next) == (14, 15)
 
 
@@ -86,10 +91,10 @@ def test_window_limits_bytes_except_for_last_message() -> None:
     assert not progress.is_paused
     send(progress, 1, 5000)
     assert progress.is_paused
-    progress.acked(Index(11))
-    assert progress.paused
-    progress.acked(Index(12))
-    assert not progress.paused
+    progress.on_ack(Index(11))
+    assert progress.is_paused
+    progress.on_ack(Index(12))
+    assert not progress.is_paused
 
 
 def test_large_message_is_sent_alone() -> None:
@@ -160,7 +165,7 @@ def test_stalled_full_window_allows_empty_append(sizes: tuple[int, ...]) -> None
     assert progress.is_paused, "the follower may only be slow, so the window stays full"
     progress.on_sent(Index(13), 0, Index(0))
     assert not progress.needs_empty_append
-    assert progress.paused
+    assert progress.is_paused
     progress.check()
 
 

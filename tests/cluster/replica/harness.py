@@ -47,7 +47,7 @@ def make_replica(
         max_feature_level=level,
     )
     settings = RaftConfig(cache_bytes=min(RaftConfig().cache_bytes, log_compaction.RETAINED_LOG_BYTES))
-    return Replica(identity, kv, now, random=lambda bound: (int(name[1:]) - 1) * 3 % bound, settings=settings)
+    return Replica(identity, kv, now, random=lambda bound: (int(name[1:]) - 1) * 3 % bound, config=settings)
 
 
 class Policy:

@@ -20,7 +20,7 @@ from durable_streams_cluster.replica.messages import (
     ReadIndexResponse,
     RejectReason,
 )
-from durable_streams_cluster.replica.read_barrier import ReadBarrier, ReadIndexQueue
+from durable_streams_cluster.replica.read_barrier import ReadBarrier, ReadBarrierQueue
 from durable_streams_cluster.replica.replica import Replica
 from durable_streams_cluster.storage.codecs import Origin, Proposal, encode_proposals
 from durable_streams_cluster.storage.memory import MemoryKv
@@ -357,7 +357,7 @@ def test_leader_without_quorum_appends_once_within_inflight_limit(
 
 
 def test_abandoned_reads_on_lagging_node_do_not_leak() -> None:
-    barriers = ReadIndexQueue(1)
+    barriers = ReadBarrierQueue(1)
     for now_ms in range(100):
         barriers.add(ReadBarrier(now_ms, now_ms))
         request = barriers.start_request()

@@ -347,10 +347,10 @@ def assert_recovers_prefix(node: Node, survived: int, acknowledged: int, paths: 
     assert appended_numbers(restarted, paths)[-1] == 999999, "the node should accept writes after recovery"
 
 
-@pytest.mark.parametrize("kept_log_bytes", [log_compaction.RETAINED_LOG_BYTES, 60])
-def test_crash_at_every_point(seed: int, kept_log_bytes: int, monkeypatch: pytest.MonkeyPatch) -> None:
+@pytest.mark.parametrize("retained_log_bytes", [log_compaction.RETAINED_LOG_BYTES, 60])
+def test_crash_at_every_point(seed: int, retained_log_bytes: int, monkeypatch: pytest.MonkeyPatch) -> None:
     """Run proposals, steps and fsyncs in random order. After each, simulate a crash that loses unsynced batches."""
-    monkeypatch.setattr(log_compaction, "RETAINED_LOG_BYTES", kept_log_bytes)
+    monkeypatch.setattr(log_compaction, "RETAINED_LOG_BYTES", retained_log_bytes)
     random = Random(seed)
     paths = ["a", "b", "c"]
     node = Node().boot()
