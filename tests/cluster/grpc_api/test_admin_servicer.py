@@ -30,7 +30,7 @@ class FakeAdmin:
             raise self.failure
         return self.response
 
-    async def change(self, request: MemberChangeRequest) -> MemberChangeResponse:
+    async def change_membership(self, request: MemberChangeRequest) -> MemberChangeResponse:
         if self.failure is not None:
             raise self.failure
         return MemberChangeResponse(result=MemberChangeResponse.DONE, message=request.remove)
