@@ -1,5 +1,8 @@
 """Planted bugs: patches to a copy of the source that the test suite must catch. See ``docs/planted-bugs.md``.
 
-``cluster/*.patch``, ``node/*.patch``: the bugs. ``detectors.toml``: what catches each one. ``bugs``: loads and applies
-them. ``detect``: runs detectors and searches for new ones. ``__main__``: the command behind ``make planted``.
+* ``cluster/*.patch`` and ``node/*.patch`` are the bugs.
+* ``detectors.toml`` records the seed or test that catches each bug.
+* ``bugs`` loads and applies the patches.
+* ``detect`` runs detectors and searches for new ones.
+* ``__main__`` implements ``make planted``.
 """

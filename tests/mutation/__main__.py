@@ -1,4 +1,7 @@
-"""Check that every planted bug is caught: run its recorded detector, and search for another only if that one passes."""
+"""The `make planted` command, which checks that every planted bug is caught.
+
+It runs the recorded detector of each bug, and searches for another only if that one misses the bug.
+"""
 
 import argparse
 import os
@@ -7,7 +10,7 @@ import textwrap
 from concurrent.futures import ThreadPoolExecutor, as_completed
 
 from tests.mutation.bugs import PATCHES, load_detectors, save_detectors
-from tests.mutation.detect import catch
+from tests.mutation.detect import detect
 
 
 def main() -> int:
@@ -22,19 +25,19 @@ def main() -> int:
     detectors, missed, changed = load_detectors(), [], 0
     pool = ThreadPoolExecutor(options.jobs)
     try:
-        checks = {pool.submit(catch, bug, detectors.get(bug), options.limit): bug for bug in options.bugs or PATCHES}
+        checks = {pool.submit(detect, bug, detectors.get(bug), options.limit): bug for bug in options.bugs or PATCHES}
         for check in as_completed(checks):
             bug, error = checks[check], check.exception()
-            found = None if error else check.result()
-            if found is None:
+            detection = None if error else check.result()
+            if detection is None:
                 missed.append(bug)
                 print(f"MISSED {bug}: {error or 'no detector fails'}", flush=True)
                 continue
-            print(f"caught {bug} = {found.detector}: {textwrap.shorten(found.failure, 120)}", flush=True)
-            if found.detector != detectors.get(bug):
+            print(f"caught {bug} = {detection.detector}: {textwrap.shorten(detection.failure, 120)}", flush=True)
+            if detection.detector != detectors.get(bug):
                 changed += 1
                 print(f"  new detector; the recorded one is {detectors.get(bug)}", flush=True)
-                detectors[bug] = found.detector
+                detectors[bug] = detection.detector
                 if options.record:
                     save_detectors(detectors)
     finally:

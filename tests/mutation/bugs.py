@@ -34,8 +34,8 @@ def apply_patch(bug: str, sources: Path) -> None:
     # Inside a repository, git would resolve the patch's paths against that repository's root.
     environment = os.environ | {"GIT_CEILING_DIRECTORIES": str(sources.parent)}
     command = ["git", "apply", "-C1", str(PATCHES[bug])]
-    done = subprocess.run(command, cwd=sources, env=environment, capture_output=True, text=True, check=False)
-    assert done.returncode == 0, f"{bug}.patch no longer applies: {done.stderr}"
+    process = subprocess.run(command, cwd=sources, env=environment, capture_output=True, text=True, check=False)
+    assert process.returncode == 0, f"{bug}.patch no longer applies: {process.stderr}"
 
 
 def plant(bug: str, sources: Path) -> None:

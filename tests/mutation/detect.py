@@ -1,4 +1,4 @@
-"""Running detectors against a planted bug, and searching for one that catches it."""
+"""Functions that run detectors against a planted bug and search for one that catches it."""
 
 import functools
 import os
@@ -20,20 +20,20 @@ SEARCHED_TESTS: Final = {
     "node": ("storage", "driver", "replica"),
 }
 """For each directory of patches, the directories of ``tests/cluster`` to search for a failing test."""
-HANG_S: Final = 60
-"""A test that runs longer counts as failed."""
+TEST_TIMEOUT_S: Final = 60
+"""Time limit for one test. A test that exceeds it counts as failed."""
 STALE_PATCH: Final = re.compile(r"\b(AttributeError|NameError|ImportError|ModuleNotFoundError|TypeError)\b")
 """Failures that suggest a patch written for older code, not the bug that it describes."""
 
 
-class Catch(NamedTuple):
+class Detection(NamedTuple):
     """A detector that fails with the bug, and the first line of its failure."""
 
     detector: Detector
     failure: str
 
 
-def catch(bug: str, recorded: Detector | None, limit: int) -> Catch | None:
+def detect(bug: str, recorded: Detector | None, limit: int) -> Detection | None:
     """Plant the bug and return the first detector that catches it, starting with the recorded one.
 
     ``limit`` is the maximum number of simulation seeds or power cuts in a search.
@@ -41,15 +41,15 @@ def catch(bug: str, recorded: Detector | None, limit: int) -> Catch | None:
     Raises:
         AssertionError: The patch is out of date, or the detectors cannot run.
     """
-    with tempfile.TemporaryDirectory(prefix="planted-") as folder:
-        sources = Path(folder) / "source"
+    with tempfile.TemporaryDirectory(prefix="planted-") as temp_dir:
+        sources = Path(temp_dir) / "source"
         plant(bug, sources)
-        found = next(filter(None, _attempts(sources, PATCHES[bug].parent.name, recorded, limit)), None)
-    assert found is None or not STALE_PATCH.search(found.failure), f"the patch seems out of date: {found}"
-    return found
+        detection = next(filter(None, _run_detectors(sources, PATCHES[bug].parent.name, recorded, limit)), None)
+    assert detection is None or not STALE_PATCH.search(detection.failure), f"the patch seems out of date: {detection}"
+    return detection
 
 
-def _attempts(sources: Path, kind: str, recorded: Detector | None, limit: int) -> Iterator[Catch | None]:
+def _run_detectors(sources: Path, kind: str, recorded: Detector | None, limit: int) -> Iterator[Detection | None]:
     if isinstance(recorded, int):
         yield _run_seed(sources, recorded)
     elif recorded == POWER_LOSS:
@@ -65,48 +65,52 @@ def _attempts(sources: Path, kind: str, recorded: Detector | None, limit: int) -
         yield _cut_power(sources, limit)
 
 
-def _run_seed(sources: Path, seed: int) -> Catch | None:
-    violation = _violation(sources, seed)
+def _run_seed(sources: Path, seed: int) -> Detection | None:
+    violation = _first_violation(sources, seed)
     if violation is None:
         return None
-    assert _violation(ROOT, seed) is None, f"seed {seed} also fails without the bug: {_violation(ROOT, seed)}"
-    return Catch(seed, violation)
+    assert _first_violation(ROOT, seed) is None, (
+        f"seed {seed} also fails without the bug: {_first_violation(ROOT, seed)}"
+    )
+    return Detection(seed, violation)
 
 
 @functools.cache
-def _violation(sources: Path, seed: int) -> str | None:
-    done = _run_module(sources, "tests.simulation", "--seed", str(seed))
-    if done.returncode == 0:
+def _first_violation(sources: Path, seed: int) -> str | None:
+    process = _run_module(sources, "tests.simulation", "--seed", str(seed))
+    if process.returncode == 0:
         return None
-    found = re.search(r"^seed \d+: \d+ violations.*\n  (.*)", done.stdout, re.MULTILINE)
-    assert found, f"the simulation crashed with seed {seed}:\n{done.stderr[-2000:]}"
-    return found[1]
+    match = re.search(r"^seed \d+: \d+ violations.*\n  (.*)", process.stdout, re.MULTILINE)
+    assert match, f"the simulation crashed with seed {seed}:\n{process.stderr[-2000:]}"
+    return match[1]
 
 
-def _run_tests(sources: Path, *selection: str) -> Catch | None:
-    with tempfile.TemporaryDirectory(prefix="planted-") as folder:
-        found = _first_failure(sources, folder, *selection)
-        assert found is None or not _first_failure(ROOT, folder, str(found.detector)), f"fails without the bug: {found}"
-    return found
+def _run_tests(sources: Path, *selection: str) -> Detection | None:
+    with tempfile.TemporaryDirectory(prefix="planted-") as temp_dir:
+        detection = _first_failure(sources, temp_dir, *selection)
+        assert detection is None or not _first_failure(ROOT, temp_dir, str(detection.detector)), (
+            f"test also fails without the bug: {detection}"
+        )
+    return detection
 
 
-def _first_failure(sources: Path, folder: str, *selection: str) -> Catch | None:
-    options = ["-x", "-v", "--tb=no", "-p", "no:cacheprovider", "--basetemp", folder]
-    options += ["-o", f"faulthandler_timeout={HANG_S}", "-o", "faulthandler_exit_on_timeout=true"]
-    done = _run_module(sources, "pytest", *options, *selection)
-    if failed := re.search(r"^FAILED (tests/.*?)(?: - (.*))?$", done.stdout, re.MULTILINE):
-        return Catch(failed[1], failed[2] or "failed")
-    started = re.findall(r"^(tests/\S+::\S+)", done.stdout, re.MULTILINE)
-    if "Timeout" in done.stderr and started:
-        return Catch(started[-1], f"did not finish within {HANG_S} s")
-    assert done.returncode == 0, f"the tests did not run:\n{done.stdout[-2000:]}{done.stderr[-2000:]}"
+def _first_failure(sources: Path, temp_dir: str, *selection: str) -> Detection | None:
+    options = ["-x", "-v", "--tb=no", "-p", "no:cacheprovider", "--basetemp", temp_dir]
+    options += ["-o", f"faulthandler_timeout={TEST_TIMEOUT_S}", "-o", "faulthandler_exit_on_timeout=true"]
+    process = _run_module(sources, "pytest", *options, *selection)
+    if failed := re.search(r"^FAILED (tests/.*?)(?: - (.*))?$", process.stdout, re.MULTILINE):
+        return Detection(failed[1], failed[2] or "failed")
+    started = re.findall(r"^(tests/\S+::\S+)", process.stdout, re.MULTILINE)
+    if "Timeout" in process.stderr and started:
+        return Detection(started[-1], f"did not finish within {TEST_TIMEOUT_S} s")
+    assert process.returncode == 0, f"the tests did not run:\n{process.stdout[-2000:]}{process.stderr[-2000:]}"
     return None
 
 
-def _cut_power(sources: Path, rounds: int) -> Catch | None:
+def _cut_power(sources: Path, rounds: int) -> Detection | None:
     """Cut the power of a real node repeatedly. The outcome depends on timing, so there is no seed to record."""
-    figures = run_power_loss(rounds, secrets.token_hex(4), sources.parent, sources=sources, log=lambda _: None)
-    return Catch(POWER_LOSS, figures.violations[0]) if figures.violations else None
+    report = run_power_loss(rounds, secrets.token_hex(4), sources.parent, sources=sources, log=lambda _: None)
+    return Detection(POWER_LOSS, report.violations[0]) if report.violations else None
 
 
 def _run_module(sources: Path, *arguments: str) -> subprocess.CompletedProcess[str]:
