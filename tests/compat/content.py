@@ -31,7 +31,7 @@ from tests.support.virtual_time_node import new_driver, start_driver
 TEXT = "text/plain"
 JSON = "application/json"
 PATHS = (
-    "many",
+    "batched",
     "trimmed",
     "owned",
     "text",
@@ -39,14 +39,14 @@ PATHS = (
     "closed",
     "produced",
     "ttl",
-    "until",
+    "expires-at",
     "fork",
     "fork/of/fork",
     "empty",
-    "hidden",
-    "hidden-fork",
-    "again",
-    "gone",
+    "soft-deleted",
+    "soft-deleted-fork",
+    "recreated",
+    "deleted",
     "compacted",
     "gapped",
     "gapped-fork",
@@ -91,46 +91,46 @@ async def build(directory: Path) -> None:
         await streams.append(append("text", b"second"))
         await streams.create(create("json", JSON, b'{"n":1},{"n":2}'))
         await streams.append(append("json", b'{"n":3}', JSON))
-        await streams.create(create("closed", body=b"all of it", closed=True))
+        await streams.create(create("closed", body=b"final", closed=True))
         await streams.create(create("produced"))
         for seq in range(70):
             await streams.append(append("produced", b"%d;" % seq, producer=Producer("p", 3, seq)))
         await streams.create(create("ttl", ttl_s=300_000_000))
-        await streams.create(create("until", expires_at_ms=32_503_680_000_000))
+        await streams.create(create("expires-at", expires_at_ms=32_503_680_000_000))
         await streams.create(create("fork", None, fork=Fork("json", None, 0)))
         await streams.append(append("fork", b'{"n":4}', JSON))
         await streams.create(create("fork/of/fork", None, fork=Fork("fork", None, 0)))
         await streams.create(create("empty", None))
-        await streams.create(create("hidden", body=b"kept for its fork"))
-        await streams.create(create("hidden-fork", None, fork=Fork("hidden", None, 0)))
-        await streams.delete(Delete("hidden"))
-        await streams.create(create("again", body=b"first life"))
-        await streams.delete(Delete("again"))
-        await streams.create(create("again", body=b"second life"))
-        await streams.create(create("gone", body=b"x"))
-        await streams.delete(Delete("gone"))
-        await streams.create(create("many", JSON))
+        await streams.create(create("soft-deleted", body=b"kept for its fork"))
+        await streams.create(create("soft-deleted-fork", None, fork=Fork("soft-deleted", None, 0)))
+        await streams.delete(Delete("soft-deleted"))
+        await streams.create(create("recreated", body=b"first stream"))
+        await streams.delete(Delete("recreated"))
+        await streams.create(create("recreated", body=b"second stream"))
+        await streams.create(create("deleted", body=b"x"))
+        await streams.delete(Delete("deleted"))
+        await streams.create(create("batched", JSON))
         # Concurrent appends share one record.
-        await asyncio.gather(*(streams.append(append("many", b"%d" % n, JSON)) for n in range(20)))
+        await asyncio.gather(*(streams.append(append("batched", b"%d" % n, JSON)) for n in range(20)))
         await streams.create(create("trimmed"))
-        for body in (b"forgotten", b"kept"):
+        for body in (b"trimmed", b"kept"):
             await streams.append(append("trimmed", body))
         ref = streams.expiry.lookup_local("trimmed")
         assert isinstance(ref, tuple)
-        await driver.group.propose(Trim("trimmed", ref[0].id, len(b"forgotten")), 0)
+        await driver.group.propose(Trim("trimmed", ref[0].id, len(b"trimmed")), 0)
         await streams.create(create("compacted", JSON))
         for number in range(4):
             await streams.append(append("compacted", b"%d" % number, JSON))
         ref = streams.expiry.lookup_local("compacted")
         assert isinstance(ref, tuple)
         await driver.group.propose(Compact("compacted", ref[0].id, 0, (CompactedRecord(2, b"1"),), upto=3), 0)
-        await streams.create(create("gapped", body=b"its fork's, "))
+        await streams.create(create("gapped", body=b"inherited, "))
         await streams.create(create("gapped-fork", None, fork=Fork("gapped", None, 0)))
-        for body in (b"nobody's, ", b"kept"):
+        for body in (b"freed, ", b"kept"):
             await streams.append(append("gapped", body))
         ref = streams.expiry.lookup_local("gapped")
         assert isinstance(ref, tuple)
-        await driver.group.propose(Trim("gapped", ref[0].id, len(b"its fork's, nobody's, ")), 0)
+        await driver.group.propose(Trim("gapped", ref[0].id, len(b"inherited, freed, ")), 0)
         await streams.create(create("owned", body=b"counted", owner="ann"))
 
 
@@ -141,7 +141,7 @@ async def describe(directory: Path, paths: Iterable[str] = PATHS) -> str:
         for path in paths:
             meta = await streams.head(path)
             if not isinstance(meta, StreamInfo):
-                lines.append({"path": path, "answer": type(meta).__name__})
+                lines.append({"path": path, "outcome": type(meta).__name__})
                 continue
             page = await streams.read(path, OffsetSentinel.START)
             local = streams.expiry.lookup_local(path)
@@ -162,11 +162,11 @@ async def describe(directory: Path, paths: Iterable[str] = PATHS) -> str:
             )
         duplicate = await streams.append(append("produced", b"69;", producer=Producer("p", 3, 69)))
         lines.append({"duplicate": repr(duplicate)})
-        confirmed = await streams.create(create("fork", None, fork=Fork("json", None, 0)))
-        assert isinstance(confirmed, Created)
-        lines.append({"confirmed": confirmed.existed})
-        if accounts := driver.group.view.list_usage("", 10):
-            lines.append({"accounts": [[owner, usage.streams, usage.stored_bytes] for owner, usage in accounts]})
+        repeated_create = await streams.create(create("fork", None, fork=Fork("json", None, 0)))
+        assert isinstance(repeated_create, Created)
+        lines.append({"existed": repeated_create.existed})
+        if usages := driver.group.view.list_usage("", 10):
+            lines.append({"usage": [[owner, usage.streams, usage.stored_bytes] for owner, usage in usages]})
     return "".join(json.dumps(line) + "\n" for line in lines)
 
 

@@ -85,7 +85,7 @@ def test_stale_node_is_detected_and_replaced_without_data_loss(tmp_path: Path) -
         after = read_identity(stale)
         assert (after.cluster, after.node) == (before.cluster, before.node)
         assert after.instance_id != before.instance_id
-        assert (stale.folder / "data" / "damaged-1" / "db").is_dir()
+        assert (stale.folder / "data" / "quarantine-1" / "db").is_dir()
         assert not (stale.folder / "data" / "needs-repair").exists()
         for server in servers.values():
             assert server.stop() == 0

@@ -302,13 +302,15 @@ FORMATS = (
     b'{"format": ' + b"9" * 4400 + b"}",
 )
 IDENTITIES = (
-    b'{"node": "n1", "incarnation": 7, "cluster": "", "record": [], "begun": false, "comment": "x"}\n1',
-    b'{"node":"n1","incarnation":7,"cluster":"c-1","record":[["n1",7,"host:1",true,false],["n2",8]],"begun":true}\n1',
-    b'{"node":"n1","incarnation":9223372036854775807,"cluster":"c-1","begun":true}\n1',
-    b'{"node":"n1","incarnation":7,"cluster":"c-1","members":["n1"]}',
-    b'{"node":"n1","incarnation":0}',
-    b'{"node":"n1","incarnation":7,"more":' + b"[" * 1100 + b"]" * 1100 + b"}",
-    b'{"node":"n1","incarnation":' + b"9" * 3000 + b"}",
+    b'{"node": "n1", "instance_id": 7, "cluster": "", "founding_members": [], "bootstrapped": false,'
+    b' "comment": "x"}\n1',
+    b'{"node":"n1","instance_id":7,"cluster":"c-1","founding_members":[["n1",7,"host:1",true,false],["n2",8]],'
+    b'"bootstrapped":true}\n1',
+    b'{"node":"n1","instance_id":9223372036854775807,"cluster":"c-1","bootstrapped":true}\n1',
+    b'{"node":"n1","instance_id":7,"cluster":"c-1","members":["n1"]}',
+    b'{"node":"n1","instance_id":0}',
+    b'{"node":"n1","instance_id":7,"more":' + b"[" * 1100 + b"]" * 1100 + b"}",
+    b'{"node":"n1","instance_id":' + b"9" * 3000 + b"}",
 )
 _MEMBER = pb.Member(node="n2", instance_id=8, address="[::1]:4439", voter=True, auto_promote=True)
 _BOOTSTRAP_STATUS = pb.BootstrapStatus(

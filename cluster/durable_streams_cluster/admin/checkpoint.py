@@ -19,6 +19,7 @@ from durable_streams_cluster.common.version import __version__
 from durable_streams_cluster.driver.driver import Driver
 from durable_streams_cluster.raft import FEATURE_LEVEL
 from durable_streams_cluster.storage.codecs import AppliedState
+from durable_streams_cluster.storage.data_dir import CHECKPOINT_DIR
 from durable_streams_cluster.storage.identity import StoredIdentity
 from durable_streams_proto.v1.admin_pb2 import CheckpointFile, CheckpointManifest, CheckpointRequest, CheckpointResponse
 
@@ -58,7 +59,7 @@ class CheckpointService:
 
     def __init__(self, directory: Path, kv: CheckpointStore, driver: Driver, stored: StoredIdentity) -> None:
         """Initialize the service for the node whose data directory is ``directory``."""
-        self._checkpoint_dir = directory / "copy"
+        self._checkpoint_dir = directory / CHECKPOINT_DIR
         self._kv = kv
         self._driver = driver
         self._stored = stored

@@ -15,7 +15,7 @@ from durable_streams_cluster.streams.metadata import is_json
 from durable_streams_cluster.streams.offsets import Offset
 
 INVALID_JSON = "invalid_json"
-"""Error code for a body that is not a valid JSON record. It is reported only for an open JSON stream."""
+"""Error code for a body that is not valid in JSON mode. It is reported only for an open JSON stream."""
 TOO_LARGE = "too_large"
 
 EXPIRES_AT_LIMIT_MS = 253_402_300_800_000

@@ -329,7 +329,7 @@ class SnapshotReceiver:
             if key == keys.APPLIED_STATE:
                 applied = codecs.decode_applied(value)
             elif key[:1] == b"O":
-                sessions[keys.session_origin(key)] = codecs.decode_session(value)
+                sessions[keys.session_run_id(key)] = codecs.decode_session(value)
             elif key == keys.MEMBERSHIP:
                 membership = codecs.decode_membership(value)
             else:

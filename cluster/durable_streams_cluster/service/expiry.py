@@ -119,10 +119,8 @@ class ExpiryManager:
             self.require_leadership()
         has_deadline = self._has_deadline(path)
         if not self._group.is_sole_voter:
-            leadership, is_inactive_leader = (
-                self._leadership,
-                self._group.is_leader and not self._group.is_active_leader,
-            )
+            leadership = self._leadership
+            is_inactive_leader = self._group.is_leader and not self._group.is_active_leader
             if has_deadline and self._group.is_active_leader:
                 await self._expire_or_renew(path, renew=renew)
             await self._group.read_barrier(path if has_deadline else None, renews=renew)
@@ -192,7 +190,7 @@ class ExpiryManager:
         return self._group.propose(expirations[0], COMMAND_BYTES) if expirations else None
 
     def _check_clock_skew(self) -> bool:
-        """Return whether other nodes contradict this wall clock, which suspends expiry by date (DESIGN: Time)."""
+        """Return whether this wall clock differs from other nodes', which suspends Expires-At (DESIGN: Time)."""
         has_skew = self._group.has_clock_skew()
         if has_skew and not self._had_clock_skew:
             log.warning(

@@ -14,7 +14,7 @@ from durable_streams_cluster.streams.metadata import StreamMeta, StreamRef
 
 PART_BYTES = 256 * KIB
 PART_APPENDS = 2_000
-"""Limits for one ``Compact`` command, which blocks the event loop while it is applied. A larger append goes alone."""
+"""Limits for one ``Compact`` command, which blocks the event loop while applied. A larger append is its own part."""
 PAUSE_S = 0.05
 """Seconds between the parts of a large rewrite, which leaves disk bandwidth for other writers."""
 MAX_ATTEMPTS = 60
@@ -46,7 +46,7 @@ class PrefixRewriter:
             The size of the new prefix in bytes.
 
         Raises:
-            Changed, ClusterError: The rewrite did not complete.
+            ConcurrentChange, ClusterError: The rewrite did not complete.
         """
         draft_id = size = 0
         part: list[CompactedRecord] = []

@@ -14,7 +14,7 @@ from durable_streams_cluster.streams.commands import Trim
 from durable_streams_cluster.streams.metadata import StreamMeta, StreamRef
 
 STREAMS_PER_SLICE = 50
-"""Streams checked between yields to the event loop. It also yields after each append it reads, which may be large."""
+"""Streams checked between yields to the event loop. A round also yields after reading an append, which may be large."""
 MAX_CACHED_AGES = 20_000
 """Maximum number of streams for which the time of the oldest append is cached."""
 COMMAND_BYTES = 512
@@ -50,9 +50,8 @@ class RetentionManager:
         if not self.is_enabled:
             return
         proposals = ProposalLimiter()
-        for count, path in enumerate(
-            dict.fromkeys([*islice(self._oversized, PER_ROUND), *self._scanner.next_batch()]), 1
-        ):
+        paths = dict.fromkeys([*islice(self._oversized, PER_ROUND), *self._scanner.next_batch()])
+        for count, path in enumerate(paths, 1):
             self._oversized.pop(path, None)
             await proposals.add(await self._trim(path))
             if count % STREAMS_PER_SLICE == 0:

@@ -9,9 +9,9 @@
     DIR/ballast        space reserved for a full disk; see ``ballast``
     DIR/db/            RocksDB's files
     DIR/needs-repair   marks the store as corrupt and gives the reason; see ``quarantine``
-    DIR/damaged-1/     a quarantined store
+    DIR/quarantine-1/  a corrupt store that was moved aside
     DIR/restoring/     staging area of a restore in progress
-    DIR/copy/          temporary checkpoint of a backup (``RocksKv.create_checkpoint``) or restore; removed at startup
+    DIR/checkpoint/    temporary checkpoint of a backup (``RocksKv.create_checkpoint``) or restore; removed at startup
 """
 
 import contextlib
@@ -31,13 +31,14 @@ from durable_streams_cluster.storage import io_errors
 SUPPORTED_FORMATS: Final = range(1, FEATURE_LEVEL + 1)
 """The data formats that this build can read. A directory's format is the highest feature level applied in it."""
 
-CHECKPOINT_DIR: Final = "copy"
+CHECKPOINT_DIR: Final = "checkpoint"
+"""The subdirectory that holds the temporary checkpoint of a backup or restore."""
 RESTORE_DIR: Final = "restoring"
 """The subdirectory in which ``admin.restore`` assembles a data directory from a backup."""
 METADATA_FILES: Final = ("format", "identity", "synced-batch")
 """The files that a data directory needs in addition to the RocksDB database."""
 
-_COMMENT: Final = "Data of one durable-streams-cluster node. Change nothing here by hand."
+_COMMENT: Final = "Data directory of a durable-streams-cluster node. Do not edit."
 
 
 class DataDir:
@@ -99,9 +100,8 @@ class DataDir:
         """Release the lock. This method is idempotent."""
         if self._lock_fd is not None:
             # Do not remove the lock file: two processes could then lock different files with the same name.
-            if (
-                self._lock_fd in _lock_fds
-            ):  # A forked child has closed the descriptor already and may have reused its number.
+            # In a forked child, the descriptor is already closed and its number may have been reused.
+            if self._lock_fd in _lock_fds:
                 _lock_fds.remove(self._lock_fd)
                 os.close(self._lock_fd)
             self._lock_fd = None
@@ -124,15 +124,15 @@ class DataDir:
         except ValueError as error:
             raise CorruptData(
                 f"{path} is corrupt: {error}. Nothing was changed. Next step: if the rest of {self.path} is intact, "
-                f'write {{"format": {SUPPORTED_FORMATS[-1]}}} to the file. Otherwise, restore the directory from a backup or, in '
-                "a cluster, empty the directory so that the node rejoins."
+                f'write {{"format": {SUPPORTED_FORMATS[-1]}}} to the file. Otherwise, restore the directory from a '
+                "backup or, in a cluster, empty the directory so that the node rejoins."
             ) from error
         if version not in SUPPORTED_FORMATS:
             raise StorageError(
-                f"{path} specifies data format {version!r}; this version reads up to {SUPPORTED_FORMATS[-1]}. Nothing was "
-                "changed. Next step: start the version of durable-streams-cluster that wrote it, or a newer one. If no "
-                "other version has used this directory, the file is corrupt: restore the directory from a backup or, "
-                "in a cluster, empty the directory so that the node rejoins."
+                f"{path} specifies data format {version!r}; this version reads up to {SUPPORTED_FORMATS[-1]}. "
+                "Nothing was changed. Next step: start the version of durable-streams-cluster that wrote it, or a "
+                "newer one. If no other version has used this directory, the file is corrupt: restore the directory "
+                "from a backup or, in a cluster, empty the directory so that the node rejoins."
             )
 
 
@@ -223,10 +223,8 @@ def write_file_atomic(path: Path, content: bytes) -> None:
         OSError: The file cannot be written, synced or renamed.
     """
     temp_path = path.with_name(path.name + ".tmp")
-    with (
-        annotate_errors(temp_path),
-        temp_path.open("wb") as file,
-    ):  # Closing retries a failed write, so it can raise too.
+    # Closing the file retries a failed write, so it can raise too.
+    with annotate_errors(temp_path), temp_path.open("wb") as file:
         file.write(content)
         file.flush()
         os.fsync(file.fileno())

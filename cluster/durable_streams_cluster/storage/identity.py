@@ -22,22 +22,22 @@ from durable_streams_cluster.storage import keys
 from durable_streams_cluster.storage.data_dir import write_file_atomic
 from durable_streams_cluster.storage.kv import ColumnFamily, KvView
 
-_COMMENT: Final = "Who this directory is in its cluster. Change nothing here by hand."
+_COMMENT: Final = "Node identity and cluster membership. Do not edit."
 
 
 class StoredIdentity(msgspec.Struct, frozen=True):
-    """The content of the ``identity`` file. Explicit field names are the JSON keys on disk and must not change."""
+    """The content of the ``identity`` file. The field names are the JSON keys on disk and must not change."""
 
     node: NodeId
-    instance_id: int = msgspec.field(name="incarnation")
+    instance_id: int
     cluster: str = ""
     """The cluster ID, or an empty string if the node has not joined a cluster."""
-    founding_members: tuple[Member, ...] = msgspec.field(default=(), name="record")
+    founding_members: tuple[Member, ...] = ()
     """The cluster's founding members, if this node is one of them (``replica.bootstrap``)."""
-    bootstrapped: bool = msgspec.field(default=False, name="begun")
+    bootstrapped: bool = False
     """Whether the node has finished bootstrapping or joining, and takes part in the cluster."""
 
-    peers: tuple[tuple[NodeId, str], ...] = msgspec.field(default=(), name="others")
+    peers: tuple[tuple[NodeId, str], ...] = ()
     """The last known names and addresses of the other members. The node contacts them if its store is corrupt."""
 
     @property

@@ -78,9 +78,8 @@ def to_storage_error(operation: str, data_dir: Path, error: BaseException, file:
     reason += f" in {file}" if file is not None else ""
     if "orruption" in str(error):
         return CorruptData(f"{operation} failed in {data_dir}: {reason}. {CORRUPTION_ADVICE}")
-    return StorageError(
-        f"{operation} failed in {data_dir}: {reason}. {DISK_FULL_ADVICE if is_disk_full(error) else DISK_FAILURE_ADVICE}"
-    )
+    advice = DISK_FULL_ADVICE if is_disk_full(error) else DISK_FAILURE_ADVICE
+    return StorageError(f"{operation} failed in {data_dir}: {reason}. {advice}")
 
 
 def read_background_errors(info_log: Path, free_bytes: int, handled: int, total: int) -> list[tuple[str, Exception]]:

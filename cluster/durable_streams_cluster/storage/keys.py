@@ -19,7 +19,7 @@ Column family DATA:
 ``I``                                 install epochs (``codecs.InstallEpochs``)
 ``C``                                 membership (``codecs.encode_membership``), after the first change
 ``G``                                 applied index and term, cluster time, counters (``codecs.AppliedState``)
-``O`` origin:u64                      deduplication state of a proposer (``codecs.Session``)
+``O`` run_id:u64                      deduplication state of a proposer (``codecs.Session``)
 ``L`` path 00 epoch:u32               slot:u16 id:u64; the listing index, ordered by path
 ``S`` slot:u16 epoch:u32 0:u64 path   id:u64 of the stream at the path
 ``S`` slot epoch id:u64 ``M``         stream metadata (``codecs.encode_meta``)
@@ -121,9 +121,9 @@ def _epoch_offset(key: bytes) -> int | None:
             return None
 
 
-def session(origin: int) -> bytes:
+def session(run_id: int) -> bytes:
     """Return the key of a proposer's session."""
-    return _ENTRY.pack(b"O", origin)
+    return _ENTRY.pack(b"O", run_id)
 
 
 def session_range() -> tuple[bytes, bytes]:
@@ -131,7 +131,7 @@ def session_range() -> tuple[bytes, bytes]:
     return session(0), session(MAX_U64) + b"\0"
 
 
-def session_origin(key: bytes) -> int:
+def session_run_id(key: bytes) -> int:
     """Return the proposer's run ID in a session key, or raise ``CorruptData``."""
     return int(_unpack(_ENTRY, key, "session key")[1])
 

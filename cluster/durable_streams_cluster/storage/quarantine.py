@@ -48,17 +48,17 @@ def check_not_marked(directory: Path) -> None:
 
 def check_limit(directory: Path) -> None:
     """Raise ``StorageError`` if the directory already holds the maximum number of quarantined stores."""
-    quarantined = sorted(path.name for path in directory.glob("damaged-*"))
+    quarantined = sorted(path.name for path in directory.glob("quarantine-*"))
     if len(quarantined) >= _MAX_QUARANTINED:
         raise StorageError(
-            f"{directory} is corrupt again and already contains the quarantined stores {' and '.join(quarantined)}. The "
-            "current store was left in place. Next step: check the kernel log (dmesg) for disk errors, remove these "
-            "directories and restart the node"
+            f"{directory} is corrupt again and already contains the quarantined stores {' and '.join(quarantined)}. "
+            "The current store was left in place. Next step: check the kernel log (dmesg) for disk errors, remove "
+            "these directories and restart the node"
         )
 
 
 def move_aside(directory: Path) -> Path:
-    """Move the store into a new ``damaged-N`` subdirectory and clear the corruption marker.
+    """Move the store into a new ``quarantine-N`` subdirectory and clear the corruption marker.
 
     Returns:
         The subdirectory. The operator can remove it once this node is a voter again.
@@ -67,8 +67,8 @@ def move_aside(directory: Path) -> Path:
         StorageError: The store cannot be moved. No data is lost.
     """
     try:
-        number = next(number for number in range(1, 1000) if not (directory / f"damaged-{number}").exists())
-        destination = directory / f"damaged-{number}"
+        number = next(number for number in range(1, 1000) if not (directory / f"quarantine-{number}").exists())
+        destination = directory / f"quarantine-{number}"
         destination.mkdir()
         for name in _STORE_FILES:
             if (directory / name).exists():

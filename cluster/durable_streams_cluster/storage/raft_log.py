@@ -90,7 +90,10 @@ class RaftLogStore:
             self.last = max(self.last, entry.index)
 
     def compact(self, batch: WriteBatch, keep_from: Index) -> None:
-        """Delete the entries before ``keep_from``. This is safe because their effects precede this in the same WAL."""
+        """Add the deletion of the entries before ``keep_from`` to ``batch``.
+
+        No sync is needed first, because the writes that applied those entries precede the deletion in the same WAL.
+        """
         if keep_from > self.first:
             batch.delete_range(ColumnFamily.LOG, keys.entry(self.first), keys.entry(keep_from))
             self.first = keep_from

@@ -1,8 +1,8 @@
 """Snapshot export, and garbage collection of the state that snapshots leave behind.
 
 A snapshot is the replicated state as key-value pairs. The receiver stores it under a new install epoch, next to its
-current state, and switches epochs when the snapshot is complete. ``SnapshotEpochGc`` then deletes the keys of other epochs: the
-replaced state, and any snapshot that was only partly received.
+current state, and switches epochs when the snapshot is complete. ``SnapshotEpochGc`` then deletes the keys of other
+epochs: the replaced state, and any snapshot that was only partly received.
 """
 
 from struct import Struct

@@ -39,7 +39,7 @@ class ExpiryEntry(NamedTuple):
 
 
 class _ProducerCache:
-    """A cache of up to ``MAX_CACHE_ENTRIES`` producer states, grouped by stream so that evicting a stream needs no full scan."""
+    """A bounded cache of producer states, grouped by stream so that evicting a stream needs no full scan."""
 
     def __init__(self) -> None:
         self._streams: OrderedDict[StreamRef, OrderedDict[str, ProducerState]] = OrderedDict()

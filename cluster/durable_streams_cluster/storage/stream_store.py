@@ -162,7 +162,7 @@ class StreamStore:
         """Return the stored sessions, keyed by the proposer's run ID."""
         start, end = keys.session_range()
         return {
-            keys.session_origin(key): codecs.decode_session(value) for key, value in self._kv.scan(_DATA, start, end)
+            keys.session_run_id(key): codecs.decode_session(value) for key, value in self._kv.scan(_DATA, start, end)
         }
 
     def membership(self) -> Membership | None:
@@ -184,11 +184,11 @@ class StreamStore:
         feature_level: int = 0,
     ) -> None:
         """Add the deferred writes and the applied state to ``batch``, so that all of them are stored atomically."""
-        for origin, session in sessions.items():
+        for run_id, session in sessions.items():
             if session is None:
-                batch.delete(_DATA, keys.session(origin))
+                batch.delete(_DATA, keys.session(run_id))
             else:
-                batch.put(_DATA, keys.session(origin), codecs.encode_session(session))
+                batch.put(_DATA, keys.session(run_id), codecs.encode_session(session))
         for ref, meta in self._metas.items():
             if meta is not None:
                 batch.put(_DATA, keys.meta(ref.slot, self._epoch, ref.id), codecs.encode_meta(meta))

@@ -40,7 +40,7 @@ class ResolvedFork(msgspec.Struct, frozen=True, array_like=True):
     anchor: int
     """Start position of the append, in bytes."""
     inherited_bytes: int
-    """Number of bytes inherited from the append, or an error value (``forks.PAST_END``, ``forks.SCAN_LIMIT_EXCEEDED``)."""
+    """Bytes inherited from the append, or an error value (``forks.PAST_END``, ``forks.SCAN_LIMIT_EXCEEDED``)."""
 
 
 class Producer(msgspec.Struct, frozen=True, array_like=True):

@@ -1,10 +1,10 @@
-"""Log compaction: replace the prefix of a change stream with a copy that omits superseded changes.
+"""Stream compaction, like a compacted Kafka topic: replace a prefix with a copy that omits superseded changes.
 
 Positions are preserved. The surviving part of an append ends where the append did, so offsets remain valid, and a
 reader that resumes in the middle reaches the same final state. The surviving records are written in parts to a draft,
 which is stored as a separate stream without a path. The last part atomically installs the draft in place of everything
-before ``CompactedPrefix.upto`` and drops the original records. No key is therefore ever rewritten in a deleted range, which the
-store may reclaim (``storage.kv``).
+before ``CompactedPrefix.upto`` and drops the original records. No key is therefore ever rewritten in a deleted range,
+which the store may reclaim (``storage.kv``).
 
 The leader decides which changes are superseded (``features.state.superseded``). Forks read their source's records, so
 neither a fork nor a stream with forks is compacted.

@@ -72,9 +72,10 @@ def resolve_anchor(view: StreamView, ref: StreamRef, source: StreamMeta, fork: F
 
 
 def resolve_sub_offset(body: bytes, count: int, *, is_json: bool) -> Generator[None, None, int]:
-    """Return the size in bytes of an append's first ``count`` messages or bytes, or ``PAST_END`` or ``SCAN_LIMIT_EXCEEDED``.
+    """Return the size in bytes of an append's first ``count`` messages (JSON mode) or bytes.
 
-    The generator yields periodically, so that the caller can let other tasks run.
+    On failure, return ``PAST_END`` or ``SCAN_LIMIT_EXCEEDED``. The generator yields periodically, so that the caller
+    can let other tasks run.
     """
     if not is_json:
         return count if count <= len(body) else PAST_END

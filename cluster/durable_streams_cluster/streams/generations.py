@@ -7,7 +7,7 @@ from durable_streams_cluster.streams.offsets import MAX_OFFSET_PART
 from durable_streams_cluster.streams.view import GroupState
 
 MAX_LOST_GENERATIONS = 10**12
-"""Upper bound on the generations that lost log entries can have allocated.
+"""Upper bound on the number of generations that lost log entries can have allocated.
 
 At 100,000 per second, reaching it would take four months.
 """

@@ -55,14 +55,14 @@ async def test_serves_one_checkpoint_at_a_time_without_blocking_appends(tmp_path
             assert isinstance(await streams.append(append("s", b"y")), Appended)
         with pytest.raises(Overloaded, match="already in progress"):
             await checkpoints.serve(first.read, first.send)
-        assert (tmp_path / "copy" / "db" / "CURRENT").exists()
+        assert (tmp_path / "checkpoint" / "db" / "CURRENT").exists()
         first.file_indexes = tuple(range(len(first.responses[0].manifest.files)))
         first.can_request.set()
         await serve_task
         assert sum(len(response.chunk) for response in first.responses) == sum(
             file.size for file in first.responses[0].manifest.files
         )
-        assert not (tmp_path / "copy").exists()
+        assert not (tmp_path / "checkpoint").exists()
 
 
 @async_test
@@ -72,7 +72,7 @@ async def test_rejects_idle_client_and_invalid_file_index(tmp_path: Path, monkey
         idle_client, invalid_client = FakeClient(), FakeClient(10_000)
         with pytest.raises(Unavailable, match="the client was idle"):
             await checkpoints.serve(idle_client.read, idle_client.send)
-        assert not (tmp_path / "copy").exists()
+        assert not (tmp_path / "checkpoint").exists()
         invalid_client.can_request.set()
         with pytest.raises(BadRequest, match="is out of range"):
             await checkpoints.serve(invalid_client.read, invalid_client.send)
@@ -81,7 +81,7 @@ async def test_rejects_idle_client_and_invalid_file_index(tmp_path: Path, monkey
 @async_test
 async def test_node_keeps_serving_after_failed_checkpoint(tmp_path: Path) -> None:
     async with checkpoint_service(tmp_path) as (checkpoints, streams):
-        (tmp_path / "copy").write_bytes(b"in the way")
+        (tmp_path / "checkpoint").write_bytes(b"in the way")
         client = FakeClient()
         with pytest.raises(Unavailable, match="cannot create checkpoint"):
             await checkpoints.serve(client.read, client.send)
@@ -90,9 +90,9 @@ async def test_node_keeps_serving_after_failed_checkpoint(tmp_path: Path) -> Non
 
 @async_test
 async def test_removes_leftover_checkpoint_at_startup(tmp_path: Path) -> None:
-    (tmp_path / "copy" / "db").mkdir(parents=True)
+    (tmp_path / "checkpoint" / "db").mkdir(parents=True)
     async with checkpoint_service(tmp_path):
-        assert not (tmp_path / "copy").exists()
+        assert not (tmp_path / "checkpoint").exists()
 
 
 @async_test
@@ -108,7 +108,7 @@ async def test_cleans_up_after_cancellation_at_any_point(tmp_path: Path) -> None
             serve_task.cancel()
             if checkpoints._cleanup_task is not None:
                 await checkpoints._cleanup_task
-            assert not (tmp_path / "copy").exists()
+            assert not (tmp_path / "checkpoint").exists()
         client = FakeClient()
         client.can_request.set()
         await checkpoints.serve(client.read, client.send)

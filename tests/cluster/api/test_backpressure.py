@@ -22,7 +22,7 @@ def make_page(size: int) -> Page:
 
 
 @pytest.mark.parametrize(
-    ("unsent", "page_bytes", "small", "middle", "large"),
+    ("unsent", "page_bytes", "small", "medium", "large"),
     [
         (0, None, True, True, True),
         (50 * KIB - 1, None, True, True, True),
@@ -32,12 +32,12 @@ def make_page(size: int) -> Page:
     ],
 )
 def test_unsent_bytes_determine_page_size_and_admission(
-    unsent: int, page_bytes: int | None, small: bool, middle: bool, large: bool
+    unsent: int, page_bytes: int | None, small: bool, medium: bool, large: bool
 ) -> None:
     budget = ResponseBudget(LIMITS)
     budget.unsent_bytes = unsent
     assert budget.page_bytes() == page_bytes
-    assert [budget.can_send(size * KIB) for size in (10, 40, 1000)] == [small, middle, large]
+    assert [budget.can_send(size * KIB) for size in (10, 40, 1000)] == [small, medium, large]
     if not large:
         with pytest.raises(Overloaded):
             budget.admit(make_page(1000 * KIB))

@@ -174,7 +174,7 @@ def assert_no_node_serves(servers: dict[str, Server]) -> None:
         data = servers[name].folder / "data"
         assert (data / "needs-repair").exists()
         assert (data / "db").is_dir()
-        assert not list(data.glob("damaged-*"))
+        assert not list(data.glob("quarantine-*"))
 
 
 def inspect_and_recover(data_dirs: list[str], cluster: str) -> None:
@@ -232,4 +232,4 @@ def assert_old_directory_cannot_rejoin(servers: dict[str, Server]) -> None:
             message = not_ready_reason(old)
         assert "because the store is corrupt: " in message
     assert (old.folder / "data" / "needs-repair").exists()
-    assert not list((old.folder / "data").glob("damaged-*"))
+    assert not list((old.folder / "data").glob("quarantine-*"))

@@ -43,14 +43,14 @@ def test_marks_corrupt_store_even_if_repair_must_wait(tmp_path: Path) -> None:
     """Regression: without the marker, the next start accepted the store, because a stale store looks intact."""
     corruption = write_corrupt_member(tmp_path, ((N2, "host:2"),))
     for number in (1, 2):
-        (tmp_path / f"damaged-{number}").mkdir()
+        (tmp_path / f"quarantine-{number}").mkdir()
     assert open_store.mark_corrupt(config_for(tmp_path), corruption) is not None
     for _ in range(2):
         with pytest.raises(
-            StorageError, match=r"stores damaged-1 and damaged-2.*Next step: .*remove these directories"
+            StorageError, match=r"stores quarantine-1 and quarantine-2.*Next step: .*remove these directories"
         ):
             asyncio.run(open_node(config_for(tmp_path), NO_SECURITY))
-    (tmp_path / "damaged-1").rmdir()
+    (tmp_path / "quarantine-1").rmdir()
     node = asyncio.run(open_node(config_for(tmp_path), NO_SECURITY))
     assert "log was rolled back" in node._check_cluster()[1]
 

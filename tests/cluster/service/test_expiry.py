@@ -9,14 +9,12 @@ from durable_streams_cluster.common.limits import Limits
 from durable_streams_cluster.config.prefix_policies import Policies
 from durable_streams_cluster.replica.feature_level import ROLLBACK_WINDOW_MS
 from durable_streams_cluster.replica.messages import ReadIndexRequest, ReadIndexResponse
-from durable_streams_cluster.service.background import BackgroundTasks
 from durable_streams_cluster.service.local import LocalStreamService
 from durable_streams_cluster.streams.commands import Append, Create, Delete, Fork
 from durable_streams_cluster.streams.outcomes import Appended, Created, NotFound, SoftDeleted
 from tests.support.fake_followers import FIRST_PEER, start_leader
 from tests.support.virtual_time_node import (
     StallingKv,
-    World,
     append,
     background_tasks,
     content,
@@ -25,10 +23,6 @@ from tests.support.virtual_time_node import (
     start_node,
     stream_exists,
 )
-
-
-def make_tasks(world: World) -> BackgroundTasks:
-    return background_tasks(world)
 
 
 def test_reads_and_appends_renew_ttl_but_head_does_not() -> None:
@@ -122,13 +116,13 @@ def test_background_task_expires_idle_streams() -> None:
         await asyncio.sleep(9)
         await world.streams.append(append("s0"))
         await asyncio.sleep(1)
-        await make_tasks(world).expire_streams()
+        await background_tasks(world).expire_streams()
         view = world.driver.replica.store.committed
         assert [number for number in range(20) if view.find(f"s{number}") is not None] == [0]
         assert view.find("wall") is None
         assert view.find("kept") is not None
         await asyncio.sleep(9)
-        await make_tasks(world).expire_streams()
+        await background_tasks(world).expire_streams()
         assert view.find("s0") is None, "the first round rescheduled its expiry entry"
 
     simulate(main)
@@ -150,7 +144,7 @@ def test_streams_in_grace_period_do_not_block_expiry_of_others(
         await asyncio.sleep(50)
         await restarted.streams.create(create("c", ttl_s=52))
         await asyncio.sleep(53)
-        tasks = make_tasks(restarted)
+        tasks = background_tasks(restarted)
         for _ in range(3):
             await tasks.expire_streams()
         view = restarted.driver.replica.store.committed
@@ -163,11 +157,11 @@ def test_streams_in_grace_period_do_not_block_expiry_of_others(
 def test_prunes_renewals_of_streams_deleted_through_other_nodes() -> None:
     async def main() -> None:
         world = await start_node()
-        for path in ("gone", "there"):
+        for path in ("gone", "kept"):
             await world.streams.create(create(path, ttl_s=100))
             await world.streams.read(path, OffsetSentinel.NOW)
         await world.driver.group.propose(Delete("gone"), 100)
-        await make_tasks(world).expire_streams()
+        await background_tasks(world).expire_streams()
         assert len(world.streams.expiry._renewed) == 1
 
     simulate(main)
@@ -179,17 +173,17 @@ def test_wall_clock_jump_expires_nothing_until_trusted() -> None:
         await world.streams.create(create("ttl", ttl_s=10_000))
         await world.streams.create(create("date", expires_at_ms=world.clock.wall_ms() + 3_600_000))
         world.clock.wall_offset_ms = -7_200_000
-        await make_tasks(world).expire_streams()
+        await background_tasks(world).expire_streams()
         assert await stream_exists(world, "ttl")
         assert await stream_exists(world, "date")
         world.clock.wall_offset_ms = 3_600_000
-        await make_tasks(world).expire_streams()
+        await background_tasks(world).expire_streams()
         assert await stream_exists(world, "date")
         await asyncio.sleep(599)
         assert await stream_exists(world, "date")
         await asyncio.sleep(1)
         assert not await stream_exists(world, "date"), "a wall clock that is stable for ten minutes is trusted"
-        await make_tasks(world).expire_streams()
+        await background_tasks(world).expire_streams()
         assert await stream_exists(world, "ttl"), "TTLs do not depend on the wall clock"
 
     simulate(main)
@@ -282,7 +276,7 @@ def test_single_node_raises_feature_level() -> None:
         world = await start_node()
         levels = world.driver.replica.levels
         levels.supported += 1
-        running = asyncio.ensure_future(make_tasks(world).run())
+        running = asyncio.ensure_future(background_tasks(world).run())
         await asyncio.sleep(ROLLBACK_WINDOW_MS / 1000 + 5)
         assert levels.active == levels.supported
         running.cancel()

@@ -69,18 +69,18 @@ def test_rejects_directory_of_another_node(tmp_path: Path) -> None:
 
 CORRUPT_CONTENTS = {
     "empty": b"",
-    "truncated": b'{"node":"n1","incarnation":7',
+    "truncated": b'{"node":"n1","instance_id":7',
     "not an object": b"[1]",
     "missing instance ID": b'{"node":"n1"}',
-    "string instance ID": b'{"node":"n1","incarnation":"7"}',
-    "zero": b'{"node":"n1","incarnation":0}',
-    "negative": b'{"node":"n1","incarnation":-7}',
-    "too large": b'{"node":"n1","incarnation":9223372036854775808}',
-    "much too large": b'{"node":"n1","incarnation":%s}' % (b"9" * 5000),
-    "member with ID zero": b'{"node":"n1","incarnation":7,"cluster":"c","record":[["n1",0,"host:1",true,false]]}',
-    "invalid member": b'{"node":"n1","incarnation":7,"cluster":"c","record":[{}]}',
-    "invalid UTF-8": b'{"node":"\xff","incarnation":7}',
-    "deep": b'{"node":"n1","incarnation":7,"more":' + b"[" * 1_000_000 + b"]" * 1_000_000 + b"}",
+    "string instance ID": b'{"node":"n1","instance_id":"7"}',
+    "zero": b'{"node":"n1","instance_id":0}',
+    "negative": b'{"node":"n1","instance_id":-7}',
+    "too large": b'{"node":"n1","instance_id":9223372036854775808}',
+    "much too large": b'{"node":"n1","instance_id":%s}' % (b"9" * 5000),
+    "member with ID zero": b'{"node":"n1","instance_id":7,"founding_members":[["n1",0,"host:1",true,false]]}',
+    "invalid member": b'{"node":"n1","instance_id":7,"cluster":"c","founding_members":[{}]}',
+    "invalid UTF-8": b'{"node":"\xff","instance_id":7}',
+    "deep": b'{"node":"n1","instance_id":7,"more":' + b"[" * 1_000_000 + b"]" * 1_000_000 + b"}",
 }
 
 
@@ -114,13 +114,13 @@ def test_detects_every_bit_flip_and_truncation(tmp_path: Path) -> None:
 def test_rejects_file_without_checksum(tmp_path: Path) -> None:
     """An unreleased build listed members by name only. If accepted, each of the three would form its own cluster."""
     path = tmp_path / "identity"
-    path.write_text(json.dumps({"cluster": "c-1", "node": "n1", "incarnation": 7, "members": ["n1", "n2", "n3"]}))
+    path.write_text(json.dumps({"cluster": "c-1", "node": "n1", "instance_id": 7, "members": ["n1", "n2", "n3"]}))
     with pytest.raises(StorageError, match=r"written by an unreleased build.*Next step"):
         IdentityFile(tmp_path).open(N1, forbid_random_bits)
 
 
 def test_ignores_unknown_fields(tmp_path: Path) -> None:
-    (tmp_path / "identity").write_bytes(with_checksum(json.dumps({"node": "n1", "incarnation": 7, "more": [1]})))
+    (tmp_path / "identity").write_bytes(with_checksum(json.dumps({"node": "n1", "instance_id": 7, "more": [1]})))
     assert IdentityFile(tmp_path).read() == StoredIdentity(N1, 7)
 
 
@@ -135,7 +135,7 @@ def test_reports_read_and_write_errors(tmp_path: Path) -> None:
 def test_interrupted_write_keeps_previous_content(tmp_path: Path) -> None:
     file = IdentityFile(tmp_path)
     file.write(StoredIdentity(N1, 7))
-    (tmp_path / "identity.tmp").write_text('{"node":"n1","inc')
+    (tmp_path / "identity.tmp").write_text('{"node":"n1","ins')
     assert file.read() == StoredIdentity(N1, 7)
     file.write(StoredIdentity(N1, 7, "c-1", FOUNDING_MEMBERS))
     assert file.read() == StoredIdentity(N1, 7, "c-1", FOUNDING_MEMBERS)

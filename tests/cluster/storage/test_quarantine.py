@@ -25,20 +25,20 @@ def test_marked_store_is_rejected_until_moved_aside(tmp_path: Path) -> None:
             quarantine.check_not_marked(tmp_path)
     destination = quarantine.move_aside(tmp_path)
     quarantine.check_not_marked(tmp_path)
-    assert destination == tmp_path / "damaged-1"
+    assert destination == tmp_path / "quarantine-1"
     assert (destination / "db" / "000012.log").read_bytes() == b"bytes"
     assert (destination / "format").read_bytes() == b"1", "the format file may be the corrupt one"
-    assert sorted(entry.name for entry in tmp_path.iterdir()) == ["damaged-1", "identity"]
+    assert sorted(entry.name for entry in tmp_path.iterdir()) == ["identity", "quarantine-1"]
 
 
 def test_interrupted_move_keeps_marker_and_can_be_repeated(tmp_path: Path) -> None:
     create_store_files(tmp_path)
     quarantine.mark_corrupt(tmp_path, "corrupt")
-    (tmp_path / "damaged-1").mkdir()
-    (tmp_path / "db").rename(tmp_path / "damaged-1" / "db")
+    (tmp_path / "quarantine-1").mkdir()
+    (tmp_path / "db").rename(tmp_path / "quarantine-1" / "db")
     with pytest.raises(CorruptData):
         quarantine.check_not_marked(tmp_path)
-    assert quarantine.move_aside(tmp_path) == tmp_path / "damaged-2"
+    assert quarantine.move_aside(tmp_path) == tmp_path / "quarantine-2"
     assert not (tmp_path / "synced-batch").exists()
     quarantine.check_not_marked(tmp_path)
 
@@ -46,8 +46,8 @@ def test_interrupted_move_keeps_marker_and_can_be_repeated(tmp_path: Path) -> No
 def test_limits_number_of_quarantined_stores(tmp_path: Path) -> None:
     for number in (1, 2):
         quarantine.check_limit(tmp_path)
-        (tmp_path / f"damaged-{number}").mkdir()
-    with pytest.raises(StorageError, match="contains the quarantined stores damaged-1 and damaged-2") as raised:
+        (tmp_path / f"quarantine-{number}").mkdir()
+    with pytest.raises(StorageError, match="contains the quarantined stores quarantine-1 and quarantine-2") as raised:
         quarantine.check_limit(tmp_path)
     assert not isinstance(raised.value, CorruptData)
 

@@ -123,9 +123,7 @@ class Machine:
                 records = [
                     record
                     for start, end in zip(starts, ends, strict=True)
-                    for record in takewhile(
-                        lambda stored_record: stored_record.end <= end, self.store.records_after(ref, start)
-                    )  # noqa: B023
+                    for record in takewhile(lambda r: r.end <= end, self.store.records_after(ref, start))  # noqa: B023
                 ]
                 if meta.compacted_prefix is not None:
                     records += self.store.records_after(compaction.prefix_ref(ref, meta.compacted_prefix), 0)
@@ -157,7 +155,7 @@ class Machine:
         """Return the stream at ``path``, even if it is soft-deleted."""
         ref = self.store.find(path)
         meta = self.store.meta(ref) if ref is not None else None
-        assert ref is not None, f"nothing at {path}"
+        assert ref is not None, f"no stream at {path}"
         assert meta is not None
         return ref, meta
 
@@ -198,8 +196,8 @@ class Script(Machine):
         close, path, kind = command.flag("close"), command.word(), _type(command)
         producer = None
         if command.has("producer"):
-            identity, epoch, seq = command.text("producer").split("/")
-            producer = c.Producer(identity, int(epoch), int(seq))
+            producer_id, epoch, seq = command.text("producer").split("/")
+            producer = c.Producer(producer_id, int(epoch), int(seq))
         seq_bytes = command.text("seq").encode("latin-1") if command.has("seq") else None
         body = _body(command, kind)
         if_match = parse(command.text("match")) if command.has("match") else None
@@ -329,11 +327,11 @@ class Script(Machine):
         yield f"generation_floor={state.generation_floor}"
 
     def do_batches(self, command: Command) -> Iterator[str]:
-        path, identity = command.word(), command.word()
+        path, producer_id = command.word(), command.word()
         epoch, first, last = (int(command.word()) for _ in range(3))
         lines: dict[str, None] = {}
         for seq in range(first, last + 1):
-            producer = c.Producer(identity, epoch, seq)
+            producer = c.Producer(producer_id, epoch, seq)
             outcome = self.apply(c.Append(path, "text/plain", b"%d" % (seq % 10), False, None, producer))
             lines[format_outcome(outcome)] = None
         yield from (next(iter(lines)), f"... {len(lines)} outcomes", list(lines)[-1])

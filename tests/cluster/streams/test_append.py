@@ -36,23 +36,23 @@ def make_machine(initial_state: str) -> Machine:
     """Return a machine whose stream ``s`` is in the named initial state."""
     machine = Machine(step_length=None)
     if initial_state != "missing":
-        origin = "o" if initial_state == "fork" else "s"
+        path = "o" if initial_state == "fork" else "s"
         machine.apply(
-            c.Create(origin, TEXT, None, None, False, b"", None, max_bytes=6 if initial_state == "bounded" else None)
+            c.Create(path, TEXT, None, None, False, b"", None, max_bytes=6 if initial_state == "bounded" else None)
         )
         if initial_state != "fresh":
-            machine.apply(c.Append(origin, TEXT, b"abc", False, b"1", c.Producer("a", 0, 0)))
-        if initial_state in ("fork", "hidden"):
+            machine.apply(c.Append(path, TEXT, b"abc", False, b"1", c.Producer("a", 0, 0)))
+        if initial_state in ("fork", "soft_deleted"):
             machine.apply(
-                c.Create("s" if initial_state == "fork" else "f", None, None, None, False, b"", c.Fork(origin, None, 0))
+                c.Create("s" if initial_state == "fork" else "f", None, None, None, False, b"", c.Fork(path, None, 0))
             )
-        if initial_state == "hidden":
+        if initial_state == "soft_deleted":
             machine.apply(c.Delete("s"))
     machine.end_step()
     return machine
 
 
-INITIAL_STATES = st.sampled_from(["missing", "fresh", "written", "bounded", "fork", "hidden"])
+INITIAL_STATES = st.sampled_from(["missing", "fresh", "written", "bounded", "fork", "soft_deleted"])
 
 
 @given(INITIAL_STATES, st.lists(appends, min_size=1, max_size=8))
@@ -120,18 +120,18 @@ MESSAGES = st.lists(st.lists(MESSAGE, min_size=1, max_size=3), min_size=1, max_s
 @example([[b"1", b"2"], [b"3", b"4"]], 0, 3)
 @example([[b"1"], [b"2"], [b"3"]], 1, 1)
 def test_fork_is_unaffected_by_append_batching(
-    sent: list[bytes] | list[list[bytes]], pick: int, sub_offset: int
+    sent: list[bytes] | list[list[bytes]], anchor_index: int, sub_offset: int
 ) -> None:
     """The batching of appends into log entries must not be observable."""
     kind = TEXT if isinstance(sent[0], bytes) else "application/json"
     bodies = [item if isinstance(item, bytes) else b",".join(item) for item in sent]
     commands = [c.Append("s", kind, body, False, None, None) for body in bodies]
     sequential, batched = Machine(), Machine()
-    for item in (sequential, batched):
-        item.apply(c.Create("s", kind, None, None, False, b"", None))
+    for machine in (sequential, batched):
+        machine.apply(c.Create("s", kind, None, None, False, b"", None))
     ends = [sequential.apply(command) for command in commands]
     assert list(batched.apply_run(commands)) == ends
-    anchor = ([START] + [end.next_offset for end in ends if isinstance(end, Appended)])[pick % (len(ends) + 1)]
+    anchor = ([START] + [end.next_offset for end in ends if isinstance(end, Appended)])[anchor_index % (len(ends) + 1)]
     fork = c.Create("f", None, None, None, False, b"", c.Fork("s", anchor, sub_offset))
     outcome = sequential.apply(fork)
     assert batched.apply(fork) == outcome

@@ -76,7 +76,7 @@ async def corrupt_files(ctx: FaultContext) -> None:
         f"{description}: {outcome}" for description, outcome in zip(descriptions, outcomes, strict=True)
     )
     for node in targets:
-        for quarantine in node.data_dir.glob("damaged-*"):
+        for quarantine in node.data_dir.glob("quarantine-*"):
             shutil.rmtree(quarantine)
     await ctx.wait_writable(injection)
     await ctx.wait_recovered(injection)

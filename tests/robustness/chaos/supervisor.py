@@ -61,6 +61,6 @@ class Supervisor:
             self.wiped.remove(node.name)
             return "wiped as instructed"
         exit_count = sum(record.node == node.name for record in self.exits[since:])
-        quarantined = sorted(node.data_dir.glob("damaged-*"))
+        quarantined = sorted(node.data_dir.glob("quarantine-*"))
         outcome = "repaired" if quarantined else "intact"
         return f"{outcome} after {exit_count} exits" if exit_count else outcome

@@ -71,9 +71,8 @@ def find_corrupt_sst(database: Path, error: BaseException) -> Path | None:
 def find_failed_file(database: Path, operation: str, error: BaseException) -> Path | None:
     """Return the file that a failed operation accessed, for errors in which RocksDB does not name it."""
     sst_file = find_corrupt_sst(database, error)
-    if (
-        sst_file is None and operation == "sync"
-    ):  # "Writer has previous error": a background WAL sync failed before this one.
+    if sst_file is None and operation == "sync":
+        # RocksDB reports "Writer has previous error" if a background WAL sync failed before this one.
         return next(reversed(list_nonempty_wals(database)), None)
     return sst_file
 

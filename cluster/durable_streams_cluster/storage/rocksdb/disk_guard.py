@@ -27,7 +27,7 @@ _AMPLE_RESERVE_FACTOR: Final = 4
 _MIN_STABLE_CHECKS: Final = 5
 """Consecutive checks without a drop in free space that are required before the ballast is released."""
 _COOLDOWN_CHECKS: Final = 10
-"""Checks to pause compactions for after one ran out of space. RocksDB polls for free space every five seconds."""
+"""Length of the pause, in checks, after a compaction runs out of space. RocksDB polls free space every 5 seconds."""
 _OPEN_OVERHEAD_BYTES: Final = 8 * MIB
 """Space needed to open the store, excluding the memtable flush: a new MANIFEST, OPTIONS file and info log."""
 
@@ -171,9 +171,9 @@ class DiskGuard:
         second such failure, RocksDB flushes its memtables when it finds free space again, and so switches the WAL on
         its own. Compactions are therefore paused after the first failure, and a second one is fatal.
 
-        RocksDB defers the compactions that were pending at the first failure (``io_errors.is_compaction_deferred``). It counts one
-        error per column family for that, which is ignored. Several errors can occur between two checks, so they are
-        classified from the info log.
+        RocksDB defers the compactions that were pending at the first failure (``io_errors.is_compaction_deferred``).
+        It counts one error per column family for that, which is ignored. Several errors can occur between two checks,
+        so they are classified from the info log.
 
         Raises:
             OSError: The disk cannot be measured.

@@ -24,7 +24,8 @@ L0_COMPACTION_TRIGGER: Final = 4
 _L0_DEFERRED_TRIGGER: Final = 20
 """The trigger while the base level is too large.
 
-It must be below ``_L0_FLUSH_LIMIT``. Otherwise, many small files would never be compacted, and flushes would stop permanently.
+It must be below ``_L0_FLUSH_LIMIT``. Otherwise, many small files would never be compacted, and flushes would stop
+permanently.
 """
 L0_SLOWDOWN_TRIGGER: Final = 40
 """The number of level 0 files at which RocksDB stalls writes."""
@@ -100,8 +101,8 @@ class LevelBalancer:
         """Return the minimum interval between flushes, or None if a flush would block and delay every sync.
 
         Args:
-            compaction_enabled: Whether compactions are enabled in each column family. The others are ignored, as RocksDB ignores
-                them, because their level 0 cannot shrink.
+            compaction_enabled: Whether compactions are enabled in each column family. Like RocksDB, this method
+                ignores column families with compactions disabled, because their level 0 cannot shrink.
         """
         l0_counts = [
             family.property_int_value("rocksdb.num-files-at-level0") or 0

@@ -175,7 +175,11 @@ def _has_data_files(path: Path) -> bool:
 
 
 def _truncate_unsafe_wal_tail(path: Path, config: RocksConfig, synced_seq: int) -> None:
-    """Truncate a WAL at a record that RocksDB would mishandle (``find_unsafe_record``), unless synced data would be lost."""
+    """Truncate a WAL at a record that RocksDB would mishandle (``find_unsafe_record``).
+
+    Raises:
+        CorruptData: The truncation would lose synced data, or the MANIFEST has such a record.
+    """
     manifest = read_current(path)
     if (offset := find_unsafe_record(manifest)) is not None:
         raise CorruptData(f"{manifest} is corrupt at byte {offset}. {RECOVERY_ADVICE}")

@@ -25,14 +25,14 @@ URGENT_FLUSH_BYTES: Final = MIB
 URGENT_FLUSH_DELAY_MS: Final = 1_000
 """On a nearly full disk, the delay before flushing deletions of at least ``URGENT_FLUSH_BYTES``.
 
-Smaller deletions are flushed after ``ACTIVE_INTERVAL_MS``. Shorter delays would be wasteful: the disk can stay nearly full for
-hours while a client keeps deleting small amounts, and each flush leads to a compaction.
+Smaller deletions are flushed after ``ACTIVE_INTERVAL_MS``. Shorter delays would be wasteful: the disk can stay
+nearly full for hours while a client keeps deleting small amounts, and each flush leads to a compaction.
 """
 URGENT_BUDGET_BYTES: Final = 64 * MIB
-"""On a nearly full disk, the budget per ``IDLE_INTERVAL_MS`` for compacting files with less than ``MIN_DEAD_RATIO`` dead data.
+"""On a nearly full disk, the bytes per ``IDLE_INTERVAL_MS`` to compact in files below ``MIN_DEAD_RATIO``.
 
-The levels above add about the same amount. Without a budget, deleting one 20 kB stream per second caused 50 MB/s of
-compaction.
+Only the deepest level is counted; the levels above it add about the same amount. Without a budget, deleting one 20 kB
+stream per second caused 50 MB/s of compaction.
 """
 ACTIVE_INTERVAL_MS: Final = 5_000
 IDLE_INTERVAL_MS: Final = 30_000
@@ -101,8 +101,8 @@ def select_ranges(
     Args:
         pending: The pending ranges.
         files: All live SST files.
-        budget_bytes: The budget in bytes for also compacting files below the threshold, in order of decreasing dead fraction.
-            If it is nonzero, at least one range is selected.
+        budget_bytes: The budget in bytes for also compacting files below the threshold, in order of decreasing dead
+            fraction. If it is nonzero, at least one range is selected.
     """
     sst_index = _SstIndex(files)
     overlaps = [sst_index.find_overlapping(deleted_range) for deleted_range in pending]
@@ -131,9 +131,9 @@ def _dead_ratio(overlapping: Sequence[SstFile], dead_bytes: Mapping[SstFile, flo
 
 
 def limit_ranges(pending: Sequence[DeletedRange]) -> tuple[list[DeletedRange], list[MarkerUpdate]]:
-    """Coalesce ranges until at most ``MAX_PENDING_RANGES`` remain. Return them with the marker updates. This function is pure.
+    """Coalesce ranges until at most ``MAX_PENDING_RANGES`` remain, and return them with the marker updates.
 
-    Of each pair of neighbours, the larger range is kept and takes over the size of the other.
+    In each pair of neighbours, the larger range is kept and takes over the size of the other. This function is pure.
     """
     remaining, updates = list(pending), list[MarkerUpdate]()
     while len(remaining) > MAX_PENDING_RANGES:
@@ -185,7 +185,6 @@ class ReclaimQueue:
         self._eligible_bytes = _total_bytes(self._eligible)
         self._unflushed_bytes = 0
         self._next_check_ms = now_ms
-        """The time of the next check."""
         self._last_check_ms = now_ms - ACTIVE_INTERVAL_MS
         self._next_budget_ms = now_ms
         """The earliest time at which the ``URGENT_BUDGET_BYTES`` budget is available again."""
@@ -208,7 +207,7 @@ class ReclaimQueue:
     def on_write(
         self, deleted_ranges: Iterable[DeletedRange], applied_updates: Sequence[MarkerUpdate], now_ms: int
     ) -> None:
-        """Record a completed write that deleted the ranges ``deleted_ranges`` and applied the marker updates ``applied_updates``."""
+        """Record a completed write that deleted ``deleted_ranges`` and included ``applied_updates``."""
         for _ in applied_updates:
             self._marker_updates.popleft()
         with self._lock:
@@ -269,7 +268,7 @@ class ReclaimQueue:
         return list(selected)
 
     def on_compaction_end(self, ranges: Sequence[DeletedRange], *, succeeded: bool) -> None:
-        """Schedule the removal of the markers of ``ranges`` if ``succeeded`` is true, and otherwise requeue the ranges."""
+        """Schedule the removal of the markers of ``ranges``, or requeue the ranges if the compaction failed."""
         if succeeded:
             self._marker_updates.extend(MarkerUpdate(deleted_range, keep=False) for deleted_range in ranges)
             return

@@ -260,8 +260,8 @@ class RocksKv(RocksReader):
     def flush_due(self) -> bool:
         """Return whether the memtables have reached the flush threshold or hold deletions that should be reclaimed.
 
-        Return False while a flush would block in RocksDB and delay every sync, and while ``LevelBalancer`` paces flushes
-        because compaction cannot keep up with writes.
+        Return False while a flush would block in RocksDB and delay every sync, and while ``LevelBalancer`` paces
+        flushes because compaction cannot keep up with writes.
         """
         # On a nearly full disk, keep the memtables small so that the next open needs little space.
         threshold_bytes = self._flush_bytes // 8 if self._disk_guard.is_low else self._flush_bytes
@@ -295,18 +295,15 @@ class RocksKv(RocksReader):
                     family.flush(False)
             except BaseException as error:
                 raise self._record_fault("flush", error) from error
-            self._flushing_bytes, self._unflushed_bytes, self._flushed_ms = (
-                memtable_bytes,
-                0,
-                self._clock.monotonic_ms(),
-            )
+            self._flushing_bytes, self._unflushed_bytes = memtable_bytes, 0
+            self._flushed_ms = self._clock.monotonic_ms()
             self._reclaim_queue.on_flush()
 
     def create_checkpoint(self, destination: Path) -> None:
         """Create a checkpoint: a data directory at ``destination`` that contains all writes so far.
 
-        SST files are hard-linked, so ``destination`` must be on the same file system. Writes stall until the memtables are
-        flushed, so call ``flush`` shortly before to keep that stall short.
+        SST files are hard-linked, so ``destination`` must be on the same file system. Writes stall until the
+        memtables are flushed, so call ``flush`` shortly before to keep that stall short.
 
         Raises:
             OSError: The checkpoint cannot be created. The store is unaffected.

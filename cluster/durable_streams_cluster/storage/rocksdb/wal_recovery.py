@@ -26,7 +26,7 @@ from durable_streams_cluster.storage.data_dir import annotate_errors, write_file
 SEQ_WINDOW: Final = 64
 """Every batch adds the key of its own sequence number and deletes the key from this many batches earlier."""
 
-_MAGIC: Final = b"dturn\x00\x00\x01"
+_MAGIC: Final = b"dsync\x00\x00\x01"
 _RECORD: Final = struct.Struct(">8sQI")
 _SLOT_BYTES: Final = 4096
 """The slot size in bytes. Each record is in its own page, so a torn write can corrupt only one of them."""
@@ -48,7 +48,7 @@ _CONTINUATION_TYPES: Final = frozenset({3, 4})
 
 RECOVERY_ADVICE: Final = f"Nothing was changed. {io_errors.CORRUPTION_ADVICE}"
 
-FAMILY_SEQ_KEY: Final = b"\xff\xffturn"
+FAMILY_SEQ_KEY: Final = b"\xff\xffseq"
 """The key under which each column family stores the last batch sequence number. It sorts after all other keys."""
 
 INITIAL_SEQS: Final = range(1 - SEQ_WINDOW, 1)
@@ -84,7 +84,8 @@ def check_seq_keys(keys: Sequence[bytes], manifest: Path, wal_names: Sequence[st
     lost = next((seq for seq in range(last_seq - 1, -SEQ_WINDOW, -1) if seq not in present), last_seq)
     raise CorruptData(
         f"{manifest.parent} has a gap in its writes (batch {lost} is missing, but batch {last_seq} is present): "
-        f"a WAL file (found: {', '.join(wal_names) or 'none'}) or the end of {manifest.name} is missing. {RECOVERY_ADVICE}"
+        f"a WAL file (found: {', '.join(wal_names) or 'none'}) or the end of {manifest.name} is missing. "
+        f"{RECOVERY_ADVICE}"
     )
 
 

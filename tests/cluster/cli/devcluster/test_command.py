@@ -265,7 +265,7 @@ def test_member_with_corrupt_store_is_repaired_from_peers(tmp_path: Path, missin
     assert after is not None
     assert (after.cluster, after.node) == (before.cluster, before.node)
     assert after.instance_id != before.instance_id, "a node that lost its Raft state needs a new instance ID"
-    assert (data_dir / "damaged-1" / "db").is_dir()
+    assert (data_dir / "quarantine-1" / "db").is_dir()
     assert not (data_dir / "needs-repair").exists()
 
 

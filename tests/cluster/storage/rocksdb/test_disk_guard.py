@@ -265,8 +265,8 @@ def test_retries_compaction_that_ran_out_of_space(
         [COMPACTION_NO_SPACE, COMPACTION_NO_SPACE],
         [FLUSH_NO_SPACE],
         [COMPACTION_NO_SPACE.replace("No space left", "Quota")],
-        *([FLUSH_NO_SPACE, each] for each in (COMPACTION_NO_SPACE, DEFERRED_COMPACTION)),
-        *([each, FLUSH_NO_SPACE, each] for each in (COMPACTION_NO_SPACE, DEFERRED_COMPACTION)),
+        *([FLUSH_NO_SPACE, reason] for reason in (COMPACTION_NO_SPACE, DEFERRED_COMPACTION)),
+        *([reason, FLUSH_NO_SPACE, reason] for reason in (COMPACTION_NO_SPACE, DEFERRED_COMPACTION)),
     ],
 )
 def test_other_background_errors_are_fatal(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, reasons: list[str]) -> None:
