@@ -25,7 +25,7 @@ class Client:
         async with Client("n1:4438,n2:4438,n3:4438") as client:
             chat = client.stream("chat/1")
             await chat.create(content_type="application/json")
-            await chat.append({"say": "hi"})
+            await chat.append({"text": "hi"})
 
     A client belongs to the process that created it and to the first event loop that uses it. One client per process is
     enough: over gRPC it keeps one connection per node and batches concurrent writes.

@@ -7,7 +7,7 @@
     with Client("n1:4438,n2:4438,n3:4438") as client:
         chat = client.stream("chat/1")
         chat.create(content_type="application/json")
-        chat.append({"say": "hi"})
+        chat.append({"text": "hi"})
 
 Names and arguments are those of the asyncio API. Each client runs an event loop in a background thread, and several
 threads may share a client.
@@ -131,7 +131,9 @@ class LoopThread:
         thread.join()
         loop.close()
         for future in tuple(self._tracked):
-            future.set_exception(ClientClosedError("this client was closed; it may or may not have happened"))
+            future.set_exception(
+                ClientClosedError("this client was closed; the request may or may not have taken effect")
+            )
 
 
 async def _cancel_all_tasks() -> None:

@@ -31,7 +31,7 @@ HERE = Path(__file__).parent
 TARGETS = os.environ.get("DURABLE_STREAMS_TARGET", "127.0.0.1:4438")
 URLS = os.environ.get("DURABLE_STREAMS_URL", "http://127.0.0.1:4437").split(",")
 PAUSE_S = float(os.environ.get("AGENT_PAUSE", "4"))
-"""How long an agent stays on one task."""
+"""The time that an agent spends on one task."""
 
 TASKS = [
     {"id": "1", "title": "Write the release notes"},

@@ -10,8 +10,8 @@ from tests.support.server_process import LOOPBACK, Server, running_server
 @pytest.fixture(scope="module")
 def server() -> Iterator[Server]:
     """Run an in-memory node. A module that needs other settings overrides this fixture."""
-    with running_server("--in-memory") as one:
-        yield one
+    with running_server("--in-memory") as node:
+        yield node
 
 
 @pytest.fixture(params=["grpc", "http"])

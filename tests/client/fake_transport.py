@@ -56,7 +56,7 @@ class FakeTransport:
         return [request.producer.seq for request, _ in self.appends if request.producer is not None]
 
     def respond(self, index: int, outcome: AppendResult | Exception | str) -> None:
-        """Complete the append at index ``index``. A string stands for a success with that next offset."""
+        """Complete the append at ``index``. A string stands for a success with that next offset."""
         future = self.appends[index][1]
         if isinstance(outcome, Exception):
             future.set_exception(outcome)

@@ -196,7 +196,8 @@ async def _run_concurrent_responses(directory: Path) -> None:
         bodies = await asyncio.gather(*(read_until_closed(client, n2, location) for location in locations))
         assert set(bodies) == {expected_body(20)}
         print(
-            f"\n{CONCURRENT_RESPONSES} concurrent responses: memory grew by {growth_mib:.0f}, then {n1.resident_mb() - before:.0f} MiB"
+            f"\n{CONCURRENT_RESPONSES} concurrent responses: memory grew by {growth_mib:.0f}, "
+            f"then {n1.resident_mb() - before:.0f} MiB"
         )
         assert n1.resident_mb() - before < MAX_GROWTH_MIB
 

@@ -147,7 +147,8 @@ def run_all_seeds(
             server.process.stderr.count("compacted document") for server in servers.values() if server.process
         )
         print(
-            f"{runtime}, seed {seed}: {words} words from 12 clients; killed: {' '.join(killed)}; compactions: {compactions}"
+            f"{runtime}, seed {seed}: {words} words from 12 clients; killed: {' '.join(killed)}; "
+            f"compactions: {compactions}"
         )
 
 

@@ -15,7 +15,7 @@ def encode_varint(value: int) -> bytes:
 
 
 def decode_varint(data: bytes, position: int) -> tuple[int, int]:
-    """Decode the varint at position ``position``. Return its value and end position, or raise ValueError."""
+    """Decode the varint at ``position``. Return its value and end position, or raise ValueError."""
     value = shift = 0
     for end, byte in enumerate(data[position : position + MAX_VARINT_BYTES], position + 1):
         value |= (byte & 0x7F) << shift

@@ -232,10 +232,8 @@ class Admin:
 
     async def _request_checkpoint(self, target: str, channel: grpc.aio.Channel) -> "Checkpoint":
         """Request a checkpoint and wait for its manifest. Raises OSError if none arrives."""
-        call, timeout_s = (
-            AdminStub(channel).Checkpoint(metadata=self._metadata()),
-            max(self._timeout_s, CHECKPOINT_TIMEOUT_S),
-        )
+        call = AdminStub(channel).Checkpoint(metadata=self._metadata())
+        timeout_s = max(self._timeout_s, CHECKPOINT_TIMEOUT_S)
         try:
             async with asyncio.timeout(timeout_s):
                 first = await call.read()
@@ -315,7 +313,7 @@ class Admin:
         """Wait until the cluster has a confirmed leader.
 
         Returns:
-            The cluster status, with ``wait_for_leader`` and ``leader_confirmed`` set.
+            The cluster status, with ``leader`` and ``leader_confirmed`` set.
 
         Raises:
             AdminError: No target responded, or no leader was elected within the timeout.

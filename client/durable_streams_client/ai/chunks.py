@@ -44,9 +44,8 @@ class _SseParser:
 
     def feed(self, text: str | bytes) -> Iterator[Chunk]:
         """Consume more input and yield the events that it completes."""
-        *lines, self._partial_line = (self._partial_line + (text.encode() if isinstance(text, str) else text)).split(
-            b"\n"
-        )
+        received = text.encode() if isinstance(text, str) else text
+        *lines, self._partial_line = (self._partial_line + received).split(b"\n")
         for line in lines:
             if line.startswith(b"data:"):
                 self._data.append(line[5:].removeprefix(b" ").removesuffix(b"\r"))

@@ -141,7 +141,7 @@ class DurableTransport(_Transport):
 
         Args:
             proxy_url: The URL of the proxy, ``http://HOST:PORT/v1/proxy``.
-            secret: One of the values of the server's ``proxy_url.secret`` setting.
+            secret: One of the values of the server's ``proxy.secret`` setting.
             store: The storage for the response URLs of named requests. Defaults to an in-memory store.
             transport: The transport for connections to the proxy, from the same library as the client that uses this
                 transport. Defaults to that library's standard transport.
@@ -228,10 +228,8 @@ class DurableTransport(_Transport):
         """
         head = await self._client.get(http.URL(url).copy_merge_params({"offset": "now"}))
         if head.status_code == 200:
-            is_usable = "stream-closed" not in head.headers or head.headers.get("upstream-outcome") in (
-                None,
-                "complete",
-            )
+            outcome = head.headers.get("upstream-outcome")
+            is_usable = "stream-closed" not in head.headers or outcome in (None, "complete")
             return head.headers["upstream-content-type"] if is_usable else None
         if head.status_code in GONE_STATUSES:
             return None

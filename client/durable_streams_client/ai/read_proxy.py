@@ -150,8 +150,8 @@ async def _forward_events(response: httpx.Response) -> AsyncIterator[bytes]:
     last offset that it received, and reads the data that was held back.
     """
     buffer = bytearray()
-    # ``begin`` is the start of the incomplete event. Its terminator does not start before ``looked``, which avoids
-    # rescanning an event that arrives in many chunks.
+    # ``event_start`` is the start of the incomplete event. Its terminator does not start before ``scanned``, which
+    # avoids rescanning an event that arrives in many chunks.
     event_start = scanned = 0
     try:
         async for chunk in response.aiter_raw():

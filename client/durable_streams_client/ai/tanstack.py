@@ -53,10 +53,10 @@ class ChatSessions(ResponseWriter):
             client: The client for the cluster.
             prefix: The path prefix. A chat's stream is ``PREFIX/CHAT_ID``.
             ttl_s: The time after its last read or append at which a chat expires, in seconds. None means never.
-            drain_timeout_s: How long exiting the context waits for responses in flight, in seconds. Responses that are still
-                running are then stopped and marked as finished.
-            format_error: A function that converts an exception to the error text for readers. The default returns a generic
-                message, because exceptions can contain secrets.
+            drain_timeout_s: How long exiting the context waits for responses in flight, in seconds. Responses that are
+                still running are then stopped and marked as finished.
+            format_error: A function that converts an exception to the error text for readers. The default returns a
+                generic message, because exceptions can contain secrets.
         """
         super().__init__(drain_timeout_s, format_error)
         self._client = client
@@ -108,8 +108,8 @@ class ChatSessions(ResponseWriter):
         stream = await self.open(chat_id)
         now_ms = round(datetime.now(UTC).timestamp() * 1000)
         # To regenerate a response, the browser resends the message. Storing it again would duplicate its text.
-        unseen = await _filter_new_messages(stream, list(new_messages))
-        echo_chunks = [chunk for message in unseen for chunk in message_echo_chunks(message, now_ms)]
+        unstored_messages = await _filter_new_messages(stream, list(new_messages))
+        echo_chunks = [chunk for message in unstored_messages for chunk in message_echo_chunks(message, now_ms)]
         start_offset = await _append_chunks(stream, echo_chunks) if echo_chunks else (await stream.head()).offset
         write_task = self._start_writing(stream, start_offset, source, _AgUiProtocol(), close_stream=False)
         if mode == "immediate":

@@ -65,10 +65,10 @@ class UIMessageStreams(ResponseWriter):
                 point of a ``ReadProxy``, such as ``/streams``.
             prefix: The path prefix. A chat's streams are under ``PREFIX/CHAT_ID/``.
             ttl_s: The time after its last read or append at which a response expires, in seconds.
-            drain_timeout_s: How long exiting the context waits for responses in flight, in seconds. Responses that are still
-                running then end with an ``abort`` chunk.
-            format_error: A function that converts an exception to the error text for readers. The default returns a generic
-                message, because exceptions can contain secrets.
+            drain_timeout_s: How long exiting the context waits for responses in flight, in seconds. Responses that are
+                still running then end with an ``abort`` chunk.
+            format_error: A function that converts an exception to the error text for readers. The default returns a
+                generic message, because exceptions can contain secrets.
         """
         super().__init__(drain_timeout_s, format_error)
         self._client = client

@@ -56,8 +56,8 @@ class ResponseWriter:
         """Configure shutdown and error reporting.
 
         Args:
-            drain_timeout_s: How long exiting the context waits for responses in flight, in seconds. Responses that are still
-                running are then stopped, and their streams record that.
+            drain_timeout_s: How long exiting the context waits for responses in flight, in seconds. Responses that are
+                still running are then stopped, and their streams record that.
             format_error: A function that converts an exception to the error text for readers.
         """
         self._drain_timeout_s = drain_timeout_s
@@ -87,9 +87,9 @@ class ResponseWriter:
     ) -> "asyncio.Task[Offset]":
         """Start a task that appends a response to a stream.
 
-        The task stops early if another client closes the stream or appends ``STOP_EVENT`` after ``start_offset``. If ``close_stream`` is
-        true, the stream holds only this response, and the task closes it. The task's result is the offset just after
-        the response, or an empty string if that is unknown.
+        The task stops early if another client closes the stream or appends ``STOP_EVENT`` after ``start_offset``. If
+        ``close_stream`` is true, the stream holds only this response, and the task closes it. The task's result is the
+        offset just after the response, or an empty string if that is unknown.
         """
         coroutine = self._write(stream, start_offset, source, protocol, close_stream=close_stream)
         task = asyncio.create_task(coroutine, name=f"response {stream.path}")
@@ -162,10 +162,8 @@ class ResponseWriter:
                     extra={"fields": {"stream": stream.path}},
                 )
                 await asyncio.sleep(RETRY_DELAY_S)
-                final_chunks, producer = (
-                    final_chunks or protocol.error_chunks(self._format_error(error)),
-                    stream.producer(),
-                )
+                final_chunks = final_chunks or protocol.error_chunks(self._format_error(error))
+                producer = stream.producer()
 
     async def _iter_source(self, source: AsyncIterable[Any], protocol: FrontendProtocol) -> AsyncIterator[Chunk]:
         """Yield the chunks of ``source``, followed by the protocol's error chunks if it raises."""

@@ -290,8 +290,8 @@ class StreamDB:
 
         Args:
             query: A function that computes a result from the rows. It runs again after every change.
-            callback: A function that receives the result. It must not block. A ``Rows`` or ``Index`` result is passed as a
-                ``dict`` snapshot.
+            callback: A function that receives the result. It must not block. A ``Rows`` or ``Index`` result is passed
+                as a ``dict`` snapshot.
 
         Returns:
             A handle that stops the calls when it is closed or its ``with`` block ends.
@@ -338,9 +338,8 @@ class StreamDB:
             await self.stream.append(events)
         except OutcomeUnknownError as unknown:
             try:
-                await self.wait_for_txid(
-                    txid, timeout_s=timeout_s
-                )  # Reading the transaction back proves that it was committed.
+                # Reading the transaction back proves that it was committed.
+                await self.wait_for_txid(txid, timeout_s=timeout_s)
             except TxidNotObservedError:
                 raise unknown from None
 
@@ -385,10 +384,8 @@ class StreamDB:
 
     def _check_live(self) -> None:
         if not self.is_live:
-            description = (
-                f"the StreamDB is not reading {self.stream.path!r}; nothing was written. Enter its context first"
-            )
-            raise ClientClosedError(description) from self.failure
+            message = f"the StreamDB is not reading {self.stream.path!r}; nothing was written. Enter its context first"
+            raise ClientClosedError(message) from self.failure
 
     # ----------------------------------------------------------------------------------------------------- checkpoints
 
@@ -402,7 +399,7 @@ class StreamDB:
             type_: {key: self._collections[type_].dump_row(row) for key, row in collection_rows.committed.items()}
             for type_, collection_rows in self._rows.items()
         }
-        state = {"offset": self.offset, "stream": self._stream_id, "rows": rows, "seen": list(self._observed_txids)}
+        state = {"offset": self.offset, "stream": self._stream_id, "rows": rows, "txids": list(self._observed_txids)}
         return json.dumps(state, separators=(",", ":")).encode()
 
     def _import(self, checkpoint: bytes) -> None:
@@ -412,7 +409,7 @@ class StreamDB:
                 parse_row = self._collections[type_].parse_row
                 self._rows[type_].apply_committed({key: parse_row(value) for key, value in rows.items()})
             self.offset, self._stream_id = state["offset"], state["stream"]
-            self._observed_txids.update(dict.fromkeys(state["seen"]))
+            self._observed_txids.update(dict.fromkeys(state["txids"]))
         except (KeyError, TypeError, AttributeError, ValueError) as error:
             raise ValueError(f"invalid checkpoint for this schema: {error!r}") from None
 

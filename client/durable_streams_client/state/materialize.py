@@ -64,7 +64,8 @@ class ChangeBatch:
     def apply_page(self, page: bytes) -> None:
         """Apply the events of a JSON array.
 
-        This is equivalent to ``apply_events`` on the decoded events, but several times faster if all of them are valid changes.
+        This is equivalent to ``apply_events`` on the decoded events, but several times faster if all of them are valid
+        changes.
 
         Raises:
             ValueError: The page is not a JSON array.

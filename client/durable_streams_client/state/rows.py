@@ -28,7 +28,7 @@ class _Missing:
 MISSING: Any = _Missing()
 Listener = Callable[[Sequence[RowChange[T]]], None]
 CallbackRunner = Callable[[Callable[[], object]], None]
-"""A function that runs a user callback and contains its exceptions."""
+"""A function that runs a user callback and catches its exceptions."""
 
 
 class Rows(Mapping[str, T]):

@@ -154,8 +154,8 @@ class StreamDB:
 
         Args:
             query: A function that computes a result from the rows. It runs again after every change.
-            callback: A function that receives the result. It must not block. A ``Rows`` or ``Index`` result is passed as a
-                ``dict`` snapshot.
+            callback: A function that receives the result. It must not block. A ``Rows`` or ``Index`` result is passed
+                as a ``dict`` snapshot.
 
         Returns:
             A handle that stops the calls when it is closed or its ``with`` block ends.

@@ -119,9 +119,8 @@ class FileOffsetStore:
         return offsets
 
     def _write(self, name: str, offset: Offset) -> None:
-        with _lock_file(
-            self._path
-        ):  # Lock in the worker thread, which keeps running if the awaiting task is cancelled.
+        # Lock in the worker thread, which keeps running if the awaiting task is cancelled.
+        with _lock_file(self._path):
             temporary = self._path.with_name(self._path.name + ".new")
             temporary.write_text(json.dumps({**self._read(), name: offset}, indent=1), encoding="utf-8")
             temporary.replace(self._path)
@@ -286,7 +285,7 @@ class Consumer:
             for message in page.json():
                 yield message
 
-    # ------------------------------------------------------------------------------------------------------------ ends
+    # ----------------------------------------------------------------------------------------- committing and closing
 
     async def commit(self) -> None:
         """Save the current offset in the offset store.

@@ -446,4 +446,4 @@ def _as_stream_error(error: BaseException) -> DurableStreamError:
     """Return an SDK error unchanged, and convert any other exception to ``OutcomeUnknownError``."""
     if isinstance(error, DurableStreamError):
         return error
-    return OutcomeUnknownError(f"{type(error).__name__}: {error}; it may or may not have happened")
+    return OutcomeUnknownError(f"{type(error).__name__}: {error}; the request may or may not have taken effect")

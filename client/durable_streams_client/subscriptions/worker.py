@@ -84,8 +84,8 @@ class ActiveLease:
         with contextlib.suppress(StreamNotFoundError):
             try:
                 page = await stream.read(offset, max_bytes=self._max_bytes)
-            except RetentionGoneError as gone:
-                page = await stream.read(gone.offset, max_bytes=self._max_bytes) if gone.offset else None
+            except RetentionGoneError as error:
+                page = await stream.read(error.offset, max_bytes=self._max_bytes) if error.offset else None
         if page is not None and page.bodies:
             return page
         self.remaining.pop(path, None)
@@ -100,11 +100,11 @@ class ActiveLease:
 
     async def ack(self, *, done: bool = False, timeout_s: float | None = None) -> bool:
         """Acknowledge progress. With ``done``, end the lease and return whether work is still pending."""
-        sent = dict(self._unacked)
+        sent_offsets = dict(self._unacked)
         sent_s = self._ack_sent_s = _now()
-        has_pending = await self.claim.ack(sent, done=done, timeout_s=timeout_s)
+        has_pending = await self.claim.ack(sent_offsets, done=done, timeout_s=timeout_s)
         self._renewed_s = max(self._renewed_s, sent_s)
-        self._unacked = {path: offset for path, offset in self._unacked.items() if sent.get(path) != offset}
+        self._unacked = {path: offset for path, offset in self._unacked.items() if sent_offsets.get(path) != offset}
         if done:
             for stream in self.claim.streams:
                 self._progress.pop(stream.path, None)

@@ -9,7 +9,7 @@ from typing import Any
 
 from pycrdt import Awareness
 
-from durable_streams_client._internal import lib0 as frames
+from durable_streams_client._internal import lib0
 from durable_streams_client.errors import DurableStreamError
 from durable_streams_client.transport.http.codec import RequestHeaders
 from durable_streams_client.transport.http.transport import HttpTransport
@@ -106,7 +106,7 @@ class AwarenessSync:
                 log.exception("failed to send awareness update", extra={"fields": {"document": self._name}})
 
     async def _send_local_state(self) -> None:
-        payload = frames.frame(self._awareness.encode_awareness_update([self._awareness.client_id]))
+        payload = lib0.frame(self._awareness.encode_awareness_update([self._awareness.client_id]))
         await self._transport.begin_append(
             AppendRequest(self._name, payload, "application/octet-stream"), SEND_TIMEOUT_S
         )
@@ -116,7 +116,7 @@ class AwarenessSync:
             try:
                 async for page in self._transport.follow(self._name, START, 0):
                     with suppress(ValueError):  # Any client can send malformed data. Peers resend their states soon.
-                        for update in frames.split(page.data):
+                        for update in lib0.split(page.data):
                             self._apply_safely(partial(self._awareness.apply_awareness_update, update, "remote"))
             except DurableStreamError as error:
                 log.info(

@@ -10,7 +10,7 @@ from typing import Any, Self, TypeVar
 
 from pycrdt import Doc, TransactionEvent
 
-from durable_streams_client._internal import lib0 as frames
+from durable_streams_client._internal import lib0
 from durable_streams_client.client import Client
 from durable_streams_client.errors import DurableStreamError
 from durable_streams_client.streams.stream import Stream
@@ -76,7 +76,7 @@ class YjsDocument:
         doc: Doc[Any] = Doc()
         applier = UpdateApplier(doc)
         async for page in read_all_pages(self._stream, RETRY_TIMEOUT_S):
-            applier.apply(frames.split(page.data))
+            applier.apply(lib0.split(page.data))
         return doc
 
     @asynccontextmanager
@@ -163,7 +163,7 @@ def split_batches(updates: Sequence[bytes]) -> Iterator[Sequence[bytes]]:
 
 async def append_updates(stream: Stream, updates: Sequence[bytes], retry_timeout_s: float = inf) -> None:
     """Append updates, retrying even after ambiguous failures, because Yjs updates are idempotent."""
-    await call_with_retries(partial(stream.append, frames.frame(merge_all(updates))), retry_timeout_s)
+    await call_with_retries(partial(stream.append, lib0.frame(merge_all(updates))), retry_timeout_s)
 
 
 async def call_with_retries(operation: Callable[[], Awaitable[T]], retry_timeout_s: float) -> T:

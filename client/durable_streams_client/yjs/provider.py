@@ -10,7 +10,7 @@ from typing import Any, Self
 
 from pycrdt import Awareness, Doc, TransactionEvent
 
-from durable_streams_client._internal import lib0 as frames
+from durable_streams_client._internal import lib0
 from durable_streams_client.client import Client
 from durable_streams_client.errors import ClientClosedError, DurableStreamError, UnavailableError
 from durable_streams_client.transport.http.codec import RequestHeaders
@@ -34,7 +34,7 @@ LINGER_S = 0.005
 EMPTY_STATE_VECTOR = b"\0"
 """The state vector of an empty document."""
 CLOSE_TIMEOUT_S = 5.0
-"""How long closing waits for unsent updates."""
+"""The maximum time that closing waits for unsent updates."""
 
 log = logging.getLogger(__name__)
 
@@ -213,7 +213,7 @@ class YjsProvider:
         server_applier = UpdateApplier(server_doc)
         async for page in read_all_pages(self._stream):
             self._apply_remote(page.data, page.next_offset)
-            server_applier.apply(frames.split(page.data))
+            server_applier.apply(lib0.split(page.data))
         if (diff := diff_update(self._doc, server_doc)) is not None:
             self._enqueue(diff)
         self._is_loaded = True
@@ -235,7 +235,7 @@ class YjsProvider:
     def _apply_remote(self, data: bytes, next_offset: Offset) -> None:
         self._is_applying_remote = True
         try:
-            self._applier.apply(frames.split(data))
+            self._applier.apply(lib0.split(data))
         except ExceptionGroup:  # pycrdt reports observer exceptions this way, after it has applied the updates.
             log.exception("document observer failed", extra={"fields": {"document": self._stream.path}})
         finally:

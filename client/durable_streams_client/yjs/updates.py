@@ -74,7 +74,7 @@ def _decode_state_vector(state: bytes) -> dict[int, int]:
 
 
 def _has_pending_changes(diff: bytes, state: bytes) -> bool:
-    """Return whether the diff ``diff`` has changes that a document with state vector ``state`` could not apply.
+    """Return whether ``diff`` has changes that a document with state vector ``state`` could not apply.
 
     The first varint is the number of clients with insertions in the diff. If it is zero, only the delete set follows,
     as a list of ranges per client. A range is pending if it extends past the client's clock, because the deleted

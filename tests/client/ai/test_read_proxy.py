@@ -136,8 +136,8 @@ def test_concurrent_requests_fail_over_once() -> None:
         proxy = ReadProxy(["http://dead", "http://healthy"], lambda *_: True)
         proxy._client = httpx.AsyncClient(transport=OneDeadNode())
         async with browser_for(make_app(proxy)) as browser:
-            response = await asyncio.gather(*(browser.get("/streams/x") for _ in range(4)))
-        assert [result.status_code for result in response] == [200] * 4
+            responses = await asyncio.gather(*(browser.get("/streams/x") for _ in range(4)))
+        assert [response.status_code for response in responses] == [200] * 4
         assert proxy._urls[0] == "http://healthy"
 
     asyncio.run(main())

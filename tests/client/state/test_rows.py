@@ -111,7 +111,7 @@ def test_unreferenced_index_is_dropped() -> None:
     assert len(rows._indexes) == 0
 
 
-def test_contains_callback_exceptions() -> None:
+def test_isolates_callback_exceptions() -> None:
     errors: list[Exception] = []
 
     def catch_errors(function: Callable[[], object]) -> None:

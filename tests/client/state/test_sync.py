@@ -32,9 +32,8 @@ def test_blocking_stream_db() -> None:
         with StreamDB(stream, Room) as db:
 
             def on_changes(changes: Sequence[RowChange[User]]) -> None:
-                notifications.put(
-                    ([change.key for change in changes], len(db[Room.users]))
-                )  # A callback may read the rows.
+                row_count = len(db[Room.users])  # A callback may read the rows.
+                notifications.put(([change.key for change in changes], row_count))
 
             with db[Room.users].subscribe(on_changes), db.watch_query(lambda: 1, lambda _: None):
                 txid = db.write(Room.users.insert(User("ann")), Room.users.insert(User("bob", "blue")))

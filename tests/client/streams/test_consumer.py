@@ -118,20 +118,20 @@ def test_close_stops_iteration_in_another_task() -> None:
     async def main() -> None:
         fake = FakeTransport()
         fake.pages = [[make_page(b"1", "-1", "1"), 3600.0], [make_page(b"2", "1", "2")]]
-        seen = list[bytes]()
+        received = list[bytes]()
 
         async def consume(pages: Consumer) -> None:
             async for item in pages:
-                seen.append(item.data)
+                received.append(item.data)
 
         async with make_consumer(fake) as pages:
             task = asyncio.create_task(consume(pages))
             await asyncio.sleep(1)
         await task
-        assert seen == [b"1"]
+        assert received == [b"1"]
         task = asyncio.create_task(consume(pages))
         await asyncio.sleep(1)
-        assert seen == [b"1", b"2"], "iterating again must reconnect"
+        assert received == [b"1", b"2"], "iterating again must reconnect"
         task.cancel()
         await pages.aclose()
         with pytest.raises(asyncio.CancelledError):
@@ -173,10 +173,10 @@ def test_cancellation_loses_no_page(iterations: int) -> None:
             await asyncio.sleep(0)
         task.cancel()
         (result,) = await asyncio.gather(task, return_exceptions=True)
-        seen = [result.data] if isinstance(result, Page) else []
-        while len(seen) < 2:
-            seen.append((await anext(pages)).data)
-        assert seen == [b"1", b"2"]
+        received = [result.data] if isinstance(result, Page) else []
+        while len(received) < 2:
+            received.append((await anext(pages)).data)
+        assert received == [b"1", b"2"]
 
     simulate(main)
 

@@ -212,14 +212,14 @@ def test_duplicate_from_another_run_is_not_acknowledged() -> None:
 
 
 @pytest.mark.parametrize(
-    ("answer", "epoch"), [(AppendResult("9", duplicate=True), 1), (e.ProducerFencedError("", epoch=4), 5)]
+    ("outcome", "epoch"), [(AppendResult("9", duplicate=True), 1), (e.ProducerFencedError("", epoch=4), 5)]
 )
-def test_auto_claim_finds_unused_epoch(answer: AppendResult | Exception, epoch: int) -> None:
+def test_auto_claim_finds_unused_epoch(outcome: AppendResult | Exception, epoch: int) -> None:
     async def main() -> None:
         fake = FakeTransport()
         producer = make_producer(fake, auto_claim=True)
         await append_all(producer, "a", "b")
-        fake.respond(0, answer)
+        fake.respond(0, outcome)
         await settle()
         fake.respond(1, "1")
         await settle()
@@ -239,17 +239,17 @@ RESENT = e.ProducerFencedError("epoch 4 was seen", epoch=4)
 RESENT.resent = True
 
 
-@pytest.mark.parametrize("answer", [AppendResult("9", duplicate=True, resent=True), RESENT])
+@pytest.mark.parametrize("outcome", [AppendResult("9", duplicate=True, resent=True), RESENT])
 @pytest.mark.parametrize("auto_claim", [False, True])
-def test_resent_first_batch_is_ambiguous(answer: Any, *, auto_claim: bool) -> None:
+def test_resent_first_batch_is_ambiguous(outcome: Any, *, auto_claim: bool) -> None:
     """Either the batch was committed and its response lost, or it never arrived and another run used the epoch."""
 
     async def main() -> None:
         fake = FakeTransport()
         producer = make_producer(fake, auto_claim=auto_claim)
         await append_all(producer, "a")
-        fake.respond(0, answer)
-        error_type = e.ProducerFencedError if answer is RESENT and not auto_claim else e.OutcomeUnknownError
+        fake.respond(0, outcome)
+        error_type = e.ProducerFencedError if outcome is RESENT and not auto_claim else e.OutcomeUnknownError
         with pytest.raises(error_type):
             await producer.flush()
         assert len(fake.appends) == 1
@@ -305,10 +305,10 @@ def test_closing_client_fails_producer() -> None:
 
 
 def test_leaves_no_unretrieved_exceptions() -> None:
-    seen: list[str] = []
+    loop_errors: list[str] = []
 
     async def main() -> None:
-        asyncio.get_running_loop().set_exception_handler(lambda _, context: seen.append(context["message"]))
+        asyncio.get_running_loop().set_exception_handler(lambda _, context: loop_errors.append(context["message"]))
         fake = FakeTransport()
         producer = make_producer(fake)
         await commit_first_batch(fake, producer)
@@ -321,7 +321,7 @@ def test_leaves_no_unretrieved_exceptions() -> None:
         await settle()
 
     simulate(main)
-    assert seen == []
+    assert loop_errors == []
 
 
 def test_exit_flushes_and_rejects_further_records() -> None:

@@ -55,10 +55,10 @@ async def collect_work(client: Client, name: str, count: int) -> list[WorkItem]:
 def test_create_read_link_and_delete(target: str) -> None:
     async def script(client: Client, name: str) -> None:
         subscription = client.subscription(name)
-        options: Any = {"pattern": f"{name}/*", "streams": [f"{name}-b"], "lease_s": 5, "description": "for people"}
+        options: Any = {"pattern": f"{name}/*", "streams": [f"{name}-b"], "lease_s": 5, "description": "free text"}
         info = await subscription.create(**options)
         assert (info.id, info.type, info.status, info.lease_s) == (name, "pull-wake", "active", 5)
-        assert (info.pattern, info.wake_stream, info.description) == (f"{name}/*", f"wakes/{name}", "for people")
+        assert (info.pattern, info.wake_stream, info.description) == (f"{name}/*", f"wakes/{name}", "free text")
         assert await subscription.create(**options) == info
         with pytest.raises(e.SubscriptionExistsError):
             await subscription.create("other")

@@ -17,16 +17,16 @@ paths = []
 nodes = []
 
 @pytest.mark.parametrize("name", ["a/b", "\\u00e9 ?"])
-def test_it(name, durable_streams_node, durable_streams_prefix):
+def test_create(name, durable_streams_node, durable_streams_prefix):
     with Client(durable_streams_node.target) as client:
         client.stream(f"{durable_streams_prefix}/chat").create(content_type="text/plain", body=name)
     nodes.append(durable_streams_node)
     paths.append(durable_streams_prefix)
 
-def test_the_others(durable_streams_node):
+def test_list(durable_streams_node):
     assert nodes == [durable_streams_node] * 2
     with Client(durable_streams_node.url) as client:
-        listed = [stream.path for stream in client.list(prefix="test_it-")]
+        listed = [stream.path for stream in client.list(prefix="test_create-")]
     assert sorted(listed) == sorted(f"{path}/chat" for path in paths)
     assert len(listed) == 2
 """

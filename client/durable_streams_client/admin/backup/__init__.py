@@ -5,6 +5,6 @@ A repository contains:
 - ``backups/<ID>.json``: the manifest of one backup. It is written last, after all of the backup's files.
 - ``files/<SHA-256>``: file contents, stored once and shared between backups.
 - ``running/<TIME>-backups-*``: the marker of a running backup. Pruning deletes no files while it exists.
-- ``running/<TIME>-tidy-*``: the marker of a running prune. New backups wait while it exists.
+- ``running/<TIME>-prune-*``: the marker of a running prune. New backups wait while it exists.
 - ``running/<TIME>-restore-*``: the marker of a running restore. Pruning deletes nothing while it exists.
 """

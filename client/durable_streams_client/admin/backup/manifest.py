@@ -17,8 +17,8 @@ class StoredFile:
     size: int
     sha256: str
     """The hexadecimal digest of the content, which is also its name in the repository."""
-    mark: str
-    """The ``content_id`` of ``CheckpointFile`` in admin.proto. Like an ETag; empty if the content can change."""
+    content_id: str
+    """An identifier of the content, like an ETag, or empty if it can change. See ``CheckpointFile`` in admin.proto."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -32,7 +32,7 @@ class Manifest:
     cluster: str
     node: str
     """The node that was backed up."""
-    incarnation: str
+    instance_id: str
     """The instance ID of the node's data directory. A string, because JavaScript and jq would lose digits."""
     term: int
     index: int
@@ -88,9 +88,9 @@ def index_immutable_files(backups: Iterable[Manifest], instance_id: str) -> Mapp
     The keys are ``(path, size, content ID)``.
     """
     return {
-        (file.path, file.size, file.mark): file.sha256
+        (file.path, file.size, file.content_id): file.sha256
         for backup in backups
-        if backup.incarnation == instance_id
+        if backup.instance_id == instance_id
         for file in backup.files
-        if file.mark
+        if file.content_id
     }

@@ -18,7 +18,7 @@ from durable_streams_client.admin.backup.repository import CHUNK_BYTES, ObjectRe
 from durable_streams_client.errors import RepositoryError
 from durable_streams_proto.v1.admin_pb2 import CheckpointFile, CheckpointManifest
 
-BACKUPS, FILES, RUNNING, PRUNE, RESTORE = "backups", "files", "running", "tidy", "restore"
+BACKUPS, FILES, RUNNING, PRUNE, RESTORE = "backups", "files", "running", "prune", "restore"
 SPOOL_BYTES = 32 * 1024 * 1024
 """The amount of an incoming file that is buffered in memory. A larger file is spooled to a temporary file."""
 MARKER_TTL = timedelta(days=1)
@@ -206,7 +206,7 @@ async def create_backup(
         taken_at=f"{started_at:%Y-%m-%dT%H:%M:%SZ}",
         cluster=source.cluster,
         node=source.node,
-        incarnation=str(source.instance_id),
+        instance_id=str(source.instance_id),
         term=source.term,
         index=source.index,
         version=source.version,
@@ -308,9 +308,8 @@ def prune(repository: Repository, keep: int, now: datetime, cluster: str) -> lis
         markers = repository.list_names(RUNNING)
         if _has_live_marker(markers, RESTORE, now, MARKER_TTL):
             return []  # The restore may be reading one of the old backups.
-        expired = sort_by_age(backup for backup in list_backups(repository).backups if backup.cluster == cluster)[
-            :-keep
-        ]
+        cluster_backups = [backup for backup in list_backups(repository).backups if backup.cluster == cluster]
+        expired = sort_by_age(cluster_backups)[:-keep]
         for backup in expired:
             repository.delete(f"{BACKUPS}/{backup.id}.json")
         can_delete_files = not _has_live_marker(markers, BACKUPS, now, MARKER_TTL)

@@ -17,7 +17,8 @@ MAX_READ_RETRIES = 3
 class Repository(Protocol):
     """The storage interface for backups.
 
-    Object names are paths relative to the repository's root. Every method blocks and may raise :class:`RepositoryError`.
+    Object names are paths relative to the repository's root. Every method blocks and may raise
+    :class:`RepositoryError`.
     """
 
     def list_names(self, folder: str) -> list[str]:

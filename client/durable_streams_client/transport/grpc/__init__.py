@@ -2,7 +2,7 @@
 
 - ``transport``: channels, reads and retries.
 - ``writer``: pipelined writes on one ``Write`` stream.
-- ``subscriptions``: the ``SubscriptionService`` service.
+- ``subscriptions``: the ``Subscriptions`` service.
 - ``routing``: node discovery and node selection.
 - ``codec``: protobuf conversion and error mapping.
 """

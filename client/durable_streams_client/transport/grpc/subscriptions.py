@@ -1,4 +1,4 @@
-"""Subscription operations over the ``SubscriptionService`` gRPC service."""
+"""Subscription operations over the ``Subscriptions`` gRPC service."""
 
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from typing import Any

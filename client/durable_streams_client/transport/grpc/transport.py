@@ -168,7 +168,7 @@ class GrpcTransport:
 
         # Write from our own task: gRPC would keep reading an iterator after the call has ended.
         sender = asyncio.create_task(send_all())
-        # The read loop reports the failure.
+        # Mark a send failure as retrieved. The read loop reports it.
         sender.add_done_callback(lambda done: done.cancelled() or done.exception())
         try:
             async for batch in call:

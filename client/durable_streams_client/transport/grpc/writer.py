@@ -191,7 +191,9 @@ class Writer:
 
     def _abort(self, operation: _Operation, reason: str, error_type: type[DurableStreamError]) -> None:
         if operation.in_flight or operation.maybe_applied:
-            self._complete(operation, errors.OutcomeUnknownError(f"{reason}; it may or may not have happened"))
+            self._complete(
+                operation, errors.OutcomeUnknownError(f"{reason}; the request may or may not have taken effect")
+            )
         else:
             self._complete(operation, error_type(f"{reason}; nothing was stored"))
 
@@ -265,7 +267,7 @@ class Writer:
         self._wakeup.set()
 
     def _fail_all(self, failure: DurableStreamError) -> None:
-        """Fail all pending operations after an authentication or authorization error, which would affect each."""
+        """Fail all pending operations after an authentication or authorization error, which applies to all of them."""
         for operation in list(self._pending.values()):
             if operation.in_flight or operation.maybe_applied:
                 self._abort(operation, str(failure), type(failure))

@@ -140,10 +140,10 @@ def _encode_header(name: str, value: str | bytes) -> tuple[bytes, bytes]:
 
 def _rfc3339(time_ms: int) -> str:
     try:
-        moment = datetime.fromtimestamp(time_ms // 1000, UTC)
+        timestamp = datetime.fromtimestamp(time_ms // 1000, UTC)
     except (ValueError, OverflowError, OSError):
         raise errors.BadRequestError("expires_at_ms must be in the years 1970 to 9999 (UTC)", "expires_at_ms") from None
-    return f"{moment:%Y-%m-%dT%H:%M:%S}.{time_ms % 1000:03d}Z"
+    return f"{timestamp:%Y-%m-%dT%H:%M:%S}.{time_ms % 1000:03d}Z"
 
 
 # ------------------------------------------------------------------------------------------------------------ responses

@@ -125,7 +125,9 @@ class HttpTransport:
             if not self._closed:
                 raise
             if started:
-                raise errors.OutcomeUnknownError("the client was closed; it may or may not have happened") from None
+                raise errors.OutcomeUnknownError(
+                    "the client was closed; the request may or may not have taken effect"
+                ) from None
             raise errors.ClientClosedError("the client was closed; nothing was stored") from None
 
     async def create(self, request: CreateRequest, timeout_s: float) -> CreateResult:
@@ -236,14 +238,16 @@ class HttpTransport:
             if not self._closed:
                 raise  # The caller was cancelled.
             if method in WRITE_METHODS:
-                raise errors.OutcomeUnknownError("the client was closed; it may or may not have happened") from None
+                raise errors.OutcomeUnknownError(
+                    "the client was closed; the request may or may not have taken effect"
+                ) from None
             raise errors.ClientClosedError("this client was closed") from None
         except (httpx.ConnectError, httpx.ConnectTimeout, httpx.PoolTimeout) as error:
             raise errors.UnavailableError(f"cannot connect to {self._base}: {_describe(error)}") from None
         except httpx.TransportError as error:
             if method in ("GET", "HEAD"):
                 raise errors.UnavailableError(f"no response from {self._base}: {_describe(error)}") from None
-            message = f"no response from {self._base}: {_describe(error)}; it may or may not have happened"
+            message = f"no response from {self._base}: {_describe(error)}; the request may or may not have taken effect"
             raise errors.OutcomeUnknownError(message) from None
         result = codec.Response(response.status_code, response.headers, response.content)
         if response.status_code >= 300 and not codec.is_rejection(path, response.status_code):

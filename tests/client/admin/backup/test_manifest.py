@@ -7,7 +7,7 @@ import pytest
 
 from durable_streams_client.admin.backup.manifest import Manifest, StoredFile, index_immutable_files, parse_manifest
 
-SST = StoredFile("db/000009.sst", 7, "0" * 64, "mark")
+SST = StoredFile("db/000009.sst", 7, "0" * 64, "content-9")
 CURRENT = StoredFile("db/CURRENT", 16, "1" * 64, "")
 BACKUP = Manifest("x-7", "2026-12-20T05:52:38Z", "c-1", "n1", "9", 2, 7, "0.1.0", 6, (SST, CURRENT))
 
@@ -18,8 +18,8 @@ def test_json_round_trip() -> None:
 
 
 def test_indexes_only_immutable_files_of_same_instance() -> None:
-    other = replace(BACKUP, incarnation="8", files=(replace(SST, sha256="2" * 64),))
-    assert index_immutable_files([BACKUP, other], "9") == {("db/000009.sst", 7, "mark"): "0" * 64}
+    other = replace(BACKUP, instance_id="8", files=(replace(SST, sha256="2" * 64),))
+    assert index_immutable_files([BACKUP, other], "9") == {("db/000009.sst", 7, "content-9"): "0" * 64}
 
 
 def with_file_fields(**changes: object) -> bytes:

@@ -71,7 +71,7 @@ def test_broken_stream_resends_batches_and_fails_plain_appends() -> None:
         cluster.calls[0].reset()
         await settle()
         third, late = cluster.send(b"3", 2), cluster.send(b"q")
-        with pytest.raises(e.OutcomeUnknownError, match="the connection broke: a: reset; it may or may not"):
+        with pytest.raises(e.OutcomeUnknownError, match="the connection broke: a: reset; the request may or may not"):
             await plain
         call = await cluster.next_call()
         assert (call.node, call.bodies) == ("b", [b"1", b"2", b"", b"3", b"q"])
@@ -182,7 +182,9 @@ def test_timeout_error_depends_on_whether_request_was_sent() -> None:
         cluster.calls[0].reset()
         await settle()
         unsent = cluster.send(b"2", timeout_s=9)
-        with pytest.raises(e.OutcomeUnknownError, match=r"no response within 1 s: .*; it may or may not have happened"):
+        with pytest.raises(
+            e.OutcomeUnknownError, match=r"no response within 1 s: .*; the request may or may not have taken effect"
+        ):
             await sent
         with pytest.raises(e.UnavailableError, match=r"no response within 9 s: .*no connection within .*; nothing was"):
             await unsent

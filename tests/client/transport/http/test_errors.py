@@ -73,7 +73,7 @@ def test_message_quotes_request_and_first_body_line() -> None:
 
 
 def test_unknown_code_falls_back_to_status_only() -> None:
-    body = b'{"error": {"code": "newer", "message": "it is so"}}'
+    body = b'{"error": {"code": "newer", "message": "error text"}}'
     assert type(decode(409, "POST", body=body)) is e.DurableStreamError
-    assert str(decode(409, "POST", body=body)) == "it is so"
+    assert str(decode(409, "POST", body=body)) == "error text"
     assert type(decode(413, "POST", body=body)) is e.TooLargeError

@@ -115,22 +115,22 @@ def test_maps_auth_statuses(status: int, kind: type[e.DurableStreamError]) -> No
 
 def test_validates_protocol_header_values() -> None:
     async def script() -> None:
-        seen: list[bytes] = []
+        received: list[bytes] = []
 
         async def server(request: httpx.Request) -> httpx.Response:
-            seen.append(dict(request.headers.raw).get(b"stream-seq", b""))
+            received.append(dict(request.headers.raw).get(b"stream-seq", b""))
             return STORED
 
         async with mock_client(server) as client:
             stream = client.stream("s", content_type="text/plain")
             await stream.append("x", stream_seq="\u00e9".encode("latin-1"))
-            assert seen == [b"\xe9"]
+            assert received == [b"\xe9"]
             for invalid in ("\n", b"\x00"):
                 with pytest.raises(e.BadRequestError, match="stream-seq has"):
                     await stream.append("x", stream_seq=invalid)
             with pytest.raises(e.BadRequestError, match="expires_at_ms must be in the years"):
                 await stream.create(expires_at_ms=10**18)
-            assert len(seen) == 1
+            assert len(received) == 1
 
     run_script(script)
 
@@ -149,8 +149,8 @@ def test_serializes_appends_per_stream() -> None:
             return STORED
 
         async with mock_client(server) as client:
-            one, other = client.stream("a", content_type="a/b"), client.stream("b", content_type="a/b")
-            await asyncio.gather(*(item.append(b"%d" % number) for number in range(5) for item in (one, other)))
+            first, second = client.stream("a", content_type="a/b"), client.stream("b", content_type="a/b")
+            await asyncio.gather(*(stream.append(b"%d" % number) for number in range(5) for stream in (first, second)))
             assert order[::2] == order[1::2] == [b"0", b"1", b"2", b"3", b"4"]
 
     run_script(script)
@@ -183,7 +183,7 @@ def test_cancelled_append_preserves_order() -> None:
 def test_retries_failing_token_provider() -> None:
     async def script() -> None:
         outcomes: list[str | Exception] = [OSError("it is being replaced"), "fresh"]
-        seen: list[str] = []
+        received: list[str] = []
 
         def token() -> str:
             outcome = outcomes.pop(0)
@@ -192,13 +192,13 @@ def test_retries_failing_token_provider() -> None:
             return outcome
 
         async def server(request: httpx.Request) -> httpx.Response:
-            seen.append(request.headers["authorization"])
+            received.append(request.headers["authorization"])
             return STORED
 
         http_client = httpx.AsyncClient(transport=httpx.MockTransport(server))
         async with make_client(HttpTransport("http://x", token, client=http_client)) as client:
             await client.stream("s", content_type="a/b").append("x")
-        assert seen == ["Bearer fresh"]
+        assert received == ["Bearer fresh"]
 
     run_script(script)
 
@@ -347,11 +347,11 @@ def test_resolves_base_url(url: str, base: str) -> None:
 
 def test_refreshes_custom_headers_per_request() -> None:
     async def script() -> None:
-        seen: list[tuple[str, str]] = []
+        received: list[tuple[str, str]] = []
         responses = [503, 200, 200]
 
         async def server(request: httpx.Request) -> httpx.Response:
-            seen.append((request.headers["authorization"], request.headers["x-key"]))
+            received.append((request.headers["authorization"], request.headers["x-key"]))
             return httpx.Response(responses.pop(0), headers={"content-type": "a/b", "stream-next-offset": "1"})
 
         fresh = (f"Bearer {number}" for number in range(9))
@@ -362,7 +362,7 @@ def test_refreshes_custom_headers_per_request() -> None:
         async with make_client(transport) as client:
             await client.stream("s").head()
             await client.stream("s").read()
-        assert seen == [(f"Bearer {number}", "k") for number in range(3)], "retries must get fresh headers too"
+        assert received == [(f"Bearer {number}", "k") for number in range(3)], "retries must get fresh headers too"
 
     run_script(script)
 
