@@ -145,12 +145,10 @@ def _remove_child(node: _Node, segment: str) -> None:
 
 def _expand_globstars(nodes: Iterable[_Node]) -> set[_Node]:
     """Return the given nodes plus those that are reachable by matching ``**`` against zero segments."""
-    reachable = set(nodes)
-    stack = [node.globstar for node in reachable if node.globstar is not None]
-    while stack:
-        node = stack.pop()
-        if node not in reachable:
+    reachable: set[_Node] = set()
+    for start in nodes:
+        node: _Node | None = start
+        while node is not None and node not in reachable:
             reachable.add(node)
-            if node.globstar is not None:
-                stack.append(node.globstar)
+            node = node.globstar
     return reachable
