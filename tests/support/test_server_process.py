@@ -13,5 +13,5 @@ def test_port_is_reserved_only_once() -> None:
 
 def test_port_reservation_excludes_other_processes() -> None:
     ports = free_ports(3)
-    script = f"from tests.support.server_process import take_port; print(sum(map(take_port, {ports})))"
+    script = f"from tests.support.server_process import reserve_port; print(sum(map(reserve_port, {ports})))"
     assert subprocess.check_output([sys.executable, "-c", script], cwd=ROOT, text=True) == "0\n"
