@@ -54,14 +54,14 @@ class FakeCore:
 
     def __init__(self) -> None:
         self.term = T1
-        self.room = DiskPressure.NORMAL
+        self.disk_pressure = DiskPressure.NORMAL
         self.pressures: list[DiskPressure] = []
 
-    def know_room(self, pressure: DiskPressure) -> None:
-        self.room = pressure
+    def set_disk_pressure(self, pressure: DiskPressure) -> None:
+        self.disk_pressure = pressure
 
     def step(self, sender: NodeId, message: AppendEntries) -> None:
-        self.pressures.append(self.room)
+        self.pressures.append(self.disk_pressure)
 
 
 def deliver_entry(follower: Follower, size: int, term: Term = T1, core: FakeCore | None = None) -> DiskPressure:
@@ -114,7 +114,7 @@ def test_full_disk_accepts_small_entries_but_reports_full() -> None:
     follower, core = Follower(-1), FakeCore()
     follower.policy.has_emergency_space = lambda incoming: incoming <= FULL_DISK_MESSAGE_BYTES + 100
     assert deliver_entry(follower, FULL_DISK_MESSAGE_BYTES, core=core) is DiskPressure.HIGH
-    assert core.room is DiskPressure.FULL
+    assert core.disk_pressure is DiskPressure.FULL
     assert deliver_entry(follower, 101) is DiskPressure.FULL, "earlier bytes of the same step should count"
     follower.begin_step(T1)
     assert deliver_entry(follower, FULL_DISK_MESSAGE_BYTES + 1) is DiskPressure.FULL
