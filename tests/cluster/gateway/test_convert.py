@@ -245,7 +245,7 @@ def convert_empty_response() -> object:
 
 PAGES = st.builds(
     Page,
-    stream=TEXTS,
+    stream_id=TEXTS,
     content_type=st.shared(TYPES, key="type"),
     is_json=st.shared(TYPES, key="type").map(is_json),
     start=OFFSETS,
@@ -256,9 +256,9 @@ PAGES = st.builds(
     ttl_s=TTLS,
     expires_at_ms=EXPIRY_TIMES,
     encoded=st.builds(dict),
-    behind=NUMBERS,
+    lag_bytes=NUMBERS,
     after_cr=st.booleans(),
-    compacted=NUMBERS,
+    compacted_upto=NUMBERS,
 )
 
 
