@@ -275,7 +275,8 @@ def print_results(results: list[AttackResult]) -> None:
         rejections = {key: int(count) for key, count in result.rejections.items() if count}
         failed = result.attack["failed"]
         print(
-            f"{result.name}: baseline p50/p99 ms {baseline_ms}; rejected {rejections}; failed {failed}; attackers {result.attackers}"
+            f"{result.name}: baseline p50/p99 ms {baseline_ms}; rejected {rejections}; "
+            f"failed {failed}; attackers {result.attackers}"
         )
 
 

@@ -3,8 +3,8 @@
 It reads a plan as one line of JSON from standard input, and attacks until that input is closed. The plan contains a
 list of groups, ``{"kind": ..., "count": ..., ...}``; see ``KINDS``. One epoll loop drives all connections at a low
 rate, because the benchmark measures the cost to the server, not the speed of a Python sender. A connection that the
-server closes is reopened after ``RECONNECT_DELAY_S``. On exit, the process prints each group's counts of disconnects and response
-statuses.
+server closes is reopened after ``RECONNECT_DELAY_S``. On exit, the process prints each group's counts of
+disconnects and response statuses.
 """
 
 import collections

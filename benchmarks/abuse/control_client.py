@@ -2,8 +2,8 @@
 
 Usage: python -m benchmarks.abuse.control_client PORT CONTROL_STREAM HOT_STREAM
 
-Every ``PERIOD_S``, it appends to the control stream, reads that append back, appends a marker to the hot stream and waits
-for its own SSE reader to receive the marker. For each line on standard input, it prints the latencies since the
+Every ``PERIOD_S``, it appends to the control stream, reads that append back, appends a marker to the hot stream and
+waits for its own SSE reader to receive the marker. For each line on standard input, it prints the latencies since the
 previous line, in milliseconds.
 """
 

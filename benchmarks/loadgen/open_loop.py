@@ -18,7 +18,7 @@ HEADERS = {"content-type": "application/octet-stream"}
 class OpenLoopLoad:
     """A generator that sends appends to one node at a fixed rate, up to ``total``, while ``running()`` is active.
 
-    ``make`` maps an append's index to its request target and body.
+    ``make_append`` maps an append's index to its request target and body.
     """
 
     def __init__(

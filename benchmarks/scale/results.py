@@ -32,7 +32,7 @@ def relative_result(
     baseline: Measurement | float,
     min_ratio: float,
 ) -> RowResult:
-    """Return a result whose target is at least ``min_ratio`` times the value of the baseline named ``baseline_name``."""
+    """Return a result whose target is at least ``min_ratio`` times the value of baseline ``baseline_name``."""
     return RowResult(
         Row(number, title, unit, {}, {baseline_name: min_ratio}),
         {"ours": _to_measurement(ours), baseline_name: _to_measurement(baseline)},

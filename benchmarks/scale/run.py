@@ -52,7 +52,8 @@ def main() -> int:
     started = time.monotonic()
     for number in options.rows:
         with tempfile.TemporaryDirectory(prefix="data-", dir=output_dir) as scratch:
-            machine = f"{measure_fsync_ms(Path(scratch)):.2f} ms per fsync, {calibrate_cpu_s():.2f} s per million allocations and calls"
+            fsync_ms, cpu_s = measure_fsync_ms(Path(scratch)), calibrate_cpu_s()
+            machine = f"{fsync_ms:.2f} ms per fsync, {cpu_s:.2f} s per million allocations and calls"
             print(f"row {number}: {machine}", file=sys.stderr, flush=True)
             for row, measurements in ROWS[number](Path(scratch), output_dir, options.share):
                 rows.append(row)

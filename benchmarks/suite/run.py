@@ -218,7 +218,8 @@ def main() -> int:
     print(table)
     plot_paths = write_plots(rows, results, output_dir)
     print(
-        f"\n{time.monotonic() - started:.0f} s; results{' and plots' if plot_paths else ''} are in {os.path.relpath(output_dir)}"
+        f"\n{time.monotonic() - started:.0f} s; results{' and plots' if plot_paths else ''} "
+        f"are in {os.path.relpath(output_dir)}"
     )
     return 0
 

@@ -51,7 +51,8 @@ def rows(cluster: LocalCluster, etcd: Etcd | None, files: SystemUnderTest | None
         stored_bytes = system.tail_position(f"{STREAM}0") - before
         if result["failed"] or stored_bytes < result["succeeded"] * workloads.RECORD_BYTES:
             raise LoadError(
-                f"{result['succeeded']:.0f} appends succeeded, {result['failed']:.0f} failed, {stored_bytes} bytes stored"
+                f"{result['succeeded']:.0f} appends succeeded, {result['failed']:.0f} failed, "
+                f"{stored_bytes} bytes stored"
             )
         return result | {"appends_per_sync": result["succeeded"] / max(1, (system.fsync_count() or 0) - syncs)}
 

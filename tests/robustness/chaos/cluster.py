@@ -15,7 +15,10 @@ START_TIMEOUT_S = 60.0
 
 
 class Node(Server):
-    """A node process. ``command_prefix`` is prepended to its command line, and ``extra_env`` is added to its environment."""
+    """A node process.
+
+    ``command_prefix`` is prepended to its command line, and ``extra_env`` is added to its environment.
+    """
 
     def __init__(self, folder: Path, name: str, host: str = LOOPBACK, command_prefix: Sequence[str] = ()) -> None:
         super().__init__(folder)

@@ -59,7 +59,8 @@ async def interrupt_transfer(ctx: FaultContext) -> None:
         sender = await ctx.cluster.leader()
         target, role = ctx.rng.choice([(node, "receiver"), (sender, "sender")])
         interruptions.append(f"{role} {await _interrupt(ctx, target)}")
-    injection.note = f"to {node.name}, {'wiped' if wiped else 'lagging'}: {', '.join(interruptions) or 'finished before any interruption'}"
+    summary = ", ".join(interruptions) or "finished before any interruption"
+    injection.note = f"to {node.name}, {'wiped' if wiped else 'lagging'}: {summary}"
     await members.wait_healthy(ctx.cluster)
     await ctx.wait_writable(injection)
     await ctx.wait_recovered(injection)

@@ -80,7 +80,7 @@ class Workload:
             if node.running:
                 await self.read_all(node)
         for client in (*self._writers, *self._live_readers, *self._pollers):
-            self.violations += client.wrong
+            self.violations += client.violations
 
     async def read_all(self, node: Node) -> None:
         """Read every stream on one node, from the start to the current tail."""
@@ -108,7 +108,9 @@ class Workload:
     def client_violations(self) -> list[str]:
         """Return the violations that the clients have found so far."""
         return [
-            violation for client in (*self._writers, *self._live_readers, *self._pollers) for violation in client.wrong
+            violation
+            for client in (*self._writers, *self._live_readers, *self._pollers)
+            for violation in client.violations
         ]
 
     async def _join(self, tasks: list[asyncio.Task[None]], timeout_message: str) -> None:

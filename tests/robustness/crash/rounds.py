@@ -76,7 +76,8 @@ class CrashTest:
             self.report.rounds += 1
             op_count = len(self.history.ops) - first_op
             log(
-                f"round {number}: {op_count} operations, {len(unknown)} unknown, {len(touched)} streams{self._round_details()}"
+                f"round {number}: {op_count} operations, {len(unknown)} unknown, "
+                f"{len(touched)} streams{self._round_details()}"
             )
             if self.report.violations:
                 break

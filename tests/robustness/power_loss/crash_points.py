@@ -2,7 +2,8 @@
 
 The points are grouped by kind, so that rare kinds are tested as often as common ones. Durability changes only when an
 fsync completes. The point just before that has the most unsynced data, so it is more valuable than the many points
-between fsyncs. Some points should almost never occur (see ``find_suspicious_points``) and get extra probes when they do.
+between fsyncs. Some points should almost never occur (see ``find_suspicious_points``) and get extra probes when they
+do.
 """
 
 import random

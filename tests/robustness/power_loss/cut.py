@@ -77,8 +77,9 @@ class LossStats:
 
     def __str__(self) -> str:
         return (
-            f"{self.unsynced_bytes} bytes unsynced, {self.dropped_bytes} dropped from {self.affected_files} files (WALs: {self.wal_dropped_bytes} "
-            f"of {self.wal_unsynced_bytes}, from {self.affected_wals}), {self.reverted_entries} directory changes reverted; "
+            f"{self.unsynced_bytes} bytes unsynced, {self.dropped_bytes} dropped from {self.affected_files} files "
+            f"(WALs: {self.wal_dropped_bytes} of {self.wal_unsynced_bytes}, from {self.affected_wals}), "
+            f"{self.reverted_entries} directory changes reverted; "
             f"{self.wal_switches} WAL switches, {self.syncs} syncs"
         )
 

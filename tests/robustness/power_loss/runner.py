@@ -37,8 +37,9 @@ class Statistics:
     def __str__(self) -> str:
         return "\n".join(
             [
-                f"{self.rounds} rounds on {self.data_dirs} data directories: {self.cuts} power cuts, {self.probes} other "
-                f"outcomes opened ({self.suspicious} suspicious crash points), {self.restarts} starts, "
+                f"{self.rounds} rounds on {self.data_dirs} data directories: {self.cuts} power cuts, "
+                f"{self.probes} other outcomes opened ({self.suspicious} suspicious crash points), "
+                f"{self.restarts} starts, "
                 f"{self.streams} streams checked",
                 f"acknowledged: {sum(self.acknowledged.values())} {dict(self.acknowledged)}",
                 f"interrupted, outcome unknown: {dict(self.unknown)}",

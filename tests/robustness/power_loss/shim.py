@@ -94,8 +94,8 @@ class Shim:
 
         Args:
             root: The directory to watch.
-            state_dir: The directory for the rules, the journal and the graveyard. It must be outside ``root``, on the same
-                file system.
+            state_dir: The directory for the rules, the journal and the graveyard. It must be outside ``root``, on the
+                same file system.
             journal: Whether to keep a journal.
         """
         self.library = build()
