@@ -17,24 +17,24 @@ from durable_streams_cluster.streams.commands import Create
 LEASE_TTL_S = 4
 RENEWAL_INTERVAL_S = 1.0
 LIVENESS_CHECK_INTERVAL_S = 1.0
-"""How long a successful liveness check is cached, and how often a live read repeats the check."""
-MAX_CACHED_OWNERS = 1000
+"""The cache lifetime of a successful liveness check, and the interval at which a live read repeats it."""
+MAX_CACHED_PROCESSES = 1000
 """The maximum number of processes in the liveness cache."""
 
 
 class LeaseManager:
     """The lease of this process, and a cached view of the leases of other processes."""
 
-    def __init__(self, streams: StreamService, owner: str, clock: Clock, is_needed: Callable[[], bool]) -> None:
+    def __init__(self, streams: StreamService, process_id: str, clock: Clock, is_needed: Callable[[], bool]) -> None:
         """Create the manager without acquiring the lease.
 
         Args:
             streams: The stream service that stores the leases.
-            owner: The ID of this process. It must never have been used before.
+            process_id: The ID of this process. It must never have been used before.
             clock: The clock for the liveness cache.
             is_needed: A function that returns whether this process still needs its lease.
         """
-        self.owner = owner
+        self.process_id = process_id
         self._streams = streams
         self._clock = clock
         self._is_needed = is_needed
@@ -57,19 +57,19 @@ class LeaseManager:
             self._renewal_task.cancel()
             await asyncio.wait({self._renewal_task})
 
-    async def is_alive(self, owner: str) -> bool:
+    async def is_alive(self, process_id: str) -> bool:
         """Return whether a process holds its lease, or did within the last second. Raises ClusterError."""
-        if owner == self.owner:
+        if process_id == self.process_id:
             return True
         now_ms = self._clock.monotonic_ms()
-        seen_ms = self._last_seen_ms.get(owner)
+        seen_ms = self._last_seen_ms.get(process_id)
         if seen_ms is not None and now_ms - seen_ms < LIVENESS_CHECK_INTERVAL_S * 1000:
             return True
-        if not isinstance(await self._streams.head(_lease_path(owner)), StreamInfo):
+        if not isinstance(await self._streams.head(_lease_path(process_id)), StreamInfo):
             return False
-        if len(self._last_seen_ms) >= MAX_CACHED_OWNERS:
+        if len(self._last_seen_ms) >= MAX_CACHED_PROCESSES:
             self._last_seen_ms.clear()
-        self._last_seen_ms[owner] = now_ms
+        self._last_seen_ms[process_id] = now_ms
         return True
 
     async def _renew_loop(self) -> None:
@@ -80,11 +80,11 @@ class LeaseManager:
             await asyncio.sleep(RENEWAL_INTERVAL_S)
 
     async def _renew(self) -> None:
-        if not isinstance(await self._streams.read(_lease_path(self.owner), OffsetSentinel.NOW), Page):
+        if not isinstance(await self._streams.read(_lease_path(self.process_id), OffsetSentinel.NOW), Page):
             await self._streams.create(
-                Create(_lease_path(self.owner), "text/plain", LEASE_TTL_S, None, False, b"", None)
+                Create(_lease_path(self.process_id), "text/plain", LEASE_TTL_S, None, False, b"", None)
             )
 
 
-def _lease_path(owner: str) -> str:
-    return f"__ds/proxy-owners/{owner}"
+def _lease_path(process_id: str) -> str:
+    return f"__ds/proxy-owners/{process_id}"

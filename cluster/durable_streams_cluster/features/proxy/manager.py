@@ -81,11 +81,13 @@ class ResponseManager:
 
         Raises:
             ClusterError: The cluster is unavailable. Nothing is recorded.
-            RefusedError: A stream could not be created. Nothing is recorded.
+            CreateRejectedError: A stream could not be created. Nothing is recorded.
         """
         response_id, expires_s = self._new_id(), self._clock.wall_ms() // 1000 + self._config.ttl_s
         await self._leases.acquire()
-        await self.metadata.create(response_id, StartRecord(content_type, self._leases.owner), expires_s * 1000, owner)
+        await self.metadata.create(
+            response_id, StartRecord(content_type, self._leases.process_id), expires_s * 1000, owner
+        )
         size_limits = self._config.max_bytes, self._limits.max_append_bytes
         recorder = ResponseRecorder(self._streams, self.metadata, response_id, upstream, *size_limits)
         task = asyncio.create_task(recorder.run(), name="proxy recorder")
@@ -140,11 +142,11 @@ class ResponseManager:
             metadata is None
             or metadata.is_body_closed
             or response_id in self._recorders
-            or await self._leases.is_alive(metadata.start.owner)
+            or await self._leases.is_alive(metadata.start.process_id)
         ):
             return metadata
         await self.metadata.finalize(response_id, ResponseOutcome.ERROR)
-        return await self.metadata.find(response_id, fresh=True)
+        return await self.metadata.find(response_id, refresh=True)
 
     @contextlib.asynccontextmanager
     async def monitor(self, response_id: str, metadata: ResponseMetadata) -> AsyncIterator[None]:

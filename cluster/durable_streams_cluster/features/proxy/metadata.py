@@ -45,7 +45,7 @@ class StartRecord(msgspec.Struct, frozen=True, omit_defaults=True):
 
     content_type: str
     """The content type of the upstream response."""
-    owner: str
+    process_id: str = msgspec.field(name="owner")  # The stored JSON key.
     """The ID of the recording process; see ``leases``."""
 
 
@@ -103,13 +103,13 @@ class ResponseMetadataStore:
                 raise CreateRejectedError(type(result).__name__)
         self._put_in_cache(response_id, ResponseMetadata(start, None))
 
-    async def find(self, response_id: str, *, fresh: bool = False) -> ResponseMetadata | None:
+    async def find(self, response_id: str, *, refresh: bool = False) -> ResponseMetadata | None:
         """Return a response's metadata, or None if it does not exist.
 
-        Unless ``fresh`` is true, a cached result may report a response that has ended as still in flight.
+        Unless ``refresh`` is true, a cached result may report a response that has ended as still in flight.
         """
         metadata = self._cache.get(response_id)
-        if metadata is not None and (metadata.outcome is not None or not fresh):
+        if metadata is not None and (metadata.outcome is not None or not refresh):
             return metadata
         page = await self._streams.read(metadata_path(response_id), OffsetSentinel.START)
         if not isinstance(page, Page) or not page.records:

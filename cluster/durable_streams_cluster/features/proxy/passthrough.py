@@ -24,7 +24,7 @@ from durable_streams_cluster.http_api.responses import Response
 from durable_streams_cluster.streams.offsets import Offset
 
 POLL_INTERVAL_S = 60.0
-"""How long a reader waits for a notification before it polls the stream."""
+"""The maximum time that a reader waits for a notification before it polls the stream."""
 
 
 class PassthroughApi:
@@ -126,13 +126,13 @@ class PassthroughApi:
         """
         disconnect = asyncio.ensure_future(_wait_for_disconnect(receive))
         offset: Offset | OffsetSentinel = OffsetSentinel.START
-        fresh = True
+        linearizable = True
         try:
             with self._streams.watch(body_path(response_id)) as watch:
                 disconnect.add_done_callback(lambda _: watch.wake())
                 while True:
                     page = await self._streams.read(
-                        body_path(response_id), offset, self._page_bytes(), linearizable=fresh
+                        body_path(response_id), offset, self._page_bytes(), linearizable=linearizable
                     )
                     if not isinstance(page, Page):
                         raise ResponseAborted
@@ -140,16 +140,16 @@ class PassthroughApi:
                         await send({"type": "http.response.body", "body": page.content, "more_body": True})
                     if page.closed:
                         break
-                    offset, fresh = page.next, False
+                    offset, linearizable = page.next, False
                     if page.up_to_date:
-                        fresh = not await watch.wait(POLL_INTERVAL_S)
+                        linearizable = not await watch.wait(POLL_INTERVAL_S)
                     if disconnect.done():
                         raise ResponseAborted
         except ClusterError:
             raise ResponseAborted from None
         finally:
             disconnect.cancel()
-        metadata = await self._responses.metadata.find(response_id, fresh=True)
+        metadata = await self._responses.metadata.find(response_id, refresh=True)
         if metadata is None or metadata.outcome is not ResponseOutcome.COMPLETE:
             raise ResponseAborted
 

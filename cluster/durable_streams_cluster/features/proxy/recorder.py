@@ -117,7 +117,7 @@ class ResponseRecorder:
             await self._wait_for_flush()
             if self._metadata_changed:
                 self._metadata_changed = False
-                metadata = await _retry(lambda: self._metadata.find(self._response_id, fresh=True))
+                metadata = await _retry(lambda: self._metadata.find(self._response_id, refresh=True))
                 if metadata is None:
                     raise _StreamEndedError
                 if metadata.outcome is not None:

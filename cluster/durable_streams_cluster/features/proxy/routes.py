@@ -208,7 +208,7 @@ class ProxyApi:
         if response.status in (404, 410):
             raise _not_found_error()
         if CLOSED in response.headers and metadata.outcome is None:
-            metadata = await self._responses.metadata.find(response_id, fresh=True) or metadata
+            metadata = await self._responses.metadata.find(response_id, refresh=True) or metadata
         response.headers += _metadata_headers(metadata)
         return response
 

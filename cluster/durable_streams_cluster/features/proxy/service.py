@@ -15,33 +15,33 @@ from durable_streams_cluster.http_api.extensions import ExtensionHost, HttpRoute
 
 
 class ProxyService:
-    """The proxy of one process. It owns ``upstreams`` and closes it in :meth:`finish`."""
+    """The proxy of one process. It owns ``upstream_client`` and closes it in :meth:`finish`."""
 
     def __init__(
         self,
         config: ProxyConfig,
         *,
         streams: StreamService,
-        upstreams: UpstreamClient,
+        upstream_client: UpstreamClient,
         limits: Limits,
         clock: Clock,
         rng: Random,
     ) -> None:
         self._config = config
         self._streams = streams
-        self._upstreams = upstreams
+        self._upstream_client = upstream_client
         self._clock = clock
         self._responses = ResponseManager(config, streams, limits, clock, rng)
 
     def http_routes(self, host: ExtensionHost) -> HttpRoutes:
         """Build the proxy API and the pass-through routes."""
-        responses, upstreams = self._responses, self._upstreams
-        api = ProxyApi(self._config, host, responses, upstreams, self._clock)
+        responses, upstream_client = self._responses, self._upstream_client
+        api = ProxyApi(self._config, host, responses, upstream_client, self._clock)
         base_urls = dict(self._config.routes)
-        routes = PassthroughApi(base_urls, api, host, responses, self._streams, upstreams, host.budget.page_bytes)
+        routes = PassthroughApi(base_urls, api, host, responses, self._streams, upstream_client, host.budget.page_bytes)
         return HttpRoutes(apis={paths.PROXY: api, paths.ROUTES: routes})
 
     async def finish(self, timeout_s: float) -> None:
         """Wait for responses that are being recorded, and abort the rest before ``timeout_s`` has passed."""
         await self._responses.finish(timeout_s)
-        await self._upstreams.aclose()
+        await self._upstream_client.aclose()

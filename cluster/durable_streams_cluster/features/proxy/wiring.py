@@ -30,7 +30,7 @@ def _build(context: NodeContext | GatewayContext) -> Contribution:
     proxy = ProxyService(
         config,
         streams=context.streams,
-        upstreams=HttpUpstreamClient(config.max_requests),
+        upstream_client=HttpUpstreamClient(config.max_requests),
         limits=context.config.limits,
         clock=context.clock,
         rng=context.rng,

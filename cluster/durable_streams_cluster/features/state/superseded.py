@@ -2,8 +2,8 @@
 
 Events update a row field by field (``materialize``). An event is therefore superseded by a later deletion of its row,
 by a later ``reset``, or by a single later event that sets all of its fields. The last deletion of a row is kept until
-it expires (``compaction.tombstone_horizon``), because readers that resume from an earlier offset need it. Messages that are
-not events are always kept.
+it expires (``compaction.tombstone_horizon``), because readers that resume from an earlier offset need it. Messages
+that are not events are always kept.
 
 A newer event for the same row is not enough. In the sequence ``{a}``, ``{b}``, ``{a}``, only the first event is
 superseded. Dropping the second would lose the field ``b``.
@@ -92,8 +92,8 @@ class SupersededIndex:
         Args:
             end: End position of the append, in bytes.
             body: The append as stored.
-            is_indexed: Whether the append is in the indexed range rather than before it. Indexed appends must be filtered
-                in the order in which they were added.
+            is_indexed: Whether the append is in the indexed range rather than before it. Indexed appends must be
+                filtered in the order in which they were added.
 
         Yields:
             None between batches, so that the caller can pause, and finally the remaining messages.

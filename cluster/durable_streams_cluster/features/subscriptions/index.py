@@ -145,16 +145,16 @@ class SubscriptionIndex:
             if self._needs_rebuild:
                 self._rebuild()
                 continue
-            path = next(iter(self._queue))
-            del self._queue[path]
-            if isinstance(path, asyncio.Future):
-                if not path.done():
-                    path.set_result(None)
+            entry = next(iter(self._queue))
+            del self._queue[entry]
+            if isinstance(entry, asyncio.Future):
+                if not entry.done():
+                    entry.set_result(None)
                 continue
-            if path.startswith(LOG_PREFIX):
-                await self._apply_log(path[len(LOG_PREFIX) :])
+            if entry.startswith(LOG_PREFIX):
+                await self._apply_log(entry[len(LOG_PREFIX) :])
             else:
-                await self._refresh_stream(path)
+                await self._refresh_stream(entry)
             await self._maybe_yield()
 
     def _rebuild(self) -> None:

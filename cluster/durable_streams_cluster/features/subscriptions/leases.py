@@ -31,7 +31,7 @@ class Wake(msgspec.Struct, frozen=True, omit_defaults=True):
     """Time of the next delivery if the wake is unclaimed, or else the time at which the lease expires."""
     holder: str | None = None
     """Name of the worker that claimed the wake."""
-    tries: int = 0
+    attempts: int = msgspec.field(default=0, name="tries")
     """Number of earlier delivery attempts."""
     claim_key: str = msgspec.field(default="", name="by")
     """Idempotency key of the request that claimed the wake."""
@@ -71,8 +71,8 @@ def claim(
         now_ms: Current cluster time.
         ttl_ms: Duration of the lease.
         has_pending: Whether the subscription has pending work.
-        idempotency_key: Idempotency key of the request. A retry of a granted claim succeeds again, because the worker may not have
-            received the first response.
+        idempotency_key: Idempotency key of the request. A retry of a granted claim succeeds again, because the
+            worker may not have received the first response.
 
     Raises:
         SubscriptionError: ``ALREADY_CLAIMED`` or ``NO_PENDING_WORK``.
@@ -106,7 +106,7 @@ def check_not_fenced(lease: Lease, generation: int, wake_id: str) -> Wake:
 def renew(lease: Lease, now_ms: int, ttl_ms: int, worker: str) -> Lease:
     """Extend the lease to ``ttl_ms`` from now. If the wake is unclaimed, ``worker`` becomes its holder."""
     assert lease.wake is not None
-    wake = replace(lease.wake, holder=lease.wake.holder or worker, due_ms=now_ms + ttl_ms, tries=0)
+    wake = replace(lease.wake, holder=lease.wake.holder or worker, due_ms=now_ms + ttl_ms, attempts=0)
     return Lease(lease.generation, wake)
 
 
@@ -127,11 +127,11 @@ def schedule_retry(lease: Lease, now_ms: int, random_fraction: float, wake_id: s
     """
     wake = lease.wake
     assert wake is not None
-    delay_ms = min(MIN_RETRY_DELAY_MS << min(wake.tries, 16), MAX_RETRY_DELAY_MS) * (
+    delay_ms = min(MIN_RETRY_DELAY_MS << min(wake.attempts, 16), MAX_RETRY_DELAY_MS) * (
         1 + JITTER * (2 * random_fraction - 1)
     )
     generation = lease.generation + (wake_id is not None)
-    return Lease(generation, Wake(wake_id or wake.id, now_ms + int(delay_ms), None, wake.tries + 1), failing=True)
+    return Lease(generation, Wake(wake_id or wake.id, now_ms + int(delay_ms), None, wake.attempts + 1), failing=True)
 
 
 def replace_wake(lease: Lease, wake_id: str) -> Lease:
@@ -143,9 +143,9 @@ def replace_wake(lease: Lease, wake_id: str) -> Lease:
 def schedule_redelivery(lease: Lease, now_ms: int) -> Lease:
     """Make an unclaimed wake due again, so that another event is appended to the wake stream."""
     assert lease.wake is not None
-    return replace(lease, wake=replace(lease.wake, tries=lease.wake.tries + 1, due_ms=now_ms))
+    return replace(lease, wake=replace(lease.wake, attempts=lease.wake.attempts + 1, due_ms=now_ms))
 
 
 def redelivery_delay_ms(wake: Wake, ttl_ms: int) -> int:
     """Return how long to wait for a claim before the wake event is repeated."""
-    return min(ttl_ms << min(wake.tries, 16), max(MAX_REDELIVERY_DELAY_MS, ttl_ms))
+    return min(ttl_ms << min(wake.attempts, 16), max(MAX_REDELIVERY_DELAY_MS, ttl_ms))

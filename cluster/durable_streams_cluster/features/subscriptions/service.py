@@ -185,7 +185,7 @@ class SubscriptionService:
                 raise SubscriptionError("INVALID_REQUEST", message)
             return Change(links=links) if links else None, None
 
-        await self.update(name, decide, fresh=True)
+        await self.update(name, decide, linearizable=True)
 
     async def unlink(self, name: str, paths: Iterable[str]) -> None:
         """Remove explicit links. A stream that matches the pattern stays linked and keeps its cursor."""
@@ -235,7 +235,7 @@ class SubscriptionService:
             )
 
         # Use a linearizable read, so that the pending work includes every append that completed before this claim.
-        return await self.update(name, decide, fresh=True)
+        return await self.update(name, decide, linearizable=True)
 
     async def ack(
         self, lease: LeaseRef, token_generation: int, acks: Sequence[StreamAck], idempotency_key: str, *, done: bool
@@ -349,11 +349,11 @@ class SubscriptionService:
 
     # ---------------------------------------------------------------------------------------------------------- changes
 
-    async def update(self, name: str, decide: Decide[T], *, fresh: bool = False) -> T:
+    async def update(self, name: str, decide: Decide[T], *, linearizable: bool = False) -> T:
         """Append the change that ``decide`` computes from the current state, and return its result.
 
-        Unless ``fresh`` is set, the first attempt optimistically uses the local state, which may be stale. If the
-        append conflicts, or ``decide`` rejects the request or returns no change, the operation is retried after a
+        Unless ``linearizable`` is set, the first attempt optimistically uses the local state, which may be stale. If
+        the append conflicts, or ``decide`` rejects the request or returns no change, the operation is retried after a
         linearizable read.
         """
         # Serialize the changes on this node. Otherwise, most concurrent attempts would conflict and be wasted.
@@ -361,14 +361,14 @@ class SubscriptionService:
         if lock is None:
             lock = self._locks[name] = asyncio.Lock()
         async with lock:
-            return await self._update_with_retries(name, decide, fresh=fresh)
+            return await self._update_with_retries(name, decide, linearizable=linearizable)
 
-    async def _update_with_retries(self, name: str, decide: Decide[T], *, fresh: bool) -> T:
+    async def _update_with_retries(self, name: str, decide: Decide[T], *, linearizable: bool) -> T:
         write_id = self._new_write_id()
         unconfirmed: tuple[Offset, T] | None = None
         for _ in range(MAX_ATTEMPTS):
-            subscription = await self.get(name) if fresh else self.index.by_name.get(name)
-            was_fresh, fresh = fresh, True
+            subscription = await self.get(name) if linearizable else self.index.by_name.get(name)
+            was_linearizable, linearizable = linearizable, True
             if subscription is None or subscription.definition is None:
                 continue
             if unconfirmed is not None and await self._is_written(subscription, unconfirmed[0], write_id):
@@ -376,11 +376,11 @@ class SubscriptionService:
             try:
                 change, result = decide(subscription)
             except SubscriptionError:
-                if was_fresh:
+                if was_linearizable:
                     raise
                 continue
             if change is None:
-                if was_fresh:
+                if was_linearizable:
                     return result
                 continue
             offset = subscription.offset

@@ -101,8 +101,8 @@ class DocumentCompactor:
         meta = self._view.meta(ref) if ref is not None else None
         if ref is None or meta is None or meta.deleted:
             return
-        base = meta.compacted_prefix
-        compacted_upto, compacted_bytes = (base.upto, base.size) if base is not None else (0, 0)
+        prefix = meta.compacted_prefix
+        compacted_upto, compacted_bytes = (prefix.upto, prefix.size) if prefix is not None else (0, 0)
         # Every compaction rewrites the whole compacted prefix, so the threshold grows with its size. An idle document
         # has a lower threshold, because a client that opens it has to read every unmerged update.
         min_bytes = (

@@ -131,9 +131,8 @@ class _Reader:
 
     def read_uint(self) -> int:
         position = self._position
-        if (
-            position < len(self._update) and (value := self._update[position]) < 0x80
-        ):  # Fast path: most numbers fit in one byte.
+        # Fast path: most numbers fit in one byte.
+        if position < len(self._update) and (value := self._update[position]) < 0x80:
             self._position = position + 1
             return value
         value, self._position = decode_varint(self._update, position)

@@ -63,9 +63,8 @@ class UpdateWriter:
             except BadRequest:
                 info = await self._streams.head(document.log_path)
                 if not isinstance(info, StreamInfo):
-                    return responses.from_read_rejection(
-                        info
-                    )  # A missing document takes precedence over an invalid body.
+                    # A missing document takes precedence over an invalid body.
+                    return responses.from_read_rejection(info)
                 raise
             outcome = await self._append_with_retries(Append(document.log_path, BINARY, body, False, None, None))
         response = responses.from_outcome(outcome)

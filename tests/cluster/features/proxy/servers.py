@@ -92,7 +92,7 @@ class ProxyProcess:
         self.proxy = ProxyService(
             replace(CONFIG, **config),
             streams=world.streams,
-            upstreams=self.upstream,
+            upstream_client=self.upstream,
             limits=world.limits,
             clock=world.clock,
             rng=Random(seed),

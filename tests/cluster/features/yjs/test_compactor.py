@@ -85,10 +85,10 @@ def test_compacts_at_threshold() -> None:
         assert world.meta.compacted_prefix is None
         await world.write(200)
         await asyncio.sleep(1)
-        base = world.meta.compacted_prefix
-        assert base is not None
+        prefix = world.meta.compacted_prefix
+        assert prefix is not None
         page = await world.read()
-        assert base.upto > THRESHOLD_BYTES - 100
+        assert prefix.upto > THRESHOLD_BYTES - 100
         assert len(page.bodies) < 6, "one merged update plus the later ones"
         assert len(page.content) < world.meta.tail
 
@@ -99,15 +99,15 @@ def test_threshold_grows_with_document_size() -> None:
     async def main(world: DocumentWorld) -> None:
         await world.write(20_000)
         await asyncio.sleep(1)
-        base = world.meta.compacted_prefix
-        assert base is not None
-        assert base.size > 2 * THRESHOLD_BYTES
-        await world.write(base.size // 2 - 600)
+        prefix = world.meta.compacted_prefix
+        assert prefix is not None
+        assert prefix.size > 2 * THRESHOLD_BYTES
+        await world.write(prefix.size // 2 - 600)
         await asyncio.sleep(1)
-        assert world.meta.compacted_prefix == base
+        assert world.meta.compacted_prefix == prefix
         await world.write(1000)
         await asyncio.sleep(1)
-        assert world.meta.compacted_prefix != base
+        assert world.meta.compacted_prefix != prefix
         await world.read()
 
     run_scenario(main)
@@ -121,10 +121,10 @@ def test_idle_document_has_lower_threshold() -> None:
             await asyncio.sleep(IDLE_AFTER_S / 2)
             assert world.meta.compacted_prefix is None
         await asyncio.sleep(4 * IDLE_AFTER_S)
-        base = world.meta.compacted_prefix
-        assert base is not None
+        prefix = world.meta.compacted_prefix
+        assert prefix is not None
         await asyncio.sleep(5 * IDLE_AFTER_S)
-        assert world.meta.compacted_prefix == base, "an idle document is compacted only once"
+        assert world.meta.compacted_prefix == prefix, "an idle document is compacted only once"
         await world.read()
         idle_task.cancel()
 
@@ -176,9 +176,9 @@ def test_compacts_large_backlog_in_batches(monkeypatch: pytest.MonkeyPatch) -> N
         task = asyncio.ensure_future(world.compactor.run())
         await world.write(10)
         await asyncio.sleep(1)
-        base = world.meta.compacted_prefix
-        assert base is not None
-        assert base.upto > 10_000
+        prefix = world.meta.compacted_prefix
+        assert prefix is not None
+        assert prefix.upto > 10_000
         await world.read()
         task.cancel()
 
@@ -194,9 +194,9 @@ def test_compacts_append_larger_than_batch_limit(monkeypatch: pytest.MonkeyPatch
         await asyncio.sleep(1)
         await world.write(20_000, chunk_size=20_000)
         await asyncio.sleep(1)
-        base = world.meta.compacted_prefix
-        assert base is not None
-        assert (base.upto > 20_000, base.id < 8) == (True, True)
+        prefix = world.meta.compacted_prefix
+        assert prefix is not None
+        assert (prefix.upto > 20_000, prefix.id < 8) == (True, True)
         await world.read()
 
     run_scenario(main)
