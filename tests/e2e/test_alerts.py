@@ -78,7 +78,7 @@ def healthy_series() -> list[dict[str, str]]:
         for peer in PODS:
             if peer != pod:
                 connected = f"1+0x100 0+0x4 1+0x{SAMPLES_PER_HOUR - 105}"
-                rows.append(series("peer_connected", connected, pod=pod, peer=peer, stream="raft"))
+                rows.append(series("peer_connected", connected, pod=pod, peer=peer, lane="raft"))
     rows += [series("raft_follower_lag_entries", constant(40), pod="s-0", peer=peer) for peer in PODS[1:]]
     rows.append(last_backup_series(-3600))
     rows += [series("raft_follower_active", constant(1), pod="s-0", peer=peer) for peer in PODS[1:]]
@@ -106,7 +106,7 @@ TRIGGERS: Mapping[str, list[dict[str, str]]] = {
         series("raft_state_hash_mismatches_total", f"0+0x60 1+0x{SAMPLES_PER_HOUR - 61}", pod="s-1")
     ),
     "DurableStreamsPeerDisconnected": faulty_series(
-        series("peer_connected", constant(0), pod="s-1", peer="s-2", stream="raft")
+        series("peer_connected", constant(0), pod="s-1", peer="s-2", lane="raft")
     ),
     "DurableStreamsPeerRejected": faulty_series(series("peer_rejected_total", counter(1), pod="s-1", reason="cluster")),
     "DurableStreamsSlowDisk": faulty_series(*histogram("wal_sync_seconds", "s-1", slow=5)),

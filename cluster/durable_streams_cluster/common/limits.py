@@ -101,10 +101,10 @@ MAX_MEMBERS = 15
 MAX_PEERS = 16
 """Maximum number of peers per node."""
 
-PEER_STREAMS = 2
-"""Number of streams (Raft and bulk) that a node opens to each peer. Each stream has its own connection."""
+PEER_LANES = 2
+"""Number of lanes (Raft and bulk) from a node to each peer. Each lane has its own connection."""
 
-PEER_CONNECTIONS = 2 * PEER_STREAMS * MAX_PEERS
+PEER_CONNECTIONS = 2 * PEER_LANES * MAX_PEERS
 """Connection limit of the peer listener. Doubled, because a peer may reconnect before its old connection times out."""
 
 
@@ -153,7 +153,7 @@ class Limits:
     sse_keepalive_s: float = 15.0
     write_timeout_s: float = 30.0
     """A client that reads nothing of its response for this long is disconnected."""
-    min_reader_bytes_s: int = 1024
+    min_reader_bytes_per_s: int = 1024
     """A client with pending data is disconnected if it averages fewer bytes per second over ``write_timeout_s``."""
     max_unsent_bytes: int = DEFAULT_MEMORY_BUDGET // 16
     """Budget for response bytes that clients have not read yet. Above half of it, backpressure applies: pages
@@ -239,7 +239,7 @@ class FilePlan:
     def for_connections(cls, connections: int, *, in_memory: bool, peers: int = 0) -> "FilePlan":
         """Return the budget for ``connections`` HTTP connections on a node with ``peers`` peers."""
         store_files = 0 if in_memory else STORE_OPEN_FILES
-        peer_files = PEER_CONNECTIONS + PEER_STREAMS * peers if peers else 0
+        peer_files = PEER_CONNECTIONS + PEER_LANES * peers if peers else 0
         ops_files = OPS_CONNECTIONS + max_lingering(OPS_CONNECTIONS)
         return cls(store_files + peer_files + OTHER_OPEN_FILES + ops_files, connections)
 
@@ -308,14 +308,14 @@ class PeerLimits:
     heartbeat_bytes: int = 8 * KIB
     """Maximum size of one heartbeat."""
     raft_payload_bytes: int = 2 * MIB
-    """Maximum payload size on the Raft stream: an entry of ``MAX_ENTRY_BYTES`` plus framing."""
+    """Maximum payload size on the Raft lane: an entry of ``MAX_ENTRY_BYTES`` plus framing."""
     bulk_payload_bytes: int = MAX_APPEND_BYTES + MIB
-    """Maximum payload size on the bulk stream: an entry that holds the largest append, plus framing."""
+    """Maximum payload size on the bulk lane: an entry that holds the largest append, plus framing."""
     raft_queue_bytes: int = 8 * MIB
     bulk_queue_bytes: int = 8 * MIB
     """Send queue limit per peer. The last payload may exceed it."""
     queue_payloads: int = 8192
-    """Maximum number of queued payloads per stream."""
+    """Maximum number of queued payloads per lane."""
     handshake_timeout_s: float = 2.0
     """Timeout from dialing until the peer has accepted the handshake."""
     keepalive_s: float = 1.0

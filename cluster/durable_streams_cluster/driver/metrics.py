@@ -15,6 +15,16 @@ from durable_streams_cluster.storage.kv import Kv
 from durable_streams_cluster.storage.rocksdb.store import RocksKv
 from durable_streams_cluster.telemetry.metrics import Metric, counter, gauge, write_path_gauges
 
+_STORE_HELP: Mapping[str, str] = {
+    "blob_bytes": "Size of RocksDB's blob files.",
+    "dead_bytes": "Estimated size of deleted data that compaction has not reclaimed yet.",
+    "immutable_memtables": "Number of memtables that are waiting to be flushed.",
+    "memtable_bytes": "Size of RocksDB's memtables.",
+    "pending_compaction_bytes": "Estimated bytes that pending compactions must rewrite.",
+    "sst_bytes": "Size of RocksDB's SST files.",
+    "unflushed_bytes": "Bytes written since the last memtable flush started.",
+    "wal_bytes": "Size of the write-ahead log files.",
+}
 _DISK_HELP: Mapping[str, str] = {
     "free_bytes": "Free bytes on the file system of the data directory.",
     "size_bytes": "Size of the file system of the data directory.",
@@ -65,7 +75,7 @@ class DriverCollector:
         yield gauge("storage_durable", durable_help, isinstance(self._kv, RocksKv))
         if isinstance(self._kv, RocksKv) and self._driver.failure is None:
             for name, value in sorted(self._kv.properties().items()):
-                yield gauge(f"store_{name}", f"RocksDB property: {name.replace('_', ' ')}.", value)
+                yield gauge(f"store_{name}", _STORE_HELP[name], value)
         for name, value in sorted(self._driver.space.metrics().items()):
             yield gauge(f"disk_{name}", _DISK_HELP[name], value)
 

@@ -102,7 +102,7 @@ class SlowReaderDetector:
 
     def __init__(self, limits: Limits) -> None:
         self._timeout_ms = limits.write_timeout_s * 1000
-        self._min_bytes_s = limits.min_reader_bytes_s
+        self._min_bytes_s = limits.min_reader_bytes_per_s
         self._unsent_bytes = self._last_progress_ms = 0
         self._window_unsent_bytes = self._window_start_ms = 0
 

@@ -39,7 +39,7 @@ class Readiness:
         return ReadinessStatus(not_ready=failed_checks(self.checks), draining=self.draining)
 
     def _check_not_draining(self) -> tuple[bool, str]:
-        return not self.draining, "draining" if self.draining else "serving"
+        return not self.draining, "shutting down" if self.draining else "not shutting down"
 
 
 def build_ops_server(
@@ -70,7 +70,7 @@ def check_promoted(status: DriverStatus, node: NodeId) -> tuple[bool, str]:
     member = status.membership.member(node)
     if member is not None and member.auto_promote and not member.is_voter:
         return False, "this learner becomes a voter once it has caught up"
-    return True, "as a voter" if member is not None and member.is_voter else "as a learner"
+    return True, "this node is a voter" if member is not None and member.is_voter else "this node is a learner"
 
 
 def check_disk(status: DriverStatus) -> tuple[bool, str]:

@@ -2,6 +2,8 @@
 
 import asyncio
 import logging
+import os
+import socket
 import ssl
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass, field
@@ -202,7 +204,7 @@ class Dialer:
         except (OSError, UnicodeError) as error:
             self._was_unreachable = True
             self._is_expected_error = not isinstance(error, ssl.SSLError | UnicodeError)
-            return f"unreachable: {str(error) or 'connect timed out'}"
+            return f"unreachable: {_describe_dial_error(error)}"
         self._was_unreachable = False
         try:
             hello = (*build_hello(context.identity, self.peer), (LANE, self.lane.value))
@@ -324,3 +326,10 @@ async def _cancel_and_wait(task: asyncio.Future[Any]) -> None:
     await asyncio.wait({task})
     if not task.cancelled():
         task.exception()
+
+
+def _describe_dial_error(error: OSError | UnicodeError) -> str:
+    """Describe a failed dial. For a system error, asyncio's own message has the address instead of the cause."""
+    if isinstance(error, OSError) and not isinstance(error, ssl.SSLError | socket.gaierror) and error.errno:
+        return os.strerror(error.errno)
+    return str(error) or "connect timed out"

@@ -283,7 +283,7 @@ class TcpTransport:
             (counter, "sent_payloads", "Payloads sent to the peer.", by_lane(lambda d: d.sent_payloads)),
             (counter, "dropped_payloads", "Payloads dropped instead of sent.", by_lane(lambda d: d.dropped)),
         ):
-            yield family(f"peer_{name}", help_text, samples, "peer", "stream")
+            yield family(f"peer_{name}", help_text, samples, "peer", "lane")
         received = {str(node): size for node, size in self._listener.received_bytes.items()}
         yield counter("peer_received_bytes", "Payload bytes received from the peer.", received, "peer")
         yield counter("peer_rejected", "Inbound handshakes rejected, by reason.", self._listener.rejected, "reason")

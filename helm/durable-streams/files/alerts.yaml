@@ -65,7 +65,7 @@ groups:
             reached.
       - alert: DurableStreamsPeerDisconnected
         expr: >-
-          durable_streams_peer_connected{stream="raft"} == 0
+          durable_streams_peer_connected{lane="raft"} == 0
           and on (namespace, job) (count by (namespace, job) (durable_streams_raft_is_voter == 1)
           == max by (namespace, job) (durable_streams_raft_voters))
         for: 5m

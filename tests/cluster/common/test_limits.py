@@ -6,7 +6,7 @@ from durable_streams_cluster.common.limits import (
     MAX_PEERS,
     MIN_CONNECTIONS,
     PEER_CONNECTIONS,
-    PEER_STREAMS,
+    PEER_LANES,
     STORE_OPEN_FILES,
     FilePlan,
     Limits,
@@ -40,5 +40,5 @@ def test_in_memory_store_reserves_no_sst_descriptors() -> None:
 
 def test_reserves_descriptors_for_peers() -> None:
     alone, three, largest = (FilePlan.for_connections(100, in_memory=False, peers=peers) for peers in (0, 2, MAX_PEERS))
-    assert three.files - alone.files == PEER_CONNECTIONS + 2 * PEER_STREAMS
-    assert largest.files - alone.files == PEER_CONNECTIONS + MAX_PEERS * PEER_STREAMS
+    assert three.files - alone.files == PEER_CONNECTIONS + 2 * PEER_LANES
+    assert largest.files - alone.files == PEER_CONNECTIONS + MAX_PEERS * PEER_LANES

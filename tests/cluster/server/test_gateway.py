@@ -125,7 +125,7 @@ def test_becomes_ready_when_cluster_responds() -> None:
             assert addresses.ops.port == fixture.gateway.ops.port
             assert await fixture.readiness() == (
                 200,
-                "[+]cluster: reachable at nowhere:1\n[+]draining: serving\nok\n",
+                "[+]cluster: reachable at nowhere:1\n[+]draining: not shutting down\nok\n",
             )
             assert (await fixture.get("/v1/stream/s?offset=-1")).text == "one"
 
@@ -279,7 +279,7 @@ def test_is_not_ready_while_draining() -> None:
             stopping = asyncio.ensure_future(fixture.gateway.stop())
             await asyncio.sleep(0)
             status, body = await fixture.readiness()
-            assert (status, "[-]draining: draining" in body) == (503, True)
+            assert (status, "[-]draining: shutting down" in body) == (503, True)
             assert (await response).text == "one"
             await stopping
 

@@ -387,12 +387,10 @@ def test_exports_peer_metrics() -> None:
         async with connected(one, two):
             one.send(two, b"12345", PayloadKind.BULK)
             await two.until(lambda: len(two.received[one.id]) == 1)
-            await one.until(
-                lambda: 'peer_sent_bytes_total{peer="n2",stream="bulk"} 5.0' in one.metrics.render().decode()
-            )
+            await one.until(lambda: 'peer_sent_bytes_total{lane="bulk",peer="n2"} 5.0' in one.metrics.render().decode())
             text = one.metrics.render().decode()
-            assert 'peer_connected{peer="n2",stream="raft"} 1.0' in text
-            assert 'peer_sent_payloads_total{peer="n2",stream="bulk"} 1.0' in text
+            assert 'peer_connected{lane="raft",peer="n2"} 1.0' in text
+            assert 'peer_sent_payloads_total{lane="bulk",peer="n2"} 1.0' in text
             assert 'peer_received_bytes_total{peer="n1"} 5.0' in two.metrics.render().decode()
 
     run(main())
