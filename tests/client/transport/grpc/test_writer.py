@@ -257,7 +257,7 @@ def test_close_fails_pending_requests() -> None:
         await settle()
         cluster.calls[0].connected.clear()
         await cluster.writer.aclose()
-        with pytest.raises(e.OutcomeUnknownError, match="the client was closed; it may"):
+        with pytest.raises(e.OutcomeUnknownError, match="the client was closed; the request may"):
             await sent
         with pytest.raises(e.ClientClosedError):
             cluster.send(b"2")
