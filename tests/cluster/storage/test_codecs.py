@@ -116,7 +116,7 @@ STORED: dict[str, tuple[object, bytes, Decode]] = {
         codecs.encode_record(1_234, Record(9, b"onetwo", (3,))),
         lambda value: codecs.decode_record(9, value),
     ),
-    "account": (OwnerUsage(3, 1_234), codecs.encode_usage(OwnerUsage(3, 1_234)), codecs.decode_usage),
+    "usage": (OwnerUsage(3, 1_234), codecs.encode_usage(OwnerUsage(3, 1_234)), codecs.decode_usage),
     "membership": (MEMBERSHIP, codecs.encode_membership(MEMBERSHIP), codecs.decode_membership),
 } | {
     f"command {number} {type(command).__name__}": (
@@ -138,7 +138,7 @@ GOLDEN = {
     "entry": "01020001000000000000000300000000000004d2000001977420dc009573a1bd64617461",
     "record": "0100000000000004d2626f6479",
     "records": "0200000000000004d200000001000000036f6e6574776f",
-    "account": "019203cd04d2",
+    "usage": "019203cd04d2",
     "membership": "01929295a26e3107a6686f73743a31c3c295a26e3208a0c2c39109",
     "command 0 Create": (
         "0191929202039c01a3612f62aa746578742f706c61696e3cc0c3c40500626f647993a67372632fc3a992020503c0c0c0c0"
@@ -150,7 +150,7 @@ GOLDEN = {
     "command 3 Delete": "0191929202039203a3612f62",
     "command 4 Touch": "0191929202039304a3612f6209",
     "command 5 Expire": "0191929202039405a3612f6209cd07d0",
-    "command 6 Rearm": "0191929202039306a3612f6209",
+    "command 6 RescheduleExpiry": "0191929202039306a3612f6209",
     "command 7 Trim": "0191929202039417a3612f62090c",
     "command 9 Compact": "0191929202039918a3612f62090c929204c401619208c402626308cd0384030b",
     "command 8 Append": "0191929202039802a161aa746578742f706c61696ec404626f6479c2c0c092030c",
