@@ -150,7 +150,7 @@ def test_resumes_after_interruption_at_any_point(
             restore_backup(backups, data, backup)
         monkeypatch.undo()
         assert not (data / "db").exists()
-        with pytest.raises(StorageError, match="admin restore, again"):
+        with pytest.raises(StorageError, match="admin restore command again"):
             DataDir.open(data)
         restore_backup(backups, data, backup)
         assert inspect_data_dir(data).corruption == ""
