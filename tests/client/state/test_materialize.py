@@ -159,7 +159,7 @@ IRREGULAR = st.fixed_dictionaries(
 def test_fast_path_matches_slow_path(model: Any, key: str, messages: list[Any]) -> None:
     page = json.dumps(messages).encode()
     results = []
-    for apply in (ChangeBatch.apply_page, lambda batch, page: batch.take(parse_events(page))):
+    for apply in (ChangeBatch.apply_page, lambda batch, page: batch.apply_events(parse_events(page))):
         malformed: list[Malformed] = []
         batch = ChangeBatch({"user": Collection("user", model, key=key)}, {"user": {}}, malformed.append)
         apply(batch, page)
