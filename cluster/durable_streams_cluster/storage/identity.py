@@ -64,7 +64,8 @@ def _decode(content: bytes) -> StoredIdentity:
     identity = _decoder.decode(content)
     for instance_id in (identity.instance_id, *(member.instance_id for member in identity.founding_members)):
         if not 0 < instance_id < 2**63:
-            raise ValueError(f"instance ID {instance_id} is not between 1 and 2^63 - 1")
+            # Omit the value: in a corrupt file it can have thousands of digits.
+            raise ValueError("an instance ID is not between 1 and 2^63 - 1")
     return identity
 
 
