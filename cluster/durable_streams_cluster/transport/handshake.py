@@ -19,7 +19,7 @@ from durable_streams_cluster.replica.feature_level import MIN_FEATURE_LEVEL
 
 HandshakeFields = tuple[tuple[str, str], ...]
 
-CLUSTER, NODE, INSTANCE_ID, TARGET, ADDRESS = "ds-cluster", "ds-node", "ds-incarnation", "ds-target", "ds-address"
+CLUSTER, NODE, INSTANCE_ID, TARGET, ADDRESS = "ds-cluster", "ds-node", "ds-instance-id", "ds-target", "ds-address"
 STARTUP_STATE, CLIENT_ADDRESS, LANE, FEATURE_LEVEL_KEY = "ds-life", "ds-clients", "ds-lane", "ds-level"
 NOT_JOINED = "this node has not joined a cluster yet"
 """Rejection text of a node that is still bootstrapping or joining. It is expected while a cluster starts."""
