@@ -6,8 +6,8 @@ satisfy. Its ``check`` function takes arbitrary bytes and asserts more than the 
 - Accepted input is within the limits and can be stored.
 - Rejected input raises the documented error.
 - Encoded values round-trip.
-- The result matches a reference implementation where one exists: Python's ``json``, h11, a separate date calculation,
-  or a parser written from the specification.
+- The result matches a reference implementation where one exists: Python's ``json``, h11, an independent date
+  calculation, or a parser written from the specification.
 
 ====================  ==================================================================================
 Module                Targets

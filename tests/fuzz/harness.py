@@ -181,7 +181,7 @@ async def create_template_store() -> StallingKv:
 
 
 def clone_store(kv: StallingKv) -> StallingKv:
-    """Return a copy-on-write clone of the store. Incrementing a table's age makes its existing blocks immutable."""
+    """Return a copy-on-write clone of the store. Incrementing a table's version makes its existing blocks immutable."""
     copy = StallingKv()
     for table, cloned_table in zip(kv._tables, copy._tables, strict=True):
         table.version += 1

@@ -23,7 +23,7 @@ FRAGMENTS = (
 
 
 def cut_after(record: bytes, count: int) -> int | None:
-    """Return the length of the first ``count`` messages of a record, without a step limit."""
+    """Return the length of the first ``count`` messages of a record, scanning it in one pass."""
     return json_mode.run_to_completion(json_mode.find_message_end(record, count, sys.maxsize))
 
 

@@ -5,7 +5,7 @@ from durable_streams_cluster.storage.rocksdb import wal_recovery
 from durable_streams_proto.v1 import peer_pb2 as pb
 from durable_streams_proto.v1 import streams_pb2 as streams
 from tests.cluster.auth.factories import POLICY
-from tests.cluster.storage.test_codecs import STORED as VALUES
+from tests.cluster.storage.test_codecs import STORED as STORED_SAMPLES
 from tests.fuzz import requests
 
 HEADERS = (
@@ -22,6 +22,7 @@ PATH = (
     *(b"%2F", b"%2f", b"..", b".", b"/", b"//", b"%2e", b"%2E%2e", b"%00", b"%7f", b"%C3%A9", b"%c3", b"%", b"%%41"),
     *(b"%25", b"__ds", b"__ds/", b"\xc3\xa9", b"\xff", b"/v1/stream/", requests.ROOT, b"?", b"#", b"%0d%0a", b"a" * 64),
 )
+"""Dictionary tokens for stream paths."""
 TIMES = (
     *(b"2030-01-01T00:00:00Z", b"1970-01-01T00:00:00", b"9999-12-31T23:59:59", b"+00:00", b"-23:59", b"+24:00"),
     *(b".123456789", b".1", b"Z", b"z", b"t", b"0000", b"2000-02-29", b"1900-02-29", b"\xd9\xa3", b" ", b"-00:01"),
@@ -43,6 +44,7 @@ QUERY = (
 )
 
 HOST = b" HTTP/1.1\r\nHost: h\r\n"
+"""The end of a request line, followed by the ``Host`` header."""
 POST = b"POST /v1/stream/t" + HOST + b"Content-Type: text/plain\r\n"
 REQUESTS = (
     b"GET /v1/stream/t?offset=-1" + HOST + b"\r\n",
@@ -123,9 +125,11 @@ SCENARIOS = (
     b"PUT /v1/stream/n" + HOST + b"Stream-TTL: 1\r\n\r\nGET /v1/stream/n?offset=-1&live=sse" + HOST + b"\r\n",
     b"OPTIONS *" + HOST + b"\r\nGET /x" + HOST + b"\r\nOPTIONS /x" + HOST + b"\r\n",
 )
+"""Sequences of requests that are pipelined on one connection."""
 OPTION_PREFIXES = (
     *(b"\0\0", b"\0\1", b"\1\2", b"\x11\3", b"\2\4", b"\4\5", b"\x0c\6", b"\x13\7", b"\x20\1", b"\x40\0", b"\x42\1"),
 )
+"""Two-byte prefixes of a ``wire`` input: the ``wire.Behavior`` flags, and the seed for splitting it into reads."""
 SESSIONS = (
     *(OPTION_PREFIXES[index % len(OPTION_PREFIXES)] + request for index, request in enumerate(REQUESTS)),
     *(b"\0\1" + scenario for scenario in SCENARIOS),
@@ -134,6 +138,7 @@ SESSIONS = (
     b"\0\0" + REQUESTS[0] * 40,
     b"\0\2" + b"".join(REQUESTS[index] for index in (13, 11, 13, 3, 1)),
 )
+"""Seeds of the ``wire`` and ``splits`` targets: a prefix, then everything that a client sends on one connection."""
 WIRE = (
     *(
         b"\r\n",
@@ -171,12 +176,14 @@ WIRE = (
     *(header.replace(b":", b": ", 1) + b"\r\n" for header in HEADERS),
     *REQUESTS[:2],
 )
+"""Dictionary tokens for raw HTTP/1.1 input."""
 OPS = (
     b"\0\0GET /livez HTTP/1.1\r\nHost: h\r\n\r\n",
     b"\x80\1GET /readyz?verbose HTTP/1.1\r\nHost: h\r\n\r\n",
     b"\0\2GET /metrics HTTP/1.1\r\nHost: h\r\n\r\nHEAD /metrics HTTP/1.1\r\nHost: h\r\n\r\n",
     b"\0\0POST /readyz HTTP/1.1\r\nHost: h\r\nContent-Length: 1\r\n\r\nx",
 )
+"""Seeds for the operations listener (health probes and metrics), in the same format as ``SESSIONS``."""
 
 JSON = (
     *(b"[]", b"1", b'"a"', b"[1,2,3]", b' [ 1 , "a,b" , [2,[3]] , {"a":[1,2]} ] ', b'{"a":1,"a":2}', b"[[]]"),
@@ -186,16 +193,19 @@ JSON = (
 )
 
 VALUE_ORDER = ("meta", "producer", "applied", "command 0 Create", "membership")
+"""The name of one sample value per codec, in the order of ``storage_codecs.CODECS``."""
 STORED = (
-    *(bytes([index]) + VALUES[name][1][1:] for index, name in enumerate(VALUE_ORDER)),
-    *(b"\3" + stored[1:] for name, (_, stored, _) in VALUES.items() if name.startswith("command")),
+    *(bytes([index]) + STORED_SAMPLES[name][1][1:] for index, name in enumerate(VALUE_ORDER)),
+    *(b"\3" + stored[1:] for name, (_, stored, _) in STORED_SAMPLES.items() if name.startswith("command")),
 )
+"""Seeds of the ``values`` target: a codec index, then an encoded value without its format byte."""
 MSGPACK = (
     *(b"\x90", b"\x91", b"\x9f", b"\xc0", b"\xc2", b"\xc3", b"\xa0", b"\xa1a", b"\xc4\x01a", b"\xcf" + b"\xff" * 8),
     *(b"\xd3" + b"\x80" + b"\0" * 7, b"\xdc\xff\xff", b"\xdd\xff\xff\xff\xff", b"\xc6\xff\xff\xff\xff", b"\x91" * 300),
     *(b"\xcb" + b"\0" * 8, b"\x80", b"\xc7\x01\x01a", b"\xa2\xff\xfe", b"\x01", b"\xd9\xff", b"\xce\xff\xff\xff\xff"),
 )
 NOISE = (bytes(range(256)), b"\xff" * 120, b"\0" * 40, bytes(range(0, 256, 7)) * 4, b"\x41\x05abcde" * 20)
+"""Generic seeds for targets that draw their values from a ``DataProvider``."""
 
 TOML = b"""---
 # a file
@@ -288,6 +298,7 @@ BATCH_SEQS = (
     b"".join(wal_recovery.seq_key(seq) for seq in range(1, 65)),
     b"\1\x80\7",
 )
+"""Two seeds for the ``synced_batch`` target, then two for the ``seq_keys`` target."""
 FORMATS = (
     b'{"format": 1}',
     b'{"format": 1, "comment": "x"}\n',
@@ -301,6 +312,7 @@ FORMATS = (
     b'{"format": "' + b"9" * 3000 + b'"}',
     b'{"format": ' + b"9" * 4400 + b"}",
 )
+"""Contents of a data directory's ``format`` file."""
 IDENTITIES = (
     b'{"node": "n1", "instance_id": 7, "cluster": "", "founding_members": [], "bootstrapped": false,'
     b' "comment": "x"}\n1',
@@ -312,6 +324,7 @@ IDENTITIES = (
     b'{"node":"n1","instance_id":7,"more":' + b"[" * 1100 + b"]" * 1100 + b"}",
     b'{"node":"n1","instance_id":' + b"9" * 3000 + b"}",
 )
+"""Contents of a data directory's ``identity`` file. The target replaces a second line with a valid checksum."""
 _MEMBER = pb.Member(node="n2", instance_id=8, address="[::1]:4439", voter=True, auto_promote=True)
 _BOOTSTRAP_STATUS = pb.BootstrapStatus(
     node="n1",
@@ -366,14 +379,17 @@ POLICIES = (
     b'[[issuer]]\nissuer = "a"\naudience = ["b"]\nsecret = "' + 32 * b"s" + b'"\nallow = ["read:{sub}/"]',
     b"",
 )
+"""Contents of the auth file."""
 
 _ROOT_PARENT = b"\1\1a"
+"""The Yjs encoding of an item's parent: the root type named ``a``."""
 UPDATES = (
     b"\1\3\5\0\4" + _ROOT_PARENT + "\7a😀bc".encode() + b"\x84\5\2\1d\x81\5\5\3\1\5\1\1\2",
     b"\2\2\7\3\x0a\4\x87\5\1\3\1p\1\5\0\x28" + _ROOT_PARENT + b"\1k\2\x7d\x41\x76\1\1b\x77\1c\0",
     b"\1\4\5\0\7" + _ROOT_PARENT + b"\0\7\0\5\0\2\xc8\5\0\5\1\1\x7e\0\2\2\5\2\0\1\3\1\6\1\0\1",
     b"\1\5\1\0\5" + _ROOT_PARENT + b"\2{}\x86\1\0\1b\4true\x83\1\1\2ab\x82\1\2\1\x09undefined\x89\1\3\1g\x76\0\0",
 )
+"""Binary Yjs document updates."""
 UPDATE_TOKENS = (
     *(b"\x0a", b"\x84", b"\x81", b"\xc4", b"\x28", b"\xf0\x9f\x98\x80", b"\xff\xff\xff\x0f"),
     *(b"\x75\2", b"\x76\1\1a"),

@@ -63,7 +63,7 @@ def check_values(data: bytes) -> None:
 
 
 def check_corruption(data: bytes) -> None:
-    """Check that a truncated or extended value is rejected, and that a bit flip raises at most ``CorruptData``."""
+    """Check that a truncated or extended value is rejected, and that a bit flip raises only ``CorruptData``."""
     provider = DataProvider(data)
     codec_index = provider.byte() % len(CODECS)
     encode, decode = CODECS[codec_index]
@@ -138,11 +138,11 @@ def check_keys(data: bytes) -> None:
         try_decode(parse, data)
     parts, other_parts = draw_record_key(provider), draw_record_key(provider)
     slot, epoch, stream_id, end = parts
-    wall, at_ms = provider.boolean(), provider.integer()
+    is_wall_clock, at_ms = provider.boolean(), provider.integer()
     assert keys.entry_index(keys.entry(end)) == end
     assert keys.record_end(keys.record(*parts)) == end
     assert keys.decode_stream_id(keys.encode_stream_id(stream_id)) == stream_id
-    assert keys.parse_expiry(keys.expiry(wall, at_ms, slot, epoch, stream_id)) == (at_ms, slot, stream_id)
+    assert keys.parse_expiry(keys.expiry(is_wall_clock, at_ms, slot, epoch, stream_id)) == (at_ms, slot, stream_id)
     assert (keys.record(*parts) < keys.record(*other_parts)) == (parts < other_parts)
     low, high = keys.stream_range(slot, epoch, stream_id)
     name = provider.text().replace("\0", "")
@@ -155,11 +155,13 @@ def check_keys(data: bytes) -> None:
     after, upto = provider.integer(2**63), provider.integer(2**63)
     key_range = keys.record_range(slot, epoch, stream_id, after=after, upto=upto)
     assert (key_range[0] <= keys.record(*parts) < key_range[1]) == (after < end <= upto)
-    dead_range = reclaim.DeletedRange(low, high, provider.integer())
-    assert reclaim.decode_marker(reclaim.marker_key(dead_range), reclaim.marker_value(dead_range)) == dead_range
+    deleted_range = reclaim.DeletedRange(low, high, provider.integer())
+    assert (
+        reclaim.decode_marker(reclaim.marker_key(deleted_range), reclaim.marker_value(deleted_range)) == deleted_range
+    )
     try_decode(lambda value: reclaim.decode_marker(b"\1" + value, value), data)
-    first, last = keys.expiry_range(wall, at_ms)
-    assert at_ms == keys.MAX_U64 or first <= keys.expiry(wall, at_ms, slot, epoch, stream_id) < last
+    first, last = keys.expiry_range(is_wall_clock, at_ms)
+    assert at_ms == keys.MAX_U64 or first <= keys.expiry(is_wall_clock, at_ms, slot, epoch, stream_id) < last
     assert keys.decode_path(name.encode()) == name
     assert keys.slot_of(name) < keys.SLOTS
     assert keys.parse_listing(keys.listing(name, epoch)) == (name, epoch)

@@ -139,7 +139,7 @@ Append-and-close was not atomic.
 The largest TTL overflowed.
     test_durability.py::test_ttl_of_any_size_is_honored_or_rejected
 A failed import deleted the original. A second router overwrote subscriptions.
-    Not applicable: there is no import and no second router.
+    Not applicable: this server cannot import streams, and has no separate router component.
 A retried fork was counted twice. The timer of a sliding TTL was not rearmed.
     test_forks.py::test_retried_fork_adds_one_reference
     test_forks.py::test_reference_counts_stay_correct_when_forks_race_deletes

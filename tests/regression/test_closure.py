@@ -96,7 +96,7 @@ def test_stream_closed_header_is_case_insensitive(value: str) -> None:
 
 @pytest.mark.parametrize("start", ["-1", "tail"])
 def test_etag_changes_when_stream_closes(start: str) -> None:
-    """A plugin's ETag was only the next offset, so readers kept receiving 304 after the stream was closed."""
+    """Another server's ETag was only the next offset, so readers kept receiving 304 after the stream was closed."""
 
     async def main() -> None:
         world = await start_node()
@@ -113,7 +113,7 @@ def test_etag_changes_when_stream_closes(start: str) -> None:
 
 
 def test_ranges_with_same_end_have_different_etags() -> None:
-    """A plugin's ETag omitted the start offset, so a cached range was served for another range with the same end."""
+    """Another server's ETag omitted the start offset, so caches confused two ranges with the same end."""
 
     async def main() -> None:
         world = await start_node()

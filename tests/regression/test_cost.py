@@ -76,7 +76,7 @@ def test_read_does_not_write_to_store() -> None:
 
 
 def test_hung_disk_does_not_block_readers() -> None:
-    """A plugin held a global lock during each fsync, so a slow disk blocked all streams, including readers."""
+    """Another server held a global lock during each fsync, so a slow disk blocked all streams, including readers."""
 
     async def main() -> None:
         world = await start_node()

@@ -40,7 +40,7 @@ def producer_append(seq: int, *, close: bool = False) -> Append:
 
 
 def test_producer_retry_is_deduplicated_after_crash_at_any_point() -> None:
-    """A plugin wrote the producer state after the data, so a crash between the two let a retry be stored twice."""
+    """Another server wrote the producer state after the data. After a crash in between, it stored a retry twice."""
     node = Node().boot()
     node.commit(create("s"))
     batches = [producer_append(0), producer_append(1), producer_append(2, close=True)]
@@ -92,8 +92,8 @@ def test_every_acknowledged_operation_survives_crash() -> None:
         assert name in node.outcomes
         for surviving_batches in range(initial_batches, len(node.batches) + 1):
             actual = stream_states(Node(node.batches[:surviving_batches]).boot())
-            # The acknowledgement waits only for the fsync of the first write. Recovery rebuilds the second write from
-            # the first.
+            # A command writes its log entry first and the applied state second. The acknowledgement waits only for the
+            # fsync of the log entry, from which recovery rebuilds the state.
             assert actual == (after if surviving_batches > initial_batches else before), (
                 f"{name}, after {surviving_batches - initial_batches} writes"
             )
@@ -210,7 +210,7 @@ def test_timed_out_close_can_be_retried() -> None:
 
 
 def test_sliding_ttl_survives_restart() -> None:
-    """A plugin did not persist the last access time, so every stream with a TTL was gone after a restart."""
+    """Another server did not persist the last access time, so every stream with a TTL was gone after a restart."""
 
     async def main() -> None:
         world = await start_node()

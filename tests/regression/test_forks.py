@@ -128,7 +128,7 @@ async def run_race(order: tuple[str, ...], sizes: tuple[int, ...], setup: tuple[
 @pytest.mark.slow
 @pytest.mark.parametrize("operations", RACES, ids=", ".join)
 def test_reference_counts_stay_correct_when_forks_race_deletes(operations: tuple[str, ...]) -> None:
-    """Other servers updated reference counts separately from streams, and leaked data or deleted it under a fork."""
+    """Other servers updated reference counts separately from streams, so they leaked data or freed it too early."""
 
     async def main() -> None:
         setup = ("fork f",) if "fork g" in operations and "fork f" not in operations else ()
@@ -159,7 +159,7 @@ def test_retried_fork_adds_one_reference() -> None:
 
 
 def test_fork_keeps_inherited_data_after_restart() -> None:
-    """After a restart, a plugin derived a fork's tail from the fork's own file, which lost the inherited data."""
+    """After a restart, another server derived a fork's tail from the fork's own file, losing the inherited data."""
 
     async def main() -> None:
         world = await start_node()
@@ -178,7 +178,7 @@ def test_fork_keeps_inherited_data_after_restart() -> None:
 
 
 def test_source_expiry_preserves_fork_data() -> None:
-    """A plugin removed expired streams without checking whether a fork still used their data."""
+    """Another server removed expired streams without checking whether a fork still used their data."""
 
     async def main() -> None:
         world = await start_node()
@@ -196,7 +196,7 @@ def test_source_expiry_preserves_fork_data() -> None:
 
 
 def test_deleting_source_wakes_only_its_own_readers() -> None:
-    """A plugin did not wake readers when a stream with forks was deleted, so they waited until their timeout."""
+    """Another server did not wake readers when a stream with forks was deleted, so they waited until their timeout."""
 
     async def main() -> None:
         world = await start_node()

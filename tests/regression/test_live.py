@@ -66,7 +66,7 @@ async def recreate_stream(world: World) -> None:
 @pytest.mark.parametrize("before", [False, True], ids=["after the read", "before the read"])
 @pytest.mark.parametrize("event", ["append", "append and close", "close", "delete", "recreate"])
 def test_wakeup_between_read_and_wait_is_not_lost(event: str, before: bool, live: str) -> None:
-    """A plugin registered the waiter after reading, so an append between the two was delivered 30 s late."""
+    """Another server registered the waiter after reading, so an append between the two was delivered 30 s late."""
 
     async def main() -> None:
         world = await start_node()
@@ -159,7 +159,7 @@ def test_sse_ends_when_stream_is_deleted(path: str, caplog: pytest.LogCaptureFix
 
 
 def test_long_poll_returns_404_when_stream_is_deleted() -> None:
-    """A plugin dereferenced a null pointer when a stream was deleted during a read, and never responded."""
+    """Another server dereferenced a null pointer when a stream was deleted during a read, and never responded."""
 
     async def main() -> None:
         world = await start_node()
@@ -204,7 +204,7 @@ def test_expiry_wakes_waiting_readers(expiry_header: str) -> None:
 
 
 def test_idle_readers_do_not_poll() -> None:
-    """A plugin polled ten times per second for each SSE connection, so a thousand idle ones used a full CPU core."""
+    """Another server polled ten times per second per SSE connection, so 1,000 idle ones used a full CPU core."""
 
     async def main() -> None:
         world = await start_node()
@@ -270,7 +270,7 @@ def test_read_past_tail_returns_requested_offset() -> None:
 
 @pytest.mark.parametrize("position", [1, 2, 4, 5])
 def test_rejects_offset_inside_append(position: int) -> None:
-    """A plugin interpreted the bytes at a made-up offset as a frame length."""
+    """Another server interpreted the bytes at a made-up offset as a frame length."""
 
     async def main() -> None:
         world = await start_node()
@@ -285,7 +285,7 @@ def test_rejects_offset_inside_append(position: int) -> None:
 
 @async_test
 async def test_drain_ends_live_reads_with_resume_offset() -> None:
-    """Another server cut off its readers. After three short SSE connections in a row, clients stop using SSE."""
+    """Another server dropped its readers on restart. Clients stop using SSE after three short connections in a row."""
     world = await start_node()
     tail = response_offset(await put(world, "s", "one")).encode()
     async with serving(world.app, Limits()) as server:

@@ -28,7 +28,7 @@ def chunked_body(*chunks: bytes) -> bytes:
 
 @async_test
 async def test_chunked_body_is_stored() -> None:
-    """A plugin treated a PUT with a chunked body as empty, and returned 201."""
+    """Another server treated a PUT with a chunked body as empty, and returned 201."""
     world = await start_node()
     async with serving(world.app, Limits()) as server:
         client = await server.connect()
@@ -41,7 +41,7 @@ async def test_chunked_body_is_stored() -> None:
 
 @async_test
 async def test_truncated_body_stores_nothing() -> None:
-    """A plugin kept the bytes of a partial write, which shifted every later offset."""
+    """Another server kept the bytes of a partial write, which shifted every later offset."""
     world = await start_node()
     tail = response_offset(await put(world, "s", "one"))
     async with serving(world.app, Limits()) as server:
@@ -65,7 +65,7 @@ async def test_truncated_body_stores_nothing() -> None:
 
 @pytest.mark.parametrize("body", ['[1,2,{"a":}]', "[1,2", '{"a":1}{"b":2}', "[1,2]x", '["\\ud83d"'])
 def test_batch_with_invalid_message_stores_nothing(body: str) -> None:
-    """A plugin stored the messages that preceded the invalid one."""
+    """Another server stored the messages that preceded the invalid one."""
 
     async def main() -> None:
         world = await start_node()
@@ -188,7 +188,7 @@ def test_query_string_is_not_logged(caplog: pytest.LogCaptureFixture) -> None:
 @pytest.mark.parametrize("path", ["/v1/streams/s", "/stream/s", "/v1/streamx", "/s", "/_test/inject", "/v1/proxy"])
 @pytest.mark.parametrize("method", ["GET", "PUT", "POST", "DELETE", "HEAD"])
 def test_unknown_path_returns_404(method: str, path: str) -> None:
-    """With a plugin, unmatched routes returned an empty 200. A reference server exposed a test-only path."""
+    """Another server returned an empty 200 for unmatched routes. The reference server exposed a test-only path."""
 
     async def main() -> None:
         world = await start_node()

@@ -205,6 +205,7 @@ class Client:
         self.update_producer(op)
 
     def update_producer(self, op: Op) -> None:
+        """After a failed batch, start a new producer epoch, or reset the producer if the stream is gone."""
         assert op.producer is not None
         if op.outcome == "acked":
             return

@@ -35,7 +35,7 @@ def election_fault(weight: int) -> Callable[[Fault], Fault]:
 
 @election_fault(3)
 async def unstable_leaders(faults: FaultInjector) -> None:
-    """Crash or isolate several successive leaders while they replicate their logs. Each returns later."""
+    """Crash or isolate several successive leaders while they replicate their logs. Each rejoins later."""
     random, world = faults.random, faults.world
     for number in range(random.randint(3, 6)):
         if number:
@@ -171,8 +171,9 @@ async def contested_elections(faults: FaultInjector) -> None:
 async def figure_eight(faults: FaultInjector) -> None:
     """Isolate two leaders alternately, each with entries that no other node has (Raft paper, figure 8).
 
-    The first leader returns and replicates its old entries. The second, isolated right after its election, has an entry
-    of a later term at the same index. It returns when the first has just applied an entry and is isolated again.
+    The first leader reconnects and replicates its old entries. The second leader, isolated right after its election,
+    has an entry of a later term at the same index. As soon as the next leader (usually the first one again) applies an
+    entry, it is isolated and the second leader reconnects.
     """
     random, world = faults.random, faults.world
     first = world.leader

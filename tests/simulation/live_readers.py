@@ -18,6 +18,7 @@ if TYPE_CHECKING:
 
 EVENT = re.compile(rb"event: (data|control)\n((?:data:.*\n)+)\n")
 CONNECTION_S = 8.0
+"""Time in seconds after which a reader disconnects and picks a node again."""
 RECHECK_S = 0.02
 
 
@@ -48,21 +49,21 @@ class LiveReader:
         """Follow the stream in the node's process as the live read handler does: watch, read, wait."""
         streams = process.streams
         deadline_s = self.world.loop.now_s + CONNECTION_S
-        moved, woken = True, False
+        may_have_data, woken = True, False
         with streams.watch(self.path) as watch:
             while not self.done and self.world.loop.now_s < deadline_s and not process.draining:
                 start = parse(self.offset) if self.offset != START else OffsetSentinel.START
                 page = await streams.read(self.path, start, linearizable=not woken)
                 if not isinstance(page, Page):
-                    moved = woken = await watch.wait(0.5)
+                    may_have_data = woken = await watch.wait(0.5)
                     continue
-                if page.bodies and not moved and not watch.has_changed:
+                if page.bodies and not may_have_data and not watch.has_changed:
                     self.world.violations.append(f"{self.path} grew on {process.node.name} without waking {self.name}")
                 if page.bodies or page.closed:
                     self.deliver(b"".join(page.bodies), str(page.next), closed=page.closed)
                 if page.up_to_date:
-                    # After a wakeup without data, read again soon: the data may have become visible only since.
-                    moved = woken = await watch.wait(RECHECK_S if woken and not page.bodies else 1.0)
+                    # After a wakeup without data, read again soon: the data may become visible just after this read.
+                    may_have_data = woken = await watch.wait(RECHECK_S if woken and not page.bodies else 1.0)
 
     async def follow_sse(self, process: NodeProcess) -> None:
         """Follow the stream with one SSE request. The response arrives without network delay."""

@@ -50,7 +50,7 @@ NEXT_LEVEL = FEATURE_LEVEL + 1
 UPGRADE_PROBABILITY = 0.5
 """Probability that a node on the older build is upgraded when it restarts."""
 DOWNGRADE_PROBABILITY = 0.8
-"""Probability that a node is otherwise downgraded, if the older build can still open its data directory."""
+"""Probability that a restart without an upgrade uses the older build, if that can still open the data directory."""
 VERIFY_IDLE_EVERY = 4
 """One in this many seeds also runs every step that a node skips, and asserts that it has no effect."""
 BUSY_LOOP_STEPS = 2000
@@ -323,13 +323,13 @@ class NodeProcess:
         self.node.process = None
 
     async def stop(self) -> None:
-        """Handle SIGTERM, mirroring ``Node.stop``. Ignore it if a pause delayed it until after healing."""
+        """Handle SIGTERM, mirroring ``Node.stop``. Ignore a signal that arrives after the faults were healed."""
         if self.node.world.faults.stopped or not self.is_serving:
             return
         self.stopping = True
-        led = self.replica.core.role is Role.LEADER
+        was_leader = self.replica.core.role is Role.LEADER
         await self.driver.transfer_leadership()
-        self.node.world.coverage["shutdown transfer"] += led and self.replica.core.role is not Role.LEADER
+        self.node.world.coverage["shutdown transfer"] += was_leader and self.replica.core.role is not Role.LEADER
         self.app.drain()
         self.draining = True
         if self.driver.failure is None:

@@ -66,7 +66,7 @@ class _StoreModel:
 
     @property
     def effective_membership(self) -> Membership:
-        """The effective configuration."""
+        """The latest membership in the log, even if uncommitted, or else the applied one."""
         return (
             self.logged_memberships[max(self.logged_memberships)]
             if self.logged_memberships
@@ -100,13 +100,17 @@ class Observer:
         """Each wiped store and its number of durable batches, by instance ID."""
         self._chunk_link: tuple[NodeId, NodeId] | None = None
         self._committed: dict[int, tuple[bytes, int]] = {}
-        """Each applied entry, with the highest leader term when it was first applied (at least its commit term)."""
+        """Each applied entry and an upper bound of its commit term: the highest leader term at its first apply."""
         self._cluster_ms = 0
         self._checksums: dict[int, int] = {0: 0}
         self._leaders: dict[Term, NodeId] = {}
         self._voter: Node | None = None
         self._waiters: dict[NodeId | None, asyncio.Future[None]] = {}
-        """Futures for awaited events. A node ID means that the node applies an entry; None means an election."""
+        """Futures for awaited events, by key.
+
+        The key is a node's ID for its next applied entry, None for the next election, or one of ``VOTE_WRITTEN``,
+        ``VOTE_SENT`` and ``CHUNK_SENT``.
+        """
         self.max_applied = 0
         """The highest index that any node has applied."""
 
@@ -139,8 +143,8 @@ class Observer:
             self.coverage["snapshot installed"] += 1
             applied_before = store.applied
         if node.core is None or node.core.role is not Role.LEADER:
-            # A follower applies an entry first only if the leader's store stalled. Any node's configuration may be the
-            # one that committed it.
+            # A follower can apply an entry before the leader does, if the leader's store stalled. The entry may then
+            # have been committed under any node's membership.
             memberships = [other.effective_membership for other in self._stores.values()]
         memberships.append(store.effective_membership)
         for index in range(applied_before + 1, store.applied + 1):

@@ -10,6 +10,7 @@ from collections.abc import Iterable, Iterator
 from tests.simulation.world import Result, run
 
 COLLECT_EVERY = 8
+"""Number of seeds per garbage collection."""
 REQUIRED_COVERAGE = (
     *("kill", "power cut", "power cut all nodes", "terminate", "pause", "wall clock jump"),
     *("partition", "one way partition", "pair partition", "reset connections", "clog link"),

@@ -36,12 +36,12 @@ class SubscriptionWorkload(Client):
 
     async def run(self) -> None:
         self.lease_s = 5.0 if self.world.slow_replication else 1.0
-        """Longer when replication is slow, so that writes caused by lease expiry do not starve the clients."""
+        """Lease duration. It is longer if replication is slow, so that lease expiry writes do not starve clients."""
         self.written = dict[str, list[int]]()
         self.processed: dict[str, set[tuple[str, int]]] = {PULL_SUBSCRIPTION: set(), WEBHOOK_SUBSCRIPTION: set()}
         """Path and number of each processed job, by subscription."""
         self.acked: dict[str, dict[str, str]] = {PULL_SUBSCRIPTION: {}, WEBHOOK_SUBSCRIPTION: {}}
-        """Confirmed acknowledged offset of each stream, by subscription."""
+        """Highest offset of each stream whose ack the server has accepted, by subscription."""
         self.was_retried = False
         """Whether the last response was to a retried request."""
         self.abandoned: Counter[tuple[str, str]] = Counter()

@@ -12,8 +12,7 @@ from durable_streams_cluster.streams.commands import Append, Create, Expire
 from durable_streams_cluster.streams.outcomes import Appended, Outcome
 from tests.simulation.clients import TEXT
 from tests.simulation.node import WALL_START_MS, Node, NodeProcess
-from tests.simulation.world import World
-from tests.simulation.world import simulated_environment as simulated_world
+from tests.simulation.world import World, simulated_environment
 
 TTL_S = 3
 
@@ -36,7 +35,7 @@ def run_scenario(main: Callable[[World], Coroutine[Any, Any, None]]) -> None:
         )
         await main(world)
 
-    with simulated_world() as loop:
+    with simulated_environment() as loop:
         loop.run_until_complete(run(World(3, loop)))
 
 
@@ -160,7 +159,7 @@ def test_sole_remaining_voter_regains_leadership() -> None:
 
 
 def test_leader_started_with_skewed_clock_does_not_expire_streams() -> None:
-    """Regression: a leader that started an hour ahead saw no clock jump, and deleted all streams due in that hour."""
+    """Regression: a leader that started with its clock an hour fast saw no jump, and expired streams an hour early."""
 
     async def main(world: World) -> None:
         first, second, third = world.nodes

@@ -49,7 +49,7 @@ def test_seed_has_no_violations(number: int) -> None:
 
 @pytest.mark.slow
 def test_slowest_world_reaches_minimum_writes() -> None:
-    """This seed replicates one entry at a time over the slowest links. It reached only 485 writes in 60 seconds."""
+    """This seed replicates one entry at a time over the slowest links. It needs more than ``PHASE_TIMEOUT_S``."""
     with simulated_environment() as loop:
         world = World(7352, loop)
         assert world.slow_replication, "this seed's configuration changed; find another slow one"

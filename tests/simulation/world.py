@@ -48,7 +48,8 @@ MIN_FAULT_PHASE_S, PHASE_TIMEOUT_S = 8.0, 60.0
 SLOW_PHASE_TIMEOUT_S = 180.0
 """Replaces ``PHASE_TIMEOUT_S`` as the time to reach ``MIN_ACKED`` when entries are replicated one at a time.
 
-With a round trip of 64 ms, 15 entries commit per second, and fewer than half are writes whose client is still waiting.
+With a round trip of 64 ms, only 15 entries commit per second. Fewer than half of them count as acknowledged writes,
+because the others are not client writes or their client has timed out.
 """
 MEMBERSHIP_TIMEOUT_S = 60.0
 """Deadline for every node to become a voter after the faults are healed."""
@@ -184,7 +185,7 @@ class World:
             self.nodes.remove(node)
 
     def can_lose(self, node: Node) -> bool:
-        """Return whether every possibly effective membership keeps an intact majority without this node."""
+        """Return whether a majority with intact disks remains without this node, in every membership still in use."""
         for membership in self.observer.memberships():
             intact = {member.node for member in membership.members if self.observer.is_intact(member)}
             intact -= {*self.leaving, node.name}
@@ -349,7 +350,10 @@ class World:
         await asyncio.gather(*map(create, (*PLAIN_PATHS, *RECREATED_PATHS, *TTL_PATHS, *CLOSABLE_PATHS)))
 
     async def _check_writable(self) -> None:
-        """Check that every node accepts a write in time once the backlog has drained (at worst 10 entries/s)."""
+        """Check that every node accepts a write within ``WRITABLE_TIMEOUT_S``.
+
+        First wait for the backlog of proposals, which may drain as slowly as 10 entries per second.
+        """
         await self._wait_until(self._is_idle, 0.0, MEMBERSHIP_TIMEOUT_S)
         self.clients[0].timeout_s = 15.0
         start_s = self.loop.now_s

@@ -52,7 +52,7 @@ class YjsWorkload(Client):
             self.random.shuffle(unsent)
             while unsent and self.random.random() < 0.7:
                 await self._write(unsent.pop())
-        # The collector cannot see this reference cycle through Rust, which would leak the whole world.
+        # The observer forms a reference cycle through Rust code. Python cannot collect it, so the ``World`` would leak.
         self.doc.unobserve(subscription)
         for update in unsent:
             await self._write(update)

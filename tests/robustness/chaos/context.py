@@ -22,11 +22,17 @@ from tests.robustness.chaos.workload import Workload
 from tests.support.server_process import STOP_TIMEOUT_S
 
 WRITABLE_TIMEOUT_S = 60.0
-"""Time in seconds after which the run fails if no append succeeds. The bounds in ``kinds`` are much lower."""
+"""Time in seconds after which the run is aborted if no append succeeds.
+
+The outage limit of each fault kind, ``FaultKind.max_outage_s``, is lower and is checked after the run.
+"""
 RECOVERY_APPENDS = 500
 """Number of appends that must be acknowledged before the next fault."""
 TARGET_RATE, RATE_ATTEMPTS = 500.0, 5
-"""Appends per second to reach before the next fault, and the number of attempts. A busy machine may stay below it."""
+"""The append rate per second to wait for before the next fault, and the maximum number of times to measure it.
+
+If a busy machine never reaches the rate, the run continues anyway.
+"""
 
 
 @dataclasses.dataclass

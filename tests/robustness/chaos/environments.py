@@ -25,7 +25,10 @@ CLOCK_TIMEOUT_S = 20.0
 FLUSH_BYTES, RETAINED_LOG_BYTES = 4 << 20, 4 << 20
 """Smaller than the defaults, so that memtable flushes and log compaction overlap with faults."""
 SHORT_LOG_BYTES, PER_TICK_BYTES = 64 << 10, 256 << 10
-"""Sizes at which a node needs a snapshot after a few seconds of downtime, and snapshots are sent at 5 MiB/s."""
+"""The retained log size, and the snapshot bytes sent per 50 ms tick (5 MiB/s).
+
+The log is so short that a node needs a snapshot after a few seconds of downtime.
+"""
 
 
 class Environment:

@@ -25,7 +25,7 @@ Injector = Callable[[FaultContext], Awaitable[None]]
 
 @dataclasses.dataclass(frozen=True)
 class FaultKind:
-    """The configuration and the bounds of one fault kind."""
+    """The configuration of one fault kind, and the limits on the disruption that it may cause."""
 
     injectors: Mapping[Injector, int]
     """Injection functions and their relative weights."""

@@ -62,7 +62,7 @@ async def run_admin(cluster: Cluster, *args: str) -> tuple[int, str]:
 
 
 async def wait_ready(node: Node, timeout_s: float = START_TIMEOUT_S) -> None:
-    """Wait for the ready line of a node that was launched."""
+    """Wait until a launched node prints the line that announces that it is ready."""
     assert node.process is not None
     await asyncio.to_thread(node.process.wait_ready, timeout_s)
 

@@ -20,7 +20,7 @@ RETRYABLE_STATUSES = {429, 503}
 
 
 class LiveReader:
-    """A live reader that follows one stream until it is closed, preferring its home node."""
+    """A live reader that follows one stream until it is closed. ``home`` is the index of its preferred node."""
 
     def __init__(self, name: str, home: int, path: str, shared: tuple[Balancer, Monitor]) -> None:
         self.name = name
@@ -73,7 +73,7 @@ class LiveReader:
 
 
 class SseReader(LiveReader):
-    """A live reader that uses server-sent events (PROTOCOL 5.8). Data counts once its control event arrives."""
+    """A live reader that uses server-sent events (PROTOCOL 5.8). It records data at the next control event."""
 
     async def _read(self, connection: Connection, node: str) -> None:
         target = f"{PREFIX}{self.path}?offset={self.offset}&live=sse"

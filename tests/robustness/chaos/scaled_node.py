@@ -3,8 +3,8 @@
 Usage: ``python -m tests.robustness.chaos.scaled_node FLUSH RETAINED PER_TICK serve ...``, with all sizes in bytes.
 
 FLUSH and RETAINED are described in ``tests.robustness.power_loss.node``. PER_TICK limits the snapshot data that a
-leader sends per 50 ms tick, so that even a small snapshot takes seconds. The values are patched because they are not
-settings, and tests alone do not justify adding any.
+leader sends per 50 ms tick, so that even a small snapshot takes seconds. The values are patched because the
+server has no settings for them.
 """
 
 import sys

@@ -1,4 +1,4 @@
-"""A short run of each kind of chaos. ``make chaos`` runs them for longer.
+"""A short run of each fault kind. ``make chaos`` does longer runs.
 
 CHAOS_SEED replays the random choices of a run, but not its timing. Network faults need root.
 """

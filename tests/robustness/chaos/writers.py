@@ -14,7 +14,10 @@ CONTENT_TYPE = "text/plain"
 PRODUCER_TIMEOUT_S = 3.0
 """Time in seconds that a producer waits for a response before it tries another node."""
 PLAIN_TIMEOUT_S = 25.0
-"""Timeout of a plain append in seconds. A running node responds within 15 s, and its response is the outcome."""
+"""Timeout in seconds of an append without a producer ID.
+
+It exceeds the 15 s within which a running node responds, so that the writer learns the outcome from the node.
+"""
 AVOID_S = 0.5
 RETRY_INTERVAL_S = 0.02
 """Delay in seconds after an attempt that was rejected or not sent."""
@@ -22,7 +25,7 @@ RETRYABLE_STATUSES = {429, 503, 507}
 
 
 class Balancer:
-    """A client-side load balancer. It routes to a client's home node if that is healthy, else to the next node."""
+    """A client-side load balancer. It picks a client's preferred (home) node if healthy, else the next node."""
 
     def __init__(self, nodes: Sequence[Node]) -> None:
         self.nodes = nodes
