@@ -189,7 +189,7 @@ class StreamsHandlers:
         read: Callable[[], Awaitable[object]],
         send: Callable[[pb.WriteResponseBatch], Awaitable[None]],
     ) -> None:
-        """Serve a ``Write`` call. ``read`` returns request batches, then any other value at the end of the input."""
+        """Serve a ``Write`` call. ``read`` returns the next request batch; any other value means end of input."""
         principal = await caller.authenticate()
         call = WriteCall(self, caller, send)
         self._write_calls[call] = None

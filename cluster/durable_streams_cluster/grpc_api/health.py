@@ -22,7 +22,10 @@ STREAMS_SERVICE: Final[str] = streams_pb2.DESCRIPTOR.services_by_name["Streams"]
 ADMIN_SERVICE: Final[str] = admin_pb2.DESCRIPTOR.services_by_name["Admin"].full_name
 
 _HEALTH_SERVICES = ("", STREAMS_SERVICE)
-"""Services with a health status: the whole node and ``Streams``, which share it. ``Admin`` serves regardless."""
+"""Service names that report the node's readiness. The empty name means the whole node.
+
+``Admin`` is not listed, because it also responds while the node is not ready.
+"""
 
 _Context = ServicerContext[Any, Any]
 

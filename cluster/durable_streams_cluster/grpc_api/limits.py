@@ -13,9 +13,9 @@ import grpc
 from grpc.aio import ServicerContext
 
 SLOW_REQUEST_THRESHOLD_S = 0.1
-"""Requests that arrive within this time are not limited in number."""
+"""A request that takes longer than this to arrive is slow, and counts against ``max_slow_requests``."""
 SLOW_REQUEST_TIMEOUT_S = 30.0
-"""Timeout for slow requests, which are large or come from far away. Their number is limited."""
+"""Timeout for receiving a slow request, such as a large one or one on a high-latency link."""
 
 _Context = ServicerContext[Any, Any]
 _Handler = Any

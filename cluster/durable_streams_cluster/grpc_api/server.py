@@ -1,7 +1,7 @@
 """The client-facing gRPC listener (``--grpc``): binding, TLS credentials and channel options.
 
 gRPC's C core answers keepalive pings on its own threads, so a node with a lagging event loop is not considered dead. A
-process with these threads must not fork: ``subprocess`` spawns, but uvloop's subprocesses fork.
+process with these threads must not fork. Start child processes with ``subprocess``, not with uvloop, which forks.
 """
 
 import asyncio

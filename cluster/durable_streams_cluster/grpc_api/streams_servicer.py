@@ -71,7 +71,7 @@ class _StreamsServicer(StreamsServicer):
             await abort(context, encode_cluster_error(ShuttingDown("this node is shutting down; nothing was stored")))
 
         async def write(caller: Caller) -> None:
-            # Authenticate before the client sends anything, so that it knows nothing was applied.
+            # Authenticate before the client sends anything, so that a rejected client knows that no write was applied.
             await caller.authenticate()
             # Advertise the limit, because a single oversized message would fail the whole call.
             await context.send_initial_metadata(((MAX_APPEND_BYTES_KEY, str(self._handlers.max_append_bytes)),))

@@ -129,8 +129,8 @@ class WriteCall:
         except BadRequest as error:
             self._enqueue_response(request.request_id, encode_bad_request(error))
         except Unauthenticated as error:
-            # This call still carries its original token. If it is draining, the client may have a new one to retry
-            # with.
+            # A call keeps the token that it started with. If the call is draining, report a retryable error, because
+            # the client may have a newer token for its next call.
             is_draining = self._drain_notice_sent is not None
             self._enqueue_response(
                 request.request_id,

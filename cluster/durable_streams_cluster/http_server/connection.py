@@ -198,7 +198,7 @@ class Connection(HttpToolsProtocol):
         if self.active_exchange is not None and not self.active_exchange.response_complete:
             self.active_exchange.disconnected = True
             self.active_exchange.notify()
-        # Exchanges refer back to the connection. Break the cycle, because a node rarely collects garbage.
+        # Exchanges refer back to the connection. Break the reference cycle, because the GC rarely runs.
         self.cycle = self.active_exchange = self.pending_exchange = None  # type: ignore[assignment]
         state = self.server_state
         state.set_unsent_bytes(self, 0)
@@ -252,7 +252,7 @@ class Connection(HttpToolsProtocol):
         name = name.lower()
         value = value.strip(b" \t")  # Cheaper than checking first.
         if name == b"host":
-            # Join repeated headers with a separator that fails validation.
+            # Join repeated Host headers with ", ", so that ``_check_host`` rejects them as an invalid host.
             self.host = value if self.host is None else b"%s, %s" % (self.host, value)
         elif name == b"expect" and value.lower() == b"100-continue":
             self.expect_100_continue = True
@@ -294,7 +294,7 @@ class Connection(HttpToolsProtocol):
             self.pipeline.appendleft((exchange, self.app))
 
     def on_body(self, body: bytes) -> None:
-        """Pass body bytes to the exchange. After its response, they are dropped and count as unparsed."""
+        """Pass body bytes to the exchange. If it has already responded, drop them and count them as unparsed."""
         exchange = self.cycle
         if exchange.response_complete:
             return

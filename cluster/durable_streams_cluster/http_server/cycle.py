@@ -1,7 +1,7 @@
-"""One request-response cycle: uvicorn's, changed to use fewer writes.
+"""A subclass of uvicorn's request-response cycle that needs fewer socket writes.
 
 :class:`Exchange` holds the response head until the first body chunk, as the ASGI specification asks. That saves a
-system call and a packet, measured at a third of the CPU time of a small response. ``receive`` is uvicorn's.
+system call and a packet, measured at a third of the CPU time of a small response. ``receive`` is inherited unchanged.
 :class:`WriteCoalescer` coalesces the writes of small responses across connections.
 
 ``tests/cluster/http_server/test_uvicorn_contract.py`` fails if uvicorn changes something that is replaced here.
@@ -24,9 +24,9 @@ from durable_streams_cluster.http_api.responses import append_headers
 from durable_streams_cluster.streams.offsets import Offset
 
 MAX_JOIN_BYTES = 128 * 1024
-"""A larger body chunk is not copied into one buffer with its framing."""
+"""Maximum size of a body chunk that is copied into one buffer with its framing."""
 MAX_COALESCED_BYTES = 4 * 1024
-"""A larger response is sent immediately, because coalesced bytes do not count against the response budget."""
+"""Maximum body size of a coalesced response. It is small, because the response budget does not count these bytes."""
 
 _UNTIL_CLOSE = -1
 """Content length of a body that ends when the connection closes (HTTP/1.0)."""
@@ -47,9 +47,9 @@ _log = logging.getLogger(__name__)
 class WriteCoalescer:
     """Write coalescing ("corking"): delays a listener's small responses until the next event loop iteration.
 
-    Appends that share a batch are answered in one iteration. If each response were sent immediately, it would wake a
-    client that takes the CPU and sleeps again before the next response is ready. Sending them back to back halved the
-    context switches, measured with 128 clients on the same machine.
+    Appends that share a batch are answered in one iteration. If each response were sent immediately, a client on the
+    same machine would wake up, preempt the server and block again before the next response is ready. Sending the
+    responses back to back halved the context switches, measured with 128 local clients.
 
     Call ``flush`` before any other write to, or close of, one of the listener's connections.
     """
@@ -303,7 +303,9 @@ class Exchange(RequestResponseCycle):
         self.response_complete = True
         self.notify()
         if not self.keep_alive and (self._body_declined or not self.more_body):
-            self.transport.close()  # Otherwise close after the body: a reset could overtake the response.
+            # Close only if no more of the request body is expected. Unread input causes a TCP reset, which could make
+            # the client discard the response.
+            self.transport.close()
         self.on_response()
 
     def _check_length(self, body: bytes, *, more_body: bool) -> bytes:

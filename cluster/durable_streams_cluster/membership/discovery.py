@@ -1,7 +1,7 @@
 """Rediscover members whose addresses have changed, through the seed addresses that the node was started with.
 
 Without this, a cluster whose nodes all moved while they were down would never reconnect. A node that answers at a seed
-address is trusted only if it passes the usual peer checks.
+address is trusted only if it passes the same validation as any peer connection.
 """
 
 import asyncio
@@ -34,8 +34,8 @@ async def rediscover_members(
         seeds: ``HOST:PORT`` of peer listeners.
         local_info: This node's bootstrap information.
         rpc: Sends the probes.
-        transport: Receives the members that are found.
-        accept: Decides whether a node that answers is trusted.
+        transport: The peer transport, to which discovered members are added.
+        accept: Validates a node that answers. Returns the reason to reject it, or None to accept it.
         on_conflict: Called after each round with an explanation if a seed belongs to another cluster, else with "".
     """
     logged = set[str]()

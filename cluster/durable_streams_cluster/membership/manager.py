@@ -153,8 +153,8 @@ class MembershipManager:
         Three kinds of peer are accepted although the local membership does not list them:
 
         * An unknown node, which may have been added recently.
-        * A member with a new data directory. It may have replaced the known one and become the leader, and this node
-          can learn that only from it.
+        * A member with a new data directory. It may have replaced the listed member and become the leader. This node
+          can learn of the replacement only from that leader.
         * A node whose removal is uncommitted. Voters that lack the removal entry may elect it, and this node must then
           truncate that entry.
         """
@@ -201,7 +201,8 @@ class MembershipManager:
         elif isinstance(event, MembershipChanged) and event.membership.members:
             # An empty membership is ignored: the log of a new member was truncated, and the known addresses still hold.
             before, self._configured = self._configured, _member_addresses(event.membership)
-            # Only a changed address overrides a reported one. An unrelated change merely repeats the outdated address.
+            # Keep the address that a peer reported unless this change updates that peer's address. After any other
+            # change, the membership still holds the outdated address.
             self._reported = {
                 node: address
                 for node, address in self._reported.items()

@@ -32,8 +32,11 @@ MAX_HANDSHAKES = 1000
 Each takes about 50 KB, mostly in OpenSSL. An established connection takes half of that.
 """
 CONNECTIONS_PER_TRIM = 1000
-"""Trim the heap after this many TLS connections. uvloop allocates 256 KB for each and touches a few pages, different
-ones on each reuse. Without trimming, resident memory grows towards the full size and looks like a leak."""
+"""Number of TLS connections after which ``trim_heap`` is called.
+
+uvloop allocates a 256 KB buffer per connection but touches only a few of its pages. Each reuse of that memory touches
+different pages. Without trimming, the whole buffer eventually becomes resident, which looks like a leak.
+"""
 BURST_HANDSHAKES = 100
 """After more concurrent handshakes than this, trim the heap as soon as the last one ends."""
 DRAIN_BATCHES = 128
@@ -175,7 +178,7 @@ class Acceptor:
         trim_heap()
 
     def _abort_oldest_handshake(self) -> None:
-        """Free a slot for a new handshake. A real client finishes before ``MAX_HANDSHAKES`` others arrive."""
+        """Free a slot for a new handshake. A legitimate client finishes before ``MAX_HANDSHAKES`` others arrive."""
         connection = self._handshakes.pop(next(iter(self._handshakes)))
         with contextlib.suppress(OSError):  # Already disconnected.
             connection.shutdown(socket.SHUT_RDWR)
@@ -231,7 +234,7 @@ async def listen(name: str, host: str, port: int, prepare: Callable[[socket.sock
                 listener = _listen(family, (address[0], port, *address[2:]), prepare)
             except OSError as error:
                 if sockets and error.errno in (errno.EADDRNOTAVAIL, errno.EAFNOSUPPORT):
-                    continue  # localhost is also ::1 in /etc/hosts of machines without IPv6.
+                    continue  # /etc/hosts may map localhost to ::1 even on a machine without IPv6.
                 raise
             sockets.append(listener)
             port = listener.getsockname()[1]

@@ -44,14 +44,14 @@ PROBE_INTERVAL_S = 1.0
 PROBE_TIMEOUT_S = 3.0
 """Timeout of one probe. A leader election takes less time."""
 SLOW_START_S = 10.0
-"""A start that has waited this long for the cluster logs a warning with the reason."""
+"""Time that the gateway waits for the cluster at startup before it logs a warning with the reason."""
 
 CANCEL_TIMEOUT_S = 1.0
 """Time for background tasks to end after they are cancelled."""
 TOKEN_TTL_S = 3600.0
 """Lifetime of the tokens that the gateway signs for itself."""
 FINAL_REPLY_S = 3.0
-"""Requests that still wait for the cluster this long before the drain deadline receive an error.
+"""Time before the drain deadline at which requests that are still waiting for the cluster receive an error.
 
 If its connection closed without a response, a client might repeat an append that was already stored.
 """
@@ -241,8 +241,8 @@ class Gateway:
         for task in self._tasks:
             task.cancel()
         if self._tasks:
-            # Wait before closing the transport: it reports a cancelled call as an error once it is closed, and the task
-            # would then continue.
+            # Let the tasks end before closing the transport. A closed transport reports a cancelled call as an ordinary
+            # error, so the task would miss its cancellation and keep running.
             await asyncio.wait(self._tasks, timeout=CANCEL_TIMEOUT_S)
         await self._features.aclose()
         await self.streams.aclose()

@@ -94,7 +94,7 @@ def mark_corrupt(config: Config, corruption: CorruptData, *, has_peers: bool = F
     Args:
         config: The node's configuration.
         corruption: The corruption, detected at startup or while running.
-        has_peers: Whether the running node has peers. A stale data directory may predate them and list none.
+        has_peers: Whether the running node has peers. The identity file of a stale data directory may not list them.
 
     Returns:
         The directory's identity, or None if the store is not marked because there are no peers to restore it from.

@@ -16,7 +16,7 @@ from durable_streams_cluster.telemetry.health import Check, HealthApp, failed_ch
 from durable_streams_cluster.telemetry.metrics import Metrics
 
 MAX_LEADERLESS_TICKS = 60
-"""Three seconds. An election is shorter, so a readiness probe during an election does not divert traffic."""
+"""Ticks (three seconds) for which a node without a leader stays ready, so that an election does not divert traffic."""
 QUORUM_LOSS_HINT = (
     "Next step: start the nodes that are down; if a majority is permanently lost, see "
     "durable-streams admin recover --help"

@@ -15,7 +15,10 @@ from durable_streams_cluster.telemetry.metrics import Metric, gauge
 log = logging.getLogger(__name__)
 
 POLL_INTERVAL_S = 1.0
-"""Together with ``authenticator.RECONNECT_JITTER_S``, this makes a change take effect within five seconds."""
+"""Interval between checks for changed files.
+
+Together with ``authenticator.RECONNECT_JITTER_S``, it makes a change take effect within five seconds.
+"""
 
 Reloader = Callable[[], Awaitable[object]]
 

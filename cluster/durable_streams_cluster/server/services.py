@@ -54,9 +54,9 @@ if TYPE_CHECKING:
 log = logging.getLogger(__name__)
 
 SLOW_START_S = 10.0
-"""A start that has waited this long for a leader logs the reason."""
+"""Time that the node waits for a leader at startup before it logs the reason."""
 FINAL_REPLY_S = 2.0
-"""Requests that are still waiting this long before the drain deadline receive an error."""
+"""Time before the drain deadline at which requests that are still waiting receive an error."""
 MIN_DRAIN_STEP_S = 0.5
 """Time that each drain step gets even after the deadline has passed."""
 

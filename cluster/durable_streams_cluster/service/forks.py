@@ -55,7 +55,7 @@ class ForkResolver:
     def enqueue_if_needed(
         self, command: WriteCommand, size: int, propose: Callable[[WriteCommand], WriteFuture]
     ) -> WriteFuture | None:
-        """Take over a write if it is a fork inside an append, or if such a fork is pending at its path.
+        """Queue a write if it is a fork inside an append, or if such a fork is pending at its path.
 
         Returns:
             The write's future, or None if the caller should propose the write itself.

@@ -14,7 +14,10 @@ from durable_streams_cluster.streams.metadata import StreamMeta, StreamRef
 
 PART_BYTES = 256 * KIB
 PART_APPENDS = 2_000
-"""Limits for one ``Compact`` command, which blocks the event loop while applied. A larger append is its own part."""
+"""Limits for one part (one ``Compact`` command), because applying it blocks the event loop.
+
+An append that exceeds ``PART_BYTES`` is proposed as a separate part.
+"""
 PAUSE_S = 0.05
 """Seconds between the parts of a large rewrite, which leaves disk bandwidth for other writers."""
 MAX_ATTEMPTS = 60

@@ -29,7 +29,7 @@ class RetentionManager:
         self._policies = policies
         self._oversized: dict[str, None] = {}
         self._oldest: dict[StreamRef, tuple[int, int]] = {}
-        """Cache for age retention: each stream's head (bytes) and the cluster time (ms) of the append there."""
+        """Cache for age retention: each stream's head (bytes) and the cluster time (ms) of its oldest append."""
         self.is_enabled = bool(policies.retention_prefixes)
         """Whether any prefix has a retention policy."""
         self._scanner = StreamScanner(group.view, policies.retention_prefixes)

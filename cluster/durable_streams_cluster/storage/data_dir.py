@@ -184,7 +184,7 @@ def make_directory(path: Path) -> None:
         with contextlib.suppress(PermissionError):
             sync_directory(ancestor.parent)
     for directory in reversed(missing):
-        with contextlib.suppress(FileExistsError):  # Another process won the race; the lock picks one of the two.
+        with contextlib.suppress(FileExistsError):  # Created concurrently; only one process will get the lock.
             directory.mkdir(mode=0o750)
         sync_directory(directory.parent)
     if not path.is_dir():

@@ -1,8 +1,8 @@
 """Quarantine of a corrupt store: mark it, and move it aside once the cluster has readmitted the node.
 
 The other members have intact data, so the node can discard its state and replicate it again under a new instance ID.
-Its old votes and acknowledgements then no longer count (DESIGN: Identity). The store is not touched until a leader
-agrees. If a majority is corrupt, no leader can agree, and every store stays in place.
+Its old votes and acknowledgements then no longer count (DESIGN: Identity). The store is not moved until a leader
+has readmitted the node. If a majority is corrupt, no leader can do that, and every store stays in place.
 """
 
 from pathlib import Path

@@ -142,7 +142,10 @@ class StreamReader:
         return [(keys.usage_owner(key), codecs.decode_usage(value)) for key, value in islice(pairs, limit)]
 
     def records_after(self, ref: StreamRef, position: int, *, whole: bool = False) -> Iterator[Record]:
-        """Iterate over the stream's own records after ``position``. Unless ``whole`` is set, the first starts there."""
+        """Iterate over the stream's own (not inherited or compacted) records that end after byte ``position``.
+
+        The first record is cut to start no earlier than ``position``, unless ``whole`` is set.
+        """
         # Start the scan here, so that it reads the state at the time of this call. A compacted record can be longer
         # than its end position, which makes its start negative, so 0 is not a safe lower bound.
         return self._decode_records(-keys.MAX_U64 if whole else position, self._scan_from(ref, position))

@@ -1,8 +1,8 @@
 """The write side of stream storage, which stages the state machine's writes in a batch.
 
 ``StreamStore`` is the state machine's view, and includes every write staged since the last ``commit``. Readers use
-``StreamStore.committed``, which shows only batches that were written. Both share one bounded cache of decoded values,
-which staged writes reach only through ``commit``.
+``StreamStore.committed``, which shows only batches that were written. Both share one bounded cache of decoded values.
+Staged writes enter that cache only at ``commit``.
 
 Small key ranges are deleted key by key. Large ones get a range tombstone, and the store reclaims their disk space
 later.
@@ -41,9 +41,9 @@ from durable_streams_cluster.streams.view import (
 MAX_POINT_DELETE_KEYS = 64
 """A stream with at most this many keys is deleted key by key."""
 MAX_POINT_DELETE_BYTES = 256 * KIB
-"""A larger stream is deleted as a range without counting its keys, because reading it would block the event loop."""
+"""A stream above this size is deleted as a range without counting its keys, which would block the event loop."""
 MIN_RECLAIM_HINT_BYTES = 16 * KIB
-"""The size from which a stream deleted key by key gets a reclaim hint. Below it, the tombstones are sufficient."""
+"""Minimum size of a key-by-key deletion that gets a ``kv.ReclaimHint``. Smaller ones are left to normal compaction."""
 
 RECORD_OVERHEAD_BYTES = 17
 """The measured SST overhead of a record in addition to its body. It dominates in token-by-token LLM responses."""
@@ -92,7 +92,10 @@ class StreamStore:
         return (staged and staged.get(producer_id)) or self.committed.producer(ref, producer_id)
 
     def records_after(self, ref: StreamRef, position: int, *, whole: bool = False) -> Iterator[Record]:
-        """Iterate over the stream's own records after ``position``. Unless ``whole`` is set, the first starts there."""
+        """Iterate over the stream's own (not inherited or compacted) records that end after byte ``position``.
+
+        The first record is cut to start no earlier than ``position``, unless ``whole`` is set.
+        """
         staged = [record for record in self._records.get(ref, ()) if record.end > position]
         if not whole:
             staged = [record.between(position, record.end) for record in staged]
@@ -208,8 +211,8 @@ class StreamStore:
             (committed.meta(ref), meta) for ref, meta in self._metas.items() if meta is None or meta.owner is not None
         )
         changes = usage.usage_deltas(streams)
-        # This can run twice for one batch. A stream created before the first call may have been deleted since, so also
-        # recompute the owners that the first call changed.
+        # ``finish`` can be called twice for one batch. A stream created before the first call may have been deleted
+        # since, so also recompute the usage of the owners that the first call changed.
         for owner in dict.fromkeys([*self._usages, *changes]):
             owner_usage = self._usages[owner] = committed.usage(owner) + changes.get(owner, usage.ZERO_USAGE)
             key = keys.usage(self._epoch, owner)

@@ -158,7 +158,7 @@ Command = Create | Append | Delete | Touch | Expire | RescheduleExpiry | Trim | 
 
 
 def consumes_disk_space(command: Command) -> TypeGuard[Create | Append | Compact]:
-    """Return whether a command only consumes disk space.
+    """Return whether a command consumes disk space without freeing any.
 
     All other commands free space or need almost none, and must proceed on a full disk.
     """

@@ -24,8 +24,9 @@ def start_generation(state: GroupState, meta: StreamMeta) -> tuple[StreamMeta, G
     Generations come from one counter per group, so no two streams start the same generation. An offset of one stream is
     therefore never valid in another that did not inherit it.
     """
-    # Unique generations for forks and their sources alone would not be enough. If ``a`` and ``b`` shared a generation,
-    # ``b`` were deleted and a fork of ``a`` were created at its path, the old offsets of ``b`` would fit the fork.
+    # Generations must be unique among all streams, not only between a fork and its source. Suppose that ``a`` and ``b``
+    # share a generation, ``b`` is deleted, and a fork of ``a`` is created at its path. The old offsets of ``b`` would
+    # then be valid in the fork.
     generation = state.generation_floor + 1
     meta = replace(meta, fresh=False, generations=(*meta.generations, Generation(generation, start=meta.tail)))
     return meta, replace(state, generation_floor=generation)

@@ -12,7 +12,10 @@ from durable_streams_cluster.streams.view import Record, StreamView
 
 
 class Segment(msgspec.Struct, frozen=True):
-    """The byte range ``lo`` to ``hi`` of a stream, stored as the records of ``ref``. The last one is cut at ``hi``."""
+    """The byte range ``lo`` to ``hi`` of a stream, stored as the records of ``ref``.
+
+    A record that extends past ``hi`` is cut there.
+    """
 
     ref: StreamRef
     lo: int

@@ -1,4 +1,6 @@
-"""The stream state machine, which maps a command to an outcome, writes and wakes (PROTOCOL 4, 5.1-5.5).
+"""The stream state machine, which computes the effects of a command (PROTOCOL 4, 5.1-5.5).
+
+The effects are an outcome, the writes to store and the notifications for readers (``Wake``).
 
 It reads no clock and no configuration: the time comes from the leader's ``Stamp``, and defaults come with the command.
 Replicas that apply the same commands to the same state reach the same outcomes, including rejections.

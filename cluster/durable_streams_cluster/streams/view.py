@@ -1,4 +1,8 @@
-"""The state machine's storage interface: the views that it reads and the write operations that it returns."""
+"""The state machine's storage interface: the views that it reads and the write operations that it returns.
+
+A stream's *own* records are those stored under its ID. They exclude the records that a fork inherits from its source
+and those of a compacted prefix (see ``compaction``).
+"""
 
 from bisect import bisect_left, bisect_right
 from collections.abc import Iterable, Iterator
@@ -78,7 +82,7 @@ class Record(msgspec.Struct, frozen=True, array_like=True):
 
 
 def limit_records(records: Iterable[Record], max_bytes: int) -> Iterator[Record]:
-    """Yield records with the leading appends that fit into ``max_bytes``, but at least one append."""
+    """Yield records up to a total of ``max_bytes``, cut at an append boundary. The first append is always included."""
     remaining = max_bytes
     for index, record in enumerate(records):
         truncated = record.truncate(remaining)
@@ -94,7 +98,7 @@ class StreamView(Protocol):
     """Read access to a group's streams, including the effects of all earlier commands."""
 
     def slot_of(self, path: str) -> int:
-        """Return the slot that a path maps to."""
+        """Return the hash slot of ``path``."""
         ...
 
     def group_state(self) -> GroupState:
@@ -177,7 +181,7 @@ class DropRecords(msgspec.Struct, frozen=True):
 
 
 class DropPrefix(msgspec.Struct, frozen=True):
-    """Delete all records of a compacted prefix or draft."""
+    """Delete all records of a compacted prefix, or of one that is still being written (``PrefixDraft``)."""
 
     ref: StreamRef
     size: int

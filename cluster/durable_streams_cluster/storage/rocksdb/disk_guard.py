@@ -27,7 +27,10 @@ _AMPLE_RESERVE_FACTOR: Final = 4
 _MIN_STABLE_CHECKS: Final = 5
 """Consecutive checks without a drop in free space that are required before the ballast is released."""
 _COOLDOWN_CHECKS: Final = 10
-"""Length of the pause, in checks, after a compaction runs out of space. RocksDB polls free space every 5 seconds."""
+"""Number of ``DiskGuard.check`` calls (about one per second) for which compactions pause after one runs out of space.
+
+RocksDB itself polls free space every 5 seconds.
+"""
 _OPEN_OVERHEAD_BYTES: Final = 8 * MIB
 """Space needed to open the store, excluding the memtable flush: a new MANIFEST, OPTIONS file and info log."""
 
@@ -58,7 +61,7 @@ def free_space_for_open(database: Path, budget: DiskBudget) -> bool:
 def free_quota_for_open(database: Path, budget: DiskBudget) -> bool:
     """Shrink the ballast after an open failed for lack of space, if the cause is an exhausted quota.
 
-    A quota is assumed if the file system reports enough free space.
+    The cause is assumed to be a quota if the file system reports enough free space.
 
     Returns:
         Whether any space was released.
@@ -172,8 +175,8 @@ class DiskGuard:
         its own. Compactions are therefore paused after the first failure, and a second one is fatal.
 
         RocksDB defers the compactions that were pending at the first failure (``io_errors.is_compaction_deferred``).
-        It counts one error per column family for that, which is ignored. Several errors can occur between two checks,
-        so they are classified from the info log.
+        It counts the deferral as one background error per column family, and this method ignores those errors. Several
+        errors can occur between two checks, so they are classified from the info log.
 
         Raises:
             OSError: The disk cannot be measured.

@@ -36,7 +36,10 @@ _L0_PACING_THRESHOLD: Final = 12
 _DELAY_PER_FILE_MS: Final = 100
 """The delay between flushes for each level 0 file beyond ``_L0_PACING_THRESHOLD``."""
 _BASE_HIGH_WATERMARK, _BASE_LOW_WATERMARK = 4, 2
-"""Base level sizes, in flushes, at which level 0 compactions are deferred and resumed. The target size is two."""
+"""Base level sizes at which level 0 compactions are deferred and resumed, as multiples of ``flush_bytes``.
+
+The target size of the base level is twice ``flush_bytes``.
+"""
 
 
 def target_file_bytes(flush_bytes: int) -> int:
