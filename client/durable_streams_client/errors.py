@@ -155,7 +155,10 @@ class OffsetMismatchError(_OffsetError):
 
 
 class StreamFullError(DurableStreamError):
-    """The append would grow the stream beyond ``max_bytes`` (0 over HTTP)."""
+    """The append would grow the stream beyond its size limit.
+
+    ``max_bytes`` is the limit, or 0 over HTTP, which does not report it.
+    """
 
     code = "stream_full"
 
@@ -165,7 +168,10 @@ class StreamFullError(DurableStreamError):
 
 
 class TooManyProducersError(DurableStreamError):
-    """The stream already tracks ``max_producers`` producers (0 over HTTP). Reuse an existing producer ID."""
+    """The stream has reached its producer limit. Reuse an existing producer ID.
+
+    ``max_producers`` is the limit, or 0 over HTTP, which does not report it.
+    """
 
     code = "too_many_producers"
 
@@ -315,7 +321,10 @@ class ModelError(Exception):
 
 
 class TxidNotObservedError(TimeoutError):
-    """A transaction was not observed locally. If the write succeeded, it is committed: do not repeat it."""
+    """A ``StreamDB`` did not read a transaction back from its stream.
+
+    This does not mean that the write failed. If the append succeeded, the transaction is committed: do not repeat it.
+    """
 
 
 class InvalidRowError(ValueError):

@@ -45,7 +45,10 @@ class AppendResult:
     """The result of an append that a quorum has durably committed."""
 
     next_offset: Offset
-    """The offset just after the data. For a duplicate, that of the original, or empty if the server omits it."""
+    """The offset just after the data.
+
+    For a duplicate, it is the offset just after the original append, or empty if the server omits it.
+    """
     closed: bool = False
     """Whether the stream is now closed."""
     duplicate: bool = False
@@ -111,7 +114,11 @@ class Page:
     after_cr: bool = False
     """Whether the page's leading LF completes a CRLF that began in the previous append. Text and gRPC only."""
     generation_starts: tuple[Offset, ...] = ()
-    """The first offset of each offset generation in this page, for gateways. JSON and gRPC only."""
+    """The start offset of each generation that has an append in this page. JSON and gRPC only.
+
+    The server's offsets consist of a generation number and a byte position. Gateways use this field to compute the
+    offset of each event in the page.
+    """
     compacted_bytes: int = 0
     """The byte position before which compaction may have removed superseded changes. gRPC only."""
     end_positions: tuple[int, ...] = ()

@@ -3,7 +3,7 @@
 The command lives in the SDK so that the base install has it. All commands form one argparse tree. The server adds its
 commands through the ``durable_streams.commands`` entry point, so this package never imports the server.
 
-- ``main``: the entry point and the root of the tree. ``parser``: the tree's node class. ``argtypes``: value parsers.
+- ``main``: the entry point and the root of the tree. ``parser``: the parser class. ``argtypes``: value parsers.
 - ``common``: shared options, credentials, exit codes and input. ``output``: tables and the progress bar.
 - ``streams``, ``import_export``, ``bench``, ``subscriptions``, ``token``, ``completion``: the client commands.
 - ``admin``, ``backup``, ``admin_output``: the operator commands. Only these import gRPC when they are loaded.

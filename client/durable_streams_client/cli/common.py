@@ -214,8 +214,8 @@ async def _check_reachable(targets: list[str]) -> None:
 async def read_blocks(descriptor: int) -> AsyncIterator[bytes]:
     """Yield blocks from a file descriptor until end of file. Raises OSError.
 
-    A daemon thread does the reading. The event loop joins its own executor threads at exit, so with one of those,
-    Ctrl-C would hang while no input arrives.
+    A daemon thread does the reading. An executor thread would make Ctrl-C hang until input arrives, because the event
+    loop joins its executor threads at exit.
     """
     loop = asyncio.get_running_loop()
     queue: asyncio.Queue[bytes | OSError] = asyncio.Queue()

@@ -59,11 +59,12 @@ def _run(root: CommandParser, parser: CommandParser, argv: list[str], _environ: 
 
 
 def generate_script(root: CommandParser, shell: str) -> str:
-    """Return the completion script for ``shell``. It serves both ``durable-streams`` and its long name."""
+    """Return the completion script for ``shell``. It covers ``durable-streams`` and ``durable-streams-cluster``."""
     import shtab
 
     def prepare(parser: CommandParser) -> None:
-        with contextlib.suppress(ModuleNotFoundError):  # Without its extra, only the command's name is completed.
+        # If a command's optional dependencies are not installed, the script completes its name but not its options.
+        with contextlib.suppress(ModuleNotFoundError):
             parser.load()
         parser.description = None  # shtab would show its first line in place of the summary.
         for action in parser._actions:

@@ -50,7 +50,7 @@ def main(argv: Sequence[str] | None = None, environ: Mapping[str, str] | None = 
     except ModuleNotFoundError as error:
         package = (error.name or "").partition(".")[0]
         if package.startswith("durable_streams"):
-            raise  # The installation is broken, and no extra would repair it.
+            raise  # The installation is broken, and installing optional dependencies would not help.
         command = " ".join(arguments[: 2 if arguments[0] == "admin" else 1])
         sys.stderr.write(
             f"durable-streams: {command} needs the package {package!r}, which is not installed; try:\n"

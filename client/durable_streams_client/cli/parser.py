@@ -1,4 +1,4 @@
-"""The node class of the command tree."""
+"""The argument parser for one command or group of subcommands."""
 
 import argparse
 from collections.abc import Callable, Mapping, Sequence
@@ -69,6 +69,6 @@ class CommandParser(argparse.ArgumentParser):
         command, rest = self.resolve(argv)
         handler: Handler | None = command.get_default("handler")
         if handler is None:
-            command.parse_args(rest)  # Exits with the group's help, or with a missing or invalid action.
+            command.parse_args(rest)  # Exits after printing the group's help or a usage error.
             command.error("the action must come first")
         return handler(command, rest, environ)

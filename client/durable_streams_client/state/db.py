@@ -30,7 +30,7 @@ from durable_streams_client.types import START, Offset, Page
 T = TypeVar("T")
 
 PREFETCH_DELAY_S = 0.001
-"""A pause that lets the request for the next page go out before decoding the current one blocks the event loop."""
+"""A pause in which the request for the next page is sent. Decoding the current page then blocks the event loop."""
 MAX_OBSERVED_TXIDS = 10_000
 """The number of most recently observed transaction IDs that are remembered."""
 

@@ -54,7 +54,7 @@ def allowed_json_fields(model: Any) -> frozenset[str] | None:
 
 
 def to_json_value(row: Any) -> Any:
-    """Convert a row to a JSON value. Default values are included, because readers keep omitted fields unchanged."""
+    """Convert a row to a JSON value. Include default values, because readers treat an omitted field as unchanged."""
     if hasattr(row, "model_dump"):
         return row.model_dump(mode="json", by_alias=True)
     if isinstance(row, msgspec.Struct):

@@ -1,4 +1,7 @@
-"""The current rows of one collection, with their listeners and indexes. The owner applies changes; no I/O."""
+"""The current rows of one collection, with their listeners and indexes.
+
+``StreamDB`` applies the changes. This module performs no I/O.
+"""
 
 from collections.abc import Callable, Hashable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass

@@ -53,7 +53,10 @@ class Session:
 
 
 class HasSession(Protocol):
-    """A ``Client``, as seen by the modules that ``client.py`` may import."""
+    """An object that has a session, such as a ``Client``.
+
+    Lower layers use this type in annotations, because importing ``Client`` would create an import cycle.
+    """
 
     @property
     def session(self) -> Session:

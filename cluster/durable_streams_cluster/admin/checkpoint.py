@@ -24,7 +24,7 @@ from durable_streams_cluster.storage.identity import StoredIdentity
 from durable_streams_proto.v1.admin_pb2 import CheckpointFile, CheckpointManifest, CheckpointRequest, CheckpointResponse
 
 CHUNK_BYTES = 256 * KIB
-"""Size of one file chunk. Larger ones cost the node more time: 9 ms per MiB with 1 MiB chunks, 5 ms with these."""
+"""Size of one file chunk. Sending one MiB takes the node 5 ms with this size, and 9 ms with 1 MiB chunks."""
 CONTENT_ID_BYTES = 4096
 """Size of the tail of an SST file that is hashed for its content ID. RocksDB stores the file's unique ID there."""
 IDLE_TIMEOUT_S = 600.0

@@ -29,7 +29,11 @@ from durable_streams_cluster.storage.data_dir import (
 from durable_streams_cluster.storage.identity import IdentityFile, StoredIdentity
 
 _KEY_FILE, _DONE_FILE = "backup", "done"
-"""Marker files in the staging directory: the backup ID and node name, and a flag that only the move remains."""
+"""Marker files in the staging directory.
+
+``_KEY_FILE`` holds the backup ID and the node name. ``_DONE_FILE`` exists once the files are ready to be moved into
+place.
+"""
 _IGNORED_ENTRIES = frozenset((RESTORE_DIR, "lock", "lost+found"))
 """Entries that a data directory may contain and still count as empty."""
 
@@ -154,7 +158,7 @@ def _move_into_place(staging_dir: Path, directory: Path) -> StoredIdentity:
     for name in remaining:
         (staging_dir / name).rename(directory / name)
     sync_directory(directory)
-    # If the deletion is interrupted, the next start removes the directory under this name.
+    # Rename before deleting. A node removes CHECKPOINT_DIR at startup, which completes an interrupted deletion.
     staging_dir.rename(directory / CHECKPOINT_DIR)
     shutil.rmtree(directory / CHECKPOINT_DIR)
     stored = IdentityFile(directory).read()

@@ -16,9 +16,9 @@ WriteResult = Outcome | Exception
 class WriteFuture:
     """The pending result of a write. Await it, or register a callback.
 
-    Unlike ``asyncio.Future``, it runs its callbacks synchronously. Scheduling a handle for each callback would account
-    for a fifth of the cost of a small HTTP append, where no task waits and the callback sends the response. Callbacks
-    must be fast, because all writes of one step are resolved consecutively.
+    Unlike ``asyncio.Future``, it runs its callbacks synchronously. A small HTTP append has no waiting task: the
+    callback sends the response. Scheduling that callback on the event loop would account for a fifth of the append's
+    cost. Callbacks must be fast, because all writes that are applied in one batch are resolved consecutively.
     """
 
     __slots__ = ("_callbacks", "_result")

@@ -66,7 +66,7 @@ class Page(msgspec.Struct):
     after_cr: bool = False
     """Whether this text page starts with the LF of a CRLF whose CR ends the previous append."""
     generation_starts: tuple[Offset, ...] = ()
-    """The start offset of each generation that the page's appends belong to.
+    """The start offset of each offset generation (see ``streams.offsets``) that has an append in this page.
 
     Set only for JSON streams whose HTTP responses carry the offsets of Durable State events
     (``http_api.event_offsets``).
@@ -214,7 +214,7 @@ class StreamService(ReadSource, Protocol):
         """Return up to ``limit`` streams whose paths start with ``prefix`` and sort after ``after``.
 
         Paths are in UTF-8 byte order. Deleted streams are omitted. So are internal streams, unless ``prefix`` starts
-        with ``RESERVED``. A result shorter than ``limit`` means that there are no more streams.
+        with ``RESERVED_PREFIX``. A result shorter than ``limit`` means that there are no more streams.
         """
         ...
 

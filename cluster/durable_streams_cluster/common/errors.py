@@ -103,7 +103,7 @@ class Forbidden(ClusterError):
 
 
 class StorageError(ClusterError):
-    """The store failed. Never retried: after an fsync error the state of the data is unknown (DESIGN)."""
+    """The store failed. Never retried: after an fsync error the state of the data is unknown."""
 
     @property
     def diagnosis(self) -> str:

@@ -25,7 +25,7 @@ PRODUCER_WINDOW = 64
 """Number of recent batches per producer whose end offsets are stored, so that a duplicate gets its original offset."""
 
 MAX_ENTRY_BYTES = MIB
-"""Maximum size of a Raft entry that batches the commands of one step. A larger append gets an entry of its own."""
+"""Maximum size of a Raft entry that batches several commands. A larger append gets an entry of its own."""
 
 MAX_BATCH_BYTES = 256 * MIB
 """Maximum size of one write batch. ``storage.rocksdb.store`` rejects a larger one, which stops the node."""
@@ -34,7 +34,11 @@ BATCH_SLACK_BYTES = 64 * MIB
 """Allowance in a write batch for everything except bodies: keys, stream and producer state, and store overhead."""
 
 MAX_INFLIGHT_BYTES = (MAX_BATCH_BYTES - BATCH_SLACK_BYTES) // 2
-"""Upper bound on bytes in flight. One step may write entries for all of them, and apply as many from earlier steps."""
+"""Upper bound on bytes in flight.
+
+Each iteration of the Raft Ready loop (a step) produces one write batch. That batch can hold this many bytes twice: as
+new log entries, and as stream data from earlier entries that are now applied.
+"""
 
 DEFAULT_MEMORY_BUDGET = 512 * MIB
 MIN_MEMORY_BUDGET = 64 * MIB
@@ -102,7 +106,7 @@ MAX_PEERS = 16
 """Maximum number of peers per node."""
 
 PEER_LANES = 2
-"""Number of lanes (Raft and bulk) from a node to each peer. Each lane has its own connection."""
+"""Number of connections (lanes) from a node to each peer: the Raft lane, and the bulk lane for large payloads."""
 
 PEER_CONNECTIONS = 2 * PEER_LANES * MAX_PEERS
 """Connection limit of the peer listener. Doubled, because a peer may reconnect before its old connection times out."""
@@ -191,7 +195,7 @@ class DiskPlan:
     In addition to the data itself, RocksDB needs space for:
 
     * Flushes. A flush needs the size of the memtables, while the write-ahead log still holds the same data. That is at
-      most four times ``flush_bytes``, plus the batch of one final step. The space comes from the reserve while the node
+      most four times ``flush_bytes``, plus one final write batch. The space comes from the reserve while the node
       runs, and from the ballast at startup.
     * Compactions. A compaction needs space for its output until its input files are removed. File and level sizes
       derive from ``flush_bytes`` (``storage.rocksdb.open``) so that half of the reserve covers one compaction. If a
@@ -205,7 +209,7 @@ class DiskPlan:
     flush_bytes: int
     """Memtable size that triggers a flush."""
     inflight_bytes: int
-    """Maximum size of request bodies in memory. A step may write all of them, and apply as many from the last step."""
+    """Maximum size of request bodies in memory. One write batch can hold twice this; see ``MAX_INFLIGHT_BYTES``."""
     ballast: int
     """Size of a placeholder file that is truncated if a full disk would prevent the store from opening.
 

@@ -63,9 +63,9 @@ class DiskSpace:
         self._fast_path_bytes = _UNLIMITED
         """A size up to which writes certainly fit. This is the fast path of ``can_fit``, which most appends use."""
         self._is_full = False
-        """Whether even transient writes do not fit. Cleared once an extra eighth of the reserve is free."""
+        """Whether even writes with ``persistent=False`` do not fit. Cleared once an eighth of the reserve would fit."""
         self._is_healthy = True
-        """Whether 125% of the reserve is free. Once cleared, it needs an extra eighth of the reserve to be set."""
+        """Whether 125% of the reserve is free (the healthy watermark). Once false, it stays false until 137.5% is."""
 
     def record_write(self, size: int) -> None:
         """Record that ``size`` bytes were written."""

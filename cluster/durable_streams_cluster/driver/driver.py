@@ -142,7 +142,7 @@ class Driver:
             self._ready_loop.reclaim_space()
             self._ready_loop.check_disk()
             disk_pressure.check()
-            if self.replica.is_sole_member:  # A sole member gets no ticks, which normally do this.
+            if self.replica.is_sole_member:  # Ticks normally update the feature level, but a sole member gets none.
                 self.replica.proposer.update_feature_level(self.group.cluster_time_ms())
 
     async def _record_time(self) -> None:

@@ -79,7 +79,7 @@ class GroupHandle:
         """Wait until ``view`` includes every write that was acknowledged before this call (Raft read index).
 
         Args:
-            path: The stream to be read, if it has a deadline. The leader first expires it if it is due.
+            path: The stream to be read, if it has a TTL or an expiry time. The leader first expires it if it is due.
             renews: Whether the read also restarts that stream's sliding TTL.
 
         Raises:

@@ -27,9 +27,10 @@ COOLDOWN_MS = 60_000
 def choose_transferee(core: RaftCore, max_pressure: DiskPressure = DiskPressure.FULL) -> NodeId | None:
     """Return the best voter to become the next leader, ignoring those above ``max_pressure``.
 
-    A candidate must be accepting entries, or be full but have the whole log. Voters that would reject appends for lack
-    of space rank last. Among the others, disk pressure only breaks ties, because a draining leader must wait until the
-    transferee has caught up. Returns None on a follower, or if no voter is known to be reachable.
+    A voter is eligible if it is accepting entries, or if its disk is full but it already has the whole log. Voters that
+    would reject appends for lack of space rank last. Among the others, disk pressure only breaks ties, because a
+    draining leader must wait until the transferee has caught up. Returns None on a follower, or if no voter is known to
+    be reachable.
     """
     status = core.status()
 

@@ -172,7 +172,7 @@ class ReadyLoop:
             self._steps.run_soon()
 
     def schedule_proposals(self) -> None:
-        """Schedule a step for new proposals, unless work in flight will end in a step that they can share."""
+        """Schedule a step for new proposals, unless work in flight will trigger a step when it finishes."""
         steps = self._steps
         if not (steps.is_due or self._syncs.in_flight or (steps.has_deadline and self._replica.proposer.is_batching)):
             steps.run_soon()

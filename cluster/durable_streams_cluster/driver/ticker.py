@@ -13,7 +13,8 @@ TICK_S = 0.05
 class Ticker:
     """Source of Raft ticks, which pauses while this node is the only member and the leader.
 
-    Ticks must be able to resume even on a sole member: a node that was just removed can still make it step down.
+    Ticks must be able to resume even on a sole member: a message from a just-removed peer can still make this
+    node step down.
     """
 
     def __init__(self, replica: NodeReplica, ready_loop: ReadyLoop) -> None:

@@ -1,7 +1,7 @@
 """Tracing spans for individual writes. This module is used only if tracing is enabled.
 
-A replica step does not track individual writes, so the tracer infers their progress from the log's indexes after each
-step. A write has four child spans:
+The replica does not track individual writes, so the tracer infers their progress from the log's indexes after each
+``Replica.step``. A write has four child spans:
 
 - ``propose`` ends when the write is in a log entry.
 - ``replicate`` ends when a quorum has stored that entry.
@@ -65,7 +65,8 @@ class WriteTracer:
         """Advance the spans of all traced writes after a replica step."""
         if self._proposed:
             proposed, self._proposed = self._proposed, []
-            if self._replica.has_unsent_writes:  # It is unknown which ones, so keep all that are not resolved yet.
+            # The replica does not report which writes are unsent, so every unresolved write stays in ``propose``.
+            if self._replica.has_unsent_writes:
                 self._proposed = [write for write in proposed if write.stages]
             else:
                 for write in proposed:

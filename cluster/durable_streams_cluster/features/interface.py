@@ -71,7 +71,7 @@ class Contribution:
     """The parts that a feature adds to one process.
 
     Attributes:
-        http: Factories of HTTP sub-APIs and read views.
+        http: Factories of HTTP handlers, for URL prefixes and for ``GET <stream>?view=NAME``.
         rpc_handlers: Handlers of the methods of ``Feature.grpc_services``. Nodes only.
         topics: Handlers of broadcast messages from other processes, by topic prefix.
         tasks: Coroutine functions that run from startup until they are cancelled. An exception stops a node.

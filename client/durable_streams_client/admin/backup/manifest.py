@@ -18,7 +18,7 @@ class StoredFile:
     sha256: str
     """The hexadecimal digest of the content, which is also its name in the repository."""
     content_id: str
-    """An identifier of the content, like an ETag, or empty if it can change. See ``CheckpointFile`` in admin.proto."""
+    """An identifier of the content, like an ETag. Empty for a mutable file. See ``CheckpointFile`` in admin.proto."""
 
 
 @dataclass(frozen=True, slots=True)

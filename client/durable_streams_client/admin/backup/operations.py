@@ -176,7 +176,8 @@ async def create_backup(
         AdminError: The node aborted the transfer.
     """
     source = checkpoint.manifest
-    # Include the cluster ID: clusters can share a repository and a schedule, and idle ones have the same index too.
+    # The cluster ID keeps the backup ID unique. Two clusters that share a repository can start a backup in the same
+    # second, and can be at the same log index if both are idle.
     backup_id = f"{started_at:{_TIME_FORMAT}}-{source.index}-{source.cluster.removeprefix('c-')[:8]}"
     previous = (await asyncio.to_thread(list_backups, repository)).backups
     stored_hashes = set(await asyncio.to_thread(repository.list_names, FILES))

@@ -29,7 +29,7 @@ PROBE_TIMEOUT_S = 2.5
 PROBE_INTERVAL_S = 60.0
 """The minimum time between two probes of one address."""
 MAX_PROBES = 16
-"""The maximum number of probes in that interval. A cluster has fewer nodes."""
+"""The maximum number of addresses probed within ``PROBE_INTERVAL_S``. It exceeds the maximum cluster size."""
 
 StubFactory = Callable[[str], "StreamsAsyncStub"]
 """A function that returns the stub for a target."""

@@ -131,7 +131,11 @@ def _on_behalf_of(options: CallOptions) -> pb.OnBehalfOf | None:
 
 
 def _int64(number: int) -> int:
-    """Clamp an integer to 64 bits. JSON allows larger ones, and the server rejects the clamped value the same way."""
+    """Clamp an integer to the range of a protobuf ``int64``.
+
+    A JSON request to a gateway can contain a larger integer. The server rejects the clamped value with the same error
+    as it would the original.
+    """
     return max(-(2**63), min(number, 2**63 - 1))
 
 

@@ -33,7 +33,7 @@ OVERHEAD_BYTES = 128
 """The estimated size of a request without its body."""
 CONNECT_TIMEOUT_S = 2.5
 MAX_PAUSE_S = 2.0
-"""The longest retry delay for which all sending pauses to preserve order.
+"""The longest retry delay during which the writer sends nothing else, so that requests stay in order.
 
 With a longer delay, other requests go first, because one of them may be the delete that frees the needed space.
 """
@@ -127,7 +127,7 @@ class Writer:
         self._last_response_s = 0.0
         """The time of the last response on this stream, or of its start."""
         self._unresponsive_since_s = 0.0
-        """The send time of the first request that timed out with no response of any kind since, or 0."""
+        """The send time of the first request that has timed out since the node's last response, or 0."""
         self._last_error = ""
         """The most recent problem, for error messages."""
         self._max_append_bytes: int | None = None

@@ -337,7 +337,7 @@ _STATUSES: Mapping[int, str] = {
 
 
 def is_rejection(path: str, status: int) -> bool:
-    """Return whether a response is a subscription's rejection, as opposed to a transient failure of the server."""
+    """Return whether a response is a 4xx error from the subscription API, other than the transient 429."""
     return path.startswith(RESERVED_PREFIX) and 400 <= status < 500 and status != 429
 
 
@@ -366,8 +366,9 @@ def decode_error(response: Response, request: RequestInfo) -> DurableStreamError
 
 
 def _infer_code(response: Response, request: RequestInfo) -> str:
-    """Infer the error code of a response that has none: one from a proxy or another server, or to a HEAD.
+    """Infer the error code of a response that has none.
 
+    Responses to HEAD have no code, and neither do those from a reverse proxy or another server implementation.
     PROTOCOL 4.2, 5.1 and 5.2 distinguish conflicts by response headers or, failing that, by the request. Return an
     empty string if only the status is informative.
     """

@@ -55,7 +55,7 @@ class HttpSubscriptions:
         return _decode_info(json.loads((await self._request("GET", _path(name), _deadline(options))).body))
 
     async def list_all(self, options: CallOptions) -> list[SubscriptionInfo]:
-        """Send ``GET /subscriptions``, which is an extension of this server."""
+        """Send ``GET /subscriptions``, which is this server's extension to the protocol."""
         response = await self._request("GET", _COLLECTION, _deadline(options))
         return [_decode_info(info) for info in json.loads(response.body)["subscriptions"]]
 

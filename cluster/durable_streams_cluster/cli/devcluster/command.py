@@ -1,4 +1,4 @@
-"""``durable-streams cluster up``: options, preflight checks, signals and the restart key."""
+"""``durable-streams cluster up``: options, preflight checks, signals, and restarting nodes on Enter."""
 
 import asyncio
 import contextlib
@@ -105,7 +105,7 @@ def _check_ports(plan: ClusterPlan) -> None:
 
 
 def _standalone_data_notice(plan: ClusterPlan) -> str:
-    """Return a notice if the directory holds the data of a standalone ``serve``, which has the same default."""
+    """Return a notice if the directory holds the data of a standalone ``serve``, which also defaults to ./data."""
     if (Path(plan.data_dir) / "identity").exists():
         return f"note: {plan.data_dir} also holds the data of a standalone node; this cluster does not use it"
     return ""

@@ -1,4 +1,4 @@
-"""The layout of a local cluster: each node's name, ports, directory and arguments (DESIGN: Command line)."""
+"""The layout of a local cluster: each node's name, ports, directory and arguments."""
 
 from collections.abc import Mapping
 from dataclasses import dataclass

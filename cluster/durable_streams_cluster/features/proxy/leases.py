@@ -1,8 +1,10 @@
 """Liveness leases of the processes that record responses.
 
-Each process keeps an empty stream with a TTL of a few seconds alive by reading it (PROTOCOL 5.1). Other processes check
-whether that stream exists. Only the cluster decides on expiry, so no clocks are compared. A process that is wrongly
-considered dead loses no acknowledged data: its responses are closed, which it discovers with its next append.
+A lease is an empty stream with a TTL of a few seconds. A process renews its lease by reading it (PROTOCOL 5.1). Other
+processes check whether that stream exists. Only the cluster decides on expiry, so no clocks are compared.
+
+A process that is wrongly considered dead loses no acknowledged data: its responses are closed, which it discovers with
+its next append.
 """
 
 import asyncio

@@ -21,7 +21,7 @@ from durable_streams_cluster.streams.outcomes import Appended
 FLUSH_BYTES = 4096
 """The amount of buffered data that is appended without delay."""
 FLUSH_INTERVAL_S = 0.05
-"""The minimum time between smaller appends. A token that arrives after a pause is therefore appended immediately."""
+"""The minimum time between appends smaller than ``FLUSH_BYTES``. Data that arrives after a pause is not delayed."""
 MAX_BUFFER_BYTES = 64 * 1024
 """The buffer limit. A full buffer pauses reading, which applies backpressure to the upstream server."""
 INITIAL_BACKOFF_S, MAX_BACKOFF_S = 0.05, 1.0

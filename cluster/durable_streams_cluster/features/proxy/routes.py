@@ -266,7 +266,7 @@ async def _require_success(upstream: UpstreamResponse) -> str:
 
 
 def _upstream_error_headers(status_code: int, content_type: bytes = b"application/json") -> tuple[Header, ...]:
-    """Return the headers that every 502 needs. The official client builds its response from them, or throws."""
+    """Return the headers that every 502 needs. The official client throws an exception if they are missing."""
     return status.integer_header(b"upstream-status", status_code), (b"upstream-content-type", content_type)
 
 
