@@ -171,7 +171,7 @@ def _to_missing_stream(error: errors.StreamNotFoundError) -> NotFound | SoftDele
 
 
 def to_bad_request(error: errors.BadRequestError) -> BadRequest:
-    """Convert the error for a request that only the cluster found invalid, as when its size limit is lower."""
+    """Convert a node's rejection of a request that the gateway accepted, for example under a higher size limit."""
     field = error.field or "request"
     return BadRequest(field, str(error).removeprefix(field).strip(), error.code)
 

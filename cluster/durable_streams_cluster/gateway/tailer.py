@@ -24,12 +24,12 @@ LINGER_S = 10.0
 Tailers of streams with a TTL do not linger, since an open read renews the TTL.
 """
 MAX_LINGERING_TAILERS = 1000
-"""Tailers do not linger while there are more than this many.
+"""Number of tailers above which one without readers stops at once instead of waiting for ``LINGER_S``.
 
 Each one holds a gRPC call, and a node allows 10,000 calls across all its clients.
 """
 UNREACHABLE_TIMEOUT_S = 15.0
-"""Live reads fail when no node has been reachable for this long (DESIGN: Cut off)."""
+"""Live reads fail when no node has been reachable for this long."""
 MIN_BACKOFF_S, MAX_BACKOFF_S = 0.05, 1.0
 """Bounds of the exponential backoff between attempts."""
 MAX_CACHE_BYTES = 2 * 1024 * 1024

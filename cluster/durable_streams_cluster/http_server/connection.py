@@ -228,7 +228,7 @@ class Connection(HttpToolsProtocol):
         super().pause_writing()
 
     def resume_writing(self) -> None:
-        """Release the unsent bytes after the client has caught up."""
+        """Stop charging the connection to the response budget, because the client has caught up."""
         self.server_state.set_unsent_bytes(self, 0)
         super().resume_writing()
 
@@ -328,7 +328,7 @@ class Connection(HttpToolsProtocol):
         if self.pipeline:
             self.active_exchange = cast("Exchange", self.pipeline.pop()[0])
             self.queued_headers -= len(cast("list[Any]", self.active_exchange.scope["headers"]))
-            self.loop.call_soon(self._begin, self.active_exchange)  # Deferred: fast-path reads would recurse.
+            self.loop.call_soon(self._begin, self.active_exchange)  # Deferred to avoid recursion.
 
     # --- Called by HttpServer.
 
@@ -397,7 +397,7 @@ class Connection(HttpToolsProtocol):
         self._respond_and_linger(status)
 
     def abort(self, reason: str) -> None:
-        """Abort the connection and discard its unsent bytes. A non-empty ``reason`` is counted."""
+        """Abort the connection and discard its unsent bytes. Count ``reason`` in the metrics unless it is empty."""
         if reason:
             self.server_state.rejected[reason] += 1
         self.transport.abort()

@@ -108,8 +108,9 @@ class MembershipManager:
             client_address=self._client_address,
             max_feature_level=self._driver.identity.max_feature_level,
         )
-        # Prefer the last known addresses: the membership misses moves that happened while there was no leader. A node
-        # that has just joined knows no membership until the log arrives, and the leader may be dialing its old address.
+        # Prefer the last known addresses: the membership lacks address changes made while there was no leader. A node
+        # that has just joined knows no membership until the log arrives, and the leader may be dialing this node's old
+        # address.
         last_known = {
             node: address for node, address in stored.peers if node in self._configured or not self._configured
         }
@@ -177,7 +178,7 @@ class MembershipManager:
         self._driver.report_unreachable(peer)
 
     def on_stale_data_dir(self, peer: NodeId, reason: str) -> None:
-        """Fail the node, because ``peer`` has seen a later state of its data directory.
+        """Fail the node, because ``peer`` has seen a later state of this node's data directory.
 
         The process marks the directory as corrupt when it exits. The next start rejoins the cluster.
         """

@@ -44,7 +44,7 @@ RESTART_HINT = (
     "Next step: restart this node, and it will copy all data from the other members. Never restore a copy of a data "
     "directory while the rest of its cluster has moved on"
 )
-"""Advice for a member that detects corruption while it runs. The store's own advice is for a single node."""
+"""Advice for a member that detects corruption while it runs. It replaces the store's single-node advice."""
 
 
 async def run_node(config: Config, stopping: asyncio.Event, on_ready: Callable[[Addresses], None]) -> None:

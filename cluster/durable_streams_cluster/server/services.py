@@ -310,7 +310,7 @@ class NodeServices(Generic[F]):
         return check_leader(self.driver.status())
 
     def _check_caught_up(self) -> tuple[bool, str]:
-        # Until then the node cannot serve reads, and a rolling restart must not take down the next voter.
+        # A node that has not caught up cannot serve reads, and a rolling restart must not take down the next voter.
         if not self._has_caught_up:
             return False, "starting: catching up with previously acknowledged writes"
         return check_promoted(self.driver.status(), self.driver.identity.node)

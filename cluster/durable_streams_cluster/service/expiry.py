@@ -29,11 +29,11 @@ log = logging.getLogger(__name__)
 LookupResult = tuple[StreamRef, StreamMeta] | NotFound | SoftDeleted
 
 NEVER_TOUCHED = -1
-"""A ``touched_at`` value that matches no stream, which makes an ``Expire`` command a no-op for a TTL."""
+"""A ``touched_at`` value that matches no stream, so ``Expire`` does not delete a stream that has a TTL."""
 REMOTE_BATCH_SIZE = 100
 """Number of streams that the leader expires or renews concurrently for a follower's read."""
 MAX_ATTEMPTS, RETRY_DELAY_S = 50, 0.05
-"""Attempts, and seconds between them, while the node is overloaded. A write stall usually ends quickly."""
+"""Retry limit and delay of ``before_remote_read`` while the node is overloaded. A write stall usually ends quickly."""
 NEW_LEADER_GRACE_MS = 2_000
 """Milliseconds during which a new leader expires no stream that was touched before its term (DESIGN: Time)."""
 
@@ -190,7 +190,7 @@ class ExpiryManager:
         return self._group.propose(expirations[0], COMMAND_BYTES) if expirations else None
 
     def _check_clock_skew(self) -> bool:
-        """Return whether this wall clock differs from other nodes', which suspends Expires-At (DESIGN: Time)."""
+        """Return whether this node's wall clock is skewed. If so, Expires-At is not enforced (DESIGN: Time)."""
         has_skew = self._group.has_clock_skew()
         if has_skew and not self._had_clock_skew:
             log.warning(

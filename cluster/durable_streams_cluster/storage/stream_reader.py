@@ -142,12 +142,12 @@ class StreamReader:
         return [(keys.usage_owner(key), codecs.decode_usage(value)) for key, value in islice(pairs, limit)]
 
     def records_after(self, ref: StreamRef, position: int, *, whole: bool = False) -> Iterator[Record]:
-        """Iterate over the stream's own (not inherited or compacted) records that end after byte ``position``.
+        """Iterate over the records stored under ``ref`` (not inherited ones) that end after byte ``position``.
 
         The first record is cut to start no earlier than ``position``, unless ``whole`` is set.
         """
-        # Start the scan here, so that it reads the state at the time of this call. A compacted record can be longer
-        # than its end position, which makes its start negative, so 0 is not a safe lower bound.
+        # Start the scan here, so that it reads the state at the time of this call. The length of a compacted record can
+        # exceed its end position, so its start can be negative. A lower bound of 0 would cut such a record.
         return self._decode_records(-keys.MAX_U64 if whole else position, self._scan_from(ref, position))
 
     def _scan_from(self, ref: StreamRef, position: int) -> Iterator[tuple[bytes, bytes]]:

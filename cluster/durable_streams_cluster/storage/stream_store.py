@@ -92,7 +92,7 @@ class StreamStore:
         return (staged and staged.get(producer_id)) or self.committed.producer(ref, producer_id)
 
     def records_after(self, ref: StreamRef, position: int, *, whole: bool = False) -> Iterator[Record]:
-        """Iterate over the stream's own (not inherited or compacted) records that end after byte ``position``.
+        """Iterate over the records stored under ``ref`` (not inherited ones) that end after byte ``position``.
 
         The first record is cut to start no earlier than ``position``, unless ``whole`` is set.
         """

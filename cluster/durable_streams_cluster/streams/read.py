@@ -101,7 +101,8 @@ def is_boundary(view: StreamView, ref: StreamRef, meta: StreamMeta, position: in
 def compacted_upto(view: StreamView, ref: StreamRef, meta: StreamMeta) -> int:
     """Return the byte position where the stream's own or inherited compacted prefix ends, or 0.
 
-    A reader that stops before this position lacks the changes that were superseded later.
+    A reader that stops before this position has incomplete state: compaction removed changes that it would have seen,
+    and it has not yet read the changes that supersede them.
     """
     if meta.compacted_prefix is None and meta.parent is None:
         return 0

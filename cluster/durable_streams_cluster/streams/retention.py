@@ -15,7 +15,7 @@ from durable_streams_cluster.streams.offsets import MAX_OFFSET_PART
 from durable_streams_cluster.streams.view import DropRecords, PutMeta, RetentionView, StreamView, Write
 
 MAX_GAPS = 16
-"""Maximum gaps per stream. Beyond that, data between the newest forks stays until all forks are deleted."""
+"""Maximum number of ``Gap`` ranges per stream. Beyond it, trimmed data stays on disk until all forks are deleted."""
 TRIM_SLACK_DIVISOR = 10
 """A stream is trimmed once it exceeds its retention size by a tenth, because fewer, larger trims are cheaper."""
 
@@ -33,7 +33,10 @@ def max_tail(meta: StreamMeta) -> int:
 
 
 def trim(view: StreamView, ref: StreamRef, meta: StreamMeta, before: int) -> tuple[Write, ...]:
-    """Return the writes that advance the head to ``before``, or none unless it is an append boundary after the head."""
+    """Return the writes that advance the head to ``before``.
+
+    Return no writes if ``before`` is not an append boundary after the head.
+    """
     if not meta.head < before <= meta.tail or not read.is_boundary(view, ref, meta, before):
         return ()
     return put_meta_and_free(ref, replace(meta, head=before))

@@ -2,9 +2,9 @@
 
 A deletion only hides data until its SST files are compacted. RocksDB compacts a level only when later writes push it
 over its size limit, so a deleted 1 GB stream could stay on disk for days. Compacting immediately would cost more than
-it frees if most of a file is still live. Ranges therefore wait until a fifth of their overlapping files is dead
-(``select_ranges``). Each pending range is persisted as a marker key in the same batch as its deletion, so it survives a
-restart.
+it frees if most of a file is still live. Ranges therefore wait until a fifth of the data in their overlapping files is
+deleted (``select_ranges``). Each pending range is persisted as a marker key in the same batch as its deletion, so it
+survives a restart.
 """
 
 import threading
@@ -29,7 +29,7 @@ Smaller deletions are flushed after ``ACTIVE_INTERVAL_MS``. Shorter delays would
 nearly full for hours while a client keeps deleting small amounts, and each flush leads to a compaction.
 """
 URGENT_BUDGET_BYTES: Final = 64 * MIB
-"""On a nearly full disk, the bytes per ``IDLE_INTERVAL_MS`` to compact in files below ``MIN_DEAD_RATIO``.
+"""Compaction budget per ``IDLE_INTERVAL_MS`` for files below ``MIN_DEAD_RATIO``. Used only on a nearly full disk.
 
 Only the deepest level is counted; the levels above it add about the same amount. Without a budget, deleting one 20 kB
 stream per second caused 50 MB/s of compaction.
