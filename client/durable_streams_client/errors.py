@@ -37,8 +37,9 @@ If ``retryable`` is set, the request had no effect and may succeed later. If ``m
 effect, so a retry could apply it twice; a ``Producer`` makes retries safe. If neither is set, an unchanged retry will
 fail again.
 
-Check the flags on the instance. The SDK resends idempotent requests when a response is lost. A rejection of the resent
-request says nothing about the first attempt, so it has ``maybe_applied`` set whatever its class.
+Check the flags on the exception object, not on its class. The SDK resends idempotent requests when a response is lost.
+A rejection of the resent request says nothing about the first attempt, so it has ``maybe_applied`` set whatever its
+class.
 
 The exceptions of the optional APIs are defined here too, so that importing them needs no optional dependency. They do
 not derive from ``DurableStreamError``.

@@ -1,4 +1,6 @@
-"""Offline minting of scoped access tokens with a cluster's signing key, typically by a backend for its browsers.
+"""Offline minting of scoped access tokens with a cluster's signing key.
+
+Typically, an application's backend mints a token and passes it to a browser.
 
 ::
 

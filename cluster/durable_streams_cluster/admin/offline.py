@@ -69,7 +69,7 @@ def _inspect(path: Path) -> DataDirInfo:
             stored = IdentityFile(path).read()
             is_lost = stored is None or stored.bootstrapped
             return _build_report(report, stored, corruption=f"the store {path / 'db'} is missing" if is_lost else "")
-        _exists(path / "db" / "CURRENT")
+        _exists(path / "db" / "CURRENT")  # Called only to raise OSError if the store is inaccessible.
         with contextlib.closing(ReadOnlyStore.open(path)) as kv:
             stored = _read_identity(path, kv)
             quarantine.check_not_marked(path)
