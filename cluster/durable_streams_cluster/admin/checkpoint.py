@@ -1,7 +1,7 @@
 """Store checkpoints for backups: point-in-time copies whose files are streamed to the client.
 
 SST files are immutable, so a checkpoint shares them with the live store and needs almost no time or disk space.
-However, their space cannot be reclaimed until the call ends.
+However, their space cannot be reclaimed until the transfer ends and the checkpoint is deleted.
 """
 
 import asyncio
@@ -31,7 +31,7 @@ IDLE_TIMEOUT_S = 600.0
 """Time after which an idle client is considered gone. It is long because the client may be uploading a file."""
 FLUSH_POLL_S = 0.05
 MAX_FLUSH_POLLS = 600
-"""Maximum number of polls for the memtable flush. Whatever is left then is flushed while appends are blocked."""
+"""Maximum number of polls for the memtable flush. After the last poll, the rest is flushed with appends blocked."""
 
 T = TypeVar("T")
 ReadFn = Callable[[], Awaitable[object]]

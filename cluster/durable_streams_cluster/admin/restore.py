@@ -1,8 +1,8 @@
 """Restore of a backup into a data directory, as a new single-node cluster that other nodes can join.
 
 The restore works in a staging directory inside the data directory. It can be interrupted at any point and resumes
-without downloading files again. In the last step the files are moved into place, the store last, so that a node never
-starts on a partial restore.
+without downloading files again. Finally, the files are moved into place. The store (``db``) is moved last, so that a
+node never starts on a partial restore.
 """
 
 import contextlib

@@ -15,7 +15,7 @@ from durable_streams_proto.v1.admin_pb2 import MemberStatus, OwnerUsage, StatusR
 from durable_streams_proto.v1.peer_pb2 import FollowerProgress, NodeStatusResponse
 
 READ_BARRIER_TIMEOUT_S = 1.0
-"""Time to wait for a read barrier that makes the membership current. After it, the local view is reported."""
+"""Timeout of the read barrier before a status report. If it expires, the reported membership may be stale."""
 
 USAGE_PAGE_SIZE = 1000
 """Page size of the ``Usage`` RPC; see admin.proto."""

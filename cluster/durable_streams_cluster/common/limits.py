@@ -54,8 +54,8 @@ class MemoryShares:
 
     A quarter goes to RocksDB's block cache. Memtables use up to four times ``flush_bytes``: two are being flushed, and
     the active one may grow to twice its size meanwhile, at which point ``storage.rocksdb.store`` rejects writes. Each
-    byte in flight is held up to three times: in the request body, the log entry and the record. The remainder covers
-    caches of decoded and encoded data, and responses that clients have not read yet.
+    byte in flight is held up to three times: in the request body, the log entry and the stream data. The remainder
+    covers caches of decoded and encoded data, and responses that clients have not read yet.
     """
 
     cache_bytes: int
@@ -160,10 +160,10 @@ class Limits:
     min_reader_bytes_per_s: int = 1024
     """A client with pending data is disconnected if it averages fewer bytes per second over ``write_timeout_s``."""
     max_unsent_bytes: int = DEFAULT_MEMORY_BUDGET // 16
-    """Budget for response bytes that clients have not read yet. Above half of it, backpressure applies: pages
-    shrink, and clients that read nothing for one second are disconnected."""
+    """Budget for response bytes that clients have not read yet. Above half of it, backpressure applies: reads
+    return less data, and clients that read nothing for one second are disconnected."""
     backpressure_read_bytes: int = 64 * KIB
-    """Page size under backpressure."""
+    """Replaces ``max_read_bytes`` while backpressure applies."""
     kernel_unsent_bytes: int = 16 * KIB
     """Limit on unsent bytes in a connection's kernel buffer. Without it, a stalled client would fill about 4 MB of
     kernel memory that no budget accounts for."""
@@ -258,8 +258,8 @@ class FilePlan:
         return self.reserved + _files_for(self.connections)
 
     def __post_init__(self) -> None:
-        # There are two listeners with up to two addresses each (localhost). An accepted socket is counted as a
-        # connection, or closed, two event loop iterations later.
+        # The factors are: two listeners, up to two addresses each (IPv4 and IPv6 for localhost), and the two event
+        # loop iterations that pass before an accepted socket is counted as a connection or closed.
         assert 2 * 2 * 2 * ACCEPT_BATCH <= OTHER_OPEN_FILES // 2, "accepted sockets must leave descriptors to the store"
         assert self.connections >= 0
 
@@ -274,8 +274,8 @@ class GrpcLimits:
     """Limits of the client gRPC listener. Sizes are in bytes and times in seconds."""
 
     message_bytes: int = Limits().max_append_bytes + 64 * KIB
-    """Maximum request or response size. It must fit the largest append plus framing, about 256 KiB of small
-    appends, or a status row of under 1 KiB for each of ``MAX_MEMBERS``."""
+    """Maximum request or response size. It must fit each of these: the largest append plus framing; a batch of small
+    appends (about 256 KiB); and a status response (under 1 KiB for each of up to ``MAX_MEMBERS`` members)."""
     connections: int = grpc_connections(Limits().max_connections)
     streams: int = 2 * GRPC_CALLS
     """Maximum concurrent calls per connection. It exceeds ``GRPC_CALLS`` on purpose: a gateway runs all its live

@@ -11,7 +11,7 @@ _SECONDS = re.compile(r"[0-9]{1,12}")
 
 
 class SignatureStatus(Enum):
-    """The result of verifying a signed URL. The value of a failure is its HTTP error code."""
+    """The result of verifying a signed URL. For a failure, the enum value is the error code in the 401 response."""
 
     VALID = "VALID"
     EXPIRED = "SIGNATURE_EXPIRED"
