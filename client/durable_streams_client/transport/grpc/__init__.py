@@ -1,7 +1,7 @@
 """The gRPC transport.
 
 - ``transport``: channels, reads and retries.
-- ``writer``: pipelined writes on one ``Write`` stream.
+- ``writer``: pipelined writes on one ``Write`` RPC.
 - ``subscriptions``: the ``Subscriptions`` service.
 - ``routing``: node discovery and node selection.
 - ``codec``: protobuf conversion and error mapping.

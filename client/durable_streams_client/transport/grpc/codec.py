@@ -48,7 +48,7 @@ def encode_append(request: types.AppendRequest) -> pb.AppendRequest:
 def encode_write(
     request_id: int, request: types.AppendRequest | types.CreateRequest | types.DeleteRequest, traceparent: str = ""
 ) -> pb.WriteRequest:
-    """Encode a request for the ``Write`` stream."""
+    """Encode a request for the ``Write`` RPC."""
     match request:
         case types.AppendRequest():
             return pb.WriteRequest(request_id=request_id, append=encode_append(request), traceparent=traceparent)
@@ -60,7 +60,7 @@ def encode_write(
 
 
 def decode_write(response: pb.WriteResponse) -> WriteOutcome:
-    """Decode a response from the ``Write`` stream. A failure is returned, not raised."""
+    """Decode a response from the ``Write`` RPC. A failure is returned, not raised."""
     match response.WhichOneof("result"):
         case "append":
             result = response.append

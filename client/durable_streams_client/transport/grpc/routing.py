@@ -2,8 +2,8 @@
 
 ``Routes`` chooses the node for each call. ``NodeDiscovery`` adds the cluster's other nodes and tracks the leader.
 
-An advertised address may lead somewhere else from this machine, even to another cluster. Discovery therefore calls each
-new address and uses it only if the expected node of the expected cluster responds.
+From the client's network, a node's advertised address may reach a different server, even one in another cluster.
+Discovery therefore probes each new address and uses it only if the expected node of the expected cluster responds.
 """
 
 import asyncio

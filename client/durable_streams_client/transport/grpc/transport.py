@@ -81,7 +81,8 @@ class GrpcTransport:
         """Configure the transport. Channels are opened on first use.
 
         Args:
-            targets: The ``HOST:PORT`` gRPC addresses of nodes. One suffices; more allow starting while a node is down.
+            targets: The ``HOST:PORT`` gRPC addresses of nodes. One is enough, but with several the client can start
+                while a node is down.
             token: A bearer token, or a function that is called before each call to provide one.
             tls: The CA and client certificate, or None for plaintext.
             retry_on_overload: Whether to retry under backpressure. If False, ``OverloadedError`` is raised immediately.
@@ -104,15 +105,15 @@ class GrpcTransport:
     # ---------------------------------------------------------------------------------------------------------- writes
 
     def begin_append(self, request: AppendRequest, timeout_s: float) -> "asyncio.Future[AppendResult]":
-        """Queue an append on the ``Write`` stream."""
+        """Queue an append on the ``Write`` RPC."""
         return self._writer.send(request, timeout_s)
 
     def create(self, request: CreateRequest, timeout_s: float) -> "asyncio.Future[CreateResult]":
-        """Queue a create on the ``Write`` stream, in order with all other writes."""
+        """Queue a create on the ``Write`` RPC, in order with all other writes."""
         return self._writer.send(request, timeout_s)
 
     def delete(self, path: str, timeout_s: float) -> "asyncio.Future[bool]":
-        """Queue a delete on the ``Write`` stream, in order with all other writes."""
+        """Queue a delete on the ``Write`` RPC, in order with all other writes."""
         return self._writer.send(DeleteRequest(path), timeout_s)
 
     # ----------------------------------------------------------------------------------------------------------- reads

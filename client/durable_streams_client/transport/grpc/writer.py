@@ -1,7 +1,7 @@
-"""Pipelined writes on one ``Write`` stream to one node at a time.
+"""Pipelined writes on one bidirectional streaming ``Write`` RPC, to one node at a time.
 
-An operation is pending until it has an outcome. When a stream breaks, operations that are idempotent or were never
-sent are resent, in order, on the next stream. The others fail with ``OutcomeUnknownError``.
+An operation is pending until it has an outcome. When the RPC fails, operations that are idempotent or were never
+sent are resent, in order, on the next RPC. The others fail with ``OutcomeUnknownError``.
 """
 
 import asyncio
@@ -72,7 +72,7 @@ class _Operation:
         """
         source = request.fork.source if isinstance(request, CreateRequest) and request.fork is not None else ""
         if max(len(request.path), len(source)) > MAX_PATH_LENGTH:
-            # An oversized message would fail the stream, and every request on it.
+            # An oversized message would fail the RPC, and every request on it.
             raise errors.BadRequestError(f"path is longer than {MAX_PATH_LENGTH} characters", "path", "path_too_long")
         self.request_id, self.timer = request_id, timer
         self.future: asyncio.Future[Any] = asyncio.get_running_loop().create_future()
@@ -81,7 +81,7 @@ class _Operation:
         self.is_idempotent = not isinstance(request, AppendRequest) or request.is_idempotent
         """Whether the request is safe to apply twice."""
         self.in_flight = False
-        """Whether the request was sent on the current stream and awaits its response."""
+        """Whether the request was sent on the current RPC and awaits its response."""
         self.sent_s = 0.0
         """The event loop time at which it was last sent."""
         self.maybe_applied = False
@@ -101,7 +101,7 @@ class Writer:
         *,
         retry_on_overload: bool = True,
     ) -> None:
-        """Initialize the writer. The stream opens with the first request."""
+        """Initialize the writer. The RPC starts with the first request."""
         self._retry_on_overload = retry_on_overload
         self._routes = routes
         self._stub = stub
@@ -117,15 +117,15 @@ class Writer:
         """Requests that await a short retry delay. Nothing is sent meanwhile, so that they are not overtaken."""
         self._retry_timer: asyncio.TimerHandle | None = None
         self._is_draining = False
-        """Whether the stream is draining: nothing more is sent, and it closes once no request is in flight."""
+        """Whether the RPC is draining: nothing more is sent, and it is cancelled once no request is in flight."""
         self._is_planned_switch = False
         """Whether the drain is planned, as after a leader change, so that the node does not count as failed."""
         self._target: str | None = None
-        """The node that the current stream is connected to."""
+        """The node that the current RPC is connected to."""
         self._disconnect = asyncio.Event()
-        """Set to close the current stream now."""
+        """Set to cancel the current RPC now."""
         self._last_response_s = 0.0
-        """The time of the last response on this stream, or of its start."""
+        """The time of the last response on the current RPC, or the start time of the RPC if there was none."""
         self._unresponsive_since_s = 0.0
         """The send time of the first request that has timed out since the node's last response, or 0."""
         self._last_error = ""
@@ -167,7 +167,7 @@ class Writer:
             self._disconnect_if_drained()
 
     async def aclose(self) -> None:
-        """Close the stream and fail all pending operations."""
+        """Cancel the RPC and fail all pending operations."""
         self._closed = True
         if self._task is not None:
             self._task.cancel()
@@ -200,8 +200,8 @@ class Writer:
     def _on_timeout(self, request_id: int, timeout_s: float) -> None:
         operation = self._pending[request_id]
         if operation.in_flight and operation.sent_s >= self._last_response_s:
-            # The node has not responded since. It may be waiting for an election, or its process may be hung while gRPC
-            # still answers pings.
+            # The node has sent no response since this request was sent. It may be waiting for an election, or its
+            # process may be hung while gRPC still answers pings.
             self._unresponsive_since_s = self._unresponsive_since_s or operation.sent_s
             if asyncio.get_running_loop().time() - self._unresponsive_since_s >= UNRESPONSIVE_TIMEOUT_S:
                 self._last_error = "the node is unresponsive"
@@ -223,7 +223,7 @@ class Writer:
                 if not (
                     operation.maybe_applied or has_time_to_retry(now - operation.sent_s, operation.timer.when() - now)
                 ):
-                    self._complete(operation, outcome)  # Otherwise it is resent, in order, on the next stream.
+                    self._complete(operation, outcome)  # Otherwise it is resent, in order, on the next RPC.
             case errors.StorageFullError():
                 self._complete(operation, outcome)
             case errors.OverloadedError() if not self._retry_on_overload:
@@ -307,7 +307,7 @@ class Writer:
                 await asyncio.sleep(self._backoff.next_delay_s())
 
     async def _run_stream(self, target: str) -> bool:
-        """Run one ``Write`` stream until it ends, drains or times out.
+        """Run one ``Write`` RPC until it ends, drains or times out.
 
         Return whether the node ended it cleanly, in which case it responded to every request that it accepted.
         """
@@ -345,7 +345,7 @@ class Writer:
             self._disconnect.set()
 
     async def _read_all(self, call: Any) -> None:
-        """Handle responses until the node ends the stream. Raises AioRpcError if the stream fails."""
+        """Handle responses until the node ends the RPC. Raises AioRpcError if the RPC fails."""
         now = asyncio.get_running_loop().time
         while isinstance(batch := await call.read(), pb.WriteResponseBatch):
             self._last_response_s, self._unresponsive_since_s = now(), 0.0
@@ -380,7 +380,7 @@ class Writer:
                 self._complete(operation, False)
                 continue
             if self._max_append_bytes is not None and operation.size > self._max_append_bytes + OVERHEAD_BYTES:
-                # Reject it locally: an oversized message would fail the stream, and every request on it.
+                # Reject it locally: an oversized message would fail the RPC, and every request on it.
                 self._unsent.popleft()
                 self._complete(
                     operation, errors.TooLargeError(f"body is larger than {self._max_append_bytes} bytes", "body")
@@ -395,7 +395,7 @@ class Writer:
         return batch
 
     def _on_stream_end(self, *, ended_cleanly: bool) -> None:
-        """After a stream ends, requeue idempotent and unaccepted operations in order, and fail the rest."""
+        """After an RPC ends, requeue idempotent and unaccepted operations in order, and fail the rest."""
         for operation in list(self._pending.values()):
             if not operation.in_flight:
                 continue

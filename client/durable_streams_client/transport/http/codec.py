@@ -66,7 +66,10 @@ def resolve_base_url(url: str) -> str:
 
 
 def quote_path(path: str) -> str:
-    """Percent-encode a stream path. Subscription paths are already encoded, because a name may contain a slash.
+    """Percent-encode a stream path.
+
+    A path of the subscription API is returned unchanged. The caller has already encoded it, because a slash in a
+    subscription name must become ``%2F``.
 
     Raises:
         BadRequestError: The path has a dot segment, so the URL would resolve to another resource.
@@ -337,7 +340,10 @@ _STATUSES: Mapping[int, str] = {
 
 
 def is_rejection(path: str, status: int) -> bool:
-    """Return whether a response is a 4xx error from the subscription API, other than the transient 429."""
+    """Return whether a response is a 4xx error from the subscription API, other than the transient 429.
+
+    The transport returns such a response instead of raising, so that ``HttpSubscriptions`` can decode the error.
+    """
     return path.startswith(RESERVED_PREFIX) and 400 <= status < 500 and status != 429
 
 
