@@ -36,7 +36,7 @@ The margin lets the node's own error arrive, which can state that nothing was st
 partitioned, it also leaves time to retry a read on another node.
 """
 TAIL_CACHE_BUDGET_DIVISOR = 8
-"""The tail caches may use the memory budget divided by this number."""
+"""The tail caches together may use 1/N of the memory budget, where N is this number."""
 
 _ReadKey = tuple[str, Offset | OffsetSentinel, int | None]
 _ReadTask = asyncio.Task[Page | ReadRejected]

@@ -24,9 +24,9 @@ LINGER_S = 10.0
 Tailers of streams with a TTL do not linger, since an open read renews the TTL.
 """
 MAX_LINGERING_TAILERS = 1000
-"""Number of tailers above which one without readers stops at once instead of waiting for ``LINGER_S``.
+"""If the pool has more tailers than this, a tailer stops as soon as its last reader leaves.
 
-Each one holds a gRPC call, and a node allows 10,000 calls across all its clients.
+Each tailer holds a gRPC call, and a node allows 10,000 calls across all its clients.
 """
 UNREACHABLE_TIMEOUT_S = 15.0
 """Live reads fail when no node has been reachable for this long."""
@@ -63,7 +63,10 @@ class TailerPool:
             tailer.cache.observe(page)
 
     def register(self, path: str, token: object, wake: Callable[[], None]) -> None:
-        """Register a reader's callback for changes to a stream, and start a tailer if necessary."""
+        """Register a reader's callback for changes to a stream, and start a tailer if necessary.
+
+        ``token`` is any hashable object that identifies the reader. Pass the same object to :meth:`remove`.
+        """
         tailer = self._tailers.get(path)
         if tailer is None:
             tailer = self._tailers[path] = Tailer(path, self._transport, self)

@@ -142,7 +142,8 @@ class Connection(HttpToolsProtocol):
     Attributes:
         in_head: Whether the parser is between two requests or inside a head.
         unparsed_bytes: Bytes read since the parser last completed a head or a message, or produced body bytes.
-        since_ms: Start of the current phase (open, first byte of a head, response complete, rejection), for the sweep.
+        since_ms: The time from which the sweep measures timeouts. It is reset when the connection opens, a request head
+            begins, a response completes, a request is rejected, or an idle connection starts to close.
         cycle: The exchange being received. With pipelining, it can be later than ``active_exchange``.
         active_exchange: The exchange being responded to.
         pending_exchange: An exchange that the application has not seen yet. It starts after the whole read is parsed,

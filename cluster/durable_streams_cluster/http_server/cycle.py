@@ -231,7 +231,7 @@ class Exchange(RequestResponseCycle):
     def _start(self, status: int, headers: Iterable[tuple[bytes, bytes]]) -> None:
         headers = headers if isinstance(headers, list) else list(headers)
         common = b""
-        if headers and headers[0] is _COMMON_FIRST:  # Starts with COMMON, which is preserialized.
+        if headers and headers[0] is _COMMON_FIRST:  # The list starts with the preserialized ``COMMON`` headers.
             common, headers = self._common_headers(), headers[_COMMON_COUNT:]
         closing = False
         header_lines = b""

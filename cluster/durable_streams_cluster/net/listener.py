@@ -228,7 +228,7 @@ async def listen(name: str, host: str, port: int, prepare: Callable[[socket.sock
     display_address = f"[{host}]:{port}" if ":" in host else f"{host}:{port}"
     try:
         addresses = await asyncio.get_running_loop().getaddrinfo(host, port, type=socket.SOCK_STREAM)
-        # IPv4 first, so that port 0 is picked there and then tried for the others.
+        # Bind IPv4 first. If ``port`` is 0, the first bind picks a free port, and the other addresses reuse it.
         for family, _, _, _, address in sorted(set(addresses), key=lambda info: info[0]):
             try:
                 listener = _listen(family, (address[0], port, *address[2:]), prepare)

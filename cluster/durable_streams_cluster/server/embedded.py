@@ -117,8 +117,8 @@ class EmbeddedNode:
     def drain(self) -> None:
         """End live reads with a control event, and end new ones after their first response. Other requests continue.
 
-        Call this if the ASGI server waits for open responses before it shuts down the application, and with it this
-        node.
+        Some ASGI servers wait for open responses to end before they shut down the application, so live reads would
+        delay this node's shutdown. With such a server, call this method when shutdown begins.
         """
         if self._run is not None:
             self._run.drain()

@@ -38,7 +38,10 @@ class Security:
         self.client_certificates = TlsReloader(tls) if tls is not None else None
         """Certificates of the HTTP and gRPC listeners. None disables TLS."""
         self.ops_certificates = TlsReloader(replace(tls, ca=None)) if tls is not None else None
-        """The same certificates for the ops listener, without client verification, because probes have none."""
+        """The same certificates for the ops listener, without client verification.
+
+        Health probes do not present a client certificate.
+        """
         self.peer_certificates = TlsReloader(peer_tls) if peer_tls is not None else None
 
     @property
