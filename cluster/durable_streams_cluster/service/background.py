@@ -50,7 +50,7 @@ class BackgroundTasks:
         self._expiry_cursors: dict[bool, ExpiryEntry | None] = {False: None, True: None}
 
     async def run(self) -> None:
-        """Run all tasks until cancelled. This starts with the driver, before the node serves requests."""
+        """Run all tasks until cancelled. The node calls this when it starts the driver, before serving requests."""
         await asyncio.gather(
             self._monitor_isolation(),
             self._monitor_lag(),

@@ -19,7 +19,7 @@ PART_APPENDS = 2_000
 An append that exceeds ``PART_BYTES`` is proposed as a separate part.
 """
 PAUSE_S = 0.05
-"""Seconds between the parts of a large rewrite, which leaves disk bandwidth for other writers."""
+"""Seconds that ``pack_into_last_append`` pauses between records, to leave disk bandwidth for other writers."""
 MAX_ATTEMPTS = 60
 """Attempts to propose a part while the node is overloaded, one per second."""
 
@@ -102,11 +102,16 @@ class PrefixRewriter:
 async def pack_into_last_append(
     parts: Sequence[bytes], start: int, end: int, separator: bytes = b""
 ) -> AsyncIterator[CompactedRecord]:
-    """Yield ``parts`` as records that end inside the last replaced append, which spans ``start`` to ``end``.
+    """Yield the records of a compacted prefix, all positioned inside the last append that the prefix replaces.
 
     The records end at consecutive byte positions, the last one at ``end``. No reader's offset lies inside that append,
-    so a reader at any earlier offset receives all of them. There can be at most one record per byte of the append; if
-    there are more parts, they are joined with ``separator``.
+    so a reader at any earlier offset receives all of them.
+
+    Args:
+        parts: The record bodies, in order. They need not correspond to the parts of a draft (``Compact`` commands).
+        start: The start position of the append, in bytes.
+        end: The end position of the append, in bytes.
+        separator: Joins adjacent bodies into one record if there are more bodies than the append has byte positions.
     """
     count = len(parts)
     record_count = min(count, end - start)

@@ -30,7 +30,7 @@ class ConcurrentChange(Exception):
 def has_same_records(view: StreamReader, ref: StreamRef, meta: StreamMeta) -> bool:
     """Return whether the store still has all records that ``meta`` describes. Check again after every yield.
 
-    Trimming, compaction and deletion remove records, even if forks still need some of the stream.
+    Trimming, compaction and deletion remove records. A stream with forks can also lose those that no fork needs.
     """
     current = view.meta(ref)
     return (

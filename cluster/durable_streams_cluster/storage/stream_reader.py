@@ -259,7 +259,7 @@ class StreamReader:
             if keys.epoch_of(key) == self.epoch:
                 return True
             stale_count += 1
-        return stale_count == MAX_STALE_ENTRIES  # If the scan limit was reached, assume that there is one.
+        return stale_count == MAX_STALE_ENTRIES  # At the scan limit, assume that some stream has a TTL.
 
     def due_expiries(
         self, *, wall: bool, until_ms: int, limit: int, after: ExpiryEntry | None = None

@@ -11,9 +11,9 @@ neither a fork nor a stream with forks is compacted.
 
 A tombstone (a delete event) matters only to readers that resume from before it. It is dropped once it is old and all
 surviving records fit into the offset range after it. Those records move into that range, and the stream's head advances
-to its start. A read before the new head fails, because its offset is gone. A reader after it may receive some changes
-twice, which is harmless. Without the move, the server could not distinguish a new reader halfway through the surviving
-records from one that has been paused at the same offset for a week.
+to the start of the range. A read before the new head fails, because its offset is gone. A reader that resumes after the
+new head may receive some changes twice, which is harmless. Without the move, the server could not distinguish a new
+reader halfway through the surviving records from one that paused at the same offset a week ago and missed a tombstone.
 """
 
 from collections.abc import Iterable

@@ -35,8 +35,8 @@ def start_generation(state: GroupState, meta: StreamMeta) -> tuple[StreamMeta, G
 def skip_lost_generations(state: GroupState, jitter: int) -> GroupState:
     """Return the group state after an unsafe recovery, which restarts the cluster from a single data directory.
 
-    No surviving stream has a generation above the group's floor. Generations allocated by lost entries exceed the floor
-    by less than ``MAX_LOST_GENERATIONS``. The new floor is above both.
+    No surviving stream has a generation above ``generation_floor``. Generations allocated by lost entries exceed that
+    floor by less than ``MAX_LOST_GENERATIONS``. The new floor is above both.
 
     Args:
         state: The state in the surviving data directory.

@@ -22,13 +22,14 @@ _WHITESPACE = b" \t\r\n"
 _SEPARATOR = re.compile(rb"[ \t\r\n,]*")
 
 MAX_MESSAGES = 3_000_000
-"""Maximum number of messages that a record is split into. 16 MiB of real events never reach it."""
+"""Maximum number of messages that a record is split into. A 16 MiB record of JSON objects normally has far fewer."""
 BATCH_BYTES, BATCH_MESSAGES = 64 * 1024, 500
 """Bytes and messages per batch; about two milliseconds of work before other tasks can run."""
 STEPS_PER_YIELD = 2_000
 """Scan steps between yields; also about two milliseconds of work."""
 _CHUNK_BYTES = 256 * 1024
-# One match skips strings, numbers and literals, and a few objects or arrays that have no nested ones.
+# The patterns below find message boundaries without parsing. A single match skips any number of strings, numbers and
+# literals, and a limited number of flat containers (objects or arrays that contain no other object or array).
 #
 # Invalid JSON may contain an unterminated string. It matches to the end of the input, because searching for its end
 # from each of its quotes would take quadratic time.
@@ -98,8 +99,8 @@ def run_to_completion(steps: Generator[None, None, T]) -> T:
 def find_message_end(stored: bytes, count: int, max_steps: int) -> Generator[None, None, int | None]:
     """Return the size in bytes of a record's first ``count`` messages, or None if it has fewer.
 
-    Each message takes one step, plus about one for each object or array in it that has nested ones. The generator
-    yields every ``STEPS_PER_YIELD`` steps.
+    A step is one regular expression match. Each message takes one step, plus about one for each object or array in it
+    that contains another object or array. The generator yields every ``STEPS_PER_YIELD`` steps.
 
     Raises:
         ScanLimitExceeded: The scan needs more than ``max_steps`` steps.
@@ -132,8 +133,9 @@ def find_message_end(stored: bytes, count: int, max_steps: int) -> Generator[Non
 def iter_message_batches(stored: bytes) -> Iterator[Sequence[msgspec.Raw | bytes]]:
     """Yield a record's raw messages in batches, so that the caller can let other tasks run in between.
 
-    A record with millions of messages is yielded as a single message. Each would cost fifty times its size in memory,
-    and they are too small to be JSON objects. The split is deterministic.
+    A record with more than ``MAX_MESSAGES`` commas is not split, and is yielded as a single message. Its messages could
+    be only a few bytes each, too small to be useful JSON objects, and splitting would then take fifty times the
+    record's size in memory. The result is deterministic.
     """
     if len(stored) > MAX_MESSAGES and stored.count(b",") > MAX_MESSAGES:
         yield [stored]

@@ -78,7 +78,8 @@ def classify_offset(view: StreamView, ref: StreamRef, meta: StreamMeta, offset: 
             else OffsetStatus.GONE
         )
     if offset.position <= generation.start:
-        return OffsetStatus.INSIDE_APPEND  # A generation's start position carries the previous generation's number.
+        # The server never issued this offset: the offset at a generation's start has the previous generation's number.
+        return OffsetStatus.INSIDE_APPEND
     if offset.position < meta.head:
         return OffsetStatus.GONE
     return OffsetStatus.BOUNDARY if is_boundary(view, ref, meta, offset.position) else OffsetStatus.INSIDE_APPEND
