@@ -157,8 +157,8 @@ class ResponseWriter:
                     raise
                 # Readers would wait forever without the final chunks, so retry until they are stored.
                 log.warning(
-                    "failed to store end of model response; retrying",
-                    exc_info=error,
+                    "failed to store end of model response (retrying): %s",
+                    error,
                     extra={"fields": {"stream": stream.path}},
                 )
                 await asyncio.sleep(RETRY_DELAY_S)

@@ -126,8 +126,8 @@ class ActiveLease:
             self.stop_heartbeats()
         except DurableStreamError as error:
             log.warning(
-                "lease heartbeat failed",
-                exc_info=error,
+                "lease heartbeat failed: %s",
+                error,
                 extra={"fields": {"subscription": self.claim.subscription}},
             )
             if _now() - self._renewed_s >= self.claim.lease_s:
@@ -323,13 +323,13 @@ class Worker:
         except (WorkLostError, SubscriptionNotFoundError) as error:
             if self._lease is None:
                 raise
-            log.warning("worker lost its lease", exc_info=error, extra={"fields": {"worker": self.name}})
+            log.warning("worker lost its lease: %s", error, extra={"fields": {"worker": self.name}})
             self._drop_lease()
         except DurableStreamError as error:
             if not (error.retryable or error.maybe_applied):
                 raise
             wait_s = self._backoff.next_delay_s(getattr(error, "retry_after_s", 0.0))
-            log.warning("worker request failed; retrying", exc_info=error, extra={"fields": {"worker": self.name}})
+            log.warning("worker request failed (retrying): %s", error, extra={"fields": {"worker": self.name}})
             await asyncio.sleep(wait_s)
         else:
             self._backoff.reset()
@@ -454,8 +454,8 @@ class Worker:
             if exc is None:
                 raise
             log.warning(
-                "failed to release lease; it will expire",
-                exc_info=failure,
+                "failed to release lease (it will expire): %s",
+                failure,
                 extra={"fields": {"worker": self.name}},
             )
 

@@ -71,7 +71,7 @@ class AwarenessSync:
             async with asyncio.timeout(LEAVE_TIMEOUT_S):
                 await self._send_local_state()
         except (DurableStreamError, TimeoutError) as error:
-            log.info("failed to announce departure", exc_info=error, extra={"fields": {"document": self._name}})
+            log.info("failed to announce departure: %s", error, extra={"fields": {"document": self._name}})
         self._apply_safely(lambda: awareness.set_local_state(state))
         others = [client_id for client_id in awareness.states if client_id != awareness.client_id]
         self._apply_safely(lambda: awareness.remove_awareness_states(others, "left"))
@@ -96,8 +96,8 @@ class AwarenessSync:
                 await self._send_local_state()
             except DurableStreamError as error:
                 log.info(
-                    "failed to send awareness update; retrying",
-                    exc_info=error,
+                    "failed to send awareness update (retrying): %s",
+                    error,
                     extra={"fields": {"document": self._name}},
                 )
                 self._needs_send.set()
@@ -120,8 +120,8 @@ class AwarenessSync:
                             self._apply_safely(partial(self._awareness.apply_awareness_update, update, "remote"))
             except DurableStreamError as error:
                 log.info(
-                    "failed to read awareness updates; retrying",
-                    exc_info=error,
+                    "failed to read awareness updates (retrying): %s",
+                    error,
                     extra={"fields": {"document": self._name}},
                 )
             await asyncio.sleep(RETRY_DELAY_S)

@@ -181,6 +181,6 @@ async def call_with_retries(operation: Callable[[], Awaitable[T]], retry_timeout
             if not (error.retryable or error.maybe_applied) or loop.time() >= deadline_s:
                 raise
             if not has_logged:
-                log.warning("Yjs request failed; retrying", exc_info=error)
+                log.warning("Yjs request failed (retrying): %s", error)
                 has_logged = True
         await asyncio.sleep(RETRY_DELAY_S)

@@ -158,7 +158,7 @@ class YjsProvider:
                 raise
             # The exception from the block takes precedence.
             log.warning(
-                "failed to close Yjs provider", exc_info=close_error, extra={"fields": {"document": self._stream.path}}
+                "failed to close Yjs provider: %s", close_error, extra={"fields": {"document": self._stream.path}}
             )
 
     async def _close(self) -> None:
