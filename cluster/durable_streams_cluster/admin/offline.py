@@ -22,8 +22,8 @@ from durable_streams_cluster.streams.generations import MAX_LOST_GENERATIONS
 
 _UNREADABLE_ADVICE: Final = (
     "Next step: run this command as the node's user, on a healthy disk that is mounted read-write, with the newest "
-    "build that ran on the directory. Omit the directory only if it is permanently unreadable: any data that exists "
-    "only there will be lost"
+    "build that ran on the directory. Leave it out of this command only if it is permanently unreadable: any data "
+    "that exists only there will be lost"
 )
 
 

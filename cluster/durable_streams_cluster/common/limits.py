@@ -285,7 +285,7 @@ class GrpcLimits:
     """Keepalive, as in ``PeerLimits`` but longer: clients may be remote, and a dead client blocks nothing."""
 
     def __post_init__(self) -> None:
-        assert self.message_bytes >= 4 * KIB * MAX_MEMBERS, "all members must fit"
+        assert self.message_bytes >= 4 * KIB * MAX_MEMBERS, "a message must be able to describe every member"
 
     @classmethod
     def from_limits(cls, limits: Limits) -> "GrpcLimits":
@@ -339,7 +339,7 @@ class PeerLimits:
         assert min(self.raft_queue_bytes, self.bulk_queue_bytes) >= 2 * self.batch_bytes, (
             "a queue must hold one batch being sent and one being filled"
         )
-        assert self.keepalive_s + self.keepalive_timeout_s <= 3.0, "a dead peer must be detected before live reads end"
+        assert self.keepalive_s + self.keepalive_timeout_s <= 3.0, "a dead peer must be detected within 3 seconds"
         assert 0 < self.min_backoff_s <= self.max_backoff_s <= min(1.0, self.rejected_backoff_s), (
             "a restarted peer must be redialed within one second"
         )

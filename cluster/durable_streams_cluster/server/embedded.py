@@ -2,6 +2,9 @@
 
 This composition root has no HTTP, peer or ops listener, installs no signal handlers and does not configure logging.
 Requests arrive through the program's own server (``http_api.mount``) and, optionally, over gRPC.
+
+Log records carry their details in a ``fields`` attribute, which the standard formatter omits. To show them, set
+``telemetry.logs.TextFormatter`` or ``JsonFormatter`` on the handler of the ``durable_streams_cluster`` logger.
 """
 
 import asyncio

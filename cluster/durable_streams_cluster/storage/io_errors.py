@@ -15,8 +15,9 @@ CORRUPTION_ADVICE: Final = (
 """Advice for the operator when synced data is corrupt."""
 
 DISK_FULL_ADVICE: Final = (
-    "The disk is full. Next step: restart the node. It shrinks its ballast file to open, serves reads and deletes, and "
-    "accepts appends again once space is available. Delete streams or enlarge the disk."
+    "The disk is full. Next step: restart the node. It shrinks its ballast file so that it can open the store. It then "
+    "serves reads and deletes, and accepts appends again once space is available. Delete streams or enlarge the "
+    "disk."
 )
 DISK_FAILURE_ADVICE: Final = (
     "The disk failed, and the outcome of the last writes is unknown. Next step: check the kernel log (dmesg), and "
