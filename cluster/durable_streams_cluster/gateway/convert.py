@@ -171,7 +171,10 @@ def _to_missing_stream(error: errors.StreamNotFoundError) -> NotFound | SoftDele
 
 
 def to_bad_request(error: errors.BadRequestError) -> BadRequest:
-    """Convert a node's rejection of a request that the gateway accepted, for example under a higher size limit."""
+    """Convert a node's rejection of an invalid request to a ``BadRequest``.
+
+    A request can pass the gateway's validation and fail the node's, for example if the gateway's size limit is higher.
+    """
     field = error.field or "request"
     return BadRequest(field, str(error).removeprefix(field).strip(), error.code)
 

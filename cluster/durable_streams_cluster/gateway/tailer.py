@@ -57,7 +57,7 @@ class TailerPool:
         return self._tailers.get(path)
 
     def observe(self, path: str, page: Page) -> None:
-        """Report a page that was read directly from the cluster to the stream's tail cache, if there is one."""
+        """Tell the stream's tail cache, if there is one, about a page that was read directly from the cluster."""
         tailer = self._tailers.get(path)
         if tailer is not None:
             tailer.cache.observe(page)
