@@ -6,7 +6,7 @@
 - ``quotas``: per-owner limits on streams and bytes.
 - ``page_cache``: a cache of pages that many readers request.
 - ``retention``: trimming by size and age.
-- ``prefix_rewriter``: replacement of a stream's prefix, for the compactors of features.
+- ``prefix_rewriter``: replacement of a stream's oldest records with compacted ones, for features that compact streams.
 - ``scan``: incremental scans over many streams, or over one large stream.
 - ``background``: the runner of periodic and long-running tasks.
 

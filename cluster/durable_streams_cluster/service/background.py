@@ -94,7 +94,7 @@ class BackgroundTasks:
                 log.info("background task postponed", extra={"fields": {"task": task.__name__, "error": str(error)}})
 
     async def expire_streams(self) -> None:
-        """Process one round of due entries from both expiry indexes, and wait for the resulting proposals."""
+        """Process one round of due entries from the TTL and Expires-At indexes, and wait for the proposals."""
         self._streams.expiry.prune_renewals()
         proposals = ProposalLimiter()
         for wall, until_ms in ((False, self._group.cluster_time_ms()), (True, self._group.wall_ms())):

@@ -2,7 +2,7 @@
 
 Only the leader decides that a stream has expired. It alone knows the reads that renewed a TTL since the last replicated
 ``Touch``, and its clock defines cluster time. Every other node therefore consults the leader before it serves a stream
-that has a deadline (DESIGN: Time).
+that has a deadline, which is a TTL or an Expires-At time (DESIGN: Time).
 """
 
 import asyncio
@@ -35,7 +35,7 @@ REMOTE_BATCH_SIZE = 100
 MAX_ATTEMPTS, RETRY_DELAY_S = 50, 0.05
 """Retry limit and delay of ``before_remote_read`` while the node is overloaded. A write stall usually ends quickly."""
 NEW_LEADER_GRACE_MS = 2_000
-"""Milliseconds during which a new leader expires no stream that was touched before its term (DESIGN: Time)."""
+"""Milliseconds during which a new leader expires no stream last touched before its term (DESIGN: Time)."""
 
 
 class ExpiryManager:

@@ -3,7 +3,7 @@
 Finding such a point can take up to half a second, and a thousand commands can share one log entry. If the state machine
 searched for them, all replicas would stall at the same time. The node that receives the request searches instead, which
 is safe because appends are immutable. Other requests proceed during the search; only writes to the new stream queue up
-until it is proposed.
+until the fork is proposed.
 """
 
 import asyncio
@@ -23,7 +23,7 @@ from durable_streams_cluster.streams.commands import Append, Create, Delete, For
 MAX_PENDING_FORKS = 100
 """Maximum number of forks that wait to be resolved."""
 MAX_QUEUED_WRITES = 1_000
-"""Maximum number of writes queued for one such fork."""
+"""Maximum number of writes queued for one pending fork."""
 
 WriteCommand = Create | Append | Delete
 

@@ -38,7 +38,7 @@ SLICE_RECORDS = 250
 """Records read between yields to the event loop while a page is built; about two milliseconds of work."""
 
 FIRST_SLICE_RECORDS = 64
-"""Records read before the first yield. This bounds the memory of a page that waits for a builder slot."""
+"""Records read before the first yield. This bounds the memory of a page that waits for its turn to be built."""
 
 MAX_PAGE_BUILDS = 2
 """Maximum pages built incrementally at once. Each adds one slice of work to every event loop iteration."""

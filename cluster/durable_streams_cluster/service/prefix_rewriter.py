@@ -1,4 +1,8 @@
-"""Replacement of a stream's prefix with compacted records, proposed in parts (``streams.compaction``)."""
+"""Replacement of a stream's oldest records (its prefix) with compacted records.
+
+The leader proposes the new records in parts, one ``Compact`` command each. The parts accumulate in a draft, which
+replaces the prefix when the last part is applied (``streams.compaction``).
+"""
 
 import asyncio
 import contextlib
@@ -108,7 +112,7 @@ async def pack_into_last_append(
     so a reader at any earlier offset receives all of them.
 
     Args:
-        parts: The record bodies, in order. They need not correspond to the parts of a draft (``Compact`` commands).
+        parts: The record bodies, in order. Each becomes one record, unless ``separator`` joins it with others.
         start: The start position of the append, in bytes.
         end: The end position of the append, in bytes.
         separator: Joins adjacent bodies into one record if there are more bodies than the append has byte positions.

@@ -28,7 +28,7 @@ class ConcurrentChange(Exception):
 
 
 def has_same_records(view: StreamReader, ref: StreamRef, meta: StreamMeta) -> bool:
-    """Return whether the store still has all records that ``meta`` describes. Check again after every yield.
+    """Return whether the store still has all records that ``meta`` describes. Call it after every await.
 
     Trimming, compaction and deletion remove records. A stream with forks can also lose those that no fork needs.
     """
@@ -61,7 +61,7 @@ class ProposalLimiter:
 
 
 class StreamScanner:
-    """An endless round-robin scan of the streams under some prefixes.
+    """An endless round-robin scan of the streams under the given path prefixes.
 
     A path that matches two prefixes is visited twice per cycle.
     """
