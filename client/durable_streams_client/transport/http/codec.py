@@ -28,7 +28,7 @@ _MAX_QUOTED_CHARS = 200
 
 Headers = list[tuple[bytes, bytes]]
 RequestHeaders = Mapping[str, str] | Callable[[], Mapping[str, str]]
-"""Extra headers for every request. A function is called before each request."""
+"""Extra headers for every request. If this is a function, the transport calls it before each request."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -375,8 +375,8 @@ def _infer_code(response: Response, request: RequestInfo) -> str:
     """Infer the error code of a response that has none.
 
     Responses to HEAD have no code, and neither do those from a reverse proxy or another server implementation.
-    PROTOCOL 4.2, 5.1 and 5.2 distinguish conflicts by response headers or, failing that, by the request. Return an
-    empty string if only the status is informative.
+    Errors that share a status are distinguished by the response headers or, failing that, by the request's method and
+    headers (PROTOCOL 4.2, 5.1, 5.2). Return an empty string if the caller should map the status alone.
     """
     match response.status, request.method:
         case 403, _ if "producer-epoch" in response.headers:

@@ -185,7 +185,7 @@ def _decode_info(document: Any) -> SubscriptionInfo:
 
 
 def _created_at_ms(document: Any) -> int:
-    """Return the creation time, or 0 if another server omits it or uses another format."""
+    """Return the creation time, or 0 if it is missing or not RFC 3339, as with some other server implementations."""
     try:
         return codec.parse_unix_ms(document.get("created_at")) or 0
     except (TypeError, ValueError):

@@ -271,7 +271,11 @@ class HttpTransport:
 
 
 def _final_error(error: DurableStreamError, *, maybe_applied: bool, is_write: bool) -> DurableStreamError:
-    """Return the error to raise after the last attempt, given that an earlier one may have taken effect."""
+    """Return the error to raise after the last attempt.
+
+    If an earlier attempt of a write may have taken effect, replace a retryable error or ``ClientClosedError`` with
+    ``OutcomeUnknownError``.
+    """
     if is_write and maybe_applied and (error.retryable or isinstance(error, errors.ClientClosedError)):
         return errors.OutcomeUnknownError(f"{error}; an earlier attempt may have taken effect")
     return error
