@@ -24,14 +24,14 @@ from durable_streams_cluster.storage.identity import StoredIdentity
 from durable_streams_proto.v1.admin_pb2 import CheckpointFile, CheckpointManifest, CheckpointRequest, CheckpointResponse
 
 CHUNK_BYTES = 256 * KIB
-"""Size of one file chunk. Sending one MiB takes the node 5 ms with this size, and 9 ms with 1 MiB chunks."""
+"""Size of one file chunk. The node takes 5 ms per MiB sent with this size, and 9 ms per MiB with 1 MiB chunks."""
 CONTENT_ID_BYTES = 4096
 """Size of the tail of an SST file that is hashed for its content ID. RocksDB stores the file's unique ID there."""
 IDLE_TIMEOUT_S = 600.0
 """Time after which an idle client is considered gone. It is long because the client may be uploading a file."""
 FLUSH_POLL_S = 0.05
 MAX_FLUSH_POLLS = 600
-"""Maximum number of polls for the memtable flush. After the last poll, the rest is flushed with appends blocked."""
+"""Maximum number of polls for the memtable flush. Data still unflushed after that is flushed with appends blocked."""
 
 T = TypeVar("T")
 ReadFn = Callable[[], Awaitable[object]]

@@ -81,7 +81,7 @@ def _inspect(path: Path) -> DataDirInfo:
 
 
 def _exists(path: Path) -> bool:
-    """Return whether ``path`` exists. Unlike ``Path.exists`` in Python 3.14, raise OSError if that is unknown."""
+    """Return whether ``path`` exists. Unlike ``Path.exists`` in Python 3.14, raise OSError if it is inaccessible."""
     try:
         path.stat()
     except (FileNotFoundError, NotADirectoryError):

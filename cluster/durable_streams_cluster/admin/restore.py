@@ -31,8 +31,8 @@ from durable_streams_cluster.storage.identity import IdentityFile, StoredIdentit
 _KEY_FILE, _DONE_FILE = "backup", "done"
 """Marker files in the staging directory.
 
-``_KEY_FILE`` holds the backup ID and the node name. ``_DONE_FILE`` exists once the files are ready to be moved into
-place.
+``_KEY_FILE`` holds the restore key: the backup ID and the requested node name. An interrupted restore is resumed only
+if its key matches. ``_DONE_FILE`` exists once the files are ready to be moved into place.
 """
 _IGNORED_ENTRIES = frozenset((RESTORE_DIR, "lock", "lost+found"))
 """Entries that a data directory may contain and still count as empty."""
@@ -101,7 +101,7 @@ def _check_empty(directory: Path, already_moved: Collection[str] = ()) -> None:
 
 
 def _read_restore_key(staging_dir: Path) -> str:
-    """Return the key of the restore in the staging directory, or an empty string if there is none to resume."""
+    """Return the restore key from ``_KEY_FILE``, or an empty string if there is no restore to resume."""
     try:
         return (staging_dir / _KEY_FILE).read_text()
     except FileNotFoundError:
@@ -112,7 +112,7 @@ def _prepare_staging(staging_dir: Path, restore_key: str) -> None:
     """Prepare the staging directory. Keep its files only if they belong to the same restore."""
     if _read_restore_key(staging_dir) == restore_key:
         return
-    # Remove the marker first, so that an interrupted deletion does not leave files that look resumable.
+    # Remove _KEY_FILE first, so that an interrupted deletion does not leave files that look resumable.
     (staging_dir / _KEY_FILE).unlink(missing_ok=True)
     shutil.rmtree(staging_dir, ignore_errors=True)
     staging_dir.mkdir()

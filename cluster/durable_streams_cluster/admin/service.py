@@ -90,7 +90,7 @@ class AdminService:
         return f"this node has not joined a cluster yet: {reason}"
 
     async def _add_member(self, peers: PeerEndpoint, request: MemberChangeRequest) -> MemberChangeResponse:
-        """Add a waiting node on an operator's request: fetch its instance ID, add it, and notify it."""
+        """Add a node that is waiting to join: fetch its instance ID, add it, and send it the new membership."""
         node, address, local_info = request.join.node, request.join.address, peers.bootstrap_info
         try:
             peer_info = await peers.rpc.exchange_bootstrap_info(address, local_info)
