@@ -1,6 +1,7 @@
 """Pure conversions of server commands to SDK requests, and of SDK results and errors to outcomes and pages.
 
-Any detail of an outcome that is lost here is also missing from the HTTP response, so every ``match`` is exhaustive.
+The gateway builds its HTTP responses from the converted values. A conversion must therefore cover every case and keep
+every detail of an outcome, or the client will not receive that detail.
 """
 
 import math
@@ -40,7 +41,10 @@ Result = types.AppendResult | types.CreateResult | bool
 
 
 def to_append_request(command: Append) -> types.AppendRequest:
-    """Convert an append command to an SDK request. Comma-separated JSON messages become an array again."""
+    """Convert an append command to an SDK request.
+
+    The command holds JSON messages as a comma-separated list. The request wraps them in a JSON array.
+    """
     producer = command.producer
     return types.AppendRequest(
         command.path,

@@ -1,8 +1,8 @@
 """The stream service of a standalone gateway, which sends each operation to a node through the client SDK.
 
-Writes are batched on one gRPC call and keep their order. Non-linearizable reads, such as those that follow a
-notification, are served from the stream's tail cache if possible (see ``tailer``). Concurrent identical reads share one
-upstream request.
+Writes are batched on one gRPC call and keep their order. Non-linearizable reads are served from the stream's tail cache
+if possible (see ``tailer``). For example, a live reader makes such a read after it is notified of new data. Concurrent
+identical reads share one upstream request.
 """
 
 import asyncio

@@ -24,7 +24,7 @@ class TailCache:
     def __init__(self) -> None:
         self._pages: deque[Page] = deque()
         self._end_page: Page | None = None
-        """An empty page at the end of the last page received. It is the result of a read at that offset."""
+        """The empty page to return for a read at ``end``, the offset after the last page received."""
         self._observed_tail = ("", 0)
         """The stream ID and the highest tail position (bytes) that any reader saw, possibly ahead of the cache."""
         self.size = 0

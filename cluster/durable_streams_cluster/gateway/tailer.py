@@ -19,9 +19,9 @@ from durable_streams_cluster.gateway.tail_cache import TailCache
 log = logging.getLogger(__name__)
 
 LINGER_S = 10.0
-"""Time that a tailer keeps running after its last reader leaves, because the next long-poll usually follows at once.
+"""Time that a tailer keeps running after its last reader leaves, because a long-poll client usually returns soon.
 
-Tailers of streams with a TTL do not linger, since an open read renews the TTL.
+Tailers of streams with a TTL do not linger, because their open upstream read would keep renewing the TTL.
 """
 MAX_LINGERING_TAILERS = 1000
 """If the pool has more tailers than this, a tailer stops as soon as its last reader leaves.

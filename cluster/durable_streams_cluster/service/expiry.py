@@ -1,6 +1,6 @@
 """Stream expiry and TTL renewal on reads.
 
-Only the leader decides that a stream has expired. It alone knows the reads that renewed a TTL since the last replicated
+Only the leader decides that a stream has expired. It alone knows of reads that renewed a TTL since the last replicated
 ``Touch``, and its clock defines cluster time. Every other node therefore consults the leader before it serves a stream
 that has a deadline, which is a TTL or an Expires-At time (DESIGN: Time).
 """
@@ -35,7 +35,10 @@ REMOTE_BATCH_SIZE = 100
 MAX_ATTEMPTS, RETRY_DELAY_S = 50, 0.05
 """Retry limit and delay of ``before_remote_read`` while the node is overloaded. A write stall usually ends quickly."""
 NEW_LEADER_GRACE_MS = 2_000
-"""Milliseconds during which a new leader expires no stream last touched before its term (DESIGN: Time)."""
+"""Milliseconds that a new leader waits before it expires streams that were last touched before its term.
+
+See DESIGN: Time.
+"""
 
 
 class ExpiryManager:
@@ -92,7 +95,9 @@ class ExpiryManager:
         self._renewed.pop(ref, None)
 
     def prune_renewals(self) -> None:
-        """Discard renewals of streams that were deleted through other nodes, checking one batch per call.
+        """Discard the in-memory renewals of deleted streams, checking one batch per call.
+
+        ``forget`` is not called on this node if another node received the delete request.
 
         Raises:
             StorageError: The store cannot be read.
@@ -215,7 +220,7 @@ class ExpiryManager:
         )
 
     async def _renew(self, path: str, ref: StreamRef, meta: StreamMeta) -> bool:
-        """Restart the stream's TTL. Replicate a ``Touch`` only if the last one is at least a tenth of the TTL old.
+        """Restart the stream's TTL. Replicate a ``Touch`` only if a tenth of the TTL has passed since the last one.
 
         Returns:
             Whether the call waited for a commit.

@@ -106,8 +106,8 @@ class ForkResolver:
     def _reuse_existing_point(self, command: WriteCommand) -> Create | None:
         """If the command repeats the creation of an existing fork, return it with that fork's resolved point.
 
-        The state machine normally just compares such a command with the existing fork. It still needs the point,
-        because the fork may be deleted before the command is applied.
+        The state machine normally just compares such a command with the existing fork. The command must still carry the
+        resolved point, because the existing fork may be deleted before the command is applied.
         """
         view = self._group.view
         ref, fork = view.find(command.path), self._sub_offset_fork(command)

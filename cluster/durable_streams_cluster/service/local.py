@@ -41,7 +41,7 @@ FIRST_SLICE_RECORDS = 64
 """Records read before the first yield. This bounds the memory of a page that waits for its turn to be built."""
 
 MAX_PAGE_BUILDS = 2
-"""Maximum pages built incrementally at once. Each adds one slice of work to every event loop iteration."""
+"""Maximum number of concurrent page builds. Each reads up to ``SLICE_RECORDS`` records per event loop iteration."""
 
 AppendValidator = Callable[[Create | Append, Policy], None]
 """A check of a write against its stream's prefix policy. It raises ``BadRequest`` to reject the write.

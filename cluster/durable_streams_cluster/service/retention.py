@@ -14,7 +14,10 @@ from durable_streams_cluster.streams.commands import Trim
 from durable_streams_cluster.streams.metadata import StreamMeta, StreamRef
 
 STREAMS_PER_SLICE = 50
-"""Streams checked between yields to the event loop. A round also yields after reading an append, which may be large."""
+"""Number of streams that a round checks before it yields to the event loop.
+
+A round also yields each time it reads an append from the store, because the append may be large.
+"""
 MAX_CACHED_AGES = 20_000
 """Maximum number of streams for which the time of the oldest append is cached."""
 COMMAND_BYTES = 512
@@ -29,7 +32,10 @@ class RetentionManager:
         self._policies = policies
         self._oversized: dict[str, None] = {}
         self._oldest: dict[StreamRef, tuple[int, int]] = {}
-        """Cache for age retention: each stream's head (bytes) and the cluster time (ms) of its oldest append."""
+        """The byte position and cluster time (ms) of each stream's oldest append, cached for age retention.
+
+        An entry is stale once the position differs from ``StreamMeta.head``.
+        """
         self.is_enabled = bool(policies.retention_prefixes)
         """Whether any prefix has a retention policy."""
         self._scanner = StreamScanner(group.view, policies.retention_prefixes)
@@ -37,16 +43,20 @@ class RetentionManager:
     def on_append(self, path: str) -> None:
         """Queue the stream for trimming if it exceeds its size limit. This runs for every append and must be cheap."""
         retain_bytes = self._policies.for_path(path).retain_bytes if self.is_enabled else None
-        # Only the leader trims. Its scan finds streams that grew through other nodes.
+        # Only the leader trims. If another node received the append, the leader's periodic scan finds the stream.
         if retain_bytes is None or not self._group.is_active_leader:
             return
-        with contextlib.suppress(StorageError):  # Do not fail the append. The scan hits the same error.
+        with contextlib.suppress(StorageError):  # Do not fail the append. The scan will hit the same error.
             stream = self._find(path)
             if stream is not None and retention.needs_trim(stream[1], retain_bytes):
                 self._oversized[path] = None
 
     async def run_round(self) -> None:
-        """Trim the queued streams and the next batch from the scan of all streams with a retention policy."""
+        """Check one batch of streams, and trim those that exceed their size or age limit.
+
+        The batch consists of streams that ``on_append`` queued and the next streams of a round-robin scan. The scan
+        covers all streams that have a retention policy.
+        """
         if not self.is_enabled:
             return
         proposals = ProposalLimiter()

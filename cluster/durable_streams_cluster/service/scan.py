@@ -14,7 +14,7 @@ PER_ROUND = 500
 """Maximum number of streams examined in one round."""
 READ_BYTES = 64 * KIB
 PAUSE_S = 0.01
-"""Seconds to pause after each ``READ_BYTES`` of data, which take a few milliseconds to process."""
+"""Seconds to pause after each batch of ``READ_BYTES``. Processing one batch takes a few milliseconds."""
 MAX_IN_FLIGHT = 10
 """Maximum number of streams that a background task trims or expires in one log entry.
 
@@ -30,7 +30,7 @@ class ConcurrentChange(Exception):
 def has_same_records(view: StreamReader, ref: StreamRef, meta: StreamMeta) -> bool:
     """Return whether the store still has all records that ``meta`` describes. Call it after every await.
 
-    Trimming, compaction and deletion remove records. A stream with forks can also lose those that no fork needs.
+    Trimming, compaction and deletion remove records. Even a stream with forks can lose records that no fork needs.
     """
     current = view.meta(ref)
     return (
