@@ -2,8 +2,8 @@
 
 Finding such a point can take up to half a second, and a thousand commands can share one log entry. If the state machine
 searched for them, all replicas would stall at the same time. The node that receives the request searches instead, which
-is safe because appends are immutable. Other requests proceed during the search; only writes to the new stream queue up
-until the fork is proposed.
+is safe because appends are immutable. Writes to the new stream wait in a queue until the fork is proposed. All other
+requests proceed during the search.
 """
 
 import asyncio

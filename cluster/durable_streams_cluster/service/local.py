@@ -35,10 +35,10 @@ LIST_SLICE = 100
 """Number of streams that a listing examines before it yields to the event loop."""
 
 SLICE_RECORDS = 250
-"""Records read between yields to the event loop while a page is built; about two milliseconds of work."""
+"""Number of records that a page build reads before it yields to the event loop; about two milliseconds of work."""
 
 FIRST_SLICE_RECORDS = 64
-"""Records read before the first yield. This bounds the memory of a page that waits for its turn to be built."""
+"""Number of records that a page build reads before it first yields. This bounds the memory of a queued build."""
 
 MAX_PAGE_BUILDS = 2
 """Maximum number of concurrent page builds. Each reads up to ``SLICE_RECORDS`` records per event loop iteration."""

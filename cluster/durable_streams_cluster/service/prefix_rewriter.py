@@ -25,7 +25,7 @@ An append that exceeds ``PART_BYTES`` is proposed as a separate part.
 PAUSE_S = 0.05
 """Seconds that ``pack_into_last_append`` pauses between records, to leave disk bandwidth for other writers."""
 MAX_ATTEMPTS = 60
-"""Attempts to propose a part while the node is overloaded, one per second."""
+"""Maximum number of attempts to propose a part while the node is overloaded. Attempts are one second apart."""
 
 
 class PrefixRewriter:
@@ -112,7 +112,8 @@ async def pack_into_last_append(
     so a reader at any earlier offset receives all of them.
 
     Args:
-        parts: The record bodies, in order. Each becomes one record, unless ``separator`` joins it with others.
+        parts: The record bodies, in order (not the parts of a draft). Each becomes one record, unless ``separator``
+            joins it with others.
         start: The start position of the append, in bytes.
         end: The end position of the append, in bytes.
         separator: Joins adjacent bodies into one record if there are more bodies than the append has byte positions.

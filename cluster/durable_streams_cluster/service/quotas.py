@@ -26,7 +26,7 @@ class QuotaEnforcer:
         self._view = view
         self._authenticator = authenticator
         self._in_flight: dict[str, OwnerUsage] = {}
-        """Usage by owner of the writes that this node has proposed and that have no result yet."""
+        """For each owner, the total usage of the writes that this node has proposed and that have no result yet."""
 
     def propose(self, command: Create | Append, propose: Callable[[], WriteFuture]) -> WriteFuture:
         """Call ``propose`` unless the command would exceed a quota of the stream's owner.

@@ -11,14 +11,16 @@ from durable_streams_cluster.streams.metadata import StreamMeta, StreamRef
 from durable_streams_cluster.streams.view import Record
 
 PER_ROUND = 500
-"""Maximum number of streams examined in one round."""
+"""Maximum number of streams examined in one round, which is one run of a periodic background task."""
 READ_BYTES = 64 * KIB
+"""Approximate size of one batch of records that ``scan_appends`` reads."""
 PAUSE_S = 0.01
 """Seconds to pause after each batch of ``READ_BYTES``. Processing one batch takes a few milliseconds."""
 MAX_IN_FLIGHT = 10
-"""Maximum number of streams that a background task trims or expires in one log entry.
+"""Maximum number of trim or expiry commands that a background task has in flight.
 
-Each command takes a third of a millisecond to apply, and appends in the same or a later entry wait for all of them.
+Commands that are proposed together can share one log entry. Each takes a third of a millisecond to apply, and appends
+in the same or a later entry wait for all of them.
 Without a limit, a thousand streams that grow at the same rate would be trimmed together.
 """
 
