@@ -19,7 +19,7 @@ log = logging.getLogger(__name__)
 INTERVAL_S = 1.0
 LAG_CHECK_S = 5.0
 """Seconds between a follower's checks for replication lag, and also the timeout of each check."""
-PER_ROUND = 500
+STREAMS_PER_ROUND = 500
 """Maximum entries per expiry index in one round, so that a burst of expirations cannot starve appends."""
 
 Task = Callable[[], Coroutine[Any, Any, None]]
@@ -101,9 +101,9 @@ class BackgroundTasks:
             # Resume where the previous round stopped. Some due entries cannot expire yet, because the stream was read
             # recently or a new leader granted a grace period. They must not block the entries after them.
             entries = self._group.view.due_expiries(
-                wall=wall, until_ms=until_ms, limit=PER_ROUND, after=self._expiry_cursors[wall]
+                wall=wall, until_ms=until_ms, limit=STREAMS_PER_ROUND, after=self._expiry_cursors[wall]
             )
-            self._expiry_cursors[wall] = entries[-1] if len(entries) == PER_ROUND else None
+            self._expiry_cursors[wall] = entries[-1] if len(entries) == STREAMS_PER_ROUND else None
             for entry in entries:
                 await proposals.add(self._expire_or_reschedule(entry))
         await proposals.drain()

@@ -18,7 +18,7 @@ from durable_streams_cluster.common.ids import NodeId, Term
 from durable_streams_cluster.config.prefix_policies import Policies
 from durable_streams_cluster.driver.handle import GroupHandle
 from durable_streams_cluster.service.retention import COMMAND_BYTES
-from durable_streams_cluster.service.scan import PER_ROUND
+from durable_streams_cluster.service.scan import STREAMS_PER_ROUND
 from durable_streams_cluster.streams import expiry
 from durable_streams_cluster.streams.commands import Append, Command, Create, Delete, Expire, Touch
 from durable_streams_cluster.streams.metadata import StreamMeta, StreamRef
@@ -102,7 +102,7 @@ class ExpiryManager:
         Raises:
             StorageError: The store cannot be read.
         """
-        for ref in list(islice(self._renewed, PER_ROUND)):
+        for ref in list(islice(self._renewed, STREAMS_PER_ROUND)):
             renewed_at = self._renewed.pop(ref)
             if self._view.meta(ref) is not None:
                 self._renewed[ref] = renewed_at

@@ -104,7 +104,7 @@ class PrefixRewriter:
 
 
 async def pack_into_last_append(
-    parts: Sequence[bytes], start: int, end: int, separator: bytes = b""
+    bodies: Sequence[bytes], start: int, end: int, separator: bytes = b""
 ) -> AsyncIterator[CompactedRecord]:
     """Yield the records of a compacted prefix, all positioned inside the last append that the prefix replaces.
 
@@ -112,16 +112,15 @@ async def pack_into_last_append(
     so a reader at any earlier offset receives all of them.
 
     Args:
-        parts: The record bodies, in order (not the parts of a draft). Each becomes one record, unless ``separator``
-            joins it with others.
+        bodies: The record bodies, in order. Each becomes one record, unless ``separator`` joins it with others.
         start: The start position of the append, in bytes.
         end: The end position of the append, in bytes.
         separator: Joins adjacent bodies into one record if there are more bodies than the append has byte positions.
     """
-    count = len(parts)
+    count = len(bodies)
     record_count = min(count, end - start)
     for index in range(record_count):
         if index:
             await asyncio.sleep(PAUSE_S)
-        part = parts[index * count // record_count : (index + 1) * count // record_count]
-        yield CompactedRecord(end - record_count + 1 + index, separator.join(part))
+        group = bodies[index * count // record_count : (index + 1) * count // record_count]
+        yield CompactedRecord(end - record_count + 1 + index, separator.join(group))

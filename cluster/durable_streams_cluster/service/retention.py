@@ -8,7 +8,7 @@ from durable_streams_cluster.api.future import WriteFuture
 from durable_streams_cluster.common.errors import Overloaded, StorageError
 from durable_streams_cluster.config.prefix_policies import Policies
 from durable_streams_cluster.driver.handle import GroupHandle
-from durable_streams_cluster.service.scan import PER_ROUND, ProposalLimiter, StreamScanner, has_same_records
+from durable_streams_cluster.service.scan import STREAMS_PER_ROUND, ProposalLimiter, StreamScanner, has_same_records
 from durable_streams_cluster.streams import retention
 from durable_streams_cluster.streams.commands import Trim
 from durable_streams_cluster.streams.metadata import StreamMeta, StreamRef
@@ -60,7 +60,7 @@ class RetentionManager:
         if not self.is_enabled:
             return
         proposals = ProposalLimiter()
-        paths = dict.fromkeys([*islice(self._oversized, PER_ROUND), *self._scanner.next_batch()])
+        paths = dict.fromkeys([*islice(self._oversized, STREAMS_PER_ROUND), *self._scanner.next_batch()])
         for count, path in enumerate(paths, 1):
             self._oversized.pop(path, None)
             await proposals.add(await self._trim(path))

@@ -10,12 +10,12 @@ from durable_streams_cluster.streams import read
 from durable_streams_cluster.streams.metadata import StreamMeta, StreamRef
 from durable_streams_cluster.streams.view import Record
 
-PER_ROUND = 500
+STREAMS_PER_ROUND = 500
 """Maximum number of streams examined in one round, which is one run of a periodic background task."""
-READ_BYTES = 64 * KIB
+READ_BATCH_BYTES = 64 * KIB
 """Approximate size of one batch of records that ``scan_appends`` reads."""
 PAUSE_S = 0.01
-"""Seconds to pause after each batch of ``READ_BYTES``. Processing one batch takes a few milliseconds."""
+"""Seconds to pause after each batch of ``READ_BATCH_BYTES``. Processing one batch takes a few milliseconds."""
 MAX_IN_FLIGHT = 10
 """Maximum number of trim or expiry commands that a background task has in flight.
 
@@ -78,8 +78,8 @@ class StreamScanner:
         """Return the next batch of paths, which is empty if there are no prefixes."""
         if not self._prefixes:
             return []
-        paths = self._view.paths(self._prefixes[self._prefix_index], self._after, PER_ROUND)
-        if len(paths) == PER_ROUND:
+        paths = self._view.paths(self._prefixes[self._prefix_index], self._after, STREAMS_PER_ROUND)
+        if len(paths) == STREAMS_PER_ROUND:
             self._after = paths[-1]
         else:
             self._prefix_index, self._after = (self._prefix_index + 1) % len(self._prefixes), ""
@@ -104,7 +104,7 @@ async def scan_appends(
             batch.append(record)
             size += len(record.body)
             start = record.end
-            if size >= READ_BYTES or start >= upto:
+            if size >= READ_BATCH_BYTES or start >= upto:
                 break
         for record in batch:
             for end, body in zip(record.ends, record.appends, strict=True):

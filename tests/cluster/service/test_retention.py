@@ -105,12 +105,12 @@ def test_scan_trims_streams_that_predate_the_policy() -> None:
         await world.streams.create(create("other"))
         await world.streams.append(append("other", b"x" * 100))
         await with_policies("logs/ retain-bytes=10, logs/6 retain-bytes=20, absent/ retain-age=1s", world)
-        original, scan.PER_ROUND = scan.PER_ROUND, 3
+        original, scan.STREAMS_PER_ROUND = scan.STREAMS_PER_ROUND, 3
         try:
             for _ in range(6):
                 await world.streams.retention.run_round()
         finally:
-            scan.PER_ROUND = original
+            scan.STREAMS_PER_ROUND = original
         assert [await head_position(world, f"logs/{number}") for number in range(7)] == [30] * 6 + [20]
         assert await head_position(world, "other") == 0
 
