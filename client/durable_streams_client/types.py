@@ -119,10 +119,10 @@ class Page:
     The server's offsets consist of a generation number and a byte position. Gateways use this field to compute the
     offset of each event in the page.
     """
-    compacted_bytes: int = 0
+    compacted_upto: int = 0
     """The byte position before which compaction may have removed superseded changes. gRPC only."""
     end_positions: tuple[int, ...] = ()
-    """The byte position at which each append ends, if the page starts before ``compacted_bytes``.
+    """The byte position at which each append ends, if the page starts before ``compacted_upto``.
 
     In the compacted prefix, positions cannot be derived from the lengths of the bodies.
     """

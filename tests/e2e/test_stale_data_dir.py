@@ -20,9 +20,9 @@ TEXT = {"content-type": "text/plain"}
 
 
 def read_identity(server: Server) -> StoredIdentity:
-    stored = IdentityFile(server.folder / "data").read()
-    assert stored is not None
-    return stored
+    stored_identity = IdentityFile(server.folder / "data").read()
+    assert stored_identity is not None
+    return stored_identity
 
 
 def count_voters(server: Server) -> int:

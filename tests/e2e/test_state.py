@@ -131,7 +131,7 @@ def test_all_readers_materialize_same_rows(tmp_path: Path, capsys: pytest.Captur
                 await db.wait_for_txid(LAST_TXID, timeout_s=60)
                 sdk_rows = {"user": dict(db[RoomSchema.users]), "note": dict(db[RoomSchema.notes])}
             for _ in range(300):
-                if (await stream.read()).compacted_bytes:
+                if (await stream.read()).compacted_upto:
                     break
                 await asyncio.sleep(0.1)
             else:

@@ -203,7 +203,7 @@ def draw_meta(provider: DataProvider) -> StreamMeta:
         touched_at=number(),
         tail=number(),
         generations=tuple(provider.list_of(lambda: Generation(number(), number()))),
-        fresh=provider.boolean(),
+        awaits_first_append=provider.boolean(),
         closed=provider.boolean(),
         closing_batch=provider.optional(lambda: ClosingBatch(provider.text(), number(), number())),
         stream_seq=provider.optional(provider.chunk),

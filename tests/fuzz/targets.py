@@ -31,7 +31,7 @@ _ALL = (
             b"a" + seeds.HEADER_LINES[2] + b"\n\n[]",
             b"a" + seeds.HEADER_LINES[0] + seeds.HEADER_LINES[0] + b"\n\nx",
         ),
-        (*seeds.HEADER_LINES, *seeds.NUMBERS, *seeds.PATH, b"\n\n", *json_text.FRAGMENTS[:12]),
+        (*seeds.HEADER_LINES, *seeds.NUMBER_TOKENS, *seeds.PATH_TOKENS, b"\n\n", *json_text.FRAGMENTS[:12]),
         weight=12,
     ),
     Target(
@@ -45,7 +45,7 @@ _ALL = (
             b"a" + seeds.HEADER_LINES[3] + seeds.HEADER_LINES[4] + b"\n\n",
             b"a\nstream-ttl:999999999\n\n",
         ),
-        (*seeds.HEADER_LINES, *seeds.NUMBERS, *seeds.PATH, *seeds.TIMES, b"\n\n"),
+        (*seeds.HEADER_LINES, *seeds.NUMBER_TOKENS, *seeds.PATH_TOKENS, *seeds.TIMESTAMP_TOKENS, b"\n\n"),
         weight=12,
     ),
     Target(
@@ -59,7 +59,7 @@ _ALL = (
             b"live=sse",
             b"offset=0000000000000001%5F0000000000000004&offset=1",
         ),
-        (*seeds.QUERY, *seeds.HEADER_LINES, *seeds.NUMBERS),
+        (*seeds.QUERY_TOKENS, *seeds.HEADER_LINES, *seeds.NUMBER_TOKENS),
     ),
     Target(
         "list",
@@ -92,7 +92,7 @@ _ALL = (
             b"\x06seq",
             b"\x071",
         ),
-        (*seeds.NUMBERS, *seeds.TIMES, seeds.OFFSET, b"true", b"/", b";", b"="),
+        (*seeds.NUMBER_TOKENS, *seeds.TIMESTAMP_TOKENS, seeds.OFFSET, b"true", b"/", b";", b"="),
     ),
     Target(
         "paths",
@@ -107,23 +107,26 @@ _ALL = (
             b"a/../b",
             b"a" * 64,
         ),
-        seeds.PATH,
+        seeds.PATH_TOKENS,
         max_len=256,
     ),
     Target(
-        "caching", requests.check_caching, (*seeds.NOISE, b"\0\5\x029999" + bytes(30)), (b"*", b'"0-0:', b", ", b"W/")
+        "caching",
+        requests.check_caching,
+        (*seeds.GENERIC_SEEDS, b"\0\5\x029999" + bytes(30)),
+        (b"*", b'"0-0:', b", ", b"W/"),
     ),
-    Target("wire", wire.check_wire, seeds.SESSIONS, seeds.WIRE, max_len=2500, weight=14, test_inputs=1200),
-    Target("splits", wire.check_splits, seeds.SESSIONS, seeds.WIRE, max_len=600, weight=4, test_inputs=400),
+    Target("wire", wire.check_wire, seeds.HTTP_SESSIONS, seeds.HTTP_TOKENS, max_len=2500, weight=14, test_inputs=1200),
+    Target("splits", wire.check_splits, seeds.HTTP_SESSIONS, seeds.HTTP_TOKENS, max_len=600, weight=4, test_inputs=400),
     Target(
         "ops",
         wire.check_ops,
-        seeds.OPS,
-        (*seeds.WIRE[:32], b"/livez", b"/readyz", b"?verbose"),
+        seeds.OPS_LISTENER_SESSIONS,
+        (*seeds.HTTP_TOKENS[:32], b"/livez", b"/readyz", b"?verbose"),
         weight=2,
         test_inputs=200,
     ),
-    Target("json", json_text.check_json, seeds.JSON, json_text.FRAGMENTS, max_len=600, weight=20),
+    Target("json", json_text.check_json, seeds.JSON_BODIES, json_text.FRAGMENTS, max_len=600, weight=20),
     Target(
         "json_pieces",
         json_text.check_pieces,
@@ -156,7 +159,7 @@ _ALL = (
         "sse",
         events.check_sse,
         (
-            *seeds.NOISE,
+            *seeds.GENERIC_SEEDS,
             b"\1\0\1\1\2a\r" + bytes(6) + b"\2\2\nb\1c",
             b"\0\1\2\2\5a\r\n b\4\r\nc\n" + bytes(6) + b"\1\1\r" + bytes(6) + b"\1\1\n",
             b"\0\3\0\1\5[1,2]",
@@ -164,24 +167,26 @@ _ALL = (
         ),
         (b"\r\n", b"\r", b"\n", b" ", b"data:", b"event: control", b"\n\n", b":", b"id:", b"\0", b"\xef\xbb\xbf"),
     ),
-    Target("values", storage_codecs.check_values, seeds.STORED, seeds.MSGPACK, weight=16),
-    Target("corruption", storage_codecs.check_corruption, seeds.NOISE, (b"\x80", b"\xff", b"\x40\0"), weight=10),
+    Target("values", storage_codecs.check_values, seeds.ENCODED_VALUES, seeds.MSGPACK_TOKENS, weight=16),
+    Target(
+        "corruption", storage_codecs.check_corruption, seeds.GENERIC_SEEDS, (b"\x80", b"\xff", b"\x40\0"), weight=10
+    ),
     Target(
         "checksums",
         storage_codecs.check_checksums,
         (
-            *seeds.NOISE,
+            *seeds.GENERIC_SEEDS,
             bytes(12) + STORED["entry"][1],
             bytes(12) + STORED["hard state"][1],
             bytes(24) + b"\x92\3\xa2n1",
         ),
-        (*seeds.MSGPACK, b"\1\2\0\1", b"\1\1"),
+        (*seeds.MSGPACK_TOKENS, b"\1\2\0\1", b"\1\1"),
     ),
     Target(
         "keys",
         storage_codecs.check_keys,
         (
-            *seeds.NOISE,
+            *seeds.GENERIC_SEEDS,
             b"E" + bytes(8),
             b"S" + bytes(14) + b"R" + bytes(8),
             b"W" + bytes(22),
@@ -193,7 +198,7 @@ _ALL = (
     Target(
         "wal",
         files.check_wal,
-        seeds.WAL,
+        seeds.WAL_SEEDS,
         (b"\0\0\0\0", b"\5", b"\x0b", b"\x83", b"\x7f\xf9"),
         weight=5,
         test_inputs=500,
@@ -210,7 +215,7 @@ _ALL = (
     Target(
         "seq_keys",
         files.check_sequence_keys,
-        (*seeds.BATCH_SEQS[2:], *seeds.NOISE),
+        (*seeds.BATCH_SEQS[2:], *seeds.GENERIC_SEEDS),
         (b"\0" * 7, b"\0" * 8),
         test_inputs=500,
         weight=4,
@@ -218,7 +223,7 @@ _ALL = (
     Target(
         "format",
         files.check_format,
-        seeds.FORMATS,
+        seeds.FORMAT_FILES,
         (
             b'"format"',
             b"1",
@@ -241,7 +246,7 @@ _ALL = (
     Target(
         "identity",
         files.check_identity,
-        seeds.IDENTITIES,
+        seeds.IDENTITY_FILES,
         (
             b'"founding_members"',
             b'"bootstrapped"',
@@ -322,15 +327,21 @@ _ALL = (
         max_len=128,
         weight=4,
     ),
-    Target("updates", yjs_updates.check_updates, seeds.UPDATES, seeds.UPDATE_TOKENS, max_len=300, weight=8),
-    Target("policy", auth.check_policy, seeds.POLICIES, seeds.TOML_TOKENS, max_len=3000, weight=5, test_inputs=700),
+    Target("updates", yjs_updates.check_updates, seeds.YJS_UPDATES, seeds.YJS_UPDATE_TOKENS, max_len=300, weight=8),
+    Target("policy", auth.check_policy, seeds.AUTH_FILES, seeds.TOML_TOKENS, max_len=3000, weight=5, test_inputs=700),
     Target(
-        "config", configuration.check_config, seeds.CONFIGS, seeds.TOML_TOKENS, max_len=3000, weight=5, test_inputs=700
+        "config",
+        configuration.check_config,
+        seeds.CONFIG_SOURCES,
+        seeds.TOML_TOKENS,
+        max_len=3000,
+        weight=5,
+        test_inputs=700,
     ),
     Target(
         "settings",
         configuration.check_settings,
-        seeds.SETTINGS,
+        seeds.SETTING_VALUES,
         (
             b":",
             b"[",

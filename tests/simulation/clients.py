@@ -79,7 +79,7 @@ class Client:
         node = self.preferred_node if self.random.random() < 0.7 else self.random.choice(self.world.nodes)
         return node.serving
 
-    async def send_once(self, op: Op, call: StreamCall, process: NodeProcess | None, delay_s: float = 0.0) -> Any:
+    async def send_once(self, call: StreamCall, process: NodeProcess | None, delay_s: float = 0.0) -> Any:
         """Send one request to one node. Raise ``BrokenConnection`` on a timeout or crash: the outcome is unknown."""
         if process is None:
             raise ConnectionRefusedError
@@ -95,7 +95,7 @@ class Client:
         """Retry a request until it gets a response. It may be applied twice, and is not recorded in the history."""
         while True:
             try:
-                return await self.send_once(None, call, self.pick_process())  # type: ignore[arg-type]
+                return await self.send_once(call, self.pick_process())
             except (BrokenConnection, ConnectionRefusedError, ClusterError):
                 await asyncio.sleep(self.random.uniform(0.02, 0.3))
 
@@ -117,7 +117,7 @@ class Client:
             process = self.pick_process()
             op.node = op.node or (process.node.name if process is not None else "")
             try:
-                outcome = await self.send_once(op, call, process)
+                outcome = await self.send_once(call, process)
             except (BrokenConnection, OutcomeUnknown):
                 maybe_applied = True
             except (ConnectionRefusedError, ClusterError) as error:
@@ -126,8 +126,8 @@ class Client:
                 self.record_response(op, outcome, maybe_applied=maybe_applied)
                 return outcome
             if not retry or self.world.loop.now_s > deadline_s:
-                op.answered = self.world.now()
-                op.outcome, op.why = ("unknown", "") if maybe_applied else ("refused", "not now")
+                op.completed_at = self.world.now()
+                op.outcome, op.reason = ("unknown", "") if maybe_applied else ("rejected", "unavailable")
                 self.world.coverage["unknown outcome"] += maybe_applied
                 return None
             op.attempts += 1
@@ -135,7 +135,7 @@ class Client:
 
     def record_response(self, op: Op, outcome: Any, *, maybe_applied: bool = False) -> None:
         """Record a response in ``op``."""
-        op.answered = self.world.now()
+        op.completed_at = self.world.now()
         match outcome:
             case outcomes.Created(existed=existed, next_offset=next_offset):
                 op.outcome, op.existed, op.next = "acked", existed, str(next_offset)
@@ -148,14 +148,14 @@ class Client:
                 op.body = b"".join(outcome.bodies).decode()
                 op.up_to_date, op.closed = outcome.up_to_date, outcome.closed
             case _:
-                op.outcome, op.why = "refused", REJECTION_REASONS.get(type(outcome), "other")  # type: ignore[assignment]
+                op.outcome, op.reason = "rejected", REJECTION_REASONS.get(type(outcome), "other")  # type: ignore[assignment]
                 if maybe_applied:
-                    op.outcome, op.why = "unknown", ""
+                    op.outcome, op.reason = "unknown", ""
         if op.outcome == "acked":
             self.world.acked += op.kind != "read"
             if op.next:
                 self.tail_offsets[op.path] = op.next
-        elif op.why == "gone":
+        elif op.reason == "gone":
             self.tail_offsets.pop(op.path, None)
             self.world.coverage["stream expired"] += op.path in TTL_PATHS
 
@@ -210,9 +210,9 @@ class Client:
         if op.outcome == "acked":
             return
         epoch, _ = self.producers.get(op.path, (0, 0))
-        if op.why == "gone":
+        if op.reason == "gone":
             self.producers.pop(op.path, None)
-        elif op.why != "closed":
+        elif op.reason != "closed":
             self.producers[op.path] = epoch + 1, 0
 
     async def pipeline(self) -> None:
@@ -222,7 +222,7 @@ class Client:
         gap_s = self.random.choice((1e-6, 0.003, 0.02))
         results = await asyncio.gather(
             *(
-                self.send_once(op, lambda streams, command=command: streams.append(command), process, number * gap_s)  # type: ignore[misc]
+                self.send_once(lambda streams, command=command: streams.append(command), process, number * gap_s)  # type: ignore[misc]
                 for number, (op, command) in enumerate(batches)
             ),
             return_exceptions=True,
@@ -244,9 +244,11 @@ class Client:
                 self.update_producer(op)
                 continue
             if op.producer is not None and op.producer[1] != self.producers.get(path, (0, 0))[0]:
-                op.answered = self.world.now()  # An earlier batch was abandoned, so this one can never be in sequence.
+                op.completed_at = (
+                    self.world.now()
+                )  # An earlier batch was abandoned, so this one can never be in sequence.
                 is_unknown = isinstance(result, BrokenConnection | OutcomeUnknown)
-                op.outcome, op.why = ("unknown", "") if is_unknown else ("refused", "not now")
+                op.outcome, op.reason = ("unknown", "") if is_unknown else ("rejected", "unavailable")
                 continue
             op.attempts += 1
             maybe_applied = isinstance(result, BrokenConnection | OutcomeUnknown)

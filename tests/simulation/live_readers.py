@@ -102,7 +102,7 @@ class LiveReader:
 
     def deliver(self, body: bytes, next_offset: str, *, closed: bool) -> None:
         now = self.world.now()
-        op = Op(kind="live", path=self.path, client=self.name, sent=now, answered=now, outcome="acked")
+        op = Op(kind="live", path=self.path, client=self.name, sent=now, completed_at=now, outcome="acked")
         op.body, op.start, op.next, op.closed = body.decode(), self.offset, next_offset, closed
         self.offset = op.next
         self.done = closed
@@ -114,6 +114,6 @@ class LiveReader:
             return
         self.done = True
         now = self.world.now()
-        op = Op(kind="live", path=self.path, client=self.name, sent=now, answered=now, outcome="acked", last=True)
+        op = Op(kind="live", path=self.path, client=self.name, sent=now, completed_at=now, outcome="acked", last=True)
         op.start = op.next = self.offset
         self.world.history.add(op)

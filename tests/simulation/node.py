@@ -135,7 +135,7 @@ class NodeProcess:
         self._previous_identity = node.identity if node.needs_repair else None
         self._membership = WriteOnce[MembershipManager]()
         self.endpoint = PeerEndpoint(
-            stored=node.new_identity() if node.needs_repair else node.load_identity(),
+            stored_identity=node.new_identity() if node.needs_repair else node.load_identity(),
             advertise_host=node.name,
             persist=self._persist_identity,
             rpc=SimRpcClient(self),
@@ -152,9 +152,9 @@ class NodeProcess:
         self.subscriptions: JsonHandler
         self.app: HttpApp
 
-    async def _persist_identity(self, stored: StoredIdentity) -> None:
+    async def _persist_identity(self, stored_identity: StoredIdentity) -> None:
         await asyncio.sleep(self.node.random.uniform(0.0005, 0.01))
-        self.node.identity = stored
+        self.node.identity = stored_identity
 
     async def run(self) -> None:
         """Start the node, mirroring ``server.node.Node.start``."""
@@ -178,15 +178,15 @@ class NodeProcess:
         await self._background_tasks.run()
 
     def _serve(self, joined: JoinResult) -> None:
-        node, clock, stored = self.node, self._clock, joined.stored
+        node, clock, stored_identity = self.node, self._clock, joined.stored_identity
         node.world.observer.on_start(node)
         kv = node.disk.open()
         run_id = node.random.getrandbits(62) + 1
         identity = ReplicaIdentity(
             node=node.name,
-            initial_membership=stored.initial_membership,
+            initial_membership=stored_identity.initial_membership,
             run_id=run_id,
-            instance_id=stored.instance_id,
+            instance_id=stored_identity.instance_id,
             max_feature_level=node.level,
         )
         now = Now(clock.monotonic_ms(), clock.wall_ms())
@@ -198,7 +198,7 @@ class NodeProcess:
             limits=LIMITS,
             metrics=self.metrics,
             transport=self.endpoint.transport,
-            traces=None,
+            span_factory=None,
             data_dir="/simulated",
             on_fatal=self._on_fatal,
         )

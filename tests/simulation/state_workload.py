@@ -77,7 +77,7 @@ class StateWorkload(Client):
         """Check that every node serves the final rows, and that every earlier read was correct."""
         for node in self.world.nodes:
             try:
-                offset, rows = await self._read_to_tail(START, partial(self.send_once, None, process=node.serving))  # type: ignore[arg-type]
+                offset, rows = await self._read_to_tail(START, partial(self.send_once, process=node.serving))
             except (BrokenConnection, ConnectionRefusedError, ClusterError) as error:
                 self.world.violations.append(f"{node.name} cannot serve the state stream after healing: {error!r}")
                 return

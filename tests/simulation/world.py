@@ -363,12 +363,14 @@ class World:
                 command = Append("s0", TEXT, op.body.encode(), False, None, None)
                 try:
                     response = await self.clients[0].send_once(
-                        op, lambda streams, command=command: streams.append(command), node.serving
+                        lambda streams, command=command: streams.append(command), node.serving
                     )
                 except (BrokenConnection, ClusterError, ConnectionRefusedError) as error:
-                    op.answered = self.now()
-                    op.outcome = "refused" if isinstance(error, ClusterError) and not error.maybe_applied else "unknown"
-                    op.why = "not now" if op.outcome == "refused" else ""
+                    op.completed_at = self.now()
+                    op.outcome = (
+                        "rejected" if isinstance(error, ClusterError) and not error.maybe_applied else "unknown"
+                    )
+                    op.reason = "unavailable" if op.outcome == "rejected" else ""
                 else:
                     self.clients[0].record_response(op, response)
                     break
@@ -401,10 +403,10 @@ class World:
                 op = client.begin_op("read", path, node=node.name)
                 try:
                     page = await client.send_once(
-                        op, lambda streams, path=path: streams.read(path, OffsetSentinel.START), node.serving
+                        lambda streams, path=path: streams.read(path, OffsetSentinel.START), node.serving
                     )
                 except (BrokenConnection, ClusterError, ConnectionRefusedError) as error:
-                    op.answered = self.now()
+                    op.completed_at = self.now()
                     self.violations.append(f"{node.name} cannot serve reads after healing: {error!r}")
                     return
                 client.record_response(op, page)

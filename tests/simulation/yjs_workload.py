@@ -86,7 +86,7 @@ class YjsWorkload(Client):
         for node in self.world.nodes:
             for state in (self._reader_states[0], self.random.choice(self._reader_states)):
                 try:
-                    actual = await self._read(state, partial(self.send_once, None, process=node.serving))  # type: ignore[arg-type]
+                    actual = await self._read(state, partial(self.send_once, process=node.serving))
                 except (BrokenConnection, ConnectionRefusedError, ClusterError) as error:
                     self.world.violations.append(f"{node.name} cannot serve the Yjs document after healing: {error!r}")
                     return

@@ -8,17 +8,17 @@ from opentelemetry.sdk.trace.export import SimpleSpanProcessor
 from opentelemetry.sdk.trace.export.in_memory_span_exporter import InMemorySpanExporter
 from opentelemetry.sdk.trace.sampling import Sampler
 
-from durable_streams_cluster.telemetry.otel import Traces
+from durable_streams_cluster.telemetry.otel import SpanFactory
 
 
 class SpanRecorder:
-    """A recorder of the finished spans that were created through ``traces``."""
+    """A recorder of the finished spans that were created through ``span_factory``."""
 
     def __init__(self, sampler: Sampler | None = None) -> None:
         self._exporter = InMemorySpanExporter()
         self.provider = TracerProvider(sampler=sampler, shutdown_on_exit=False)
         self.provider.add_span_processor(SimpleSpanProcessor(self._exporter))
-        self.traces = Traces(self.provider)
+        self.span_factory = SpanFactory(self.provider)
 
     @property
     def all(self) -> Sequence[ReadableSpan]:

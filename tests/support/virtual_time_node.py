@@ -148,7 +148,7 @@ def new_driver(replica: NodeReplica, kv: Kv, clock: Clock, **overrides: Any) -> 
         "limits": Limits(),
         "metrics": Metrics(),
         "transport": NullTransport(),
-        "traces": None,
+        "span_factory": None,
         "data_dir": "/somewhere",
         "on_fatal": lambda _: None,
     }

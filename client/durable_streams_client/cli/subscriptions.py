@@ -35,8 +35,8 @@ examples:
 _WORK = """\
 Run COMMAND for each work item, with the new data on its standard input (one JSON message per line) and with
 DURABLE_STREAMS_PATH, DURABLE_STREAMS_SUBSCRIPTION and DURABLE_STREAMS_GENERATION in its environment. Exit code 0
-acknowledges the item. If COMMAND fails, this worker releases the item for another worker and fails too. Without
-COMMAND, print the new data.
+acknowledges the item. If COMMAND fails, this worker releases the item, so that another worker can claim it, and then
+exits with an error. Without COMMAND, print the new data.
 """
 
 

@@ -57,12 +57,12 @@ class CheckpointStore(Protocol):
 class CheckpointService:
     """Service that creates store checkpoints and streams them to clients, one at a time."""
 
-    def __init__(self, directory: Path, kv: CheckpointStore, driver: Driver, stored: StoredIdentity) -> None:
+    def __init__(self, directory: Path, kv: CheckpointStore, driver: Driver, stored_identity: StoredIdentity) -> None:
         """Initialize the service for the node whose data directory is ``directory``."""
         self._checkpoint_dir = directory / CHECKPOINT_DIR
         self._kv = kv
         self._driver = driver
-        self._stored = stored
+        self._stored_identity = stored_identity
         self._is_busy = False
         self._cleanup_task: asyncio.Future[None] | None = None
 
@@ -113,9 +113,9 @@ class CheckpointService:
             await asyncio.sleep(FLUSH_POLL_S)
         applied = await self._run_quiesced(self._copy_store)
         return CheckpointManifest(
-            cluster=self._stored.cluster,
-            node=self._stored.node,
-            instance_id=self._stored.instance_id,
+            cluster=self._stored_identity.cluster,
+            node=self._stored_identity.node,
+            instance_id=self._stored_identity.instance_id,
             term=applied.term,
             index=applied.index,
             version=__version__,

@@ -63,21 +63,27 @@ def inspect_data_dir(path: Path) -> DataDirInfo:
 
 
 def _inspect(path: Path) -> DataDirInfo:
-    report, stored = DataDirInfo(str(path)), None
+    report, stored_identity = DataDirInfo(str(path)), None
     try:
         if not _exists(path / "db"):
-            stored = IdentityFile(path).read()
-            is_lost = stored is None or stored.bootstrapped
-            return _build_report(report, stored, corruption=f"the store {path / 'db'} is missing" if is_lost else "")
+            stored_identity = IdentityFile(path).read()
+            is_lost = stored_identity is None or stored_identity.bootstrapped
+            return _build_report(
+                report, stored_identity, corruption=f"the store {path / 'db'} is missing" if is_lost else ""
+            )
         _exists(path / "db" / "CURRENT")  # Called only to raise OSError if the store is inaccessible.
         with contextlib.closing(ReadOnlyStore.open(path)) as kv:
-            stored = _read_identity(path, kv)
+            stored_identity = _read_identity(path, kv)
             quarantine.check_not_marked(path)
-            summary = unsafe_recovery.inspect_log(kv, stored.initial_membership) if stored.bootstrapped else None
+            summary = (
+                unsafe_recovery.inspect_log(kv, stored_identity.initial_membership)
+                if stored_identity.bootstrapped
+                else None
+            )
             unsafe_recovery.verify_data(kv)
-            return _build_report(report, stored, summary)
+            return _build_report(report, stored_identity, summary)
     except CorruptData as error:
-        return _build_report(report, stored or _try_read_identity_file(path), corruption=error.diagnosis)
+        return _build_report(report, stored_identity or _try_read_identity_file(path), corruption=error.diagnosis)
 
 
 def _exists(path: Path) -> bool:
@@ -109,13 +115,15 @@ def recover(report: DataDirInfo, randrange: Callable[[int], int], name: str | No
     plan = DiskPlan.for_disk(limits := Limits(), stat_disk(path).total_bytes)
     kv = RocksKv.open(path, memory_budget=limits.memory_budget, flush_bytes=plan.flush_bytes, plan=plan)
     try:
-        stored = _read_identity(path, kv)
-        summary = unsafe_recovery.inspect_log(kv, stored.initial_membership)
-        if (stored.instance_id, summary) != (report.instance_id, report.summary):
+        stored_identity = _read_identity(path, kv)
+        summary = unsafe_recovery.inspect_log(kv, stored_identity.initial_membership)
+        if (stored_identity.instance_id, summary) != (report.instance_id, report.summary):
             raise StorageError(
                 f"{path} has changed since it was inspected. Nothing was modified. Next step: run the command again"
             )
-        new_identity, batch = _build_recovery_batch(kv, stored, summary, randrange, NodeId(name or stored.node))
+        new_identity, batch = _build_recovery_batch(
+            kv, stored_identity, summary, randrange, NodeId(name or stored_identity.node)
+        )
         kv.write(batch)
         kv.sync()
         identity_file_error = _try_write_identity(path, new_identity)
@@ -133,9 +141,9 @@ def _try_write_identity(path: Path, new_identity: StoredIdentity) -> str:
 
 
 def _build_recovery_batch(
-    kv: KvView, stored: StoredIdentity, summary: LogSummary, randrange: Callable[[int], int], name: NodeId
+    kv: KvView, stored_identity: StoredIdentity, summary: LogSummary, randrange: Callable[[int], int], name: NodeId
 ) -> tuple[StoredIdentity, WriteBatch]:
-    old_member = summary.membership.member(stored.node)
+    old_member = summary.membership.member(stored_identity.node)
     member = Member(name, randrange(2**63 - 1) + 1, old_member.address if old_member is not None else "")
     new_identity = StoredIdentity(name, member.instance_id, derive_cluster_id((member,)), bootstrapped=True)
     batch = unsafe_recovery.force_new_cluster(kv, summary, member, randrange(MAX_LOST_GENERATIONS))
@@ -145,14 +153,14 @@ def _build_recovery_batch(
 
 
 def _read_identity(path: Path, kv: KvView) -> StoredIdentity:
-    stored = IdentityFile(path).read()
-    if stored is None:
+    stored_identity = IdentityFile(path).read()
+    if stored_identity is None:
         raise CorruptData(f"{path / 'identity'} is missing, so the node name and cluster ID are unknown")
-    stored = identity.read_recovered_identity(kv, stored) or stored
+    stored_identity = identity.read_recovered_identity(kv, stored_identity) or stored_identity
     store_instance_id = kv.get(ColumnFamily.LOG, keys.INSTANCE_ID)
-    if store_instance_id is not None and store_instance_id != stored.instance_id.to_bytes(8, "big"):
+    if store_instance_id is not None and store_instance_id != stored_identity.instance_id.to_bytes(8, "big"):
         raise CorruptData(f"the store in {path} and its 'identity' file belong to different data directories")
-    return stored
+    return stored_identity
 
 
 def _try_read_identity_file(path: Path) -> StoredIdentity | None:
@@ -163,9 +171,11 @@ def _try_read_identity_file(path: Path) -> StoredIdentity | None:
 
 
 def _build_report(
-    report: DataDirInfo, stored: StoredIdentity | None, summary: LogSummary | None = None, corruption: str = ""
+    report: DataDirInfo, stored_identity: StoredIdentity | None, summary: LogSummary | None = None, corruption: str = ""
 ) -> DataDirInfo:
-    if stored is None:
+    if stored_identity is None:
         return DataDirInfo(report.directory, corruption=corruption)
-    cluster = stored.cluster if stored.bootstrapped else ""
-    return DataDirInfo(report.directory, stored.node, stored.instance_id, cluster, summary, corruption)
+    cluster = stored_identity.cluster if stored_identity.bootstrapped else ""
+    return DataDirInfo(
+        report.directory, stored_identity.node, stored_identity.instance_id, cluster, summary, corruption
+    )

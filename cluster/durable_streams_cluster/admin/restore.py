@@ -161,6 +161,6 @@ def _move_into_place(staging_dir: Path, directory: Path) -> StoredIdentity:
     # Rename before deleting. A node removes CHECKPOINT_DIR at startup, which completes an interrupted deletion.
     staging_dir.rename(directory / CHECKPOINT_DIR)
     shutil.rmtree(directory / CHECKPOINT_DIR)
-    stored = IdentityFile(directory).read()
-    assert stored is not None
-    return stored
+    stored_identity = IdentityFile(directory).read()
+    assert stored_identity is not None
+    return stored_identity

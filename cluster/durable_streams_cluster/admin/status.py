@@ -40,10 +40,15 @@ class StatusReporter:
     """Source of the status of this node and, through peer RPCs, of the other members."""
 
     def __init__(
-        self, *, stored: StoredIdentity, driver: Driver, readiness: Callable[[], ReadinessStatus], rpc: PeerRpc | None
+        self,
+        *,
+        stored_identity: StoredIdentity,
+        driver: Driver,
+        readiness: Callable[[], ReadinessStatus],
+        rpc: PeerRpc | None,
     ) -> None:
         """Initialize the reporter. ``rpc`` is None on a node that cannot have peers."""
-        self._stored = stored
+        self._stored_identity = stored_identity
         self._driver = driver
         self._readiness = readiness
         self._rpc = rpc
@@ -54,8 +59,8 @@ class StatusReporter:
         """Return this node's status without contacting other nodes."""
         status, readiness = self._driver.status(), self._readiness()
         return NodeStatusResponse(
-            node=self._stored.node,
-            instance_id=self._stored.instance_id,
+            node=self._stored_identity.node,
+            instance_id=self._stored_identity.instance_id,
             version=__version__,
             role=_ROLES[status.role],
             term=status.term,
@@ -78,7 +83,9 @@ class StatusReporter:
     async def cluster_status(self, *, members_only: bool) -> StatusResponse:
         """Return the members and, unless ``members_only``, the status of each. Completes in bounded time."""
         async with self._lock:
-            response = StatusResponse(cluster=self._stored.cluster, leader_confirmed=await self._confirm_with_leader())
+            response = StatusResponse(
+                cluster=self._stored_identity.cluster, leader_confirmed=await self._confirm_with_leader()
+            )
             members = self._driver.status().membership.members
             if members_only:
                 response.members.extend(MemberStatus(member=member) for member in members_to_wire(members))
@@ -122,9 +129,9 @@ class StatusReporter:
         return row
 
     async def _fetch_status(self, member: Member) -> NodeStatusResponse:
-        if member.node == self._stored.node or self._rpc is None:
+        if member.node == self._stored_identity.node or self._rpc is None:
             return self.local_status()
-        report = await self._rpc.get_status(member.address, self._stored.cluster)
+        report = await self._rpc.get_status(member.address, self._stored_identity.cluster)
         if report.node != member.node or member.instance_id not in (0, report.instance_id):
             raise ConnectionError(
                 f"{member.address}: unexpected node {report.node} with instance ID {report.instance_id} responded"

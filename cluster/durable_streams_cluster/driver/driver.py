@@ -29,7 +29,7 @@ from durable_streams_cluster.transport import codec
 from durable_streams_cluster.transport.interface import Transport
 
 if TYPE_CHECKING:
-    from durable_streams_cluster.telemetry.otel import Traces
+    from durable_streams_cluster.telemetry.otel import SpanFactory
 
 log = logging.getLogger(__name__)
 
@@ -57,13 +57,13 @@ class Driver:
         limits: Limits,
         metrics: Metrics,
         transport: Transport,
-        traces: "Traces | None",
+        span_factory: "SpanFactory | None",
         data_dir: str,
         on_fatal: Callable[[BaseException], None],
     ) -> None:
         """Create a driver and its disk thread.
 
-        ``traces`` is None if tracing is disabled. ``data_dir`` appears only in messages to the operator. ``on_fatal``
+        ``span_factory`` is None if tracing is off. ``data_dir`` appears only in messages to the operator. ``on_fatal``
         is called at most once, with the error that stopped the node; the process must then exit.
         """
         self.replica = replica
@@ -75,7 +75,7 @@ class Driver:
         self._limits = limits
         self._metrics = metrics
         self._disk = Disk(kv, asyncio.get_running_loop())
-        tracer = WriteTracer(replica, traces) if traces is not None else None
+        tracer = WriteTracer(replica, span_factory) if span_factory is not None else None
         ready_loop = self._ready_loop = ReadyLoop(
             replica=replica,
             kv=kv,

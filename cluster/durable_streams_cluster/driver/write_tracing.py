@@ -21,7 +21,7 @@ from durable_streams_cluster.driver.admission import NodeReplica
 from durable_streams_cluster.streams.commands import Command
 
 if TYPE_CHECKING:
-    from durable_streams_cluster.telemetry.otel import Span, Traces
+    from durable_streams_cluster.telemetry.otel import Span, SpanFactory
 
 
 class _TracedWrite:
@@ -45,9 +45,9 @@ class _TracedWrite:
 class WriteTracer:
     """Recorder of the spans of traced writes."""
 
-    def __init__(self, replica: NodeReplica, traces: "Traces") -> None:
+    def __init__(self, replica: NodeReplica, span_factory: "SpanFactory") -> None:
         self._replica = replica
-        self._traces = traces
+        self._span_factory = span_factory
         self._proposed: list[_TracedWrite] = []
         """Writes that have been neither appended nor forwarded."""
         self._replicating: list[_TracedWrite] = []
@@ -55,9 +55,9 @@ class WriteTracer:
     def trace(self, command: Command, future: WriteFuture) -> None:
         """Start tracing a write if the caller's trace is sampled."""
         attributes = {"durable_streams.path": command.path, "durable_streams.node": self._replica.identity.node}
-        span = self._traces.start_operation(type(command).__name__.lower(), attributes)
+        span = self._span_factory.start_operation(type(command).__name__.lower(), attributes)
         if span is not None:
-            write = _TracedWrite(span, {"propose": self._traces.start_child("propose", span)})
+            write = _TracedWrite(span, {"propose": self._span_factory.start_child("propose", span)})
             self._proposed.append(write)
             future.add_done_callback(partial(self._on_result, write))
 
@@ -76,7 +76,7 @@ class WriteTracer:
         log = self._replica.core.log
         for write in self._replicating:
             if write.index and write.index <= log.committed and write.end("replicate"):
-                write.stages["apply"] = self._traces.start_child("apply", write.span)
+                write.stages["apply"] = self._span_factory.start_child("apply", write.span)
             if write.index <= log.durable:
                 write.end("sync")
         self._replicating = [write for write in self._replicating if write.stages]
@@ -84,10 +84,10 @@ class WriteTracer:
     def _start_replication(self, write: _TracedWrite) -> None:
         if not write.end("propose"):
             return  # The write was abandoned.
-        write.stages["replicate"] = self._traces.start_child("replicate", write.span)
+        write.stages["replicate"] = self._span_factory.start_child("replicate", write.span)
         if self._replica.is_leader:
             write.index = self._replica.core.log.last
-            write.stages["sync"] = self._traces.start_child("sync", write.span)
+            write.stages["sync"] = self._span_factory.start_child("sync", write.span)
         self._replicating.append(write)
 
     def _on_result(self, write: _TracedWrite, result: WriteResult) -> None:

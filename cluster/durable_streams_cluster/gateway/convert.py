@@ -217,7 +217,7 @@ def to_page(page: types.Page) -> Page:
         lag_bytes=page.lag_bytes or 0,
         after_cr=page.after_cr,
         generation_starts=tuple(map(offsets.parse, page.generation_starts)),
-        compacted_upto=page.compacted_bytes,
+        compacted_upto=page.compacted_upto,
     )
 
 

@@ -11,7 +11,7 @@ from durable_streams_cluster.grpc_api.errors import encode_write_rejection
 from durable_streams_cluster.streams import offsets
 from durable_streams_cluster.streams.commands import Append, Create, Fork, Producer
 from durable_streams_cluster.streams.offsets import Offset
-from durable_streams_cluster.streams.outcomes import Appended, Created, Deleted, Outcome, Renewed
+from durable_streams_cluster.streams.outcomes import Appended, Created, Deleted, Outcome, Updated
 from durable_streams_proto.v1 import streams_pb2 as pb
 
 MAX_OWNER_CHARS = 2000
@@ -152,7 +152,7 @@ def encode_outcome(outcome: Outcome) -> EncodedOutcome:
             )
         case Deleted(soft):
             return pb.DeleteResponse(soft=soft)
-        case Renewed():
+        case Updated():
             raise AssertionError("unexpected outcome: no RPC only renews a TTL")
         case _:
             return encode_write_rejection(outcome)
@@ -202,6 +202,6 @@ def encode_page(page: Page) -> pb.Page:
         expires_at_ms=page.expires_at_ms,
         after_cr=page.after_cr,
         generation_starts=map(str, page.generation_starts),
-        compacted_bytes=page.compacted_upto,
+        compacted_upto=page.compacted_upto,
         end_positions=() if page.is_contiguous else page.end_positions,
     )

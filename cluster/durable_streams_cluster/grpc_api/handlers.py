@@ -32,7 +32,7 @@ from durable_streams_cluster.transport.broadcast import Broadcaster
 from durable_streams_proto.v1 import streams_pb2 as pb
 
 if TYPE_CHECKING:
-    from durable_streams_cluster.telemetry.otel import Traces
+    from durable_streams_cluster.telemetry.otel import SpanFactory
 
 MAX_INLINE_DECODE_BYTES = 256 * KIB
 """The largest body that is decoded on the event loop. Larger bodies are decoded in a thread."""
@@ -62,7 +62,7 @@ class StreamsHandlers:
         budget: The response budget, shared with the HTTP frontend.
         limits: Request limits.
         metrics: Receives append and reader counts.
-        traces: None if tracing is disabled.
+        span_factory: None if tracing is disabled.
     """
 
     def __init__(
@@ -73,14 +73,14 @@ class StreamsHandlers:
         budget: ResponseBudget,
         limits: Limits,
         metrics: Metrics,
-        traces: "Traces | None",
+        span_factory: "SpanFactory | None",
     ) -> None:
         self._backend = backend
         self._broadcaster = broadcaster
         self.budget = budget
         self._limits = limits
         self._metrics = metrics
-        self.traces = traces
+        self.span_factory = span_factory
         self.follow_registry = FollowRegistry(limits, metrics, budget)
         self.draining = False
         """Whether the node is shutting down and rejects new ``Write`` calls."""
@@ -249,9 +249,9 @@ class StreamsHandlers:
 
     def submit(self, command: Command, traceparent: str = "") -> WriteFuture:
         """Submit a command within the given trace and return the future of its outcome. Raises ClusterError."""
-        if not traceparent or self.traces is None:
+        if not traceparent or self.span_factory is None:
             return self._submit(command)
-        with self.traces.use_parent(traceparent):
+        with self.span_factory.use_parent(traceparent):
             return self._submit(command)
 
     def _submit(self, command: Command) -> WriteFuture:

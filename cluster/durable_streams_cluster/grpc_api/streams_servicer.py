@@ -80,7 +80,7 @@ class _StreamsServicer(StreamsServicer):
         await self._runner.run("Write", context, write)
 
     async def _execute(self, method: str, request: WriteOperation, context: Context) -> EncodedOutcome:
-        is_traced = self._handlers.traces is not None
+        is_traced = self._handlers.span_factory is not None
         traceparent = str(dict(context.invocation_metadata() or ()).get(TRACEPARENT_KEY, "")) if is_traced else ""
         return await self._runner.run(
             method, context, lambda caller: self._handlers.execute(caller, request, traceparent)

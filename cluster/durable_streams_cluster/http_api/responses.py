@@ -32,13 +32,13 @@ from durable_streams_cluster.streams.outcomes import (
     ProducerBadStart,
     ProducerFenced,
     ProducerGap,
-    Renewed,
     SeqRegression,
     SoftDeleted,
     StreamClosed,
     StreamFull,
     TooManyProducers,
     TypeMismatch,
+    Updated,
 )
 
 Header = tuple[bytes, bytes]
@@ -206,7 +206,7 @@ def from_outcome(outcome: Outcome, location: bytes = b"", append: Append | None 
             return created(outcome, location)
         case Deleted():
             return Response(204, [*COMMON])
-        case Renewed():
+        case Updated():
             return Response(204, [*COMMON])
         case NotFound() | SoftDeleted():
             return _missing_stream(outcome, creating=append is None and bool(location))

@@ -9,7 +9,7 @@ from durable_streams_cluster.streams.offsets import Offset
 
 if TYPE_CHECKING:
     from durable_streams_cluster.http_api.app import HttpApp, Message, Receive, Scope, Send
-    from durable_streams_cluster.telemetry.otel import Span, Traces
+    from durable_streams_cluster.telemetry.otel import Span, SpanFactory
 
 ROUTE = f"{paths.PREFIX.decode()}{{path}}"
 
@@ -20,14 +20,14 @@ class TracedApp:
     Query strings are not recorded, because they may contain secrets.
     """
 
-    def __init__(self, app: "HttpApp", traces: "Traces") -> None:
+    def __init__(self, app: "HttpApp", span_factory: "SpanFactory") -> None:
         self._app = app
-        self._traces = traces
+        self._span_factory = span_factory
 
     def begin(self, request: FastRequest) -> bool:
         """Run the fast path inside a span."""
         span = self._start_span(request.scope)
-        with self._traces.use_parent(span):
+        with self._span_factory.use_parent(span):
             # If the fast path declines, this span never ends and is not exported; ASGI starts its own.
             return self._app.begin(_TracedRequest(request, span) if span.is_recording() else request)
 
@@ -43,7 +43,7 @@ class TracedApp:
                 _record_status(span, message["status"])
             await send(message)
 
-        with self._traces.use_parent(span):
+        with self._span_factory.use_parent(span):
             try:
                 await self._app(scope, receive, traced_send)
             except Exception as error:
@@ -60,7 +60,9 @@ class TracedApp:
         attributes = {"http.request.method": method, "url.scheme": scope["scheme"], "url.path": raw.decode("latin-1")}
         if is_stream:
             attributes["http.route"] = ROUTE
-        return self._traces.start_request(f"{method} {ROUTE}" if is_stream else method, scope["headers"], attributes)
+        return self._span_factory.start_request(
+            f"{method} {ROUTE}" if is_stream else method, scope["headers"], attributes
+        )
 
 
 class _TracedRequest:

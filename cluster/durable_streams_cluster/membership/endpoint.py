@@ -23,7 +23,7 @@ class PeerEndpoint:
     Until the manager exists, the transport has no cluster ID and rejects every handshake, so only RPCs arrive.
 
     Args:
-        stored: The node's identity at startup.
+        stored_identity: The node's identity at startup.
         advertise_host: The host at which peers reach this node.
         persist: Writes the identity file.
         rpc: Sends RPCs to peers.
@@ -34,7 +34,7 @@ class PeerEndpoint:
     def __init__(
         self,
         *,
-        stored: StoredIdentity,
+        stored_identity: StoredIdentity,
         advertise_host: str,
         persist: Persist,
         rpc: PeerRpc,
@@ -45,7 +45,7 @@ class PeerEndpoint:
         self.rpc = rpc
         self._advertise_host = advertise_host
         self._manager = manager
-        self._joiner = ClusterJoiner(stored=stored, persist=persist, rpc=rpc)
+        self._joiner = ClusterJoiner(stored_identity=stored_identity, persist=persist, rpc=rpc)
         handlers = TransportHandlers(
             on_payload=self._on_payload,
             on_lost=self._on_lost,
@@ -56,7 +56,7 @@ class PeerEndpoint:
             on_stale_data_dir=self._on_stale_data_dir,
             on_removed=self._on_removed,
         )
-        self.transport = create_transport(PeerIdentity("", stored.node, stored.instance_id), handlers)
+        self.transport = create_transport(PeerIdentity("", stored_identity.node, stored_identity.instance_id), handlers)
 
     async def bootstrap_or_join(
         self, initial_cluster: Mapping[NodeId, str], join: Sequence[str], cluster: str = ""
@@ -82,7 +82,7 @@ class PeerEndpoint:
     @property
     def bootstrap_info(self) -> BootstrapInfo:
         """The bootstrap information that this node sends to others."""
-        return build_bootstrap_info(self._joiner.stored)
+        return build_bootstrap_info(self._joiner.stored_identity)
 
     def on_bootstrap_info(self, info: BootstrapInfo) -> BootstrapInfo:
         """Receive another node's bootstrap information and return this node's."""

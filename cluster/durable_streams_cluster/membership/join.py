@@ -41,35 +41,43 @@ class JoinResult:
     """The outcome of a bootstrap or join.
 
     Attributes:
-        stored: The node's identity, which now includes the cluster ID.
+        stored_identity: The node's identity, which now includes the cluster ID.
         address: The advertised address of its peer listener.
         members: The known peer addresses of the members, including its own.
         seeds: The peer addresses of other nodes that it was started with.
     """
 
-    stored: StoredIdentity
+    stored_identity: StoredIdentity
     address: str
     members: Mapping[NodeId, str]
     seeds: Sequence[str]
 
 
-def build_bootstrap_info(stored: StoredIdentity) -> BootstrapInfo:
+def build_bootstrap_info(stored_identity: StoredIdentity) -> BootstrapInfo:
     """Return the bootstrap information of a node that is not bootstrapping."""
-    return BootstrapInfo(stored.node, stored.instance_id, stored.cluster, stored.founding_members, stored.bootstrapped)
+    return BootstrapInfo(
+        stored_identity.node,
+        stored_identity.instance_id,
+        stored_identity.cluster,
+        stored_identity.founding_members,
+        stored_identity.bootstrapped,
+    )
 
 
 class ClusterJoiner:
     """Runner of the bootstrap and join protocols. Once the node has joined, it only answers bootstrap RPCs.
 
     Attributes:
-        stored: The identity as last persisted.
+        stored_identity: The identity as last persisted.
         wait_reason: A readable description of what the node is waiting for, or an empty string.
     """
 
-    def __init__(self, *, stored: StoredIdentity, persist: Persist, rpc: PeerRpc) -> None:
-        self.stored = stored
+    def __init__(self, *, stored_identity: StoredIdentity, persist: Persist, rpc: PeerRpc) -> None:
+        self.stored_identity = stored_identity
         self.wait_reason = ""
-        self._members: Mapping[NodeId, str] = {member.node: member.address for member in stored.founding_members}
+        self._members: Mapping[NodeId, str] = {
+            member.node: member.address for member in stored_identity.founding_members
+        }
         self._persist = persist
         self._rpc = rpc
         self._bootstrap: Bootstrap | None = None
@@ -87,8 +95,8 @@ class ClusterJoiner:
             self._added_by = info
             self._wakeup.set()
         return (
-            build_bootstrap_info(self.stored)
-            if self.stored.bootstrapped or self._bootstrap is None
+            build_bootstrap_info(self.stored_identity)
+            if self.stored_identity.bootstrapped or self._bootstrap is None
             else self._bootstrap.info
         )
 
@@ -103,8 +111,8 @@ class ClusterJoiner:
             join: Peer addresses of an existing cluster (``--join``).
             cluster: The only cluster that the node may join. If empty, any cluster.
         """
-        local = Member(self.stored.node, self.stored.instance_id, address, auto_promote=True)
-        if not self.stored.bootstrapped:
+        local = Member(self.stored_identity.node, self.stored_identity.instance_id, address, auto_promote=True)
+        if not self.stored_identity.bootstrapped:
             if join:
                 await self._join(local, join, cluster)
             elif len(initial_cluster) > 1:
@@ -112,7 +120,7 @@ class ClusterJoiner:
             else:
                 await self._persist_identity(founding_members=(replace(local, auto_promote=False),), bootstrapped=True)
         seeds = [*(peer_address for node, peer_address in initial_cluster.items() if node != local.node), *join]
-        return JoinResult(stored=self.stored, address=address, members=self._members, seeds=seeds)
+        return JoinResult(stored_identity=self.stored_identity, address=address, members=self._members, seeds=seeds)
 
     async def _persist_identity(
         self,
@@ -123,21 +131,25 @@ class ClusterJoiner:
         members: tuple[Member, ...] = (),
     ) -> None:
         """Persist the new identity before any peer can see it."""
-        local = self.stored.node
+        local = self.stored_identity.node
         peers = tuple((member.node, member.address) for member in members or founding_members if member.node != local)
         cluster = cluster or derive_cluster_id(founding_members)
-        stored = replace(
-            self.stored, cluster=cluster, founding_members=founding_members, bootstrapped=bootstrapped, peers=peers
+        stored_identity = replace(
+            self.stored_identity,
+            cluster=cluster,
+            founding_members=founding_members,
+            bootstrapped=bootstrapped,
+            peers=peers,
         )
-        await self._persist(stored)
-        self.stored = stored
+        await self._persist(stored_identity)
+        self.stored_identity = stored_identity
         self.wait_reason = ""
 
     # ------------------------------------------------------------------------------------------------------ bootstrap
 
     async def _bootstrap_with(self, local: Member, initial_cluster: Mapping[NodeId, str]) -> None:
         bootstrap = self._bootstrap = Bootstrap(
-            replace(local, auto_promote=False), initial_cluster, self.stored.founding_members
+            replace(local, auto_promote=False), initial_cluster, self.stored_identity.founding_members
         )
         while True:
             self._wakeup.clear()
@@ -147,7 +159,9 @@ class ClusterJoiner:
                     bootstrap.on_persisted(members)
                     continue
                 case CompleteBootstrap():
-                    await self._persist_identity(founding_members=self.stored.founding_members, bootstrapped=True)
+                    await self._persist_identity(
+                        founding_members=self.stored_identity.founding_members, bootstrapped=True
+                    )
                     self._members = dict(initial_cluster)
                     self._bootstrap = None
                     return
@@ -206,7 +220,9 @@ class ClusterJoiner:
     async def _complete_join(self, cluster: str, members: tuple[Member, ...]) -> None:
         # The log does not contain the founding membership, so a founding member must keep its persisted copy.
         founding_members = (
-            self.stored.founding_members if cluster == derive_cluster_id(self.stored.founding_members) else ()
+            self.stored_identity.founding_members
+            if cluster == derive_cluster_id(self.stored_identity.founding_members)
+            else ()
         )
         await self._persist_identity(
             founding_members=founding_members, bootstrapped=True, cluster=cluster, members=members
@@ -215,7 +231,7 @@ class ClusterJoiner:
         log.info("joined cluster", extra={"fields": {"cluster": cluster}})
 
     def _is_self(self, member: Member) -> bool:
-        return (member.node, member.instance_id) == (self.stored.node, self.stored.instance_id)
+        return (member.node, member.instance_id) == (self.stored_identity.node, self.stored_identity.instance_id)
 
     def _set_wait_reason(self, reason: str) -> None:
         """Record the current wait reason. Log each reason only once, because several may alternate."""

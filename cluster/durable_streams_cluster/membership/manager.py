@@ -78,7 +78,7 @@ class MembershipManager:
         local_status: Callable[[], NodeStatusResponse],
     ) -> None:
         self._joined = joined
-        self._stored = joined.stored
+        self._stored_identity = joined.stored_identity
         self._driver = driver
         self._transport = transport
         self._rpc = rpc
@@ -98,11 +98,11 @@ class MembershipManager:
 
     def start(self) -> None:
         """Connect to the other members. Call this before the driver starts."""
-        stored = self._stored
+        stored_identity = self._stored_identity
         identity = PeerIdentity(
-            cluster_id=stored.cluster,
-            node=stored.node,
-            instance_id=stored.instance_id,
+            cluster_id=stored_identity.cluster,
+            node=stored_identity.node,
+            instance_id=stored_identity.instance_id,
             address=self._joined.address,
             startup_state=self._driver.startup_state,
             client_address=self._client_address,
@@ -112,14 +112,14 @@ class MembershipManager:
         # that has just joined knows no membership until the log arrives, and the leader may be dialing this node's old
         # address.
         last_known = {
-            node: address for node, address in stored.peers if node in self._configured or not self._configured
+            node: address for node, address in stored_identity.peers if node in self._configured or not self._configured
         }
         self._transport.join_cluster(
             identity, self._parse_peer_addresses({**self._configured, **last_known} or self._joined.members)
         )
         discovery = rediscover_members(
             self._joined.seeds,
-            local_info=build_bootstrap_info(stored),
+            local_info=build_bootstrap_info(stored_identity),
             rpc=self._rpc,
             transport=self._transport,
             accept=self.check_peer,
@@ -222,7 +222,7 @@ class MembershipManager:
         if not self._driver.status().is_leader:
             return
         connected = {node: str(address) for node, address in self._transport.advertised_addresses.items()}
-        for node, address in {**self._reported, **connected, self._stored.node: self._joined.address}.items():
+        for node, address in {**self._reported, **connected, self._stored_identity.node: self._joined.address}.items():
             member = self._membership.member(node)
             if member is not None and member.address != address:
                 log.info("updating member address", extra={"fields": {"member": node, "address": address}})
@@ -231,46 +231,46 @@ class MembershipManager:
     def _persist_addresses(self) -> None:
         """Save the peer addresses in the background, so that the node can rejoin if its store becomes corrupt."""
         # A new member knows no membership until the log arrives. It keeps the addresses that it stored when it joined.
-        addresses = {**(self._configured or dict(self._stored.peers)), **self._reported}
-        peers = tuple((node, address) for node, address in addresses.items() if node != self._stored.node)
-        if self._stopped or not addresses or peers == self._stored.peers:
+        addresses = {**(self._configured or dict(self._stored_identity.peers)), **self._reported}
+        peers = tuple((node, address) for node, address in addresses.items() if node != self._stored_identity.node)
+        if self._stopped or not addresses or peers == self._stored_identity.peers:
             return
-        self._stored = replace(self._stored, peers=peers)
+        self._stored_identity = replace(self._stored_identity, peers=peers)
         if self._persist_task is None or self._persist_task.done():
             self._persist_task = asyncio.get_running_loop().create_task(self._persist_latest(), name="identity")
 
     async def _persist_latest(self) -> None:
         written = None
-        while written is not self._stored:
-            written = self._stored
+        while written is not self._stored_identity:
+            written = self._stored_identity
             try:
                 await self._persist(written)
             except StorageError as error:  # Not fatal: the addresses are also available from other sources.
                 log.warning("failed to persist peer addresses", extra={"fields": {"error": str(error)}})
 
     def _parse_peer_addresses(self, addresses: Mapping[NodeId, str]) -> dict[NodeId, Address]:
-        return {node: parse_address(text) for node, text in addresses.items() if node != self._stored.node}
+        return {node: parse_address(text) for node, text in addresses.items() if node != self._stored_identity.node}
 
     # ----------------------------------------------------------------------------------------------------- requests
 
     def get_status(self, cluster: str) -> NodeStatusResponse:
         """Return this node's status. Raises Unavailable if it belongs to another cluster."""
-        if cluster != self._stored.cluster:
-            raise Unavailable(f"this node belongs to cluster {self._stored.cluster}")
+        if cluster != self._stored_identity.cluster:
+            raise Unavailable(f"this node belongs to cluster {self._stored_identity.cluster}")
         return self._local_status()
 
     async def change_membership(
         self, request: MembershipRequest, cluster: str, *, forwarded: bool
     ) -> MemberChangeResponse:
         """Execute a membership change on the leader, or forward it there unless it has already been forwarded."""
-        local_cluster = self._stored.cluster
+        local_cluster = self._stored_identity.cluster
         if cluster not in ("", local_cluster):
             text = (
                 f"this is cluster {local_cluster}, not {cluster}. "
                 "A node from another cluster needs an empty --data-dir to join"
             )
             return MemberChangeResponse(result=MemberChangeResponse.REJECTED, message=text)
-        if self._driver.status().is_leader and request == Remove(self._stored.node):
+        if self._driver.status().is_leader and request == Remove(self._stored_identity.node):
             # Peers disconnect a removed node, so a leader that removes itself would never learn of the commit.
             await self._driver.transfer_leadership()
         status = self._driver.status()
@@ -290,7 +290,7 @@ class MembershipManager:
             return self._reply(MemberChangeResponse.UNKNOWN, f"no response from leader {leader.node}: {error}")
 
     async def _transfer_leadership(self, transferee: TransferLeadership) -> MemberChangeResponse:
-        if transferee == str(self._stored.node):
+        if transferee == str(self._stored_identity.node):
             return self._reply(MemberChangeResponse.DONE, f"{transferee} is already the leader")
         if await self._driver.transfer_leadership(NodeId(transferee) if transferee else None):
             return self._reply(MemberChangeResponse.DONE, "")
@@ -323,7 +323,7 @@ class MembershipManager:
         self, result: "MemberChangeResponse.Result.ValueType", text: str, membership: Membership | None = None
     ) -> MemberChangeResponse:
         members = members_to_wire((membership or self._membership).members)
-        return MemberChangeResponse(result=result, message=text, cluster=self._stored.cluster, members=members)
+        return MemberChangeResponse(result=result, message=text, cluster=self._stored_identity.cluster, members=members)
 
 
 def _member_addresses(membership: Membership) -> dict[NodeId, str]:

@@ -20,7 +20,7 @@ class TopologyPublisher:
     """Source of the ``WatchTopology`` RPC: this node's view of the cluster, sent again whenever it changes.
 
     Args:
-        stored: This node's identity.
+        stored_identity: This node's identity.
         client_address: Its advertised gRPC address.
         driver: Provides the membership and the leader.
         peer_client_addresses: Returns the gRPC addresses of the connected peers.
@@ -29,12 +29,12 @@ class TopologyPublisher:
     def __init__(
         self,
         *,
-        stored: StoredIdentity,
+        stored_identity: StoredIdentity,
         client_address: str,
         driver: Driver,
         peer_client_addresses: Callable[[], Mapping[NodeId, str]],
     ) -> None:
-        self._stored = stored
+        self._stored_identity = stored_identity
         self._client_address = client_address
         self._driver = driver
         self._peer_client_addresses = peer_client_addresses
@@ -45,10 +45,13 @@ class TopologyPublisher:
     def current(self) -> pb.TopologyResponse:
         """Return this node's current view of the cluster."""
         status = self._driver.status()
-        addresses = {**self._peer_client_addresses(), self._stored.node: self._client_address}
+        addresses = {**self._peer_client_addresses(), self._stored_identity.node: self._client_address}
         nodes = [pb.Node(name=node, target=addresses[node]) for node in status.membership.nodes if node in addresses]
         return pb.TopologyResponse(
-            cluster=self._stored.cluster, node=self._stored.node, nodes=nodes, leader=status.leader or ""
+            cluster=self._stored_identity.cluster,
+            node=self._stored_identity.node,
+            nodes=nodes,
+            leader=status.leader or "",
         )
 
     async def watch(self, send: Callable[[pb.TopologyResponse], Awaitable[None]]) -> None:

@@ -30,7 +30,7 @@ from durable_streams_cluster.storage.identity import StoredIdentity
 from durable_streams_cluster.storage.kv import Kv
 from durable_streams_cluster.storage.memory import MemoryKv
 from durable_streams_cluster.telemetry.metrics import Metrics
-from durable_streams_cluster.telemetry.tracing import create_traces
+from durable_streams_cluster.telemetry.tracing import create_span_factory
 from durable_streams_cluster.transport.broadcast import Broadcaster
 
 log = logging.getLogger(__name__)
@@ -141,10 +141,15 @@ class EmbeddedNode:
         self._entered = True
         try:
             security = Security(self._config.auth_file, None, clock=SystemClock())
-            config, stored, kv = await self._open()
+            config, stored_identity, kv = await self._open()
             self.failed = asyncio.Event()
             run = self._run = _Run(
-                config=config, security=security, stored=stored, kv=kv, mount=self._mount, failed=self.failed
+                config=config,
+                security=security,
+                stored_identity=stored_identity,
+                kv=kv,
+                mount=self._mount,
+                failed=self.failed,
             )
             try:
                 await run.start(grpc=self._has_grpc_listener)
@@ -194,7 +199,7 @@ class EmbeddedNode:
             if opening.exception() is None:
                 await asyncio.to_thread(opening.result().kv.close)
             raise
-        return opened.config, opened.stored, opened.kv
+        return opened.config, opened.stored_identity, opened.kv
 
     async def _stop(self, run: "_Run") -> None:
         stopping = asyncio.ensure_future(run.stop())
@@ -215,21 +220,21 @@ class _Run:
         *,
         config: Config,
         security: Security,
-        stored: StoredIdentity,
+        stored_identity: StoredIdentity,
         kv: Kv,
         mount: MountedApp,
         failed: asyncio.Event,
     ) -> None:
         self._config = config
         self._security = security
-        self._stored = stored
+        self._stored_identity = stored_identity
         self._kv = kv
         self._mount = mount
         self._failed = failed
         self._tasks: list[asyncio.Task[None]] = []
         self._services = WriteOnce[NodeServices[MountedFrontend]]()
         self._metrics = Metrics()
-        self._readiness = Readiness({"cluster": lambda: (self._services.value is not None, stored.cluster)})
+        self._readiness = Readiness({"cluster": lambda: (self._services.value is not None, stored_identity.cluster)})
         self._broadcaster = Broadcaster(None)
         admin = AdminService(
             backend=self._services.map(lambda services: services.admin_backend),
@@ -245,7 +250,7 @@ class _Run:
             broadcaster=self._broadcaster,
             readiness=self._readiness,
             metrics=self._metrics,
-            traces=create_traces(enabled=config.traces),
+            span_factory=create_span_factory(enabled=config.traces),
         )
         self.target: str | None = None
 
@@ -262,7 +267,7 @@ class _Run:
         services = NodeServices(
             config=self._config,
             kv=self._kv,
-            stored=self._stored,
+            stored_identity=self._stored_identity,
             authenticator=self._security.authenticator,
             peering=None,
             broadcaster=self._broadcaster,

@@ -35,7 +35,7 @@ from durable_streams_cluster.server.features import build_gateway_features
 from durable_streams_cluster.server.readiness import Readiness, build_ops_server
 from durable_streams_cluster.server.security import Reloader, Security
 from durable_streams_cluster.telemetry.metrics import Metrics
-from durable_streams_cluster.telemetry.tracing import create_traces
+from durable_streams_cluster.telemetry.tracing import create_span_factory
 
 log = logging.getLogger(__name__)
 
@@ -184,8 +184,8 @@ class Gateway:
             public_url=config.public_url,
             extensions=features.http,
         )
-        tracer = create_traces(enabled=config.traces)
-        asgi_app = app if tracer is None else TracedApp(app, tracer)
+        span_factory = create_span_factory(enabled=config.traces)
+        asgi_app = app if span_factory is None else TracedApp(app, span_factory)
         http = self.http = HttpServer(
             asgi_app,
             config.http.host,

@@ -32,7 +32,7 @@ from durable_streams_cluster.storage.memory import MemoryKv
 from durable_streams_cluster.telemetry import logs
 from durable_streams_cluster.telemetry.health import verbose_report
 from durable_streams_cluster.telemetry.metrics import GcPauseMonitor, Metrics
-from durable_streams_cluster.telemetry.tracing import create_traces
+from durable_streams_cluster.telemetry.tracing import create_span_factory
 from durable_streams_cluster.transport.broadcast import Broadcaster
 from durable_streams_cluster.transport.handshake import PeerIdentity
 from durable_streams_cluster.transport.peers import TcpTransport, TransportHandlers
@@ -81,7 +81,7 @@ async def open_node(config: Config, security: Security) -> "Node":
         return Node(
             config=config,
             security=security,
-            stored=open_store.create_in_memory_identity(config),
+            stored_identity=open_store.create_in_memory_identity(config),
             file=None,
             store=MemoryKv(),
         )
@@ -96,11 +96,17 @@ async def open_node(config: Config, security: Security) -> "Node":
         return Node(
             config=config,
             security=security,
-            stored=StoredIdentity(previous.node, SystemRandom().getrandbits(63) or 1),
+            stored_identity=StoredIdentity(previous.node, SystemRandom().getrandbits(63) or 1),
             file=IdentityFile(Path(config.data_dir)),
             store=open_store.CorruptStore(previous, corruption.diagnosis),
         )
-    return Node(config=opened.config, security=security, stored=opened.stored, file=opened.file, store=opened.kv)
+    return Node(
+        config=opened.config,
+        security=security,
+        stored_identity=opened.stored_identity,
+        file=opened.file,
+        store=opened.kv,
+    )
 
 
 class Node:
@@ -112,7 +118,7 @@ class Node:
     Args:
         config: The node's configuration.
         security: Its authenticator and certificates.
-        stored: Its identity.
+        stored_identity: Its identity.
         file: Persists the identity. If None, the node has no peer listener and cannot have peers.
         store: The open store, or a description of a corrupt one. A corrupt store is replaced with an empty one after
             the node has rejoined its previous cluster under its previous name.
@@ -123,20 +129,20 @@ class Node:
         *,
         config: Config,
         security: Security,
-        stored: StoredIdentity,
+        stored_identity: StoredIdentity,
         file: IdentityFile | None,
         store: Kv | open_store.CorruptStore,
     ) -> None:
         self._config = config
         self._security = security
-        self._stored = stored
+        self._stored_identity = stored_identity
         self._store = store
         self._clock = SystemClock()
         self._failed = asyncio.Event()
         self._security_task: asyncio.Task[None] | None = None
         self._services = WriteOnce[NodeServices[HttpServer]]()
         self._readiness = Readiness({"cluster": self._check_cluster})
-        self._traces = create_traces(enabled=config.traces)
+        self._span_factory = create_span_factory(enabled=config.traces)
         self._metrics = Metrics()
         self._metrics.register(security.collect_metrics)
         self._gc_monitor = GcPauseMonitor(self._clock.monotonic_ns, self._metrics.gc_pause_seconds)
@@ -162,7 +168,7 @@ class Node:
             broadcaster=self._broadcaster,
             readiness=self._readiness,
             metrics=self._metrics,
-            traces=self._traces,
+            span_factory=self._span_factory,
         )
         self._ops = build_ops_server(
             config.listen.ops,
@@ -180,13 +186,13 @@ class Node:
         await self._grpc.start()
         peering = Peering(self._peers, await self._join(self._peers)) if self._peers is not None else None
         if peering is not None:
-            self._stored = peering.joined.stored
+            self._stored_identity = peering.joined.stored_identity
         kv = await self._create_store() if isinstance(self._store, open_store.CorruptStore) else self._store
 
         services = NodeServices(
             config=self._config,
             kv=kv,
-            stored=self._stored,
+            stored_identity=self._stored_identity,
             authenticator=self._security.authenticator,
             peering=peering,
             broadcaster=self._broadcaster,
@@ -282,7 +288,7 @@ class Node:
         """Create an empty store in place of the quarantined one."""
         self._config, kv = await asyncio.to_thread(open_store.open_store, self._config)
         self._store = kv
-        await asyncio.to_thread(open_store.write_instance_id, kv, self._stored)
+        await asyncio.to_thread(open_store.write_instance_id, kv, self._stored_identity)
         return kv
 
     def _create_peer_endpoint(self, file: IdentityFile) -> PeerEndpoint:
@@ -293,9 +299,9 @@ class Node:
             return TcpTransport(identity, listen, {}, handlers, metrics=self._metrics, certificates=certificates)
 
         return PeerEndpoint(
-            stored=self._stored,
+            stored_identity=self._stored_identity,
             advertise_host=self._config.advertise,
-            persist=lambda stored: asyncio.to_thread(file.write, stored),
+            persist=lambda stored_identity: asyncio.to_thread(file.write, stored_identity),
             rpc=PeerRpcClient(PeerLimits(), certificates),
             create_transport=create_transport,
             manager=self._services.map(lambda services: services.membership),
@@ -304,7 +310,7 @@ class Node:
     def _create_http_server(self, app: HttpApp) -> HttpServer:
         config = self._config
         server = HttpServer(
-            app if self._traces is None else TracedApp(app, self._traces),
+            app if self._span_factory is None else TracedApp(app, self._span_factory),
             config.listen.http.host,
             config.listen.http.port,
             config.limits,
@@ -331,4 +337,4 @@ class Node:
             return False, wait_reason
         conflict = services.membership.cluster_conflict if services.membership is not None else ""
         problem = services.driver.status().removal_notice or conflict
-        return not problem, problem or self._stored.cluster
+        return not problem, problem or self._stored_identity.cluster

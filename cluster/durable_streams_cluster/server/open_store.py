@@ -34,7 +34,7 @@ class OpenDataDir(NamedTuple):
 
     config: Config
     """The configuration, with its limits adjusted to the size of the disk."""
-    stored: StoredIdentity
+    stored_identity: StoredIdentity
     file: IdentityFile
     kv: RocksKv
 
@@ -67,20 +67,20 @@ def open_single_node(config: Config) -> OpenDataDir:
     """
     opened = open_directory(config)
     try:
-        stored = opened.stored
-        if not stored.bootstrapped:
-            stored = _single_node_identity(stored.node, stored.instance_id)
-            opened.file.write(stored)
-        _check_single_node(config, opened.kv, stored)
+        stored_identity = opened.stored_identity
+        if not stored_identity.bootstrapped:
+            stored_identity = _single_node_identity(stored_identity.node, stored_identity.instance_id)
+            opened.file.write(stored_identity)
+        _check_single_node(config, opened.kv, stored_identity)
     except BaseException:
         opened.kv.close()
         raise
-    return opened._replace(stored=stored)
+    return opened._replace(stored_identity=stored_identity)
 
 
-def _check_single_node(config: Config, kv: Kv, stored: StoredIdentity) -> None:
-    membership = StreamStore(kv).membership() or stored.initial_membership
-    if membership.nodes != (stored.node,):
+def _check_single_node(config: Config, kv: Kv, stored_identity: StoredIdentity) -> None:
+    membership = StreamStore(kv).membership() or stored_identity.initial_membership
+    if membership.nodes != (stored_identity.node,):
         names = ", ".join(membership.nodes) or "members not known yet"
         raise ConfigError(
             f"{config.data_dir} belongs to a multi-node cluster ({names}), but an embedded node cannot have peers. "
@@ -151,50 +151,55 @@ def load_identity(config: Config, kv: Kv, file: IdentityFile) -> StoredIdentity:
         ConfigError: The directory is in the middle of a multi-node bootstrap, but the node is configured without peers.
         CorruptData: The identity file or the store is missing, or they belong to different directories.
     """
-    stored = file.open(config.node, SystemRandom().getrandbits)
-    if (recovered_identity := read_recovered_identity(kv, stored)) is not None:
+    stored_identity = file.open(config.node, SystemRandom().getrandbits)
+    if (recovered_identity := read_recovered_identity(kv, stored_identity)) is not None:
         file.write(recovered_identity)  # ``admin recover`` was interrupted before it wrote the file.
-        stored = recovered_identity
+        stored_identity = recovered_identity
     stored_id = kv.get(ColumnFamily.LOG, keys.INSTANCE_ID)
     has_data = any(True for _ in kv.scan(ColumnFamily.LOG, b"", b"\xff"))
     is_mismatch = (
-        int.from_bytes(stored_id, "big") != stored.instance_id
+        int.from_bytes(stored_id, "big") != stored_identity.instance_id
         if stored_id is not None
-        else has_data and not stored.bootstrapped
+        else has_data and not stored_identity.bootstrapped
     )
     if is_mismatch:
         raise CorruptData(
             f"the store in {config.data_dir} does not match the file 'identity', or that file was lost. "
             "Next step: restore the file, or empty the directory so that the node rejoins its cluster"
         )
-    if stored.bootstrapped and not has_data:
+    if stored_identity.bootstrapped and not has_data:
         # The instance ID is written to the store before the node joins, so an empty store has been wiped. Starting with
         # it would forget the node's votes and acknowledged entries.
         raise CorruptData(
-            f"{config.data_dir} belongs to a member of cluster {stored.cluster}, but its store is empty. "
+            f"{config.data_dir} belongs to a member of cluster {stored_identity.cluster}, but its store is empty. "
             "Next step: restore the store, or also delete the file 'identity' so that the node rejoins its cluster"
         )
     names = [member.node for member in config.initial_cluster]
-    if len(stored.founding_members) > 1 and not stored.bootstrapped and len(names) <= 1 and not config.join:
-        founders = ", ".join(member.node for member in stored.founding_members)
+    if (
+        len(stored_identity.founding_members) > 1
+        and not stored_identity.bootstrapped
+        and len(names) <= 1
+        and not config.join
+    ):
+        founders = ", ".join(member.node for member in stored_identity.founding_members)
         raise ConfigError(
             f"{config.data_dir} was bootstrapping a cluster with {founders}, which may already be running. "
             "Next step: pass the same --initial-cluster as before, or use an empty --data-dir"
         )
-    membership = StreamStore(kv).membership() or stored.initial_membership
-    if len(names) > 1 and len(stored.founding_members) == 1 and membership.nodes == (stored.node,):
+    membership = StreamStore(kv).membership() or stored_identity.initial_membership
+    if len(names) > 1 and len(stored_identity.founding_members) == 1 and membership.nodes == (stored_identity.node,):
         # Not an error: a node that restarts with the new setting before any new member has joined must still start.
         log.warning(
             "data directory belongs to a single-node cluster; the other nodes of --initial-cluster will join it",
             extra={"fields": {"data_dir": config.data_dir, "initial_cluster_size": len(names)}},
         )
-    write_instance_id(kv, stored)
-    return stored
+    write_instance_id(kv, stored_identity)
+    return stored_identity
 
 
-def write_instance_id(kv: Kv, stored: StoredIdentity) -> None:
+def write_instance_id(kv: Kv, stored_identity: StoredIdentity) -> None:
     """Durably record the instance ID in the store. Call this before the node votes or acknowledges entries."""
     batch = WriteBatch()
-    batch.put(ColumnFamily.LOG, keys.INSTANCE_ID, stored.instance_id.to_bytes(8, "big"))
+    batch.put(ColumnFamily.LOG, keys.INSTANCE_ID, stored_identity.instance_id.to_bytes(8, "big"))
     kv.write(batch)
     kv.sync()

@@ -49,7 +49,7 @@ from durable_streams_cluster.transport.broadcast import Broadcaster
 from durable_streams_cluster.transport.interface import NullTransport
 
 if TYPE_CHECKING:
-    from durable_streams_cluster.telemetry.otel import Traces
+    from durable_streams_cluster.telemetry.otel import SpanFactory
 
 log = logging.getLogger(__name__)
 
@@ -93,7 +93,7 @@ class NodeServices(Generic[F]):
     Args:
         config: The node's configuration.
         kv: The open store. ``driver.close`` closes it.
-        stored: The node's identity.
+        stored_identity: The node's identity.
         authenticator: None disables authentication.
         peering: None on a node that cannot have peers (in-memory or embedded).
         broadcaster: Carries the features' broadcast messages.
@@ -112,7 +112,7 @@ class NodeServices(Generic[F]):
         *,
         config: Config,
         kv: Kv,
-        stored: StoredIdentity,
+        stored_identity: StoredIdentity,
         authenticator: Authenticator | None,
         peering: Peering | None,
         broadcaster: Broadcaster,
@@ -135,11 +135,11 @@ class NodeServices(Generic[F]):
 
         rng = SystemRandom()
         identity = ReplicaIdentity(
-            node=stored.node,
-            initial_membership=stored.initial_membership,
+            node=stored_identity.node,
+            initial_membership=stored_identity.initial_membership,
             run_id=rng.getrandbits(63),
             version=__version__,
-            instance_id=stored.instance_id,
+            instance_id=stored_identity.instance_id,
         )
         driver = self.driver = Driver(
             replica=Replica(identity, kv, Now(clock.monotonic_ms(), clock.wall_ms()), random=rng.randrange),
@@ -148,7 +148,7 @@ class NodeServices(Generic[F]):
             limits=config.limits,
             metrics=metrics,
             transport=endpoint.transport if endpoint is not None else NullTransport(),
-            traces=grpc_handlers.traces,
+            span_factory=grpc_handlers.span_factory,
             data_dir=config.data_dir,
             on_fatal=on_fatal,
         )
@@ -199,7 +199,7 @@ class NodeServices(Generic[F]):
         self.grpc_backend = StreamsBackend(
             streams=streams,
             topology=TopologyPublisher(
-                stored=stored,
+                stored_identity=stored_identity,
                 client_address=client_address,
                 driver=driver,
                 peer_client_addresses=lambda: endpoint.transport.client_addresses if endpoint is not None else {},
@@ -207,7 +207,10 @@ class NodeServices(Generic[F]):
         )
 
         status = StatusReporter(
-            stored=stored, driver=driver, readiness=readiness.status, rpc=endpoint.rpc if endpoint is not None else None
+            stored_identity=stored_identity,
+            driver=driver,
+            readiness=readiness.status,
+            rpc=endpoint.rpc if endpoint is not None else None,
         )
         checkpoints = None
         self.membership: MembershipManager | None = None
@@ -223,10 +226,10 @@ class NodeServices(Generic[F]):
                 local_status=status.local_status,
             )
             if isinstance(kv, RocksKv):
-                checkpoints = CheckpointService(Path(config.data_dir), kv, driver, stored)
+                checkpoints = CheckpointService(Path(config.data_dir), kv, driver, stored_identity)
         self.admin_backend = AdminBackend(status=status, checkpoints=checkpoints)
 
-        metrics.register(DriverCollector(driver, kv=kv, clock=clock, cluster=stored.cluster).collect)
+        metrics.register(DriverCollector(driver, kv=kv, clock=clock, cluster=stored_identity.cluster).collect)
         readiness.checks.update(
             {
                 "leader": self._check_leader,
@@ -325,7 +328,7 @@ def build_grpc_server(
     broadcaster: Broadcaster,
     readiness: Readiness,
     metrics: Metrics,
-    traces: "Traces | None",
+    span_factory: "SpanFactory | None",
 ) -> GrpcServer:
     """Build a node's gRPC listener. It can start before ``services`` is resolved."""
     return GrpcServer(
@@ -338,7 +341,7 @@ def build_grpc_server(
             budget=ResponseBudget(config.limits),
             limits=config.limits,
             metrics=metrics,
-            traces=traces,
+            span_factory=span_factory,
         ),
         admin=admin,
         feature_services=GRPC_SERVICES,

@@ -69,7 +69,7 @@ def _decode(content: bytes) -> StoredIdentity:
     return identity
 
 
-def read_recovered_identity(kv: KvView, stored: StoredIdentity) -> StoredIdentity | None:
+def read_recovered_identity(kv: KvView, stored_identity: StoredIdentity) -> StoredIdentity | None:
     """Return the new identity of a store whose unsafe recovery has not yet updated the ``identity`` file.
 
     Unsafe recovery first writes the new identity to the store in one atomic batch, and then updates the file. The batch
@@ -77,7 +77,7 @@ def read_recovered_identity(kv: KvView, stored: StoredIdentity) -> StoredIdentit
 
     Args:
         kv: The store.
-        stored: The current content of the ``identity`` file.
+        stored_identity: The current content of the ``identity`` file.
 
     Returns:
         The identity to write to the file, or None if no update is pending.
@@ -86,7 +86,7 @@ def read_recovered_identity(kv: KvView, stored: StoredIdentity) -> StoredIdentit
         CorruptData: The identity in the store cannot be decoded.
     """
     content = kv.get(ColumnFamily.LOG, keys.RECOVERED_IDENTITY)
-    if content is None or kv.get(ColumnFamily.LOG, keys.INSTANCE_ID) == stored.instance_id.to_bytes(8, "big"):
+    if content is None or kv.get(ColumnFamily.LOG, keys.INSTANCE_ID) == stored_identity.instance_id.to_bytes(8, "big"):
         return None
     try:
         identity = _decode(content)

@@ -15,7 +15,7 @@ At 100,000 per second, reaching it would take four months.
 
 def needs_new_generation(state: GroupState, meta: StreamMeta) -> bool:
     """Return whether the next append starts a generation: the stream's first, or its first since an unsafe recovery."""
-    return meta.fresh or meta.generation <= state.lost_floor
+    return meta.awaits_first_append or meta.generation <= state.highest_lost_generation
 
 
 def start_generation(state: GroupState, meta: StreamMeta) -> tuple[StreamMeta, GroupState]:
@@ -28,7 +28,9 @@ def start_generation(state: GroupState, meta: StreamMeta) -> tuple[StreamMeta, G
     # share a generation, ``b`` is deleted, and a fork of ``a`` is created at its path. The old offsets of ``b`` would
     # then be valid in the fork.
     generation = state.generation_floor + 1
-    meta = replace(meta, fresh=False, generations=(*meta.generations, Generation(generation, start=meta.tail)))
+    meta = replace(
+        meta, awaits_first_append=False, generations=(*meta.generations, Generation(generation, start=meta.tail))
+    )
     return meta, replace(state, generation_floor=generation)
 
 
@@ -50,4 +52,4 @@ def skip_lost_generations(state: GroupState, jitter: int) -> GroupState:
     floor = state.generation_floor + 1 + MAX_LOST_GENERATIONS + jitter
     if floor + MAX_LOST_GENERATIONS > MAX_OFFSET_PART:
         raise ValueError(f"cannot recover: offset generations are exhausted at generation {state.generation_floor}")
-    return replace(state, generation_floor=floor, lost_floor=floor)
+    return replace(state, generation_floor=floor, highest_lost_generation=floor)

@@ -98,7 +98,7 @@ class StreamMeta(msgspec.Struct, frozen=True, array_like=True):
     Invariants, asserted by ``check``:
 
     1. Generation numbers strictly increase. Their starts never decrease or exceed the tail.
-    2. The tail of a ``fresh`` stream is at its fork point, or at 0.
+    2. The tail of a stream with ``awaits_first_append`` is at its fork point, or at 0.
     3. A soft-deleted stream has forks, and the fork count is never negative.
     4. At most one of ``ttl_s`` and ``expires_at_ms`` is set.
     5. ``freed <= head <= tail``. Trimmed data stays on disk only while forks need it.
@@ -116,7 +116,7 @@ class StreamMeta(msgspec.Struct, frozen=True, array_like=True):
     tail: int = 0
     """The end position of the stream, in bytes."""
     generations: tuple[Generation, ...] = ()
-    fresh: bool = True
+    awaits_first_append: bool = True
     """Whether the stream has no append of its own yet. The first one starts a new generation."""
     closed: bool = False
     closing_batch: ClosingBatch | None = None
@@ -213,7 +213,7 @@ class StreamMeta(msgspec.Struct, frozen=True, array_like=True):
         assert numbers == sorted(set(numbers)), numbers
         assert starts == sorted(starts), starts
         assert not starts or starts[-1] <= self.tail
-        assert not self.fresh or self.tail == self.own_start
+        assert not self.awaits_first_append or self.tail == self.own_start
         assert self.forks >= 0
         assert not self.deleted or self.forks > 0
         assert self.ttl_s is None or self.expires_at_ms is None

@@ -35,7 +35,7 @@ class Deleted(msgspec.Struct, frozen=True):
     soft: bool
 
 
-class Renewed(msgspec.Struct, frozen=True):
+class Updated(msgspec.Struct, frozen=True):
     """The stream still exists after a touch, expiry check, reschedule, trim or compaction."""
 
 
@@ -141,4 +141,4 @@ Rejected = (
     | ForkSourceDeleted
     | ForkRejected
 )
-Outcome = Created | Appended | Deleted | Renewed | Rejected
+Outcome = Created | Appended | Deleted | Updated | Rejected

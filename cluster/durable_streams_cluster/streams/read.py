@@ -74,7 +74,7 @@ def classify_offset(view: StreamView, ref: StreamRef, meta: StreamMeta, offset: 
         # belongs to data that this stream does not have and never will.
         return (
             OffsetStatus.BEYOND_TAIL
-            if is_newest and generation.number > view.group_state().lost_floor
+            if is_newest and generation.number > view.group_state().highest_lost_generation
             else OffsetStatus.GONE
         )
     if offset.position <= generation.start:

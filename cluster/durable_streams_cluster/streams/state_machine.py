@@ -42,10 +42,10 @@ from durable_streams_cluster.streams.outcomes import (
     ForkSourceMissing,
     NotFound,
     Outcome,
-    Renewed,
     SoftDeleted,
     StreamFull,
     TypeMismatch,
+    Updated,
 )
 from durable_streams_cluster.streams.view import (
     MoveExpiry,
@@ -222,7 +222,7 @@ def _touch(view: StreamView, command: Touch, stamp: Stamp) -> Applied:
     ref, meta = _find_target(view, command.path, command.stream_id)
     if ref is None or meta is None:
         return Applied(NotFound())
-    return Applied(Renewed(), (PutMeta(ref, replace(meta, touched_at=stamp.cluster_ms)),))
+    return Applied(Updated(), (PutMeta(ref, replace(meta, touched_at=stamp.cluster_ms)),))
 
 
 def _expire(view: StreamView, command: Expire) -> Applied:
@@ -231,7 +231,7 @@ def _expire(view: StreamView, command: Expire) -> Applied:
     if ref is None or meta is None:
         return Applied(NotFound())
     if meta.ttl_s is not None and meta.touched_at != command.touched_at:
-        return Applied(Renewed())
+        return Applied(Updated())
     soft, writes, wakes = forks.delete_stream(view, ref, meta)
     return Applied(Deleted(soft=soft), writes, wakes)
 
@@ -242,21 +242,21 @@ def _reschedule_expiry(view: StreamView, command: RescheduleExpiry) -> Applied:
         return Applied(NotFound())
     due = expiry.deadline(meta)
     move = MoveExpiry(ref, meta.path, wall=meta.ttl_s is None, old_due=meta.expiry_due, new_due=due)
-    return Applied(Renewed(), (move, PutMeta(ref, replace(meta, expiry_due=due))))
+    return Applied(Updated(), (move, PutMeta(ref, replace(meta, expiry_due=due))))
 
 
 def _trim(view: StreamView, command: Trim) -> Applied:
     ref, meta = _find_target(view, command.path, command.stream_id)
     if ref is None or meta is None:
         return Applied(NotFound())
-    return Applied(Renewed(), retention.trim(view, ref, meta, command.before))
+    return Applied(Updated(), retention.trim(view, ref, meta, command.before))
 
 
 def _compact(view: StreamView, command: Compact, stamp: Stamp) -> Applied:
     ref, meta = _find_target(view, command.path, command.stream_id)
     if ref is None or meta is None:
         return Applied(NotFound())
-    return Applied(Renewed(), compaction.apply_part(view, ref, meta, command, stamp))
+    return Applied(Updated(), compaction.apply_part(view, ref, meta, command, stamp))
 
 
 def _find_target(view: StreamView, path: str, stream_id: int) -> tuple[StreamRef | None, StreamMeta | None]:

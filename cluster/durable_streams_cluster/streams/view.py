@@ -21,7 +21,7 @@ class GroupState(msgspec.Struct, frozen=True, array_like=True):
     next_stream_id: int = 1
     generation_floor: int = 0
     """An upper bound on the generations of all streams, including deleted ones. New generations start above it."""
-    lost_floor: int = 0
+    highest_lost_generation: int = 0
     """The highest generation that may have issued offsets for data that was lost in an unsafe recovery.
 
     Generations up to this one receive no more appends (see ``generations.skip_lost_generations``).

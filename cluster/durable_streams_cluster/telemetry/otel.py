@@ -13,7 +13,7 @@ from opentelemetry.trace.propagation.tracecontext import TraceContextTextMapProp
 
 from durable_streams_cluster.common.version import __version__
 
-__all__ = ["Span", "Traces"]
+__all__ = ["Span", "SpanFactory"]
 
 Attributes = Mapping[str, str | int]
 
@@ -22,7 +22,7 @@ HEADERS = (b"traceparent", b"tracestate")
 _propagator = TraceContextTextMapPropagator()
 
 
-class Traces:
+class SpanFactory:
     """The span factory of a process. Unsampled traces are cheap, because no child spans are created for them."""
 
     def __init__(self, provider: TracerProvider | None = None) -> None:

@@ -7,18 +7,18 @@ from typing import TYPE_CHECKING
 from durable_streams_cluster.common.errors import ConfigError
 
 if TYPE_CHECKING:
-    from durable_streams_cluster.telemetry.otel import Traces
+    from durable_streams_cluster.telemetry.otel import SpanFactory
 
 
-def create_traces(*, enabled: bool) -> "Traces | None":
+def create_span_factory(*, enabled: bool) -> "SpanFactory | None":
     """Return a span factory, or None if tracing is off. Raises ConfigError if OpenTelemetry is not installed."""
     if not enabled:
         return None
     try:
-        from durable_streams_cluster.telemetry.otel import Traces
+        from durable_streams_cluster.telemetry.otel import SpanFactory
     except ImportError as error:
         raise _not_installed(error) from error
-    return Traces()
+    return SpanFactory()
 
 
 @contextlib.contextmanager

@@ -685,7 +685,7 @@ class Page(_message.Message):
     EXPIRES_AT_MS_FIELD_NUMBER: _builtins.int
     AFTER_CR_FIELD_NUMBER: _builtins.int
     GENERATION_STARTS_FIELD_NUMBER: _builtins.int
-    COMPACTED_BYTES_FIELD_NUMBER: _builtins.int
+    COMPACTED_UPTO_FIELD_NUMBER: _builtins.int
     END_POSITIONS_FIELD_NUMBER: _builtins.int
     offset: _builtins.str
     """The offset at which the first append starts."""
@@ -705,7 +705,7 @@ class Page(_message.Message):
     expires_at_ms: _builtins.int
     after_cr: _builtins.bool
     """Text streams only: the previous append ends with CR and this page starts with LF. Together they are one line break."""
-    compacted_bytes: _builtins.int
+    compacted_upto: _builtins.int
     """The byte position up to which the stream is compacted. Superseded changes before it may have been removed."""
     @_builtins.property
     def bodies(self) -> _containers.RepeatedScalarFieldContainer[_builtins.bytes]:
@@ -719,7 +719,7 @@ class Page(_message.Message):
 
     @_builtins.property
     def end_positions(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
-        """The byte position at which each append ends. Set only if the page starts before compacted_bytes, where positions
+        """The byte position at which each append ends. Set only if the page starts before compacted_upto, where positions
         cannot be derived from the lengths of the bodies.
         """
 
@@ -738,12 +738,12 @@ class Page(_message.Message):
         expires_at_ms: _builtins.int | None = ...,
         after_cr: _builtins.bool = ...,
         generation_starts: _abc.Iterable[_builtins.str] | None = ...,
-        compacted_bytes: _builtins.int = ...,
+        compacted_upto: _builtins.int = ...,
         end_positions: _abc.Iterable[_builtins.int] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_expires_at_ms", b"_expires_at_ms", "_ttl_s", b"_ttl_s", "expires_at_ms", b"expires_at_ms", "ttl_s", b"ttl_s"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_expires_at_ms", b"_expires_at_ms", "_ttl_s", b"_ttl_s", "after_cr", b"after_cr", "bodies", b"bodies", "closed", b"closed", "compacted_bytes", b"compacted_bytes", "content_type", b"content_type", "end_positions", b"end_positions", "expires_at_ms", b"expires_at_ms", "generation_starts", b"generation_starts", "lag_bytes", b"lag_bytes", "next_offset", b"next_offset", "offset", b"offset", "stream_id", b"stream_id", "ttl_s", b"ttl_s", "up_to_date", b"up_to_date"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_expires_at_ms", b"_expires_at_ms", "_ttl_s", b"_ttl_s", "after_cr", b"after_cr", "bodies", b"bodies", "closed", b"closed", "compacted_upto", b"compacted_upto", "content_type", b"content_type", "end_positions", b"end_positions", "expires_at_ms", b"expires_at_ms", "generation_starts", b"generation_starts", "lag_bytes", b"lag_bytes", "next_offset", b"next_offset", "offset", b"offset", "stream_id", b"stream_id", "ttl_s", b"ttl_s", "up_to_date", b"up_to_date"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__expires_at_ms: _TypeAlias = _typing.Literal["expires_at_ms"]  # noqa: Y015
     _WhichOneofArgType__expires_at_ms: _TypeAlias = _typing.Literal["_expires_at_ms", b"_expires_at_ms"]  # noqa: Y015

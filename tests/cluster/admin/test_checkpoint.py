@@ -19,15 +19,15 @@ from durable_streams_proto.v1.admin_pb2 import CheckpointRequest, CheckpointResp
 from tests.cluster.auth.factories import async_test
 from tests.compat.content import append, create, serve_directory
 
-STORED = StoredIdentity(NodeId("n1"), 7, "c-1", bootstrapped=True)
+STORED_IDENTITY = StoredIdentity(NodeId("n1"), 7, "c-1", bootstrapped=True)
 
 
 @asynccontextmanager
 async def checkpoint_service(directory: Path) -> AsyncIterator[tuple[CheckpointService, LocalStreamService]]:
     async with serve_directory(directory) as (streams, driver):
-        IdentityFile(directory).write(STORED)
+        IdentityFile(directory).write(STORED_IDENTITY)
         await streams.create(create("s", body=b"x" * 100_000))
-        yield CheckpointService(directory, driver._ready_loop._kv, driver, STORED), streams  # type: ignore[arg-type]
+        yield CheckpointService(directory, driver._ready_loop._kv, driver, STORED_IDENTITY), streams  # type: ignore[arg-type]
 
 
 class FakeClient:

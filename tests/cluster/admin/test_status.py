@@ -18,7 +18,7 @@ from durable_streams_proto.v1.peer_pb2 import FollowerProgress, NodeStatusRespon
 from tests.support.virtual_time_node import SimulatedClock, append, create, new_driver, simulate, start_node
 
 MEMBERS = tuple(Member(NodeId(f"n{number}"), number, f"h{number}:4439", is_voter=number < 4) for number in range(1, 5))
-STORED = StoredIdentity(NodeId("n1"), 1, "c-1", MEMBERS, bootstrapped=True)
+STORED_IDENTITY = StoredIdentity(NodeId("n1"), 1, "c-1", MEMBERS, bootstrapped=True)
 READY = ReadinessStatus((), draining=False)
 
 
@@ -43,7 +43,7 @@ def make_reporter(peers: FakePeerRpc) -> StatusReporter:
     identity = ReplicaIdentity(node=NodeId("n1"), initial_membership=Membership(MEMBERS), run_id=1)
     replica = Replica(identity, kv, Now(clock.monotonic_ms(), 0), random=Random(1).randrange)
     driver = new_driver(replica, kv, clock)
-    return StatusReporter(stored=STORED, driver=driver, readiness=lambda: READY, rpc=peers)
+    return StatusReporter(stored_identity=STORED_IDENTITY, driver=driver, readiness=lambda: READY, rpc=peers)
 
 
 def node_status(name: str, term: int, **fields: object) -> NodeStatusResponse:
@@ -69,7 +69,9 @@ def test_reports_usage_by_owner() -> None:
         for path, owner in (("a", "x"), ("b", "x"), ("c", "y"), ("d", None)):
             await world.streams.create(replace(create(path), owner=owner))
         await world.streams.append(append("b", b"1234"))
-        reporter = StatusReporter(stored=STORED, driver=world.driver, readiness=lambda: READY, rpc=None)
+        reporter = StatusReporter(
+            stored_identity=STORED_IDENTITY, driver=world.driver, readiness=lambda: READY, rpc=None
+        )
         usages = [(usage.owner, usage.streams, usage.stored_bytes) for usage in reporter.usage("").owners]
         assert usages == [("x", 2, 4), ("y", 1, 0)]
         assert [usage.owner for usage in reporter.usage("x").owners] == ["y"]
@@ -81,10 +83,10 @@ def test_single_node_reports_own_status() -> None:
     async def scenario() -> None:
         world = await start_node()
         await world.streams.create(create("a"))
-        stored = StoredIdentity(NodeId("n1"), 7, "c-1", bootstrapped=True)
+        stored_identity = StoredIdentity(NodeId("n1"), 7, "c-1", bootstrapped=True)
         readiness = ReadinessStatus(["disk: almost full"], draining=True)
         response = await StatusReporter(
-            stored=stored, driver=world.driver, readiness=lambda: readiness, rpc=None
+            stored_identity=stored_identity, driver=world.driver, readiness=lambda: readiness, rpc=None
         ).cluster_status(members_only=False)
         assert (response.cluster, response.leader, response.term, response.leader_confirmed) == ("c-1", "n1", 1, True)
         (row,) = response.members

@@ -20,7 +20,7 @@ STAGES = ["propose", "replicate", "sync", "apply"]
 
 async def start_traced_node() -> tuple[World, SpanRecorder]:
     recorder = SpanRecorder()
-    world = await start_node(traces=recorder.traces)
+    world = await start_node(span_factory=recorder.span_factory)
     await world.streams.create(create("s"))
     return world, recorder
 
@@ -28,7 +28,7 @@ async def start_traced_node() -> tuple[World, SpanRecorder]:
 def test_append_span_has_four_child_spans() -> None:
     async def main() -> None:
         world, recorder = await start_traced_node()
-        with recorder.traces.use_parent(PARENT):
+        with recorder.span_factory.use_parent(PARENT):
             await world.streams.append(append("s"))
         span = recorder.one("append")
         assert span.parent is not None
@@ -47,7 +47,7 @@ def test_child_spans_end_with_their_stage() -> None:
     async def main() -> None:
         world, recorder = await start_traced_node()
         world.disk.hold = True
-        with recorder.traces.use_parent(PARENT):
+        with recorder.span_factory.use_parent(PARENT):
             first = world.streams.append(append("s"))
             await settle()
             second = world.streams.append(append("s"))  # Waits for the step after the fsync.
@@ -65,11 +65,11 @@ def test_skips_unsampled_writes_and_records_failures() -> None:
     async def main() -> None:
         world, recorder = await start_traced_node()
         await world.streams.append(append("s"))
-        with recorder.traces.use_parent(UNSAMPLED_PARENT):
+        with recorder.span_factory.use_parent(UNSAMPLED_PARENT):
             await world.streams.append(append("s"))
         assert recorder.names == []
         world.disk.hold = True
-        with recorder.traces.use_parent(PARENT):
+        with recorder.span_factory.use_parent(PARENT):
             waiting = world.streams.append(append("s"))
         results: list[Any] = []
         waiting.add_done_callback(results.append)
@@ -90,7 +90,7 @@ def test_releases_completed_writes_while_others_are_unsent(monkeypatch: pytest.M
     async def main() -> None:
         world, recorder = await start_traced_node()
         monkeypatch.setattr(Replica, "has_unsent_writes", True)
-        with recorder.traces.use_parent(PARENT):
+        with recorder.span_factory.use_parent(PARENT):
             for _ in range(3):
                 await world.streams.append(append("s"))
         tracer = world.driver.group._tracer
@@ -104,7 +104,7 @@ def test_releases_completed_writes_while_others_are_unsent(monkeypatch: pytest.M
 def test_trace_context_propagates_over_grpc() -> None:
     async def main() -> None:
         recorder = SpanRecorder()
-        async with grpc_node(traces=recorder.traces) as server:
+        async with grpc_node(span_factory=recorder.span_factory) as server:
             await server.create()
             call = server.stub.Write()
             requests = [request(1, b"a"), request(2, b"b")]

@@ -24,7 +24,7 @@ from durable_streams_cluster.net.tls import TlsReloader
 from durable_streams_cluster.service.local import LocalStreamService
 from durable_streams_cluster.storage.identity import StoredIdentity
 from durable_streams_cluster.telemetry.metrics import Metrics
-from durable_streams_cluster.telemetry.otel import Traces
+from durable_streams_cluster.telemetry.otel import SpanFactory
 from durable_streams_cluster.transport.broadcast import Broadcaster
 from durable_streams_proto.v1 import streams_pb2 as pb
 from durable_streams_proto.v1.streams_pb2_grpc import StreamsStub
@@ -37,22 +37,27 @@ LIMITS = replace(Limits(), max_append_bytes=300 * KIB, max_inflight_bytes=600 * 
 
 def join(backend: WriteOnce[StreamsBackend], world: World, client_address: str) -> None:
     """Resolve ``backend``, as a node does when it has joined a cluster."""
-    stored = StoredIdentity(world.driver.identity.node, 1, "c-1")
-    peer_addresses = {stored.node: "stale", NodeId("n9"): "not of this cluster"}
+    stored_identity = StoredIdentity(world.driver.identity.node, 1, "c-1")
+    peer_addresses = {stored_identity.node: "stale", NodeId("n9"): "not of this cluster"}
     topology = TopologyPublisher(
-        stored=stored, client_address=client_address, driver=world.driver, peer_client_addresses=lambda: peer_addresses
+        stored_identity=stored_identity,
+        client_address=client_address,
+        driver=world.driver,
+        peer_client_addresses=lambda: peer_addresses,
     )
     backend.set(StreamsBackend(streams=world.streams, topology=topology))
 
 
-def handlers_for(world: World, backend: WriteOnce[StreamsBackend], traces: Traces | None = None) -> StreamsHandlers:
+def handlers_for(
+    world: World, backend: WriteOnce[StreamsBackend], span_factory: SpanFactory | None = None
+) -> StreamsHandlers:
     return StreamsHandlers(
         backend=backend,
         broadcaster=Broadcaster(None),
         budget=world.app.budget,
         limits=world.limits,
         metrics=world.metrics,
-        traces=traces,
+        span_factory=span_factory,
     )
 
 
@@ -63,7 +68,7 @@ def unjoined_handlers() -> StreamsHandlers:
         budget=ResponseBudget(Limits()),
         limits=Limits(),
         metrics=Metrics(),
-        traces=None,
+        span_factory=None,
     )
 
 
@@ -115,12 +120,12 @@ async def grpc_node(
     authenticator: Authenticator | None = None,
     certificates: TlsReloader | None = None,
     *,
-    traces: Traces | None = None,
+    span_factory: SpanFactory | None = None,
     joined: bool = True,
     **overrides: Any,
 ) -> AsyncIterator[GrpcNode]:
     """Start a node with a gRPC listener. The stub uses plaintext, so it is unusable if ``certificates`` is set."""
-    world = await start_node(limits=limits, traces=traces)
+    world = await start_node(limits=limits, span_factory=span_factory)
     if authenticator is not None:
         world.replace_streams(
             LocalStreamService(
@@ -128,7 +133,7 @@ async def grpc_node(
             )
         )
     backend = WriteOnce[StreamsBackend]()
-    handlers = handlers_for(world, backend, traces)
+    handlers = handlers_for(world, backend, span_factory)
     listener = grpc_server(
         authenticator=authenticator,
         certificates=certificates,

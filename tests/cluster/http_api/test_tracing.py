@@ -24,7 +24,7 @@ ROUTE = "/v1/stream/{path}"
 async def serve_traced(recorder: SpanRecorder) -> AsyncIterator[tuple[World, FakeStreamService, RawClient]]:
     streams = FakeStreamService()
     app = http_app(cast("Any", streams), Limits(), ManualClock(), Metrics())
-    async with serving(TracedApp(app, recorder.traces), Limits()) as world:
+    async with serving(TracedApp(app, recorder.span_factory), Limits()) as world:
         yield world, streams, await world.connect()
 
 

@@ -31,7 +31,9 @@ from durable_streams_proto.v1.peer_pb2 import MemberChangeResponse, NodeStatusRe
 N1, N2, N3, N9 = (NodeId(name) for name in ("n1", "n2", "n3", "n9"))
 THREE = (Member(N1, 1, "127.0.0.1:1"), Member(N2, 2, "127.0.0.1:2"), Member(N3, 3, "127.0.0.1:3"))
 STARTUP_STATE = StartupState(17, Term(3), EntryId(Term(2), Index(40)))
-STORED = StoredIdentity(N1, 1, "c-1", THREE, bootstrapped=True, peers=((N2, "127.0.0.1:2"), (N3, "127.0.0.1:3")))
+STORED_IDENTITY = StoredIdentity(
+    N1, 1, "c-1", THREE, bootstrapped=True, peers=((N2, "127.0.0.1:2"), (N3, "127.0.0.1:3"))
+)
 
 
 class FakeCore:
@@ -128,14 +130,14 @@ def _create_transport(identity: PeerIdentity, handlers: TransportHandlers) -> Tc
 class MemberFixture:
     """Node n1 of a three-node cluster, with a fake driver."""
 
-    def __init__(self, leader: NodeId | None, stored: StoredIdentity = STORED) -> None:
+    def __init__(self, leader: NodeId | None, stored_identity: StoredIdentity = STORED_IDENTITY) -> None:
         self.driver = FakeDriver(leader)
-        self.driver.core.membership = stored.initial_membership
+        self.driver.core.membership = stored_identity.initial_membership
         self.rpc = FakeRpcClient()
         self.persisted: list[StoredIdentity] = []
         self.manager = WriteOnce[MembershipManager]()
         self.endpoint = PeerEndpoint(
-            stored=stored,
+            stored_identity=stored_identity,
             advertise_host="127.0.0.1",
             persist=self._persist,
             rpc=self.rpc,
@@ -143,8 +145,8 @@ class MemberFixture:
             manager=self.manager,
         )
 
-    async def _persist(self, stored: StoredIdentity) -> None:
-        self.persisted.append(stored)
+    async def _persist(self, stored_identity: StoredIdentity) -> None:
+        self.persisted.append(stored_identity)
 
     @property
     def address(self) -> str:
@@ -162,9 +164,9 @@ class MemberFixture:
 
 @asynccontextmanager
 async def running_member(
-    leader: NodeId | None, stored: StoredIdentity = STORED, **initial: str
+    leader: NodeId | None, stored_identity: StoredIdentity = STORED_IDENTITY, **initial: str
 ) -> AsyncIterator[MemberFixture]:
-    member = MemberFixture(leader, stored)
+    member = MemberFixture(leader, stored_identity)
     try:
         await member.endpoint.transport.start()
         joined = await member.endpoint.bootstrap_or_join(

@@ -34,10 +34,10 @@ class UnreachableRpcClient:
 
 
 def create_joiner(persisted: list[StoredIdentity]) -> ClusterJoiner:
-    async def persist(stored: StoredIdentity) -> None:
-        persisted.append(stored)
+    async def persist(stored_identity: StoredIdentity) -> None:
+        persisted.append(stored_identity)
 
-    return ClusterJoiner(stored=StoredIdentity(NodeId("n4"), 4), persist=persist, rpc=UnreachableRpcClient())
+    return ClusterJoiner(stored_identity=StoredIdentity(NodeId("n4"), 4), persist=persist, rpc=UnreachableRpcClient())
 
 
 def member_info(*members: Member, cluster: str = "c-1") -> BootstrapInfo:

@@ -99,19 +99,19 @@ class Node:
         """The number of the write (from 1) at which the process crashes before storing anything. 0 means never."""
 
     def start(self) -> "Node":
-        self.joiner = ClusterJoiner(stored=self.disk, persist=self._persist, rpc=self.net)
+        self.joiner = ClusterJoiner(stored_identity=self.disk, persist=self._persist, rpc=self.net)
         self.net.nodes[self.address] = self
         self.running = asyncio.create_task(self.joiner.run(self.address, self.initial, self.join))
         return self
 
-    async def _persist(self, stored: StoredIdentity) -> None:
+    async def _persist(self, stored_identity: StoredIdentity) -> None:
         if len(self.writes) + 1 == self.crash_at_write:
             del self.net.nodes[self.address]
             self.crash_at_write = 0
             raise asyncio.CancelledError
         await asyncio.sleep(WRITE_S)
-        self.disk = stored
-        self.writes.append(stored)
+        self.disk = stored_identity
+        self.writes.append(stored_identity)
 
     async def kill(self) -> None:
         self.net.nodes.pop(self.address, None)
@@ -175,8 +175,8 @@ def test_three_nodes_bootstrap_together() -> None:
         await wait_until_joined(*nodes)
         founding_members = tuple(Member(name, number, INITIAL[name]) for number, name in enumerate(INITIAL, 1))
         for node in nodes:
-            stored = node.disk
-            assert (stored.founding_members, stored.cluster, stored.bootstrapped) == (
+            stored_identity = node.disk
+            assert (stored_identity.founding_members, stored_identity.cluster, stored_identity.bootstrapped) == (
                 founding_members,
                 derive_cluster_id(founding_members),
                 True,
@@ -304,7 +304,7 @@ def test_join_is_restricted_to_required_cluster() -> None:
         net = FakeNetwork()
         joining = Node(net, N4, 4, {}, ["host:1"], "host:4")
         async with killed_on_exit(joining):
-            joining.joiner = ClusterJoiner(stored=joining.disk, persist=joining._persist, rpc=net)
+            joining.joiner = ClusterJoiner(stored_identity=joining.disk, persist=joining._persist, rpc=net)
             net.nodes[joining.address] = joining
             joining.running = asyncio.create_task(joining.joiner.run(joining.address, {}, joining.join, "c-own"))
             await asyncio.sleep(1)

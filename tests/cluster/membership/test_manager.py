@@ -22,7 +22,7 @@ from durable_streams_cluster.storage.identity import StoredIdentity
 from durable_streams_cluster.transport.peers import PeerIdentity
 from durable_streams_cluster.transport.rpc_codec import TransferLeadership, members_from_wire
 from durable_streams_proto.v1.peer_pb2 import MemberChangeResponse
-from tests.cluster.membership.harness import N1, N2, N3, N9, STORED, THREE, MemberFixture, running_member
+from tests.cluster.membership.harness import N1, N2, N3, N9, STORED_IDENTITY, THREE, MemberFixture, running_member
 from tests.cluster.transport.harness import run
 
 # --- Peer validation.
@@ -259,10 +259,12 @@ def test_dials_current_members() -> None:
 
 def test_dials_last_known_addresses() -> None:
     """Regression: n2 moved while there was no leader, then this node moved, and neither could reach the other."""
-    stored = StoredIdentity(N1, 1, "c-1", THREE, bootstrapped=True, peers=((N2, "127.0.0.1:22"), (N9, "127.0.0.1:9")))
+    stored_identity = StoredIdentity(
+        N1, 1, "c-1", THREE, bootstrapped=True, peers=((N2, "127.0.0.1:22"), (N9, "127.0.0.1:9"))
+    )
 
     async def main() -> None:
-        async with running_member(None, stored) as member:
+        async with running_member(None, stored_identity) as member:
             assert member.dialed == {"n2": "127.0.0.1:22", "n3": "127.0.0.1:3"}
 
     run(main())
@@ -270,7 +272,7 @@ def test_dials_last_known_addresses() -> None:
 
 def test_dials_addresses_stored_at_join() -> None:
     """Regression: the node moved before it received the log, so it and the leader never found each other."""
-    joined = StoredIdentity(N1, 1, "c-1", bootstrapped=True, peers=STORED.peers)
+    joined = StoredIdentity(N1, 1, "c-1", bootstrapped=True, peers=STORED_IDENTITY.peers)
 
     async def main() -> None:
         async with running_member(None, joined) as member:
@@ -388,7 +390,7 @@ def test_persists_peer_addresses_after_membership_change() -> None:
 
 def test_new_member_keeps_stored_addresses_until_log_arrives() -> None:
     """If its store became corrupt during its first snapshot, the node would have no address to rejoin through."""
-    joined = StoredIdentity(N1, 1, "c-1", bootstrapped=True, peers=STORED.peers)
+    joined = StoredIdentity(N1, 1, "c-1", bootstrapped=True, peers=STORED_IDENTITY.peers)
 
     async def main() -> None:
         async with running_member(None, joined) as member:
@@ -397,6 +399,8 @@ def test_new_member_keeps_stored_addresses_until_log_arrives() -> None:
         # One peer's new address must not replace the others, or the node would dial only that peer after a restart.
         async with running_member(None, joined) as member:
             member.endpoint.transport.add_discovered_peer(peer_at(N3, 3, "127.0.0.1:33"))
-        assert [dict(stored.peers) for stored in member.persisted] == [{"n2": "127.0.0.1:2", "n3": "127.0.0.1:33"}]
+        assert [dict(stored_identity.peers) for stored_identity in member.persisted] == [
+            {"n2": "127.0.0.1:2", "n3": "127.0.0.1:33"}
+        ]
 
     run(main())

@@ -222,7 +222,7 @@ def test_joining_node_gets_recovered_state_instead_of_old_log() -> None:
     assert locate(joined, "a", lost) is read.OffsetStatus.GONE
     one, other = (cluster.nodes[name].replica.store.applied for name in ("n1", "n4"))
     assert one == other
-    assert one.group.lost_floor > MAX_LOST_GENERATIONS
+    assert one.group.highest_lost_generation > MAX_LOST_GENERATIONS
 
 
 def test_recovery_removes_all_old_instances() -> None:

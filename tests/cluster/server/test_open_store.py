@@ -47,11 +47,11 @@ class Directory:
             member if member.node != N1 else Member(N1, first.instance_id, member.address)
             for member in founding_members
         )
-        stored = StoredIdentity(
+        stored_identity = StoredIdentity(
             N1, first.instance_id, derive_cluster_id(founding_members), founding_members, bootstrapped
         )
-        self.file.write(stored)
-        return stored
+        self.file.write(stored_identity)
+        return stored_identity
 
     def set_membership(self, membership: Membership) -> None:
         batch = WriteBatch()
@@ -65,10 +65,10 @@ def directory(tmp_path: Path) -> Directory:
 
 
 def test_new_directory_has_instance_id_in_file_and_store(directory: Directory) -> None:
-    stored = directory.open()
-    assert stored == StoredIdentity(N1, stored.instance_id)
-    assert directory.kv.get(ColumnFamily.LOG, keys.INSTANCE_ID) == stored.instance_id.to_bytes(8, "big")
-    assert directory.open() == stored
+    stored_identity = directory.open()
+    assert stored_identity == StoredIdentity(N1, stored_identity.instance_id)
+    assert directory.kv.get(ColumnFamily.LOG, keys.INSTANCE_ID) == stored_identity.instance_id.to_bytes(8, "big")
+    assert directory.open() == stored_identity
 
 
 def test_resumes_after_crash_between_file_and_store_writes(directory: Directory) -> None:
@@ -78,19 +78,25 @@ def test_resumes_after_crash_between_file_and_store_writes(directory: Directory)
 
 
 def test_rejects_store_without_identity_file(directory: Directory, tmp_path: Path) -> None:
-    stored = directory.bootstrap(members(1))
+    stored_identity = directory.bootstrap(members(1))
     (tmp_path / "identity").unlink()
     for _ in range(2):
         with pytest.raises(CorruptData, match=r"or that file was lost.*Next step: restore the file"):
             directory.open()
-    directory.file.write(stored)
-    assert directory.open() == stored
+    directory.file.write(stored_identity)
+    assert directory.open() == stored_identity
 
 
 def test_rejects_identity_file_of_another_directory(directory: Directory) -> None:
-    stored = directory.bootstrap(members(1, 2, 3))
+    stored_identity = directory.bootstrap(members(1, 2, 3))
     directory.file.write(
-        StoredIdentity(N1, stored.instance_id ^ 1, stored.cluster, stored.founding_members, bootstrapped=True)
+        StoredIdentity(
+            N1,
+            stored_identity.instance_id ^ 1,
+            stored_identity.cluster,
+            stored_identity.founding_members,
+            bootstrapped=True,
+        )
     )
     with pytest.raises(CorruptData, match="does not match the file 'identity'"):
         directory.open(**{"initial-cluster": THREE})
@@ -107,9 +113,9 @@ def test_rejects_member_with_wiped_store(directory: Directory, settings: dict[st
 
 
 def test_accepts_wiped_store_before_bootstrap_completes(directory: Directory) -> None:
-    stored = directory.bootstrap(members(1, 2, 3), bootstrapped=False)
+    stored_identity = directory.bootstrap(members(1, 2, 3), bootstrapped=False)
     directory.kv = MemoryKv()
-    assert directory.open(**{"initial-cluster": THREE}) == stored
+    assert directory.open(**{"initial-cluster": THREE}) == stored_identity
 
 
 def test_rejects_store_with_data_but_no_instance_id(directory: Directory) -> None:
@@ -124,37 +130,37 @@ def test_single_node_cluster_ignores_larger_initial_cluster(
     directory: Directory, caplog: pytest.LogCaptureFixture
 ) -> None:
     """The setting may list nodes that do not exist yet, as when a Helm chart gives all nodes the same value."""
-    stored = directory.bootstrap(members(1))
-    assert directory.open(**{"initial-cluster": THREE}) == stored
+    stored_identity = directory.bootstrap(members(1))
+    assert directory.open(**{"initial-cluster": THREE}) == stored_identity
     assert "the other nodes of --initial-cluster will join it" in caplog.text
-    assert directory.open() == directory.open(**{"initial-cluster": "n1=host:1"}) == stored
+    assert directory.open() == directory.open(**{"initial-cluster": "n1=host:1"}) == stored_identity
 
 
 def test_grown_cluster_accepts_larger_initial_cluster(directory: Directory) -> None:
-    stored = directory.bootstrap(members(1))
-    directory.set_membership(Membership(members(stored.instance_id, 2, 3)))
-    assert directory.open(**{"initial-cluster": THREE}) == stored
+    stored_identity = directory.bootstrap(members(1))
+    directory.set_membership(Membership(members(stored_identity.instance_id, 2, 3)))
+    assert directory.open(**{"initial-cluster": THREE}) == stored_identity
 
 
 def test_shrunk_cluster_accepts_original_initial_cluster(directory: Directory) -> None:
-    stored = directory.bootstrap(members(1, 2, 3))
-    directory.set_membership(Membership(members(stored.instance_id)))
-    assert directory.open(**{"initial-cluster": THREE}) == stored
+    stored_identity = directory.bootstrap(members(1, 2, 3))
+    directory.set_membership(Membership(members(stored_identity.instance_id)))
+    assert directory.open(**{"initial-cluster": THREE}) == stored_identity
 
 
 def test_joined_node_ignores_bootstrap_settings(directory: Directory) -> None:
-    stored = directory.bootstrap()
+    stored_identity = directory.bootstrap()
     for settings in ({}, {"initial-cluster": THREE}, {"join": "host:2"}):
-        assert directory.open(**settings) == stored
+        assert directory.open(**settings) == stored_identity
 
 
 def test_rejects_single_node_start_during_multi_node_bootstrap(directory: Directory) -> None:
     """Nodes n2 and n3 may already have bootstrapped with this node's founding members, giving two clusters."""
-    stored = directory.bootstrap(members(1, 2, 3), bootstrapped=False)
+    stored_identity = directory.bootstrap(members(1, 2, 3), bootstrapped=False)
     for settings in ({}, {"initial-cluster": "n1=host:1"}):
         with pytest.raises(ConfigError, match="was bootstrapping a cluster with n1, n2, n3"):
             directory.open(**settings)
-    assert directory.open(**{"initial-cluster": THREE}) == directory.open(join="host:2") == stored
+    assert directory.open(**{"initial-cluster": THREE}) == directory.open(join="host:2") == stored_identity
 
 
 # --- A node without peers.
@@ -167,42 +173,42 @@ def open_single_node(path: Path) -> open_store.OpenDataDir:
 
 
 def test_single_node_bootstraps_only_once(tmp_path: Path) -> None:
-    stored = []
+    identities = []
     for _ in range(2):
         opened = open_single_node(tmp_path / "data")
         opened.kv.close()
-        stored.append(opened.stored)
-    assert stored[0] == stored[1] == IdentityFile(tmp_path / "data").read()
-    assert (stored[0].bootstrapped, stored[0].initial_membership.nodes) == (True, (N1,))
+        identities.append(opened.stored_identity)
+    assert identities[0] == identities[1] == IdentityFile(tmp_path / "data").read()
+    assert (identities[0].bootstrapped, identities[0].initial_membership.nodes) == (True, (N1,))
 
 
 def test_single_node_opens_directory_created_by_serve(tmp_path: Path) -> None:
     opened = open_single_node(tmp_path / "data")
-    founding_members = (Member(N1, opened.stored.instance_id, "host:4439"),)
+    founding_members = (Member(N1, opened.stored_identity.instance_id, "host:4439"),)
     with_address = StoredIdentity(
-        N1, opened.stored.instance_id, derive_cluster_id(founding_members), founding_members, bootstrapped=True
+        N1, opened.stored_identity.instance_id, derive_cluster_id(founding_members), founding_members, bootstrapped=True
     )
     opened.file.write(with_address)
     opened.kv.close()
     opened = open_single_node(tmp_path / "data")
     opened.kv.close()
-    assert opened.stored == with_address
+    assert opened.stored_identity == with_address
 
 
 @pytest.mark.parametrize("grew", [False, True])
 def test_single_node_rejects_multi_node_directory(tmp_path: Path, grew: bool) -> None:
     opened = open_single_node(tmp_path / "data")
-    three_members = members(opened.stored.instance_id, 2, 3)
+    three_members = members(opened.stored_identity.instance_id, 2, 3)
     if grew:
         batch = WriteBatch()
         StreamStore(opened.kv).stage_membership(batch, Membership(three_members))
         opened.kv.write(batch)
         opened.kv.sync()
     else:
-        stored = StoredIdentity(
-            N1, opened.stored.instance_id, derive_cluster_id(three_members), three_members, bootstrapped=True
+        stored_identity = StoredIdentity(
+            N1, opened.stored_identity.instance_id, derive_cluster_id(three_members), three_members, bootstrapped=True
         )
-        opened.file.write(stored)
+        opened.file.write(stored_identity)
     opened.kv.close()
     for _ in range(2):
         with pytest.raises(

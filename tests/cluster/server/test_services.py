@@ -38,7 +38,9 @@ from tests.support.virtual_time_node import SimulatedClock, SimulatedDisk, Stall
 N1 = NodeId("n1")
 N2 = NodeId("n2")
 TEXT = {"content-type": "text/plain"}
-STORED = StoredIdentity(N1, 1, "c-1", (Member(N1, 1), Member(N2, 2), Member(NodeId("n3"), 3)), bootstrapped=True)
+STORED_IDENTITY = StoredIdentity(
+    N1, 1, "c-1", (Member(N1, 1), Member(N2, 2), Member(NodeId("n3"), 3)), bootstrapped=True
+)
 
 
 class SilentTransport:
@@ -60,9 +62,9 @@ def build(
     return NodeServices(
         config=config,
         kv=kv,
-        stored=STORED,
+        stored_identity=STORED_IDENTITY,
         authenticator=None,
-        peering=Peering(endpoint, JoinResult(stored=STORED, address="n1:1", members={}, seeds=())),
+        peering=Peering(endpoint, JoinResult(stored_identity=STORED_IDENTITY, address="n1:1", members={}, seeds=())),
         broadcaster=Broadcaster(None),
         grpc_handlers=unjoined_handlers(),
         client_address="",

@@ -283,7 +283,7 @@ class Script(Machine):
         _, meta = self.lookup(path)
         spans = ",".join(f"{generation.number}@{generation.start}" for generation in meta.generations) or "none"
         parts = [f"id={ref.id} tail={format_offset(meta.tail_offset)} generations={spans} touched={meta.touched_at}"]
-        parts += [name for name in ("fresh", "closed", "deleted") if getattr(meta, name)]
+        parts += [name for name in ("awaits_first_append", "closed", "deleted") if getattr(meta, name)]
         if meta.parent is not None:
             parts.append(f"parent={meta.parent.path}@{meta.parent.at} depth={meta.parent.depth}")
         for name in (

@@ -17,9 +17,9 @@ from durable_streams_cluster.streams.outcomes import (
     ForkSourceDeleted,
     ForkSourceMissing,
     NotFound,
-    Renewed,
     SoftDeleted,
     StreamClosed,
+    Updated,
 )
 from durable_streams_cluster.streams.read import OffsetStatus
 from tests.cluster.streams.harness import Machine
@@ -188,7 +188,7 @@ class StreamsMachine(RuleBasedStateMachine):
         position = sorted(existing.offsets)[pick % len(existing.offsets)] + off
         ref, _ = self.machine.lookup(path)
         outcome = self.machine.apply(c.Trim(path, ref.id, position))
-        assert outcome == (NotFound() if existing.deleted else Renewed())
+        assert outcome == (NotFound() if existing.deleted else Updated())
         if not existing.deleted and (position in existing.offsets or position < existing.compacted_upto):
             existing.head = max(existing.head, position)
 

@@ -108,5 +108,5 @@ def test_missing_opentelemetry_error_names_the_extra(monkeypatch: pytest.MonkeyP
     monkeypatch.delitem(sys.modules, "durable_streams_cluster.telemetry.otel", raising=False)
     monkeypatch.setitem(sys.modules, "opentelemetry", None)
     with pytest.raises(ConfigError, match=r"pip install 'durable-streams-cluster\[otel\]'"):
-        tracing.create_traces(enabled=True)
-    assert tracing.create_traces(enabled=False) is None
+        tracing.create_span_factory(enabled=True)
+    assert tracing.create_span_factory(enabled=False) is None

@@ -22,11 +22,12 @@ RETRYABLE_STATUSES = {429, 503}
 class LiveReader:
     """A live reader that follows one stream until it is closed. ``home`` is the index of its preferred node."""
 
-    def __init__(self, name: str, home: int, path: str, shared: tuple[Balancer, Monitor]) -> None:
+    def __init__(self, name: str, home: int, path: str, balancer: Balancer, monitor: Monitor) -> None:
         self.name = name
         self.home = home
         self.path = path
-        self.balancer, self.monitor = shared
+        self.balancer = balancer
+        self.monitor = monitor
         self.offset = START
         self.closed = False
         self.violations: list[str] = []
@@ -55,8 +56,8 @@ class LiveReader:
     def _record_delivery(self, op: Op, body: bytes, next_offset: str, *, closed: bool) -> None:
         """Record one delivery in the history and advance the offset."""
         op.body, op.start, op.next, op.closed = body.decode(), self.offset, next_offset, closed
-        op.outcome, op.answered = "acked", self.monitor.now()
-        op.sent = op.answered
+        op.outcome, op.completed_at = "acked", self.monitor.now()
+        op.sent = op.completed_at
         self.monitor.recorder.add(op)
         self.offset, self.closed = next_offset, closed
 
@@ -120,10 +121,12 @@ class LongPollReader(LiveReader):
 class PollingReader:
     """A reader that polls one node for a stream's tail offset, or for the data after the last offset it read."""
 
-    def __init__(self, name: str, home: int, paths: Sequence[str], seed: str, shared: tuple[Balancer, Monitor]) -> None:
+    def __init__(
+        self, name: str, home: int, paths: Sequence[str], seed: str, balancer: Balancer, monitor: Monitor
+    ) -> None:
         self.name = name
-        self.node = shared[0].nodes[home]
-        self.monitor = shared[1]
+        self.node = balancer.nodes[home]
+        self.monitor = monitor
         self.violations: list[str] = []
         self._tails = dict.fromkeys(paths, START)
         self._random = random.Random(f"{seed}/{name}")
@@ -156,11 +159,11 @@ class PollingReader:
         except IncompleteResponseError as error:
             self.monitor.failures[f"read: {error} ({self.node.name})"] += 1
             return True
-        op.answered = self.monitor.now()
+        op.completed_at = self.monitor.now()
         self.monitor.recorder.add(op)
         if response.status != 200:
             self.monitor.failures[f"read: {response.status} {response.code} ({self.node.name})"] += 1
-            op.outcome, op.why = "refused", "not now" if response.status in RETRYABLE_STATUSES else "other"
+            op.outcome, op.reason = "rejected", "unavailable" if response.status in RETRYABLE_STATUSES else "other"
             if response.status not in RETRYABLE_STATUSES:
                 self.violations.append(f"{self.name}: {method} {target} returned {response.status}: {response.body!r}")
             return response.status in RETRYABLE_STATUSES

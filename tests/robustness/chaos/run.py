@@ -48,14 +48,14 @@ class RunResult:
     def row(self) -> list[str]:
         """Return the values for ``COLUMNS``."""
         appends = [op for op in self.ops if op.writes]
-        outcomes = {key: sum(op.outcome == key for op in appends) for key in ("acked", "unknown", "refused")}
+        outcomes = {key: sum(op.outcome == key for op in appends) for key in ("acked", "unknown", "rejected")}
         counts = {"lost": 0, "duplicated": 0, "reordered": 0}
         for message in self.history_violations:
             counts[next((column for fragment, column in VIOLATION_COLUMNS.items() if fragment in message), "lost")] += 1
         outages = [fault.outage_ms for fault in self.injections]
         return [
             *(self.kind, str(self.nodes), str(len(self.injections)), str(len(self.ops))),
-            *(str(outcomes[key]) for key in ("acked", "unknown", "refused")),
+            *(str(outcomes[key]) for key in ("acked", "unknown", "rejected")),
             *(str(counts[key]) for key in ("lost", "duplicated", "reordered")),
             str(len(self.other_violations) + len(self.timing_violations)),
             f"{statistics.median([fault.rate_before for fault in self.injections] or [0]):.0f}/s",

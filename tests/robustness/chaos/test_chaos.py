@@ -44,14 +44,20 @@ def test_cluster_keeps_guarantees_under_faults(name: str, tmp_path: Path, capsys
 
 def make_history(*content: str, appended: tuple[str, ...] = ("a", "b", "c")) -> list[Op]:
     """Return a history of sequential, acknowledged appends of ``appended``, then a read that returns ``content``."""
-    ops = [Op(kind="create", path="s", sent=0.1, answered=0.2, outcome="acked", next=offset_at(0))]
+    ops = [Op(kind="create", path="s", sent=0.1, completed_at=0.2, outcome="acked", next=offset_at(0))]
     for number, label in enumerate(appended, 1):
-        op = Op(kind="append", path="s", client=label, sent=number, answered=number + 0.5, outcome="acked")
+        op = Op(kind="append", path="s", client=label, sent=number, completed_at=number + 0.5, outcome="acked")
         op.body, op.next = line(label), offset_at(number * len(line("a")))
         ops.append(op)
     body = "".join(map(line, content))
     read = Op(
-        kind="read", path="s", sent=10.0, answered=11.0, outcome="acked", start=offset_at(0), next=offset_at(len(body))
+        kind="read",
+        path="s",
+        sent=10.0,
+        completed_at=11.0,
+        outcome="acked",
+        start=offset_at(0),
+        next=offset_at(len(body)),
     )
     read.body, read.up_to_date = body, True
     return [*ops, read]

@@ -30,15 +30,20 @@ class Workload:
         self._nodes = nodes
         count = len(nodes)
         self._balancer = Balancer(nodes)
-        shared = self._balancer, monitor
-        self._writers = [Producer(f"p{i}", i % count, self.paths, seed, shared) for i in range(producers)]
-        self._writers += [PlainWriter(f"w{i}", i % count, self.paths, seed, shared) for i in range(PLAIN_WRITERS)]
+        self._writers = [
+            Producer(f"p{i}", i % count, self.paths, seed, self._balancer, monitor) for i in range(producers)
+        ]
+        self._writers += [
+            PlainWriter(f"w{i}", i % count, self.paths, seed, self._balancer, monitor) for i in range(PLAIN_WRITERS)
+        ]
         self._live_readers: list[LiveReader] = []
         for home in range(count):
             for number, path in enumerate(self.paths):
                 reader_class = SseReader if (home + number) % 2 else LongPollReader
-                self._live_readers.append(reader_class(f"live{home}{number}", home, path, shared))
-        self._pollers = [PollingReader(f"poll{home}", home, self.paths, seed, shared) for home in range(count)]
+                self._live_readers.append(reader_class(f"live{home}{number}", home, path, self._balancer, monitor))
+        self._pollers = [
+            PollingReader(f"poll{home}", home, self.paths, seed, self._balancer, monitor) for home in range(count)
+        ]
         self._tasks: list[asyncio.Task[None]] = []
         self._live_tasks: list[asyncio.Task[None]] = []
 
@@ -141,7 +146,7 @@ class Workload:
                 finally:
                     connection.close()
                 if response.status in expected_statuses:
-                    op.outcome, op.next, op.answered = "acked", response.offset, self.monitor.now()
+                    op.outcome, op.next, op.completed_at = "acked", response.offset, self.monitor.now()
                     return
                 if response.status not in {429, 503, 504}:
                     raise AssertionError(f"{method} {op.path}: {response.status} {response.body!r}")

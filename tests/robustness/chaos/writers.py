@@ -58,11 +58,14 @@ class ConnectionSet:
 class Writer:
     """Base class of the writing clients."""
 
-    def __init__(self, name: str, home: int, paths: Sequence[str], seed: str, shared: tuple[Balancer, Monitor]) -> None:
+    def __init__(
+        self, name: str, home: int, paths: Sequence[str], seed: str, balancer: Balancer, monitor: Monitor
+    ) -> None:
         self.name = name
         self.home = home
         self.paths = paths
-        self.balancer, self.monitor = shared
+        self.balancer = balancer
+        self.monitor = monitor
         self.connections = ConnectionSet(self.balancer.nodes)
         self.violations: list[str] = []
         self._random = random.Random(f"{seed}/{name}")
@@ -110,7 +113,7 @@ class Writer:
 
     def _record_ack(self, op: Op, response: Response, *, duplicate: bool = False) -> None:
         op.outcome, op.next, op.duplicate = "acked", response.offset, duplicate
-        op.answered = self.monitor.now()
+        op.completed_at = self.monitor.now()
         self.monitor.record_ack(op.sent)
 
 
@@ -168,7 +171,7 @@ class PlainWriter(Writer):
             self.violations.append(f"append of {op.body!r} returned {response.status}: {response.body!r}")
 
     def _record_rejection(self, op: Op) -> None:
-        op.outcome, op.why, op.answered = "refused", "not now", self.monitor.now()
+        op.outcome, op.reason, op.completed_at = "rejected", "unavailable", self.monitor.now()
 
 
 def client_number(name: str) -> int:

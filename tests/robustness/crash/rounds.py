@@ -174,7 +174,7 @@ class CrashTest:
             if retry_batches and stream.path in reads:
                 await self._retry_last_batches(stream)
             for worker, (sequence, op) in stream.producers.items():
-                if op is not None and op.outcome == "refused":
+                if op is not None and op.outcome == "rejected":
                     stream.producers[worker] = sequence - 1, None
 
     def _verify(self, reads: dict[str, Op]) -> None:
@@ -200,12 +200,12 @@ class CrashTest:
             if page.offset == offset:
                 raise IncompleteResponseError(f"{path}: read at {offset} made no progress")
             offset = page.offset
-        op.answered, op.status = self.history.now(time.monotonic()), page.status
+        op.completed_at, op.status = self.history.now(time.monotonic()), page.status
         if page.status == head.status == 200 and page.offset == head.offset:
             op.outcome, op.body, op.next = "acked", "".join(pages), head.offset
             op.up_to_date, op.closed = True, head.closed
         elif page.status == head.status and page.status in (404, 410):
-            op.outcome, op.why = "refused", "gone"
+            op.outcome, op.reason = "rejected", "gone"
         else:
             op.body = f"GET ended at {page.offset!r}; HEAD returned {head.status} and {head.offset!r}"
             return op
@@ -230,7 +230,7 @@ class CrashTest:
                 self.report.duplicates += 1
             else:
                 self.report.retried += 1
-                op.outcome, op.why, op.status, op.next = "acked", "", response.status, response.offset
-                op.attempts, op.answered = op.attempts + 1, self.history.now(time.monotonic())
+                op.outcome, op.reason, op.status, op.next = "acked", "", response.status, response.offset
+                op.attempts, op.completed_at = op.attempts + 1, self.history.now(time.monotonic())
                 stream.closed = stream.closed or op.closes
         connection.close()

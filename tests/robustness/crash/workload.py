@@ -124,17 +124,17 @@ class Worker:
             IncompleteResponseError: No complete response arrived. The outcome stays unknown.
         """
         response = await self._connection.request(method, stream.url, headers, encode(stream.content_type, op.body))
-        op.answered, op.status = self.history.now(time.monotonic()), response.status
+        op.completed_at, op.status = self.history.now(time.monotonic()), response.status
         if (classification := classify_response(op, response)) is None:
             self.violations.append(f"{category(op)} of {op.path} returned {response.status}: {response.body[:200]!r}")
         else:
-            op.outcome, op.why = classification
+            op.outcome, op.reason = classification
         if op.outcome == "acked" and op.kind != "delete":
             op.next = response.offset
             if op.next and not stream.closed:
                 stream.offsets = [*stream.offsets[-9:], op.next]
-        stream.closed = stream.closed or op.why == "closed" or (op.closes and op.outcome == "acked")
-        stream.deleted = stream.deleted or op.why == "gone" or (op.kind == "delete" and op.outcome != "refused")
+        stream.closed = stream.closed or op.reason == "closed" or (op.closes and op.outcome == "acked")
+        stream.deleted = stream.deleted or op.reason == "gone" or (op.kind == "delete" and op.outcome != "rejected")
         return response
 
     def _new_op(self, kind: Kind, stream: Stream, records: int = 0, **fields: object) -> Op:
@@ -187,7 +187,7 @@ class Worker:
         op = self._new_op("append", stream, 6, closes=closes, producer=producer)
         stream.producers[self.number] = sequence + 1, op
         response = await self._execute(op, stream, "POST", batch_headers(stream, op))
-        if op.outcome == "refused":
+        if op.outcome == "rejected":
             stream.producers[self.number] = sequence, last
         elif response.status == 204 and not closes:
             self.violations.append(f"new batch {producer} of {stream.path} was reported as a duplicate")
@@ -257,16 +257,16 @@ def classify_response(op: Op, response: Response) -> tuple[Outcome, RejectionRea
         case ("create" | "fork", 200 | 201) | ("producer batch", 200 | 204) | ("append" | "close" | "delete", 204):
             return "acked", ""
         case "fork", 404 | 409 | 410:
-            return "refused", "source"
+            return "rejected", "source"
         case "append" | "producer batch" | "close", 409 if response.closed:
-            return "refused", "closed"
+            return "rejected", "closed"
         case "append" | "producer batch" | "close" | "delete", 404 | 410:
-            return "refused", "gone"
+            return "rejected", "gone"
         case _, 504:
             return "unknown", ""
         case _, 409 if response.code == "outcome_unknown":
             return "unknown", ""
         case _, 429 | 503 | 507:
-            return "refused", "not now"
+            return "rejected", "unavailable"
         case _:
             return None

@@ -182,7 +182,7 @@ class FaultHarness(CrashTest):
         return asyncio.run(self._read_until_exit())
 
     async def _read_until_exit(self) -> bool:
-        paths = sorted({op.path for op in self.history.ops if op.outcome != "refused"})
+        paths = sorted({op.path for op in self.history.ops if op.outcome != "rejected"})
         reads = {}
         connection = Connection(*self._address)
         try:

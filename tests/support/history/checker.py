@@ -61,9 +61,9 @@ class PathHistory:
         self.ops = ops
         self.tolerance = tolerance
         self.acked = [op for op in ops if op.outcome == "acked" and op.kind != "live"]
-        self.deletes = [op for op in ops if op.kind == "delete" and op.outcome != "refused"]
-        self.creates = [op for op in ops if op.kind == "create" and op.outcome != "refused"]
-        self.closes = [op for op in ops if op.closes and op.outcome != "refused"]
+        self.deletes = [op for op in ops if op.kind == "delete" and op.outcome != "rejected"]
+        self.creates = [op for op in ops if op.kind == "create" and op.outcome != "rejected"]
+        self.closes = [op for op in ops if op.closes and op.outcome != "rejected"]
         ttls = [op.ttl_s for op in self.creates if op.ttl_s is not None]
         self.min_ttl_s = min(ttls, default=None)
         self._renewals = [op for op in self.acked if _renews_ttl(op)]
@@ -102,13 +102,13 @@ def _renews_ttl(op: Op) -> bool:
 
 
 def _response_time(op: Op) -> float:
-    return float("inf") if op.answered is None else op.answered
+    return float("inf") if op.completed_at is None else op.completed_at
 
 
 def _latest_effect_time(op: Op) -> float:
     """Return the latest time at which ``op`` can take effect. A first attempt may arrive after its retry."""
     settled = op.outcome != "unknown" and (op.attempts == 1 or op.producer is not None)
-    return op.answered if settled and op.answered is not None else float("inf")
+    return op.completed_at if settled and op.completed_at is not None else float("inf")
 
 
 def _may_lie_between(since: Op, op: Op, until: Op) -> bool:
@@ -119,7 +119,7 @@ class _RunningMax:
     """An index that finds the operation with the greatest key among those completed before a given time."""
 
     def __init__(self, ops: Sequence[Op], key: Callable[[Op], float | tuple[int, int]]) -> None:
-        completed = sorted((op for op in ops if op.answered is not None), key=_response_time)
+        completed = sorted((op for op in ops if op.completed_at is not None), key=_response_time)
         self._times = [_response_time(op) for op in completed]
         self._greatest: list[Op] = []
         for op in completed:
@@ -172,9 +172,9 @@ def _check_no_future_reads(content: Content, ops: Sequence[Op]) -> Iterator[str]
     """Check that no read returns data that was sent after the read completed."""
     reads_by_stream: dict[Key, list[tuple[int, float, Op]]] = {}
     for op in ops:
-        if op.kind in ("read", "live") and op.outcome == "acked" and op.body and op.answered is not None:
+        if op.kind in ("read", "live") and op.outcome == "acked" and op.body and op.completed_at is not None:
             generation, end = offset(op.next)
-            reads_by_stream.setdefault(content.key_of(op.path, generation), []).append((end, op.answered, op))
+            reads_by_stream.setdefault(content.key_of(op.path, generation), []).append((end, op.completed_at, op))
     for group in reads_by_stream.values():
         group.sort(key=lambda item: item[0])
     first: dict[Key, tuple[float, Op]] = {}
@@ -191,7 +191,7 @@ def _check_no_future_reads(content: Content, ops: Sequence[Op]) -> Iterator[str]
 def _check_existence(path: PathHistory) -> Iterator[str]:
     """Check that every response is consistent with the stream's creations, deletions and expiry."""
     alive = _RunningMax([op for op in path.acked if op.kind != "delete"], _send_time)
-    rejected = [op for op in path.ops if op.outcome == "refused" and op.why == "gone" and op.kind != "live"]
+    rejected = [op for op in path.ops if op.outcome == "rejected" and op.reason == "gone" and op.kind != "live"]
     gone = _RunningMax([op for op in path.ops if op.kind == "delete" and op.outcome == "acked"] + rejected, _send_time)
     for op in rejected:
         since = alive.before(op.sent)
@@ -264,7 +264,11 @@ def _check_closed(path: PathHistory) -> Iterator[str]:
 def _check_closed_rejections(path: PathHistory) -> Iterator[str]:
     """Check that no operation is rejected as "closed" before a close was requested."""
     for op in path.ops:
-        if op.outcome == "refused" and op.why == "closed" and not any(c.sent < _response_time(op) for c in path.closes):
+        if (
+            op.outcome == "rejected"
+            and op.reason == "closed"
+            and not any(c.sent < _response_time(op) for c in path.closes)
+        ):
             yield f"{describe(op)} was rejected as closed, but no close was requested"
 
 
@@ -277,7 +281,7 @@ def _check_expiry(path: PathHistory) -> Iterator[str]:
     max_idle_s = max(ttl_s for ttl_s in ttls if ttl_s is not None) * 1.1 + late_s
     renewal: float | None = None
     for op in path.ops:
-        if op.outcome == "refused":
+        if op.outcome == "rejected":
             continue
         alive = op.outcome == "acked" and op.kind != "live" and not (op.kind == "create" and not op.existed)
         if alive and renewal is not None and op.sent - renewal > max_idle_s:
@@ -290,7 +294,7 @@ def _check_fork_sources(
 ) -> Iterator[str]:
     """Check that no fork is rejected for a missing source while the source exists."""
     for op in ops:
-        if op.outcome == "refused" and op.why == "source" and op.source in paths:
+        if op.outcome == "rejected" and op.reason == "source" and op.source in paths:
             path = PathHistory(paths[op.source], tolerance)
             since = _RunningMax([other for other in path.acked if other.kind != "delete"], _send_time).before(op.sent)
             if since is not None and not path.may_be_gone(since, op):
@@ -301,14 +305,14 @@ def _check_soft_deletes(ops: Sequence[Op], paths: Mapping[str, Sequence[Op]]) ->
     """Check that a deleted stream returns 410 while it has forks, and 404 if it never had one."""
     forks: dict[str, list[Op]] = {}
     for op in ops:
-        if op.source and op.outcome != "refused":
+        if op.source and op.outcome != "rejected":
             forks.setdefault(op.source, []).append(op)
     for op in ops:
-        if op.kind != "read" or op.why != "gone":
+        if op.kind != "read" or op.reason != "gone":
             continue
         if op.status == 410 and op.path not in forks:
             yield f"{describe(op)} got 410, though the stream never had a fork"
         for fork in forks.get(op.path, ()) if op.status == 404 else ():
-            deleted = any(other.kind == "delete" and other.outcome != "refused" for other in paths[fork.path])
+            deleted = any(other.kind == "delete" and other.outcome != "rejected" for other in paths[fork.path])
             if fork.outcome == "acked" and _response_time(fork) < op.sent and not deleted:
                 yield f"{describe(op)} got 404 instead of 410, though its fork {fork.path} exists"

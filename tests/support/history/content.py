@@ -37,7 +37,7 @@ class Content:
     def __init__(self, ops: Sequence[Op]) -> None:
         self.violations: list[str] = []
         self.appends: list[StoredAppend] = []
-        self._forks = {op.path: op for op in ops if op.kind == "create" and op.source and op.outcome != "refused"}
+        self._forks = {op.path: op for op in ops if op.kind == "create" and op.source and op.outcome != "rejected"}
         self._by_line: dict[bytes, Op] = {}
         for op in ops:
             if op.writes:
@@ -113,8 +113,8 @@ class Content:
                 )
             elif op.path != key[0]:
                 self.violations.append(f"{describe(op)} is stored in the wrong stream, {key[0]}")
-            elif op.outcome == "refused":
-                self.violations.append(f"{describe(op)} is stored but was rejected ({op.why})")
+            elif op.outcome == "rejected":
+                self.violations.append(f"{describe(op)} is stored but was rejected ({op.reason})")
             else:
                 seen[id(op)] = stored
                 self.appends.append(stored)

@@ -56,7 +56,7 @@ class ModelServer:
             case "create":
                 self.create(op, stream, now)
             case _ if stream is None:
-                op.outcome, op.why = "refused", "gone"
+                op.outcome, op.reason = "rejected", "gone"
             case "append":
                 self.append(op, stream, now)
             case "read" | "live":
@@ -73,7 +73,7 @@ class ModelServer:
         if op.source and source is not None:
             created = ModelStream(self.generations, source.text[: int(op.at[17:])], op.at)
         elif op.source:
-            op.outcome, op.why = "refused", "source"
+            op.outcome, op.reason = "rejected", "source"
             return
         else:
             created = ModelStream(self.generations)
@@ -84,10 +84,10 @@ class ModelServer:
 
     def append(self, op: Op, stream: ModelStream, now: float) -> None:
         if stream.closed and (op.body or not op.closes):
-            op.outcome, op.why = "refused", "closed"
+            op.outcome, op.reason = "rejected", "closed"
             return
         if op.producer is not None and stream.seqs.get(op.producer[0], -1) + 1 != op.producer[2]:
-            op.outcome, op.why = "refused", "gap"
+            op.outcome, op.reason = "rejected", "gap"
             return
         if op.producer is not None:
             stream.seqs[op.producer[0]] = op.producer[2]
@@ -134,9 +134,9 @@ class HistoryGenerator:
         op = Op(kind=kind, path=path, client="c", node="n1", sent=self.now - delays[0], **fields)
         if not (unknown and self.random.random() < 0.5):
             self.server.apply(op, self.now)
-        op.answered = self.now + delays[1]
+        op.completed_at = self.now + delays[1]
         if unknown:
-            op.outcome, op.next, op.why, op.existed, op.answered = "unknown", "", "", False, None
+            op.outcome, op.next, op.reason, op.existed, op.completed_at = "unknown", "", "", False, None
         self.ops.append(op)
         return op
 

@@ -28,7 +28,9 @@ def check_live(content: Content, paths: Mapping[str, Sequence[Op]]) -> Iterator[
 
 def _final_read(ops: Sequence[Op]) -> Op | None:
     """Return the last up-to-date read, or None if the stream no longer exists at the end of the history."""
-    last = [op for op in ops if op.kind == "read" and op.outcome != "unknown" and (op.up_to_date or op.why == "gone")]
+    last = [
+        op for op in ops if op.kind == "read" and op.outcome != "unknown" and (op.up_to_date or op.reason == "gone")
+    ]
     return last[-1] if last and last[-1].outcome == "acked" and last[-1].next else None
 
 

@@ -37,19 +37,23 @@ def _check_batch(op: Op, previous: Sequence[Op], newer: Sequence[Op], may_be_gon
         if op.duplicate and op.attempts == 1:
             yield f"{describe(op)} was sent once but reported as a duplicate"
         if op.producer[2] > 0 and not any(
-            other.outcome != "refused" and other.sent < _response_time(op) for other in previous
+            other.outcome != "rejected" and other.sent < _response_time(op) for other in previous
         ):
             yield f"{describe(op)} was accepted, but the previous batch was not"
         fenced = [other for other in newer if other.outcome == "acked" and _response_time(other) < op.sent]
         if fenced and not op.duplicate and not may_be_gone(fenced[0], op):
             yield f"{describe(op)} was accepted, but {describe(fenced[0])} had a newer epoch"
-    if op.outcome == "refused" and op.why == "gap":
+    if op.outcome == "rejected" and op.reason == "gap":
         for other in previous:
             if other.outcome == "acked" and _response_time(other) < op.sent and not may_be_gone(other, op):
                 yield f"{describe(op)} was rejected as a sequence gap, but {describe(other)} had been acknowledged"
-    if op.outcome == "refused" and op.why == "fenced" and not any(other.sent < _response_time(op) for other in newer):
+    if (
+        op.outcome == "rejected"
+        and op.reason == "fenced"
+        and not any(other.sent < _response_time(op) for other in newer)
+    ):
         yield f"{describe(op)} was rejected as fenced, but no newer epoch was in use"
 
 
 def _response_time(op: Op) -> float:
-    return float("inf") if op.answered is None else op.answered
+    return float("inf") if op.completed_at is None else op.completed_at

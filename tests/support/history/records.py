@@ -9,8 +9,8 @@ records a history must follow these rules:
 * A retried operation keeps one record: ``attempts`` counts the attempts and ``sent`` is the time of the first. Only
   producer appends and other idempotent operations may be retried. If a retry is rejected, an earlier attempt may still
   have been applied, so the outcome stays ``unknown``.
-* ``unknown`` means that the operation may have been applied. ``refused`` means that it certainly was not, and ``why``
-  holds the reason.
+* ``unknown`` means that the operation may have been applied. ``rejected`` means that it certainly was not, and
+  ``reason`` gives the cause.
 * A fork's path is never reused, and a fork request always states its fork offset.
 """
 
@@ -22,15 +22,15 @@ import msgspec
 
 START = f"{0:016d}_{0:016d}"
 Kind = Literal["create", "append", "delete", "read", "live"]
-Outcome = Literal["acked", "refused", "unknown"]
-RejectionReason = Literal["", "closed", "gone", "exists", "source", "gap", "fenced", "not now", "offset", "other"]
+Outcome = Literal["acked", "rejected", "unknown"]
+RejectionReason = Literal["", "closed", "gone", "exists", "source", "gap", "fenced", "unavailable", "offset", "other"]
 """The reason for a rejection.
 
 * ``gone``: the stream does not exist (404, 410).
 * ``exists``: a different stream exists at the path.
 * ``source``: the fork's source does not exist.
 * ``gap``, ``fenced``: a producer's sequence gap or stale epoch.
-* ``not now``: a temporary failure (429, 503, 507).
+* ``unavailable``: a temporary failure (429, 503, 507).
 * ``offset``: the read offset is invalid or no longer retained.
 """
 
@@ -45,9 +45,9 @@ class Op(msgspec.Struct, kw_only=True, omit_defaults=True):
     node: str = ""
     """The node that received the first attempt. Used only in messages."""
     sent: float
-    answered: float | None = None
+    completed_at: float | None = None
     outcome: Outcome = "unknown"
-    why: RejectionReason = ""
+    reason: RejectionReason = ""
     status: int = 0
     """HTTP status of the response; 0 if there was none, or the client does not record it."""
     body: str = ""

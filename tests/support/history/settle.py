@@ -30,8 +30,8 @@ def settle(ops: Iterable[Op], reads: Mapping[str, Op]) -> None:
             applied = op.body in read.body
         else:
             applied = read.closed if op.kind == "append" else exists
-        op.answered = read.sent - 1e-7  # Before the read, and after every earlier event (``Recorder.now``).
+        op.completed_at = read.sent - 1e-7  # Before the read, and after every earlier event (``Recorder.now``).
         if applied:
             op.outcome, op.next = "acked", read.next if op.closes else op.at
         else:
-            op.outcome, op.why = "refused", "other"
+            op.outcome, op.reason = "rejected", "other"

@@ -19,7 +19,7 @@ def is_linearizable(ops: Sequence[Op], text: str = "", exists: bool = False) -> 
     completed = [op for op in ops if op.outcome != "unknown"]
     if not completed:
         return True
-    first_response = min(op.answered or 0 for op in completed)
+    first_response = min(op.completed_at or 0 for op in completed)
     for op in ops:
         if op.sent > first_response:
             continue
@@ -35,7 +35,7 @@ def is_linearizable(ops: Sequence[Op], text: str = "", exists: bool = False) -> 
 def _apply(op: Op, text: str, exists: bool) -> tuple[str, bool] | None:
     if op.kind == "create":
         return (text, True) if not exists else None
-    if op.outcome == "refused":
+    if op.outcome == "rejected":
         return (text, exists) if not exists else None
     if not exists:
         return None
@@ -52,11 +52,11 @@ def random_history(random: Random) -> list[Op]:
     for number in range(random.randint(3, 6)):
         kind = "create" if number == random.choice((0, 0, 1)) and not exists else random.choice(("append", "read"))
         op = Op(kind=kind, path="s", client=f"c{number}", sent=number - random.uniform(0, 1), outcome="acked")  # type: ignore[arg-type]
-        op.answered = number + random.uniform(0, 1)
+        op.completed_at = number + random.uniform(0, 1)
         if kind == "create":
             exists, op.next = True, START
         elif not exists:
-            op.outcome, op.why = "refused", "gone"
+            op.outcome, op.reason = "rejected", "gone"
             op.body = line(f"x{number}") if kind == "append" else ""
         elif kind == "append":
             op.body = line(f"x{number}")
@@ -65,7 +65,7 @@ def random_history(random: Random) -> list[Op]:
         else:
             op.body, op.start, op.next, op.up_to_date = text, START, offset_at(len(text)), True
         if kind == "append" and random.random() < 0.2:
-            op.outcome, op.next, op.why, op.answered = "unknown", "", "", None
+            op.outcome, op.next, op.reason, op.completed_at = "unknown", "", "", None
         ops.append(op)
     return ops
 
@@ -83,9 +83,9 @@ def mutate(random: Random, ops: list[Op]) -> None:
             lines += [other.body for other in ops if other.kind == "append" and other.body not in lines][:1]
         read.body = "".join(lines)
         read.next = offset_at(len(read.body))
-    elif op.answered is not None:
+    elif op.completed_at is not None:
         shift = random.uniform(-6, 6)
-        op.sent, op.answered = op.sent + shift, op.answered + shift
+        op.sent, op.completed_at = op.sent + shift, op.completed_at + shift
 
 
 def test_accepts_all_linearizable_histories_and_rejects_most_others() -> None:

@@ -83,7 +83,7 @@ class StoresRejectedAppends(ModelServer):
     def append(self, op: Op, stream: ModelStream, now: float) -> None:
         super().append(op, stream, now)
         if op.outcome == "acked" and self.random.random() < 0.05:
-            op.outcome, op.why, op.next = "refused", "not now", ""
+            op.outcome, op.reason, op.next = "rejected", "unavailable", ""
 
 
 class TearsAppends(ModelServer):
@@ -226,9 +226,13 @@ def swap_lines_in_read(ops: list[Op], index: int) -> None:
 @alters(is_full_read)
 def reject_read_as_gone(ops: list[Op], index: int) -> None:
     ops[index] = Op(
-        kind="read", path=ops[index].path, sent=ops[index].sent, answered=ops[index].answered, outcome="refused"
+        kind="read",
+        path=ops[index].path,
+        sent=ops[index].sent,
+        completed_at=ops[index].completed_at,
+        outcome="rejected",
     )
-    ops[index].why = "gone"
+    ops[index].reason = "gone"
 
 
 @alters(is_full_read)
@@ -263,14 +267,14 @@ def shift_acknowledged_offset(ops: list[Op], index: int) -> None:
 
 @alters(lambda op: op.writes and op.kind == "append" and op.outcome == "acked" and op.path in PLAIN_PATHS)
 def reject_stored_append(ops: list[Op], index: int) -> None:
-    ops[index].outcome, ops[index].next, ops[index].why = "refused", "", "not now"
+    ops[index].outcome, ops[index].next, ops[index].reason = "rejected", "", "unavailable"
 
 
 @alters(lambda op: op.writes and op.kind == "append" and op.outcome == "acked" and op.path in PLAIN_PATHS)
 def acknowledge_last_append_first(ops: list[Op], index: int) -> None:
     same = [op for op in ops if op.path == ops[index].path and op.writes and op.outcome == "acked"]
     last = max(same, key=lambda op: op.next)
-    last.sent, last.answered = -2.0, -1.5
+    last.sent, last.completed_at = -2.0, -1.5
     ops.sort(key=lambda op: op.sent)
     for op in same:
         if op is not last:
@@ -284,7 +288,7 @@ def report_false_duplicate(ops: list[Op], index: int) -> None:
 
 @alters(lambda op: op.producer is not None and op.outcome == "acked" and op.producer[2] > 0)
 def report_false_gap(ops: list[Op], index: int) -> None:
-    ops[index].outcome, ops[index].why, ops[index].next = "refused", "gap", ""
+    ops[index].outcome, ops[index].reason, ops[index].next = "rejected", "gap", ""
 
 
 @pytest.mark.parametrize("number", range(4))
@@ -309,13 +313,13 @@ def test_detects_live_reader_that_misses_the_tail() -> None:
 def recreated_stream_history(next_offset: str, attempts: int) -> list[Op]:
     """Return a history in which a producer's append is acknowledged in one stream and read from its successor."""
     body = line("x1")
-    ops = [Op(kind="create", path="s", sent=0, answered=1, outcome="acked", next=START)]
-    ops.append(Op(kind="append", path="s", sent=2, answered=9, outcome="acked", body=body, producer=("p", 0, 0)))
+    ops = [Op(kind="create", path="s", sent=0, completed_at=1, outcome="acked", next=START)]
+    ops.append(Op(kind="append", path="s", sent=2, completed_at=9, outcome="acked", body=body, producer=("p", 0, 0)))
     ops[-1].next, ops[-1].attempts = f"{1:016d}_{len(body):016d}", attempts
-    ops.append(Op(kind="delete", path="s", sent=10, answered=11, outcome="acked"))
-    ops.append(Op(kind="create", path="s", sent=12, answered=13, outcome="acked", next=START))
+    ops.append(Op(kind="delete", path="s", sent=10, completed_at=11, outcome="acked"))
+    ops.append(Op(kind="create", path="s", sent=12, completed_at=13, outcome="acked", next=START))
     ops.append(
-        Op(kind="read", path="s", sent=14, answered=15, outcome="acked", start=START, next=next_offset, body=body)
+        Op(kind="read", path="s", sent=14, completed_at=15, outcome="acked", start=START, next=next_offset, body=body)
     )
     return ops
 
@@ -332,16 +336,18 @@ def test_acknowledged_offset_is_compared_within_its_generation() -> None:
     def history(attempts: int, generation: int) -> list[Op]:
         before, body = line("x0"), line("x1")
         acked_offset = f"{generation:016d}_{len(body):016d}"
-        ops = [Op(kind="create", path="s", sent=0, answered=1, outcome="acked", next=START)]
-        ops.append(Op(kind="append", path="s", sent=1, answered=2, outcome="acked", body=before))
+        ops = [Op(kind="create", path="s", sent=0, completed_at=1, outcome="acked", next=START)]
+        ops.append(Op(kind="append", path="s", sent=1, completed_at=2, outcome="acked", body=before))
         ops[-1].next = f"{1:016d}_{len(before):016d}"
-        ops.append(Op(kind="append", path="s", sent=3, answered=20, outcome="acked", body=body, producer=("p", 0, 0)))
+        ops.append(
+            Op(kind="append", path="s", sent=3, completed_at=20, outcome="acked", body=body, producer=("p", 0, 0))
+        )
         ops[-1].next, ops[-1].attempts = acked_offset, attempts
         read_offset = f"{1:016d}_{len(before + body):016d}"
-        ops.append(Op(kind="read", path="s", sent=5, answered=6, outcome="acked", start=START, next=read_offset))
+        ops.append(Op(kind="read", path="s", sent=5, completed_at=6, outcome="acked", start=START, next=read_offset))
         ops[-1].body = before + body
-        ops.append(Op(kind="delete", path="s", sent=10, answered=11, outcome="acked"))
-        ops.append(Op(kind="create", path="s", sent=12, answered=13, outcome="acked", next=START))
+        ops.append(Op(kind="delete", path="s", sent=10, completed_at=11, outcome="acked"))
+        ops.append(Op(kind="create", path="s", sent=12, completed_at=13, outcome="acked", next=START))
         return ops
 
     assert check(history(attempts=2, generation=2)) == []

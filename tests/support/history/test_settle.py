@@ -63,7 +63,7 @@ class CrashHistory:
         self.add("fork of the fork", "create", "g", 4, source="f", at=offset_at("f", 4))
         self.add("create b", "create", "b", 1, "b1")
         self.add("close b", "append", "b", 2, "b2", closes=True)
-        self.add("too late", "append", "b", None, "b3", outcome="refused", why="closed")
+        self.add("too late", "append", "b", None, "b3", outcome="rejected", reason="closed")
         self.add("create c", "create", "c", 0)
         self.add("fork c", "create", "h", 0, source="c", at=START)
         self.add("delete c", "delete", "c", None, outcome="acked")
@@ -80,7 +80,7 @@ class CrashHistory:
         if end is not None:
             op.outcome, op.next = "acked", offset_at(path, end)
         if op.outcome != "unknown":
-            op.answered = self.recorder.now(0)
+            op.completed_at = self.recorder.now(0)
         return op
 
     def restart(self, changes: State) -> list[str]:
@@ -88,7 +88,7 @@ class CrashHistory:
         reads = {}
         for path, state in (INTACT | changes).items():
             if isinstance(state, int):
-                reads[path] = self.add("", "read", path, None, outcome="refused", why="gone", status=state)
+                reads[path] = self.add("", "read", path, None, outcome="rejected", reason="gone", status=state)
             else:
                 tail = state.body.count("\n") if state.tail is None else state.tail
                 reads[path] = self.add("", "read", path, tail, start=START, up_to_date=True, closed=state.closed)
@@ -161,13 +161,13 @@ def test_rejects_invalid_state(name: str) -> None:
 @pytest.mark.parametrize(
     ("name", "field", "value"),
     [
-        ("a4", "outcome", "refused"),
-        ("create b", "outcome", "refused"),
+        ("a4", "outcome", "rejected"),
+        ("create b", "outcome", "rejected"),
         ("a4", "next", offset_at("a", 3)),
         ("a1", "next", offset_at("a", 4)),
         ("close b", "closes", False),
         ("close b", "sent", 1_000),
-        ("too late", "why", "gone"),
+        ("too late", "reason", "gone"),
     ],
 )
 def test_rejects_response_that_contradicts_the_state(name: str, field: str, value: object) -> None:

@@ -136,7 +136,7 @@ def decode_page(message: pb.Page) -> types.Page:
         message.expires_at_ms if message.HasField("expires_at_ms") else None,
         message.after_cr,
         tuple(message.generation_starts),
-        message.compacted_bytes,
+        message.compacted_upto,
         tuple(message.end_positions),
     )
 

@@ -339,7 +339,7 @@ _STATUSES: Mapping[int, str] = {
 """The fallback code for each status, for responses whose code is missing or unknown."""
 
 
-def is_rejection(path: str, status: int) -> bool:
+def is_subscription_client_error(path: str, status: int) -> bool:
     """Return whether a response is a 4xx error from the subscription API, other than the transient 429.
 
     The transport returns such a response instead of raising, so that ``HttpSubscriptions`` can decode the error.

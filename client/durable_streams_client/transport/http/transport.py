@@ -250,7 +250,7 @@ class HttpTransport:
             message = f"no response from {self._base}: {_describe(error)}; the request may or may not have taken effect"
             raise errors.OutcomeUnknownError(message) from None
         result = codec.Response(response.status_code, response.headers, response.content)
-        if response.status_code >= 300 and not codec.is_rejection(path, response.status_code):
+        if response.status_code >= 300 and not codec.is_subscription_client_error(path, response.status_code):
             raw_path = response.request.url.raw_path.decode()
             raise decode_error(result, RequestInfo(method, raw_path, headers))
         return result

@@ -79,7 +79,7 @@ class PassthroughApi:
         return None
 
     def _resolve_target(self, request: Request) -> Target:
-        name, slash, rest = request.path[len(paths.ROUTES) :].decode("latin-1").partition("/")
+        name, slash, rest = request.path[len(paths.PASSTHROUGH) :].decode("latin-1").partition("/")
         base = self._routes.get(name)
         if base is None:
             raise proxy_error(404, "NOT_FOUND", "no such route; routes are defined by the proxy.routes setting")

@@ -1,4 +1,4 @@
 """URL prefixes of the proxy."""
 
 PROXY = b"/v1/proxy/"
-ROUTES = b"/x/"
+PASSTHROUGH = b"/x/"

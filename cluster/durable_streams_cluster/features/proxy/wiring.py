@@ -21,7 +21,7 @@ class _DisabledApi:
 def _build(context: NodeContext | GatewayContext) -> Contribution:
     config = context.config.proxy
     if not config.secrets:
-        routes = HttpRoutes(apis=dict.fromkeys((paths.PROXY, paths.ROUTES), _DisabledApi()))
+        routes = HttpRoutes(apis=dict.fromkeys((paths.PROXY, paths.PASSTHROUGH), _DisabledApi()))
         return Contribution(http=[lambda _: routes])
     # These modules load aiohttp and ada-url, which a server without a proxy does not need.
     from durable_streams_cluster.egress.client import HttpUpstreamClient
