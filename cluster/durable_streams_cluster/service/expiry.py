@@ -243,7 +243,7 @@ class ExpiryManager:
     # ------------------------------------------------------------------------------------------------ follower reads
 
     async def _expire_or_renew_all(self, paths: Sequence[str], *, renew: bool) -> None:
-        # Run each batch concurrently, so that its streams share a commit instead of waiting for one each.
+        # Process the streams of a batch concurrently, so that their commands are committed together.
         for first in range(0, len(paths), REMOTE_BATCH_SIZE):
             batch = (self._expire_or_renew(path, renew=renew) for path in paths[first : first + REMOTE_BATCH_SIZE])
             for error in await asyncio.gather(*batch, return_exceptions=True):

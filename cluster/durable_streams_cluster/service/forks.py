@@ -104,7 +104,7 @@ class ForkResolver:
         del self.queues[path]
 
     def _reuse_existing_point(self, command: WriteCommand) -> Create | None:
-        """If the command repeats the creation of an existing fork, return it with that fork's resolved point.
+        """If the command repeats the creation of an existing fork, return the command with that fork's resolved point.
 
         The state machine normally just compares such a command with the existing fork. The command must still carry the
         resolved point, because the existing fork may be deleted before the command is applied.
@@ -141,7 +141,7 @@ class ForkResolver:
         await self._expiry.lookup(fork.source)
         async with self._search_lock:
             self._check_timeout(queued_at_s)
-            # Look it up again: the source may have been trimmed during the wait.
+            # Look up the source again: it may have been trimmed during the wait.
             lookup = self._expiry.lookup_local(fork.source)
             if not isinstance(lookup, tuple):
                 return command

@@ -265,7 +265,7 @@ class LocalStreamService:
         after_cr = False
         compacted_upto = read.compacted_upto(self._view, ref, meta)  # Query the view before the first yield.
         for record in limit_records(read.records(self._view, ref, meta, start.position), max_bytes):
-            # This query must also precede the first yield, after which the stream may be deleted.
+            # Call _follows_cr before the first yield too: the stream may be deleted while this generator is paused.
             if not records and record.body[:1] == b"\n":
                 after_cr = self._follows_cr(ref, meta, start)
             records.append(record)

@@ -18,9 +18,10 @@ from durable_streams_cluster.streams.metadata import StreamMeta, StreamRef
 
 PART_BYTES = 256 * KIB
 PART_APPENDS = 2_000
-"""Limits for one part (one ``Compact`` command), because applying it blocks the event loop.
+"""Maximum bytes and records in one part (one ``Compact`` command).
 
-An append that exceeds ``PART_BYTES`` is proposed as a separate part.
+Parts are kept small because applying one blocks the event loop. A record that exceeds ``PART_BYTES`` is proposed as a
+separate part.
 """
 PAUSE_S = 0.05
 """Seconds that ``pack_into_last_append`` pauses between records, to leave disk bandwidth for other writers."""

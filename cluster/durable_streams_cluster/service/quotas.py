@@ -58,8 +58,8 @@ class QuotaEnforcer:
     def _owner(self, command: Create | Append) -> str | None:
         """Return the owner to charge, or None if the command is exempt.
 
-        Appends to internal streams are exempt, so that a quota does not interrupt a feature that is writing one. The
-        owner's quota was checked when the stream was created.
+        Appends to internal streams are exempt, so that a server feature is not interrupted partway through writing
+        such a stream. The owner's quota was checked when the stream was created.
         """
         if isinstance(command, Create):
             return command.owner

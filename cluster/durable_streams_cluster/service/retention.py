@@ -25,7 +25,7 @@ COMMAND_BYTES = 512
 
 
 class RetentionManager:
-    """The trimmer of streams whose prefix policy limits their size or age."""
+    """The manager that trims streams to the size and age limits of their prefix policies."""
 
     def __init__(self, group: GroupHandle, policies: Policies) -> None:
         self._group = group
