@@ -39,7 +39,7 @@ KNOBS: tuple[tuple[Any, str, tuple[int, ...]], ...] = (
     (conf_change, "REPLACE_TIMEOUT_TICKS", (100, 400)),
     (feature_level, "ROLLBACK_WINDOW_MS", (0, 3_000)),
     (state_compactor, "MIN_EVENT_AGE_MS", (0, 1_000, 5_000)),
-    (prefix_rewriter, "PART_APPENDS", (1, 5)),
+    (prefix_rewriter, "PART_RECORDS", (1, 5)),
     (compactor, "COMPACTION_THRESHOLD_BYTES", (1_000, 1 << 16)),
     (subscriptions, "MAX_LINKS_PER_RECORD", (1, 2_000)),
     (leases, "MAX_RETRY_DELAY_MS", (4_000,)),

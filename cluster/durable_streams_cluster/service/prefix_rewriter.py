@@ -17,7 +17,7 @@ from durable_streams_cluster.streams.commands import Compact, CompactedRecord
 from durable_streams_cluster.streams.metadata import StreamMeta, StreamRef
 
 PART_BYTES = 256 * KIB
-PART_APPENDS = 2_000
+PART_RECORDS = 2_000
 """Maximum bytes and records in one part (one ``Compact`` command).
 
 Parts are kept small because applying one blocks the event loop. A record that exceeds ``PART_BYTES`` is proposed as a
@@ -60,7 +60,7 @@ class PrefixRewriter:
         part: list[CompactedRecord] = []
         base_prefix_id = meta.prefix_id
         async for record in records:
-            if part and (size + len(record.body) > PART_BYTES or len(part) >= PART_APPENDS):
+            if part and (size + len(record.body) > PART_BYTES or len(part) >= PART_RECORDS):
                 draft_id = await self._propose(
                     ref, Compact(path, ref.id, draft_id, tuple(part), base_prefix_id=base_prefix_id), size
                 )

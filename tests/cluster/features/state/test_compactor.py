@@ -119,7 +119,7 @@ def test_drops_superseded_events_and_keeps_offsets_valid() -> None:
 
 def test_compacts_again_after_enough_new_data(monkeypatch: pytest.MonkeyPatch) -> None:
     async def main(world: StateWorld) -> None:
-        monkeypatch.setattr(prefix_rewriter, "PART_APPENDS", 2)
+        monkeypatch.setattr(prefix_rewriter, "PART_RECORDS", 2)
         await fill(world)
         first = await compact(world)
         assert await compact(world) == first, "there is no new data"
@@ -230,7 +230,7 @@ def test_interference_aborts_compaction(
     interference: str, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     async def main(world: StateWorld) -> None:
-        monkeypatch.setattr(prefix_rewriter, "PART_APPENDS", 1)
+        monkeypatch.setattr(prefix_rewriter, "PART_RECORDS", 1)
         await fill(world)
         expected, _ = await read(world)
         propose, proposals = world.driver.group.propose, list[Any]()
