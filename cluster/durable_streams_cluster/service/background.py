@@ -48,6 +48,7 @@ class BackgroundTasks:
         self._tasks = tasks
         self._leader_tasks = (self.expire_streams, streams.retention.run_round, *leader_tasks)
         self._expiry_cursors: dict[bool, ExpiryEntry | None] = {False: None, True: None}
+        """Where the next round resumes in the TTL index (key False) and in the Expires-At index (key True)."""
 
     async def run(self) -> None:
         """Run all tasks until cancelled. The node calls this when it starts the driver, before serving requests."""
@@ -97,13 +98,16 @@ class BackgroundTasks:
         """Process one round of due entries from the TTL and Expires-At indexes, and wait for the proposals."""
         self._streams.expiry.prune_renewals()
         proposals = ProposalLimiter()
-        for wall, until_ms in ((False, self._group.cluster_time_ms()), (True, self._group.wall_ms())):
+        for is_wall_clock, until_ms in ((False, self._group.cluster_time_ms()), (True, self._group.wall_ms())):
             # Resume where the previous round stopped. Some due entries cannot expire yet, because the stream was read
             # recently or a new leader granted a grace period. They must not block the entries after them.
             entries = self._group.view.due_expiries(
-                wall=wall, until_ms=until_ms, limit=STREAMS_PER_ROUND, after=self._expiry_cursors[wall]
+                wall=is_wall_clock,
+                until_ms=until_ms,
+                limit=STREAMS_PER_ROUND,
+                after=self._expiry_cursors[is_wall_clock],
             )
-            self._expiry_cursors[wall] = entries[-1] if len(entries) == STREAMS_PER_ROUND else None
+            self._expiry_cursors[is_wall_clock] = entries[-1] if len(entries) == STREAMS_PER_ROUND else None
             for entry in entries:
                 await proposals.add(self._expire_or_reschedule(entry))
         await proposals.drain()

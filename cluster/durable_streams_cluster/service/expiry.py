@@ -97,7 +97,7 @@ class ExpiryManager:
     def prune_renewals(self) -> None:
         """Discard the in-memory renewals of deleted streams, checking one batch per call.
 
-        ``forget`` is not called on this node if another node received the delete request.
+        ``forget`` alone is not enough: it runs only on the node that received the delete request.
 
         Raises:
             StorageError: The store cannot be read.
@@ -160,7 +160,10 @@ class ExpiryManager:
         return SoftDeleted() if meta.deleted else (ref, meta)
 
     def require_leadership(self) -> None:
-        """Raise ``Unavailable`` unless this node is the active leader. A sole voter then needs no read barrier."""
+        """Raise ``Unavailable`` unless this node is the active leader.
+
+        In a single-voter group, this check replaces the read barrier.
+        """
         if self._group.has_failed:
             raise Unavailable("this node has failed and is stopping")
         if not self._group.is_active_leader:
@@ -214,9 +217,9 @@ class ExpiryManager:
         leader_since_ms = self._group.leader_since_ms
         if cluster_ms - leader_since_ms < NEW_LEADER_GRACE_MS and meta.touched_at < leader_since_ms:
             return False
-        touched_at = self._renewed.get(ref, 0)
+        renewed_at = self._renewed.get(ref, 0)
         return expiry.is_expired(
-            meta, touched_at, cluster_ms, wall_ms, grace=max(touched_at, meta.touched_at) < leader_since_ms
+            meta, renewed_at, cluster_ms, wall_ms, grace=max(renewed_at, meta.touched_at) < leader_since_ms
         )
 
     async def _renew(self, path: str, ref: StreamRef, meta: StreamMeta) -> bool:

@@ -55,7 +55,9 @@ class ForkResolver:
     def enqueue_if_needed(
         self, command: WriteCommand, size: int, propose: Callable[[WriteCommand], WriteFuture]
     ) -> WriteFuture | None:
-        """Queue a write if it is a fork inside an append, or if such a fork is pending at its path.
+        """Queue a write if it must wait for a fork point to be resolved.
+
+        A write waits if it creates a fork whose fork point lies inside an append, or if its path has a pending fork.
 
         Returns:
             The write's future, or None if the caller should propose the write itself.
@@ -116,8 +118,8 @@ class ForkResolver:
             return None
         if existing.requested.fork != fork or view.find(fork.source) != existing.parent.ref:
             return None
-        anchor = fork.offset.position
-        resolved_fork = ResolvedFork(existing.parent.ref.id, anchor, existing.parent.at - anchor)
+        append_start = fork.offset.position
+        resolved_fork = ResolvedFork(existing.parent.ref.id, append_start, existing.parent.at - append_start)
         return replace(command, resolved_fork=resolved_fork) if isinstance(command, Create) else None
 
     def _sub_offset_fork(self, command: WriteCommand) -> Fork | None:

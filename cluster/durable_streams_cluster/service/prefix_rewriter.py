@@ -30,7 +30,7 @@ MAX_ATTEMPTS = 60
 
 
 class PrefixRewriter:
-    """The leader's writer of compacted prefixes."""
+    """The writer of compacted prefixes. It runs only on the leader."""
 
     def __init__(self, group: GroupHandle) -> None:
         self._group = group

@@ -79,11 +79,11 @@ class RetentionManager:
         if stream is None:
             return None
         ref, meta = stream
-        before = await self._trim_position(path, ref, meta)
-        if before <= meta.head:
+        position = await self._trim_position(path, ref, meta)
+        if position <= meta.head:
             return None
         try:
-            return self._group.propose(Trim(path, ref.id, before), COMMAND_BYTES)
+            return self._group.propose(Trim(path, ref.id, position), COMMAND_BYTES)
         except Overloaded:
             self._oversized[path] = None  # Retry in a later round.
             return None
@@ -91,13 +91,13 @@ class RetentionManager:
     async def _trim_position(self, path: str, ref: StreamRef, meta: StreamMeta) -> int:
         policy = self._policies.for_path(path)
         view = self._group.view
-        before = meta.head
+        position = meta.head
         if policy.retain_bytes is not None:
-            before = retention.trim_position_by_size(view, ref, meta, policy.retain_bytes)
+            position = retention.trim_position_by_size(view, ref, meta, policy.retain_bytes)
         if policy.retain_age_s is not None:
             before_ms = self._group.cluster_time_ms() - policy.retain_age_s * 1000
-            before = max(before, await self._trim_position_by_age(ref, meta, before_ms))
-        return before
+            position = max(position, await self._trim_position_by_age(ref, meta, before_ms))
+        return position
 
     async def _trim_position_by_age(self, ref: StreamRef, meta: StreamMeta, before_ms: int) -> int:
         view = self._group.view
