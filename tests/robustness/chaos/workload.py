@@ -90,7 +90,7 @@ class Workload:
     async def read_all(self, node: Node) -> None:
         """Read every stream on one node, from the start to the current tail."""
         poller = PollingReader(
-            f"all-{node.name}", self._nodes.index(node), self.all_paths, "", (self._balancer, self.monitor)
+            f"all-{node.name}", self._nodes.index(node), self.all_paths, "", self._balancer, self.monitor
         )
         for path in self.all_paths:
             await asyncio.wait_for(poller.read_all(path), FINISH_TIMEOUT_S)
