@@ -20,7 +20,10 @@ INTERVAL_S = 1.0
 LAG_CHECK_S = 5.0
 """Seconds between a follower's checks for replication lag, and also the timeout of each check."""
 STREAMS_PER_ROUND = 500
-"""Maximum entries per expiry index in one round, so that a burst of expirations cannot starve appends."""
+"""Maximum number of entries that one run of ``expire_streams`` reads from each expiry index.
+
+The limit keeps a burst of expirations from starving appends.
+"""
 
 Task = Callable[[], Coroutine[Any, Any, None]]
 

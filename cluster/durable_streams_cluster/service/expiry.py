@@ -42,7 +42,7 @@ See DESIGN: Time.
 
 
 class ExpiryManager:
-    """Stream lookup that applies expiry and TTL renewal. Implements ``LeaderHooks``."""
+    """The manager that deletes expired streams on access and renews TTLs on reads. Implements ``LeaderHooks``."""
 
     def __init__(self, group: GroupHandle, policies: Policies) -> None:
         self._group = group

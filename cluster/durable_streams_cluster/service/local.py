@@ -1,6 +1,7 @@
 """The stream service on the local replica.
 
-Every operation applies expiry first. Reads use the committed state, and writes are proposed through the driver.
+Reads use the committed state, and writes are proposed through the driver. Writes and linearizable reads treat an
+expired stream as deleted (see ``ExpiryManager``).
 """
 
 import asyncio
