@@ -123,5 +123,5 @@ async def pack_into_last_append(
     for index in range(record_count):
         if index:
             await asyncio.sleep(PAUSE_S)
-        group = bodies[index * count // record_count : (index + 1) * count // record_count]
-        yield CompactedRecord(end - record_count + 1 + index, separator.join(group))
+        batch = bodies[index * count // record_count : (index + 1) * count // record_count]
+        yield CompactedRecord(end - record_count + 1 + index, separator.join(batch))
