@@ -1,5 +1,7 @@
 """The webhook sender. It imports the HTTP client on first use, because most nodes never send a webhook."""
 
+import asyncio
+import importlib
 from typing import TYPE_CHECKING
 
 from durable_streams_cluster.features.subscriptions.dispatcher import (
@@ -50,6 +52,10 @@ class WebhookClient:
         target = self._get_allowlist().match(url)
         if target is None:
             raise WebhookUnreachableError("URL is no longer allowed by webhooks.allow")
+        if self._client is None:
+            # Importing aiohttp takes about 0.4 s of CPU. On the event loop, that delays heartbeats long enough to
+            # cost a busy leader its leadership.
+            await asyncio.to_thread(importlib.import_module, "durable_streams_cluster.egress.client")
         from durable_streams_cluster.egress import client
 
         if self._client is None:

@@ -1,7 +1,10 @@
 """Tests of the webhook client against endpoints that are dead, malformed, redirecting or oversized."""
 
 import asyncio
+import importlib
 import socket
+import sys
+import threading
 from typing import Any
 
 import pytest
@@ -148,3 +151,25 @@ async def test_blocks_dns_rebinding(monkeypatch: pytest.MonkeyPatch) -> None:
 )
 def test_is_done_requires_literal_true(body: bytes) -> None:
     assert not is_done(body)
+
+
+@async_test
+async def test_imports_http_client_off_the_event_loop(monkeypatch: pytest.MonkeyPatch) -> None:
+    module = "durable_streams_cluster.egress.client"
+    importing_threads: list[threading.Thread] = []
+
+    class RecordingFinder:
+        @staticmethod
+        def find_spec(name: str, *_: object) -> None:
+            if name == module:
+                importing_threads.append(threading.current_thread())
+
+    # Force a new import. The original module is restored afterwards.
+    importlib.import_module(module)
+    monkeypatch.delattr(module)
+    monkeypatch.delitem(sys.modules, module)
+    monkeypatch.setattr(sys, "meta_path", [RecordingFinder, *sys.meta_path])
+    async with running_webhook_server() as server:
+        await post_webhook(server, b"HTTP/1.1 204 No Content\r\n\r\n")
+    assert importing_threads
+    assert threading.current_thread() not in importing_threads
