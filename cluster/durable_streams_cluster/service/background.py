@@ -51,7 +51,7 @@ class BackgroundTasks:
         self._tasks = tasks
         self._leader_tasks = (self.expire_streams, streams.retention.run_round, *leader_tasks)
         self._expiry_cursors: dict[bool, ExpiryEntry | None] = {False: None, True: None}
-        """Where the next round resumes in the TTL index (key False) and in the Expires-At index (key True)."""
+        """The resume position of the next round in the TTL index (key False) and in the Expires-At index (key True)."""
 
     async def run(self) -> None:
         """Run all tasks until cancelled. The node calls this when it starts the driver, before serving requests."""
