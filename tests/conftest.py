@@ -1,5 +1,6 @@
 """Options, fixtures and tier checks shared by all tests. ``tests/README.md`` describes the tiers."""
 
+import gc
 import re
 import subprocess
 import tempfile
@@ -45,6 +46,12 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
         for marker in item.iter_markers("nightly"):
             if marker.kwargs.get("part") not in parts:
                 raise pytest.UsageError(f"{item.nodeid}: nightly(part=...) must name one of: {', '.join(parts)}")
+
+
+def pytest_collection_finish() -> None:
+    """Exempt the imported modules and the collected tests from garbage collection, which many tests trigger."""
+    gc.collect()
+    gc.freeze()
 
 
 @pytest.hookimpl(wrapper=True)

@@ -418,4 +418,3 @@ def test_gc_tuning_freezes_startup_objects() -> None:
         assert gc.get_threshold() > (700, 10, 10), "collections are rarer, but still enabled"
     finally:
         gc.set_threshold(*before)
-        gc.unfreeze()
