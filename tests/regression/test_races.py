@@ -152,6 +152,7 @@ def check_sse(stream: Exchange, model: Model, expected: str) -> None:
         assert text == expected
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("pipelined", [False, True], ids=["sequential", "pipelined"])
 @pytest.mark.parametrize("operations", RACES, ids=", ".join)
 def test_racing_operations_are_serialized(operations: tuple[str, ...], pipelined: bool) -> None:

@@ -34,7 +34,15 @@ def recover(*argv: str, code: int = 0) -> tuple[str, str]:
 def test_help(capsys: pytest.CaptureFixture[str]) -> None:
     assert command.main(["admin", "recover", "--help"]) == 0
     message = capsys.readouterr().out
-    for text in ("--unsafe", "--from DIR", "--yes CLUSTER", "examples:", "exit codes:", "Nothing", "permanently"):
+    for text in (
+        "--unsafe",
+        "--from DIR",
+        "--yes CLUSTER",
+        "examples:",
+        "exit codes:",
+        "no data is changed",
+        "permanently",
+    ):
         assert text.lower() in message.lower(), text
     assert command.main(["admin", "--help"]) == 0
     assert "recover" in capsys.readouterr().out
