@@ -71,8 +71,8 @@ class BackgroundTasks:
     async def _monitor_lag(self) -> None:
         """End live reads while this follower has a leader but cannot catch up with it.
 
-        Otherwise its readers would receive nothing while other nodes have new data, for example for as long as its disk
-        is full.
+        Otherwise, the follower's readers would receive nothing while other nodes have new data. This can happen, for
+        example, when the follower's disk is full.
         """
         while True:
             await asyncio.sleep(LAG_CHECK_S)
