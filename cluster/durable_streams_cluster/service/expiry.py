@@ -29,7 +29,11 @@ log = logging.getLogger(__name__)
 LookupResult = tuple[StreamRef, StreamMeta] | NotFound | SoftDeleted
 
 NEVER_TOUCHED = -1
-"""A ``touched_at`` value that matches no stream, so ``Expire`` does not delete a stream that has a TTL."""
+"""A ``touched_at`` value that no stream has.
+
+``Expire`` deletes a stream with a TTL only if the command's ``touched_at`` equals the stream's. The leader sets this
+value to cancel an ``Expire`` for a stream that is no longer due.
+"""
 REMOTE_BATCH_SIZE = 100
 """Number of streams that the leader expires or renews concurrently for a follower's read."""
 MAX_ATTEMPTS, RETRY_DELAY_S = 50, 0.05
