@@ -285,6 +285,11 @@ class OutcomeUnknownError(DurableStreamError):
     code = "outcome_unknown"
     maybe_applied = True
 
+    def __init__(self, message: str, last_error: DurableStreamError | None = None) -> None:
+        super().__init__(message)
+        self.last_error = last_error
+        """The definite failure of the last attempt, if only an earlier attempt has an unknown outcome."""
+
 
 class ClientClosedError(DurableStreamError):
     """The client or producer is closed, or the client belongs to another process or event loop."""

@@ -45,7 +45,7 @@ def after_ambiguous_attempt(error: DurableStreamError) -> DurableStreamError:
     if isinstance(error, SequenceGapError) and error.expected_seq > 0:
         error.maybe_applied = True
         return error
-    return OutcomeUnknownError(f"an earlier attempt may have taken effect; the last one failed: {error}")
+    return OutcomeUnknownError(f"an earlier attempt may have taken effect; the last one failed: {error}", error)
 
 
 def has_time_to_retry(last_attempt_s: float, remaining_s: float) -> bool:

@@ -7,16 +7,17 @@ from collections.abc import AsyncIterable, AsyncIterator, Callable, Sequence
 from contextlib import aclosing
 from types import TracebackType
 from typing import Any, Protocol, Self, cast
-from uuid import uuid4
 
 from durable_streams_client._internal.encoding import dump_json
 from durable_streams_client.ai.chunks import Chunk, iter_chunks
 from durable_streams_client.errors import (
     DurableStreamError,
-    ProducerFencedError,
+    OutcomeUnknownError,
+    SequenceGapError,
     StreamClosedError,
     StreamNotFoundError,
 )
+from durable_streams_client.streams.producer import Producer, ProducerConfig
 from durable_streams_client.streams.stream import Stream
 from durable_streams_client.types import Offset
 
@@ -24,7 +25,9 @@ log = logging.getLogger(__name__)
 
 COMPACT_SEPARATORS = (",", ":")
 RETRY_DELAY_S = 5.0
-"""The delay before retrying a failed write of a response's final chunks."""
+"""The delay before retrying a response's final chunks after an attempt that stored nothing."""
+PRODUCER_CONFIG = ProducerConfig(delivery_timeout_s=3600.0)
+"""The timeout outlasts an outage, because only the producer that sent a batch can resend it safely."""
 DRAIN_TIMEOUT_S = 20.0
 DEFAULT_ERROR_TEXT = "The response was interrupted. Please try again."
 """The default error text for readers. It is generic because an exception can contain secrets."""
@@ -117,7 +120,7 @@ class ResponseWriter:
         *,
         close_stream: bool,
     ) -> Offset:
-        producer = stream.producer()
+        producer = stream.producer(config=PRODUCER_CONFIG)
         final_chunks: Sequence[Chunk] = ()
         # Watch the stream concurrently, so that a stop takes effect even while the model produces no output.
         stop_watcher, task = asyncio.ensure_future(_wait_for_stop(stream, start_offset)), asyncio.current_task()
@@ -140,25 +143,49 @@ class ResponseWriter:
             return ""  # Another client closed or deleted the stream, which already ends the response for readers.
         except Exception as error:  # A chunk cannot be serialized, or the append failed.
             log.exception("failed to store model response", extra={"fields": {"stream": stream.path}})
-            is_streaming = False
-            with contextlib.suppress(DurableStreamError):
-                await producer.flush()
-            final_chunks, producer = protocol.error_chunks(self._format_error(error)), stream.producer()
+            final_chunks = protocol.error_chunks(self._format_error(error))
         finally:
             is_streaming = False  # Only the final chunks remain, and a stop must not cancel them.
             stop_watcher.cancel()
-        final_producer_id = uuid4().hex
+        try:
+            return await self._finish(stream, producer, protocol, final_chunks, close_stream=close_stream)
+        except DurableStreamError as error:
+            if _has_stream_ended(error):
+                return ""
+            if close_stream and not error.maybe_applied:  # A close without data needs no disk space or quota.
+                await stream.close()
+            raise
+
+    async def _finish(
+        self,
+        stream: Stream,
+        producer: Producer,
+        protocol: FrontendProtocol,
+        final_chunks: Sequence[Chunk],
+        *,
+        close_stream: bool,
+    ) -> Offset:
+        """Flush the response and store its final chunks at most once. Return the end offset, if it is known.
+
+        The response's producer is replaced only if it has failed, because a recreated stream accepts a new producer.
+        """
+        try:
+            await producer.flush()
+        except DurableStreamError as error:
+            if _has_stream_ended(error) or not (final_chunks or error.retryable or error.maybe_applied):
+                raise
+            final_chunks = final_chunks or protocol.error_chunks(self._format_error(error))
+            producer = stream.producer(config=PRODUCER_CONFIG)
         while True:
             try:
+                acks = [await producer.append(dump_json(chunk, COMPACT_SEPARATORS)) for chunk in final_chunks]
                 await producer.flush()
-                end_offset = await _append_once(stream, final_producer_id, final_chunks)
-                return (await producer.close_stream()).next_offset if close_stream else end_offset
-            except STREAM_ENDED_ERRORS:
-                return ""
+                final_chunks = ()  # If the close fails, only the close is retried.
+                if close_stream:
+                    return (await producer.close_stream()).next_offset
+                return acks[-1].result().next_offset if acks else ""
             except DurableStreamError as error:
-                if not (error.retryable or error.maybe_applied):
-                    if close_stream:  # A close without data needs no disk space or quota.
-                        await stream.close()
+                if error.maybe_applied or not error.retryable:
                     raise
                 # Readers would wait forever without the final chunks, so retry until they are stored.
                 log.warning(
@@ -166,9 +193,8 @@ class ResponseWriter:
                     error,
                     extra={"fields": {"stream": stream.path}},
                 )
-                await asyncio.sleep(RETRY_DELAY_S)
-                final_chunks = final_chunks or protocol.error_chunks(self._format_error(error))
-                producer = stream.producer()
+            await asyncio.sleep(RETRY_DELAY_S)
+            producer = stream.producer(config=PRODUCER_CONFIG)
 
     async def _iter_source(self, source: AsyncIterable[Any], protocol: FrontendProtocol) -> AsyncIterator[Chunk]:
         """Yield the chunks of ``source``, followed by the protocol's error chunks if it raises."""
@@ -182,18 +208,12 @@ class ResponseWriter:
                 yield chunk
 
 
-async def _append_once(stream: Stream, producer_id: str, chunks: Sequence[Chunk]) -> Offset:
-    """Append chunks as one batch, unless an earlier call with this producer ID stored them.
-
-    Returns:
-        The offset just after the chunks, or an empty string if this call stored none.
-    """
-    try:
-        async with stream.producer(producer_id) as producer:
-            acks = [await producer.append(dump_json(chunk, COMPACT_SEPARATORS)) for chunk in chunks]
-    except ProducerFencedError:
-        return ""
-    return acks[-1].result().next_offset if acks else ""
+def _has_stream_ended(error: DurableStreamError) -> bool:
+    """Return whether a producer failed because its stream was closed, deleted or recreated."""
+    rejection = error.last_error if isinstance(error, OutcomeUnknownError) else error
+    if isinstance(rejection, SequenceGapError):
+        return rejection.expected_seq == 0  # The stream at this path has never seen the producer.
+    return isinstance(rejection, STREAM_ENDED_ERRORS)
 
 
 async def _wait_for_stop(stream: Stream, start_offset: Offset) -> None:
