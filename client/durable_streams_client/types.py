@@ -100,7 +100,7 @@ class Page:
     lag_bytes: int | None = None
     """The number of bytes after this page when it was read. Over HTTP, None unless the page is up to date."""
     stream_id: str = ""
-    """The stream's unique ID, which changes if the path is deleted and recreated. Empty over HTTP."""
+    """The stream's unique ID, which changes if the path is deleted and recreated. Over HTTP, only Yjs has it."""
     ttl_s: int | None = None
     """The stream's TTL in seconds, if any. Always None over HTTP."""
     expires_at_ms: int | None = None
@@ -211,7 +211,7 @@ class AppendRequest:
     producer: ProducerBatch | None = None
     if_match: Offset | None = None
     max_stream_id: int | None = None
-    """Treat a stream with a higher ID as missing. See ``Transport.last_stream_id``. gRPC only."""
+    """Treat a stream with a higher ID as missing. See ``Transport.last_stream_id``. Over HTTP, only Yjs honors it."""
 
     @property
     def is_first_batch(self) -> bool:

@@ -11,12 +11,13 @@ from typing import Any, Self, TypeVar
 from pycrdt import Doc, TransactionEvent
 
 from durable_streams_client._internal import lib0
+from durable_streams_client._internal.retry import after_ambiguous_attempt
 from durable_streams_client.client import Client
 from durable_streams_client.errors import DurableStreamError
 from durable_streams_client.streams.stream import Stream
 from durable_streams_client.transport.http.codec import RequestHeaders
 from durable_streams_client.transport.tls import Tls
-from durable_streams_client.types import START, Page, Token
+from durable_streams_client.types import START, AppendRequest, Page, Token
 from durable_streams_client.yjs.updates import UpdateApplier, merge_all
 
 BINARY_TYPE = "application/octet-stream"
@@ -73,11 +74,17 @@ class YjsDocument:
             StreamNotFoundError: The document does not exist; call ``create`` first.
             DurableStreamError: A read was rejected, or the cluster stayed unavailable.
         """
+        doc, _ = await self._download()
+        return doc
+
+    async def _download(self) -> tuple[Doc[Any], str]:
+        """Return the current document and its stream ID."""
         doc: Doc[Any] = Doc()
-        applier = UpdateApplier(doc)
+        applier, stream_id = UpdateApplier(doc), ""
         async for page in read_all_pages(self._stream, RETRY_TIMEOUT_S):
             applier.apply(lib0.split(page.data))
-        return doc
+            stream_id = page.stream_id
+        return doc, stream_id
 
     @asynccontextmanager
     async def edit(self) -> AsyncIterator[Doc[Any]]:
@@ -89,10 +96,13 @@ class YjsDocument:
             A local copy to modify.
 
         Raises:
-            StreamNotFoundError: The document does not exist; call ``create`` first.
+            StreamNotFoundError: The document does not exist; call ``create`` first. Also raised if the document was
+                deleted or recreated during the edit.
+            OutcomeUnknownError: The changes may or may not have been stored.
             DurableStreamError: A request was rejected, or the cluster stayed unavailable.
         """
-        doc, updates = await self.read(), list[bytes]()
+        doc, stream_id = await self._download()
+        updates: list[bytes] = []
 
         def record_update(event: TransactionEvent) -> None:
             updates.append(event.update)
@@ -101,7 +111,7 @@ class YjsDocument:
         yield doc
         doc.unobserve(subscription)
         for batch in split_batches(updates):
-            await append_updates(self._stream, batch, RETRY_TIMEOUT_S)
+            await append_updates(self._client, self._stream.path, stream_id, batch, RETRY_TIMEOUT_S)
 
     async def create(self) -> None:
         """Create the document if it does not exist.
@@ -132,7 +142,8 @@ def documents_url(base_url: str) -> str:
 async def ensure_document(stream: Stream, retry_timeout_s: float = inf) -> None:
     """Create a document if it is missing. A client without permission to create may use an existing one."""
     try:
-        await call_with_retries(partial(stream.create, content_type=BINARY_TYPE), retry_timeout_s)
+        # A resent create would undo a deletion that followed the first attempt.
+        await call_with_retries(partial(stream.create, content_type=BINARY_TYPE), retry_timeout_s, is_idempotent=False)
     except DurableStreamError as create_error:
         try:
             await call_with_retries(stream.head, retry_timeout_s)
@@ -161,25 +172,38 @@ def split_batches(updates: Sequence[bytes]) -> Iterator[Sequence[bytes]]:
         yield updates[start:]
 
 
-async def append_updates(stream: Stream, updates: Sequence[bytes], retry_timeout_s: float = inf) -> None:
-    """Append updates, retrying even after ambiguous failures, because Yjs updates are idempotent."""
-    await call_with_retries(partial(stream.append, lib0.frame(merge_all(updates))), retry_timeout_s)
+async def append_updates(
+    client: Client, name: str, stream_id: str, updates: Sequence[bytes], retry_timeout_s: float = inf
+) -> None:
+    """Append updates to a document, unless it was recreated since a read reported ``stream_id``.
+
+    Yjs updates are idempotent within one document. If the server reports no stream ID, they are not resent after an
+    ambiguous failure, because they could reach a recreated document.
+    """
+    max_stream_id = int(stream_id) if stream_id.isdecimal() else None
+    request = AppendRequest(name, lib0.frame(merge_all(updates)), BINARY_TYPE, max_stream_id=max_stream_id)
+    append = partial(client.session.transport.begin_append, request, ATTEMPT_TIMEOUT_S)
+    await call_with_retries(append, retry_timeout_s, is_idempotent=max_stream_id is not None)
 
 
-async def call_with_retries(operation: Callable[[], Awaitable[T]], retry_timeout_s: float) -> T:
-    """Call ``operation``, retrying transient and ambiguous failures for ``retry_timeout_s`` seconds.
+async def call_with_retries(
+    operation: Callable[[], Awaitable[T]], retry_timeout_s: float, *, is_idempotent: bool = True
+) -> T:
+    """Call ``operation``, retrying transient failures, and ambiguous ones if it is idempotent.
 
     Raises:
-        DurableStreamError: The failure is permanent, or the time has expired.
+        DurableStreamError: The failure is permanent, or ``retry_timeout_s`` seconds have passed.
     """
     loop = asyncio.get_running_loop()
-    deadline_s, has_logged = loop.time() + retry_timeout_s, False
+    deadline_s, has_logged, maybe_applied = loop.time() + retry_timeout_s, False, False
     while True:
         try:
             return await operation()
         except DurableStreamError as error:
-            if not (error.retryable or error.maybe_applied) or loop.time() >= deadline_s:
-                raise
+            maybe_applied |= error.maybe_applied
+            can_retry = is_idempotent if error.maybe_applied else error.retryable
+            if not can_retry or loop.time() >= deadline_s:
+                raise (after_ambiguous_attempt(error) if maybe_applied else error) from None
             if not has_logged:
                 log.warning("Yjs request failed (retrying): %s", error)
                 has_logged = True

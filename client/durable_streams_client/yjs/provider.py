@@ -4,6 +4,7 @@ import asyncio
 import logging
 from collections.abc import Callable
 from contextlib import suppress
+from functools import partial
 from math import inf
 from types import TracebackType
 from typing import Any, Self
@@ -88,6 +89,8 @@ class YjsProvider:
         self._is_loaded = False
         """True once the initial download has finished."""
         self._offset: Offset = START
+        self._stream_id = ""
+        """The stream ID of the downloaded document. Local updates are stored only in that document."""
         self._progress = asyncio.Event()
         """An event that is set when updates are applied or stored, and when the provider stops."""
         self._subscription: Any = None
@@ -208,12 +211,14 @@ class YjsProvider:
         self._has_unsent.set()
 
     async def _run(self) -> None:
-        await ensure_document(self._stream)
+        # An unknown outcome is not final here: the provider starts over, as a new provider would.
+        await call_with_retries(partial(ensure_document, self._stream), inf)
         server_doc: Doc[Any] = Doc()
         server_applier = UpdateApplier(server_doc)
         async for page in read_all_pages(self._stream):
             self._apply_remote(page.data, page.next_offset)
             server_applier.apply(lib0.split(page.data))
+            self._stream_id = page.stream_id
         if (diff := diff_update(self._doc, server_doc)) is not None:
             self._enqueue(diff)
         self._is_loaded = True
@@ -249,6 +254,6 @@ class YjsProvider:
             await asyncio.sleep(LINGER_S)
             self._has_unsent.clear()
             for batch in split_batches(list(self._unsent)):
-                await append_updates(self._stream, batch)
+                await append_updates(self._client, self._stream.path, self._stream_id, batch)
                 del self._unsent[: len(batch)]
             self._progress.set()

@@ -22,6 +22,7 @@ SINGLE_VALUED = frozenset(
         b"stream-expires-at",
         b"stream-seq",
         b"if-match",
+        b"max-stream-id",
         b"stream-closed",
         b"stream-forked-from",
         b"stream-fork-offset",

@@ -14,7 +14,15 @@ import asyncio
 from collections.abc import Callable, Generator, Sequence
 
 from durable_streams_cluster.api.future import WriteFuture
-from durable_streams_cluster.api.interface import BadOffset, OffsetGone, OffsetSentinel, Page, ReadRejected, StreamInfo
+from durable_streams_cluster.api.interface import (
+    BadOffset,
+    OffsetGone,
+    OffsetSentinel,
+    Page,
+    ReadRejected,
+    StreamInfo,
+    format_stream_id,
+)
 from durable_streams_cluster.api.validation import BadRequest
 from durable_streams_cluster.api.watch import PathWatch
 from durable_streams_cluster.auth.authenticator import Authenticator
@@ -356,8 +364,7 @@ def _stream_info(meta: StreamMeta) -> StreamInfo:
 
 def _empty_page(ref: StreamRef, meta: StreamMeta, at: Offset) -> Page:
     return Page(
-        # A new cluster at the same URL allocates the same IDs and offsets. The creation time keeps its ETags distinct.
-        stream_id=f"{ref.slot:x}-{ref.id:x}-{meta.created_at:x}",
+        stream_id=format_stream_id(ref.slot, ref.id, meta.created_at),
         content_type=meta.content_type,
         is_json=meta.is_json,
         start=at,

@@ -11,7 +11,7 @@ import httpx
 import pytest
 from pycrdt import Awareness, Doc, Text, UndoManager
 
-from durable_streams_client.errors import ClientClosedError, StreamNotFoundError, UnavailableError
+from durable_streams_client.errors import ClientClosedError, OutcomeUnknownError, StreamNotFoundError, UnavailableError
 from durable_streams_client.transport.http.transport import HttpTransport
 from durable_streams_client.yjs import YjsDocument, YjsProvider
 from durable_streams_client.yjs import provider as module
@@ -101,6 +101,68 @@ def test_document_read_and_edit(url: str) -> None:
                     get_text(doc).insert(0, "never")
                     raise KeyError
             assert sorted(str(get_text(await document.read())).split()) == ["one", "two"]
+
+    main()
+
+
+def lose_next_response(monkeypatch: pytest.MonkeyPatch, method: str, *concurrent_methods: str) -> None:
+    """Drop the response to the next ``method`` request, after another client has sent requests to the same URL."""
+    send = httpx.AsyncClient.request
+
+    async def request(client: httpx.AsyncClient, sent_method: str, target: str, **options: Any) -> httpx.Response:
+        response = await send(client, sent_method, target, **options)
+        if sent_method != method:
+            return response
+        monkeypatch.setattr(httpx.AsyncClient, "request", send)
+        for concurrent_method in concurrent_methods:
+            (await send(client, concurrent_method, target)).raise_for_status()
+        raise httpx.ReadError("connection reset")
+
+    monkeypatch.setattr(httpx.AsyncClient, "request", request)
+    monkeypatch.setattr("durable_streams_client.yjs.document.RETRY_DELAY_S", 0)
+
+
+@pytest.mark.parametrize("is_recreated", [False, True], ids=["unchanged", "recreated"])
+def test_edit_is_resent_only_to_its_document(url: str, monkeypatch: pytest.MonkeyPatch, is_recreated: bool) -> None:
+    @async_test
+    async def main() -> None:
+        async with YjsDocument(url, next(_names)) as document:
+            await document.create()
+            lose_next_response(monkeypatch, "POST", *(("DELETE", "PUT") if is_recreated else ()))
+            with pytest.raises(OutcomeUnknownError) if is_recreated else contextlib.nullcontext():
+                async with document.edit() as doc:
+                    get_text(doc).insert(0, "old")
+            assert str(get_text(await document.read())) == ("" if is_recreated else "old")
+
+    main()
+
+
+def test_provider_does_not_resend_to_recreated_document(url: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    # The receive loop could notice the deletion first and stop the provider.
+    monkeypatch.setattr(YjsProvider, "_receive_loop", lambda _: asyncio.Event().wait())
+
+    @async_test
+    async def main() -> None:
+        name = next(_names)
+        participant = Participant(url, name)
+        lose_next_response(monkeypatch, "POST", "DELETE", "PUT")
+        with pytest.raises(OutcomeUnknownError):
+            async with participant.provider:
+                participant.text += "old"
+        assert await read_stored_text(url, name) == ""
+
+    main()
+
+
+def test_create_is_not_resent_after_deletion(url: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    @async_test
+    async def main() -> None:
+        async with YjsDocument(url, next(_names)) as document:
+            lose_next_response(monkeypatch, "PUT", "DELETE")
+            with pytest.raises(OutcomeUnknownError):
+                await document.create()
+            with pytest.raises(StreamNotFoundError):
+                await document.read()
 
     main()
 

@@ -117,6 +117,8 @@ def append_headers(request: types.AppendRequest) -> Headers:
         headers.append(_encode_header("stream-seq", request.stream_seq))
     if request.if_match is not None:
         headers.append(_encode_header("if-match", f'"{request.if_match}"'))
+    if request.max_stream_id is not None:
+        headers.append(_encode_header("max-stream-id", str(request.max_stream_id)))
     if request.producer is not None:
         batch = request.producer
         headers.append(_encode_header("producer-id", batch.id))
@@ -232,7 +234,8 @@ def decode_page(offset: types.Offset, response: Response) -> types.Page:
     body = _strip_array(response.body) if types.is_json(content_type) else response.body
     bodies = (body,) if body else ()
     start = offset if bodies else end
-    return types.Page(bodies, start, end, up_to_date, response.closed, content_type, 0 if up_to_date else None)
+    lag_bytes, stream_id = 0 if up_to_date else None, response.headers.get("stream-id", "")
+    return types.Page(bodies, start, end, up_to_date, response.closed, content_type, lag_bytes, stream_id)
 
 
 def next_params(page: types.Page, response: Response) -> dict[str, str]:

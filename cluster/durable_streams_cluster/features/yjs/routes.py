@@ -12,7 +12,7 @@ from msgspec.structs import replace
 
 from durable_streams_client._internal import lib0
 from durable_streams_cluster.api.backpressure import ResponseBudget
-from durable_streams_cluster.api.interface import OffsetSentinel, Page, StreamService
+from durable_streams_cluster.api.interface import OffsetSentinel, Page, StreamService, parse_numeric_id
 from durable_streams_cluster.api.validation import BadRequest
 from durable_streams_cluster.auth.principal import Principal
 from durable_streams_cluster.common.clock import Clock
@@ -150,6 +150,7 @@ class YjsApi:
         response = pages.response(
             replace(page, start=first_page.start, records=[], encoded={}), read_request, self._clock.wall_ms()
         )
+        response.headers.append(responses.integer_header(b"stream-id", parse_numeric_id(first_page.stream_id)))
         if response.status == 304:
             return response
         if page is first_page:

@@ -26,7 +26,7 @@ from durable_streams_cluster.features.yjs import merge_worker
 from durable_streams_cluster.features.yjs.merge_process import MergePool
 from durable_streams_cluster.features.yjs.paths import BINARY, Document
 from durable_streams_cluster.http_api import responses
-from durable_streams_cluster.http_api.headers import COMMON, Headers
+from durable_streams_cluster.http_api.headers import COMMON, Headers, integer
 from durable_streams_cluster.http_api.responses import Response
 from durable_streams_cluster.streams.commands import Append
 from durable_streams_cluster.streams.outcomes import Appended, Outcome
@@ -57,12 +57,14 @@ class UpdateWriter:
         """Validate and store length-prefixed updates.
 
         Raises:
-            BadRequest: The body is empty or invalid.
+            BadRequest: The body is empty or invalid, or ``Max-Stream-Id`` is malformed.
             ClusterError: The updates could not be validated or stored.
         """
         if not body and headers.get(b"stream-closed", b"").lower() == b"true":
             info = await self._streams.head(document.log_path)
             return Response(204, [*COMMON]) if isinstance(info, StreamInfo) else responses.from_read_rejection(info)
+        max_stream_id = integer(headers, b"max-stream-id", "Max-Stream-Id")
+        command = Append(document.log_path, BINARY, body, False, None, None, max_stream_id=max_stream_id)
         with self._reserve(len(body)):
             try:
                 await self._validate(body)
@@ -72,7 +74,7 @@ class UpdateWriter:
                     # A missing document takes precedence over an invalid body.
                     return responses.from_read_rejection(info)
                 raise
-            outcome = await self._append_with_retries(Append(document.log_path, BINARY, body, False, None, None))
+            outcome = await self._append_with_retries(command)
         response = responses.from_outcome(outcome)
         if isinstance(outcome, Appended) and b"producer-id" in headers:
             response.status = 200
@@ -123,7 +125,9 @@ class UpdateWriter:
                 outcome = await self._streams.append(command)
             except ClusterError as error:
                 if error.maybe_applied and unknown is None:
-                    unknown, command = error, replace(command, max_stream_id=last_stream_id)
+                    unknown = error
+                    if command.max_stream_id is None:
+                        command = replace(command, max_stream_id=last_stream_id)
                 # An exceeded quota asks for a delay beyond the deadline, so it is reported at once.
                 delay_ms = 1000 * error.retry_after_s if isinstance(error, Overloaded) else 0
                 if not (error.retryable or error.maybe_applied) or self._clock.monotonic_ms() + delay_ms >= deadline_ms:
