@@ -18,7 +18,7 @@ Run durable-streams COMMAND --help for the options of a command.
 
 examples:
   durable-streams serve --data-dir ./data
-  durable-streams append hello --create 'first\\n'     # in another terminal
+  durable-streams append hello --create -e 'first\\n'  # in another terminal
   durable-streams read hello --live
   curl -i -X PUT  http://127.0.0.1:4437/v1/stream/hello -H 'Content-Type: text/plain'
   curl -i -X POST http://127.0.0.1:4437/v1/stream/hello -H 'Content-Type: text/plain' -d 'first'

@@ -98,6 +98,7 @@ def _configure_append(parser: CommandParser) -> None:
     add_path_argument(parser)
     parser.add_argument("data", metavar="DATA", nargs="*", help="the data to append (default: standard input)")
     add_type_options(parser, batch=True)
+    parser.add_argument("-e", "--escapes", action="store_true", help=r"expand \n, \r, \t and \\ in DATA, like echo -e")
     parser.add_argument("--lines", action="store_true", help="append each input line as one record, exactly once")
     parser.add_argument("--create", action="store_true", help="create the stream if it does not exist")
     parser.add_argument("--close", action="store_true", help="close the stream with this append")
@@ -107,9 +108,8 @@ def _configure_append(parser: CommandParser) -> None:
         parser,
         _append,
         "Append DATA (joined by spaces) or standard input, and print the new tail offset.\n"
-        "JSON and standard input are stored unchanged. In other DATA, the escapes \\n, \\r, \\t and \\\\ are\n"
-        "recognized.",
-        "durable-streams append notes 'first line\\n'",
+        "The data is stored unchanged: no newline is added, and a backslash is literal without --escapes.",
+        "durable-streams append notes -e 'first line\\n'",
         'durable-streams append chat/1 --json \'{"say": "hi"}\'',
         "seq 100000 | durable-streams append numbers --lines --create",
     )
@@ -212,6 +212,8 @@ async def _create(client: Client, options: argparse.Namespace) -> int:
 
 
 async def _append(client: Client, options: argparse.Namespace) -> int:
+    if options.escapes and not options.data:
+        raise ValueError("--escapes requires DATA; standard input is stored unchanged")
     if options.lines and options.data:
         raise ValueError("--lines reads standard input and cannot be combined with DATA")
     if options.lines and (options.seq is not None or options.if_match is not None):
@@ -230,7 +232,9 @@ async def _append(client: Client, options: argparse.Namespace) -> int:
             raise ValueError("--seq and --if-match require data, but the input is empty; the stream was not closed")
         return _print_append_result(options, await stream.close())
     if not is_json(await stream.get_content_type()):
-        data = unescape(data) if options.data else data
+        data = _expand_escapes(data) if options.escapes else data
+    elif options.escapes:
+        raise ValueError("--escapes cannot be used on a JSON stream, because JSON has its own escapes")
     elif not options.batch_json:
         _check_json(data)
         data = b"[" + data + b"]"  # Wrap the value so that an array is stored as one message.
@@ -376,31 +380,14 @@ def _check_json(data: bytes) -> None:
         raise ValueError(f'{error}. Quote it for the shell, like \'{{"say": "hi"}}\'') from None
 
 
-def unescape(data: bytes) -> bytes:
-    r"""Replace the escapes ``\n``, ``\r``, ``\t`` and ``\\`` in an argument, except within JSON, which has its own.
-
-    A JSON value may be followed by escaped line ends, as in a stream of JSON lines.
-
-    Raises:
-        ValueError: The argument mixes escapes with other backslashes, as ``C:\temp\data`` does, so it is ambiguous.
-    """
-    end = len(data)
-    while data.endswith((b"\\n", b"\\r"), 0, end):
-        end -= 2
-    try:
-        check_json(data[:end], "DATA")
-    except ValueError:
-        end = 0
-    verbatim, escaped = data[:end], data[end:]
-    sequences = set(_BACKSLASH_SEQUENCE.findall(escaped))
-    if sequences.isdisjoint(_ESCAPES):
-        return data
-    if unknown := sequences - _ESCAPES.keys():
+def _expand_escapes(data: bytes) -> bytes:
+    r"""Replace ``\n``, ``\r``, ``\t`` and ``\\``. Raises ValueError for any other backslash."""
+    if unknown := set(_BACKSLASH_SEQUENCE.findall(data)) - _ESCAPES.keys():
         raise ValueError(
-            f"DATA mixes escapes with the unknown escape {min(unknown).decode(errors='replace')}; "
-            "double each literal backslash, or pass the data on standard input"
+            f"DATA has the unknown escape {min(unknown).decode(errors='replace')}; "
+            "double each literal backslash, or omit --escapes"
         )
-    return verbatim + _BACKSLASH_SEQUENCE.sub(lambda match: _ESCAPES[match[0]], escaped)
+    return _BACKSLASH_SEQUENCE.sub(lambda match: _ESCAPES[match[0]], data)
 
 
 async def split_lines(source: AsyncIterator[bytes]) -> AsyncIterator[bytes]:

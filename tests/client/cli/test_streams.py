@@ -109,7 +109,7 @@ def test_list_explains_asterisk_only_if_nothing_matches(run: Run) -> None:
 
 def test_appends_bytes_from_arguments_or_stdin(run: Run) -> None:
     path = uuid4().hex
-    run("append", path, "--create", r"one\ttwo", r"three\n")
+    run("append", path, "--create", "-e", r"one\ttwo", r"three\n")
     run("append", path, "--close", stdin=b"\\n stays\n")
     assert run("read", path)[1] == "one\ttwo three\n\\n stays\n"
     assert run("tail", path, "--offset", "-1")[1] == "one\ttwo three\n\\n stays\n", "tail exits on a closed stream"
@@ -134,13 +134,21 @@ def test_stores_json_argument_unchanged(run: Run, content_type: str) -> None:
         assert run("read", path)[1].removesuffix("\n") == data
 
 
-def test_text_argument_is_stored_as_meant_or_rejected(run: Run) -> None:
-    path = uuid4().hex
-    for data in (r'{"say": "a\nb"}\n', r"\d+", r"C:\\new"):
-        assert run("append", path, "--create", data)[0] == 0
-    code, _, err = run("append", path, r"C:\temp\data")
+def test_escapes_option_rejects_input_that_it_cannot_expand(run: Run) -> None:
+    text, messages = uuid4().hex, uuid4().hex
+    assert run("append", text, "--create", "--escapes", r"C:\\new\r\n")[0] == 0
+    code, _, err = run("append", text, "-e", r"C:\temp\data")
     assert (code, r"unknown escape \d" in err) == (2, True)
-    assert run("read", path)[1] == '{"say": "a\\nb"}\n\\d+C:\\new'
+    assert run("append", text, "-e", stdin=rb"a\n")[0] == 2
+    assert run("read", text)[1] == "C:\\new\r\n"
+    assert run("append", messages, "--create", "--json", "-e", r'"C:\\new"')[0] == 2
+
+
+def test_stores_text_argument_unchanged(run: Run) -> None:
+    for data in (r"C:\new", r"\\host\temp\data", r'{"say": "a\nb"}\n'):
+        path = uuid4().hex
+        assert run("append", path, "--create", data)[0] == 0
+        assert run("read", path)[1] == data
     binary = uuid4().hex
     run("append", binary, "--create", os.fsdecode(b"\xff"))
     assert json.loads(run("read", binary, "-o", "json")[1])["base64"] == "/w=="

@@ -35,7 +35,7 @@ def test_worker_runs_command_for_each_item(run: Run, tmp_path: Path) -> None:
         0,
         f"{name}: active, idle; delivery: wake stream wakes/{name}\nno linked streams\n",
     )
-    run("append", f"{name}/a", "--create", "one\\n")
+    run("append", f"{name}/a", "--create", "one\n")
     run("create", f"{name}/b", "--json")
     run("append", f"{name}/b", "--json", '{"n": 1}')
     run("append", f"{name}/b", "--json", '{"n": 2}')
