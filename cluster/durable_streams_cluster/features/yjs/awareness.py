@@ -3,6 +3,9 @@
 Every document has the awareness stream ``default``. Any other one exists while it is in use, or after it was created
 with PUT. Awareness updates are kept only in memory (``rooms``). A PUT is persisted as an empty marker stream
 (``paths``).
+
+A PUT can race with the deletion of its document. Each of the two requests checks after its own write: the PUT that the
+document still exists, and the DELETE that no marker is left. Whichever writes last removes the marker.
 """
 
 from collections.abc import Mapping
@@ -12,8 +15,9 @@ from durable_streams_cluster.api.validation import TOO_LARGE, BadRequest
 from durable_streams_cluster.auth.principal import Principal
 from durable_streams_cluster.auth.scopes import Operation
 from durable_streams_cluster.common.clock import Clock
+from durable_streams_cluster.common.errors import ClusterError, OutcomeUnknown
 from durable_streams_cluster.common.limits import KIB
-from durable_streams_cluster.features.yjs.paths import BINARY, DEFAULT_AWARENESS, Document
+from durable_streams_cluster.features.yjs.paths import BINARY, DEFAULT_AWARENESS, Document, check_awareness_name
 from durable_streams_cluster.features.yjs.requests import parse_query, require
 from durable_streams_cluster.features.yjs.responses import METHODS, to_read_query
 from durable_streams_cluster.features.yjs.rooms import Rooms
@@ -24,11 +28,14 @@ from durable_streams_cluster.http_api.live import LiveReads
 from durable_streams_cluster.http_api.requests import ReadMode
 from durable_streams_cluster.http_api.responses import Response
 from durable_streams_cluster.streams.commands import Create, Delete
+from durable_streams_cluster.streams.outcomes import NotFound
 
 REQUIRED_OPERATIONS: Mapping[str, Operation] = {"PUT": "create", "DELETE": "delete"}
 """Scope on the document that each method requires. All other methods require ``read``."""
 MAX_UPDATE_BYTES = 64 * KIB
 """Maximum size of one awareness update."""
+DELETE_BATCH_SIZE = 1000
+"""Number of markers to list at a time when a document is deleted."""
 
 
 class AwarenessHandler:
@@ -55,12 +62,30 @@ class AwarenessHandler:
             for method in METHODS
         }
 
+    async def delete_orphaned_markers(self, document: Document) -> None:
+        """Delete the markers of all deleted documents at a path."""
+        after = ""
+        while markers := await self._streams.list_streams(document.awareness_prefix, after, DELETE_BATCH_SIZE):
+            await self._delete_if_orphaned(document, [marker.path for marker in markers])
+            after = markers[-1].path
+
+    async def _delete_if_orphaned(self, document: Document, marker_paths: list[str]) -> bool:
+        """Delete the given markers unless they belong to the current document. Return whether any did not."""
+        page = await self._streams.read(document.log_path, OffsetSentinel.NOW, 1)
+        if isinstance(page, Page):
+            current_prefix = document.awareness_path(page.stream_id, "")
+            marker_paths = [path for path in marker_paths if not path.startswith(current_prefix)]
+        for path in marker_paths:
+            await self._streams.delete(Delete(path))
+        return bool(marker_paths)
+
     async def _serve(self, request: Request, document: Document, principal: Principal) -> Response | None:
         query = parse_query(request)
-        marker_path = document.awareness_path(query["awareness"])
+        check_awareness_name(query["awareness"])
         page = await self._streams.read(document.log_path, OffsetSentinel.NOW, 1)
         if not isinstance(page, Page):
             return responses.from_read_rejection(page)
+        marker_path = document.awareness_path(page.stream_id, query["awareness"])
         # Include the stream ID, so that a recreated document does not inherit the updates of its predecessor.
         room = f"{document.log_path}?{query['awareness']}@{page.stream_id}"
         match request.method:
@@ -74,9 +99,8 @@ class AwarenessHandler:
                     raise BadRequest("body", f"is larger than {MAX_UPDATE_BYTES} bytes", TOO_LARGE)
                 return Response(204, [*COMMON, responses.next_offset(self._rooms.publish(room, update))])
             case "PUT":
-                return await self._put(
-                    marker_path, room, request.origin + request.path + b"?" + request.query, principal
-                )
+                location = request.origin + request.path + b"?" + request.query
+                return await self._put(document, marker_path, room, location, principal)
             case "HEAD":
                 return await self._head(marker_path, room)
             case _:
@@ -108,10 +132,17 @@ class AwarenessHandler:
             or isinstance(await self._streams.head(marker_path), StreamInfo)
         )
 
-    async def _put(self, marker_path: str, room: str, location: bytes, principal: Principal) -> Response:
+    async def _put(
+        self, document: Document, marker_path: str, room: str, location: bytes, principal: Principal
+    ) -> Response:
         if not await self._exists(marker_path, room):
             command = Create(marker_path, BINARY, None, None, False, b"", None, owner=principal.owner())
-            return responses.from_outcome(await self._streams.create(command), location)
+            outcome = await self._streams.create(command)
+            try:
+                has_deleted = await self._delete_if_orphaned(document, [marker_path])
+            except ClusterError as error:
+                raise OutcomeUnknown(f"the awareness stream may or may not have been created: {error}") from None
+            return responses.from_outcome(NotFound() if has_deleted else outcome, location)
         response = await self._head(marker_path, room)
         response.headers.append((b"location", location))
         return response

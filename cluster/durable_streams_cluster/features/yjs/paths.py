@@ -2,9 +2,11 @@
 
 ::
 
-    /v1/yjs/SERVICE/docs/DOC                 URL of the document
-    __ds/yjs/SERVICE/DOC                     stream of its updates
-    __ds/yjs/SERVICE/DOC/.awareness/NAME     empty marker stream: the awareness stream NAME was created with PUT
+    /v1/yjs/SERVICE/docs/DOC                    URL of the document
+    __ds/yjs/SERVICE/DOC                        stream of its updates
+    __ds/yjs/SERVICE/DOC/.awareness/ID/NAME     empty marker stream: the awareness stream NAME was created with PUT
+
+ID is the stream ID of the document, so a recreated document shares no marker with its predecessor.
 """
 
 import re
@@ -52,15 +54,15 @@ class Document(msgspec.Struct, frozen=True):
         """The common path prefix of the document's awareness markers."""
         return f"{self.log_path}/.awareness/"
 
-    def awareness_path(self, name: str) -> str:
-        """Return the path of the marker stream for an awareness name.
+    def awareness_path(self, stream_id: str, name: str) -> str:
+        """Return the path of an awareness stream's marker. ``stream_id`` is the document's, and ``name`` is valid."""
+        return f"{self.awareness_prefix}{stream_id}/{name}"
 
-        Raises:
-            BadRequest: The name is invalid.
-        """
-        if not _SEGMENT.fullmatch(name.encode()) or len(name) > MAX_NAME_CHARS:
-            raise BadRequest("awareness", f"must be 1 to {MAX_NAME_CHARS} characters from A-Z, a-z, 0-9, '_' and '-'")
-        return self.awareness_prefix + name
+
+def check_awareness_name(name: str) -> None:
+    """Raise BadRequest if an awareness stream cannot have this name."""
+    if not _SEGMENT.fullmatch(name.encode()) or len(name) > MAX_NAME_CHARS:
+        raise BadRequest("awareness", f"must be 1 to {MAX_NAME_CHARS} characters from A-Z, a-z, 0-9, '_' and '-'")
 
 
 def parse_document(url_path: bytes) -> Document:

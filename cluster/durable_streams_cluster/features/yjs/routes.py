@@ -16,6 +16,7 @@ from durable_streams_cluster.api.interface import OffsetSentinel, Page, StreamSe
 from durable_streams_cluster.api.validation import BadRequest
 from durable_streams_cluster.auth.principal import Principal
 from durable_streams_cluster.common.clock import Clock
+from durable_streams_cluster.common.errors import ClusterError, OutcomeUnknown
 from durable_streams_cluster.common.limits import KIB, Limits
 from durable_streams_cluster.features.yjs import paths
 from durable_streams_cluster.features.yjs.awareness import AwarenessHandler
@@ -40,7 +41,6 @@ from durable_streams_cluster.http_api.extensions import (
 from durable_streams_cluster.http_api.headers import COMMON
 from durable_streams_cluster.http_api.responses import Response
 from durable_streams_cluster.streams import offsets
-from durable_streams_cluster.streams.commands import Delete
 from durable_streams_cluster.streams.offsets import Offset
 
 SNAPSHOT = "snapshot"
@@ -48,8 +48,6 @@ REDIRECT_CACHE_CONTROL = b"private, max-age=5"
 """Cache policy of the redirect to the latest snapshot."""
 CHUNK_BYTES = 256 * KIB
 """Size of the chunks in which a large response is sent."""
-DELETE_BATCH_SIZE = 1000
-"""Number of awareness markers to list at a time when a document is deleted."""
 
 Query = Mapping[str, str]
 
@@ -109,12 +107,13 @@ class YjsApi:
         return responses.from_outcome(await self._streams.create(command), request.origin + request.path)
 
     async def _delete(self, request: Request, document: Document, _principal: Principal) -> Response:
-        """Delete a document. Its awareness markers are deleted first, so that a failure cannot orphan them."""
-        command = requests.decode_delete(document.log_path, request.headers)
-        while markers := await self._streams.list_streams(document.awareness_prefix, "", DELETE_BATCH_SIZE):
-            for marker in markers:
-                await self._streams.delete(Delete(marker.path))
-        return responses.from_outcome(await self._streams.delete(command))
+        """Delete a document and then its awareness markers. A retry gets 404, but deletes the remaining markers."""
+        outcome = await self._streams.delete(requests.decode_delete(document.log_path, request.headers))
+        try:
+            await self._awareness.delete_orphaned_markers(document)
+        except ClusterError as error:
+            raise OutcomeUnknown(f"the document is deleted, but its awareness streams may remain: {error}") from None
+        return responses.from_outcome(outcome)
 
     # -------------------------------------------------------------------------------------------------------- reads
 

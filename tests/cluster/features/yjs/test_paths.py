@@ -3,7 +3,7 @@
 import pytest
 
 from durable_streams_cluster.api.validation import BadRequest
-from durable_streams_cluster.features.yjs.paths import Document, parse_document
+from durable_streams_cluster.features.yjs.paths import Document, check_awareness_name, parse_document
 
 
 @pytest.mark.parametrize(
@@ -19,7 +19,7 @@ def test_parses_document_url(url: bytes, service: str, name: str) -> None:
     parsed = parse_document(url)
     assert parsed == Document(service, name)
     assert parsed.log_path == f"__ds/yjs/{service}/{name}"
-    assert parsed.awareness_path("default").startswith(parsed.awareness_prefix)
+    assert parsed.awareness_path("1", "default").startswith(parsed.awareness_prefix)
 
 
 @pytest.mark.parametrize(
@@ -46,7 +46,7 @@ def test_rejects_invalid_document_url(url: bytes) -> None:
 @pytest.mark.parametrize("name", ["", "a/b", "..", "ä", "a" * 257])
 def test_rejects_invalid_awareness_name(name: str) -> None:
     with pytest.raises(BadRequest):
-        Document("notes", "plan").awareness_path(name)
+        check_awareness_name(name)
 
 
 def test_different_documents_have_different_streams() -> None:
