@@ -261,9 +261,11 @@ class OverloadedError(DurableStreamError):
     code = "overloaded"
     retryable = True
 
-    def __init__(self, message: str, retry_after_s: float = 1.0) -> None:
+    def __init__(self, message: str, retry_after_s: float = 1.0, *, is_over_quota: bool = False) -> None:
         super().__init__(message)
         self.retry_after_s = retry_after_s
+        self.is_over_quota = is_over_quota
+        """Whether the write would exceed the quota of the stream's owner. Always False over HTTP."""
 
 
 class StorageFullError(OverloadedError):

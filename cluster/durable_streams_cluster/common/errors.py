@@ -4,6 +4,7 @@ A command that the stream state machine rejects produces an ``Outcome``, never a
 
     ClusterError
     ├── Overloaded        retryable        too many bytes are in flight, or the store is stalled
+    │   └── OverQuota                      the write would exceed the owner's quota
     ├── StorageFull       retryable        the disk is almost full
     ├── Unavailable       retryable        there is no leader, or this node is starting
     ├── ShuttingDown      retryable        this node is draining
@@ -43,6 +44,10 @@ class Overloaded(ClusterError):
     def __init__(self, message: str, retry_after_s: int = 1) -> None:
         super().__init__(message)
         self.retry_after_s = retry_after_s
+
+
+class OverQuota(Overloaded):
+    """A write would exceed the quota of the stream's owner. Unlike backpressure, this lasts until data is removed."""
 
 
 class StorageFull(ClusterError):

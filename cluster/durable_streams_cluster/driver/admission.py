@@ -11,7 +11,14 @@ from msgspec.structs import replace
 
 from durable_streams_cluster.api.future import WriteFuture, WriteResult
 from durable_streams_cluster.api.validation import TOO_LARGE, BadRequest
-from durable_streams_cluster.common.errors import ClusterError, OutcomeUnknown, Overloaded, StorageFull, Unavailable
+from durable_streams_cluster.common.errors import (
+    ClusterError,
+    OutcomeUnknown,
+    Overloaded,
+    OverQuota,
+    StorageFull,
+    Unavailable,
+)
 from durable_streams_cluster.common.limits import MAX_COMMAND_BYTES, Limits
 from durable_streams_cluster.driver.disk_space import DISK_FULL_MESSAGE, DiskSpace, is_noop_write
 from durable_streams_cluster.raft import DiskPressure
@@ -159,7 +166,7 @@ def refusal_to_error(rejection: RetryableRejection) -> ClusterError:
                 if unit == "streams"
                 else f"storage quota exceeded: the stream's owner uses {used} of {limit} bytes"
             )
-            return Overloaded(f"{violation}; delete streams to free up quota; nothing was stored", QUOTA_RETRY_AFTER_S)
+            return OverQuota(f"{violation}; delete streams to free up quota; nothing was stored", QUOTA_RETRY_AFTER_S)
         case WouldStoreData():
             return StorageFull(DISK_FULL_MESSAGE)
         case _:

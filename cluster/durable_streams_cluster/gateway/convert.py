@@ -10,7 +10,14 @@ from itertools import accumulate
 from durable_streams_client import errors, types
 from durable_streams_cluster.api.interface import BadOffset, OffsetGone, Page, ReadRejected, StreamInfo
 from durable_streams_cluster.api.validation import BadRequest
-from durable_streams_cluster.common.errors import ClusterError, OutcomeUnknown, Overloaded, StorageFull, Unavailable
+from durable_streams_cluster.common.errors import (
+    ClusterError,
+    OutcomeUnknown,
+    Overloaded,
+    OverQuota,
+    StorageFull,
+    Unavailable,
+)
 from durable_streams_cluster.streams import offsets
 from durable_streams_cluster.streams.commands import Append, Create
 from durable_streams_cluster.streams.metadata import is_json
@@ -184,6 +191,8 @@ def to_cluster_error(error: errors.DurableStreamError) -> ClusterError:
     match error:
         case errors.StorageFullError():
             return StorageFull(str(error), math.ceil(error.retry_after_s))
+        case errors.OverloadedError(is_over_quota=True):
+            return OverQuota(str(error), math.ceil(error.retry_after_s))
         case errors.OverloadedError():
             return Overloaded(str(error), math.ceil(error.retry_after_s))
         case errors.OutcomeUnknownError():

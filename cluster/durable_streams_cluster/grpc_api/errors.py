@@ -14,6 +14,7 @@ from durable_streams_cluster.common.errors import (
     Forbidden,
     OutcomeUnknown,
     Overloaded,
+    OverQuota,
     StorageFull,
     Unauthenticated,
 )
@@ -109,6 +110,7 @@ def encode_cluster_error(error: ClusterError) -> Error:
         retryable=error.retryable,
         maybe_applied=error.maybe_applied,
         retry_after_ms=1000 * retry_after_s,
+        over_quota=isinstance(error, OverQuota),
     )
 
 

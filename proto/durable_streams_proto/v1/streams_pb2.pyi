@@ -1030,6 +1030,7 @@ class Error(_message.Message):
     RETRY_AFTER_MS_FIELD_NUMBER: _builtins.int
     STREAM_SEQ_FIELD_NUMBER: _builtins.int
     DETAIL_FIELD_NUMBER: _builtins.int
+    OVER_QUOTA_FIELD_NUMBER: _builtins.int
     code: Global___Error.Code.ValueType
     message: _builtins.str
     """A human-readable explanation, with the remedy if it is not obvious."""
@@ -1046,6 +1047,8 @@ class Error(_message.Message):
     received_seq: _builtins.int
     retry_after_ms: _builtins.int
     stream_seq: _builtins.bytes
+    over_quota: _builtins.bool
+    """With OVERLOADED: the write would exceed the quota of the stream's owner."""
     @_builtins.property
     def detail(self) -> _any_pb2.Any:
         """The typed error of another service, such as a SubscriptionError."""
@@ -1067,10 +1070,11 @@ class Error(_message.Message):
         retry_after_ms: _builtins.int = ...,
         stream_seq: _builtins.bytes = ...,
         detail: _any_pb2.Any | None = ...,
+        over_quota: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["detail", b"detail"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["code", b"code", "content_type", b"content_type", "detail", b"detail", "epoch", b"epoch", "expected_seq", b"expected_seq", "field", b"field", "max_bytes", b"max_bytes", "maybe_applied", b"maybe_applied", "message", b"message", "offset", b"offset", "received_seq", b"received_seq", "retry_after_ms", b"retry_after_ms", "retryable", b"retryable", "stream_seq", b"stream_seq"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["code", b"code", "content_type", b"content_type", "detail", b"detail", "epoch", b"epoch", "expected_seq", b"expected_seq", "field", b"field", "max_bytes", b"max_bytes", "maybe_applied", b"maybe_applied", "message", b"message", "offset", b"offset", "over_quota", b"over_quota", "received_seq", b"received_seq", "retry_after_ms", b"retry_after_ms", "retryable", b"retryable", "stream_seq", b"stream_seq"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -72,6 +72,7 @@ READ_REJECTIONS: Mapping[type, st.SearchStrategy[Any]] = {
 SECONDS = st.integers(1, 3600)
 CLUSTER_ERRORS: Mapping[type, st.SearchStrategy[ClusterError]] = {
     errors.Overloaded: st.builds(errors.Overloaded, TEXTS, SECONDS),
+    errors.OverQuota: st.builds(errors.OverQuota, TEXTS, SECONDS),
     errors.StorageFull: st.builds(errors.StorageFull, TEXTS, SECONDS),
 } | {
     kind: st.builds(kind, TEXTS)
@@ -210,6 +211,11 @@ def test_read_rejection_round_trips(rejected: ReadRejected) -> None:
     if isinstance(rejected, o.NotFound | o.SoftDeleted):
         head_failure = convert.to_head_rejection(to_sdk_error(grpc_status.encode_read_rejection(rejected)))
         assert type(head_failure) is type(rejected)
+
+
+@pytest.mark.parametrize("kind", [errors.Overloaded, errors.OverQuota])
+def test_quota_error_stays_distinct_from_backpressure(kind: type[errors.Overloaded]) -> None:
+    assert type(round_trip_write(grpc_status.encode_cluster_error(kind("rejected", 60)))) is kind
 
 
 @pytest.mark.parametrize("code", grpc.StatusCode)

@@ -167,7 +167,9 @@ _ERRORS: Mapping["pb.Error.Code.ValueType", _ErrorFactory] = {
     pb.Error.SOURCE_NOT_FOUND: lambda e: errors.ForkSourceError(e.message, "source_not_found"),
     pb.Error.SOURCE_DELETED: lambda e: errors.ForkSourceError(e.message, "source_deleted"),
     pb.Error.OFFSET_GONE: lambda e: errors.RetentionGoneError(e.message, e.offset),
-    pb.Error.OVERLOADED: lambda e: errors.OverloadedError(e.message, e.retry_after_ms / 1000),
+    pb.Error.OVERLOADED: lambda e: errors.OverloadedError(
+        e.message, e.retry_after_ms / 1000, is_over_quota=e.over_quota
+    ),
     pb.Error.STORAGE_FULL: lambda e: errors.StorageFullError(e.message, e.retry_after_ms / 1000),
     pb.Error.UNAVAILABLE: lambda e: errors.UnavailableError(e.message),
     pb.Error.OUTCOME_UNKNOWN: lambda e: errors.OutcomeUnknownError(e.message),

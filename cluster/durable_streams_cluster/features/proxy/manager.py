@@ -10,7 +10,7 @@ from uuid import UUID
 from durable_streams_cluster.api.interface import StreamService
 from durable_streams_cluster.auth.principal import Principal
 from durable_streams_cluster.common.clock import Clock
-from durable_streams_cluster.common.errors import ClusterError, Overloaded, ShuttingDown
+from durable_streams_cluster.common.errors import ClusterError, Overloaded, OverQuota, ShuttingDown
 from durable_streams_cluster.common.limits import Limits
 from durable_streams_cluster.config.proxy import ProxyConfig
 from durable_streams_cluster.egress.client import UpstreamResponse
@@ -22,7 +22,7 @@ from durable_streams_cluster.features.proxy.metadata import (
     ResponseOutcome,
     StartRecord,
 )
-from durable_streams_cluster.features.proxy.recorder import ResponseRecorder, is_over_quota
+from durable_streams_cluster.features.proxy.recorder import ResponseRecorder
 from durable_streams_cluster.http_api.auth import HttpAuthenticator
 from durable_streams_cluster.telemetry.supervisor import Supervisor
 
@@ -90,7 +90,7 @@ class ResponseManager:
         reserves nothing, and ignores other failures: ``start_recording`` decides.
 
         Raises:
-            Overloaded: The quota is used up.
+            OverQuota: The quota is used up.
         """
         if not auth.has_quota(principal):
             return
@@ -98,9 +98,10 @@ class ResponseManager:
         start = StartRecord(QUOTA_PROBE_CONTENT_TYPE, self._leases.process_id, principal.credential)
         try:
             await self.metadata.create(probe_id, start, self._clock.wall_ms() + QUOTA_PROBE_TTL_MS, principal.owner())
-        except (ClusterError, CreateRejectedError) as error:
-            if is_over_quota(error):
-                raise
+        except OverQuota:
+            raise
+        except (ClusterError, CreateRejectedError):
+            pass
         finally:
             with contextlib.suppress(ClusterError):
                 await self.metadata.delete(probe_id)

@@ -7,7 +7,7 @@ from typing import TypeVar
 
 from durable_streams_cluster.api.interface import StreamService
 from durable_streams_cluster.auth.principal import Principal
-from durable_streams_cluster.common.errors import ClusterError, Overloaded
+from durable_streams_cluster.common.errors import ClusterError, Overloaded, OverQuota
 from durable_streams_cluster.egress.client import UpstreamError, UpstreamResponse, UpstreamTimeout
 from durable_streams_cluster.features.proxy.metadata import (
     BINARY_TYPE,
@@ -28,11 +28,6 @@ MAX_BUFFER_BYTES = 64 * 1024
 """The buffer limit. A full buffer pauses reading, which applies backpressure to the upstream server."""
 INITIAL_BACKOFF_S, MAX_BACKOFF_S = 0.05, 1.0
 """The bounds of the exponential backoff for failed requests to the cluster."""
-QUOTA_ERROR_THRESHOLD_S = 30
-"""An ``Overloaded`` error with a longer ``retry_after_s`` is a quota error, which is not retried.
-
-Quota errors have no type of their own. This value must stay below ``driver.admission.QUOTA_RETRY_AFTER_S``.
-"""
 
 T = TypeVar("T")
 
@@ -162,7 +157,7 @@ class ResponseRecorder:
         await self._wait_for_rate_limit(len(body))
         try:
             result = await _retry(lambda: self._streams.append(append))
-        except Overloaded:
+        except OverQuota:
             result = None
         if not isinstance(result, Appended):
             if result is None or isinstance(result, StreamFull):
@@ -182,11 +177,6 @@ class ResponseRecorder:
                 await asyncio.sleep(error.retry_after_s)
 
 
-def is_over_quota(error: Exception) -> bool:
-    """Return whether the cluster rejected a write because it exceeds the owner's quota."""
-    return isinstance(error, Overloaded) and error.retry_after_s > QUOTA_ERROR_THRESHOLD_S
-
-
 async def _retry(operation: Callable[[], Awaitable[T]]) -> T:
     """Retry an idempotent operation with backoff until it succeeds or fails permanently."""
     wait_s = INITIAL_BACKOFF_S
@@ -194,7 +184,7 @@ async def _retry(operation: Callable[[], Awaitable[T]]) -> T:
         try:
             return await operation()
         except ClusterError as error:
-            if is_over_quota(error) or not (error.retryable or error.maybe_applied):
+            if isinstance(error, OverQuota) or not (error.retryable or error.maybe_applied):
                 raise
         await asyncio.sleep(wait_s)
         wait_s = min(2 * wait_s, MAX_BACKOFF_S)
