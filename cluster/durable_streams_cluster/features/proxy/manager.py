@@ -3,6 +3,7 @@
 import asyncio
 import contextlib
 import logging
+from collections import Counter
 from collections.abc import AsyncIterator, Iterator
 from random import Random
 from uuid import UUID
@@ -58,6 +59,8 @@ class ResponseManager:
         self._monitors: dict[str, tuple[asyncio.Task[None], int]] = {}
         """The monitor task and the number of local live readers, for each response that another process records."""
         self._pending_requests = 0
+        self._slots_by_owner = Counter[str | None]()
+        """The number of pending requests and recorders of each owner."""
         self._draining = False
         self._leases = LeaseManager(
             streams, self._new_id(), clock, supervisor, lambda: bool(self._recorders or self._pending_requests)
@@ -70,18 +73,35 @@ class ResponseManager:
     # ------------------------------------------------------------------------------------------------------ recording
 
     @contextlib.contextmanager
-    def reserve_slot(self) -> Iterator[None]:
-        """Reserve capacity for one upstream request. Raises Overloaded or ShuttingDown."""
+    def reserve_slot(self, principal: Principal) -> Iterator[None]:
+        """Reserve capacity for one upstream request. Raises Overloaded or ShuttingDown.
+
+        An owner gets another slot only while it holds fewer than are free. One owner can therefore take half of the
+        slots, and the next one half of the rest. Principals without an owner name cannot be told apart and have no
+        such limit.
+        """
         if self._draining:
             raise ShuttingDown("this node is shutting down; the upstream request was not sent")
-        if self._pending_requests + len(self._recorders) >= self._config.max_requests:
-            limit = self._config.max_requests
+        limit, owner = self._config.max_requests, principal.owner()
+        free, held = limit - self._pending_requests - len(self._recorders), self._slots_by_owner[owner]
+        if free <= 0:
             raise Overloaded(f"too many upstream requests in flight (limit {limit}); the request was not sent")
+        if owner is not None and held >= free:
+            raise Overloaded(
+                f"this principal has too many upstream requests in flight ({held}); the request was not sent"
+            )
         self._pending_requests += 1
+        self._slots_by_owner[owner] += 1
         try:
             yield
         finally:
             self._pending_requests -= 1
+            self._release_slot(owner)
+
+    def _release_slot(self, owner: str | None) -> None:
+        self._slots_by_owner[owner] -= 1
+        if not self._slots_by_owner[owner]:
+            del self._slots_by_owner[owner]
 
     async def check_quota(self, principal: Principal, auth: HttpAuthenticator) -> None:
         """Check that the principal's quota allows another recording, before the upstream request is sent.
@@ -132,11 +152,13 @@ class ResponseManager:
         recorder = ResponseRecorder(self._streams, self.metadata, response_id, upstream, principal, auth, *size_limits)
         task = asyncio.create_task(recorder.run(), name="proxy recorder")
         self._recorders[response_id] = recorder, task
-        task.add_done_callback(lambda done: self._on_recorder_done(response_id, done))
+        self._slots_by_owner[principal.owner()] += 1
+        task.add_done_callback(lambda done: self._on_recorder_done(response_id, principal.owner(), done))
         return response_id, expires_s
 
-    def _on_recorder_done(self, response_id: str, task: asyncio.Task[None]) -> None:
+    def _on_recorder_done(self, response_id: str, owner: str | None, task: asyncio.Task[None]) -> None:
         del self._recorders[response_id]
+        self._release_slot(owner)
         if not task.cancelled() and (error := task.exception()) is not None:
             self._supervisor.report("proxy-recorder", error, response_id=response_id)
 

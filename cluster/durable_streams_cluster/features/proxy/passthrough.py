@@ -81,7 +81,7 @@ class PassthroughApi:
     async def _relay(self, request: Request, principal: Principal) -> None:
         target = self._resolve_target(request)
         body = await self._host.read_body(request, principal, is_forwarded=True)
-        with self._responses.reserve_slot():
+        with self._responses.reserve_slot(principal):
             await self._responses.check_quota(principal, self._host.auth)
             upstream = await self._upstream.request(
                 request.method, target, forwarding.passthrough_request_headers(request.scope["headers"]), body
@@ -91,13 +91,13 @@ class PassthroughApi:
             except BaseException:
                 upstream.close()
                 raise
-        headers = [*COMMON, *headers, *forwarding.response_headers(upstream.headers)]
-        start = {"type": "http.response.start", "status": upstream.status, "headers": headers}
-        if response_id is None:
-            with closing(upstream):
-                await request.send(start)
-                await _forward_body(upstream, request.send)
-        else:
+            headers = [*COMMON, *headers, *forwarding.response_headers(upstream.headers)]
+            start = {"type": "http.response.start", "status": upstream.status, "headers": headers}
+            if response_id is None:  # No recorder takes over the slot, and the upstream connection stays in use.
+                with closing(upstream):
+                    await request.send(start)
+                    await _forward_body(upstream, request.send)
+        if response_id is not None:
             await request.send(start)
             await self._send_recorded_body(response_id, request.receive, request.send)
         await request.send({"type": "http.response.body", "body": b""})

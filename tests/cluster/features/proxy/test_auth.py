@@ -1,6 +1,7 @@
 """The proxy with authentication enabled, where a token can replace the proxy secret."""
 
 import asyncio
+from unittest.mock import Mock
 
 import pytest
 
@@ -8,6 +9,7 @@ from durable_streams_cluster.auth.authenticator import Authenticator
 from durable_streams_cluster.auth.jwks import JwksCache
 from durable_streams_cluster.auth.policy import parse
 from durable_streams_cluster.auth.revocation import GRACE_PERIOD_S
+from durable_streams_cluster.common.errors import Overloaded
 from durable_streams_cluster.config.prefix_policies import Policies
 from durable_streams_cluster.http_api.extensions import ResponseAborted
 from durable_streams_cluster.service.local import LocalStreamService
@@ -90,6 +92,42 @@ def test_exhausted_quota_rejects_request_before_it_is_sent(limits: str, request_
 
         await proxy.request(f"DELETE {url}&secret={SECRET}")
         assert (await proxy.request(request_)).header(b"location") is not None
+
+    simulate(main)
+
+
+@pytest.mark.parametrize("status", [200, 500], ids=["recorded", "forwarded"])
+def test_one_principal_cannot_hold_all_slots(status: int) -> None:
+    async def main() -> None:
+        world, responses = await start_node(), [FakeResponse(status) for _ in range(5)]
+        proxy = ProxyProcess(world, *responses, authenticator=make_authenticator(world), max_requests=4)
+
+        async def start(subject: str) -> int | None:
+            exchange = await proxy.start_request(f"GET /x/model/a\nproxy-authorization: {bearer('proxy', subject)}")
+            await asyncio.sleep(1)
+            return exchange.status
+
+        assert [await start("ann") for _ in range(4)] == [status, status, 429, 429]
+        assert await start("bob") == status
+        for response in responses[:2]:
+            response.end()
+        await asyncio.sleep(1)
+        assert await start("ann") == status
+
+    simulate(main)
+
+
+def test_recording_survives_overload_with_long_retry_delay(monkeypatch: pytest.MonkeyPatch) -> None:
+    async def main() -> None:
+        world, upstream = await start_node(), FakeResponse()
+        proxy = make_process(world, upstream)
+        url = await proxy.create_response()
+        with monkeypatch.context() as patch:
+            patch.setattr(world.streams, "append", Mock(side_effect=Overloaded("busy", 60)))
+            upstream.emit(b"all").end()
+            await asyncio.sleep(1)
+        await asyncio.sleep(2)
+        assert (await proxy.request(f"GET {url}")).body == b"all"
 
     simulate(main)
 
