@@ -26,6 +26,7 @@ from durable_streams_cluster.auth.scopes import Scopes
 from durable_streams_cluster.common.clock import Clock
 from durable_streams_cluster.common.errors import Unauthenticated
 from durable_streams_cluster.telemetry.metrics import Metric, counter
+from durable_streams_cluster.telemetry.supervisor import Supervisor
 
 MAX_CACHED_PRINCIPALS = 10_000
 """Size of the principal cache. An evicted principal is authenticated again, which takes about 100 µs."""
@@ -45,7 +46,7 @@ class Credentials(NamedTuple):
 class Authenticator:
     """Authenticates the requests to a node or gateway against the current policy."""
 
-    def __init__(self, policy: Policy, jwks: JwksCache, clock: Clock) -> None:
+    def __init__(self, policy: Policy, jwks: JwksCache, clock: Clock, supervisor: Supervisor) -> None:
         self._policy = policy
         self._jwks = jwks
         self._clock = clock
@@ -54,7 +55,7 @@ class Authenticator:
         self._rate_limiters = WeakValueDictionary[str, RateLimiter]()
         """The rate limiters that a principal or ``_depleted_limiters`` still refers to, by principal name."""
         self._depleted_limiters: list[RateLimiter] = []
-        self.revocations = RevocationMonitor(self.resolve)
+        self.revocations = RevocationMonitor(self.resolve, supervisor)
         self.counters: defaultdict[str, UsageCounters] = defaultdict(UsageCounters)
         """Usage counters by policy entry. There are few entries, so their names are safe as metric labels."""
         self.on_change: list[Callable[[], None]] = []

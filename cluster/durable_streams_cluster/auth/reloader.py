@@ -11,6 +11,7 @@ from durable_streams_cluster.auth.jwks import JwksCache
 from durable_streams_cluster.auth.policy import Issuer, Policy, is_url, parse
 from durable_streams_cluster.common.clock import Clock
 from durable_streams_cluster.common.errors import ConfigError
+from durable_streams_cluster.telemetry.supervisor import Supervisor
 
 MAX_FILE_BYTES = 16 * 1024 * 1024
 MAX_JWKS_BYTES = 1024 * 1024
@@ -25,7 +26,7 @@ log = logging.getLogger(__name__)
 class AuthFileReloader:
     """Keeps an ``Authenticator`` in sync with the auth file."""
 
-    def __init__(self, path: str, clock: Clock) -> None:
+    def __init__(self, path: str, clock: Clock, supervisor: Supervisor) -> None:
         """Load the file.
 
         Raises:
@@ -38,7 +39,7 @@ class AuthFileReloader:
         except (OSError, ValueError) as error:
             raise ConfigError(f"auth-file {path}: {_describe_error(error)}") from None
         self._jwks = JwksCache(self._load_jwks, clock)
-        self.authenticator = Authenticator(self.policy, self._jwks, clock)
+        self.authenticator = Authenticator(self.policy, self._jwks, clock, supervisor)
         self._jwks_refreshes: dict[str, asyncio.Future[None]] = {}
         """The JWKS refreshes in progress, by location."""
         self.last_error = ""

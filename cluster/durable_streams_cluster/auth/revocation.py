@@ -7,7 +7,6 @@ upstream request cannot reconnect. The monitor therefore checks every operation 
 """
 
 import asyncio
-import logging
 from collections.abc import Awaitable, Callable, Coroutine, Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass
@@ -16,6 +15,7 @@ from typing import Any, TypeVar
 from durable_streams_cluster.auth.credential_ref import CredentialRef
 from durable_streams_cluster.auth.principal import Authorize, Principal
 from durable_streams_cluster.common.errors import ClusterError, Unavailable
+from durable_streams_cluster.telemetry.supervisor import Supervisor
 
 RECONNECT_JITTER_S = 2.0
 """Interval over which live readers are disconnected after a policy change, to spread out their reconnects."""
@@ -25,8 +25,6 @@ CHECKS_PER_SLICE = 100
 """Number of checks that start in one event loop iteration."""
 
 T = TypeVar("T")
-
-log = logging.getLogger(__name__)
 
 
 class AccessRevoked(Exception):
@@ -48,9 +46,10 @@ class _Operation:
 class RevocationMonitor:
     """The registry of one process's operations in progress."""
 
-    def __init__(self, resolve: Callable[[CredentialRef], Awaitable[Principal]]) -> None:
+    def __init__(self, resolve: Callable[[CredentialRef], Awaitable[Principal]], supervisor: Supervisor) -> None:
         """Create the monitor. ``resolve`` returns the principal of a credential under the current policy."""
         self._resolve = resolve
+        self._supervisor = supervisor
         self._operations: dict[_Operation, None] = {}
         self._timer: asyncio.TimerHandle | None = None
         self._tasks: set[asyncio.Task[None]] = set()
@@ -115,8 +114,8 @@ class RevocationMonitor:
             operation.authorize(await self._resolve(operation.principal.credential))
         except ClusterError as denial:  # Including Unavailable: a credential that cannot be verified is not trusted.
             self._revoke(operation, denial)
-        except Exception:
-            log.exception("failed to reauthorize an operation; ending it")
+        except Exception as error:
+            self._supervisor.report("revocation-check", error)
             self._revoke(operation, Unavailable("cannot verify the credential after a policy change"))
 
     def _revoke(self, operation: _Operation, denial: ClusterError) -> None:

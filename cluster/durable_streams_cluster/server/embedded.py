@@ -141,12 +141,14 @@ class EmbeddedNode:
             raise RuntimeError("this node is already running")
         self._entered = True
         try:
-            security = Security(self._config.auth_file, None, clock=SystemClock())
+            metrics = Metrics()
+            security = Security(self._config.auth_file, None, clock=SystemClock(), supervisor=Supervisor(metrics))
             config, stored_identity, kv = await self._open()
             self.failed = asyncio.Event()
             run = self._run = _Run(
                 config=config,
                 security=security,
+                metrics=metrics,
                 stored_identity=stored_identity,
                 kv=kv,
                 mount=self._mount,
@@ -221,6 +223,7 @@ class _Run:
         *,
         config: Config,
         security: Security,
+        metrics: Metrics,
         stored_identity: StoredIdentity,
         kv: Kv,
         mount: MountedApp,
@@ -234,7 +237,7 @@ class _Run:
         self._failed = failed
         self._tasks: list[asyncio.Task[None]] = []
         self._services = WriteOnce[NodeServices[MountedFrontend]]()
-        self._metrics = Metrics()
+        self._metrics = metrics
         self._readiness = Readiness({"cluster": lambda: (self._services.value is not None, stored_identity.cluster)})
         self._broadcaster = Broadcaster(None)
         admin = AdminService(

@@ -73,14 +73,16 @@ async def run_gateway(
     Raises:
         ConfigError: An address is in use, or a configured file is invalid.
     """
-    clock = SystemClock()
-    security = Security(config.auth_file, config.tls, clock=clock)
+    clock, metrics = SystemClock(), Metrics()
+    security = Security(config.auth_file, config.tls, clock=clock, supervisor=Supervisor(metrics))
     token = config.token or (GatewayTokenProvider(security, clock) if security.signing_key is not None else None)
     try:
         transport = GrpcTransport(config.target, token, _upstream_tls(config), retry_on_overload=False)
     except OSError as error:
         raise ConfigError(f"target-ca: {error}") from None
-    gateway = Gateway(config=config, security=security, transport=transport, clock=clock, reuse_port=reuse_port)
+    gateway = Gateway(
+        config=config, security=security, metrics=metrics, transport=transport, clock=clock, reuse_port=reuse_port
+    )
     starting = asyncio.create_task(gateway.start(on_ready), name="start")
     stopped = asyncio.create_task(stopping.wait(), name="stopping")
     try:
@@ -150,6 +152,7 @@ class Gateway:
         *,
         config: GatewayConfig,
         security: Security,
+        metrics: Metrics,
         transport: GrpcTransport,
         clock: Clock,
         reuse_port: bool = False,
@@ -159,7 +162,7 @@ class Gateway:
         self._config = config
         self._transport = transport
         self._probe = ClusterProbe(transport, ", ".join(config.target))
-        self.metrics = Metrics()
+        self.metrics = metrics
         self._supervisor = Supervisor(self.metrics)
         streams = self.streams = RemoteStreamService(transport, limits)
         self._security = security

@@ -61,8 +61,11 @@ async def run_node(config: Config, stopping: asyncio.Event, on_ready: Callable[[
         StorageError: The store failed to open, or failed later. Writes in flight may or may not be stored.
         DiskUnresponsive: The store could not be closed; see ``close_store``.
     """
-    security = Security(config.auth_file, config.tls, config.peer_tls, clock=SystemClock())
-    node = await open_node(config, security)
+    metrics = Metrics()
+    security = Security(
+        config.auth_file, config.tls, config.peer_tls, clock=SystemClock(), supervisor=Supervisor(metrics)
+    )
+    node = await open_node(config, security, metrics)
     try:
         # Startup may wait indefinitely for a quorum, so it has to be interruptible.
         await node.wait(stopping, asyncio.create_task(node.start(on_ready), name="start"))
@@ -76,12 +79,13 @@ async def run_node(config: Config, stopping: asyncio.Event, on_ready: Callable[[
         await node.stop()
 
 
-async def open_node(config: Config, security: Security) -> "Node":
+async def open_node(config: Config, security: Security, metrics: Metrics) -> "Node":
     """Open the store and build a node on it. If the store is corrupt, build a node that rejoins its cluster."""
     if config.in_memory:
         return Node(
             config=config,
             security=security,
+            metrics=metrics,
             stored_identity=open_store.create_in_memory_identity(config),
             file=None,
             store=MemoryKv(),
@@ -97,6 +101,7 @@ async def open_node(config: Config, security: Security) -> "Node":
         return Node(
             config=config,
             security=security,
+            metrics=metrics,
             stored_identity=StoredIdentity(previous.node, SystemRandom().getrandbits(63) or 1),
             file=IdentityFile(Path(config.data_dir)),
             store=open_store.CorruptStore(previous, corruption.diagnosis),
@@ -104,6 +109,7 @@ async def open_node(config: Config, security: Security) -> "Node":
     return Node(
         config=opened.config,
         security=security,
+        metrics=metrics,
         stored_identity=opened.stored_identity,
         file=opened.file,
         store=opened.kv,
@@ -119,6 +125,7 @@ class Node:
     Args:
         config: The node's configuration.
         security: Its authenticator and certificates.
+        metrics: Its metrics.
         stored_identity: Its identity.
         file: Persists the identity. If None, the node has no peer listener and cannot have peers.
         store: The open store, or a description of a corrupt one. A corrupt store is replaced with an empty one after
@@ -130,6 +137,7 @@ class Node:
         *,
         config: Config,
         security: Security,
+        metrics: Metrics,
         stored_identity: StoredIdentity,
         file: IdentityFile | None,
         store: Kv | open_store.CorruptStore,
@@ -144,7 +152,7 @@ class Node:
         self._services = WriteOnce[NodeServices[HttpServer]]()
         self._readiness = Readiness({"cluster": self._check_cluster})
         self._span_factory = create_span_factory(enabled=config.traces)
-        self._metrics = Metrics()
+        self._metrics = metrics
         self._metrics.register(security.collect_metrics)
         self._gc_monitor = GcPauseMonitor(self._clock.monotonic_ns, self._metrics.gc_pause_seconds)
 

@@ -30,10 +30,16 @@ class Security:
     """
 
     def __init__(
-        self, auth_file: str | None, tls: TlsFiles | None, peer_tls: TlsFiles | None = None, *, clock: Clock
+        self,
+        auth_file: str | None,
+        tls: TlsFiles | None,
+        peer_tls: TlsFiles | None = None,
+        *,
+        clock: Clock,
+        supervisor: Supervisor,
     ) -> None:
         """Load the files. Raises ConfigError if one is invalid."""
-        self._auth = AuthFileReloader(auth_file, clock) if auth_file is not None else None
+        self._auth = AuthFileReloader(auth_file, clock, supervisor) if auth_file is not None else None
         self.client_certificates = TlsReloader(tls) if tls is not None else None
         """Certificates of the HTTP and gRPC listeners. None disables TLS."""
         self.ops_certificates = TlsReloader(replace(tls, ca=None)) if tls is not None else None

@@ -9,6 +9,8 @@ from durable_streams_cluster.auth.authenticator import Authenticator, Credential
 from durable_streams_cluster.auth.jwks import MAX_AGE_MS, MAX_STALE_MS, MIN_REFRESH_INTERVAL_MS, JwksCache
 from durable_streams_cluster.auth.policy import parse
 from durable_streams_cluster.common.errors import Forbidden, Overloaded, Unauthenticated, Unavailable
+from durable_streams_cluster.telemetry.metrics import Metrics
+from durable_streams_cluster.telemetry.supervisor import Supervisor
 from tests.cluster.auth.factories import (
     EC,
     ISSUER,
@@ -43,7 +45,7 @@ class World:
         self.fetches: list[str] = []
         self.jwks = jwks(rsa=RSA)
         self.jwks_cache = JwksCache(self.read, self.clock)
-        self.authenticator = Authenticator(parse(policy), self.jwks_cache, self.clock)
+        self.authenticator = Authenticator(parse(policy), self.jwks_cache, self.clock, Supervisor(Metrics()))
 
     async def read(self, location: str) -> bytes:
         self.fetches.append(location)

@@ -11,6 +11,8 @@ import pytest
 from durable_streams_cluster.auth.authenticator import Credentials
 from durable_streams_cluster.auth.reloader import AuthFileReloader
 from durable_streams_cluster.common.errors import ConfigError, Unauthenticated
+from durable_streams_cluster.telemetry.metrics import Metrics
+from durable_streams_cluster.telemetry.supervisor import Supervisor
 from tests.cluster.auth.factories import EC, POLICY, RSA, STATIC_TOKEN, async_test, external_token, jwks
 from tests.cluster.auth.test_authenticator import FakeClock
 
@@ -25,7 +27,7 @@ def path(tmp_path: Path) -> Path:
 
 @async_test
 async def test_applies_valid_changes_and_ignores_invalid_files(path: Path, caplog: pytest.LogCaptureFixture) -> None:
-    auth = AuthFileReloader(str(path), FakeClock())
+    auth = AuthFileReloader(str(path), FakeClock(), Supervisor(Metrics()))
     await auth.authenticator.authenticate(Credentials(STATIC_TOKEN))
     path.write_text(POLICY.replace("billing", "=") + "x")
     for _ in range(2):
@@ -45,7 +47,7 @@ async def test_applies_valid_changes_and_ignores_invalid_files(path: Path, caplo
 
 @async_test
 async def test_reloads_jwks_file(path: Path) -> None:
-    auth = AuthFileReloader(str(path), FakeClock())
+    auth = AuthFileReloader(str(path), FakeClock(), Supervisor(Metrics()))
     await auth.authenticator.authenticate(Credentials(external_token()))
     (path.parent / "keys.json").write_text(jwks(ec=EC))
     await auth.reload()
@@ -68,7 +70,7 @@ class _JwksHandler(http.server.BaseHTTPRequestHandler):
 async def test_slow_issuer_does_not_delay_token_revocation(path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """Regression: an issuer that sent its keys byte by byte blocked policy reloads indefinitely."""
     monkeypatch.setattr("durable_streams_cluster.auth.reloader.JWKS_WAIT_S", 0.01)
-    auth = AuthFileReloader(str(path), FakeClock())
+    auth = AuthFileReloader(str(path), FakeClock(), Supervisor(Metrics()))
     never = asyncio.Event()
 
     async def hang(_: object) -> bool:
@@ -90,7 +92,9 @@ async def test_fetches_jwks_from_url(path: Path) -> None:
         threading.Thread(target=server.serve_forever, daemon=True).start()
         url = f"http://127.0.0.1:{server.server_port}/keys"
         path.write_text(POLICY.replace("keys.json", url))
-        await AuthFileReloader(str(path), FakeClock()).authenticator.authenticate(Credentials(external_token()))
+        await AuthFileReloader(str(path), FakeClock(), Supervisor(Metrics())).authenticator.authenticate(
+            Credentials(external_token())
+        )
         server.shutdown()
 
 
@@ -107,26 +111,26 @@ async def test_jwks_timeout_covers_whole_response(path: Path) -> None:
         threading.Thread(target=server.serve_forever, daemon=True).start()
         url = f"http://127.0.0.1:{server.server_port}/keys"
         with pytest.raises(TimeoutError, match="within 5 s"):
-            await AuthFileReloader(str(path), FastClock())._load_jwks(url)
+            await AuthFileReloader(str(path), FastClock(), Supervisor(Metrics()))._load_jwks(url)
         server.shutdown()
 
 
 def test_startup_fails_on_unusable_file(path: Path) -> None:
     with pytest.raises(ConfigError, match=r"auth-file .*elsewhere: No such file"):
-        AuthFileReloader(f"{path}.elsewhere", FakeClock())
+        AuthFileReloader(f"{path}.elsewhere", FakeClock(), Supervisor(Metrics()))
     path.write_text("[signing]\nkeys = 1")
     with pytest.raises(ConfigError, match=r"auth-file .*auth.toml: Expected `array`"):
-        AuthFileReloader(str(path), FakeClock())
+        AuthFileReloader(str(path), FakeClock(), Supervisor(Metrics()))
     path.write_bytes(b"\xff")
     with pytest.raises(ConfigError, match="auth-file"):
-        AuthFileReloader(str(path), FakeClock())
+        AuthFileReloader(str(path), FakeClock(), Supervisor(Metrics()))
 
 
 @async_test
 async def test_empty_file_keeps_previous_policy(tmp_path: Path) -> None:
     path = tmp_path / "auth.toml"
     path.write_text(POLICY)
-    auth = AuthFileReloader(str(path), FakeClock())
+    auth = AuthFileReloader(str(path), FakeClock(), Supervisor(Metrics()))
     path.write_text("")
     await auth.reload()
     assert "file is empty" in auth.last_error

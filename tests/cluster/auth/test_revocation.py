@@ -15,6 +15,8 @@ from durable_streams_cluster.auth.policy import parse
 from durable_streams_cluster.auth.revocation import GRACE_PERIOD_S, AccessRevoked
 from durable_streams_cluster.common.clock import Clock, SystemClock
 from durable_streams_cluster.http_api.extensions import ResponseAborted
+from durable_streams_cluster.telemetry.metrics import Metrics
+from durable_streams_cluster.telemetry.supervisor import Supervisor
 from durable_streams_proto.v1 import admin_pb2, streams_pb2
 from tests.cluster.auth.factories import POLICY, SIGNING_KEY, STATIC_TOKEN, async_test
 from tests.cluster.grpc_api.harness import grpc_node
@@ -35,7 +37,7 @@ STREAMING_METHODS = [
 
 
 def make_authenticator(clock: Clock) -> Authenticator:
-    return Authenticator(parse(POLICY), JwksCache(fail_fetch, clock), clock)
+    return Authenticator(parse(POLICY), JwksCache(fail_fetch, clock), clock, Supervisor(Metrics()))
 
 
 @pytest.mark.parametrize("policy", [REVOKED, NARROWED, POLICY], ids=["revoked", "narrowed", "unchanged"])
@@ -78,16 +80,18 @@ def test_checks_operation_that_starts_after_the_change() -> None:
     simulate(main)
 
 
-def test_ends_operation_whose_check_fails_unexpectedly() -> None:
+def test_ends_operation_and_counts_failure_if_check_fails_unexpectedly() -> None:
     def authorize(_: object) -> None:
         raise KeyError
 
     async def main() -> None:
-        authenticator = make_authenticator(SimulatedClock())
+        clock, metrics = SimulatedClock(), Metrics()
+        authenticator = Authenticator(parse(POLICY), JwksCache(fail_fetch, clock), clock, Supervisor(metrics))
         principal = await authenticator.authenticate(Credentials(STATIC_TOKEN))
         authenticator.set_policy(parse(POLICY))
         with pytest.raises(AccessRevoked):
             await authenticator.revocations.guard(principal, authorize, asyncio.Event().wait())
+        assert metrics.background_task_errors == {("revocation-check", "failed"): 1}
 
     simulate(main)
 

@@ -17,6 +17,8 @@ from durable_streams_cluster.auth.jwks import JwksCache
 from durable_streams_cluster.auth.policy import parse
 from durable_streams_cluster.common.clock import SystemClock
 from durable_streams_cluster.net.tls import TlsReloader
+from durable_streams_cluster.telemetry.metrics import Metrics
+from durable_streams_cluster.telemetry.supervisor import Supervisor
 from durable_streams_proto.v1 import streams_pb2 as pb
 from tests.cluster.auth.factories import POLICY, SIGNING_KEY, async_test
 from tests.cluster.grpc_api.harness import grpc_node
@@ -31,7 +33,7 @@ async def fail_fetch(_: str) -> bytes:
 
 
 def make_authenticator() -> Authenticator:
-    return Authenticator(parse(POLICY), JwksCache(fail_fetch, SystemClock()), SystemClock())
+    return Authenticator(parse(POLICY), JwksCache(fail_fetch, SystemClock()), SystemClock(), Supervisor(Metrics()))
 
 
 def token_metadata(*allow: str, ttl_s: float = 60) -> tuple[tuple[str, str], ...]:

@@ -11,6 +11,7 @@ from durable_streams_cluster.auth.scopes import OPERATIONS
 from durable_streams_cluster.config.prefix_policies import Policies
 from durable_streams_cluster.service.local import LocalStreamService
 from durable_streams_cluster.telemetry.metrics import Metrics
+from durable_streams_cluster.telemetry.supervisor import Supervisor
 from tests.cluster.auth.factories import POLICY, SIGNING_KEY, mint_token
 from tests.support import asgi
 from tests.support.asgi import Exchange
@@ -29,7 +30,9 @@ class AuthenticatedApp:
 
     def __init__(self, world: World, policy: str = POLICY) -> None:
         self.world = world
-        self.authenticator = Authenticator(parse(policy), JwksCache(fail_fetch, world.clock), world.clock)
+        self.authenticator = Authenticator(
+            parse(policy), JwksCache(fail_fetch, world.clock), world.clock, Supervisor(Metrics())
+        )
         world.replace_streams(
             LocalStreamService(
                 world.driver.group, world.limits, policies=Policies({}), authenticator=self.authenticator, validators=()

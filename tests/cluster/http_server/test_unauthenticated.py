@@ -10,6 +10,8 @@ from durable_streams_cluster.auth.jwks import JwksCache
 from durable_streams_cluster.auth.policy import parse
 from durable_streams_cluster.common.limits import KIB, MIB, Limits, UnauthenticatedLimits
 from durable_streams_cluster.net.unauthenticated import GRACE_S
+from durable_streams_cluster.telemetry.metrics import Metrics
+from durable_streams_cluster.telemetry.supervisor import Supervisor
 from tests.cluster.auth.factories import POLICY, STATIC_TOKEN
 from tests.cluster.http_api.test_auth import fail_fetch
 from tests.cluster.http_server.harness import RawClient, World, async_test, serving, wait_until
@@ -36,7 +38,7 @@ async def secured(**budget: Any) -> AsyncIterator[tuple[World, Any]]:
     for path in ("billing/a", "public/a"):
         await node.streams.create(create(path))
     policy = parse(POLICY.replace("read:public/", "read+append:public/"))
-    authenticator = Authenticator(policy, JwksCache(fail_fetch, node.clock), node.clock)
+    authenticator = Authenticator(policy, JwksCache(fail_fetch, node.clock), node.clock, Supervisor(Metrics()))
     node.app = http_app(node.streams, LIMITS, node.clock, node.metrics, authenticator=authenticator)
     async with serving(node.app, LIMITS, unauthenticated=UnauthenticatedLimits(connections=2, **budget)) as world:
         yield world, node

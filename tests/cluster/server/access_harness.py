@@ -27,6 +27,8 @@ from durable_streams_cluster.http_api.app import HttpApp
 from durable_streams_cluster.server.gateway import Gateway
 from durable_streams_cluster.server.node import open_node
 from durable_streams_cluster.server.security import Security
+from durable_streams_cluster.telemetry.metrics import Metrics
+from durable_streams_cluster.telemetry.supervisor import Supervisor
 from durable_streams_proto.v1 import streams_pb2 as pb
 from tests.support.server_process import LOOPBACK
 
@@ -192,7 +194,7 @@ async def running_deployment(directory: Path) -> AsyncIterator[Deployment]:
 
         path, clock, any_port = directory / "auth.toml", SystemClock(), f"{LOOPBACK}:0"
         path.write_text(auth_file())
-        security = Security(str(path), None, clock=clock)
+        security = Security(str(path), None, clock=clock, supervisor=Supervisor(Metrics()))
         flags = {"http": any_port, "ops": any_port, "auth-file": str(path)}
         environ = {
             "DURABLE_STREAMS_PROXY_SECRET": "p" * 32,
@@ -201,7 +203,7 @@ async def running_deployment(directory: Path) -> AsyncIterator[Deployment]:
         }
         node_environ = {**environ, "DURABLE_STREAMS_PREFIXES": f"* max-bytes={MAX_BYTES}"}
         node = await open_node(
-            Config.load({**flags, "grpc": any_port, "in-memory": "true"}, node_environ, None), security
+            Config.load({**flags, "grpc": any_port, "in-memory": "true"}, node_environ, None), security, Metrics()
         )
         stack.push_async_callback(node.stop)
         ready: list[Addresses] = []
@@ -213,6 +215,7 @@ async def running_deployment(directory: Path) -> AsyncIterator[Deployment]:
             security=security,
             transport=GrpcTransport([target], GATEWAY_TOKEN, retry_on_overload=False),
             clock=clock,
+            metrics=Metrics(),
         )
         stack.push_async_callback(gateway.stop)
         await asyncio.wait_for(gateway.start(ready.append), TIMEOUT_S)

@@ -21,6 +21,8 @@ from durable_streams_cluster.server.node import Node, open_node
 from durable_streams_cluster.server.security import Security
 from durable_streams_cluster.server.services import NodeServices
 from durable_streams_cluster.service.local import LocalStreamService
+from durable_streams_cluster.telemetry.metrics import Metrics
+from durable_streams_cluster.telemetry.supervisor import Supervisor
 from durable_streams_proto.v1 import admin_pb2, streams_pb2
 from tests.cluster.auth.factories import SIGNING_KEY
 from tests.cluster.http_server.harness import wait_until
@@ -67,7 +69,11 @@ def test_node_rejects_every_call_without_credentials(tmp_path: Path, *, joined: 
     config = Config.load(settings, {}, None)
 
     async def main() -> None:
-        node = await open_node(config, Security(str(tmp_path / "auth.toml"), None, clock=SystemClock()))
+        node = await open_node(
+            config,
+            Security(str(tmp_path / "auth.toml"), None, clock=SystemClock(), supervisor=Supervisor(Metrics())),
+            Metrics(),
+        )
         ready: list[Addresses] = []
         starting = asyncio.create_task(node.start(ready.append))
         try:

@@ -88,9 +88,15 @@ async def running_gateway(
     await world.streams.append(append("s", b"one"))
     node = make_stub(world)
     node.is_reachable = reachable
-    security = Security(auth_file, None, clock=SystemClock())
+    security = Security(auth_file, None, clock=SystemClock(), supervisor=Supervisor(Metrics()))
     fixture = GatewayFixture(
-        Gateway(config=config(limits), security=security, transport=make_transport(node), clock=SystemClock()),
+        Gateway(
+            config=config(limits),
+            security=security,
+            transport=make_transport(node),
+            clock=SystemClock(),
+            metrics=Metrics(),
+        ),
         node,
         world,
     )
@@ -236,7 +242,7 @@ def test_token_is_renewed_before_expiry_and_after_key_rotation(tmp_path: Path, m
 
     async def main() -> None:
         file.write_text(f'[signing]\nkeys = ["{32 * "a"}"]')
-        security = Security(str(file), None, clock=clock)
+        security = Security(str(file), None, clock=clock, supervisor=Supervisor(Metrics()))
         token = GatewayTokenProvider(security, clock)
         assert (token(), token()) == ("a0", "a0")
         clock.ms += int(TOKEN_TTL_S * 500) + 1

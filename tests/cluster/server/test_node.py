@@ -19,10 +19,12 @@ from durable_streams_cluster.server.node import Node, open_node, run_node
 from durable_streams_cluster.server.security import Security
 from durable_streams_cluster.storage import quarantine
 from durable_streams_cluster.storage.identity import IdentityFile, StoredIdentity
+from durable_streams_cluster.telemetry.metrics import Metrics
+from durable_streams_cluster.telemetry.supervisor import Supervisor
 from tests.cluster.server.test_open_store import N1, N2, THREE, members
 from tests.cluster.transport.harness import run
 
-NO_SECURITY = Security(None, None, clock=SystemClock())
+NO_SECURITY = Security(None, None, clock=SystemClock(), supervisor=Supervisor(Metrics()))
 """Security with authentication and TLS disabled."""
 
 
@@ -49,9 +51,9 @@ def test_marks_corrupt_store_even_if_repair_must_wait(tmp_path: Path) -> None:
         with pytest.raises(
             StorageError, match=r"stores quarantine-1 and quarantine-2.*Next step: .*remove these directories"
         ):
-            asyncio.run(open_node(config_for(tmp_path), NO_SECURITY))
+            asyncio.run(open_node(config_for(tmp_path), NO_SECURITY, Metrics()))
     (tmp_path / "quarantine-1").rmdir()
-    node = asyncio.run(open_node(config_for(tmp_path), NO_SECURITY))
+    node = asyncio.run(open_node(config_for(tmp_path), NO_SECURITY, Metrics()))
     assert "log was rolled back" in node._check_cluster()[1]
 
 
@@ -62,10 +64,11 @@ def test_marks_stale_single_node_directory_once_it_has_peers(tmp_path: Path) -> 
     assert open_store.mark_corrupt(config_for(tmp_path), corruption, has_peers=True) is not None
     for settings in ({}, {"initial-cluster": "n1=host:1"}):
         with pytest.raises(CorruptData, match=r"Next step: start this node with --join .*log was rolled back"):
-            asyncio.run(open_node(config_for(tmp_path, **settings), NO_SECURITY))
+            asyncio.run(open_node(config_for(tmp_path, **settings), NO_SECURITY, Metrics()))
     for settings in ({"join": "host:2"}, {"initial-cluster": THREE}):
         assert isinstance(
-            asyncio.run(open_node(config_for(tmp_path, **settings), NO_SECURITY))._store, open_store.CorruptStore
+            asyncio.run(open_node(config_for(tmp_path, **settings), NO_SECURITY, Metrics()))._store,
+            open_store.CorruptStore,
         )
     with pytest.raises(CorruptData, match=r"^log was rolled back$"):
         quarantine.check_not_marked(tmp_path)
@@ -104,7 +107,7 @@ def test_grpc_health_follows_readiness_and_fails_on_drain() -> None:
     async def main() -> None:
         listeners = dict.fromkeys(("http", "grpc", "peer", "ops"), "127.0.0.1:0")
         config = Config.load({"in-memory": "true", **listeners}, {}, None)
-        node = await open_node(config, NO_SECURITY)
+        node = await open_node(config, NO_SECURITY, Metrics())
         node._grpc._sleep = lambda _: asyncio.Event().wait()  # Disable the periodic health check.
         ready: asyncio.Future[Addresses] = asyncio.get_running_loop().create_future()
         await node.start(ready.set_result)

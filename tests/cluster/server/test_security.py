@@ -19,7 +19,9 @@ async def test_reloads_files_every_second_despite_errors(tmp_path: Path, caplog:
     authority = CertificateAuthority(tmp_path)
     (tmp_path / "auth.toml").write_text("[anonymous]\nallow = []")
     client, peer = authority.files("client"), authority.files("peer", verify_peers=True)
-    security = Security(str(tmp_path / "auth.toml"), client, peer, clock=SystemClock())
+    security = Security(
+        str(tmp_path / "auth.toml"), client, peer, clock=SystemClock(), supervisor=Supervisor(Metrics())
+    )
     assert security.authenticator is not None
     assert security.client_certificates is not None
     assert security.peer_certificates is not None
@@ -46,7 +48,7 @@ async def test_reloads_files_every_second_despite_errors(tmp_path: Path, caplog:
 
 
 def test_security_is_disabled_without_files_and_rejects_missing_file(tmp_path: Path) -> None:
-    security = Security(None, None, clock=SystemClock())
+    security = Security(None, None, clock=SystemClock(), supervisor=Supervisor(Metrics()))
     assert (
         security.authenticator,
         security.client_certificates,
@@ -54,4 +56,4 @@ def test_security_is_disabled_without_files_and_rejects_missing_file(tmp_path: P
         security.peer_certificates,
     ) == (None, None, None, None)
     with pytest.raises(ConfigError, match="auth-file"):
-        Security(str(tmp_path / "none"), None, clock=SystemClock())
+        Security(str(tmp_path / "none"), None, clock=SystemClock(), supervisor=Supervisor(Metrics()))

@@ -18,6 +18,8 @@ from durable_streams_cluster.service.local import LocalStreamService
 from durable_streams_cluster.streams.commands import Delete, Producer
 from durable_streams_cluster.streams.outcomes import Appended
 from durable_streams_cluster.streams.usage import OwnerUsage
+from durable_streams_cluster.telemetry.metrics import Metrics
+from durable_streams_cluster.telemetry.supervisor import Supervisor
 from durable_streams_proto.v1 import streams_pb2 as pb
 from tests.cluster.auth.factories import POLICY, async_test, mint_token
 from tests.cluster.grpc_api.harness import GrpcNode, expect_error, grpc_node, read_responses
@@ -32,7 +34,7 @@ def make_authenticator(policy: str = QUOTA_POLICY) -> Authenticator:
     async def fetch_jwks(_: str) -> bytes:
         raise OSError("unexpected JWKS fetch")
 
-    return Authenticator(parse(policy), JwksCache(fetch_jwks, SystemClock()), SystemClock())
+    return Authenticator(parse(policy), JwksCache(fetch_jwks, SystemClock()), SystemClock(), Supervisor(Metrics()))
 
 
 def auth_metadata(scope: str = "all:*", subject: str = "me") -> tuple[tuple[str, str], ...]:

@@ -13,6 +13,8 @@ from durable_streams_cluster.common.errors import Overloaded
 from durable_streams_cluster.config.prefix_policies import Policies
 from durable_streams_cluster.http_api.extensions import ResponseAborted
 from durable_streams_cluster.service.local import LocalStreamService
+from durable_streams_cluster.telemetry.metrics import Metrics
+from durable_streams_cluster.telemetry.supervisor import Supervisor
 from tests.cluster.auth.factories import POLICY, SIGNING_KEY, mint_token
 from tests.cluster.features.proxy.servers import CREATE_REQUEST, SECRET, FakeResponse, ProxyProcess, location_of
 from tests.support.asgi import format_response
@@ -26,7 +28,9 @@ async def fail_fetch(_: str) -> bytes:
 
 
 def make_authenticator(world: World, limits: str = "") -> Authenticator:
-    return Authenticator(parse(f"{POLICY}[limits]\n{limits}"), JwksCache(fail_fetch, world.clock), world.clock)
+    return Authenticator(
+        parse(f"{POLICY}[limits]\n{limits}"), JwksCache(fail_fetch, world.clock), world.clock, Supervisor(Metrics())
+    )
 
 
 def make_process(world: World, *responses: FakeResponse, limits: str = "") -> ProxyProcess:

@@ -18,6 +18,8 @@ from durable_streams_cluster.features.subscriptions import dispatcher
 from durable_streams_cluster.features.subscriptions.dispatcher import WebhookResponse
 from durable_streams_cluster.features.subscriptions.wiring import http_routes
 from durable_streams_cluster.service.local import LocalStreamService
+from durable_streams_cluster.telemetry.metrics import Metrics
+from durable_streams_cluster.telemetry.supervisor import Supervisor
 from tests.cluster.auth.factories import SIGNING_KEY, mint_token
 from tests.cluster.features.subscriptions.harness import (
     SubscriptionNode,
@@ -49,7 +51,9 @@ class SecureNode(SubscriptionNode):
     """A node with authentication and the HTTP routes of subscriptions."""
 
     def __init__(self, world: World, policy: Policy, seed: int = 1) -> None:
-        auth = self.authenticator = Authenticator(policy, JwksCache(fail_fetch, world.clock), world.clock)
+        auth = self.authenticator = Authenticator(
+            policy, JwksCache(fail_fetch, world.clock), world.clock, Supervisor(Metrics())
+        )
         world.replace_streams(
             LocalStreamService(
                 world.driver.group, world.limits, policies=Policies({}), authenticator=auth, validators=()
