@@ -73,7 +73,8 @@ async def test_anonymous_connections_beyond_their_budget_are_closed() -> None:
 async def test_unfinished_anonymous_body_does_not_use_the_budget_of_authenticated_bodies() -> None:
     async with secured(permits_per_s=10**6) as (world, node):
         (await world.connect()).send(post(b"public/a", 8 * MIB) + bytes(8 * MIB - 1))
-        await wait_until(lambda: node.app._unauthenticated_bodies._used_bytes == 8 * MIB - 1)
+        budgets = (node.app._bodies, node.app._unauthenticated_bodies)
+        await wait_until(lambda: sum(budget._used_bytes for budget in budgets) == 8 * MIB - 1)
         assert await authenticated_append(await world.connect(), MIB) == 204
         anonymous = await world.connect()
         anonymous.send(post(b"public/a", 100 * KIB) + bytes(100 * KIB))

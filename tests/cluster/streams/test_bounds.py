@@ -47,8 +47,8 @@ def test_applying_fork_reads_no_record(monkeypatch: pytest.MonkeyPatch, position
     machine.apply_run([c.Append("s", "text/plain", b"abcd", False, None, None)] * 2)
     fork = c.Fork("s", machine.lookup("s")[1].offset_at(position), sub_offset)
     resolved = run_to_completion(forks.resolve_fork_point(machine.store, fork))
-    monkeypatch.setattr(machine.kv, "scan", None)
-    monkeypatch.setattr(machine.kv, "first_key", None)
+    for method in ("scan", "first_key"):
+        monkeypatch.setattr(machine.kv, method, lambda *_, **__: pytest.fail("applying the fork read a record"))
 
     def apply(resolved_fork: c.ResolvedFork | None) -> object:
         command = replace(create("f", fork), resolved_fork=resolved_fork)
