@@ -255,7 +255,7 @@ def draw_proposals(provider: DataProvider) -> list[Proposal]:
 
 def draw_command(provider: DataProvider) -> c.Command:
     text, number, optional = provider.text, provider.integer, provider.optional
-    match provider.byte() % 8:
+    match provider.byte() % 9:
         case 0:
             fork = optional(lambda: draw_fork(provider))
             expiry, limits = (optional(number), optional(number)), (optional(number), optional(number))
@@ -283,5 +283,7 @@ def draw_command(provider: DataProvider) -> c.Command:
         case 6:
             records = tuple(provider.list_of(lambda: c.CompactedRecord(number(), provider.chunk())))
             return c.Compact(text(), number(), number(), records, number(), number(), number(), number())
+        case 7:
+            return c.ConditionalDelete(text(), number())
         case _:
             return c.RescheduleExpiry(text(), number())
