@@ -5,7 +5,7 @@ import contextlib
 from collections.abc import AsyncIterator, Sequence
 
 from h2.connection import H2Connection
-from h2.events import ResponseReceived, TrailersReceived
+from h2.events import PingReceived, ResponseReceived, TrailersReceived
 
 
 class RawGrpcConnection:
@@ -17,6 +17,12 @@ class RawGrpcConnection:
         self._h2.initiate_connection()
         self._statuses: dict[int, int] = {}
         self.is_closed = False
+        self.pings_received = 0
+
+    @property
+    def initial_window_bytes(self) -> int:
+        """The flow-control window that the server grants to each new call."""
+        return self._h2.remote_settings.initial_window_size
 
     def open_call(self, method: str, metadata: Sequence[tuple[str, str]] = ()) -> int:
         """Send the headers of a call and return its stream ID."""
@@ -59,7 +65,9 @@ class RawGrpcConnection:
             data = await self._reader.read(1 << 16)
         self.is_closed = not data
         for event in self._h2.receive_data(data):
-            if isinstance(event, ResponseReceived | TrailersReceived):
+            if isinstance(event, PingReceived):
+                self.pings_received += 1
+            elif isinstance(event, ResponseReceived | TrailersReceived):
                 for name, value in event.headers:
                     if name == b"grpc-status":
                         self._statuses[event.stream_id] = int(value)

@@ -6,7 +6,7 @@ import pytest
 
 from durable_streams_cluster.auth import authenticator as authenticator_module
 from durable_streams_cluster.auth.authenticator import Authenticator, Credentials
-from durable_streams_cluster.auth.jwks import MAX_AGE_MS, MAX_STALE_MS, MIN_REFRESH_INTERVAL_MS, JwksCache
+from durable_streams_cluster.auth.jwks import MAX_AGE_MS, MAX_STALE_MS, MAX_WAITERS, MIN_REFRESH_INTERVAL_MS, JwksCache
 from durable_streams_cluster.auth.policy import parse
 from durable_streams_cluster.common.errors import Forbidden, Overloaded, Unauthenticated, Unavailable
 from durable_streams_cluster.telemetry.metrics import Metrics
@@ -279,3 +279,20 @@ async def test_drops_keys_that_issuer_no_longer_serves(document: str, trusted_ms
     world.jwks = jwks(rsa=RSA)
     world.clock.now_ms += MIN_REFRESH_INTERVAL_MS
     assert await world.jwks_cache.get(issuer)
+
+
+@async_test
+async def test_limits_requests_that_wait_for_keys() -> None:
+    world, issuer = World(), parse(POLICY).issuers[ISSUER]
+    waiters = [asyncio.create_task(world.jwks_cache.get(issuer)) for _ in range(MAX_WAITERS)]
+    await asyncio.sleep(0)
+    with pytest.raises(Unavailable, match="too many requests are waiting"):
+        await world.authenticator.authenticate(Credentials(external_token()))
+    await world.authenticator.authenticate(Credentials(STATIC_TOKEN))
+
+    waiters.pop().cancel()
+    await asyncio.sleep(0)
+    assert not any(waiter.done() for waiter in waiters)
+    await world.authenticator.authenticate(Credentials(external_token()))  # Takes the cancelled request's place.
+    assert all(await asyncio.gather(*waiters))
+    assert len(world.fetches) == 1

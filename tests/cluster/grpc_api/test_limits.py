@@ -11,7 +11,7 @@ from grpc_health.v1.health_pb2 import HealthCheckRequest
 from grpc_health.v1.health_pb2_grpc import HealthStub
 
 from durable_streams_cluster.common.limits import KIB, MIB, GrpcLimits, Limits
-from durable_streams_cluster.grpc_api import limits, write
+from durable_streams_cluster.grpc_api import follow, limits, write
 from durable_streams_cluster.grpc_api.relay import MAX_REJECTED_CALLS
 from durable_streams_proto.v1 import streams_pb2 as pb
 from durable_streams_proto.v1.streams_pb2_grpc import StreamsStub
@@ -65,7 +65,9 @@ def test_aborts_call_without_request() -> None:
     run(scenario())
 
 
-def test_unread_response_is_charged_until_it_times_out() -> None:
+def test_unread_response_is_charged_until_it_times_out(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(follow, "transfer_time_s", lambda _: 0)
+
     async def scenario() -> None:
         async with grpc_node(Limits(write_timeout_s=0.3)) as node, raw_grpc_connection(node.target) as client:
             await node.create(body=bytes(MIB))
@@ -162,5 +164,23 @@ def test_unread_anonymous_responses_have_their_own_limit() -> None:
             with pytest.raises(grpc.aio.AioRpcError, match="RESOURCE_EXHAUSTED"):
                 await node.stub.Read(request)
             assert (await node.stub.Read(request, metadata=token_metadata("read:*"))).bodies
+
+    run(scenario())
+
+
+def test_flow_control_window_is_fixed_and_needs_no_pings() -> None:
+    """Regression: on a narrow link, the ping that sizes the window timed out and closed a healthy connection."""
+
+    async def scenario() -> None:
+        async with (
+            grpc_node(grpc_limits=GrpcLimits(keepalive_s=3600)) as node,
+            raw_grpc_connection(node.target) as client,
+        ):
+            await node.world.streams.create(create("a"))
+            for _ in range(3):  # A ping for the first request would arrive before the last response.
+                call = client.open_call(HEAD)
+                client.send_message(call, pb.HeadRequest(path="a").SerializeToString())
+                assert await client.status(call) == OK
+            assert (client.pings_received, client.initial_window_bytes) == (0, MIB)
 
     run(scenario())

@@ -75,6 +75,18 @@ def test_text_format_quotes_ambiguous_field_values(value: object, written: str) 
     assert stream.getvalue().endswith(f" x: event reason={written} term=2\n")
 
 
+@pytest.mark.parametrize("style", ["text", "json"])
+def test_truncates_long_field_values(style: str) -> None:
+    stream, longest = io.StringIO(), "a" * logs.MAX_FIELD_CHARS
+    logs.configure(style, "info", stream)
+    logging.getLogger("x").info("event", extra={"fields": {"path": longest, "error": "b" * 100_000}})
+    line = stream.getvalue()
+    assert len(line) < 3 * logs.MAX_FIELD_CHARS
+    assert f'"{"b" * logs.MAX_FIELD_CHARS}... (100000 characters)"' in line
+    assert longest in line
+    assert f"{longest}..." not in line
+
+
 def test_filters_by_level() -> None:
     assert "quiet" in log_samples("text", "debug")
     assert "append" not in log_samples("text", "error")
