@@ -33,16 +33,16 @@ def create_streams(system: SystemUnderTest, prefix: str, streams: int) -> None:
 
 def run_appends(system: SystemUnderTest, prefix: str, streams: int, connections: int, seconds: float) -> Measurement:
     """Run closed-loop appends, one in flight per connection, and verify that the acknowledged bytes were stored."""
-    bytes_before, syncs_before = _stored_bytes(system, prefix, streams), system.fsync_count()
+    bytes_before, syncs_before = _total_stream_bytes(system, prefix, streams), system.fsync_count()
     result = wrk([system.server.url], "append.lua", [f"/v1/stream/{prefix}", str(streams)], connections, seconds)
     # The file-backed reference server fails some appends with HTTP 500 when more than 100 streams are in use. Those
     # appends are not counted.
     if result["failed"] and system.name == "ours":
         raise LoadError(f"{system.name}: {result['failed']:.0f} appends failed")
-    stored_bytes = _stored_bytes(system, prefix, streams) - bytes_before
-    if stored_bytes < result["succeeded"] * RECORD_BYTES:
+    added_bytes = _total_stream_bytes(system, prefix, streams) - bytes_before
+    if added_bytes < result["succeeded"] * RECORD_BYTES:
         raise LoadError(
-            f"{system.name}: {result['succeeded']:.0f} appends were acknowledged, but only {stored_bytes} bytes stored"
+            f"{system.name}: {result['succeeded']:.0f} appends were acknowledged, but only {added_bytes} bytes stored"
         )
     syncs_after = system.fsync_count()
     if syncs_before is not None and syncs_after is not None:
@@ -53,7 +53,7 @@ def run_appends(system: SystemUnderTest, prefix: str, streams: int, connections:
     return result
 
 
-def _stored_bytes(system: SystemUnderTest, prefix: str, streams: int) -> int:
+def _total_stream_bytes(system: SystemUnderTest, prefix: str, streams: int) -> int:
     return sum(system.tail_position(f"{prefix}{index}") for index in range(streams))
 
 

@@ -48,11 +48,11 @@ def rows(cluster: LocalCluster, etcd: Etcd | None, files: SystemUnderTest | None
     def appends(urls: list[str], connections: int, seconds: float) -> Measurement:
         before, syncs = system.tail_position(f"{STREAM}0"), system.fsync_count() or 0
         result = wrk(urls, "append.lua", [f"/v1/stream/{STREAM}", "1"], connections, seconds)
-        stored_bytes = system.tail_position(f"{STREAM}0") - before
-        if result["failed"] or stored_bytes < result["succeeded"] * workloads.RECORD_BYTES:
+        added_bytes = system.tail_position(f"{STREAM}0") - before
+        if result["failed"] or added_bytes < result["succeeded"] * workloads.RECORD_BYTES:
             raise LoadError(
                 f"{result['succeeded']:.0f} appends succeeded, {result['failed']:.0f} failed, "
-                f"{stored_bytes} bytes stored"
+                f"{added_bytes} bytes stored"
             )
         return result | {"appends_per_sync": result["succeeded"] / max(1, (system.fsync_count() or 0) - syncs)}
 

@@ -34,8 +34,8 @@ class RequestKind(Enum):
     """A write that the server recognizes, by a producer sequence number or an idempotency key."""
 
 
-def after_ambiguous_attempt(error: DurableStreamError) -> DurableStreamError:
-    """Return the error to report for a write of which an earlier attempt may have taken effect.
+def to_unknown_outcome(error: DurableStreamError) -> DurableStreamError:
+    """Convert the last error of a write to an unknown outcome, because an earlier attempt may have taken effect.
 
     A rejection applies only to the last attempt. For example, a closed stream rejects even the batches that it holds.
     A sequence gap keeps its class if the stream knows the producer, because the producer can still fill the gap.
@@ -111,4 +111,4 @@ class RetryState:
                 can_retry = can_retry and has_time_to_retry(now_s - started_s, remaining_s)
         if can_retry and remaining_s > 0:
             return delay_s
-        raise (after_ambiguous_attempt(error) if self.maybe_applied else error) from None
+        raise (to_unknown_outcome(error) if self.maybe_applied else error) from None

@@ -268,7 +268,10 @@ async def append_records(stream: Stream, records: AsyncIterator[bytes]) -> None:
     if input_error is not None:
         if not stored:
             raise input_error
-        raise DurableStreamError(f"{input_error}. The first {stored} record(s) were stored: import only the rest")
+        raise DurableStreamError(
+            f"{input_error}. The first {stored} record(s) were stored. "
+            "To avoid duplicates, remove them from the input before you retry"
+        )
 
 
 async def _read(client: Client, options: argparse.Namespace) -> int:

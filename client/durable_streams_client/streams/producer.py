@@ -10,7 +10,7 @@ from types import TracebackType
 from typing import TYPE_CHECKING, Any, Self
 
 from durable_streams_client._internal.encoding import encode_record
-from durable_streams_client._internal.retry import after_ambiguous_attempt
+from durable_streams_client._internal.retry import to_unknown_outcome
 from durable_streams_client.errors import (
     ClientClosedError,
     DurableStreamError,
@@ -24,7 +24,7 @@ from durable_streams_client.types import AppendRequest, AppendResult, ProducerBa
 if TYPE_CHECKING:
     from durable_streams_client.streams.stream import Stream
 
-RECORD_OVERHEAD_BYTES = 128
+BUFFERED_RECORD_OVERHEAD_BYTES = 128
 """The bookkeeping bytes charged for each unacknowledged record, in addition to its size."""
 
 Acknowledgement = asyncio.Future[AppendResult]
@@ -196,7 +196,7 @@ class Producer:
         """
         data = encode_record(record, self._stream.content_type or await self._stream.get_content_type())
         size = len(data)
-        cost = size + RECORD_OVERHEAD_BYTES
+        cost = size + BUFFERED_RECORD_OVERHEAD_BYTES
         while (
             self._buffered_bytes and self._buffered_bytes + cost > self._config.buffered_bytes and self._failure is None
         ):
@@ -257,9 +257,9 @@ class Producer:
                 raise self._failure
             self._closed = True
             self._close_ack = asyncio.get_running_loop().create_future()
-            self._buffered_bytes += RECORD_OVERHEAD_BYTES
+            self._buffered_bytes += BUFFERED_RECORD_OVERHEAD_BYTES
             self._unacknowledged.append(
-                _Batch(self._seq, b"", [self._close_ack], RECORD_OVERHEAD_BYTES, closes_stream=True)
+                _Batch(self._seq, b"", [self._close_ack], BUFFERED_RECORD_OVERHEAD_BYTES, closes_stream=True)
             )
             self._seq += 1
             self._send_queued()
@@ -319,7 +319,7 @@ class Producer:
         records, acks, self._acks = self._accumulator.drain(), self._acks, []
         assert self._stream.content_type is not None
         body = b"[" + b",".join(records) + b"]" if is_json(self._stream.content_type) else b"".join(records)
-        cost = sum(map(len, records)) + RECORD_OVERHEAD_BYTES * len(records)
+        cost = sum(map(len, records)) + BUFFERED_RECORD_OVERHEAD_BYTES * len(records)
         self._unacknowledged.append(_Batch(self._seq, body, acks, cost))
         self._seq += 1
         self._send_queued()
@@ -361,7 +361,7 @@ class Producer:
             self._claim_epoch(error.epoch + 1)
         else:
             failure = _as_stream_error(error)
-            self._fail(after_ambiguous_attempt(failure) if batch.maybe_applied else failure, batch)
+            self._fail(to_unknown_outcome(failure) if batch.maybe_applied else failure, batch)
 
     def _is_gap_recoverable(self, batch: _Batch, expected: int) -> bool:
         """Return whether the batch that the server expects is still unacknowledged, so that a retry fills the gap."""

@@ -11,7 +11,7 @@ from typing import Any, Self, TypeVar
 from pycrdt import Doc, TransactionEvent
 
 from durable_streams_client._internal import lib0
-from durable_streams_client._internal.retry import after_ambiguous_attempt
+from durable_streams_client._internal.retry import to_unknown_outcome
 from durable_streams_client.client import Client
 from durable_streams_client.errors import DurableStreamError
 from durable_streams_client.streams.stream import Stream
@@ -203,7 +203,7 @@ async def call_with_retries(
             maybe_applied |= error.maybe_applied
             can_retry = is_idempotent if error.maybe_applied else error.retryable
             if not can_retry or loop.time() >= deadline_s:
-                raise (after_ambiguous_attempt(error) if maybe_applied else error) from None
+                raise (to_unknown_outcome(error) if maybe_applied else error) from None
             if not has_logged:
                 log.warning("Yjs request failed (retrying): %s", error)
                 has_logged = True

@@ -24,9 +24,9 @@ class ResponseBudget:
         """Whether at least half of the budget is in use."""
         return self.unsent_bytes >= self._limits.max_unsent_bytes // 2
 
-    def is_under_pressure_without(self, size: int) -> bool:
-        """Return whether there is pressure apart from one response of ``size`` bytes, which may cause it alone."""
-        return self.unsent_bytes - size >= self._limits.max_unsent_bytes // 2
+    def is_under_pressure_from_others(self, own_bytes: int) -> bool:
+        """Return whether other responses use at least half of the budget, not counting the caller's ``own_bytes``."""
+        return self.unsent_bytes - own_bytes >= self._limits.max_unsent_bytes // 2
 
     def page_bytes(self) -> int | None:
         """Return the page size to read in bytes, or None for the default."""

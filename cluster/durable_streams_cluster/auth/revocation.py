@@ -54,7 +54,7 @@ class RevocationMonitor:
         self._timer: asyncio.TimerHandle | None = None
         self._tasks: set[asyncio.Task[None]] = set()
 
-    async def guard(self, principal: Principal, authorize: Authorize, operation: Awaitable[T]) -> T:
+    async def cancel_on_revocation(self, principal: Principal, authorize: Authorize, operation: Awaitable[T]) -> T:
         """Await an authorized operation, and cancel it if ``authorize`` fails under a later policy.
 
         Raises:

@@ -148,7 +148,11 @@ class Limits:
     max_stream_seq_bytes: int = 256
     header_timeout_s: float = 10.0
     body_timeout_s: float = 60.0
-    """Time by which a request body may fall behind ``MIN_TRANSFER_BYTES_PER_S``."""
+    """Timeout for receiving a request body.
+
+    Every ``MIN_TRANSFER_BYTES_PER_S`` bytes received extend the deadline by one second, but never to more than this
+    timeout from the current time.
+    """
     idle_timeout_s: float = 75.0
     # Across all requests.
     max_connections: int = 10_000

@@ -80,12 +80,12 @@ class Caller:
         authorize(principal)
         return principal
 
-    async def guard(self, authorize: Authorize, operation: Awaitable[T]) -> T:
+    async def cancel_on_revocation(self, authorize: Authorize, operation: Awaitable[T]) -> T:
         """Await an admitted operation. If it loses its authorization, cancel it and raise like :meth:`admit`."""
         if self._authenticator is None:
             return await operation
         try:
-            return await self._authenticator.revocations.guard(self.principal, authorize, operation)
+            return await self._authenticator.revocations.cancel_on_revocation(self.principal, authorize, operation)
         except AccessRevoked as revoked:
             raise revoked.denial from None
 

@@ -149,7 +149,9 @@ class FollowRegistry:
                 if (await asyncio.wait({send_task}, timeout=min(PRESSURE_POLL_S, remaining_s)))[0]:
                     await send_task
                     return True
-                remaining_s = 0.0 if self._budget.is_under_pressure_without(size) else remaining_s - PRESSURE_POLL_S
+                if self._budget.is_under_pressure_from_others(size):
+                    break
+                remaining_s -= PRESSURE_POLL_S
             return False
         finally:
             send_task.cancel()

@@ -89,7 +89,11 @@ class RpcRunner:
         A unary call is left to finish within its timeout, because an error would claim that its write was not applied.
         """
         await self.run(
-            method, context, authorize, lambda caller: caller.guard(authorize, handler(caller)), requests=requests
+            method,
+            context,
+            authorize,
+            lambda caller: caller.cancel_on_revocation(authorize, handler(caller)),
+            requests=requests,
         )
 
     async def reject(self, method: str, context: Context, reason: BadRequest | ClusterError) -> NoReturn:

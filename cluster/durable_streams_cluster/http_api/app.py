@@ -213,7 +213,7 @@ class HttpApp:
         authorize = partial(route.authorize, request, target)
         authorize(principal)
         try:
-            return await self.auth.guard(principal, authorize, route.handle(request, target, principal))
+            return await self.auth.cancel_on_revocation(principal, authorize, route.handle(request, target, principal))
         except AccessRevoked:
             # The response may have started, and an error status would claim that a write in flight was not applied.
             raise ResponseAborted from None

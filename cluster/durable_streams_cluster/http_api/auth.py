@@ -64,11 +64,11 @@ class HttpAuthenticator:
         """Return the current principal of a stored credential. Raises Unauthenticated or Unavailable."""
         return UNRESTRICTED_PRINCIPAL if self._authenticator is None else await self._authenticator.resolve(credential)
 
-    def guard(self, principal: Principal, authorize: Authorize, operation: Awaitable[T]) -> Awaitable[T]:
+    def cancel_on_revocation(self, principal: Principal, authorize: Authorize, operation: Awaitable[T]) -> Awaitable[T]:
         """Cancel an operation with AccessRevoked if it loses its authorization; see ``RevocationMonitor``."""
         if self._authenticator is None:
             return operation
-        return self._authenticator.revocations.guard(principal, authorize, operation)
+        return self._authenticator.revocations.cancel_on_revocation(principal, authorize, operation)
 
     def watch(
         self, principal: Principal, authorize: Authorize, on_revoked: Callable[[], None]

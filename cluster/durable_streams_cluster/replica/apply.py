@@ -13,12 +13,15 @@ from durable_streams_cluster.replica.state_hash import ApplyResult, StateHasher
 from durable_streams_cluster.storage.codecs import Session, decode_proposals
 from durable_streams_cluster.storage.stream_store import StreamStore
 from durable_streams_cluster.streams import state_machine
-from durable_streams_cluster.streams.commands import Append, Command, Stamp, walks_fork_chain
+from durable_streams_cluster.streams.commands import Append, Command, Stamp, is_expensive_to_apply
 
 MAX_KEYS_PER_STEP = 10_000
 """Approximate limit on the keys written or deleted in one step (about 50 ms)."""
-MAX_CHAIN_WALKS_PER_STEP = 32
-"""Approximate limit on the expensive commands (``walks_fork_chain``) in one step. A rejected one writes no key."""
+MAX_EXPENSIVE_COMMANDS_PER_STEP = 32
+"""Approximate limit on the commands in one step for which ``is_expensive_to_apply`` holds.
+
+The limit on keys does not bound them, because a rejected command writes no key.
+"""
 
 
 class Applier(Generic[W]):
@@ -47,7 +50,7 @@ class Applier(Generic[W]):
             CorruptData: An entry cannot be decoded.
             NewerBuildRequired: An entry needs a newer build.
         """
-        applied_count = chain_walks = 0
+        applied_count = expensive_count = 0
         for entry in entries:
             if entry.feature_level > self._levels.supported:
                 self._levels.check(entry.feature_level, f"log entry {entry.index}")
@@ -55,12 +58,12 @@ class Applier(Generic[W]):
                 self._levels.applied = entry.feature_level
                 effects.events.append(FeatureLevelApplied(entry.feature_level))
             if entry.kind is EntryKind.COMMANDS:
-                chain_walks += self._apply_commands(effects, entry)
+                expensive_count += self._apply_commands(effects, entry)
             elif entry.kind is EntryKind.MEMBERSHIP:
                 self._store.stage_membership(effects.batch, decode(entry.data))
             self.hashes.finish_entry(entry.index)
             applied_count += 1
-            if len(effects.batch.ops) > MAX_KEYS_PER_STEP or chain_walks >= MAX_CHAIN_WALKS_PER_STEP:
+            if len(effects.batch.ops) > MAX_KEYS_PER_STEP or expensive_count >= MAX_EXPENSIVE_COMMANDS_PER_STEP:
                 break
         newest, sessions = entries[applied_count - 1], self.sessions.take_changes()
         level = self._levels.applied
@@ -69,7 +72,7 @@ class Applier(Generic[W]):
 
     def _apply_commands(self, effects: Effects[W], entry: Entry) -> int:
         """Apply an entry's commands, and return how many of them may have walked a fork chain."""
-        chain_walks = 0
+        expensive_count = 0
         stamp = Stamp(entry.cluster_ms, entry.wall_ms)
         results: list[ApplyResult] = []
         for group in self._group_commands(entry):
@@ -82,7 +85,7 @@ class Applier(Generic[W]):
             else:
                 applied = state_machine.apply(self._store, command, stamp)
                 outcomes, writes, wakes = (applied.outcome,), applied.writes, applied.wakes
-                chain_walks += walks_fork_chain(command)
+                expensive_count += is_expensive_to_apply(command)
             results.append((outcomes, writes))
             self._store.stage(effects.batch, writes)
             effects.changed_paths += [wake.path for wake in wakes]
@@ -92,7 +95,7 @@ class Applier(Generic[W]):
                 if pending is not None
             ]
         self.hashes.update(results)
-        return chain_walks
+        return expensive_count
 
     def _group_commands(self, entry: Entry) -> Iterator[list[tuple[Command, PendingProposal[W] | None]]]:
         """Yield an entry's new commands in groups, each command paired with its local proposal, if any.

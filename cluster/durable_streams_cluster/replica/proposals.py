@@ -190,7 +190,7 @@ class ProposalQueue(Generic[W]):
         return withdrawn, unknown
 
 
-RECORD_OVERHEAD_BYTES = 100
+COMPACTED_RECORD_OVERHEAD_BYTES = 100
 """Extra size charged for a compacted record: its framing in the entry, and its key in the write batch."""
 
 
@@ -207,5 +207,5 @@ def estimate_size(command: Command) -> int:
         size += 4 * len(command.owner or "")
         size += len(command.body) + (4 * len(command.fork.source) if command.fork is not None else 0)
     elif isinstance(command, Compact):
-        size += sum(len(record.body) + RECORD_OVERHEAD_BYTES for record in command.records)
+        size += sum(len(record.body) + COMPACTED_RECORD_OVERHEAD_BYTES for record in command.records)
     return size

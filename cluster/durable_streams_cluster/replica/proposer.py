@@ -15,7 +15,7 @@ from durable_streams_cluster.replica.policy import AdmissionPolicy, Prepare
 from durable_streams_cluster.replica.proposals import ProposalQueue, W, estimate_size
 from durable_streams_cluster.storage.codecs import Origin, Proposal, encode_proposals
 from durable_streams_cluster.storage.raft_log import RaftLogStore
-from durable_streams_cluster.streams.commands import Append, walks_fork_chain
+from durable_streams_cluster.streams.commands import Append, is_expensive_to_apply
 
 HOLD_MS = 20
 """Maximum time that writes wait for the entry in flight; several times the commit latency of a nearby quorum."""
@@ -25,8 +25,8 @@ LINGER_ROUNDS, MAX_LINGER_MS = 2, 10
 """A linger lasts at most this multiple of the last entry's commit latency, and at most this long."""
 MAX_BACKOFF_ROUNDS = 255
 """Maximum number of rounds without lingering after repeated misses."""
-MAX_CHAIN_WALKS_PER_ENTRY = 16
-"""Maximum number of expensive commands (``walks_fork_chain``) in one entry, which is applied without yielding.
+MAX_EXPENSIVE_COMMANDS_PER_ENTRY = 16
+"""Maximum number of expensive commands (``is_expensive_to_apply``) in one entry, which is applied without yielding.
 
 One delete can drop a chain of 65 streams, so an entry drops about a thousand at most.
 """
@@ -239,7 +239,7 @@ class Proposer(Generic[W]):
         """Append the writes as one entry, or as several if that would take too long to apply."""
         prepared: list[Proposal] = []
         prepared_paths: set[str] = set()
-        writes = chain_walks = 0
+        writes = expensive_count = 0
         for proposal in proposals:
             if type(proposal.command) is Append:
                 if proposal.command.path in prepared_paths:
@@ -249,11 +249,11 @@ class Proposer(Generic[W]):
                 prepared_paths.add(proposal.command.path)
             *expiries, command = prepare(proposal.command)
             if expiries or type(command) is not Append:
-                new_walks = len(expiries) + walks_fork_chain(command)
-                if chain_walks + new_walks > MAX_CHAIN_WALKS_PER_ENTRY:
+                new_expensive_count = len(expiries) + is_expensive_to_apply(command)
+                if expensive_count + new_expensive_count > MAX_EXPENSIVE_COMMANDS_PER_ENTRY:
                     self._append_entry(prepared, writes, now)
-                    prepared, writes, chain_walks = [], 0, 0
-                chain_walks += new_walks
+                    prepared, writes, expensive_count = [], 0, 0
+                expensive_count += new_expensive_count
                 prepared += [Proposal(_NO_ORIGIN, expiry) for expiry in expiries]
             prepared.append(proposal if command is proposal.command else Proposal(proposal.origin, command))
             writes += 1

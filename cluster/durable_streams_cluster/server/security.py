@@ -83,5 +83,5 @@ class Security:
             await sleep(POLL_INTERVAL_S)
             files = (self._auth, self.client_certificates, self.ops_certificates, self.peer_certificates)
             for reload in (*(file.reload for file in files if file is not None), *reloaders):
-                with supervisor.guard("file-reload"):
+                with supervisor.report_errors("file-reload"):
                     await reload()

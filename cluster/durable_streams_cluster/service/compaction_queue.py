@@ -42,7 +42,8 @@ class CompactionQueue:
         is_new = path not in self._pending
         self._pending[path] = True
         if is_new:
-            self._queues[0].put_nowait(path)  # Worker 0 forwards large streams to their size class.
+            # Every stream starts in the smallest size class. Its worker looks up the size and requeues larger streams.
+            self._queues[0].put_nowait(path)
 
     async def run(self) -> None:
         """Compact queued streams until cancelled."""
@@ -53,38 +54,38 @@ class CompactionQueue:
             path = await self._queues[worker_class].get()
             self._pending[path] = False
             try:
-                stream_class = await self._compact_if_fits(path, worker_class)
+                was_requeued = await self._compact_or_requeue(path, worker_class)
             except Exception as error:
                 self._group.supervisor.report(self._name, error, path=path)
                 delay_s = self._backoff_s[path] = min(2 * self._backoff_s.get(path, 0) or MIN_BACKOFF_S, MAX_BACKOFF_S)
                 asyncio.get_running_loop().call_later(delay_s, self._queues[0].put_nowait, path)
             else:
-                if stream_class > worker_class:
-                    self._queues[stream_class].put_nowait(path)
-                else:
+                if not was_requeued:
                     self._backoff_s.pop(path, None)
                     if self._pending.pop(path):
                         self.add(path)
             await asyncio.sleep(0)
 
-    async def _compact_if_fits(self, path: str, worker_class: int) -> int:
-        """Compact a stream unless it is too large for this worker. Return its size class, or 0 if there is no work."""
+    async def _compact_or_requeue(self, path: str, worker_class: int) -> bool:
+        """Compact a stream, or move it to the queue of a larger size class. Return whether it was moved."""
         view = self._group.view
         ref = view.find(path) if self._group.is_active_leader else None
         meta = view.meta(ref) if ref is not None else None
         if ref is None or meta is None or meta.deleted:
-            return 0
-        stream_class = size_class(stored_bytes(meta, meta.tail))
-        if stream_class <= worker_class:
-            try:
-                await self._compact(path, ref, meta)
-            except Exception:
-                PrefixRewriter(self._group).abort(path, ref)
-                raise
-        return stream_class
+            return False
+        stream_class = size_class(data_bytes_before(meta, meta.tail))
+        if stream_class > worker_class:
+            self._queues[stream_class].put_nowait(path)
+            return True
+        try:
+            await self._compact(path, ref, meta)
+        except Exception:
+            PrefixRewriter(self._group).abort(path, ref)
+            raise
+        return False
 
 
-def stored_bytes(meta: StreamMeta, upto: int) -> int:
+def data_bytes_before(meta: StreamMeta, upto: int) -> int:
     """Return the size of a stream's data before byte position ``upto``, which must not be in the compacted prefix."""
     prefix = meta.compacted_prefix
     return upto - meta.head if prefix is None else prefix.size + upto - prefix.upto

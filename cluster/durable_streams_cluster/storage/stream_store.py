@@ -48,7 +48,7 @@ _SCAN_BYTES_PER_KEY = KIB
 MIN_RECLAIM_HINT_BYTES = 16 * KIB
 """Minimum size of a key-by-key deletion that gets a ``kv.ReclaimHint``. Smaller ones are left to normal compaction."""
 
-RECORD_OVERHEAD_BYTES = 17
+SST_RECORD_OVERHEAD_BYTES = 17
 """The measured SST overhead of a record in addition to its body. It dominates in token-by-token LLM responses."""
 _RECORD_HEADER_BYTES = 9
 """The part of that overhead that is the record header in the value."""
@@ -289,7 +289,10 @@ def _delete_range(
     batch.scanned_bytes += size + len(pairs) * _SCAN_BYTES_PER_KEY
     if len(pairs) > MAX_POINT_DELETE_KEYS:
         batch.delete_range(
-            _DATA, start, end, reclaim_bytes=size + _estimate_record_count(kv, start, end, size) * RECORD_OVERHEAD_BYTES
+            _DATA,
+            start,
+            end,
+            reclaim_bytes=size + _estimate_record_count(kv, start, end, size) * SST_RECORD_OVERHEAD_BYTES,
         )
     else:
         # A range tombstone slows down later reads of nearby keys, so delete a small range key by key.

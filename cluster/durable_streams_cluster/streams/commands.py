@@ -200,6 +200,6 @@ def consumes_disk_space(command: Command) -> TypeGuard[Create | Append | Compact
     return bool(command.records) if isinstance(command, Compact) else isinstance(command, Create)
 
 
-def walks_fork_chain(command: Command) -> bool:
-    """Return whether applying a command may visit every ancestor of a stream, which makes it expensive."""
+def is_expensive_to_apply(command: Command) -> bool:
+    """Return whether applying a command may visit every ancestor in a stream's chain of forks."""
     return isinstance(command, Delete | Expire | Trim) or (isinstance(command, Create) and command.fork is not None)

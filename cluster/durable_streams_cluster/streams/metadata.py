@@ -147,7 +147,7 @@ class StreamMeta(msgspec.Struct, frozen=True, array_like=True):
     """Position (bytes) after which no fork needs the stream's own records. Meaningless without forks."""
     gaps: tuple[Gap, ...] = ()
     """Ranges that were freed although forks still need earlier data."""
-    initial_quota_bytes: int | None = None
+    owner_quota_at_creation_bytes: int | None = None
     """The owner's storage quota when the stream was created (see ``usage.append_limit``)."""
 
     @property
@@ -183,7 +183,7 @@ class StreamMeta(msgspec.Struct, frozen=True, array_like=True):
         return max(self.freed, self.compacted_prefix.upto) if self.compacted_prefix is not None else self.freed
 
     @property
-    def stored_bytes(self) -> int:
+    def own_data_bytes(self) -> int:
         """Bytes that the stream's records occupy in the store, excluding inherited data."""
         dropped_bytes = max(self.freed, self.own_start) + sum(gap.upto - gap.after for gap in self.gaps)
         return self.tail - dropped_bytes + (self.compacted_prefix.size if self.compacted_prefix is not None else 0)

@@ -159,7 +159,7 @@ def _create(view: StreamView, command: Create, stamp: Stamp) -> Applied:
         head=source.head if source is not None else 0,
         max_bytes=command.max_bytes,
         owner=command.owner,
-        initial_quota_bytes=command.quota.max_bytes if command.quota is not None else None,
+        owner_quota_at_creation_bytes=command.quota.max_bytes if command.quota is not None else None,
     )
     if (rejection := _check_limits(view, command, meta)) is not None:
         return Applied(rejection)

@@ -32,7 +32,7 @@ ZERO_USAGE = OwnerUsage()
 
 def stream_usage(meta: StreamMeta | None) -> OwnerUsage:
     """Return one stream's contribution to its owner's usage, which is zero if ``meta`` is None."""
-    return OwnerUsage(1, meta.stored_bytes + meta.producer_bytes) if meta is not None else ZERO_USAGE
+    return OwnerUsage(1, meta.own_data_bytes + meta.producer_bytes) if meta is not None else ZERO_USAGE
 
 
 def check_create(quota: Quota, usage: OwnerUsage, body_bytes: int) -> QuotaExceeded | None:
@@ -53,4 +53,4 @@ def append_limit(quota: AppendQuota, ref: StreamRef, meta: StreamMeta) -> int | 
     If the proposing node saw another stream or none, it may have looked up the wrong owner. The node had not applied
     the stream's creation yet, so the quota that was recorded at creation is recent and applies instead.
     """
-    return quota.max_bytes if quota.stream_id == ref.id else meta.initial_quota_bytes
+    return quota.max_bytes if quota.stream_id == ref.id else meta.owner_quota_at_creation_bytes

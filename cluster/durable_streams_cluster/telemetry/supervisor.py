@@ -33,7 +33,7 @@ class Supervisor:
     async def run(self, name: str, task: Task) -> None:
         """Run ``task`` until it returns or is cancelled, and start it again whenever it fails."""
         while True:
-            with self.guard(name):
+            with self.report_errors(name):
                 await task()
                 return
             await asyncio.sleep(RESTART_DELAY_S)
@@ -43,7 +43,7 @@ class Supervisor:
         await asyncio.gather(*(self.run(name, task) for name, task in tasks.items()))
 
     @contextmanager
-    def guard(self, name: str, **fields: object) -> Iterator[None]:
+    def report_errors(self, name: str, **fields: object) -> Iterator[None]:
         """Report and suppress an error in one unit of work, so that the task can continue with the next."""
         try:
             yield

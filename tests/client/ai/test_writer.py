@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 
-from durable_streams_client._internal.retry import after_ambiguous_attempt
+from durable_streams_client._internal.retry import to_unknown_outcome
 from durable_streams_client.ai.chunks import Chunk
 from durable_streams_client.ai.writer import RETRY_DELAY_S, ResponseWriter
 from durable_streams_client.errors import (
@@ -65,8 +65,8 @@ def test_final_chunks_are_not_resent_after_unknown_outcome() -> None:
     "error",
     [
         SequenceGapError("unknown producer", 0, 1),
-        after_ambiguous_attempt(SequenceGapError("unknown producer", 0, 1)),
-        after_ambiguous_attempt(StreamNotFoundError("the stream ID is too high")),
+        to_unknown_outcome(SequenceGapError("unknown producer", 0, 1)),
+        to_unknown_outcome(StreamNotFoundError("the stream ID is too high")),
     ],
     ids=["batch", "resent-batch", "resent-first-batch"],
 )

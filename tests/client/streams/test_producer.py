@@ -8,8 +8,8 @@ import pytest
 
 from durable_streams_client import Producer, ProducerConfig
 from durable_streams_client import errors as e
-from durable_streams_client._internal.retry import after_ambiguous_attempt
-from durable_streams_client.streams.producer import RECORD_OVERHEAD_BYTES
+from durable_streams_client._internal.retry import to_unknown_outcome
+from durable_streams_client.streams.producer import BUFFERED_RECORD_OVERHEAD_BYTES
 from durable_streams_client.types import AppendResult
 from tests.client.fake_transport import FakeTransport, make_client, settle
 from tests.support.virtual_time_node import simulate
@@ -97,7 +97,7 @@ def test_sends_batch_after_linger() -> None:
 def test_append_waits_for_buffer_space() -> None:
     async def main() -> None:
         fake = FakeTransport()
-        buffer_bytes = 2 * RECORD_OVERHEAD_BYTES + 10
+        buffer_bytes = 2 * BUFFERED_RECORD_OVERHEAD_BYTES + 10
         producer = make_producer(fake, ProducerConfig(batch_records=1, buffered_bytes=buffer_bytes))
         await commit_first_batch(fake, producer)
         await append_all(producer, "x" * 6, "x" * 4)
@@ -182,7 +182,9 @@ def test_unrecoverable_gap_fails_producer() -> None:
 def test_permanent_error_fails_all_unacknowledged_records(error: e.DurableStreamError) -> None:
     async def main() -> None:
         fake = FakeTransport()
-        producer = make_producer(fake, ProducerConfig(max_in_flight=1, buffered_bytes=3 * (RECORD_OVERHEAD_BYTES + 1)))
+        producer = make_producer(
+            fake, ProducerConfig(max_in_flight=1, buffered_bytes=3 * (BUFFERED_RECORD_OVERHEAD_BYTES + 1))
+        )
         acks = await append_all(producer, "a")
         await settle()
         acks += await append_all(producer, "b", "c")
@@ -261,7 +263,7 @@ def test_rejection_after_ambiguous_attempt_and_gap_is_unknown() -> None:
         stream = make_client(fake).stream("s", content_type="text/plain")
         producer = stream.producer(config=ProducerConfig(batch_records=1))
         *_, last = await append_all(producer, "a", "b", "c")
-        gap = after_ambiguous_attempt(e.SequenceGapError("gap", 1, 2))
+        gap = to_unknown_outcome(e.SequenceGapError("gap", 1, 2))
         outcomes: list[Any] = [AppendResult("1"), gap, AppendResult("2"), e.StreamClosedError("closed")]
         for index, outcome in zip((0, 2, 1, 3), outcomes, strict=True):
             fake.respond(index, outcome)

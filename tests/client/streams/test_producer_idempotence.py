@@ -8,7 +8,7 @@ import pytest
 
 from durable_streams_client import ProducerConfig
 from durable_streams_client import errors as e
-from durable_streams_client._internal.retry import after_ambiguous_attempt
+from durable_streams_client._internal.retry import to_unknown_outcome
 from durable_streams_client.types import AppendRequest, AppendResult
 from tests.client.fake_transport import FakeTransport, make_client, settle
 from tests.client.streams.test_producer import append_all
@@ -60,7 +60,7 @@ class ServerModel:
             if isinstance(response, AppendResult):
                 response = replace(response, resent=True)
             else:
-                response = after_ambiguous_attempt(response)
+                response = to_unknown_outcome(response)
         self.fake.respond(index, response)
         return True
 

@@ -75,7 +75,7 @@ def test_checks_operation_that_starts_after_the_change() -> None:
         principal = await authenticator.authenticate(Credentials(STATIC_TOKEN))
         authenticator.set_policy(parse(REVOKED))
         with pytest.raises(AccessRevoked):
-            await authenticator.revocations.guard(principal, lambda _: None, asyncio.Event().wait())
+            await authenticator.revocations.cancel_on_revocation(principal, lambda _: None, asyncio.Event().wait())
 
     simulate(main)
 
@@ -90,7 +90,7 @@ def test_ends_operation_and_counts_failure_if_check_fails_unexpectedly() -> None
         principal = await authenticator.authenticate(Credentials(STATIC_TOKEN))
         authenticator.set_policy(parse(POLICY))
         with pytest.raises(AccessRevoked):
-            await authenticator.revocations.guard(principal, authorize, asyncio.Event().wait())
+            await authenticator.revocations.cancel_on_revocation(principal, authorize, asyncio.Event().wait())
         assert metrics.background_task_errors == {("revocation-check", "failed"): 1}
 
     simulate(main)

@@ -59,7 +59,7 @@ META = StreamMeta(
     draft=PrefixDraft(12, 6),
     pinned_upto=9,
     gaps=(Gap(9, 10),),
-    initial_quota_bytes=2_000,
+    owner_quota_at_creation_bytes=2_000,
 )
 COMMANDS = [
     c.Create("a/b", "text/plain", 60, None, True, b"\x00body", FORK),

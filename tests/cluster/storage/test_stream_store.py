@@ -13,7 +13,7 @@ from durable_streams_cluster.storage.stream_reader import StreamReader
 from durable_streams_cluster.storage.stream_store import (
     MAX_POINT_DELETE_BYTES,
     MAX_POINT_DELETE_KEYS,
-    RECORD_OVERHEAD_BYTES,
+    SST_RECORD_OVERHEAD_BYTES,
     StreamStore,
 )
 from durable_streams_cluster.streams.metadata import ForkParent, RequestedConfig, StreamMeta, StreamRef
@@ -306,7 +306,7 @@ def test_reclaim_estimate_includes_record_overhead() -> None:
         harness.commit()
         harness.stage(DropStream(REF, meta(count * append_bytes)))
         (dropped,) = (op for op in harness.batch.ops if isinstance(op, DeleteRange))
-        assert dropped.reclaim_bytes == pytest.approx(count * (append_bytes + RECORD_OVERHEAD_BYTES), rel=0.15)
+        assert dropped.reclaim_bytes == pytest.approx(count * (append_bytes + SST_RECORD_OVERHEAD_BYTES), rel=0.15)
         harness.commit(2)
 
 

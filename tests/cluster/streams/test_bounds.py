@@ -74,7 +74,7 @@ def test_limits_gaps_per_stream(monkeypatch: pytest.MonkeyPatch) -> None:
     assert [body for _, body in machine.read("f2", machine.lookup("f2")[1].head_offset)] == [b"fork"]
     for number in range(3):
         machine.apply(c.Delete(f"f{number}"))
-    assert machine.lookup("s")[1].stored_bytes == 0, "deleting the last fork frees all trimmed data"
+    assert machine.lookup("s")[1].own_data_bytes == 0, "deleting the last fork frees all trimmed data"
 
 
 def test_limits_steps_of_sub_offset_scan(monkeypatch: pytest.MonkeyPatch) -> None:

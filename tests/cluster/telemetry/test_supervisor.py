@@ -45,7 +45,7 @@ def test_counts_logs_and_restarts_failing_task(
 def test_storage_error_stops_node() -> None:
     async def main() -> None:
         world, error = await start_node(), StorageError("cannot read")
-        with world.driver.supervisor.guard("task"):
+        with world.driver.supervisor.report_errors("task"):
             raise error
         assert world.fatal == [error]
 

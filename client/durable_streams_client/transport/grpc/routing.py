@@ -58,8 +58,8 @@ class Routes:
         self._targets = [*targets[first:], *targets[:first]]
         self._failed_at_s: dict[str, float] = {}
         self._stale_since_s: dict[str, float] = {}
-        self._guards: dict[asyncio.Timeout, str] = {}
-        """The target of each active ``guard``."""
+        self._interruptible_blocks: dict[asyncio.Timeout, str] = {}
+        """The timeout and the target of each active ``interrupt_if_stale`` block."""
         self.leader: str | None = None
         """The leader's target, if known. Writing to the leader saves a hop."""
 
@@ -89,12 +89,12 @@ class Routes:
         self._stale_since_s = {target: previous.get(target, now_s) for target in targets}
         if previous == self._stale_since_s:
             return
-        for timeout, target in self._guards.items():
+        for timeout, target in self._interruptible_blocks.items():
             if not timeout.expired():
                 timeout.reschedule(self._interrupt_at_s(target))
 
     @asynccontextmanager
-    async def guard(self, target: str, *, is_write: bool = False) -> AsyncIterator[None]:
+    async def interrupt_if_stale(self, target: str, *, is_write: bool = False) -> AsyncIterator[None]:
         """Interrupt a block that waits for ``target`` once that node has been stale for ``STALE_GRACE_S``.
 
         Raises:
@@ -104,11 +104,11 @@ class Routes:
         timeout = asyncio.timeout_at(self._interrupt_at_s(target))
         try:
             async with timeout:
-                self._guards[timeout] = target
+                self._interruptible_blocks[timeout] = target
                 try:
                     yield
                 finally:
-                    del self._guards[timeout]
+                    del self._interruptible_blocks[timeout]
         except TimeoutError:
             if not timeout.expired():
                 raise

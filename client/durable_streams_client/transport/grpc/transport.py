@@ -203,7 +203,7 @@ class GrpcTransport:
 
     async def _receive(self, target: str, messages: AsyncIterator[T]) -> T | None:
         """Return the next message of a streaming call, or None at its end."""
-        async with self._routes.guard(target):
+        async with self._routes.interrupt_if_stale(target):
             return await anext(messages, None)
 
     async def _invoke(
@@ -231,7 +231,7 @@ class GrpcTransport:
         call, metadata = method(target), self._metadata()
         timeout_s = min(ATTEMPT_TIMEOUT_S, max(deadline_s - _now(), 0.001))
         try:
-            async with self._routes.guard(target, is_write=is_write):
+            async with self._routes.interrupt_if_stale(target, is_write=is_write):
                 response = await call(request, timeout=timeout_s, metadata=metadata)
         except grpc.aio.AioRpcError as error:
             raise self._handle_rpc_error(target, error, is_write=is_write) from None

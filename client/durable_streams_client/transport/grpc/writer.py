@@ -19,7 +19,7 @@ from typing import Any
 import grpc
 
 from durable_streams_client import errors
-from durable_streams_client._internal.retry import Backoff, after_ambiguous_attempt, has_time_to_retry
+from durable_streams_client._internal.retry import Backoff, has_time_to_retry, to_unknown_outcome
 from durable_streams_client.errors import DurableStreamError
 from durable_streams_client.transport.advice import with_advice
 from durable_streams_client.transport.grpc import codec
@@ -59,7 +59,7 @@ class _Operation:
 
     __slots__ = (
         "future",
-        "has_rechecked_stream",
+        "has_waited_for_first_batch",
         "in_flight",
         "is_backing_off",
         "is_deduplicated",
@@ -71,7 +71,7 @@ class _Operation:
         "sent_s",
         "size",
         "timer",
-        "was_held",
+        "was_retried_after_not_found",
     )
 
     def __init__(self, request_id: int, request: Request, timer: asyncio.TimerHandle) -> None:
@@ -92,9 +92,9 @@ class _Operation:
         self.is_deduplicated = isinstance(request, AppendRequest) and request.producer is not None
         """Whether the server recognizes a second attempt."""
         self.is_first_batch = isinstance(request, AppendRequest) and request.is_first_batch
-        self.has_rechecked_stream = False
+        self.was_retried_after_not_found = False
         """Whether this first batch was already retried with a higher ``max_stream_id``."""
-        self.was_held = False
+        self.has_waited_for_first_batch = False
         """Whether the request has waited for another request's first batch."""
         self.in_flight = False
         """Whether the request was sent on the current RPC and awaits its response."""
@@ -206,7 +206,7 @@ class Writer:
         if operation.future.done():
             return  # The caller cancelled it.
         if isinstance(outcome, DurableStreamError):
-            operation.future.set_exception(after_ambiguous_attempt(outcome) if operation.maybe_applied else outcome)
+            operation.future.set_exception(to_unknown_outcome(outcome) if operation.maybe_applied else outcome)
         elif isinstance(outcome, AppendResult) and operation.maybe_applied:
             operation.future.set_result(replace(outcome, resent=True))
         else:
@@ -263,23 +263,23 @@ class Writer:
             case errors.OutcomeUnknownError() if operation.is_deduplicated:
                 operation.maybe_applied, self._last_error = True, str(outcome)
                 self._schedule_retry(operation)
-            case errors.StreamNotFoundError() if self._may_have_missed_stream(operation):
-                operation.has_rechecked_stream = True
+            case errors.StreamNotFoundError() if self._should_retry_not_found(operation):
+                operation.was_retried_after_not_found = True
                 self._advance_max_stream_id(operation)
                 self._requeue([operation])
             case _:
                 self._backoff.reset()
                 self._complete(operation, outcome)
 
-    def _may_have_missed_stream(self, operation: _Operation) -> bool:
-        """Return whether a first batch may have been rejected only because its ``max_stream_id`` was out of date.
+    def _should_retry_not_found(self, operation: _Operation) -> bool:
+        """Return whether to retry a first batch that may have been rejected for an outdated ``max_stream_id``.
 
-        One retry is enough. A stream that is too new for the retry was created during this request, so the path had no
-        stream just before, and "not found" is a correct result.
+        The writer retries only once, with the ID from the rejection. If the stream's ID is higher still, the stream
+        was created while this request was pending. The path had no stream just before that, so "not found" is correct.
         """
         return (
             operation.is_first_batch
-            and not (operation.maybe_applied or operation.has_rechecked_stream)
+            and not (operation.maybe_applied or operation.was_retried_after_not_found)
             and operation.message.append.max_stream_id < self.last_stream_id
         )
 
@@ -337,7 +337,7 @@ class Writer:
             self._unresponsive_since_s = 0.0
             ended_cleanly = False
             try:
-                async with self._routes.guard(target):
+                async with self._routes.interrupt_if_stale(target):
                     ended_cleanly = await self._run_stream(target)
             except grpc.aio.AioRpcError as error:
                 self._last_error = with_advice(f"{target}: {error.details()}")
@@ -438,7 +438,7 @@ class Writer:
                 )
                 continue
             if operation.path in self._held:
-                operation.was_held = True
+                operation.has_waited_for_first_batch = True
                 self._held[operation.path].append(self._unsent.popleft())
                 continue
             size += operation.size
@@ -448,9 +448,10 @@ class Writer:
             operation.in_flight, operation.sent_s = True, now_s
             if operation.is_first_batch and not operation.maybe_applied:
                 self._advance_max_stream_id(operation)
-                # A response for this path has just updated the ID if the batch was held. Holding the next requests
-                # again would admit only one new producer per round trip.
-                if not operation.was_held:
+                # Hold later requests for this path, so that they cannot overtake a retry of this batch. Skip that if
+                # this batch was held itself: the response that released it brought a current ``last_stream_id``, and
+                # holding requests again would admit only one new producer per round trip.
+                if not operation.has_waited_for_first_batch:
                     self._held[operation.path] = []
             batch.append(operation.message)
         return batch

@@ -85,7 +85,9 @@ class LeaseManager:
     async def _renew_loop(self) -> None:
         await asyncio.sleep(RENEWAL_INTERVAL_S)
         while self._is_needed():
-            with self._supervisor.guard("proxy-lease"):  # While the cluster is unavailable, others see no expiry.
+            # Keep renewing after a failure. If the cluster is unavailable, other processes cannot check the lease
+            # either, so they do not consider this process dead during the outage.
+            with self._supervisor.report_errors("proxy-lease"):
                 await self._renew()
             await asyncio.sleep(RENEWAL_INTERVAL_S)
 

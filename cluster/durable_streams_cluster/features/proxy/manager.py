@@ -229,7 +229,7 @@ class ResponseManager:
         metadata: ResponseMetadata | None = None
         while metadata is None or not metadata.is_body_closed:
             await asyncio.sleep(LIVENESS_CHECK_INTERVAL_S)
-            with self._supervisor.guard("proxy-monitor", response_id=response_id):
+            with self._supervisor.report_errors("proxy-monitor", response_id=response_id):
                 metadata = await self.find(response_id)
                 if metadata is None:
                     return

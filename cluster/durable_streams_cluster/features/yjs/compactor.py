@@ -17,7 +17,7 @@ from durable_streams_cluster.common.limits import MIB
 from durable_streams_cluster.driver.handle import GroupHandle
 from durable_streams_cluster.features.yjs.merge_process import MergePool
 from durable_streams_cluster.features.yjs.paths import BINARY, EMPTY_UPDATE, LOG_PREFIX
-from durable_streams_cluster.service.compaction_queue import CompactionQueue, stored_bytes
+from durable_streams_cluster.service.compaction_queue import CompactionQueue, data_bytes_before
 from durable_streams_cluster.service.prefix_rewriter import PrefixRewriter, pack_into_last_append
 from durable_streams_cluster.service.retention import COMMAND_OVERHEAD_BYTES
 from durable_streams_cluster.service.scan import OperationAborted, is_stored_data_unchanged, scan_appends
@@ -100,7 +100,7 @@ class DocumentCompactor:
             # triggers another check of the document.
             await self._append_empty_updates(path, 1)
             return
-        record_count = stored_bytes(meta, upto) // MAX_RECORD_BYTES
+        record_count = data_bytes_before(meta, upto) // MAX_RECORD_BYTES
         if upto - retention.append_start(self._view, ref, meta, upto) < record_count:
             # Each compacted record needs its own byte position inside the last append of the prefix.
             upto = await self._append_empty_updates(path, record_count)
@@ -129,7 +129,7 @@ class DocumentCompactor:
         The segments share the positions inside the last append in proportion to their unmerged sizes.
         """
         first_position = position = retention.append_start(self._view, ref, meta, upto)
-        total_bytes, scanned_bytes = stored_bytes(meta, upto), 0
+        total_bytes, scanned_bytes = data_bytes_before(meta, upto), 0
         segment, unmerged = list[bytes](), bytearray()
         async for _, body in scan_appends(self._view, ref, meta, 0, upto):
             if unmerged and len(unmerged) + len(body) > MAX_MERGE_BYTES:

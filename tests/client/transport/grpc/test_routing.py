@@ -206,7 +206,7 @@ async def start_cluster(world: World) -> dict[str, FakeWatch]:
 
 
 async def wait_on(routes: Routes, target: str) -> None:
-    async with routes.guard(target):
+    async with routes.interrupt_if_stale(target):
         await asyncio.Event().wait()
 
 

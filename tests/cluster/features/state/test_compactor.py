@@ -114,8 +114,8 @@ def test_drops_superseded_events_and_keeps_offsets_valid() -> None:
         meta = await compact(world)
         assert meta.compacted_prefix is not None
         assert meta.compacted_prefix.upto == offsets[-2].position, "the last append is never compacted"
-        assert (await read(world)) == (expected, meta.stored_bytes)
-        assert meta.stored_bytes < 6 * 150 < before
+        assert (await read(world)) == (expected, meta.own_data_bytes)
+        assert meta.own_data_bytes < 6 * 150 < before
         assert count_records(world) == 6
         for number, offset in enumerate(offsets):
             remaining_rows = (await read(world, offset))[0]
@@ -138,7 +138,7 @@ def test_compacts_again_after_enough_new_data(monkeypatch: pytest.MonkeyPatch) -
         assert second.compacted_prefix is not None
         assert second.compacted_prefix != first.compacted_prefix
         assert second.draft is None
-        assert (await read(world)) == (expected, second.stored_bytes)
+        assert (await read(world)) == (expected, second.own_data_bytes)
         assert count_records(world) == 6
 
     run_scenario(main)
