@@ -29,6 +29,7 @@ from durable_streams_client import client
 from durable_streams_client.errors import ClientClosedError, DurableStreamError
 from durable_streams_client.streams import consumer, producer, stream
 from durable_streams_client.streams.consumer import OffsetStore
+from durable_streams_client.streams.cursor import ConsumerProgress
 from durable_streams_client.streams.producer import ProducerConfig
 from durable_streams_client.subscriptions import claim, subscription, worker
 from durable_streams_client.subscriptions.worker import WorkItem
@@ -549,7 +550,7 @@ class Stream:
         return Producer(self.loop, self.inner.producer(id, epoch=epoch, auto_claim=auto_claim, config=config))
 
 
-class Consumer:
+class Consumer(ConsumerProgress):
     """A blocking iterator over the pages of one stream, in order and without gaps. Created by ``Stream.consume``.
 
     Each page contains at least one append, and only complete appends. Iteration ends after the last page of a closed
@@ -561,32 +562,12 @@ class Consumer:
     """
 
     def __init__(self, loop: LoopThread, inner: consumer.Consumer) -> None:
-        self._loop, self._inner = loop, inner
         # Pages are fetched on the loop, but delivered on the caller's thread. The position therefore does not move if
         # the caller is interrupted while it waits.
-        self._fetcher, self._cursor = inner._fetcher, inner._cursor
+        super().__init__(inner._cursor)
+        self._loop, self._inner, self._fetcher = loop, inner, inner._fetcher
         self._fetch: Future[Page | None] | None = None
         """The fetch of the next page. It survives an interrupt, so that the next iteration receives its page."""
-
-    @property
-    def offset(self) -> Offset | None:
-        """The offset before which all data was yielded, or None until the start offset is resolved."""
-        return self._cursor.offset
-
-    @property
-    def up_to_date(self) -> bool:
-        """Whether all data up to the stream's tail was yielded, as of the last response."""
-        return self._cursor.up_to_date
-
-    @property
-    def lag_bytes(self) -> int | None:
-        """The number of bytes after the last completely yielded page, or None if the server did not report it."""
-        return self._cursor.lag_bytes
-
-    @property
-    def closed(self) -> bool:
-        """Whether the stream is closed and fully consumed."""
-        return self._cursor.closed
 
     def __iter__(self) -> Iterator[Page]:
         while self._fill_cursor():
@@ -601,7 +582,8 @@ class Consumer:
     def _next_page(self) -> Page | None:
         was_interrupted = self._fetch is not None
         if self._fetch is None:
-            self._fetch = self._loop.submit(_next_or_none(aiter(self._fetcher)))
+            self._fetcher.resume()
+            self._fetch = self._loop.submit(_next_or_none(self._fetcher))
         fetch = self._fetch
         try:
             page = self._loop.wait(fetch)
@@ -975,8 +957,8 @@ class Worker:
         self._loop, self._inner = loop, inner
 
     def __iter__(self) -> Iterator[WorkItem]:
-        aiter(self._inner)
-        while (work := self._loop.run(_next_or_none(self._inner))) is not None:
+        items = aiter(self._inner)
+        while (work := self._loop.run(_next_or_none(items))) is not None:
             yield work
 
     def close(self) -> None:

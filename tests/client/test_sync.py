@@ -75,7 +75,7 @@ def test_interrupt_loses_no_page(server: Server) -> None:
         page = next(iter(consumer))
         assert page.data == b"first"
         assert consumer.offset == page.next_offset
-        consumer._fetch = consumer._loop.submit(_next_or_none(aiter(consumer._fetcher)))  # As left by an interrupt.
+        consumer._fetch = consumer._loop.submit(_next_or_none(consumer._fetcher))  # As left by an interrupt.
         consumer.close()
         stream.append(b"second")
         assert next(iter(consumer)).data == b"second"

@@ -11,7 +11,7 @@ from types import TracebackType
 from typing import TYPE_CHECKING, Any, Protocol, Self
 
 from durable_streams_client._fsync import replace_file
-from durable_streams_client.streams.cursor import DeliveryCursor
+from durable_streams_client.streams.cursor import ConsumerProgress, DeliveryCursor
 from durable_streams_client.streams.fetcher import PageFetcher
 from durable_streams_client.transport.session import Session
 from durable_streams_client.types import NOW, START, Offset, Page
@@ -122,7 +122,7 @@ class FileOffsetStore:
             replace_file(self._path, json.dumps({**self._read(), name: offset}, indent=1).encode())
 
 
-class Consumer:
+class Consumer(ConsumerProgress):
     """An iterator over the pages of one stream, in order and without gaps. Created by ``Stream.consume``.
 
     ::
@@ -150,33 +150,13 @@ class Consumer:
         name: str,
         retry_timeout_s: float | None,
     ) -> None:
+        super().__init__(DeliveryCursor(offset))
         self._store = store
         self._name = name
-        self._cursor = DeliveryCursor(offset)
         self._fetcher = PageFetcher(session, stream, self._resolve_start, max_bytes, retry_timeout_s)
 
-    @property
-    def offset(self) -> Offset | None:
-        """The offset before which all data was yielded, or None until the start offset is resolved."""
-        return self._cursor.offset
-
-    @property
-    def up_to_date(self) -> bool:
-        """Whether all data up to the stream's tail was yielded, as of the last response."""
-        return self._cursor.up_to_date
-
-    @property
-    def lag_bytes(self) -> int | None:
-        """The number of bytes after the last completely yielded page, or None if the server did not report it."""
-        return self._cursor.lag_bytes
-
-    @property
-    def closed(self) -> bool:
-        """Whether the stream is closed and fully consumed."""
-        return self._cursor.closed
-
     def __aiter__(self) -> Self:
-        aiter(self._fetcher)
+        self._fetcher.resume()
         return self
 
     async def __anext__(self) -> Page:
@@ -220,7 +200,7 @@ class Consumer:
         Raises:
             UnicodeDecodeError: The data is invalid in this encoding, or the stream is closed within a character.
         """
-        aiter(self)
+        self._fetcher.resume()
         while await self._fill_cursor():
             for text in self._cursor.take_text(encoding):
                 yield text
@@ -237,7 +217,7 @@ class Consumer:
         Raises:
             ValueError: The stream is not a JSON stream.
         """
-        aiter(self)
+        self._fetcher.resume()
         while await self._fill_cursor():
             for message in self._cursor.take_messages():
                 yield message

@@ -4,7 +4,7 @@ import asyncio
 import contextlib
 from collections.abc import AsyncGenerator, Awaitable, Callable
 from random import SystemRandom
-from typing import TYPE_CHECKING, Self
+from typing import TYPE_CHECKING
 
 from durable_streams_client._internal.retry import Backoff
 from durable_streams_client.errors import DurableStreamError, StreamNotFoundError, UnavailableError
@@ -16,7 +16,7 @@ if TYPE_CHECKING:
 
 
 class PageFetcher:
-    """An iterator over a stream's pages, including empty ones. Cancelling a fetch loses no page."""
+    """A source of a stream's pages, including empty ones, for ``anext``. Cancelling a fetch loses no page."""
 
     def __init__(
         self,
@@ -41,9 +41,9 @@ class PageFetcher:
         """Set by ``aclose`` to end an iteration that runs in another task."""
         self._backoff = Backoff(SystemRandom().random)
 
-    def __aiter__(self) -> Self:
+    def resume(self) -> None:
+        """Allow fetching again after ``aclose``. The next fetch reconnects."""
         self._stopped = False
-        return self
 
     async def __anext__(self) -> Page:
         if self._offset is None:
@@ -105,7 +105,7 @@ class PageFetcher:
         self._offset, self._closed = page.next_offset, page.closed
 
     async def aclose(self) -> None:
-        """Cancel the underlying request and end any iteration in progress. Iterating again reconnects."""
+        """Cancel the underlying request and end any iteration in progress."""
         self._stopped = True
         while (fetch := self._fetch) is not None:
             fetch.cancel()
