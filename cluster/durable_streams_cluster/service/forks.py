@@ -8,10 +8,15 @@ One search can take up to half a second. If the state machine ran the searches, 
 time. The node that receives the request searches its own replica instead. If commands in flight have changed the source
 by the time the fork is applied, the state machine rejects the fork, and the node resolves and proposes it again. Writes
 to the new stream wait in a queue until the fork has its outcome. All other requests proceed.
+
+A search runs in slices, between which other tasks run. Most searches finish in their first slice, so every fork first
+gets a probe of one slice. Only if that is not enough does it queue for a full search, which starts over. A cheap fork
+therefore never waits for a full search.
 """
 
 import asyncio
 from collections import deque
+from collections.abc import Generator
 from dataclasses import dataclass, field
 from typing import NamedTuple
 
@@ -29,7 +34,7 @@ MAX_PENDING_FORKS = 1_000
 MAX_QUEUED_WRITES = 1_000
 """Maximum number of writes queued for one pending fork."""
 MAX_SEARCHES = 4
-"""Maximum number of concurrent searches. Each holds one append in memory, and each is for a different owner."""
+"""Maximum number of concurrent probes, and of concurrent full searches. Each holds one append in memory."""
 
 WriteCommand = Create | Append | Delete
 
@@ -46,9 +51,10 @@ class QueuedWrite(NamedTuple):
 
 @dataclass
 class _OwnerForks:
-    """The pending forks of one owner, which are resolved one at a time so that they cannot delay other owners."""
+    """The pending forks of one owner, which take at most one slot of each kind so that they cannot starve others."""
 
     count: int = 0
+    probe_lock: asyncio.Lock = field(default_factory=asyncio.Lock)
     search_lock: asyncio.Lock = field(default_factory=asyncio.Lock)
 
 
@@ -59,6 +65,7 @@ class ForkResolver:
         """Create the resolver. A write that waits longer than ``timeout_s`` fails without being proposed."""
         self._group = group
         self._timeout_s = timeout_s
+        self._probe_slots = asyncio.Semaphore(MAX_SEARCHES)
         self._search_slots = asyncio.Semaphore(MAX_SEARCHES)
         self._owners: dict[str | None, _OwnerForks] = {}
         self._tasks: set[asyncio.Task[None]] = set()
@@ -103,7 +110,7 @@ class ForkResolver:
         while queue:
             write = queue.popleft()
             try:
-                await self._propose(write, pending.search_lock)
+                await self._propose(write, pending)
             except StorageError as error:
                 self._group.fail(error)
                 write.future.set_result(Unavailable("this node has failed and is stopping"))
@@ -114,7 +121,7 @@ class ForkResolver:
         if not pending.count:
             del self._owners[owner]
 
-    async def _propose(self, write: QueuedWrite, search_lock: asyncio.Lock) -> None:
+    async def _propose(self, write: QueuedWrite, pending: _OwnerForks) -> None:
         """Propose a write. If it is a fork at an offset, resolve it first and wait for its final outcome."""
         command, size, queued_at_s, future = write
         if not (isinstance(command, Create) and _has_fork_offset(command)):
@@ -124,9 +131,7 @@ class ForkResolver:
             return
         while True:
             try:
-                async with search_lock, self._search_slots:
-                    self._check_timeout(queued_at_s)
-                    resolved = await self._resolve(command)
+                resolved = await self._resolve(command, queued_at_s, pending)
             finally:
                 self._group.release(size)
             try:
@@ -141,19 +146,39 @@ class ForkResolver:
         if asyncio.get_running_loop().time() - queued_at_s > self._timeout_s:
             raise Unavailable("timed out waiting for a fork point to be resolved; nothing was stored")
 
-    async def _resolve(self, command: Create) -> Create:
+    async def _resolve(self, command: Create, queued_at_s: float, pending: _OwnerForks) -> Create:
+        """Resolve a fork point with a probe, or else with a full search."""
+        async with pending.probe_lock, self._probe_slots:
+            self._check_timeout(queued_at_s)
+            # Discard an unfinished probe, so that a waiting fork holds no append in memory.
+            resolved = await _run_slice(self._search(command))
+        if resolved is None:
+            async with pending.search_lock, self._search_slots:
+                self._check_timeout(queued_at_s)
+                search = self._search(command)
+                while resolved is None:
+                    resolved = await _run_slice(search)
+        return resolved
+
+    def _search(self, command: Create) -> Generator[None, None, Create]:
         """Return the command with its resolved fork point, or unchanged if it is likely to need none."""
         assert command.fork is not None
         if self._group.view.find(command.path) is not None:
             return command  # A repeated request is only compared with the existing stream.
-        search = forks.resolve_fork_point(self._group.view, command.fork)
-        while True:
-            try:
-                next(search)
-            except StopIteration as stop:
-                return replace(command, resolved_fork=stop.value)
-            finally:
-                await asyncio.sleep(0)  # Also after the last step, which may have read a large append.
+        resolved_fork = yield from forks.resolve_fork_point(self._group.view, command.fork)
+        return replace(command, resolved_fork=resolved_fork)
+
+
+async def _run_slice(search: Generator[None, None, Create]) -> Create | None:
+    """Run one slice of a search, then let other tasks run. Return the result, or None if the search is unfinished."""
+    try:
+        next(search)
+    except StopIteration as stop:
+        resolved: Create = stop.value
+        return resolved
+    finally:
+        await asyncio.sleep(0)  # Also after the last slice, which may have read a large append.
+    return None
 
 
 def _has_fork_offset(command: Create) -> bool:

@@ -9,6 +9,7 @@ from durable_streams_cluster.service import forks as forking
 from durable_streams_cluster.streams import forks
 from durable_streams_cluster.streams.commands import Append, Create, Delete, Fork
 from durable_streams_cluster.streams.forks import MAX_SCAN_STEPS
+from durable_streams_cluster.streams.json_mode import STEPS_PER_YIELD
 from durable_streams_cluster.streams.offsets import START
 from durable_streams_cluster.streams.outcomes import Appended, Created, Deleted, ForkRejected, NotFound
 from tests.support.virtual_time_node import append, content, create, settle, simulate, start_node, stream_exists
@@ -67,9 +68,25 @@ def test_searches_of_one_owner_do_not_delay_another(monkeypatch: pytest.MonkeyPa
         world = await start_node()
         await world.streams.create(replace(create("s"), content_type=JSON, body=NUMBERS))
         slow = [world.streams.create(replace(fork(60_000, f"f{number}"), owner="a")) for number in range(5)]
-        assert isinstance(await world.streams.create(replace(fork(1), owner="b")), Created)
+        assert isinstance(await world.streams.create(replace(fork(2 * STEPS_PER_YIELD), owner="b")), Created)
         assert not await stream_exists(world, "f0")
         assert [type(await future) for future in slow] == 5 * [Created]
+
+    simulate(main)
+
+
+@pytest.mark.parametrize("owners", ["aaaa", "abcd"], ids=["same owner", "all slots taken"])
+def test_cheap_fork_does_not_wait_for_long_searches(owners: str) -> None:
+    async def main() -> None:
+        world = await start_node()
+        await world.streams.create(replace(create("s"), content_type=JSON, body=NUMBERS))
+        slow = [
+            world.streams.create(replace(fork(60_000, f"f{number}"), owner=owner))
+            for number, owner in enumerate(owners)
+        ]
+        assert isinstance(await world.streams.create(replace(fork(1), owner="a")), Created)
+        assert not await stream_exists(world, "f0")
+        assert [type(await future) for future in slow] == len(owners) * [Created]
 
     simulate(main)
 
