@@ -180,7 +180,7 @@ def check_identity(data: bytes) -> None:
     assert identity is not None
     assert all(
         0 < instance_id < 2**63
-        for instance_id in (identity.instance_id, *(member.instance_id for member in identity.founding_members))
+        for instance_id in (identity.instance_id, *(member.instance_id for member in identity.initial_members))
     )
     file.write(identity)
     assert file.read() == identity

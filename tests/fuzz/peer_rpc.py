@@ -36,7 +36,7 @@ def _check_bootstrap_info(message: pb.BootstrapStatus) -> None:
     assert is_valid_node_name(info.node)
     assert 0 < info.instance_id < 2**63
     assert not info.cluster or is_valid_cluster_id(info.cluster)
-    for member in info.founding_members:
+    for member in info.initial_members:
         _check_member(member)
     for node, address in info.initial_cluster:
         _check_node_and_address(node, address)

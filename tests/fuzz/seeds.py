@@ -341,9 +341,8 @@ FORMAT_FILES = (
 )
 """Contents of a data directory's ``format`` file."""
 IDENTITY_FILES = (
-    b'{"node": "n1", "instance_id": 7, "cluster": "", "founding_members": [], "bootstrapped": false,'
-    b' "comment": "x"}\n1',
-    b'{"node":"n1","instance_id":7,"cluster":"c-1","founding_members":[["n1",7,"host:1",true,false],["n2",8]],'
+    b'{"node": "n1", "instance_id": 7, "cluster": "", "initial_members": [], "bootstrapped": false, "comment": "x"}\n1',
+    b'{"node":"n1","instance_id":7,"cluster":"c-1","initial_members":[["n1",7,"host:1",true,false],["n2",8]],'
     b'"bootstrapped":true}\n1',
     b'{"node":"n1","instance_id":9223372036854775807,"cluster":"c-1","bootstrapped":true}\n1',
     b'{"node":"n1","instance_id":7,"cluster":"c-1","members":["n1"]}',
@@ -357,9 +356,9 @@ _BOOTSTRAP_STATUS = pb.BootstrapStatus(
     node="n1",
     instance_id=7,
     cluster="c-1",
-    founding_members=[_MEMBER],
+    initial_members=[_MEMBER],
     bootstrapped=True,
-    initial_members=[pb.Member(node="n3", address="h:1")],
+    initial_cluster=[pb.Member(node="n3", address="h:1")],
 )
 PEER_MESSAGES = (
     b"\0" + _BOOTSTRAP_STATUS.SerializeToString(),

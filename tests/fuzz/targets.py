@@ -248,7 +248,7 @@ _ALL = (
         files.check_identity,
         seeds.IDENTITY_FILES,
         (
-            b'"founding_members"',
+            b'"initial_members"',
             b'"bootstrapped"',
             b"[[",
             b"]]",

@@ -11,8 +11,8 @@ The nodes run production code: ``Replica``, ``Driver``, ``ExpiryManager``, ``Loc
 There is no separate, lighter simulation of the Raft core, because this one is fast enough: a seed with 500 acknowledged
 writes takes about 0.9 s, a third of it in the simulated components.
 
-The seed selects the number of founding members (1, 3 or 5), the clocks, links, limits and clients, and a subset of the
-faults in ``faults``, ``election_faults`` and ``churn``. If there is only one founding member, two more nodes join it.
+The seed selects the number of initial members (1, 3 or 5), the clocks, links, limits and clients, and a subset of the
+faults in ``faults``, ``election_faults`` and ``churn``. If there is only one initial member, two more nodes join it.
 The cluster has at most six nodes, and only a minority of the disks is wiped or corrupt at any time. After several
 seconds all faults are healed. Every node must then become a voter and accept writes within a deadline, and all replicas
 must converge.

@@ -21,7 +21,7 @@ def run_scenario(main: Callable[[World], Coroutine[Any, Any, None]]) -> None:
     """Run ``main`` on three nodes without random faults. The nodes' election timeouts increase with their index."""
 
     async def run(world: World) -> None:
-        assert world.founder_count == len(world.nodes) == 3
+        assert world.initial_member_count == len(world.nodes) == 3
         conditions = world.network.conditions
         conditions.loss_rate = conditions.duplication_rate = conditions.reorder_rate = 0.0
         for number, node in enumerate(world.nodes):

@@ -88,9 +88,9 @@ class World:
         self.coverage: Counter[str] = Counter()
         self.observer = Observer()
         self.observer.coverage = self.coverage
-        self.founder_count = random.choice((1, 3, 3, 3, 5, 5))
-        """Number of founding members. Two more nodes join a single founder."""
-        slow_replication = self.slow_replication = random.random() < 0.4 and self.founder_count > 1
+        self.initial_member_count = random.choice((1, 3, 3, 3, 5, 5))
+        """Number of initial members. Two more nodes join a single initial member."""
+        slow_replication = self.slow_replication = random.random() < 0.4 and self.initial_member_count > 1
         """Whether entries are replicated one at a time, so that faults can occur between any two."""
         self.settings = RaftConfig(
             max_inflight_messages=1 if slow_replication else random.choice((2, 64)),
@@ -109,11 +109,11 @@ class World:
         self.leaving: set[NodeId] = set()
         """Nodes whose removal was requested and may still take effect."""
         self.moving = False
-        for _ in range(self.founder_count):
+        for _ in range(self.initial_member_count):
             self.add_node()
         for node in self.nodes:
-            if self.founder_count > 1:
-                node.initial = {founder.name: founder.address for founder in self.nodes}
+            if self.initial_member_count > 1:
+                node.initial = {peer.name: peer.address for peer in self.nodes}
         while len(self.nodes) < 3:
             self.add_node([self.nodes[0].address])
         self.mixed_versions = random.random() < 0.4
@@ -213,7 +213,7 @@ class World:
             # The operator supplies the peers' current addresses.
             node.initial = {name: self.node_by_name(name).address for name in node.initial}
             others = [other.address for other in self.nodes if other is not node]
-            if not set(node.initial.values()) & set(others):  # None of the other founding members is left.
+            if not set(node.initial.values()) & set(others):  # None of the other initial members is left.
                 node.join = others
             node.start()
 
@@ -244,7 +244,7 @@ class World:
         await self._create_all()
         running = [asyncio.ensure_future(client.run()) for client in (*self.clients, *self.live_readers)]
         faults = self.faults
-        if self.founder_count == 1:
+        if self.initial_member_count == 1:
             await self._wait_for_joiners()
         running.append(asyncio.ensure_future(faults.run()))
         await self._wait_until(

@@ -59,7 +59,7 @@ def build_bootstrap_info(stored_identity: StoredIdentity) -> BootstrapInfo:
         stored_identity.node,
         stored_identity.instance_id,
         stored_identity.cluster,
-        stored_identity.founding_members,
+        stored_identity.initial_members,
         stored_identity.bootstrapped,
     )
 
@@ -76,7 +76,7 @@ class ClusterJoiner:
         self.stored_identity = stored_identity
         self.wait_reason = ""
         self._members: Mapping[NodeId, str] = {
-            member.node: member.address for member in stored_identity.founding_members
+            member.node: member.address for member in stored_identity.initial_members
         }
         self._persist = persist
         self._rpc = rpc
@@ -107,7 +107,7 @@ class ClusterJoiner:
 
         Args:
             address: The advertised address of this node's peer listener.
-            initial_cluster: The founding members (``--initial-cluster``).
+            initial_cluster: The initial members (``--initial-cluster``).
             join: Peer addresses of an existing cluster (``--join``).
             cluster: The only cluster that the node may join. If empty, any cluster.
         """
@@ -118,26 +118,26 @@ class ClusterJoiner:
             elif len(initial_cluster) > 1:
                 await self._bootstrap_with(local, initial_cluster)
             else:
-                await self._persist_identity(founding_members=(replace(local, auto_promote=False),), bootstrapped=True)
+                await self._persist_identity(initial_members=(replace(local, auto_promote=False),), bootstrapped=True)
         seeds = [*(peer_address for node, peer_address in initial_cluster.items() if node != local.node), *join]
         return JoinResult(stored_identity=self.stored_identity, address=address, members=self._members, seeds=seeds)
 
     async def _persist_identity(
         self,
         *,
-        founding_members: tuple[Member, ...],
+        initial_members: tuple[Member, ...],
         bootstrapped: bool,
         cluster: str = "",
         members: tuple[Member, ...] = (),
     ) -> None:
         """Persist the new identity before any peer can see it."""
         local = self.stored_identity.node
-        peers = tuple((member.node, member.address) for member in members or founding_members if member.node != local)
-        cluster = cluster or derive_cluster_id(founding_members)
+        peers = tuple((member.node, member.address) for member in members or initial_members if member.node != local)
+        cluster = cluster or derive_cluster_id(initial_members)
         stored_identity = replace(
             self.stored_identity,
             cluster=cluster,
-            founding_members=founding_members,
+            initial_members=initial_members,
             bootstrapped=bootstrapped,
             peers=peers,
         )
@@ -149,18 +149,18 @@ class ClusterJoiner:
 
     async def _bootstrap_with(self, local: Member, initial_cluster: Mapping[NodeId, str]) -> None:
         bootstrap = self._bootstrap = Bootstrap(
-            replace(local, auto_promote=False), initial_cluster, self.stored_identity.founding_members
+            replace(local, auto_promote=False), initial_cluster, self.stored_identity.initial_members
         )
         while True:
             self._wakeup.clear()
             match bootstrap.next_action():
                 case PersistMembers(members):
-                    await self._persist_identity(founding_members=members, bootstrapped=False)
+                    await self._persist_identity(initial_members=members, bootstrapped=False)
                     bootstrap.on_persisted(members)
                     continue
                 case CompleteBootstrap():
                     await self._persist_identity(
-                        founding_members=self.stored_identity.founding_members, bootstrapped=True
+                        initial_members=self.stored_identity.initial_members, bootstrapped=True
                     )
                     self._members = dict(initial_cluster)
                     self._bootstrap = None
@@ -218,14 +218,14 @@ class ClusterJoiner:
         return False
 
     async def _complete_join(self, cluster: str, members: tuple[Member, ...]) -> None:
-        # The log does not contain the founding membership, so a founding member must keep its persisted copy.
-        founding_members = (
-            self.stored_identity.founding_members
-            if cluster == derive_cluster_id(self.stored_identity.founding_members)
+        # The log does not contain the initial membership, so an initial member must keep its persisted copy.
+        initial_members = (
+            self.stored_identity.initial_members
+            if cluster == derive_cluster_id(self.stored_identity.initial_members)
             else ()
         )
         await self._persist_identity(
-            founding_members=founding_members, bootstrapped=True, cluster=cluster, members=members
+            initial_members=initial_members, bootstrapped=True, cluster=cluster, members=members
         )
         self._members = {member.node: member.address for member in members}
         log.info("joined cluster", extra={"fields": {"cluster": cluster}})

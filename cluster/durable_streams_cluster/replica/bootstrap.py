@@ -4,10 +4,10 @@ An empty data directory may be one that was wiped. It has then forgotten its vot
 again, an acknowledged append could be lost. Bootstrap therefore has two phases, and no node votes before both are
 complete:
 
-1. Every founding member reports that it is empty, together with its instance ID.
-2. Every founding member persists the resulting member list and reports that it has done so.
+1. Every initial member reports that it is empty, together with its instance ID.
+2. Every initial member persists the resulting member list and reports that it has done so.
 
-A node that later appears with a founding member's name but another instance ID learns that the cluster exists. It can
+A node that later appears with an initial member's name but another instance ID learns that the cluster exists. It can
 then join like any other new node.
 
 One phase is not enough. If each node started as soon as it had heard from all others, n1 and n2 could start and
@@ -34,10 +34,10 @@ class BootstrapInfo(msgspec.Struct, frozen=True):
     instance_id: int
     cluster: str = ""
     """The cluster ID; empty if the node has none yet."""
-    founding_members: tuple[Member, ...] = ()
-    """The founding members that the node has persisted; empty if it has not done so yet, or if it joined later."""
+    initial_members: tuple[Member, ...] = ()
+    """The initial members that the node has persisted; empty if it has not done so yet, or if it joined later."""
     bootstrapped: bool = False
-    """Whether the node knows that all founding members have persisted this list. It then participates in Raft."""
+    """Whether the node knows that all initial members have persisted this list. It then participates in Raft."""
     initial_cluster: tuple[tuple[NodeId, str], ...] = ()
     """The names and addresses from the node's ``--initial-cluster``."""
     members: tuple[Member, ...] = ()
@@ -51,17 +51,17 @@ class WaitForPeers(msgspec.Struct, frozen=True):
 
 
 class PersistMembers(msgspec.Struct, frozen=True):
-    """Action: persist these founding members before sending any further report."""
+    """Action: persist these initial members before sending any further report."""
 
     members: tuple[Member, ...]
 
 
 class CompleteBootstrap(msgspec.Struct, frozen=True):
-    """Action: persist that bootstrap is complete and start Raft. All founding members have the same member list."""
+    """Action: persist that bootstrap is complete and start Raft. All initial members have the same member list."""
 
 
 class JoinExisting(msgspec.Struct, frozen=True):
-    """Action: join an existing cluster, of which this data directory is not a founding member."""
+    """Action: join an existing cluster, of which this data directory is not an initial member."""
 
     cluster: str
     reported_by: NodeId
@@ -77,48 +77,48 @@ class BootstrapConflict(msgspec.Struct, frozen=True):
 BootstrapAction = WaitForPeers | PersistMembers | CompleteBootstrap | JoinExisting | BootstrapConflict
 
 
-def derive_cluster_id(founding_members: tuple[Member, ...]) -> str:
-    """Return the unique ID of the cluster that has these founding members."""
-    text = "\n".join(f"{member.node} {member.instance_id}" for member in founding_members)
+def derive_cluster_id(initial_members: tuple[Member, ...]) -> str:
+    """Return the unique ID of the cluster that has these initial members."""
+    text = "\n".join(f"{member.node} {member.instance_id}" for member in initial_members)
     return "c-" + blake2b(text.encode(), digest_size=8).hexdigest()
 
 
 class Bootstrap:
-    """State machine that takes one founding member through bootstrap."""
+    """State machine that takes one initial member through bootstrap."""
 
     def __init__(
-        self, local: Member, initial_cluster: Mapping[NodeId, str], founding_members: tuple[Member, ...] = ()
+        self, local: Member, initial_cluster: Mapping[NodeId, str], initial_members: tuple[Member, ...] = ()
     ) -> None:
         """Start or resume bootstrap.
 
         Args:
             local: This node.
-            initial_cluster: The peer address of each founding member.
-            founding_members: The member list that an earlier run persisted, if any.
+            initial_cluster: The peer address of each initial member.
+            initial_members: The member list that an earlier run persisted, if any.
         """
         assert local.node in initial_cluster
         self._local = local
         self._initial_cluster = dict(sorted(initial_cluster.items()))
-        self._founding_members = founding_members
+        self._initial_members = initial_members
         self._reports: dict[NodeId, BootstrapInfo] = {}
 
     @property
     def info(self) -> BootstrapInfo:
         """The report to send to the peers."""
-        cluster = derive_cluster_id(self._founding_members) if self._founding_members else ""
+        cluster = derive_cluster_id(self._initial_members) if self._initial_members else ""
         initial_cluster = tuple(self._initial_cluster.items())
         return BootstrapInfo(
             self._local.node,
             self._local.instance_id,
             cluster,
-            self._founding_members,
+            self._initial_members,
             bootstrapped=False,
             initial_cluster=initial_cluster,
         )
 
     @property
     def peers(self) -> dict[NodeId, str]:
-        """The addresses of the other founding members, by name."""
+        """The addresses of the other initial members, by name."""
         return {node: address for node, address in self._initial_cluster.items() if node != self._local.node}
 
     def on_peer_info(self, info: BootstrapInfo) -> bool:
@@ -134,7 +134,7 @@ class Bootstrap:
         Earlier reports are unsafe because two processes may both run as n2. n1 could then start with one of them, based
         on a report that n3 sent before it persisted the other, while n3 starts with the other.
         """
-        self._founding_members = members
+        self._initial_members = members
         self._reports.clear()
 
     def on_join_rejected(self, peer: NodeId) -> None:
@@ -162,36 +162,36 @@ class Bootstrap:
             self._local.node: self._local.instance_id,
             **{report.node: report.instance_id for report in self._reports.values()},
         }
-        founding_members = tuple(
+        initial_members = tuple(
             Member(node, instance_ids[node], address) for node, address in self._initial_cluster.items()
         )
-        if len({member.instance_id for member in founding_members}) < len(founding_members):
+        if len({member.instance_id for member in initial_members}) < len(initial_members):
             return BootstrapConflict(
                 "two members have the same instance ID, so one data directory is a copy of the other. "
                 "Next step: empty one of them"
             )
-        if founding_members != self._founding_members:
-            return PersistMembers(founding_members)
-        waiting = tuple(info.node for info in self._reports.values() if info.founding_members != founding_members)
+        if initial_members != self._initial_members:
+            return PersistMembers(initial_members)
+        waiting = tuple(info.node for info in self._reports.values() if info.initial_members != initial_members)
         return WaitForPeers(waiting) if waiting else CompleteBootstrap()
 
     def _follow_bootstrapped_peer(self, info: BootstrapInfo) -> BootstrapAction:
         """Return the next action when a peer has already completed bootstrap.
 
-        The peer did so only after all of its founding members had persisted the list. If this node is on that list, it
+        The peer did so only after all of its initial members had persisted the list. If this node is on that list, it
         has therefore persisted it too.
         """
         if not any(
             member.node == self._local.node and member.instance_id == self._local.instance_id
-            for member in info.founding_members
+            for member in info.initial_members
         ):
             return JoinExisting(info.cluster, info.node)
         # This node may have persisted another list since, because a member was wiped. No node has started with that
         # list.
         return (
             CompleteBootstrap()
-            if info.founding_members == self._founding_members
-            else PersistMembers(info.founding_members)
+            if info.initial_members == self._initial_members
+            else PersistMembers(info.initial_members)
         )
 
 

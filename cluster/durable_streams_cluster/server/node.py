@@ -274,8 +274,8 @@ class Node:
             return await peers.bootstrap_or_join(initial_cluster, join)
         previous = self._store.identity
         # Try the configured addresses first: the peers may have moved since their addresses were stored.
-        founders = [address for node, address in initial_cluster.items() if node != previous.node]
-        seeds = list(dict.fromkeys([*founders, *join, *(address for _, address in previous.peers)]))
+        initial_peers = [address for node, address in initial_cluster.items() if node != previous.node]
+        seeds = list(dict.fromkeys([*initial_peers, *join, *(address for _, address in previous.peers)]))
         log.warning(
             "requesting to rejoin the cluster; the corrupt store is left untouched until then",
             extra={"fields": {"cluster": previous.cluster, "seeds": ",".join(seeds), "hint": QUORUM_LOSS_HINT}},

@@ -140,8 +140,8 @@ def create_in_memory_identity(config: Config) -> StoredIdentity:
 
 
 def _single_node_identity(node: NodeId, instance_id: int) -> StoredIdentity:
-    founding_members = (Member(node, instance_id),)
-    return StoredIdentity(node, instance_id, derive_cluster_id(founding_members), founding_members, bootstrapped=True)
+    initial_members = (Member(node, instance_id),)
+    return StoredIdentity(node, instance_id, derive_cluster_id(initial_members), initial_members, bootstrapped=True)
 
 
 def load_identity(config: Config, kv: Kv, file: IdentityFile) -> StoredIdentity:
@@ -176,18 +176,18 @@ def load_identity(config: Config, kv: Kv, file: IdentityFile) -> StoredIdentity:
         )
     names = [member.node for member in config.initial_cluster]
     if (
-        len(stored_identity.founding_members) > 1
+        len(stored_identity.initial_members) > 1
         and not stored_identity.bootstrapped
         and len(names) <= 1
         and not config.join
     ):
-        founders = ", ".join(member.node for member in stored_identity.founding_members)
+        member_names = ", ".join(member.node for member in stored_identity.initial_members)
         raise ConfigError(
-            f"{config.data_dir} was bootstrapping a cluster with {founders}, which may already be running. "
+            f"{config.data_dir} was bootstrapping a cluster with {member_names}, which may already be running. "
             "Next step: pass the same --initial-cluster as before, or use an empty --data-dir"
         )
     membership = StreamStore(kv).membership() or stored_identity.initial_membership
-    if len(names) > 1 and len(stored_identity.founding_members) == 1 and membership.nodes == (stored_identity.node,):
+    if len(names) > 1 and len(stored_identity.initial_members) == 1 and membership.nodes == (stored_identity.node,):
         # Not an error: a node that restarts with the new setting before any new member has joined must still start.
         log.warning(
             "data directory belongs to a single-node cluster; the other nodes of --initial-cluster will join it",

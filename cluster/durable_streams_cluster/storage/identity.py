@@ -34,8 +34,8 @@ class StoredIdentity(msgspec.Struct, frozen=True):
     instance_id: int
     cluster: str = ""
     """The cluster ID, or an empty string if the node has not joined a cluster."""
-    founding_members: tuple[Member, ...] = ()
-    """The cluster's founding members, if this node is one of them (``replica.bootstrap``)."""
+    initial_members: tuple[Member, ...] = ()
+    """The cluster's initial members, if this node is one of them (``replica.bootstrap``)."""
     bootstrapped: bool = False
     """Whether the node has finished bootstrapping or joining, and takes part in the cluster."""
 
@@ -45,7 +45,7 @@ class StoredIdentity(msgspec.Struct, frozen=True):
     @property
     def initial_membership(self) -> Membership:
         """The membership before the first log entry. Empty if the node joined later and learns it from the log."""
-        return Membership(self.founding_members)
+        return Membership(self.initial_members)
 
 
 _decoder = msgspec.json.Decoder(StoredIdentity)
@@ -64,7 +64,7 @@ def _decode(content: bytes) -> StoredIdentity:
         RecursionError: The JSON is nested too deeply.
     """
     identity = _decoder.decode(content)
-    for instance_id in (identity.instance_id, *(member.instance_id for member in identity.founding_members)):
+    for instance_id in (identity.instance_id, *(member.instance_id for member in identity.initial_members)):
         if not 0 < instance_id < 2**63:
             # Omit the value: in a corrupt file it can have thousands of digits.
             raise ValueError("an instance ID is not between 1 and 2^63 - 1")

@@ -26,9 +26,9 @@ def bootstrap_info_to_wire(info: BootstrapInfo) -> pb.BootstrapStatus:
         node=info.node,
         instance_id=info.instance_id,
         cluster=info.cluster,
-        founding_members=members_to_wire(info.founding_members),
+        initial_members=members_to_wire(info.initial_members),
         bootstrapped=info.bootstrapped,
-        initial_members=[pb.Member(node=node, address=address) for node, address in info.initial_cluster],
+        initial_cluster=[pb.Member(node=node, address=address) for node, address in info.initial_cluster],
         members=members_to_wire(info.members),
     )
 
@@ -41,9 +41,9 @@ def bootstrap_info_from_wire(message: pb.BootstrapStatus) -> BootstrapInfo:
         _validate_node(message.node),
         _validate_instance_id(message.instance_id),
         message.cluster,
-        members_from_wire(message.founding_members),
+        members_from_wire(message.initial_members),
         message.bootstrapped,
-        tuple((_validate_node(member.node), _validate_address(member.address)) for member in message.initial_members),
+        tuple((_validate_node(member.node), _validate_address(member.address)) for member in message.initial_cluster),
         members_from_wire(message.members),
     )
 

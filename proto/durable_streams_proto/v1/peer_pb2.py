@@ -24,7 +24,7 @@ _sym_db = _symbol_database.Default()
 
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n#durable_streams_proto/v1/peer.proto\x12\x12\x64urable_streams.v1\"a\n\x06Member\x12\x0c\n\x04node\x18\x01 \x01(\t\x12\x13\n\x0binstance_id\x18\x02 \x01(\x06\x12\x0f\n\x07\x61\x64\x64ress\x18\x03 \x01(\t\x12\r\n\x05voter\x18\x04 \x01(\x08\x12\x14\n\x0c\x61uto_promote\x18\x05 \x01(\x08\"\xf3\x01\n\x0f\x42ootstrapStatus\x12\x0c\n\x04node\x18\x01 \x01(\t\x12\x13\n\x0binstance_id\x18\x02 \x01(\x06\x12\x0f\n\x07\x63luster\x18\x03 \x01(\t\x12\x34\n\x10\x66ounding_members\x18\x04 \x03(\x0b\x32\x1a.durable_streams.v1.Member\x12\x14\n\x0c\x62ootstrapped\x18\x05 \x01(\x08\x12\x33\n\x0finitial_members\x18\x06 \x03(\x0b\x32\x1a.durable_streams.v1.Member\x12+\n\x07members\x18\x07 \x03(\x0b\x32\x1a.durable_streams.v1.Member\"-\n\x0cMemberUpdate\x12\x0c\n\x04node\x18\x01 \x01(\t\x12\x0f\n\x07\x61\x64\x64ress\x18\x02 \x01(\t\"\x87\x02\n\x13MemberChangeRequest\x12\x0f\n\x07\x63luster\x18\x01 \x01(\t\x12\x11\n\tforwarded\x18\x02 \x01(\x08\x12*\n\x04join\x18\x03 \x01(\x0b\x32\x1a.durable_streams.v1.MemberH\x00\x12)\n\x03\x61\x64\x64\x18\x04 \x01(\x0b\x32\x1a.durable_streams.v1.MemberH\x00\x12\x11\n\x07promote\x18\x05 \x01(\tH\x00\x12\x10\n\x06remove\x18\x06 \x01(\tH\x00\x12\x32\n\x06update\x18\x07 \x01(\x0b\x32 .durable_streams.v1.MemberUpdateH\x00\x12\x12\n\x08transfer\x18\x08 \x01(\tH\x00\x42\x08\n\x06\x63hange\"\xfc\x01\n\x14MemberChangeResponse\x12?\n\x06result\x18\x01 \x01(\x0e\x32/.durable_streams.v1.MemberChangeResponse.Result\x12\x0f\n\x07message\x18\x02 \x01(\t\x12\x0f\n\x07\x63luster\x18\x03 \x01(\t\x12+\n\x07members\x18\x04 \x03(\x0b\x32\x1a.durable_streams.v1.Member\"T\n\x06Result\x12\x16\n\x12RESULT_UNSPECIFIED\x10\x00\x12\x08\n\x04\x44ONE\x10\x01\x12\x0c\n\x08REJECTED\x10\x02\x12\r\n\tNO_LEADER\x10\x03\x12\x0b\n\x07UNKNOWN\x10\x04\"$\n\x11NodeStatusRequest\x12\x0f\n\x07\x63luster\x18\x01 \x01(\t\"\xd1\x03\n\x12NodeStatusResponse\x12\x0c\n\x04node\x18\x01 \x01(\t\x12\x13\n\x0binstance_id\x18\x02 \x01(\x06\x12\x0f\n\x07version\x18\x03 \x01(\t\x12\x39\n\x04role\x18\x04 \x01(\x0e\x32+.durable_streams.v1.NodeStatusResponse.Role\x12\x0c\n\x04term\x18\x05 \x01(\x04\x12\x0e\n\x06leader\x18\x06 \x01(\t\x12\x13\n\x0b\x66irst_index\x18\x07 \x01(\x04\x12\x12\n\nlast_index\x18\x08 \x01(\x04\x12\x17\n\x0f\x63ommitted_index\x18\t \x01(\x04\x12\x15\n\rapplied_index\x18\n \x01(\x04\x12\x17\n\x0f\x64isk_free_bytes\x18\x0b \x01(\x04\x12\x17\n\x0f\x64isk_size_bytes\x18\x0c \x01(\x04\x12\x11\n\tnot_ready\x18\r \x03(\t\x12\x10\n\x08\x64raining\x18\x0e \x01(\x08\x12\x37\n\tfollowers\x18\x0f \x03(\x0b\x32$.durable_streams.v1.FollowerProgress\"E\n\x04Role\x12\x14\n\x10ROLE_UNSPECIFIED\x10\x00\x12\x0c\n\x08\x46OLLOWER\x10\x01\x12\r\n\tCANDIDATE\x10\x02\x12\n\n\x06LEADER\x10\x03\"5\n\x10\x46ollowerProgress\x12\x0c\n\x04node\x18\x01 \x01(\t\x12\x13\n\x0bmatch_index\x18\x02 \x01(\x04\x62\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n#durable_streams_proto/v1/peer.proto\x12\x12\x64urable_streams.v1\"a\n\x06Member\x12\x0c\n\x04node\x18\x01 \x01(\t\x12\x13\n\x0binstance_id\x18\x02 \x01(\x06\x12\x0f\n\x07\x61\x64\x64ress\x18\x03 \x01(\t\x12\r\n\x05voter\x18\x04 \x01(\x08\x12\x14\n\x0c\x61uto_promote\x18\x05 \x01(\x08\"\xf2\x01\n\x0f\x42ootstrapStatus\x12\x0c\n\x04node\x18\x01 \x01(\t\x12\x13\n\x0binstance_id\x18\x02 \x01(\x06\x12\x0f\n\x07\x63luster\x18\x03 \x01(\t\x12\x33\n\x0finitial_members\x18\x04 \x03(\x0b\x32\x1a.durable_streams.v1.Member\x12\x14\n\x0c\x62ootstrapped\x18\x05 \x01(\x08\x12\x33\n\x0finitial_cluster\x18\x06 \x03(\x0b\x32\x1a.durable_streams.v1.Member\x12+\n\x07members\x18\x07 \x03(\x0b\x32\x1a.durable_streams.v1.Member\"-\n\x0cMemberUpdate\x12\x0c\n\x04node\x18\x01 \x01(\t\x12\x0f\n\x07\x61\x64\x64ress\x18\x02 \x01(\t\"\x87\x02\n\x13MemberChangeRequest\x12\x0f\n\x07\x63luster\x18\x01 \x01(\t\x12\x11\n\tforwarded\x18\x02 \x01(\x08\x12*\n\x04join\x18\x03 \x01(\x0b\x32\x1a.durable_streams.v1.MemberH\x00\x12)\n\x03\x61\x64\x64\x18\x04 \x01(\x0b\x32\x1a.durable_streams.v1.MemberH\x00\x12\x11\n\x07promote\x18\x05 \x01(\tH\x00\x12\x10\n\x06remove\x18\x06 \x01(\tH\x00\x12\x32\n\x06update\x18\x07 \x01(\x0b\x32 .durable_streams.v1.MemberUpdateH\x00\x12\x12\n\x08transfer\x18\x08 \x01(\tH\x00\x42\x08\n\x06\x63hange\"\xfc\x01\n\x14MemberChangeResponse\x12?\n\x06result\x18\x01 \x01(\x0e\x32/.durable_streams.v1.MemberChangeResponse.Result\x12\x0f\n\x07message\x18\x02 \x01(\t\x12\x0f\n\x07\x63luster\x18\x03 \x01(\t\x12+\n\x07members\x18\x04 \x03(\x0b\x32\x1a.durable_streams.v1.Member\"T\n\x06Result\x12\x16\n\x12RESULT_UNSPECIFIED\x10\x00\x12\x08\n\x04\x44ONE\x10\x01\x12\x0c\n\x08REJECTED\x10\x02\x12\r\n\tNO_LEADER\x10\x03\x12\x0b\n\x07UNKNOWN\x10\x04\"$\n\x11NodeStatusRequest\x12\x0f\n\x07\x63luster\x18\x01 \x01(\t\"\xd1\x03\n\x12NodeStatusResponse\x12\x0c\n\x04node\x18\x01 \x01(\t\x12\x13\n\x0binstance_id\x18\x02 \x01(\x06\x12\x0f\n\x07version\x18\x03 \x01(\t\x12\x39\n\x04role\x18\x04 \x01(\x0e\x32+.durable_streams.v1.NodeStatusResponse.Role\x12\x0c\n\x04term\x18\x05 \x01(\x04\x12\x0e\n\x06leader\x18\x06 \x01(\t\x12\x13\n\x0b\x66irst_index\x18\x07 \x01(\x04\x12\x12\n\nlast_index\x18\x08 \x01(\x04\x12\x17\n\x0f\x63ommitted_index\x18\t \x01(\x04\x12\x15\n\rapplied_index\x18\n \x01(\x04\x12\x17\n\x0f\x64isk_free_bytes\x18\x0b \x01(\x04\x12\x17\n\x0f\x64isk_size_bytes\x18\x0c \x01(\x04\x12\x11\n\tnot_ready\x18\r \x03(\t\x12\x10\n\x08\x64raining\x18\x0e \x01(\x08\x12\x37\n\tfollowers\x18\x0f \x03(\x0b\x32$.durable_streams.v1.FollowerProgress\"E\n\x04Role\x12\x14\n\x10ROLE_UNSPECIFIED\x10\x00\x12\x0c\n\x08\x46OLLOWER\x10\x01\x12\r\n\tCANDIDATE\x10\x02\x12\n\n\x06LEADER\x10\x03\"5\n\x10\x46ollowerProgress\x12\x0c\n\x04node\x18\x01 \x01(\t\x12\x13\n\x0bmatch_index\x18\x02 \x01(\x04\x62\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
@@ -34,21 +34,21 @@ if not _descriptor._USE_C_DESCRIPTORS:
   _globals['_MEMBER']._serialized_start=59
   _globals['_MEMBER']._serialized_end=156
   _globals['_BOOTSTRAPSTATUS']._serialized_start=159
-  _globals['_BOOTSTRAPSTATUS']._serialized_end=402
-  _globals['_MEMBERUPDATE']._serialized_start=404
-  _globals['_MEMBERUPDATE']._serialized_end=449
-  _globals['_MEMBERCHANGEREQUEST']._serialized_start=452
-  _globals['_MEMBERCHANGEREQUEST']._serialized_end=715
-  _globals['_MEMBERCHANGERESPONSE']._serialized_start=718
-  _globals['_MEMBERCHANGERESPONSE']._serialized_end=970
-  _globals['_MEMBERCHANGERESPONSE_RESULT']._serialized_start=886
-  _globals['_MEMBERCHANGERESPONSE_RESULT']._serialized_end=970
-  _globals['_NODESTATUSREQUEST']._serialized_start=972
-  _globals['_NODESTATUSREQUEST']._serialized_end=1008
-  _globals['_NODESTATUSRESPONSE']._serialized_start=1011
-  _globals['_NODESTATUSRESPONSE']._serialized_end=1476
-  _globals['_NODESTATUSRESPONSE_ROLE']._serialized_start=1407
-  _globals['_NODESTATUSRESPONSE_ROLE']._serialized_end=1476
-  _globals['_FOLLOWERPROGRESS']._serialized_start=1478
-  _globals['_FOLLOWERPROGRESS']._serialized_end=1531
+  _globals['_BOOTSTRAPSTATUS']._serialized_end=401
+  _globals['_MEMBERUPDATE']._serialized_start=403
+  _globals['_MEMBERUPDATE']._serialized_end=448
+  _globals['_MEMBERCHANGEREQUEST']._serialized_start=451
+  _globals['_MEMBERCHANGEREQUEST']._serialized_end=714
+  _globals['_MEMBERCHANGERESPONSE']._serialized_start=717
+  _globals['_MEMBERCHANGERESPONSE']._serialized_end=969
+  _globals['_MEMBERCHANGERESPONSE_RESULT']._serialized_start=885
+  _globals['_MEMBERCHANGERESPONSE_RESULT']._serialized_end=969
+  _globals['_NODESTATUSREQUEST']._serialized_start=971
+  _globals['_NODESTATUSREQUEST']._serialized_end=1007
+  _globals['_NODESTATUSRESPONSE']._serialized_start=1010
+  _globals['_NODESTATUSRESPONSE']._serialized_end=1475
+  _globals['_NODESTATUSRESPONSE_ROLE']._serialized_start=1406
+  _globals['_NODESTATUSRESPONSE_ROLE']._serialized_end=1475
+  _globals['_FOLLOWERPROGRESS']._serialized_start=1477
+  _globals['_FOLLOWERPROGRESS']._serialized_end=1530
 # @@protoc_insertion_point(module_scope)

@@ -71,24 +71,24 @@ class BootstrapStatus(_message.Message):
     NODE_FIELD_NUMBER: _builtins.int
     INSTANCE_ID_FIELD_NUMBER: _builtins.int
     CLUSTER_FIELD_NUMBER: _builtins.int
-    FOUNDING_MEMBERS_FIELD_NUMBER: _builtins.int
-    BOOTSTRAPPED_FIELD_NUMBER: _builtins.int
     INITIAL_MEMBERS_FIELD_NUMBER: _builtins.int
+    BOOTSTRAPPED_FIELD_NUMBER: _builtins.int
+    INITIAL_CLUSTER_FIELD_NUMBER: _builtins.int
     MEMBERS_FIELD_NUMBER: _builtins.int
     node: _builtins.str
     instance_id: _builtins.int
     cluster: _builtins.str
     """The cluster ID. Empty if the node has no cluster yet."""
     bootstrapped: _builtins.bool
-    """Whether the node has finished bootstrapping and takes part in the cluster. A founding member sets it once it knows
-    that all founding members have persisted the same list.
+    """Whether the node has finished bootstrapping and takes part in the cluster. An initial member sets it once it knows
+    that all initial members have persisted the same list.
     """
     @_builtins.property
-    def founding_members(self) -> _containers.RepeatedCompositeFieldContainer[Global___Member]:
-        """The cluster's first members. Set only if this node is one of them and has persisted the list."""
+    def initial_members(self) -> _containers.RepeatedCompositeFieldContainer[Global___Member]:
+        """The cluster's initial members. Set only if this node is one of them and has persisted the list."""
 
     @_builtins.property
-    def initial_members(self) -> _containers.RepeatedCompositeFieldContainer[Global___Member]:
+    def initial_cluster(self) -> _containers.RepeatedCompositeFieldContainer[Global___Member]:
         """The names and addresses of the initial members in the node's configuration."""
 
     @_builtins.property
@@ -101,14 +101,14 @@ class BootstrapStatus(_message.Message):
         node: _builtins.str = ...,
         instance_id: _builtins.int = ...,
         cluster: _builtins.str = ...,
-        founding_members: _abc.Iterable[Global___Member] | None = ...,
-        bootstrapped: _builtins.bool = ...,
         initial_members: _abc.Iterable[Global___Member] | None = ...,
+        bootstrapped: _builtins.bool = ...,
+        initial_cluster: _abc.Iterable[Global___Member] | None = ...,
         members: _abc.Iterable[Global___Member] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["bootstrapped", b"bootstrapped", "cluster", b"cluster", "founding_members", b"founding_members", "initial_members", b"initial_members", "instance_id", b"instance_id", "members", b"members", "node", b"node"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["bootstrapped", b"bootstrapped", "cluster", b"cluster", "initial_cluster", b"initial_cluster", "initial_members", b"initial_members", "instance_id", b"instance_id", "members", b"members", "node", b"node"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

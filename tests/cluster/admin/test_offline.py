@@ -29,8 +29,8 @@ from tests.cluster.replica.three_replicas import ReplicaCluster
 from tests.cluster.storage.crashes import MIB
 
 N1 = NodeId("n1")
-FOUNDING_MEMBERS = tuple(Member(NodeId(f"n{number}"), number, f"host:{number}") for number in range(1, 4))
-OLD_IDENTITY = StoredIdentity(N1, 1, "c-old", FOUNDING_MEMBERS, bootstrapped=True, peers=((NodeId("n2"), "host:2"),))
+INITIAL_MEMBERS = tuple(Member(NodeId(f"n{number}"), number, f"host:{number}") for number in range(1, 4))
+OLD_IDENTITY = StoredIdentity(N1, 1, "c-old", INITIAL_MEMBERS, bootstrapped=True, peers=((NodeId("n2"), "host:2"),))
 
 
 @pytest.fixture(scope="module")
@@ -89,7 +89,7 @@ def test_inspection_is_read_only(data: Path) -> None:
     report = inspect_data_dir(data)
     assert (report.node, report.instance_id, report.cluster, report.corruption) == (N1, 1, "c-old", "")
     assert report.summary is not None
-    assert report.summary.membership == Membership(FOUNDING_MEMBERS)
+    assert report.summary.membership == Membership(INITIAL_MEMBERS)
     assert report.summary.last.index == report.summary.applied.index + 1
     assert dict(read_files(data)) == before
 
@@ -230,7 +230,7 @@ def test_missing_store_before_bootstrap_is_not_corruption(data: Path) -> None:
 
 def test_reports_no_cluster_before_bootstrap(tmp_path: Path) -> None:
     RocksKv.open(tmp_path, memory_budget=64 * MIB).close()
-    IdentityFile(tmp_path).write(StoredIdentity(N1, 5, "c-maybe", FOUNDING_MEMBERS))
+    IdentityFile(tmp_path).write(StoredIdentity(N1, 5, "c-maybe", INITIAL_MEMBERS))
     report = inspect_data_dir(tmp_path)
     assert (report.cluster, report.summary) == ("", None)
 

@@ -68,10 +68,10 @@ class FakeNetwork:
         for node in self.nodes.values():
             if node.disk.instance_id == info.instance_id:
                 on_disk = [
-                    (identity.founding_members, identity.bootstrapped)
+                    (identity.initial_members, identity.bootstrapped)
                     for identity in (node.initial_identity, *node.writes)
                 ]
-                assert (info.founding_members, info.bootstrapped) in on_disk, f"{info} was sent before it was persisted"
+                assert (info.initial_members, info.bootstrapped) in on_disk, f"{info} was sent before it was persisted"
 
     def _node_at(self, address: str) -> "Node":
         if address not in self.nodes:
@@ -144,7 +144,7 @@ def three_nodes(net: FakeNetwork) -> list[Node]:
 
 def accept_joins(leader: Node, *members: Member) -> Callable[[str, Join], MemberChangeResponse]:
     """Return a join handler that adds every node that requests it, idempotently."""
-    by_name = {member.node: member for member in members or leader.disk.founding_members}
+    by_name = {member.node: member for member in members or leader.disk.initial_members}
 
     def handle_join(_: str, request: Join) -> MemberChangeResponse:
         by_name[request.member.node] = request.member
@@ -159,9 +159,9 @@ def test_bootstraps_single_node_cluster_without_peers() -> None:
         for initial in ({}, {N1: "host:1"}):
             node = Node(FakeNetwork(), N1, 7, initial)
             await node.start().running
-            founding_members = (Member(N1, 7, "host:1"),)
+            initial_members = (Member(N1, 7, "host:1"),)
             assert node.writes == [
-                StoredIdentity(N1, 7, derive_cluster_id(founding_members), founding_members, bootstrapped=True)
+                StoredIdentity(N1, 7, derive_cluster_id(initial_members), initial_members, bootstrapped=True)
             ]
             assert node.joiner._members == {}
             assert node.joiner.on_bootstrap_info(BootstrapInfo(N2, 2)).bootstrapped
@@ -173,12 +173,12 @@ def test_three_nodes_bootstrap_together() -> None:
     async def main() -> None:
         nodes = [node.start() for node in three_nodes(FakeNetwork())]
         await wait_until_joined(*nodes)
-        founding_members = tuple(Member(name, number, INITIAL[name]) for number, name in enumerate(INITIAL, 1))
+        initial_members = tuple(Member(name, number, INITIAL[name]) for number, name in enumerate(INITIAL, 1))
         for node in nodes:
             stored_identity = node.disk
-            assert (stored_identity.founding_members, stored_identity.cluster, stored_identity.bootstrapped) == (
-                founding_members,
-                derive_cluster_id(founding_members),
+            assert (stored_identity.initial_members, stored_identity.cluster, stored_identity.bootstrapped) == (
+                initial_members,
+                derive_cluster_id(initial_members),
                 True,
             )
             assert [identity.bootstrapped for identity in node.writes] == [False, True]
@@ -211,12 +211,12 @@ def test_bootstrap_info_is_persisted_before_it_is_sent() -> None:
         net = FakeNetwork()
         nodes = [node.start() for node in three_nodes(net)]
         await wait_until_joined(*nodes)
-        assert {(bool(info.founding_members), info.bootstrapped) for info in net.sent_infos} >= {
+        assert {(bool(info.initial_members), info.bootstrapped) for info in net.sent_infos} >= {
             (False, False),
             (True, False),
         }
         response = await net.exchange_bootstrap_info("host:2", BootstrapInfo(N4, 4))
-        assert (response.founding_members, response.bootstrapped) == (nodes[1].disk.founding_members, True)
+        assert (response.initial_members, response.bootstrapped) == (nodes[1].disk.initial_members, True)
 
     simulate(main)
 
@@ -235,12 +235,12 @@ def test_bootstrap_resumes_after_crash_at_any_write(name: NodeId, write: int) ->
         await asyncio.sleep(5)
         victim.start()
         await wait_until_joined(*nodes)
-        assert len({node.disk.founding_members for node in nodes}) == 1
+        assert len({node.disk.initial_members for node in nodes}) == 1
 
     simulate(main)
 
 
-def test_wiped_founder_joins_existing_cluster() -> None:
+def test_wiped_initial_member_joins_existing_cluster() -> None:
     async def main() -> None:
         net = FakeNetwork()
         one, *_ = nodes = three_nodes(net)
@@ -258,7 +258,7 @@ def test_wiped_founder_joins_existing_cluster() -> None:
             await wait_until_joined(wiped)
             peers = (N1, "host:1"), (N2, "host:2")
             expected = StoredIdentity(N3, 30, cluster, bootstrapped=True, peers=peers)
-            assert wiped.writes == [expected], "a wiped node must not become a founding voter"
+            assert wiped.writes == [expected], "a wiped node must not become an initial voter"
             address, request, requested_cluster = net.requests[-1]
             assert request == Join(Member(N3, 30, "host:3", is_voter=False, auto_promote=True))
             assert requested_cluster == cluster, (
@@ -358,8 +358,8 @@ def test_join_resumes_after_crash_before_persisting() -> None:
     simulate(main)
 
 
-def test_founder_that_joins_own_cluster_keeps_founding_members() -> None:
-    """The log lacks the founding membership. Without its own copy, this voter would never campaign."""
+def test_initial_member_that_joins_own_cluster_keeps_initial_members() -> None:
+    """The log lacks the initial membership. Without its own copy, this voter would never campaign."""
 
     async def main() -> None:
         net = FakeNetwork()
@@ -371,28 +371,28 @@ def test_founder_that_joins_own_cluster_keeps_founding_members() -> None:
         await wait_until_joined(*nodes[:2])
         with contextlib.suppress(asyncio.CancelledError):
             await late.running
-        assert (late.disk.founding_members, late.disk.bootstrapped) == (nodes[0].disk.founding_members, False)
+        assert (late.disk.initial_members, late.disk.bootstrapped) == (nodes[0].disk.initial_members, False)
         net.handle_join = accept_joins(nodes[0])
         late.initial, late.join = {}, ["host:1"]
         await wait_until_joined(late.start())
         assert late.disk.peers == ((N1, "host:1"), (N2, "host:2"))
         assert replace(late.disk, peers=()) == StoredIdentity(
-            N3, 3, nodes[0].disk.cluster, nodes[0].disk.founding_members, bootstrapped=True
+            N3, 3, nodes[0].disk.cluster, nodes[0].disk.initial_members, bootstrapped=True
         )
 
     simulate(main)
 
 
-def test_join_discards_founding_members_of_another_cluster() -> None:
+def test_join_discards_initial_members_of_another_cluster() -> None:
     async def main() -> None:
         net = FakeNetwork()
         leader = Node(net, N1, 1, {}).start()
         await wait_until_joined(leader)
         net.handle_join = accept_joins(leader)
         joining = Node(net, N4, 4, {}, ["host:1"], "host:4")
-        founding_members = (Member(N2, 2, "host:2"), Member(N4, 4, "host:4"))
+        initial_members = (Member(N2, 2, "host:2"), Member(N4, 4, "host:4"))
         joining.disk = joining.initial_identity = StoredIdentity(
-            N4, 4, derive_cluster_id(founding_members), founding_members
+            N4, 4, derive_cluster_id(initial_members), initial_members
         )
         await wait_until_joined(joining.start())
         assert joining.disk == StoredIdentity(N4, 4, leader.disk.cluster, bootstrapped=True, peers=((N1, "host:1"),))

@@ -383,7 +383,7 @@ def test_persists_peer_addresses_after_membership_change() -> None:
             member.driver.set_membership(*THREE, Member(N9, 9, "127.0.0.1:9"))
             member.driver.set_membership(*THREE[:2], Member(N9, 9, "127.0.0.1:9"))
         assert member.persisted[-1].peers == ((N2, "127.0.0.1:2"), (N9, "127.0.0.1:9"))
-        assert member.persisted[-1].founding_members == THREE
+        assert member.persisted[-1].initial_members == THREE
 
     run(main())
 

@@ -28,13 +28,13 @@ class Node:
     def __init__(self, name: NodeId, instance_id: int, initial_cluster: dict[NodeId, str] | None = None) -> None:
         self.member = Member(name, instance_id, INITIAL[name])
         self.initial_cluster = initial_cluster or INITIAL
-        self.founding_members: tuple[Member, ...] = ()
+        self.initial_members: tuple[Member, ...] = ()
         self.bootstrapped = False
         self.joining_cluster = ""
         self.restart()
 
     def restart(self) -> None:
-        self.bootstrap = Bootstrap(self.member, self.initial_cluster, self.founding_members)
+        self.bootstrap = Bootstrap(self.member, self.initial_cluster, self.initial_members)
 
     @property
     def info(self) -> BootstrapInfo:
@@ -42,8 +42,8 @@ class Node:
             return BootstrapInfo(
                 self.member.node,
                 self.member.instance_id,
-                derive_cluster_id(self.founding_members),
-                self.founding_members,
+                derive_cluster_id(self.initial_members),
+                self.initial_members,
                 bootstrapped=True,
             )
         return self.bootstrap.info
@@ -53,7 +53,7 @@ class Node:
         while not self.bootstrapped:
             match self.bootstrap.next_action():
                 case PersistMembers(members):
-                    self.founding_members = members
+                    self.initial_members = members
                     self.bootstrap.on_persisted(members)
                 case CompleteBootstrap():
                     self.bootstrapped = True
@@ -89,8 +89,8 @@ def test_three_empty_nodes_bootstrap_one_cluster() -> None:
         exchange(nodes[N1], nodes[N2])
         exchange(nodes[N1], nodes[N3])
     assert all(node.bootstrapped for node in nodes.values())
-    assert len({node.founding_members for node in nodes.values()}) == 1
-    assert [member.instance_id for member in nodes[N1].founding_members] == [1, 2, 3]
+    assert len({node.initial_members for node in nodes.values()}) == 1
+    assert [member.instance_id for member in nodes[N1].initial_members] == [1, 2, 3]
 
 
 def test_bootstrap_waits_for_all_members() -> None:
@@ -98,7 +98,7 @@ def test_bootstrap_waits_for_all_members() -> None:
     for _ in range(5):
         exchange(nodes[N1], nodes[N2])
     assert nodes[N1].bootstrap.next_action() == WaitForPeers((N3,))
-    assert not nodes[N1].founding_members
+    assert not nodes[N1].initial_members
 
 
 def test_wiped_node_joins_existing_cluster() -> None:
@@ -110,10 +110,10 @@ def test_wiped_node_joins_existing_cluster() -> None:
     wiped = Node(N3, 30)
     wiped.bootstrap.on_peer_info(nodes[N1].info)
     wiped.advance()
-    assert wiped.joining_cluster == derive_cluster_id(nodes[N1].founding_members)
+    assert wiped.joining_cluster == derive_cluster_id(nodes[N1].initial_members)
 
 
-def test_restarted_founding_member_completes_bootstrap() -> None:
+def test_restarted_initial_member_completes_bootstrap() -> None:
     nodes = make_nodes()
     for one, other in ((N1, N2), (N1, N3), (N2, N3), (N1, N2), (N1, N3)):
         exchange(nodes[one], nodes[other])
@@ -181,14 +181,14 @@ def test_no_second_cluster_while_majority_of_first_survives(block: int) -> None:
         for nodes in random_history(Random(seed)):
             bootstrapped = [node for node in nodes.values() if node.bootstrapped]
             assert all(
-                node.member.instance_id in [member.instance_id for member in node.founding_members]
+                node.member.instance_id in [member.instance_id for member in node.initial_members]
                 for node in bootstrapped
             )
             alive = {node.member.instance_id for node in nodes.values()}
-            for founding_members in [node.founding_members for node in bootstrapped]:
+            for initial_members in [node.initial_members for node in bootstrapped]:
                 if (
-                    founding_members in could_acknowledge
-                    or sum(node.founding_members == founding_members for node in bootstrapped) < 2
+                    initial_members in could_acknowledge
+                    or sum(node.initial_members == initial_members for node in bootstrapped) < 2
                 ):
                     continue
                 for other in could_acknowledge:
@@ -196,7 +196,7 @@ def test_no_second_cluster_while_majority_of_first_survives(block: int) -> None:
                     assert surviving < 2, (
                         f"second cluster formed while the first has {surviving} of 3 disks (seed {seed})"
                     )
-                could_acknowledge.append(founding_members)
+                could_acknowledge.append(initial_members)
         cluster_count += len(could_acknowledge)
         for _ in range(4):
             for one, other in ((N1, N2), (N1, N3), (N2, N3)):
@@ -238,7 +238,7 @@ def test_no_bootstrap_while_member_lists_differ() -> None:
             for other in others:
                 node.bootstrap.on_peer_info(info[other])
             node.advance()
-    assert one.founding_members == two.founding_members != three.founding_members == twin.founding_members
+    assert one.initial_members == two.initial_members != three.initial_members == twin.initial_members
     assert not any(node.bootstrapped for node in peers_of)
 
 

@@ -40,15 +40,14 @@ class Directory:
         config = Config.load({"data-dir": str(self.path), **settings}, {}, None)
         return open_store.load_identity(config, self.kv, self.file)
 
-    def bootstrap(self, founding_members: tuple[Member, ...] = (), *, bootstrapped: bool = True) -> StoredIdentity:
+    def bootstrap(self, initial_members: tuple[Member, ...] = (), *, bootstrapped: bool = True) -> StoredIdentity:
         """Write the identity that ``ClusterJoiner`` persists after the first start."""
-        first = self.open(**({"initial-cluster": THREE} if len(founding_members) != 1 else {}))
-        founding_members = tuple(
-            member if member.node != N1 else Member(N1, first.instance_id, member.address)
-            for member in founding_members
+        first = self.open(**({"initial-cluster": THREE} if len(initial_members) != 1 else {}))
+        initial_members = tuple(
+            member if member.node != N1 else Member(N1, first.instance_id, member.address) for member in initial_members
         )
         stored_identity = StoredIdentity(
-            N1, first.instance_id, derive_cluster_id(founding_members), founding_members, bootstrapped
+            N1, first.instance_id, derive_cluster_id(initial_members), initial_members, bootstrapped
         )
         self.file.write(stored_identity)
         return stored_identity
@@ -94,7 +93,7 @@ def test_rejects_identity_file_of_another_directory(directory: Directory) -> Non
             N1,
             stored_identity.instance_id ^ 1,
             stored_identity.cluster,
-            stored_identity.founding_members,
+            stored_identity.initial_members,
             bootstrapped=True,
         )
     )
@@ -155,7 +154,7 @@ def test_joined_node_ignores_bootstrap_settings(directory: Directory) -> None:
 
 
 def test_rejects_single_node_start_during_multi_node_bootstrap(directory: Directory) -> None:
-    """Nodes n2 and n3 may already have bootstrapped with this node's founding members, giving two clusters."""
+    """Nodes n2 and n3 may already have bootstrapped with this node's initial members, giving two clusters."""
     stored_identity = directory.bootstrap(members(1, 2, 3), bootstrapped=False)
     for settings in ({}, {"initial-cluster": "n1=host:1"}):
         with pytest.raises(ConfigError, match="was bootstrapping a cluster with n1, n2, n3"):
@@ -184,9 +183,9 @@ def test_single_node_bootstraps_only_once(tmp_path: Path) -> None:
 
 def test_single_node_opens_directory_created_by_serve(tmp_path: Path) -> None:
     opened = open_single_node(tmp_path / "data")
-    founding_members = (Member(N1, opened.stored_identity.instance_id, "host:4439"),)
+    initial_members = (Member(N1, opened.stored_identity.instance_id, "host:4439"),)
     with_address = StoredIdentity(
-        N1, opened.stored_identity.instance_id, derive_cluster_id(founding_members), founding_members, bootstrapped=True
+        N1, opened.stored_identity.instance_id, derive_cluster_id(initial_members), initial_members, bootstrapped=True
     )
     opened.file.write(with_address)
     opened.kv.close()

@@ -12,7 +12,7 @@ from durable_streams_cluster.raft import Member, Membership
 from durable_streams_cluster.storage.identity import IdentityFile, StoredIdentity
 
 N1, N2 = NodeId("n1"), NodeId("n2")
-FOUNDING_MEMBERS = (Member(N1, 7, "host:1"), Member(N2, 2**63 - 1, "[::1]:2", is_voter=False, auto_promote=True))
+INITIAL_MEMBERS = (Member(N1, 7, "host:1"), Member(N2, 2**63 - 1, "[::1]:2", is_voter=False, auto_promote=True))
 
 
 def forbid_random_bits(bits: int) -> int:
@@ -23,8 +23,8 @@ def forbid_random_bits(bits: int) -> int:
     "identity",
     [
         StoredIdentity(N1, 7),
-        StoredIdentity(N1, 7, "c-1", FOUNDING_MEMBERS),
-        StoredIdentity(N1, 7, "c-1", FOUNDING_MEMBERS, bootstrapped=True),
+        StoredIdentity(N1, 7, "c-1", INITIAL_MEMBERS),
+        StoredIdentity(N1, 7, "c-1", INITIAL_MEMBERS, bootstrapped=True),
         StoredIdentity(N1, 7, "c-1", bootstrapped=True),
     ],
 )
@@ -34,9 +34,9 @@ def test_round_trip(tmp_path: Path, identity: StoredIdentity) -> None:
     assert IdentityFile(tmp_path).open(N1, forbid_random_bits) == identity
 
 
-def test_only_founding_members_have_initial_membership() -> None:
-    assert StoredIdentity(N1, 7, "c-1", FOUNDING_MEMBERS, bootstrapped=True).initial_membership == Membership(
-        FOUNDING_MEMBERS
+def test_only_initial_members_have_initial_membership() -> None:
+    assert StoredIdentity(N1, 7, "c-1", INITIAL_MEMBERS, bootstrapped=True).initial_membership == Membership(
+        INITIAL_MEMBERS
     )
     assert StoredIdentity(N1, 7, "c-1", bootstrapped=True).initial_membership == Membership()
 
@@ -77,8 +77,8 @@ CORRUPT_CONTENTS = {
     "negative": b'{"node":"n1","instance_id":-7}',
     "too large": b'{"node":"n1","instance_id":9223372036854775808}',
     "much too large": b'{"node":"n1","instance_id":%s}' % (b"9" * 5000),
-    "member with ID zero": b'{"node":"n1","instance_id":7,"founding_members":[["n1",0,"host:1",true,false]]}',
-    "invalid member": b'{"node":"n1","instance_id":7,"cluster":"c","founding_members":[{}]}',
+    "member with ID zero": b'{"node":"n1","instance_id":7,"initial_members":[["n1",0,"host:1",true,false]]}',
+    "invalid member": b'{"node":"n1","instance_id":7,"cluster":"c","initial_members":[{}]}',
     "invalid UTF-8": b'{"node":"\xff","instance_id":7}',
     "deep": b'{"node":"n1","instance_id":7,"more":' + b"[" * 1_000_000 + b"]" * 1_000_000 + b"}",
 }
@@ -99,7 +99,7 @@ def with_checksum(text: str) -> bytes:
 
 def test_detects_every_bit_flip_and_truncation(tmp_path: Path) -> None:
     file, path = IdentityFile(tmp_path), tmp_path / "identity"
-    file.write(StoredIdentity(N1, 7, "c-1", FOUNDING_MEMBERS, bootstrapped=True, peers=((N2, "host:2"),)))
+    file.write(StoredIdentity(N1, 7, "c-1", INITIAL_MEMBERS, bootstrapped=True, peers=((N2, "host:2"),)))
     content = path.read_bytes()
     for bit in range(8 * len(content)):
         path.write_bytes(content[: bit // 8] + bytes([content[bit // 8] ^ 1 << bit % 8]) + content[bit // 8 + 1 :])
@@ -137,5 +137,5 @@ def test_interrupted_write_keeps_previous_content(tmp_path: Path) -> None:
     file.write(StoredIdentity(N1, 7))
     (tmp_path / "identity.tmp").write_text('{"node":"n1","ins')
     assert file.read() == StoredIdentity(N1, 7)
-    file.write(StoredIdentity(N1, 7, "c-1", FOUNDING_MEMBERS))
-    assert file.read() == StoredIdentity(N1, 7, "c-1", FOUNDING_MEMBERS)
+    file.write(StoredIdentity(N1, 7, "c-1", INITIAL_MEMBERS))
+    assert file.read() == StoredIdentity(N1, 7, "c-1", INITIAL_MEMBERS)

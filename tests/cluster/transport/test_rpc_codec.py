@@ -101,9 +101,9 @@ MALFORMED_BOOTSTRAP_INFOS = [
     *(bootstrap_status(node=name) for name in INVALID_NODES),
     *(bootstrap_status(instance_id=number) for number in INVALID_INSTANCE_IDS),
     *(bootstrap_status(cluster=text) for text in (" ", "c\n", "c" * 65, "\u00e9")),
-    *(bootstrap_status(founding_members=[member(), malformed]) for malformed in MALFORMED_MEMBERS),
-    *(bootstrap_status(initial_members=[member(node=name)]) for name in INVALID_NODES),
-    *(bootstrap_status(initial_members=[member(address=text)]) for text in INVALID_ADDRESSES),
+    *(bootstrap_status(initial_members=[member(), malformed]) for malformed in MALFORMED_MEMBERS),
+    *(bootstrap_status(initial_cluster=[member(node=name)]) for name in INVALID_NODES),
+    *(bootstrap_status(initial_cluster=[member(address=text)]) for text in INVALID_ADDRESSES),
     pb.BootstrapStatus(),
 ]
 MALFORMED_REQUESTS = [
@@ -120,8 +120,8 @@ MALFORMED_REQUESTS = [
 
 def test_base_messages_of_malformed_cases_are_valid() -> None:
     assert bootstrap_info_from_wire(
-        bootstrap_status(founding_members=[member()], initial_members=[member()])
-    ).founding_members
+        bootstrap_status(initial_members=[member()], initial_cluster=[member()])
+    ).initial_members
     assert request_from_wire(pb.MemberChangeRequest(join=member())) == Join(
         Member(NodeId("n1"), 1, "host:1", is_voter=False)
     )

@@ -96,8 +96,8 @@ def test_reports_all_ports_in_use_before_starting(tmp_path: Path) -> None:
 
 def write_identity(folder: Path, members: list[str]) -> None:
     folder.mkdir(parents=True)
-    founding_members = tuple(Member(NodeId(name), number) for number, name in enumerate(members, 1))
-    IdentityFile(folder).write(StoredIdentity(founding_members[0].node, 1, "c-1", founding_members, bootstrapped=True))
+    initial_members = tuple(Member(NodeId(name), number) for number, name in enumerate(members, 1))
+    IdentityFile(folder).write(StoredIdentity(initial_members[0].node, 1, "c-1", initial_members, bootstrapped=True))
 
 
 def test_rejects_plan_that_omits_a_member(tmp_path: Path) -> None:
