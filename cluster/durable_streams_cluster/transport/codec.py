@@ -56,23 +56,29 @@ def pack(outbox: Iterable[Envelope]) -> Iterator[tuple[NodeId, Lane, bytes]]:
 
     Messages to the same peer on the same lane keep their order.
     """
+    encoded_messages: list[PeerMessage] = []
+    payload = b""
+    for (to, lane), messages in _batch(outbox):
+        # The leader usually sends the same entries to every follower. Share the payload, which may be many megabytes.
+        if messages != encoded_messages:
+            encoded_messages, payload = messages, _encoder.encode(Packet(FORMAT, messages))
+        yield to, lane, payload
+
+
+def _batch(outbox: Iterable[Envelope]) -> Iterator[tuple[tuple[NodeId, Lane], list[PeerMessage]]]:
     batches: dict[tuple[NodeId, Lane], tuple[list[PeerMessage], int]] = {}
-    for to, message in ((envelope.to, envelope.message) for envelope in outbox):
+    for envelope in outbox:
+        message = envelope.message
         size = estimate_size(message)
-        key = (to, classify(message, size))
+        key = (envelope.to, classify(message, size))
         messages, total_bytes = batches.get(key, ([], 0))
         if messages and total_bytes + size > MAX_BATCH_BYTES:
-            yield _encode_payload(key, messages)
+            yield key, messages
             messages, total_bytes = [], 0
         messages.append(message)
         batches[key] = messages, total_bytes + size
     for key, (messages, _) in batches.items():
-        yield _encode_payload(key, messages)
-
-
-def _encode_payload(key: tuple[NodeId, Lane], messages: list[PeerMessage]) -> tuple[NodeId, Lane, bytes]:
-    to, lane = key
-    return to, lane, _encoder.encode(Packet(FORMAT, messages))
+        yield key, messages
 
 
 def unpack(payload: bytes) -> Packet:

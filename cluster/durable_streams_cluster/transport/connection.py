@@ -67,22 +67,24 @@ def decode_hello(body: bytes) -> list[tuple[str, str]]:
 
 
 class FrameDecoder:
-    """Incremental decoder that splits a byte stream into frames."""
+    """Incremental decoder that splits a byte stream into frames. It joins the parts of a large body only once."""
 
-    __slots__ = ("_buffered_bytes", "_needed_bytes", "_parts", "max_bytes")
+    __slots__ = ("_body_parts", "_header", "_kind", "_missing_bytes", "max_bytes")
 
     def __init__(self, max_bytes: int) -> None:
         self.max_bytes = max_bytes
         """Maximum size of a frame body."""
-        self._parts: list[bytes] = []
-        """The buffered bytes of an incomplete frame."""
-        self._buffered_bytes = 0
-        self._needed_bytes = 0
+        self._header = b""
+        """The received part of an incomplete header."""
+        self._kind = 0
+        self._body_parts: list[bytes] = []
+        """The received parts of an incomplete body, whose frame has the kind ``_kind``."""
+        self._missing_bytes = 0
 
     @property
     def has_partial_frame(self) -> bool:
         """Whether the bytes consumed so far end inside a frame."""
-        return bool(self._parts)
+        return bool(self._header or self._missing_bytes)
 
     def feed(self, data: bytes) -> list[tuple[int, bytes]]:
         """Consume ``data`` and return the kind and body of every frame that is now complete.
@@ -90,30 +92,32 @@ class FrameDecoder:
         Raises:
             ValueError: A frame's length is zero or exceeds the limit.
         """
-        if self._parts:
-            self._parts.append(data)
-            self._buffered_bytes += len(data)
-            if self._buffered_bytes < self._needed_bytes:
-                return []
-            data = b"".join(self._parts)
-            self._parts.clear()
         frames = []
-        position, end, needed_bytes = 0, len(data), _LENGTH_BYTES
+        position = 0
+        if self._missing_bytes:
+            position = min(self._missing_bytes, len(data))
+            self._body_parts.append(data[:position])
+            self._missing_bytes -= position
+            if not self._missing_bytes:
+                frames.append((self._kind, b"".join(self._body_parts)))
+                self._body_parts.clear()
+        elif self._header:
+            data = self._header + data
+        end = len(data)
         while end - position >= _LENGTH_BYTES:
-            size = int.from_bytes(data[position : position + _LENGTH_BYTES], "big")
+            kind_position = position + _LENGTH_BYTES
+            size = int.from_bytes(data[position:kind_position], "big")
             if not 1 <= size <= self.max_bytes + 1:
                 raise ValueError(f"invalid frame length {size}")
-            needed_bytes = _LENGTH_BYTES + size
-            if end - position < needed_bytes:
+            if kind_position == end:
                 break
-            frames.append(
-                (data[position + _LENGTH_BYTES], data[position + _LENGTH_BYTES + 1 : position + needed_bytes])
-            )
-            position += needed_bytes
-            needed_bytes = _LENGTH_BYTES
-        if position < end:
-            self._parts.append(data[position:])
-            self._buffered_bytes, self._needed_bytes = end - position, needed_bytes
+            position = kind_position + size
+            kind, body = data[kind_position], data[kind_position + 1 : position]
+            if position <= end:
+                frames.append((kind, body))
+            else:
+                self._kind, self._body_parts, self._missing_bytes = kind, [body], position - end
+        self._header = data[position:]
         return frames
 
 

@@ -109,3 +109,11 @@ def test_preserves_message_order_across_payloads() -> None:
     payloads = [payload for _, _, payload in codec.pack(messages)]
     decoded = [message for payload in payloads for message in codec.unpack(payload).messages]
     assert [message.round for message in decoded if isinstance(message, HeartbeatReply)] == list(range(500))
+
+
+def test_peers_share_payload_only_for_equal_messages() -> None:
+    replies = [VoteReply(Term(term), Term(1), granted=True, pre_vote=False) for term in (1, 1, 2)]
+    outbox = [Envelope(NodeId(f"n{number}"), reply) for number, reply in enumerate(replies)]
+    payloads = [payload for _, _, payload in codec.pack(outbox)]
+    assert payloads[0] is payloads[1]
+    assert [codec.unpack(payload).messages for payload in payloads] == [[reply] for reply in replies]
