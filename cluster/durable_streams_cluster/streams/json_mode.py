@@ -16,7 +16,6 @@ import msgspec
 _JSON = msgspec.json.Decoder(msgspec.Raw)
 _MESSAGES = msgspec.json.Decoder(list[msgspec.Raw])
 _SURROGATE = re.compile(rb"\\u[dD][89a-fA-F][0-9a-fA-F]{2}")
-_WHITESPACE = b" \t\r\n"
 _SEPARATOR = re.compile(rb"[ \t\r\n,]*")
 
 BATCH_BYTES, BATCH_MESSAGES = 64 * 1024, 500
@@ -76,8 +75,8 @@ def to_record(body: bytes) -> bytes:
             raise InvalidJson(_describe_error(retry_error)) from None
     except RecursionError as error:
         raise InvalidJson(_describe_error(error)) from None
-    value = body.strip(_WHITESPACE)
-    return value[1:-1].strip(_WHITESPACE) if value[:1] == b"[" else value
+    value = body.strip()
+    return value[1:-1].strip() if value[:1] == b"[" else value
 
 
 class ScanLimitExceeded(ValueError):
@@ -133,11 +132,11 @@ def iter_message_batches(stored: bytes) -> Iterator[Sequence[msgspec.Raw | bytes
             yield ()
             continue
         first, last = separators
-        yield (stored[start:first].strip(_WHITESPACE),)
+        yield (stored[start:first].strip(),)
         if first < last:
             yield from _split_into_batches(stored[first + 1 : last])
         start = last + 1
-    yield (stored[start:].strip(_WHITESPACE),)
+    yield (stored[start:].strip(),)
 
 
 def _split_into_batches(stored: bytes) -> Iterator[Sequence[msgspec.Raw | bytes]]:
