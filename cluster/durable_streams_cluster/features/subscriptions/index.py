@@ -22,7 +22,7 @@ from durable_streams_cluster.common.limits import RESERVED_PREFIX
 from durable_streams_cluster.driver.handle import GroupHandle
 from durable_streams_cluster.features.subscriptions import model
 from durable_streams_cluster.features.subscriptions.model import Change, Definition, Link, Subscription
-from durable_streams_cluster.features.subscriptions.pacer import Pacer
+from durable_streams_cluster.features.subscriptions.pacer import Pacer, match_units
 from durable_streams_cluster.features.subscriptions.patterns import Pattern, candidate_prefixes
 from durable_streams_cluster.service.local import LocalStreamService
 from durable_streams_cluster.streams.metadata import StreamMeta, StreamRef
@@ -315,7 +315,7 @@ class SubscriptionIndex:
             async for path in self.matching_paths(subscription.pattern, subscription.owner):
                 self.refresh_pending(subscription, path)
         for path in paths:
-            await self._pacer.acquire(subscription.owner)
+            await self._pacer.acquire(subscription.owner, match_units(path))
             self.refresh_pending(subscription, path)
         self._notify(subscription)
 
@@ -338,7 +338,7 @@ class SubscriptionIndex:
         """Yield the paths of the streams that match a pattern. The scan counts as work of ``owner``."""
         await self._pacer.acquire(owner, 10)  # Fetching the first batch.
         for path in self._scan_paths(pattern.prefix):
-            await self._pacer.acquire(owner)
+            await self._pacer.acquire(owner, match_units(path))
             if pattern.matches(path) and not path.startswith(RESERVED_PREFIX):
                 yield path
 

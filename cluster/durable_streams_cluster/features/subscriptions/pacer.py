@@ -5,6 +5,13 @@ from collections import Counter, OrderedDict, deque
 
 UNITS_PER_ITERATION = 200
 """Work that one event loop iteration admits. A unit is about one stream lookup or one pattern match, 20 to 100 µs."""
+SEGMENTS_PER_UNIT = 32
+"""Path segments that a pattern match splits and indexes in one unit of work."""
+
+
+def match_units(path: str) -> int:
+    """Return the work of matching a path against a pattern, in units."""
+    return 1 + path.count("/") // SEGMENTS_PER_UNIT
 
 
 class Pacer:

@@ -47,6 +47,26 @@ def test_long_scan_does_not_delay_another_owner_after_restart(monkeypatch: pytes
     run_scenario(main)
 
 
+def test_scan_of_deep_paths_yields_early() -> None:
+    async def main(node: SubscriptionNode) -> None:
+        for number in range(60):
+            await node.write(f"e/{'a/' * 490}{number}", 1)
+        matched = list[str]()
+
+        async def scan() -> None:
+            async for path in node.index.matching_paths(Pattern("e/**"), "eve"):
+                matched.append(path)
+
+        task = asyncio.ensure_future(scan())
+        while not task.done():
+            before = len(matched)
+            await asyncio.sleep(0)
+            assert len(matched) - before < 30
+        assert len(matched) == 60
+
+    run_scenario(main)
+
+
 def test_slow_webhooks_do_not_delay_another_owner_on_the_same_host(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(dispatcher, "MAX_IN_FLIGHT_PER_HOST", 2)
 
