@@ -4,7 +4,7 @@ from collections import defaultdict
 from collections.abc import Iterable
 
 from durable_streams_cluster.features.yjs.merge import _merge_ranges, merge
-from durable_streams_cluster.features.yjs.update_codec import Item, decode_update, validate_update
+from durable_streams_cluster.features.yjs.update_codec import Item, decode_update, validate_updates
 
 ClockRanges = dict[tuple[int, bool], list[tuple[int, int]]]
 
@@ -23,12 +23,12 @@ def clock_ranges(updates: Iterable[bytes]) -> ClockRanges:
 def check_updates(data: bytes) -> None:
     """Check that merging a valid update loses nothing and yields valid updates, whatever the size limit."""
     try:
-        validate_update(data)
+        validate_updates([data])
     except ValueError:
         return
     baseline = merge([data], 1 << 20)
     for merged in (baseline, merge([data], 8), merge([data, data], 1 << 20)):
         assert clock_ranges(merged) == clock_ranges([data])
         for update in merged:
-            validate_update(update)
+            validate_updates([update])
         assert merge(merged, 1 << 20) == baseline

@@ -12,7 +12,7 @@ from random import Random
 import pytest
 
 from durable_streams_cluster.features.yjs.merge import merge
-from durable_streams_cluster.features.yjs.update_codec import validate_update
+from durable_streams_cluster.features.yjs.update_codec import validate_updates
 from tests.support import npm
 
 pytestmark = pytest.mark.integration
@@ -39,7 +39,7 @@ def test_merging_preserves_content(tmp_path: Path) -> None:
     for document in documents:
         updates = [b64decode(item) for item in document["updates"]]
         for item in updates:
-            validate_update(item)
+            validate_updates([item])
         merged, rest = list[bytes](), updates
         while rest:  # Merge incrementally, as periodic compaction does.
             size = random.randrange(1, 100)
@@ -73,7 +73,7 @@ def test_yjs_can_decode_every_accepted_update(tmp_path: Path) -> None:
                 (b"", bytes([random.choice(replacements)]))
             )
         try:
-            validate_update(bytes(update))
+            validate_updates([bytes(update)])
         except ValueError:
             continue
         accepted.append(b64encode(update).decode())

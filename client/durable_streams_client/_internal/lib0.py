@@ -1,5 +1,7 @@
 """Length-prefixed framing of Yjs updates in the lib0 encoding (YJS-PROTOCOL 7). Performs no I/O."""
 
+from collections.abc import Iterator
+
 MAX_VARINT_BYTES = 8
 """The maximum size of a varint. Eight bytes are more than any valid length needs."""
 
@@ -32,11 +34,15 @@ def frame(update: bytes) -> bytes:
 
 def split(body: bytes) -> list[bytes]:
     """Split a body into updates. Raise ValueError if an update is truncated or empty."""
-    updates, position = list[bytes](), 0
+    return list(iter_updates(body))
+
+
+def iter_updates(body: bytes) -> Iterator[bytes]:
+    """Yield the updates of a body. Raise ValueError on reaching one that is truncated or empty."""
+    position = 0
     while position < len(body):
         size, start = decode_varint(body, position)
         position = start + size
         if not size or position > len(body):
             raise ValueError(f"invalid update length {size} at byte {start} of a {len(body)}-byte body")
-        updates.append(body[start:position])
-    return updates
+        yield body[start:position]

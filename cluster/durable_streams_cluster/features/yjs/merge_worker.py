@@ -12,7 +12,7 @@ from typing import BinaryIO
 from durable_streams_client._internal import lib0
 from durable_streams_cluster.common.limits import KIB
 from durable_streams_cluster.features.yjs import merge
-from durable_streams_cluster.features.yjs.update_codec import validate_update
+from durable_streams_cluster.features.yjs.update_codec import validate_updates
 
 NICE = 10
 TARGET_UPDATE_BYTES = 256 * KIB
@@ -31,11 +31,10 @@ def handle_request(kind: bytes, payload: bytes) -> bytes:
     Raises:
         ValueError: An update is invalid.
     """
-    updates = lib0.split(payload)
+    updates = lib0.iter_updates(payload)
     if kind == MERGE:
         return b"".join(map(lib0.frame, merge.merge(updates, TARGET_UPDATE_BYTES)))
-    for update in updates:
-        validate_update(update)
+    validate_updates(updates)
     return b""
 
 

@@ -6,7 +6,8 @@ browsers do produce. It also changes the values of large integers when it encode
 """
 
 import json
-from collections.abc import Iterator
+import sys
+from collections.abc import Iterable, Iterator
 from typing import NamedTuple, NoReturn
 
 from durable_streams_client._internal.lib0 import decode_varint, encode_varint
@@ -16,6 +17,11 @@ MAX_SAFE_INTEGER = 2**53 - 1
 MAX_DEPTH = 500
 """Maximum nesting depth. A few thousand levels overflow a browser's stack."""
 _TOO_DEEP = f"values are nested more than {MAX_DEPTH} levels deep"
+MAX_ELEMENTS = 2_000_000
+"""Maximum number of updates, clients, items, deleted ranges and values in one request.
+
+Each takes a few microseconds to validate, and 16 MiB could hold 16 million of them.
+"""
 
 GC, DELETED, JSON, BYTES, TEXT, EMBED, FORMAT, TYPE, ANY, DOCUMENT, SKIP = range(11)
 """Item kinds, numbered as in Yjs.
@@ -66,15 +72,24 @@ class DeletedRange(NamedTuple):
     length: int
 
 
-def validate_update(update: bytes) -> None:
-    """Check that a browser can decode and apply an update.
+def validate_updates(updates: Iterable[bytes]) -> None:
+    """Check that a browser can decode and apply the updates of one request.
 
     Raises:
-        ValueError: The update is invalid.
+        ValueError: An update is invalid, or the updates together exceed ``MAX_ELEMENTS``.
     """
+    remaining_elements = MAX_ELEMENTS
+    for update in updates:
+        reader = _Reader(update, remaining_elements)
+        reader.count_elements(1)
+        _validate_entries(reader.read_entries())
+        remaining_elements = reader.remaining_elements
+
+
+def _validate_entries(entries: Iterable[Item | DeletedRange]) -> None:
     depths: dict[ItemId, int] = {}
     """Nesting depths of the items that have an ancestor in this update, by their last ID."""
-    for item in decode_update(update):
+    for item in entries:
         if not item.length:
             raise ValueError("item or deletion has length 0; pycrdt produces this for an insertion inside a character")
         if isinstance(item, Item):
@@ -103,18 +118,7 @@ def decode_update(update: bytes) -> Iterator[Item | DeletedRange]:
     Raises:
         ValueError: The update is malformed. Some results may already have been yielded.
     """
-    reader = _Reader(update)
-    for _ in range(reader.read_uint()):
-        count, client, clock = reader.read_uint(), reader.read_uint(), reader.read_uint()
-        for _ in range(count):
-            item = reader.read_item(client, clock)
-            clock = item.end
-            if item.kind != SKIP:
-                yield item
-    for _ in range(reader.read_uint()):
-        client = reader.read_uint()
-        for _ in range(reader.read_uint()):
-            yield DeletedRange(client, reader.read_uint(), reader.read_uint())
+    return _Reader(update, sys.maxsize).read_entries()
 
 
 def utf16_length(text: str) -> int:
@@ -123,13 +127,39 @@ def utf16_length(text: str) -> int:
 
 
 class _Reader:
-    """Decoder for one update. An excessive element count is harmless, because decoding fails at the end of input."""
+    """Decoder for one update, which fails if the update declares more than ``max_elements`` elements."""
 
-    def __init__(self, update: bytes) -> None:
+    def __init__(self, update: bytes, max_elements: int) -> None:
         self._update = update
         self._position = 0
+        self.remaining_elements = max_elements
 
-    def read_uint(self) -> int:
+    def read_entries(self) -> Iterator[Item | DeletedRange]:
+        for _ in range(self._read_count()):
+            count, client, clock = self._read_count(), self._read_uint(), self._read_uint()
+            for _ in range(count):
+                item = self._read_item(client, clock)
+                clock = item.end
+                if item.kind != SKIP:
+                    yield item
+        for _ in range(self._read_count()):
+            client = self._read_uint()
+            for _ in range(self._read_count()):
+                yield DeletedRange(client, self._read_uint(), self._read_uint())
+
+    def count_elements(self, count: int) -> None:
+        self.remaining_elements -= count
+        if self.remaining_elements < 0:
+            raise ValueError(
+                f"more than {MAX_ELEMENTS} updates, items, deletions and values; send them in several requests"
+            )
+
+    def _read_count(self) -> int:
+        count = self._read_uint()
+        self.count_elements(count)
+        return count
+
+    def _read_uint(self) -> int:
         position = self._position
         # Fast path: most numbers fit in one byte.
         if position < len(self._update) and (value := self._update[position]) < 0x80:
@@ -140,18 +170,18 @@ class _Reader:
             raise ValueError(f"number ending at byte {self._position} exceeds 2**53 - 1")
         return value
 
-    def read_item(self, client: int, clock: int) -> Item:
+    def _read_item(self, client: int, clock: int) -> Item:
         info = self._read_bytes(1)[0]
         kind = info & 0x1F
         if kind in (GC, SKIP):
-            return Item(client, clock, self.read_uint(), kind)
-        origin = (self.read_uint(), self.read_uint()) if info & HAS_ORIGIN else None
-        right_origin = (self.read_uint(), self.read_uint()) if info & HAS_RIGHT_ORIGIN else None
+            return Item(client, clock, self._read_uint(), kind)
+        origin = (self._read_uint(), self._read_uint()) if info & HAS_ORIGIN else None
+        right_origin = (self._read_uint(), self._read_uint()) if info & HAS_RIGHT_ORIGIN else None
         start = self._position
         if origin is right_origin is None:
-            match self.read_uint():
+            match self._read_uint():
                 case 0:
-                    self.read_uint(), self.read_uint()
+                    self._read_uint(), self._read_uint()
                 case 1:
                     self._read_string()
                 case other:
@@ -167,9 +197,9 @@ class _Reader:
             text = self._read_string()
             return utf16_length(text), text
         if kind == DELETED:
-            return self.read_uint(), ()
+            return self._read_uint(), ()
         if kind in LIST_KINDS:
-            values = tuple(self._read_value(kind) for _ in range(self.read_uint()))
+            values = tuple(self._read_value(kind) for _ in range(self._read_count()))
             return len(values), values
         return 1, (self._read_value(kind),)
 
@@ -180,7 +210,7 @@ class _Reader:
             case 2:
                 self._read_json(allow_undefined=True)
             case 3:
-                self._read_bytes(self.read_uint())
+                self._read_bytes(self._read_uint())
             case 5:
                 self._read_json()
             case 6:
@@ -200,7 +230,7 @@ class _Reader:
         return self._update[start : self._position]
 
     def _read_type(self) -> None:
-        type_ = self.read_uint()
+        type_ = self._read_uint()
         if type_ >= TYPE_COUNT:
             raise ValueError(f"unknown shared type {type_}")
         if type_ in NAMED_TYPES:
@@ -214,7 +244,7 @@ class _Reader:
         return data
 
     def _read_string(self) -> str:
-        return self._read_bytes(self.read_uint()).decode()
+        return self._read_bytes(self._read_uint()).decode()
 
     def _read_json(self, *, allow_undefined: bool = False) -> None:
         text = self._read_string()
@@ -240,21 +270,21 @@ class _Reader:
             case 119:
                 self._read_string()
             case 118:
-                for _ in range(self.read_uint()):
+                for _ in range(self._read_count()):
                     self._read_string()
                     self._read_any(depth + 1)
             case 117:
-                for _ in range(self.read_uint()):
+                for _ in range(self._read_count()):
                     self._read_any(depth + 1)
             case 116:
-                self._read_bytes(self.read_uint())
+                self._read_bytes(self._read_uint())
             case other:
                 raise ValueError(f"unknown lib0 value tag {other}")
 
     def _read_int(self) -> None:
         """Validate a signed varint. Its first byte holds six bits and the sign, and each later byte seven bits."""
         first = self._read_bytes(1)[0]
-        if first & 0x80 and self.read_uint() * 64 + (first & 0x3F) > MAX_SAFE_INTEGER:
+        if first & 0x80 and self._read_uint() * 64 + (first & 0x3F) > MAX_SAFE_INTEGER:
             raise ValueError("integer magnitude exceeds 2**53 - 1")
 
 

@@ -11,7 +11,7 @@ from durable_streams_cluster.features.yjs.update_codec import (
     Item,
     decode_update,
     encode_item,
-    validate_update,
+    validate_updates,
 )
 from tests.client.yjs.writers import generate_updates
 
@@ -29,7 +29,7 @@ def test_decodes_items_and_deleted_ranges() -> None:
     assert first == Item(5, 0, 4, TEXT, "a😀b", parent_info=ROOT_PARENT)
     assert second == Item(5, 4, 1, TEXT, "c", origin=(5, 3))
     assert deleted == DeletedRange(5, 1, 2)
-    validate_update(encoded)
+    validate_updates([encoded])
 
 
 @pytest.mark.parametrize("rng_seed", range(5))
@@ -47,7 +47,7 @@ def test_items_round_trip(rng_seed: int) -> None:
     ],
 )
 def test_accepts_every_content_kind(content: bytes) -> None:
-    validate_update(make_update(content[:1] + ROOT_PARENT + content[1:]))
+    validate_updates([make_update(content[:1] + ROOT_PARENT + content[1:])])
 
 
 @pytest.mark.parametrize(
@@ -63,7 +63,7 @@ def test_accepts_every_content_kind(content: bytes) -> None:
 )
 def test_rejects_invalid_content(content: bytes) -> None:
     with pytest.raises(ValueError, match=r"."):
-        validate_update(make_update(content[:1] + ROOT_PARENT + content[1:]))
+        validate_updates([make_update(content[:1] + ROOT_PARENT + content[1:])])
 
 
 @pytest.mark.parametrize(
@@ -81,7 +81,7 @@ def test_rejects_invalid_content(content: bytes) -> None:
 )
 def test_rejects_invalid_structure(encoded: bytes) -> None:
     with pytest.raises(ValueError, match=r"."):
-        validate_update(encoded)
+        validate_updates([encoded])
 
 
 def test_siblings_do_not_count_as_nesting() -> None:
@@ -90,4 +90,24 @@ def test_siblings_do_not_count_as_nesting() -> None:
         b"\7\0\5\0\0",
         *(b"\x87\5" + var_uint(clock) + b"\0" for clock in range(1, 2 * MAX_DEPTH)),
     ]
-    validate_update(make_update(*items))
+    validate_updates([make_update(*items)])
+
+
+@pytest.mark.parametrize(
+    "updates",
+    [
+        pytest.param([b"\0\0"] * 101, id="empty updates"),
+        pytest.param([make_update(*[b"\0\1"] * 60)] * 2, id="items"),
+        pytest.param([b"\0\1\5\x64" + b"\0\1" * 100], id="deletions"),
+        pytest.param([make_update(b"\x08" + ROOT_PARENT + b"\1\x75\x64" + b"\x7e" * 100)], id="nested values"),
+    ],
+)
+def test_limits_elements_per_request_but_not_in_stored_updates(
+    updates: list[bytes], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    validate_updates(updates)
+    monkeypatch.setattr("durable_streams_cluster.features.yjs.update_codec.MAX_ELEMENTS", 100)
+    with pytest.raises(ValueError, match="more than 100 updates, items, deletions and values"):
+        validate_updates(updates)
+    for update in updates:
+        list(decode_update(update))
