@@ -11,7 +11,8 @@ prefix.
 """
 
 import asyncio
-from collections.abc import Callable, Generator, Sequence
+from collections.abc import Callable, Generator, Iterator, Sequence
+from functools import partial
 
 from durable_streams_cluster.api.future import WriteFuture
 from durable_streams_cluster.api.interface import (
@@ -33,6 +34,7 @@ from durable_streams_cluster.config.prefix_policies import Policies, Policy
 from durable_streams_cluster.driver.handle import GroupHandle
 from durable_streams_cluster.service.expiry import ExpiryManager, LookupResult
 from durable_streams_cluster.service.forks import ForkResolver
+from durable_streams_cluster.service.held_writes import HeldWrites
 from durable_streams_cluster.service.page_cache import PageCache, PageKey
 from durable_streams_cluster.service.quotas import QuotaGate, attach_quota
 from durable_streams_cluster.service.retention import COMMAND_OVERHEAD_BYTES, RetentionManager
@@ -66,10 +68,11 @@ MAX_PAGE_BUILDS = 2
 MAX_PAGE_APPENDS = 50_000
 """Number of appends after which a page takes no further record. Encoding a page costs time for each append."""
 
-AppendValidator = Callable[[Create | Append, Policy], None]
+AppendValidator = Callable[[Create | Append, Policy], Iterator[None]]
 """A check of a write against its stream's prefix policy. It raises ``BadRequest`` to reject the write.
 
-Validators run only for writes with a body, and only if the node has prefix policies.
+A validator yields after every few milliseconds of work. Validators run only for writes with a body, and only if the
+node has prefix policies.
 """
 
 
@@ -92,6 +95,8 @@ class LocalStreamService:
         self.retention = RetentionManager(group, policies)
         self.expiry = ExpiryManager(group, policies)
         self._validators = validators
+        self._validating = HeldWrites(group)
+        self._validation_slots = WorkQueue()
         self._fork_resolver = ForkResolver(group, limits.proposal_timeout_s)
         self._quota_gate = QuotaGate(group, self.expiry, self._propose)
         self._view = self._group.view
@@ -119,17 +124,31 @@ class LocalStreamService:
         return future
 
     def _submit(self, command: Create | Append | Delete) -> WriteFuture:
-        """Propose a write, or queue it if it must wait for ``QuotaGate`` or ``ForkResolver``.
+        """Propose a write, or queue it if it must wait for validation, ``QuotaGate`` or ``ForkResolver``.
 
         Raises:
             BadRequest: A prefix policy rejects the write.
         """
-        if not isinstance(command, Delete) and self._policies:
-            self._check_policy(command)
-        size, authenticator = _memory_size(command), self._authenticator
+        size = _memory_size(command)
+        if self._policies:
+            steps = self._check_policy(command)
+            for _ in steps:  # The check of a small write finishes without yielding.
+                wait = partial(self._finish_validation, steps, size)
+                return self._validating.hold(command, size, wait, self._submit_validated)
+            if command.path in self._validating.last_by_path:
+                return self._validating.hold(command, size, None, self._submit_validated)
+        return self._submit_validated(command, size)
+
+    async def _finish_validation(self, steps: Iterator[None], size: int) -> None:
+        async with self._validation_slots.slot(size):
+            for _ in steps:
+                await asyncio.sleep(0)
+
+    def _submit_validated(self, command: Create | Append | Delete, size: int) -> WriteFuture:
+        authenticator = self._authenticator
         try:
             # Writes may still be held after a reload of the auth file has removed the last quota.
-            if authenticator is None or not (authenticator.has_owner_quotas or self._quota_gate.last_held):
+            if authenticator is None or not (authenticator.has_owner_quotas or self._quota_gate.held.last_by_path):
                 return self._propose(command, size)
             if not isinstance(command, Delete):
                 command = attach_quota(command, self._view, authenticator)
@@ -142,11 +161,13 @@ class LocalStreamService:
         queued = self._fork_resolver.enqueue_if_needed(command, size) if may_need_queueing else None
         return queued or self._group.propose(command, size)
 
-    def _check_policy(self, command: Create | Append) -> None:
+    def _check_policy(self, command: Create | Append | Delete) -> Iterator[None]:
+        if isinstance(command, Delete):
+            return
         policy = self._policies.for_path(command.path)
         if command.body:
             for validate in self._validators:
-                validate(command, policy)
+                yield from validate(command, policy)
         fork = command.fork if isinstance(command, Create) and policy.validate_state_events else None
         if fork is not None and not self._policies.for_path(fork.source).validate_state_events:
             raise BadRequest("fork", "must have a source with the validate-state-events policy, as this path has it")

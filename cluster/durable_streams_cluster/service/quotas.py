@@ -5,20 +5,20 @@ receives a write attaches the quota to the command, and the state machine enforc
 ``QuotaGate`` only saves the cost of replicating a write that the state machine would refuse.
 """
 
-import asyncio
 from collections import Counter
 from collections.abc import Callable
+from functools import partial
 
 from msgspec.structs import replace
 
 from durable_streams_cluster.api.future import WriteFuture
 from durable_streams_cluster.auth.authenticator import Authenticator
-from durable_streams_cluster.common.errors import StorageError, Unavailable
 from durable_streams_cluster.common.limits import RESERVED_PREFIX
 from durable_streams_cluster.driver.admission import refusal_to_error
 from durable_streams_cluster.driver.handle import GroupHandle
 from durable_streams_cluster.service.expiry import ExpiryManager
 from durable_streams_cluster.service.forks import WriteCommand
+from durable_streams_cluster.service.held_writes import HeldWrites
 from durable_streams_cluster.streams import producers, state_machine, usage
 from durable_streams_cluster.streams.commands import Append, AppendQuota, Create, Delete, Quota, Stamp
 from durable_streams_cluster.streams.outcomes import QuotaExceeded
@@ -64,8 +64,7 @@ class QuotaGate:
         self._propose = propose
         self._deletes_in_flight: Counter[str | None] = Counter()
         """This node's deletes, by the owner of the stream. They may free up quota for a write that follows them."""
-        self.last_held: dict[str, asyncio.Task[None]] = {}
-        """For each path with held writes, the task of the most recent one."""
+        self.held = HeldWrites(group)
 
     def submit(self, command: WriteCommand, size: int) -> WriteFuture:
         """Propose or hold a write whose quota is attached.
@@ -75,13 +74,12 @@ class QuotaGate:
             StorageError: The store cannot be read.
         """
         owner = self._find_owner(command)
-        needs_check = self._find_violation(command, owner) is not None
-        previous = self.last_held.get(command.path)
-        if needs_check or previous is not None:
-            self._group.reserve(command, size)
-            future = WriteFuture()
-            hold = self._hold(command, size, future, previous, needs_check=needs_check)
-            self.last_held[command.path] = asyncio.ensure_future(hold)
+        if self._find_violation(command, owner) is not None:
+            future = self.held.hold(
+                command, size, partial(self._expiry.lookup, command.path), self._recheck_and_propose
+            )
+        elif command.path in self.held.last_by_path:
+            future = self.held.hold(command, size, None, self._propose)
         else:
             future = self._propose(command, size)
         if isinstance(command, Delete):
@@ -94,34 +92,10 @@ class QuotaGate:
         if not self._deletes_in_flight[owner]:
             del self._deletes_in_flight[owner]
 
-    async def _hold(
-        self,
-        command: WriteCommand,
-        size: int,
-        future: WriteFuture,
-        previous: asyncio.Task[None] | None,
-        *,
-        needs_check: bool,
-    ) -> None:
-        try:
-            try:
-                if needs_check:
-                    await self._expiry.lookup(command.path)
-            finally:
-                if previous is not None:
-                    await previous
-                self._group.release(size)  # Proposing reserves this memory again.
-            if needs_check and (violation := self._find_violation(command, self._find_owner(command))) is not None:
-                future.set_result(refusal_to_error(violation))
-            else:
-                self._propose(command, size).add_done_callback(future.set_result)
-        except StorageError as error:
-            self._group.fail(error)
-            future.set_result(Unavailable("this node has failed and is stopping"))
-        except Exception as error:
-            future.set_result(error)
-        if self.last_held[command.path] is asyncio.current_task():
-            del self.last_held[command.path]
+    def _recheck_and_propose(self, command: WriteCommand, size: int) -> WriteFuture:
+        if (violation := self._find_violation(command, self._find_owner(command))) is not None:
+            raise refusal_to_error(violation)
+        return self._propose(command, size)
 
     def _find_owner(self, command: WriteCommand) -> str | None:
         if isinstance(command, Create):

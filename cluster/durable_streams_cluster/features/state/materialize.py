@@ -32,7 +32,7 @@ class Event(msgspec.Struct, gc=False):
 
 
 MAX_LENIENT_BYTES = 256 * 1024
-"""Maximum size of an append or message that is decoded leniently after strict decoding has failed.
+"""Maximum size of a message that is decoded leniently after strict decoding has failed.
 
 That slow path builds an object for every JSON value, which would take seconds for millions of values.
 """
@@ -59,32 +59,41 @@ class _StrictEvent(msgspec.Struct, gc=False):
     value: msgspec.Raw = msgspec.Raw(b"null")
 
 
-_decode_strict = msgspec.json.Decoder(list[_StrictEvent]).decode
+_decode_strict = msgspec.json.Decoder(_StrictEvent).decode
 
 
-def validate_events(body: bytes) -> None:
+def validate_events(body: bytes) -> Iterator[None]:
     """Check that every message of an append is an event that the JavaScript client can process.
+
+    The generator yields between batches, so that the caller can pause.
 
     Raises:
         ValueError: A message is invalid. The error text gives its location.
     """
+    message_count = 0
+    for index, batch in enumerate(iter_message_batches(body)):
+        if index:
+            yield
+        for message in batch:
+            _validate_event(message, message_count)
+            message_count += 1
+
+
+def _validate_event(message: msgspec.Raw | bytes, index: int) -> None:
     try:
-        events = _decode_strict(b"[%b]" % body)
+        event = _decode_strict(message)
     except (msgspec.DecodeError, RecursionError) as error:
-        if len(body) <= MAX_LENIENT_BYTES and all(
-            _is_valid_event(bytes(message)) for batch in iter_message_batches(body) for message in batch
-        ):
+        if len(message) <= MAX_LENIENT_BYTES and _is_valid_event(bytes(message)):
             return  # The decoder failed only on lone surrogates, which JavaScript can produce.
-        raise ValueError(str(error)[:MAX_ERROR_CHARS]) from None
-    for index, event in enumerate(events):
-        if event.headers.operation is msgspec.UNSET:
-            if event.headers.control is msgspec.UNSET:
-                raise ValueError(f"missing `operation` or `control` - at `$[{index}].headers`")
-            continue
-        if not (event.type and event.key):
-            raise ValueError(f"`type` and `key` are required - at `$[{index}]`")
-        if event.headers.operation != "delete" and bytes(memoryview(event.value)[:1]) != b"{":
-            raise ValueError(f"row value must be an object - at `$[{index}].value`")
+        cause, _, field = str(error)[:MAX_ERROR_CHARS].partition(" - at `$")
+        raise ValueError(f"{cause} - at `$[{index}]{field or '`'}") from None
+    if event.headers.operation is msgspec.UNSET:
+        if event.headers.control is msgspec.UNSET:
+            raise ValueError(f"missing `operation` or `control` - at `$[{index}].headers`")
+    elif not (event.type and event.key):
+        raise ValueError(f"`type` and `key` are required - at `$[{index}]`")
+    elif event.headers.operation != "delete" and bytes(memoryview(event.value)[:1]) != b"{":
+        raise ValueError(f"row value must be an object - at `$[{index}].value`")
 
 
 def _is_valid_event(message: bytes) -> bool:

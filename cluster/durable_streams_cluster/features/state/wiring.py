@@ -1,5 +1,6 @@
 """Wiring of the state feature: the ``state`` read view, event validation and compaction."""
 
+from collections.abc import Iterator
 from functools import partial
 
 from durable_streams_cluster.api.interface import StreamService
@@ -19,15 +20,15 @@ def http_routes(streams: StreamService, host: ExtensionHost) -> HttpRoutes:
     return HttpRoutes(views={"state": StateView(streams, host.budget).read})
 
 
-def validate_events(command: Create | Append, policy: Policy) -> None:
-    """Enforce the ``validate-state-events`` policy on a JSON body.
+def validate_events(command: Create | Append, policy: Policy) -> Iterator[None]:
+    """Enforce the ``validate-state-events`` policy on a JSON body, yielding between steps.
 
     Raises:
         BadRequest: A message is not a valid change event.
     """
     if policy.validate_state_events and command.content_type is not None and is_json(command.content_type):
         try:
-            materialize.validate_events(command.body)
+            yield from materialize.validate_events(command.body)
         except ValueError as error:
             raise BadRequest("body", f"must contain only change events (validate-state-events): {error}") from None
 

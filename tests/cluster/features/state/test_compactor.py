@@ -415,6 +415,28 @@ def test_validation_policy_rejects_invalid_events(event: Any, message: str) -> N
     run_scenario(main, "rooms/ validate-state-events=on")
 
 
+@pytest.mark.parametrize("is_valid", [True, False])
+def test_validation_of_large_append_delays_only_its_own_stream(is_valid: bool) -> None:
+    reset = b'{"headers":{"control":"reset"}}'
+    large = b",".join([reset] * 20_000 + [reset if is_valid else b"1"])
+
+    async def main(world: StateWorld) -> None:
+        results = list[object]()
+        large_write = world.streams.append(json_append(large))
+        large_write.add_done_callback(results.append)
+        later_write = world.streams.append(json_append(reset))
+        assert isinstance(await world.streams.create(create("rooms/other")), Created)
+        assert results == []
+        outcome = await later_write
+        assert isinstance(outcome, Appended)
+        assert outcome.next_offset.position == len(reset) + (len(large) if is_valid else 0)
+        if not is_valid:
+            with pytest.raises(BadRequest, match=r"at `\$\[20000\]`"):
+                await large_write
+
+    run_scenario(main, "rooms/ validate-state-events=on")
+
+
 def test_validation_policy_rejects_fork_of_unvalidated_stream() -> None:
     async def main(world: StateWorld) -> None:
         await world.streams.create(replace(create("other"), content_type=JSON, body=b"1"))

@@ -68,12 +68,11 @@ def test_preserves_number_formatting_and_lone_surrogates() -> None:
     assert b'{"n":1.10}' in next(plain.events())
 
 
-def test_accepts_lone_surrogates_only_in_small_appends() -> None:
-    """Regression: lenient validation of half a million small messages blocked the node for a second."""
-    event = rb'{"type":"t","key":"1","value":{"s":"\ud83d"},"headers":{"operation":"insert"}}'
-    validate_events(event)
-    with pytest.raises(ValueError, match="hex escape"):
-        validate_events(b",".join([event] * (MAX_LENIENT_BYTES // len(event) + 1)))
+def test_accepts_lone_surrogates_only_in_small_events() -> None:
+    template = rb'{"type":"t","key":"\ud83d","value":{"s":"%b"},"headers":{"operation":"insert"}}'
+    list(validate_events(b",".join([template % (b"x" * 1000)] * 300)))
+    with pytest.raises(ValueError, match=r"surrogate.* at `\$\[0\]`"):
+        list(validate_events(template % (b"x" * MAX_LENIENT_BYTES)))
 
 
 def test_large_append_is_applied_in_batches() -> None:

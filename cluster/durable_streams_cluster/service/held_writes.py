@@ -1,0 +1,60 @@
+"""Writes that wait for a check before they are proposed."""
+
+import asyncio
+from collections.abc import Awaitable, Callable
+
+from durable_streams_cluster.api.future import WriteFuture
+from durable_streams_cluster.common.errors import StorageError, Unavailable
+from durable_streams_cluster.driver.handle import GroupHandle
+from durable_streams_cluster.service.forks import WriteCommand
+
+
+class HeldWrites:
+    """Holder of writes, which passes on those to the same path in arrival order.
+
+    A held write counts against the admission limits. While a path is in ``last_by_path``, the caller must hold every
+    further write to it.
+    """
+
+    def __init__(self, group: GroupHandle) -> None:
+        self._group = group
+        self.last_by_path: dict[str, asyncio.Task[None]] = {}
+        """For each path with held writes, the task of the most recent one."""
+
+    def hold(
+        self,
+        command: WriteCommand,
+        size: int,
+        wait: Callable[[], Awaitable[object]] | None,
+        submit: Callable[[WriteCommand, int], WriteFuture],
+    ) -> WriteFuture:
+        """Call ``submit`` once ``wait`` has returned and the earlier writes to the path have been passed on.
+
+        An exception from either function becomes the result of the write.
+
+        Raises:
+            ClusterError: Admission control rejects the write.
+        """
+        self._group.reserve(command, size)
+        future, previous = WriteFuture(), self.last_by_path.get(command.path)
+
+        async def run() -> None:
+            try:
+                try:
+                    if wait is not None:
+                        await wait()
+                finally:
+                    if previous is not None:
+                        await previous
+                    self._group.release(size)  # Submitting reserves this memory again.
+                submit(command, size).add_done_callback(future.set_result)
+            except StorageError as error:
+                self._group.fail(error)
+                future.set_result(Unavailable("this node has failed and is stopping"))
+            except Exception as error:
+                future.set_result(error)
+            if self.last_by_path[command.path] is asyncio.current_task():
+                del self.last_by_path[command.path]
+
+        self.last_by_path[command.path] = asyncio.ensure_future(run())
+        return future
