@@ -132,7 +132,7 @@ def test_drain_or_disconnect_between_read_and_wait_is_not_lost(event: str, befor
             assert exchange.status == (204 if live == "long-poll" else 200)
             assert exchange.ended
         assert world.metrics.live_readers == {"long-poll": 0, "sse": 0}
-        assert not world.driver.group.notifier._waiting
+        assert not world.streams.watches.paths
 
     simulate(main)
 

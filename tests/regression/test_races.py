@@ -124,7 +124,7 @@ async def run_race(initial_content: str, order: tuple[str, ...], sizes: tuple[in
     for exchange in (*polls, *streams):
         exchange.disconnect()
         await exchange.finish()
-    assert not world.driver.group.notifier._waiting, "a waiter was leaked"
+    assert not world.streams.watches.paths, "a waiter was leaked"
     assert (world.driver.admission.pending_writes, world.driver.admission.inflight_bytes) == (0, 0)
 
 

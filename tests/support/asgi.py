@@ -7,7 +7,7 @@ from typing import Any
 from urllib.parse import unquote
 
 from durable_streams_cluster.http_api import headers as h
-from durable_streams_cluster.http_api.fanout import push_extension
+from durable_streams_cluster.http_api.push import push_extension
 
 CLIENT = ("10.0.0.1", 1234)
 COMMON_HEADERS = frozenset(h.COMMON)
@@ -90,10 +90,9 @@ class Exchange:
             return {"type": "http.request", "body": chunk, "more_body": bool(self._chunks) or self.more_body}
         return {"type": "http.disconnect"}
 
-    def _push(self, body: bytes, chunk: bytes) -> bool:
+    def _push(self, body: bytes) -> bool:
         assert self.response_chunks, "push before the first body chunk was sent"
         assert not self.ended, "data after the end of the response"
-        assert chunk == b"%x\r\n%b\r\n" % (len(body), body)
         if self.paused or self._disconnected:
             return False
         self.response_chunks.append(body)

@@ -6,7 +6,7 @@ Modules:
     interface: The ``StreamService`` protocol and its result types.
     validation: Request rules that apply to both HTTP and gRPC.
     future: The pending outcome of a write.
-    watch: Waiting for a stream to change.
+    watch: Change notifications for live readers.
     backpressure: Read backpressure, through a memory budget for unsent responses.
 
 May depend on ``streams`` and lower layers.

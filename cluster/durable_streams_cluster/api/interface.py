@@ -10,10 +10,11 @@ from enum import Enum
 from typing import Protocol, Self
 
 import msgspec
+from msgspec.structs import replace
 
 from durable_streams_cluster.api.future import WriteFuture
 from durable_streams_cluster.streams.commands import Append, Create, Delete
-from durable_streams_cluster.streams.metadata import DEFAULT_CONTENT_TYPE, is_json
+from durable_streams_cluster.streams.metadata import DEFAULT_CONTENT_TYPE, is_json, media_type
 from durable_streams_cluster.streams.offsets import Offset
 from durable_streams_cluster.streams.outcomes import NotFound, SoftDeleted
 from durable_streams_cluster.streams.view import Record
@@ -117,6 +118,31 @@ class Page(msgspec.Struct):
             return self.encoded["content"]
         return self.records[0].body if len(self.records) == 1 else b"".join([record.body for record in self.records])
 
+    @property
+    def is_sliceable(self) -> bool:
+        """Whether the offsets within the page can be computed from the lengths of its bodies."""
+        return self.start.generation == self.next.generation and self.is_contiguous
+
+    def slice_from(self, at: Offset) -> "Page | None":
+        """Return the rest of the page from ``at``, or None unless one of its appends is known to start there."""
+        if at == self.start:
+            return self
+        position = at.position
+        is_inside = at.generation == self.start.generation and self.start.position < position < self.next.position
+        if not (is_inside and self.is_sliceable):
+            return None
+        index, record = next((index, record) for index, record in enumerate(self.records) if position < record.end)
+        skipped_bytes = position - record.start
+        if skipped_bytes and not record.ends_at(position):
+            return None
+        previous_byte = (
+            record.body[skipped_bytes - 1 : skipped_bytes] if skipped_bytes else self.records[index - 1].body[-1:]
+        )
+        records = [record.between(position, record.end), *self.records[index + 1 :]]
+        splits_crlf = previous_byte == b"\r" and records[0].body[:1] == b"\n"
+        after_cr = splits_crlf and media_type(self.content_type).startswith("text/")
+        return replace(self, start=at, records=records, encoded={}, after_cr=after_cr)
+
 
 class StreamInfo(msgspec.Struct, frozen=True):
     """The public metadata of a stream (PROTOCOL 5.5)."""
@@ -140,8 +166,7 @@ class StreamInfo(msgspec.Struct, frozen=True):
 class Watch(Protocol):
     """A context manager that delivers change notifications for one stream.
 
-    Enter it before reading, so that no change is missed between the read and the wait. It can be entered again after it
-    has exited, but does not see the changes in between.
+    Enter it before reading, so that no change is missed between the read and the wait.
     """
 
     has_changed: bool
@@ -155,8 +180,17 @@ class Watch(Protocol):
         """Signal a change, which ends the current or next wait."""
         ...
 
-    def set_callback(self, callback: Callable[[], None]) -> None:
-        """Also call ``callback`` on every change until the context exits. The callback must be fast."""
+    def take_page(self, stream_id: str, at: Offset) -> Page | None:
+        """Return the page from ``at`` if the notification that ended the last ``wait`` carried it, otherwise None."""
+        ...
+
+    def set_callback(self, callback: Callable[[Page | None], bool] | None) -> None:
+        """Pass each notification to ``callback`` first, until the context exits or the callback is replaced.
+
+        The callback receives the page that was appended, or None if the change is unknown. The page may belong to a
+        newer stream at the same path, and may start at any offset. If the callback returns True, it has handled the
+        change, which then does not end a wait. It must be fast.
+        """
         ...
 
     def __enter__(self) -> Self: ...

@@ -1,17 +1,42 @@
-"""The implementation of ``Watch`` on top of any source of change notifications."""
+"""Change notifications for live readers: the ``Watch`` implementation, and the queue that delivers to watches.
+
+A notification of a small append carries the new page, so that a reader at the tail does not have to read it. A reader
+that cannot use the page, for whatever reason, reads from its own offset instead.
+"""
 
 import asyncio
-from collections.abc import Callable
+import logging
+from collections import OrderedDict
+from collections.abc import Callable, Iterator, Mapping
 from typing import Protocol, Self
 
+from msgspec.structs import replace
+
 from durable_streams_cluster.api.future import resolve_if_pending
+from durable_streams_cluster.api.interface import Page
+from durable_streams_cluster.common.limits import KIB, MIB
+from durable_streams_cluster.streams.offsets import Offset
+
+MAX_PAGE_BYTES = 64 * KIB
+"""Maximum size of a page in a notification. Readers encode it without yielding to the event loop."""
+MAX_QUEUED_BYTES = 8 * MIB
+"""Maximum total size of the pages in queued notifications. Further notifications carry no page."""
+SLICE_CALLS = 256
+"""Number of watches that are notified before yielding to the event loop, which takes about 5 ms."""
+BYTES_PER_CALL = 4 * KIB
+"""Each multiple of this size in a notification's page counts as one more call."""
+
+Notify = Callable[[Page | None], None]
+"""Reports a change to a stream. The argument is the page that was appended, or None if readers must read."""
+
+log = logging.getLogger(__name__)
 
 
 class WatchRegistry(Protocol):
     """A registry of callbacks for changes to streams."""
 
-    def register(self, path: str, token: object, wake: Callable[[], None]) -> None:
-        """Call ``wake`` whenever the stream at ``path`` may have changed, until ``remove`` is called."""
+    def register(self, path: str, token: object, notify: Notify) -> None:
+        """Call ``notify`` whenever the stream at ``path`` may have changed, until ``remove`` is called."""
         ...
 
     def remove(self, path: str, token: object) -> None:
@@ -22,38 +47,51 @@ class WatchRegistry(Protocol):
 class PathWatch:
     """A ``Watch`` on one path."""
 
-    __slots__ = ("_callback", "_future", "_path", "_registry", "has_changed")
+    __slots__ = ("_callback", "_future", "_page", "_path", "_registry", "has_changed")
 
     def __init__(self, registry: WatchRegistry, path: str) -> None:
         self._registry = registry
         self._path = path
         self.has_changed = False
         """Whether the stream has changed since the last ``wait``."""
-        self._callback: Callable[[], None] | None = None
+        self._callback: Callable[[Page | None], bool] | None = None
         self._future: asyncio.Future[None] | None = None
+        self._page: Page | None = None
 
     def __enter__(self) -> Self:
-        self._registry.register(self._path, self, self.wake)
+        self._registry.register(self._path, self, self._notify)
         return self
 
     def __exit__(self, *exc: object) -> None:
         self._registry.remove(self._path, self)
         self._callback = None  # Break the reference cycle: the callback usually refers to this watch.
 
+    def _notify(self, page: Page | None) -> None:
+        callback = self._callback
+        try:
+            if callback is not None and callback(page):
+                return
+        except Exception:  # The other watches must still be notified.
+            log.exception("watch callback failed", extra={"fields": {"path": self._path}})
+        # Keep the page only for a task that is about to resume. A stalled reader would hold it indefinitely.
+        will_be_taken = callback is None and self._future is not None and not self.has_changed
+        self.wake()
+        if will_be_taken:
+            self._page = page
+
     def wake(self) -> None:
         """Signal a change, which ends the current or next wait."""
-        self.has_changed = True
-        if self._callback is not None:
-            self._callback()
-        if self._future is not None and not self._future.done():
-            self._future.set_result(None)
+        self.has_changed, self._page = True, None
+        if self._future is not None:
+            resolve_if_pending(self._future)
 
-    def set_callback(self, callback: Callable[[], None]) -> None:
-        """Also call ``callback`` on every change until the context exits."""
+    def set_callback(self, callback: Callable[[Page | None], bool] | None) -> None:
+        """Pass each notification to ``callback`` first (see ``Watch.set_callback``)."""
         self._callback = callback
 
     async def wait(self, timeout_s: float) -> bool:
         """Wait for a change since the last ``wait``. Return False if ``timeout_s`` seconds pass without one."""
+        self._page = None
         if not self.has_changed:
             loop = asyncio.get_running_loop()
             self._future = loop.create_future()
@@ -65,3 +103,75 @@ class PathWatch:
                 self._future = None
         changed, self.has_changed = self.has_changed, False
         return changed
+
+    def take_page(self, stream_id: str, at: Offset) -> Page | None:
+        """Return the page from ``at`` if the notification that ended the last ``wait`` carried it, otherwise None."""
+        page, self._page = self._page, None
+        return page.slice_from(at) if page is not None and page.stream_id == stream_id else None
+
+
+class NotificationQueue:
+    """A queue that delivers notifications in order, and yields to the event loop between slices of them.
+
+    A stream has at most one queued notification. Later ones are merged into it, so if readers outnumber what the node
+    can serve, each receives fewer and larger pages.
+    """
+
+    def __init__(self) -> None:
+        self._queued: OrderedDict[str, tuple[Mapping[object, Notify], Page | None, int]] = OrderedDict()
+        """For each path: its watches, the page, and the size of the page in bytes."""
+        self._queued_bytes = 0
+        self._current: tuple[Iterator[Notify], Page | None, int] | None = None
+        """The rest of a notification that the last slice interrupted: the watches, the page, and the cost per call."""
+        self._is_scheduled = False
+
+    def put(self, path: str, watches: Mapping[object, Notify], page: Page | None) -> None:
+        """Queue a notification. Call ``deliver`` after the last one of a batch.
+
+        Args:
+            path: The stream's path.
+            watches: The stream's callbacks. Those that it contains at the time of delivery are called.
+            page: The appends that extended the stream to its current tail, or None if the change is unknown.
+        """
+        if path in self._queued:
+            _, earlier, earlier_size = self._queued[path]
+            self._queued_bytes -= earlier_size
+            page = _concatenate(earlier, page)
+        size = page.next.position - page.start.position if page is not None else 0
+        if size > MAX_PAGE_BYTES or self._queued_bytes + size > MAX_QUEUED_BYTES:
+            page, size = None, 0
+        self._queued_bytes += size
+        self._queued[path] = watches, page, size
+
+    def deliver(self) -> None:
+        """Deliver the first slice of notifications now, and the rest in later iterations of the event loop."""
+        if not self._is_scheduled:
+            self._deliver_slice()
+
+    def _deliver_slice(self) -> None:
+        remaining_calls = SLICE_CALLS
+        while self._current is not None or self._queued:
+            if self._current is None:
+                watches, page, size = self._queued.popitem(last=False)[1]
+                self._queued_bytes -= size
+                self._current = iter(tuple(watches.values())), page, 1 + size // BYTES_PER_CALL
+            callbacks, page, cost = self._current
+            for notify in callbacks:
+                notify(page)
+                remaining_calls -= cost
+                if remaining_calls <= 0:
+                    self._is_scheduled = True
+                    asyncio.get_running_loop().call_soon(self._deliver_slice)
+                    return
+            self._current = None
+        self._is_scheduled = False
+
+
+def _concatenate(first: Page | None, second: Page | None) -> Page | None:
+    """Return the two pages as one, or None unless the second one continues the first."""
+    if first is None or second is None or first.stream_id != second.stream_id or first.next != second.start:
+        return None
+    if first.generation_starts != second.generation_starts:
+        return None
+    records = first.records + second.records
+    return replace(second, start=first.start, records=records, after_cr=first.after_cr, encoded={})

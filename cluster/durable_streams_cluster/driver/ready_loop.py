@@ -18,7 +18,7 @@ from durable_streams_cluster.driver.admission import Admission, NodeEffects, Nod
 from durable_streams_cluster.driver.disk_io import Disk, StorageMaintenance, SyncScheduler
 from durable_streams_cluster.driver.disk_space import DiskSpace
 from durable_streams_cluster.driver.event_logging import log_event
-from durable_streams_cluster.driver.scheduler import StepScheduler, call_in_slices
+from durable_streams_cluster.driver.scheduler import StepScheduler
 from durable_streams_cluster.driver.wall_clock import NodeClock
 from durable_streams_cluster.driver.write_tracing import WriteTracer
 from durable_streams_cluster.replica.effects import RemoteRead, ReplicaEvent
@@ -334,9 +334,9 @@ class ReadyLoop:
             self._remote_reads.add(task)
             task.add_done_callback(self._remote_reads.discard)
         if effects.state_replaced:
-            call_in_slices(self._loop, self.notifier.notify_all())
+            self.notifier.notify_reset()
         elif effects.changed_paths:
-            call_in_slices(self._loop, self.notifier.notify(effects.changed_paths))
+            self.notifier.notify(effects.changed_paths, effects.appended)
 
     async def _serve_remote_read(self, request: RemoteRead, hooks: LeaderHooks) -> None:
         if await hooks.before_remote_read(renew_paths=request.renew_paths, check_paths=request.check_paths):

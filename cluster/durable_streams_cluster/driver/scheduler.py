@@ -1,10 +1,7 @@
-"""Scheduling of replica steps and reader wake-ups on the event loop."""
+"""Scheduling of replica steps on the event loop."""
 
 import asyncio
 from collections.abc import Callable
-
-SLICE_SIZE = 50
-"""Number of live readers to wake before yielding to the event loop. Waking them takes about 4 ms."""
 
 
 class StepScheduler:
@@ -46,11 +43,3 @@ class StepScheduler:
     def _on_deadline(self) -> None:
         self.has_deadline = False
         self.run_soon()
-
-
-def call_in_slices(loop: asyncio.AbstractEventLoop, callbacks: list[Callable[[], None]]) -> None:
-    """Call all callbacks, yielding to the event loop after every ``SLICE_SIZE`` of them."""
-    for callback in callbacks[:SLICE_SIZE]:
-        callback()
-    if len(callbacks) > SLICE_SIZE:
-        loop.call_soon(call_in_slices, loop, callbacks[SLICE_SIZE:])

@@ -10,7 +10,6 @@ from itertools import islice
 from msgspec.structs import replace
 
 from durable_streams_cluster.api.interface import Page
-from durable_streams_cluster.streams.metadata import media_type
 from durable_streams_cluster.streams.offsets import START, Offset
 from durable_streams_cluster.streams.view import limit_records
 
@@ -94,35 +93,10 @@ class TailCache:
         if at == end_page.next:
             return end_page if end_page.up_to_date and self._observed_tail[1] <= at.position else None
         for page in islice(reversed(self._pages), MAX_LOOKBACK_PAGES):
-            if page.start == at:
-                return _truncate(page, max_bytes)
-            if page.start.position < at.position < page.next.position:
-                rest = _slice_from(page, at)
+            if page.start.position <= at.position < page.next.position:
+                rest = page.slice_from(at)
                 return _truncate(rest, max_bytes) if rest is not None else None
         return None
-
-
-def _is_sliceable(page: Page) -> bool:
-    """Return whether the offsets within the page can be computed from the lengths of its bodies."""
-    return page.start.generation == page.next.generation and page.is_contiguous
-
-
-def _slice_from(page: Page, at: Offset) -> Page | None:
-    """Return the rest of the page from the offset ``at``, or None unless that is a known append boundary."""
-    if not _is_sliceable(page) or at.generation != page.start.generation:
-        return None
-    position = at.position
-    index, record = next((index, candidate) for index, candidate in enumerate(page.records) if position < candidate.end)
-    skipped_bytes = position - record.start
-    if skipped_bytes and not record.ends_at(position):
-        return None
-    previous_byte = (
-        record.body[skipped_bytes - 1 : skipped_bytes] if skipped_bytes else page.records[index - 1].body[-1:]
-    )
-    records = [record.between(position, record.end), *page.records[index + 1 :]]
-    splits_crlf = previous_byte == b"\r" and records[0].body[:1] == b"\n"
-    after_cr = splits_crlf and media_type(page.content_type).startswith("text/")
-    return replace(page, start=at, records=records, encoded={}, after_cr=after_cr)
 
 
 def _truncate(page: Page, max_bytes: int | None) -> Page:
@@ -130,7 +104,7 @@ def _truncate(page: Page, max_bytes: int | None) -> Page:
 
     The page is returned unchanged if all of it fits or its inner offsets cannot be computed.
     """
-    if max_bytes is None or page.size <= max_bytes or not _is_sliceable(page):
+    if max_bytes is None or page.size <= max_bytes or not page.is_sliceable:
         return page
     records = list(limit_records(page.records, max_bytes))
     if records[-1].end == page.next.position:

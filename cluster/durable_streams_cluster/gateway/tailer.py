@@ -1,18 +1,18 @@
 """One upstream live read per watched stream, shared by all of the gateway's readers.
 
-The read resumes transparently after a leader change or a switch to another node. Readers are notified of new data and
-read it from the ``tail_cache``.
+The read resumes transparently after a leader change or a switch to another node. Readers at the tail receive each new
+page with its notification. Readers that lag slightly read from the ``tail_cache``.
 """
 
 import asyncio
 import contextlib
 import logging
-from collections.abc import Callable
 
 from durable_streams_client import errors
 from durable_streams_client.transport.base import Transport
 from durable_streams_client.types import NOW
 from durable_streams_cluster.api.interface import Page
+from durable_streams_cluster.api.watch import NotificationQueue, Notify
 from durable_streams_cluster.gateway import convert
 from durable_streams_cluster.gateway.tail_cache import TailCache
 
@@ -46,6 +46,7 @@ class TailerPool:
         self._tailers: dict[str, Tailer] = {}
         """Tailers by path, from least to most recently updated."""
         self._size = 0
+        self.notifications = NotificationQueue()
         self.follow_errors = 0
         """Number of upstream reads that failed before the end of their stream."""
 
@@ -62,7 +63,7 @@ class TailerPool:
         if tailer is not None:
             tailer.cache.observe(page)
 
-    def register(self, path: str, token: object, wake: Callable[[], None]) -> None:
+    def register(self, path: str, token: object, notify: Notify) -> None:
         """Register a reader's callback for changes to a stream, and start a tailer if necessary.
 
         ``token`` is any hashable object that identifies the reader. Pass the same object to :meth:`remove`.
@@ -70,7 +71,7 @@ class TailerPool:
         tailer = self._tailers.get(path)
         if tailer is None:
             tailer = self._tailers[path] = Tailer(path, self._transport, self)
-        tailer.add(token, wake)
+        tailer.add(token, notify)
 
     def remove(self, path: str, token: object) -> None:
         """Unregister a reader. Unknown readers are ignored."""
@@ -113,7 +114,7 @@ class Tailer:
         """The error to report to readers while the cluster is unreachable or rejects the gateway's token."""
         self._transport = transport
         self._pool = pool
-        self._readers: dict[object, Callable[[], None]] = {}
+        self._readers: dict[object, Notify] = {}
         self._linger_timer: asyncio.TimerHandle | None = None
         self._failing_since_s: float | None = None
         """Event loop time of the first failure since the last page was received."""
@@ -121,9 +122,9 @@ class Tailer:
         """Delay before the next attempt."""
         self.task = asyncio.ensure_future(self._run())
 
-    def add(self, reader: object, wake: Callable[[], None]) -> None:
-        """Register a reader. ``wake`` is called whenever the stream may have changed."""
-        self._readers[reader] = wake
+    def add(self, reader: object, notify: Notify) -> None:
+        """Register a reader. ``notify`` is called whenever the stream may have changed."""
+        self._readers[reader] = notify
         if self._linger_timer is not None:
             self._linger_timer.cancel()
             self._linger_timer = None
@@ -177,7 +178,7 @@ class Tailer:
         if self.cache.add(page):
             self.cache.trim(MAX_CACHE_BYTES)
             self._pool.on_cache_resized(self, self.cache.size - old_size)
-            self._notify_readers()
+            self._notify_readers(page if page.records and page.up_to_date and page.is_contiguous else None)
 
     def _on_failure(self, error: Exception, failing_for_s: float) -> None:
         match error:
@@ -207,6 +208,6 @@ class Tailer:
         self._pool.on_cache_resized(self, -old_size)
         self._notify_readers()
 
-    def _notify_readers(self) -> None:
-        for wake in tuple(self._readers.values()):
-            wake()
+    def _notify_readers(self, page: Page | None = None) -> None:
+        self._pool.notifications.put(self.path, self._readers, page)
+        self._pool.notifications.deliver()

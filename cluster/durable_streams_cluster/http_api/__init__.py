@@ -3,7 +3,7 @@
 Modules:
     app: Routing and request handling. Start here.
     fast_path: Small appends and catch-up reads without an ASGI task.
-    live, fanout: Long-poll and SSE reads, and shared delivery to the readers at a stream's tail.
+    live, push: Long-poll and SSE reads, and direct delivery to the readers at a stream's tail.
     auth: Authentication of requests.
     paths, headers, requests: Decoding of requests into commands and reads (pure).
     responses, caching, sse, event_offsets, pages: Encoding of outcomes and pages (pure, except ``PageRenderer``).

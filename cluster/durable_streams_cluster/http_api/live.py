@@ -8,8 +8,6 @@ from collections.abc import Awaitable, Callable, MutableMapping
 from random import Random
 from typing import Any, Self
 
-from msgspec.structs import replace
-
 from durable_streams_cluster.api.backpressure import ResponseBudget
 from durable_streams_cluster.api.interface import OffsetSentinel, Page, ReadSource, Watch
 from durable_streams_cluster.auth.principal import Principal
@@ -19,9 +17,9 @@ from durable_streams_cluster.common.errors import ClusterError
 from durable_streams_cluster.common.limits import Limits
 from durable_streams_cluster.http_api import caching, pages, responses, sse
 from durable_streams_cluster.http_api.event_offsets import inject_offsets, needs_offsets
-from durable_streams_cluster.http_api.fanout import Fanout, Push, ReaderPosition
 from durable_streams_cluster.http_api.headers import COMMON
 from durable_streams_cluster.http_api.pages import PageRenderer
+from durable_streams_cluster.http_api.push import Push, SsePusher
 from durable_streams_cluster.http_api.requests import ReadRequest
 from durable_streams_cluster.http_api.responses import Response
 from durable_streams_cluster.streams.offsets import Offset
@@ -94,7 +92,6 @@ class LiveReads:
         self._metrics = metrics
         self._cache_all_pages = cache_all_pages
         self._throttle = ClosedPollThrottle()
-        self._fanout = Fanout(streams, budget, clock)
         self._open_reads: dict[int, _Reader] = {}
         self._draining = False
         self._renderer = PageRenderer()
@@ -133,7 +130,9 @@ class LiveReads:
             page: Page | None = None
             woken = waited = False
             while True:
-                result = await self._streams.read(path, offset, self._budget.page_bytes(), linearizable=not woken)
+                result = (page and reader.watch.take_page(page.stream_id, page.next)) or await self._streams.read(
+                    path, offset, self._budget.page_bytes(), linearizable=not woken
+                )
                 if not isinstance(result, Page):
                     return responses.from_read_rejection(result)
                 self._budget.admit(result)
@@ -175,69 +174,68 @@ class LiveReads:
     ) -> Response | None:
         """Stream pages until the SSE lifetime ends, each in one write with its control event (PROTOCOL 5.8).
 
-        With ``push``, ``fanout`` writes new data directly to all readers that wait at the tail.
+        With ``push``, new data is written directly while the reader waits at the tail (see ``SsePusher``).
         """
         deadline_ms = self._deadline_ms(self._limits.sse_lifetime_s, request.principal)
         keep_alive_ms = int(self._limits.sse_keepalive_s * 1000)
         with request.principal.live_read(), self._open_reader(path, receive, "sse") as reader:
-            page = await self._streams.read(path, request.at, self._budget.page_bytes())
-            if not isinstance(page, Page):
-                return responses.from_read_rejection(page)
-            self._budget.admit(page)
+            result = await self._streams.read(path, request.at, self._budget.page_bytes())
+            if not isinstance(result, Page):
+                return responses.from_read_rejection(result)
+            page = self._budget.admit(result)
+            del result
             self._metrics.count_request("GET", 200)
             await send({"type": "http.response.start", "status": 200, "headers": _sse_headers(page)})
-            cursor = self.cursor(request.cursor)
+            stream_id, renewal_ms = page.stream_id, _renewal_interval_ms(page)
+            pusher = SsePusher(push, self._budget, self._clock, page, self.cursor(request.cursor))
             sent_up_to_date = False
-            """Whether the last control event reported ``upToDate`` at ``page.next``."""
-            sent_ms = self._clock.monotonic_ms()
+            """Whether the last control event reported ``upToDate`` at ``pusher.offset``."""
             while True:
                 now_ms = self._clock.monotonic_ms()
-                ending = reader.ended or now_ms >= deadline_ms
-                done = page.closed or ending
+                done = page.closed or reader.ended or now_ms >= deadline_ms
+                is_at_tail, pusher.offset = page.up_to_date, page.next
                 if page.records or done or not sent_up_to_date:
                     if "sse" not in page.encoded:
                         await self._renderer.render(page, sse.encode)
                         if not self._budget.can_send(page.size):  # Other readers of this page used up the budget.
-                            await send(_chunk(b"", more=False))
-                            return None
-                    event = [_chunk(sse.event(page, cursor), more=not done)]
-                    # Drop the page, so that a stalled client holds only the copy in the transport.
-                    page = replace(page, records=[], encoded={})
+                            break
+                    event = [_chunk(sse.event(page, pusher.cursor), more=not done)]
+                    del page  # A stalled client must hold only the copy in the transport.
                     await send(event.pop())
-                    sent_up_to_date, sent_ms = page.up_to_date, now_ms
+                    sent_up_to_date, pusher.sent_ms = is_at_tail, now_ms
                     if done:
                         return None
-                elif now_ms - sent_ms >= keep_alive_ms:
+                elif now_ms - pusher.sent_ms >= keep_alive_ms:
                     await send(_chunk(sse.KEEP_ALIVE))
-                    sent_ms = now_ms
+                    pusher.sent_ms = now_ms
                 woken = True  # The next page of a catch-up needs no new read barrier.
-                if page.up_to_date:
-                    renewal_ms = _renewal_interval_ms(page)
-                    until_ms = min(deadline_ms, sent_ms + keep_alive_ms, now_ms + renewal_ms)
-                    position = ReaderPosition(reader.watch, push, page, cursor, sent_ms)
+                if is_at_tail:
+                    until_ms = min(deadline_ms, pusher.sent_ms + keep_alive_ms, now_ms + renewal_ms)
+                    offset_before_wait = pusher.offset
                     # Pushed data comes from an append, which renews the stream's TTL as a read does.
-                    woken = await self._fanout.wait(
-                        path, position, until_ms, deadline_ms, min(keep_alive_ms, renewal_ms)
-                    )
-                    if position.page is not page:
+                    woken = await pusher.wait(reader.watch, until_ms, deadline_ms, min(keep_alive_ms, renewal_ms))
+                    if pusher.offset != offset_before_wait:
                         await send(_chunk(b""))  # Sends nothing; waits until pushed data has drained.
-                    page, cursor, sent_ms = position.page, position.cursor, position.sent_ms
                 if reader.is_disconnected:
                     return None
-                next_page = await self._read_next_page(path, page, linearizable=not woken)
+                next_page = reader.watch.take_page(stream_id, pusher.offset) or await self._read_next_page(
+                    path, stream_id, pusher.offset, linearizable=not woken
+                )
                 if next_page is None:
-                    await send(_chunk(b"", more=False))
-                    return None
-                cursor = caching.advance_cursor(cursor, self._clock.wall_ms())
+                    break
                 page = next_page
+                del next_page
+                pusher.advance_cursor()
+            await send(_chunk(b"", more=False))
+            return None
 
-    async def _read_next_page(self, path: str, page: Page, *, linearizable: bool) -> Page | None:
+    async def _read_next_page(self, path: str, stream_id: str, at: Offset, *, linearizable: bool) -> Page | None:
         """Read the next page. Return None if the read fails, the stream was replaced, or the budget is exhausted."""
         try:
-            result = await self._streams.read(path, page.next, self._budget.page_bytes(), linearizable=linearizable)
+            result = await self._streams.read(path, at, self._budget.page_bytes(), linearizable=linearizable)
         except ClusterError:
             return None
-        if not isinstance(result, Page) or result.stream_id != page.stream_id:
+        if not isinstance(result, Page) or result.stream_id != stream_id:
             return None
         return result if self._budget.can_send(result.size) else None
 

@@ -6,6 +6,7 @@ between the two, the client would have the data but not the new offset, and woul
 
 from base64 import b64encode
 from collections.abc import Iterator
+from functools import lru_cache
 
 from durable_streams_cluster.api.interface import Page
 from durable_streams_cluster.http_api.event_offsets import inject_offsets
@@ -17,6 +18,7 @@ SLICE_BYTES = 192 * 1024
 """Bytes encoded per slice. A multiple of 3, so that only the last base64 slice has padding."""
 
 
+@lru_cache(maxsize=256)  # Most streams use one of a few types.
 def is_binary(content_type: str) -> bool:
     """Return whether data events are base64-encoded: true for all types except ``text/*`` and ``application/json``."""
     kind = media_type(content_type)
@@ -31,7 +33,8 @@ def encode(page: Page) -> Iterator[None]:
     across two pages is one line break: the first page has already ended the line, so the second drops its LF, and has
     no data event if nothing else remains.
     """
-    yield from inject_offsets(page)
+    if page.generation_starts:
+        yield from inject_offsets(page)
     payload = page.content
     if page.after_cr:
         payload = payload[1:]
@@ -59,14 +62,14 @@ def encode(page: Page) -> Iterator[None]:
 
 def control_event(page: Page, cursor: str) -> bytes:
     """Return the ``control`` event after a page. It has no cursor if the stream is closed, as no request follows."""
-    fields = f'"streamNextOffset":"{page.next}"'
+    offset = bytes(page.next)
     if page.closed:
-        fields += ',"streamClosed":true,"upToDate":true'
-    else:
-        fields += f',"streamCursor":"{cursor}"'
-        if page.up_to_date:
-            fields += ',"upToDate":true'
-    return f"event: control\ndata:{{{fields}}}\n\n".encode()
+        return b'event: control\ndata:{"streamNextOffset":"%b","streamClosed":true,"upToDate":true}\n\n' % offset
+    return b'event: control\ndata:{"streamNextOffset":"%b","streamCursor":"%b"%b}\n\n' % (
+        offset,
+        cursor.encode(),
+        b',"upToDate":true' if page.up_to_date else b"",
+    )
 
 
 def event(page: Page, cursor: str) -> bytes:

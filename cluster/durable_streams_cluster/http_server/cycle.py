@@ -18,8 +18,8 @@ from uvicorn.protocols.http.flow_control import FlowControl
 from uvicorn.protocols.http.httptools_impl import STATUS_LINE, RequestResponseCycle
 
 from durable_streams_cluster.http_api.extensions import ResponseAborted
-from durable_streams_cluster.http_api.fanout import push_extension
 from durable_streams_cluster.http_api.headers import COMMON
+from durable_streams_cluster.http_api.push import push_extension
 from durable_streams_cluster.http_api.responses import append_headers
 from durable_streams_cluster.streams.offsets import Offset
 
@@ -220,11 +220,11 @@ class Exchange(RequestResponseCycle):
         else:
             raise RuntimeError(f"unexpected ASGI message {message['type']!r}")
 
-    def push(self, body: bytes, chunk: bytes) -> bool:
-        """Write a non-final body chunk between two ``send`` calls; see ``fanout.Push``."""
+    def push(self, body: bytes) -> bool:
+        """Write a non-final body chunk between two ``send`` calls; see ``http_api.push.Push``."""
         if self.flow.write_paused or self.disconnected or self.head or self.response_complete:
             return False
-        self.transport.write(chunk if self.chunked_encoding else body)
+        self.transport.write(b"%x\r\n%b\r\n" % (len(body), body) if self.chunked_encoding else body)
         return True
 
     def _start(self, status: int, headers: Iterable[tuple[bytes, bytes]]) -> None:

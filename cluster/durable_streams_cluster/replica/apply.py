@@ -68,6 +68,7 @@ class Applier(Generic[W]):
         newest, sessions = entries[applied_count - 1], self.sessions.take_changes()
         level = self._levels.applied
         self._store.finish(effects.batch, newest.index, newest.term, newest.cluster_ms, sessions, level)
+        effects.appended = self._store.staged_records
         return applied_count
 
     def _apply_commands(self, effects: Effects[W], entry: Entry) -> int:

@@ -9,6 +9,7 @@ from durable_streams_cluster.raft import Event
 from durable_streams_cluster.replica.conf_change import ConfChangeCompletion, MembershipApplied
 from durable_streams_cluster.replica.feature_level import FeatureLevelApplied
 from durable_streams_cluster.replica.messages import Envelope, RejectReason
+from durable_streams_cluster.replica.notifier import AppendedRecords
 from durable_streams_cluster.replica.proposals import W
 from durable_streams_cluster.replica.read_barrier import R
 from durable_streams_cluster.replica.snapshots import SnapshotInstalled, SnapshotSent
@@ -66,6 +67,8 @@ class Effects(msgspec.Struct, Generic[W]):
     """Follower reads. The caller must expire or renew their streams, and then call ``Replica.start_remote_read``."""
     changed_paths: list[str] = []
     """Paths of the streams whose readers must be notified."""
+    appended: AppendedRecords = {}
+    """The records that ``batch`` adds, which readers at the tail receive directly."""
     state_replaced: bool = False
     """Whether a snapshot replaced the state, so that all readers must be notified."""
     events: list[ReplicaEvent] = []

@@ -5,6 +5,7 @@
 - ``forks``: the search for the byte position at which a fork (a stream that branches off another) leaves its source.
 - ``quotas``: the lookup and early check of per-owner limits, which the state machine enforces.
 - ``held_writes``: writes that wait for a quota check or for validation, in arrival order.
+- ``watches``: the delivery of applied appends to live readers.
 - ``page_cache``: a cache of pages. A page holds the records that one read returns.
 - ``retention``: trimming by size and age.
 - ``prefix_rewriter``: replacement of a stream's oldest records with compacted ones, for features that compact streams.

@@ -22,7 +22,6 @@ from durable_streams_cluster.api.interface import (
     Page,
     ReadRejected,
     StreamInfo,
-    format_stream_id,
 )
 from durable_streams_cluster.api.validation import BadRequest
 from durable_streams_cluster.api.watch import PathWatch
@@ -32,15 +31,17 @@ from durable_streams_cluster.common.limits import MIB, RESERVED_PREFIX, Limits
 from durable_streams_cluster.common.work_queue import WorkQueue
 from durable_streams_cluster.config.prefix_policies import Policies, Policy
 from durable_streams_cluster.driver.handle import GroupHandle
+from durable_streams_cluster.replica.notifier import AppendedRecords
 from durable_streams_cluster.service.expiry import ExpiryManager, LookupResult
 from durable_streams_cluster.service.forks import ForkResolver
 from durable_streams_cluster.service.held_writes import HeldWrites
 from durable_streams_cluster.service.page_cache import PageCache, PageKey
 from durable_streams_cluster.service.quotas import QuotaGate, attach_quota
 from durable_streams_cluster.service.retention import COMMAND_OVERHEAD_BYTES, RetentionManager
+from durable_streams_cluster.service.watches import LocalWatches
 from durable_streams_cluster.streams import read
 from durable_streams_cluster.streams.commands import Append, Create, Delete
-from durable_streams_cluster.streams.metadata import StreamMeta, StreamRef, media_type
+from durable_streams_cluster.streams.metadata import StreamMeta, StreamRef, is_json, media_type
 from durable_streams_cluster.streams.offsets import MAX_OFFSET_PART, Offset
 from durable_streams_cluster.streams.outcomes import Deleted, NotFound, SoftDeleted
 from durable_streams_cluster.streams.view import Record, limit_records
@@ -104,6 +105,7 @@ class LocalStreamService:
         self._pages = PageCache(PAGE_CACHE_BYTES)
         self._page_builds: dict[PageKey, asyncio.Future[Page]] = {}
         self._build_slots = WorkQueue(MAX_PAGE_BUILDS)
+        self.watches = LocalWatches(group.notifier, self._appended_page)
 
     # ------------------------------------------------------------------------------------------------------- writes
 
@@ -267,7 +269,7 @@ class LocalStreamService:
             return lookup
         ref, meta = lookup
         if at is OffsetSentinel.NOW:
-            return _empty_page(ref, meta, meta.tail_offset)
+            return self._make_page(ref, meta, meta.tail_offset, [])
         start = meta.head_offset if at is OffsetSentinel.START else at
         assert isinstance(start, Offset)
         status = read.classify_offset(self._view, ref, meta, start)
@@ -276,12 +278,27 @@ class LocalStreamService:
         if status is read.OffsetStatus.GONE:
             return OffsetGone(meta.head_offset)
         if status is read.OffsetStatus.BEYOND_TAIL or start.position == meta.tail:
-            return _empty_page(ref, meta, start)
+            return self._make_page(ref, meta, start, [])
         return self._get_page(ref, meta, start, max_bytes)
 
     def watch(self, path: str) -> PathWatch:
         """Return a watch on the stream at ``path``."""
-        return PathWatch(self._group.notifier, path)
+        return PathWatch(self.watches, path)
+
+    def _appended_page(self, path: str, appended: AppendedRecords) -> Page | None:
+        """Return the page that a read would return for the stream's new records, or None if there is no such page."""
+        ref = self._view.find(path)
+        records = appended.get(ref) if ref is not None else None
+        meta = self._view.meta(ref) if ref is not None and records else None
+        if ref is None or not records or meta is None or meta.deleted:
+            return None
+        position = records[0].start
+        if position < meta.head or meta.tail - position > self._limits.max_read_bytes:
+            return None
+        start = meta.offset_at(position)
+        page = self._make_page(ref, meta, start, records)
+        page.after_cr = records[0].body[:1] == b"\n" and self._follows_cr(ref, meta, start)
+        return page
 
     def _get_page(
         self, ref: StreamRef, meta: StreamMeta, start: Offset, max_bytes: int
@@ -323,7 +340,6 @@ class LocalStreamService:
     ) -> Generator[None, None, Page]:
         """Build the page at ``start``, yielding after each slice of records. The generator returns the page."""
         records: list[Record] = []
-        end = start.position
         after_cr = False
         append_count = 0
         # Call compacted_upto and _follows_cr before the first yield: the stream may be deleted while this generator is
@@ -334,21 +350,34 @@ class LocalStreamService:
             if page_starts_with_lf:
                 after_cr = self._follows_cr(ref, meta, start)
             records.append(record)
-            end = record.end
             append_count += len(record.boundaries) + 1
             if append_count >= MAX_PAGE_APPENDS:
                 break
             if len(records) == FIRST_SLICE_RECORDS or len(records) % SLICE_RECORDS == 0:
                 yield
-        page = _empty_page(ref, meta, start)
-        page.records = records
-        page.next = meta.offset_at(end)
-        page.up_to_date = end == meta.tail
-        page.closed = meta.closed and page.up_to_date
-        page.lag_bytes = meta.tail - end
-        page.after_cr = after_cr
-        page.compacted_upto = compacted_upto
-        if page.is_json and self._policies.for_path(meta.path).injects_event_offsets:
+        page = self._make_page(ref, meta, start, records)
+        page.after_cr, page.compacted_upto = after_cr, compacted_upto
+        return page
+
+    def _make_page(self, ref: StreamRef, meta: StreamMeta, start: Offset, records: list[Record]) -> Page:
+        """Return the page of ``records``. Without records, ``start`` must be at or beyond the tail."""
+        end = records[-1].end if records else meta.tail
+        page = Page(
+            # A new cluster at the same URL allocates the same IDs and offsets. The creation time keeps ETags distinct.
+            stream_id=f"{ref.slot:x}-{ref.id:x}-{meta.created_at:x}",
+            content_type=meta.content_type,
+            is_json=is_json(meta.content_type),
+            start=start,
+            next=meta.offset_at(end) if records else start,
+            records=records,
+            up_to_date=end == meta.tail,
+            closed=meta.closed and end == meta.tail,
+            ttl_s=meta.ttl_s,
+            expires_at_ms=meta.expires_at_ms,
+            encoded={},
+            lag_bytes=meta.tail - end,
+        )
+        if records and page.is_json and self._policies.for_path(meta.path).injects_event_offsets:
             # Give the HTTP API what it needs to compute the offset of each JSON message (``http_api.event_offsets``).
             page.generation_starts = meta.generation_starts(start.position, end)
         return page
@@ -380,20 +409,4 @@ def _stream_info(meta: StreamMeta) -> StreamInfo:
         closed=meta.closed,
         ttl_s=meta.ttl_s,
         expires_at_ms=meta.expires_at_ms,
-    )
-
-
-def _empty_page(ref: StreamRef, meta: StreamMeta, at: Offset) -> Page:
-    return Page(
-        stream_id=format_stream_id(ref.slot, ref.id, meta.created_at),
-        content_type=meta.content_type,
-        is_json=meta.is_json,
-        start=at,
-        next=at,
-        records=[],
-        up_to_date=True,
-        closed=meta.closed,
-        ttl_s=meta.ttl_s,
-        expires_at_ms=meta.expires_at_ms,
-        encoded={},
     )

@@ -1,5 +1,7 @@
 """A size-bounded cache of pages. A page holds the records that one read of a stream returns."""
 
+from collections import OrderedDict
+
 from durable_streams_cluster.api.interface import Page
 from durable_streams_cluster.streams.metadata import StreamRef
 
@@ -20,7 +22,7 @@ class PageCache:
     def __init__(self, max_bytes: int) -> None:
         self._max_bytes = max_bytes
         self._bytes = 0
-        self._pages: dict[PageKey, tuple[Page, int]] = {}
+        self._pages: OrderedDict[PageKey, tuple[Page, int]] = OrderedDict()
 
     def get(self, key: PageKey) -> Page | None:
         """Return the cached page, or None."""
@@ -33,12 +35,9 @@ class PageCache:
         memory_bytes = 3 * page.size + 512
         if memory_bytes > self._max_bytes // 2:
             return
-        self._drop(key)
+        if key in self._pages:
+            return
         while self._bytes + memory_bytes > self._max_bytes:
-            self._drop(next(iter(self._pages)))
+            self._bytes -= self._pages.popitem(last=False)[1][1]
         self._pages[key] = (page, memory_bytes)
         self._bytes += memory_bytes
-
-    def _drop(self, key: PageKey) -> None:
-        if key in self._pages:
-            self._bytes -= self._pages.pop(key)[1]

@@ -120,6 +120,11 @@ class StreamStore:
         """The applied state, including staged writes."""
         return self._applied
 
+    @property
+    def staged_records(self) -> Mapping[StreamRef, list[Record]]:
+        """The records staged since the last ``commit``, by stream. ``commit`` leaves the returned mapping intact."""
+        return self._records
+
     def stage(self, batch: WriteBatch, writes: Iterable[Write]) -> None:
         """Stage the writes of one command in ``batch``.
 
@@ -228,8 +233,9 @@ class StreamStore:
         committed.applied = self._applied
         if self._metas or self._paths or self._producers or self._records:
             committed.update_caches(self._paths, self._metas, self._producers, self._usages)
-            for staged in (self._paths, self._metas, self._producers, self._records, self._usages):
+            for staged in (self._paths, self._metas, self._producers, self._usages):
                 staged.clear()
+            self._records = {}
 
     def switch_epoch(self, applied: AppliedState, epoch: int) -> None:
         """Switch to the snapshot installed under ``epoch``. Readers see it after the next ``commit``."""

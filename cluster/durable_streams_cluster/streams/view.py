@@ -222,6 +222,6 @@ Write = PutGroup | PutPath | PutMeta | PutRecord | DropRecords | DropPrefix | Pu
 
 
 class Wake(msgspec.Struct, frozen=True):
-    """A notification for the readers of ``path``. It carries no data, so slow readers pin no memory."""
+    """A notification for the readers of ``path``."""
 
     path: str

@@ -443,7 +443,7 @@ def test_tailer_survives_unexpected_failure(failure: Any, caplog: pytest.LogCapt
         transport = ScriptedTransport([VALID_PAGE, failure], [VALID_PAGE])
         pool = TailerPool(transport, MIB)  # type: ignore[arg-type]
         wakes = []
-        pool.register("s", "reader", lambda: wakes.append(1))
+        pool.register("s", "reader", lambda _: wakes.append(1))
         await asyncio.sleep(5)
         stream_tailer = pool.get("s")
         assert isinstance(stream_tailer, Tailer)

@@ -4,6 +4,7 @@ import asyncio
 from typing import Any
 
 from durable_streams_cluster.api.interface import OffsetSentinel
+from durable_streams_cluster.api.watch import MAX_PAGE_BYTES
 from durable_streams_cluster.common.limits import Limits
 from durable_streams_cluster.driver.handle import ISOLATION_TICKS
 from durable_streams_cluster.streams.offsets import Offset
@@ -30,10 +31,10 @@ def test_read_barrier_is_used_after_timeout_but_not_after_wakeup() -> None:
         world.streams.read = recording_read  # type: ignore[method-assign]
         stream, poll = await sse(world, "s"), await long_poll(world, "s")
         assert linearizable_flags == [True, True]
-        await post(world, "s", "two")
+        await post(world, "s", "x" * MAX_PAGE_BYTES + "two")  # Too large for a notification.
         await settle()
         assert sse_data(stream).endswith("two")
-        assert summarize(poll)[1] == b"two"
+        assert summarize(poll)[1].endswith(b"two")
         assert linearizable_flags == [True, True, False, False]
         await asyncio.sleep(Limits().sse_keepalive_s + 1)
         assert linearizable_flags == [True, True, False, False, True]

@@ -1,8 +1,6 @@
 """The service and driver on an in-memory store in virtual time: reads, admission, draining and disk failures."""
 
 import asyncio
-import functools
-import itertools
 from dataclasses import replace
 
 import pytest
@@ -10,11 +8,10 @@ import pytest
 from durable_streams_cluster.api.interface import OffsetGone, OffsetSentinel, Page
 from durable_streams_cluster.common.errors import OutcomeUnknown, Overloaded, ShuttingDown, StorageError, Unavailable
 from durable_streams_cluster.common.limits import Limits
-from durable_streams_cluster.driver.scheduler import SLICE_SIZE
 from durable_streams_cluster.service.local import FIRST_SLICE_RECORDS
-from durable_streams_cluster.streams.commands import Append, Delete
+from durable_streams_cluster.streams.commands import Append, Create, Delete
 from durable_streams_cluster.streams.offsets import START
-from durable_streams_cluster.streams.outcomes import Appended, Deleted, NotFound
+from durable_streams_cluster.streams.outcomes import Appended, Created, Deleted, NotFound
 from tests.support.virtual_time_node import StallingKv, append, content, create, settle, simulate, start_node
 
 # --------------------------------------------------------------------------------------------------------------- reads
@@ -320,21 +317,17 @@ def test_watch_wakes_only_on_changes_to_its_stream() -> None:
     simulate(main)
 
 
-def test_wakes_each_watcher_once_in_slices() -> None:
+@pytest.mark.parametrize("bodies", [(b"a\r", b"\nb"), (b"a", b"\nb"), (b"", b"b")])
+def test_notification_carries_the_page_that_a_read_returns(bodies: tuple[bytes, bytes]) -> None:
     async def main() -> None:
         world = await start_node()
-        await world.streams.create(create("s"))
-        woken: list[int] = []
-        count = 3 * SLICE_SIZE + 1
-        for number in range(count):
-            world.driver.group.notifier.register("s", number, functools.partial(woken.append, number))
-        appended = asyncio.ensure_future(world.streams.append(append("s")))
-        steps = [0]
-        while len(woken) < count:
-            await asyncio.sleep(0)
-            steps.append(len(woken))
-        assert max(after - before for before, after in itertools.pairwise(steps)) == SLICE_SIZE
-        assert sorted(woken) == list(range(count))
-        await appended
+        created = await world.streams.create(Create("s", "text/plain", None, None, False, bodies[0], None))
+        assert isinstance(created, Created)
+        pages: list[Page | None] = []
+        world.streams.watches.register("s", "reader", pages.append)
+        await world.streams.append(Append("s", "text/plain", bodies[1], True, None, None))
+        assert pages == [await world.streams.read("s", created.next_offset)]
+        await world.streams.delete(Delete("s"))
+        assert pages[1:] == [None]
 
     simulate(main)

@@ -270,14 +270,13 @@ def test_no_lost_duplicated_or_phantom_appends_under_faults(seed: int) -> None:
             world.driver.admission.inflight_bytes,
             world.driver.replica.pending,
         ) == (0, 0, 0)
-        assert not world.driver.group.notifier._waiting
+        assert not world.streams.watches.paths
         assert world.metrics.live_readers == {"long-poll": 0, "sse": 0}
         assert (world.streams._page_builds, world.app.live._renderer._in_flight, world.app._bodies._used_bytes) == (
             {},
             {},
             0,
         )
-        assert not world.app.live._fanout.groups
         restarted = await start_node(world.kv, replace(LIMITS, max_read_bytes=10**6))
         for path in (*STABLE_PATHS, *VOLATILE_PATHS):
             exchange = asgi.parse(f"GET /v1/stream/{path}?offset=-1")

@@ -8,7 +8,7 @@ therefore delays only itself.
 
 import asyncio
 from collections import Counter, OrderedDict
-from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
+from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Iterator
 from functools import partial
 from itertools import islice
 from typing import Generic, TypeVar
@@ -154,8 +154,13 @@ class SubscriptionIndex:
         self._has_failed = False
         self._rebuild_count = 0
         self._schedule_rebuild()
-        group.notifier.subscribe(self._on_stream_changed)
+        group.notifier.subscribe(self._on_changes)
         group.notifier.subscribe_to_resets(self._schedule_rebuild)
+
+    def _on_changes(self, paths: Collection[str], _: object) -> None:
+        for path in paths:
+            if self.by_name or path.startswith(LOG_PREFIX):
+                self._on_stream_changed(path)
 
     def _on_stream_changed(self, path: str) -> None:
         if path.startswith(LOG_PREFIX) or (self.by_name and not path.startswith(RESERVED_PREFIX)):

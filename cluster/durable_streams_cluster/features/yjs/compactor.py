@@ -11,7 +11,7 @@ deleted content only if both are in the same segment.
 
 import asyncio
 import logging
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Collection
 
 from durable_streams_cluster.common.limits import MIB
 from durable_streams_cluster.driver.handle import GroupHandle
@@ -57,12 +57,15 @@ class DocumentCompactor:
         self.queue = CompactionQueue("yjs-compaction", group, self._compact_if_due)
         self._last_write_s: dict[str, float] = {}
         """Event loop time of the last write to each document, oldest first. Idle documents have no entry."""
-        group.notifier.subscribe(self._on_stream_changed)
+        group.notifier.subscribe(self._on_changes)
 
-    def _on_stream_changed(self, path: str) -> None:
+    def _on_changes(self, paths: Collection[str], _: object) -> None:
+        for path in paths:
+            if path.startswith(LOG_PREFIX):
+                self._on_document_changed(path)
+
+    def _on_document_changed(self, path: str) -> None:
         """Record a possible write to a document, and queue the document if this node is the leader."""
-        if not path.startswith(LOG_PREFIX):
-            return
         self._last_write_s.pop(path, None)
         if len(self._last_write_s) >= MAX_TRACKED_DOCUMENTS:
             del self._last_write_s[next(iter(self._last_write_s))]
@@ -112,7 +115,7 @@ class DocumentCompactor:
         records = self._merge_records(ref, meta, upto)
         size = await self._rewriter.rewrite(path, ref, meta, records, upto, self._group.cluster_time_ms())
         log.info("compacted document", extra={"fields": {"path": path, "bytes_before": upto, "bytes_after": size}})
-        self._on_stream_changed(path)
+        self._on_document_changed(path)
 
     async def _append_empty_updates(self, path: str, count: int) -> int:
         """Append ``count`` updates that change nothing, and return the byte position after them."""

@@ -7,11 +7,10 @@ as streams (``ReadSource``), so both share the code for all read modes.
 
 import asyncio
 from collections import Counter, defaultdict, deque
-from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from collections.abc import Callable
 
 from durable_streams_cluster.api.interface import OffsetSentinel, Page
-from durable_streams_cluster.api.watch import PathWatch
+from durable_streams_cluster.api.watch import NotificationQueue, Notify, PathWatch
 from durable_streams_cluster.common.clock import Clock
 from durable_streams_cluster.common.limits import KIB, MIB
 from durable_streams_cluster.features.yjs.paths import BINARY
@@ -40,9 +39,9 @@ class _Room:
     def __init__(self, start: int) -> None:
         self.updates: deque[tuple[int, Record]] = deque()
         """Pairs of arrival time (monotonic milliseconds) and update, oldest first."""
-        self.start = self.end = start
-        """Start and end of the retained updates, as byte positions."""
-        self.listeners: dict[object, Callable[[], None]] = {}
+        self.start = self.end = self.unnotified_start = start
+        """Byte positions: the start and end of the retained updates, and the start of those that await notification."""
+        self.listeners: dict[object, Notify] = {}
         self.last_notified_s = 0.0
         self.notify_timer: asyncio.TimerHandle | None = None
         self.cached_page: Page | None = None
@@ -62,8 +61,7 @@ class Rooms:
         self._generation = clock.wall_ms()
         """Generation of this process's offsets. Offsets from other processes or earlier runs do not apply here."""
         self._rooms: dict[str, _Room] = {}
-        self._reader_counts = Counter[str]()
-        """Number of live reads per room. Several of them may share one entry in the room's listeners."""
+        self._notifications = NotificationQueue()
         self._retained_bytes = 0
         """Bytes currently retained in all rooms."""
         self._received_bytes = 0
@@ -87,8 +85,10 @@ class Rooms:
             self.evict()
         if room.listeners and room.notify_timer is None:
             loop = asyncio.get_running_loop()
-            interval_s = max(MIN_NOTIFY_INTERVAL_S, (self._reader_counts[name] / LISTENERS_AT_1S_INTERVAL) ** 2)
-            room.notify_timer = loop.call_at(max(loop.time(), room.last_notified_s + interval_s), self._notify, room)
+            interval_s = max(MIN_NOTIFY_INTERVAL_S, (len(room.listeners) / LISTENERS_AT_1S_INTERVAL) ** 2)
+            due_s = max(loop.time(), room.last_notified_s + interval_s)
+            room.unnotified_start = room.end - len(update)
+            room.notify_timer = loop.call_at(due_s, self._notify, name, room)
         return Offset(self._generation, room.end)
 
     async def run(self) -> None:
@@ -139,17 +139,6 @@ class Rooms:
             page = room.cached_page = self._build_page(path, room, start)
         return page
 
-    @contextmanager
-    def track_reader(self, path: str) -> Iterator[None]:
-        """Count a live read of a room for the duration of the context."""
-        self._reader_counts[path] += 1
-        try:
-            yield
-        finally:
-            self._reader_counts[path] -= 1
-            if not self._reader_counts[path]:
-                del self._reader_counts[path]
-
     def is_in_use(self, path: str) -> bool:
         """Return whether a room has retained updates or listeners."""
         room = self._rooms.get(path)
@@ -166,9 +155,9 @@ class Rooms:
         """Return a watch that is notified of new updates in a room."""
         return PathWatch(self, path)
 
-    def register(self, path: str, token: object, wake: Callable[[], None]) -> None:
-        """Register a listener under ``token``. ``wake`` is called when the room has new updates."""
-        self._get_or_create(path).listeners[token] = wake
+    def register(self, path: str, token: object, notify: Notify) -> None:
+        """Register a listener under ``token``. ``notify`` is called when the room has new updates."""
+        self._get_or_create(path).listeners[token] = notify
 
     def remove(self, path: str, token: object) -> None:
         """Remove the listener that is registered under ``token``."""
@@ -200,10 +189,12 @@ class Rooms:
             room.start = record.end
             self._retained_bytes -= len(record.body)
 
-    def _notify(self, room: _Room) -> None:
+    def _notify(self, name: str, room: _Room) -> None:
         room.notify_timer, room.last_notified_s = None, asyncio.get_running_loop().time()
-        for wake in tuple(room.listeners.values()):
-            wake()
+        start = room.unnotified_start
+        page = self._build_page(name, room, start) if start >= room.start else None
+        self._notifications.put(name, room.listeners, page)
+        self._notifications.deliver()
 
     def _build_page(self, path: str, room: _Room, start: int) -> Page:
         return Page(

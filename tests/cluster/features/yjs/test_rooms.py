@@ -34,7 +34,7 @@ class Listener:
         self.read_task: asyncio.Task[None] | None = None
         rooms.register(name, self, self.wake)
 
-    def wake(self) -> None:
+    def wake(self, _: Page | None) -> None:
         self.read_task = asyncio.create_task(self._read())
 
     async def _read(self) -> None:

@@ -1,4 +1,4 @@
-"""SSE fan-out: each reader at the tail receives all data once and in order, regardless of the other readers."""
+"""Direct delivery: each SSE reader at the tail receives all data once and in order, regardless of the other readers."""
 
 import asyncio
 from random import Random
@@ -7,8 +7,10 @@ from typing import Any
 import pytest
 
 from durable_streams_cluster.api.interface import OffsetSentinel
+from durable_streams_cluster.api.watch import MAX_PAGE_BYTES, SLICE_CALLS, NotificationQueue
 from durable_streams_cluster.common.limits import Limits
-from durable_streams_cluster.http_api import fanout, sse
+from durable_streams_cluster.http_api import sse
+from durable_streams_cluster.streams.commands import Create, Delete
 from durable_streams_cluster.streams.offsets import Offset
 from tests.regression.http_helpers import delete, last_control_event, post, put, sse_data, start_request, stream_url
 from tests.regression.http_helpers import sse as open_sse
@@ -35,19 +37,19 @@ async def disconnect_all(world: World, *readers: Exchange) -> None:
     for reader in readers:
         reader.disconnect()
         await reader.finish()
-    assert world.driver.group.notifier.paths == []
+    assert world.streams.watches.paths == []
 
 
-def test_append_is_read_once_and_pushed_to_all_readers() -> None:
+def test_append_is_pushed_to_all_readers_without_a_read() -> None:
     async def main() -> None:
         world = await start_node()
         await put(world, "s", "one")
-        readers = [await open_sse(world, "s") for _ in range(fanout.SLICE_READERS + 2)]
+        readers = [await open_sse(world, "s") for _ in range(SLICE_CALLS + 2)]
         reads = record_reads(world)
         for text in ("two", "three"):
             await post(world, "s", text)
             await settle()
-        assert len(reads) == 2
+        assert reads == []
         for reader in readers:
             assert (sse_data(reader), reader.pushed) == ("onetwothree", 2)
             assert last_control_event(reader)["upToDate"] is True
@@ -56,11 +58,11 @@ def test_append_is_read_once_and_pushed_to_all_readers() -> None:
     simulate(main)
 
 
-def test_broadcast_yields_between_slices() -> None:
+def test_delivery_yields_between_slices() -> None:
     async def main() -> None:
         world = await start_node()
         await put(world, "s", "one")
-        readers = [await open_sse(world, "s") for _ in range(2 * fanout.SLICE_READERS)]
+        readers = [await open_sse(world, "s") for _ in range(2 * SLICE_CALLS)]
         push_counts: list[int] = []
 
         async def sample() -> None:
@@ -71,13 +73,13 @@ def test_broadcast_yields_between_slices() -> None:
         sampler = asyncio.ensure_future(sample())
         await post(world, "s", "two")
         await sampler
-        assert fanout.SLICE_READERS in push_counts
+        assert SLICE_CALLS in push_counts
         await disconnect_all(world, *readers)
 
     simulate(main)
 
 
-def test_stalled_reader_leaves_group_and_catches_up() -> None:
+def test_stalled_reader_catches_up_by_reading() -> None:
     async def main() -> None:
         world = await start_node()
         await put(world, "s", "one")
@@ -92,7 +94,7 @@ def test_stalled_reader_leaves_group_and_catches_up() -> None:
         assert (sse_data(slow), slow.pushed) == ("onetwothree", 0)
         await post(world, "s", "four")
         await settle()
-        assert (slow.pushed, other.pushed) == (1, 3), "the slow reader should have rejoined the group"
+        assert (slow.pushed, other.pushed) == (1, 3), "the slow reader should receive pushes again"
         assert sse_data(slow) == sse_data(other) == "onetwothreefour"
         await disconnect_all(world, slow, other)
 
@@ -112,7 +114,7 @@ def test_reader_does_not_read_until_pushed_data_drains() -> None:
             await post(world, "s", text)
             await settle()
         assert (sse_data(slow), slow.pushed, other.pushed) == ("onetwo", 1, 3)
-        assert len(reads) == 3, "only the group should have read"
+        assert reads == []
         slow.pause_after_push = False
         slow.resume_reading()
         await settle()
@@ -122,7 +124,7 @@ def test_reader_does_not_read_until_pushed_data_drains() -> None:
     simulate(main)
 
 
-def test_reader_past_tail_does_not_block_group() -> None:
+def test_reader_past_tail_does_not_affect_other_readers() -> None:
     async def main() -> None:
         world = await start_node()
         await put(world, "s", "one")
@@ -134,26 +136,6 @@ def test_reader_past_tail_does_not_block_group() -> None:
         assert [sse_data(reader) for reader in readers] == ["onetwo"] * 3
         assert sse_data(beyond) == ""
         await disconnect_all(world, beyond, *readers)
-
-    simulate(main)
-
-
-def test_cursors_survive_event_cache_eviction(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(fanout, "EVENT_CACHE_BYTES", 100)
-
-    async def main() -> None:
-        world = await start_node()
-        await put(world, "s", "one")
-        far = [
-            await start_request(world, f"GET {stream_url('s')}?offset=-1&live=sse&cursor={9 * 10**7 + n}")
-            for n in range(9)
-        ]
-        before = [last_control_event(reader)["streamCursor"] for reader in far]
-        await post(world, "s", "two")
-        await settle()
-        assert [last_control_event(reader)["streamCursor"] for reader in far] == before
-        assert [(reader.pushed, sse_data(reader)) for reader in far] == [(1, "onetwo")] * 9
-        await disconnect_all(world, *far)
 
     simulate(main)
 
@@ -187,7 +169,7 @@ def test_close_ends_all_readers(last: str) -> None:
         for reader in readers:
             assert reader.done
             assert (sse_data(reader), last_control_event(reader)["streamClosed"]) == ("one" + last, True)
-        assert world.driver.group.notifier.paths == []
+        assert world.streams.watches.paths == []
 
     simulate(main)
 
@@ -206,66 +188,62 @@ def test_recreated_stream_is_not_sent_to_old_readers() -> None:
     simulate(main)
 
 
-def test_reader_ahead_of_group_gets_no_duplicates() -> None:
-    """The reader connects during the group's read, so it already has the data that the group is waiting for."""
-
+def test_long_poll_receives_append_without_a_read() -> None:
     async def main() -> None:
         world = await start_node()
         await put(world, "s", "one")
-        first = await open_sse(world, "s")
-        read, release = world.streams.read, asyncio.Event()
-
-        async def blocking_read(
-            path: str, at: Offset | OffsetSentinel, max_bytes: int | None = None, *, linearizable: bool = True
-        ) -> Any:
-            if not linearizable:
-                await release.wait()
-            return await read(path, at, max_bytes, linearizable=linearizable)
-
-        world.streams.read = blocking_read  # type: ignore[method-assign]
+        poll = await start_request(world, f"GET {stream_url('s')}?offset=now&live=long-poll")
+        reads = record_reads(world)
         await post(world, "s", "two")
-        await settle()
-        ahead = await open_sse(world, "s")
-        assert (sse_data(first), sse_data(ahead)) == ("one", "onetwo")
-        release.set()
-        await settle()
-        assert sse_data(first) == sse_data(ahead) == "onetwo"
-        for text in ("three", "four"):
-            await post(world, "s", text)
-            await settle()
-        assert sse_data(first) == sse_data(ahead) == "onetwothreefour"
-        assert (first.pushed, ahead.pushed) == (3, 1), "the reader should join the group after the next append"
-        await disconnect_all(world, first, ahead)
+        await poll.finish()
+        assert (poll.status, b"".join(poll.response_chunks), reads) == (200, b"two", [])
 
     simulate(main)
 
 
-def test_disband_during_broadcast_causes_no_duplicates() -> None:
-    """Readers that the broadcast has not reached yet read on their own, so it must skip them."""
+def test_reader_that_connects_during_delivery_gets_no_duplicates(monkeypatch: pytest.MonkeyPatch) -> None:
+    """The late reader has already read the first part of a queued page."""
+    monkeypatch.setattr(NotificationQueue, "deliver", lambda _: None)
 
     async def main() -> None:
         world = await start_node()
         await put(world, "s", "one")
-        readers = [await open_sse(world, "s") for _ in range(3 * fanout.SLICE_READERS)]
-        (tail,) = world.app.live._fanout.groups.values()
+        early = await open_sse(world, "s")
         await post(world, "s", "two")
-        while not readers[0].pushed:  # noqa: ASYNC110  # Time is simulated.
-            await asyncio.sleep(0)
-        assert not readers[-1].pushed
-        tail.disband()
+        late = await open_sse(world, "s")
+        await post(world, "s", "three")
+        monkeypatch.undo()
+        await post(world, "s", "four")
         await settle()
-        assert {sse_data(reader) for reader in readers} == {"onetwo"}
-        await disconnect_all(world, *readers)
+        assert [(sse_data(reader), reader.pushed) for reader in (early, late)] == [("onetwothreefour", 1)] * 2
+        await disconnect_all(world, early, late)
 
     simulate(main)
 
 
-def test_large_page_bypasses_fanout() -> None:
+def test_stream_recreated_in_one_batch_is_not_pushed() -> None:
+    """All streams share the zero offset, so the offset alone does not identify the stream."""
+
+    async def main() -> None:
+        world = await start_node()
+        await put(world, "s", "")
+        reader = await open_sse(world, "s")
+        deleted = world.streams.delete(Delete("s"))
+        created = world.streams.create(Create("s", "text/plain", None, None, False, b"another", None))
+        await deleted
+        await created
+        await reader.finish()
+        assert sse_data(reader) == ""
+
+    simulate(main)
+
+
+def test_large_page_is_not_pushed() -> None:
     async def main() -> None:
         world = await start_node()
         await put(world, "s", "one")
         readers = [await open_sse(world, "s") for _ in range(3)]
-        large = "x" * (sse.SLICE_BYTES + 1)
+        large = "x" * (MAX_PAGE_BYTES + 1)
         await post(world, "s", large)
         await settle()
         assert [(sse_data(reader) == "one" + large, reader.pushed) for reader in readers] == [(True, 0)] * 3
@@ -294,7 +272,7 @@ def test_push_resets_keep_alive_timer() -> None:
     simulate(main)
 
 
-def test_readers_of_busy_stream_stay_in_group_until_deadline() -> None:
+def test_readers_of_busy_stream_do_not_read_until_deadline() -> None:
     async def main() -> None:
         world = await start_node()
         await put(world, "s", "one")
@@ -304,12 +282,12 @@ def test_readers_of_busy_stream_stay_in_group_until_deadline() -> None:
         for _ in range(appends):
             await asyncio.sleep(step_s)
             await post(world, "s", ".")
-        assert len(reads) == appends
+        assert reads == []
         assert not any(reader.ended for reader in readers)
         await asyncio.sleep(1.5 * step_s)
         assert all(reader.ended for reader in readers)
         assert {sse_data(reader) for reader in readers} == {"one" + appends * "."}
-        assert world.driver.group.notifier.paths == []
+        assert world.streams.watches.paths == []
 
     simulate(main)
 
@@ -322,9 +300,10 @@ def test_falls_back_to_send_without_push_extension() -> None:
         reader.supports_push = False
         reader.start(world.app)
         await settle()
+        reads = record_reads(world)
         await post(world, "s", "two")
         await settle()
-        assert (sse_data(reader), reader.pushed) == ("onetwo", 0)
+        assert (sse_data(reader), reader.pushed, reads) == ("onetwo", 0, [])
         await disconnect_all(world, reader)
 
     simulate(main)
@@ -343,7 +322,7 @@ def test_random_schedule_delivers_all_data_to_every_reader(seed: int) -> None:
             match random.choice(("append", "append", "connect", "disconnect", "stall", "resume", "settle", "wait")):
                 case "append":
                     number += 1
-                    text = f"{number};" + "x" * random.choice((0, 0, 0, sse.SLICE_BYTES))
+                    text = f"{number};" + "x" * random.choice((0, 0, 0, MAX_PAGE_BYTES))
                     expected += text
                     await post(world, "s", text)
                 case "connect" if len(readers) < 8:
