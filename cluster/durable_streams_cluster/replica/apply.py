@@ -1,19 +1,22 @@
 """Deterministic application of committed entries to the stream state machine."""
 
-from collections.abc import Iterator
-from typing import Generic, cast
+from collections.abc import Sequence
+from typing import Generic
 
 from durable_streams_cluster.raft import Entry, EntryKind
 from durable_streams_cluster.raft.membership import decode
 from durable_streams_cluster.replica.effects import Effects
 from durable_streams_cluster.replica.feature_level import FeatureLevelApplied, FeatureLevels
-from durable_streams_cluster.replica.proposals import PendingProposal, ProposalQueue, W
+from durable_streams_cluster.replica.proposals import ProposalQueue, W
 from durable_streams_cluster.replica.sessions import Sessions
-from durable_streams_cluster.replica.state_hash import ApplyResult, StateHasher
-from durable_streams_cluster.storage.codecs import Session, decode_proposals
+from durable_streams_cluster.replica.state_hash import StateHasher
+from durable_streams_cluster.storage.codecs import Proposal, Session, decode_proposals
 from durable_streams_cluster.storage.stream_store import StreamStore
 from durable_streams_cluster.streams import state_machine
+from durable_streams_cluster.streams.append import apply_appends
 from durable_streams_cluster.streams.commands import Append, Command, Stamp, is_expensive_to_apply
+from durable_streams_cluster.streams.outcomes import Outcome, RetryableRejection
+from durable_streams_cluster.streams.view import Write
 
 MAX_KEYS_PER_STEP = 10_000
 """Approximate limit on the keys written or deleted in one step (about 50 ms)."""
@@ -74,49 +77,47 @@ class Applier(Generic[W]):
     def _apply_commands(self, effects: Effects[W], entry: Entry) -> int:
         """Apply an entry's commands, and return how many of them may have walked a fork chain."""
         expensive_count = 0
-        stamp = Stamp(entry.cluster_ms, entry.wall_ms)
-        results: list[ApplyResult] = []
-        for group in self._group_commands(entry):
-            command = group[0][0]
-            if type(command) is Append:
-                appends = state_machine.apply_run(
-                    self._store, cast("list[Append]", [append for append, _ in group]), stamp
-                )
-                outcomes, writes, wakes = appends.outcomes, appends.writes, appends.wakes
+        store, stamp = self._store, Stamp(entry.cluster_ms, entry.wall_ms)
+        proposals = self.sessions.deduplicate(decode_proposals(entry.data), entry.index)
+        outcomes: list[Outcome | RetryableRejection] = []
+        entry_writes: list[Write] = []
+        writes: Sequence[Write]
+        for group in _group_appends(proposals):
+            if isinstance(group, list):
+                run_outcomes, writes = apply_appends(store, group, stamp)
+                outcomes += run_outcomes
+                if writes:
+                    effects.changed_paths.append(group[0].path)
             else:
-                applied = state_machine.apply(self._store, command, stamp)
-                outcomes, writes, wakes = (applied.outcome,), applied.writes, applied.wakes
-                expensive_count += is_expensive_to_apply(command)
-            results.append((outcomes, writes))
-            self._store.stage(effects.batch, writes)
-            effects.changed_paths += [wake.path for wake in wakes]
-            effects.completions += [
-                (pending.token, outcome)
-                for (_, pending), outcome in zip(group, outcomes, strict=True)
-                if pending is not None
-            ]
-        self.hashes.update(results)
+                applied = state_machine.apply(store, group, stamp)
+                writes = applied.writes
+                outcomes.append(applied.outcome)
+                effects.changed_paths += applied.changed_paths
+                expensive_count += is_expensive_to_apply(group)
+            store.stage(effects.batch, writes)
+            entry_writes += writes
+        self.hashes.update(outcomes, entry_writes)
+        local = self._proposals
+        for proposal, outcome in zip(proposals, outcomes, strict=True):
+            origin = proposal.origin
+            if origin.run_id == local.run_id and (pending := local.on_applied(origin.sequence)) is not None:
+                effects.completions.append((pending.token, outcome))
         return expensive_count
 
-    def _group_commands(self, entry: Entry) -> Iterator[list[tuple[Command, PendingProposal[W] | None]]]:
-        """Yield an entry's new commands in groups, each command paired with its local proposal, if any.
 
-        Consecutive appends to the same path form one group. Every other command is a group of its own.
-        """
-        local_run_id, sessions, index = self._proposals.run_id, self.sessions, entry.index
-        group: list[tuple[Command, PendingProposal[W] | None]] = []
-        path = None
-        for proposal in decode_proposals(entry.data):
-            run_id, sequence = proposal.origin.run_id, proposal.origin.sequence
-            if not sessions.is_new(run_id, sequence):
-                continue  # A retransmitted duplicate. The first copy was already applied and resolved.
-            sessions.mark_applied(run_id, sequence, index)
-            command = proposal.command
-            append_path = command.path if type(command) is Append else None
-            if group and (append_path is None or append_path != path):
-                yield group
-                group = []
-            group.append((command, self._proposals.on_applied(sequence) if run_id == local_run_id else None))
-            path = append_path
-        if group:
-            yield group
+def _group_appends(proposals: list[Proposal]) -> list[Command | list[Append]]:
+    """Return the proposals' commands in order, with each run of consecutive appends to one path as a list."""
+    groups: list[Command | list[Append]] = []
+    run: list[Append] = []
+    run_path = None
+    for proposal in proposals:
+        command = proposal.command
+        if type(command) is not Append:
+            groups.append(command)
+            run_path = None
+        elif command.path == run_path:
+            run.append(command)
+        else:
+            run, run_path = [command], command.path
+            groups.append(run)
+    return groups

@@ -1,6 +1,6 @@
 """Local writes, which are numbered and resent to each new leader until this node applies them."""
 
-from collections import deque
+from collections import OrderedDict, deque
 from collections.abc import Callable, Iterable
 from typing import Generic, TypeVar
 
@@ -42,7 +42,7 @@ class ProposalQueue(Generic[W]):
         """Create an empty queue. ``run_id`` must be unique among all runs of all nodes."""
         self.run_id = run_id
         self._last_sequence = 0
-        self._open: dict[int, PendingProposal[W]] = {}
+        self._open: OrderedDict[int, PendingProposal[W]] = OrderedDict()
         self._unsent: deque[PendingProposal[W]] = deque()
         self.attempt, self.batches_sent = 1, 0
         """The current forwarding attempt (see ``ForwardedBatch``), and the number of batches sent in it."""

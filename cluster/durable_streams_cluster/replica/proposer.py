@@ -241,14 +241,17 @@ class Proposer(Generic[W]):
         prepared_paths: set[str] = set()
         writes = expensive_count = 0
         for proposal in proposals:
-            if type(proposal.command) is Append:
-                if proposal.command.path in prepared_paths:
+            command = proposal.command
+            if type(command) is Append:
+                if command.path in prepared_paths:
                     prepared.append(proposal)  # Any expiry of this stream is already in the batch.
                     writes += 1
                     continue
-                prepared_paths.add(proposal.command.path)
-            *expiries, command = prepare(proposal.command)
-            if expiries or type(command) is not Append:
+                prepared_paths.add(command.path)
+            commands = prepare(command)
+            command = commands[-1]
+            if len(commands) > 1 or type(command) is not Append:
+                expiries = commands[:-1]
                 new_expensive_count = len(expiries) + is_expensive_to_apply(command)
                 if expensive_count + new_expensive_count > MAX_EXPENSIVE_COMMANDS_PER_ENTRY:
                     self._append_entry(prepared, writes, now)

@@ -8,10 +8,11 @@ The highest number alone is not enough. Suppose that write 4 is rejected for ove
 rejection is lost with its connection. The retransmitted write 4 would be treated as a duplicate and never be resolved.
 """
 
+from collections import OrderedDict
 from itertools import takewhile
 
 from durable_streams_cluster.common.ids import Index
-from durable_streams_cluster.storage.codecs import Session
+from durable_streams_cluster.storage.codecs import Proposal, Session
 
 MAX_ORIGINS = 1024
 """Maximum number of sessions. The origin that wrote least recently is evicted first."""
@@ -34,8 +35,23 @@ class Sessions:
     def __init__(self, stored: dict[int, Session]) -> None:
         """Create the table from the ``stored`` sessions, which are keyed by the origin's run ID."""
         by_age = sorted(stored.items(), key=lambda item: item[1].index)
-        self._sessions = {origin: _MutableSession(session) for origin, session in by_age}
+        self._sessions = OrderedDict((origin, _MutableSession(session)) for origin, session in by_age)
         self._changed: set[int] = set()
+
+    def deduplicate(self, proposals: list[Proposal], index: Index) -> list[Proposal]:
+        """Return the proposals of log entry ``index`` that have not been applied yet, and mark them as applied."""
+        new = []
+        for proposal in proposals:
+            origin, sequence = proposal.origin.run_id, proposal.origin.sequence
+            session = self._sessions.get(origin)
+            if session is not None and session.index == index and sequence == session.max_sequence + 1:
+                session.max_sequence = sequence  # The common case: an entry holds consecutive writes of an origin.
+            elif self.is_new(origin, sequence):
+                self.mark_applied(origin, sequence, index)
+            else:
+                continue  # A retransmitted duplicate. The first copy was already applied and resolved.
+            new.append(proposal)
+        return new
 
     def is_new(self, origin: int, sequence: int) -> bool:
         """Return whether this command has not been applied yet. Sequence number 0 is exempt from deduplication."""

@@ -10,7 +10,7 @@ were presumed correct, one bit flip in its memory would stop all followers and r
 """
 
 from collections import deque
-from collections.abc import Collection, Iterable, Sequence
+from collections.abc import Collection, Sequence
 from zlib import crc32
 
 import msgspec
@@ -23,17 +23,15 @@ from durable_streams_cluster.streams.view import Write
 
 WINDOW_ENTRIES = 64
 """Number of entries per hash."""
-ENCODING_VERSION = 7
+ENCODING_VERSION = 8
 """Version of the hashed data. Increment it whenever the writes of a command change.
 
 2: consecutive appends are one write. 3: streams have owners. 4: streams have a compacted prefix. 5: the extent of forks
 is tracked. 6: a majority decides which replica is corrupt. 7: the state machine enforces quotas.
+8: the results of an entry form two flat lists.
 """
 MAX_RETAINED_HASHES = 64
 """Number of recent hashes retained for comparison. A follower rarely lags by more windows than this."""
-
-ApplyResult = tuple[Sequence[Outcome | RetryableRejection], Iterable[Write]]
-"""The outcomes and writes of commands that were applied together."""
 
 _encode = msgspec.msgpack.Encoder().encode
 
@@ -70,10 +68,10 @@ class StateHasher:
         self._pending: list[WindowHash] = []
         """Local hashes that are due for comparison."""
 
-    def update(self, results: list[ApplyResult]) -> None:
+    def update(self, outcomes: Sequence[Outcome | RetryableRejection], writes: Sequence[Write]) -> None:
         """Add the results of the entry being applied to the current window's hash."""
         if self._crc is not None:
-            self._crc = crc32(_encode(results), self._crc)
+            self._crc = crc32(_encode((outcomes, writes)), self._crc)
 
     def finish_entry(self, index: Index) -> None:
         """Mark an entry as applied, and finish the window if this was its last entry."""

@@ -77,6 +77,8 @@ class ExpiryManager:
         If ``command`` refers to a stream that is due, an ``Expire`` for that stream precedes ``command``. The stream is
         then already deleted when ``command`` is applied.
         """
+        if type(command) is Append:  # A type check is much faster than pattern matching.
+            return self._expire_commands(command.path) + (command,)  # noqa: RUF005 (faster)
         match command:
             case Create(path=path):
                 expirations = self._expire_commands(path)
@@ -86,7 +88,7 @@ class ExpiryManager:
                     policy = self._policies.for_path(path)
                     command = replace(command, default_ttl_s=policy.ttl_s, max_bytes=policy.max_bytes)
                 return (*expirations, command)
-            case Append(path=path) | Delete(path=path):
+            case Delete(path=path):
                 return (*self._expire_commands(path), command)
             case Expire(path=path):
                 # The command may come from a former leader that did not know of later reads. Check the stream
@@ -238,8 +240,8 @@ class ExpiryManager:
         if meta.ttl_s is None and meta.expires_at_ms is None:
             return False
         cluster_ms = self._group.cluster_time_ms()
-        ignore_expires_at = meta.expires_at_ms is not None and self._check_clock_skew()
-        wall_ms = 0 if ignore_expires_at else self._group.wall_ms()  # At time 0, no Expires-At time has passed.
+        checks_expires_at = meta.expires_at_ms is not None and not self._check_clock_skew()
+        wall_ms = self._group.wall_ms() if checks_expires_at else 0  # At time 0, no Expires-At time has passed.
         leader_since_ms = self._group.leader_since_ms
         is_in_grace_period = cluster_ms - leader_since_ms < NEW_LEADER_GRACE_MS
         last_touched_before_term = meta.touched_at < leader_since_ms

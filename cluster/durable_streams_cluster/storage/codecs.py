@@ -30,7 +30,7 @@ T = TypeVar("T")
 _encoder = msgspec.msgpack.Encoder()
 
 
-class Origin(msgspec.Struct, frozen=True, array_like=True):
+class Origin(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """The unique ID of a proposal: the run ID of the original proposer and a sequence number.
 
     ``(0, 0)`` marks a command that is never retried and therefore needs no deduplication.
@@ -40,7 +40,7 @@ class Origin(msgspec.Struct, frozen=True, array_like=True):
     sequence: int = 0
 
 
-class Proposal(msgspec.Struct, frozen=True, array_like=True):
+class Proposal(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """A command in a log entry, with its origin."""
 
     origin: Origin

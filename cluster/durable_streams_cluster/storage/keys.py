@@ -55,6 +55,7 @@ INSTALL_EPOCHS = b"I"
 
 _ENTRY = Struct(">cQ")
 _STREAM = Struct(">cHIQ")
+_META = Struct(">cHIQc")
 _RECORD = Struct(">cHIQcQ")
 _EXPIRY = Struct(">cQHIQ")
 _LISTING_VALUE = Struct(">HQ")
@@ -153,7 +154,7 @@ def encode_stream_id(stream_id: int) -> bytes:
 
 def meta(slot: int, epoch: int, stream_id: int) -> bytes:
     """Return the key of a stream's metadata."""
-    return _STREAM.pack(b"S", slot, epoch, stream_id) + b"M"
+    return _META.pack(b"S", slot, epoch, stream_id, b"M")
 
 
 def meta_ref(key: bytes) -> StreamRef | None:

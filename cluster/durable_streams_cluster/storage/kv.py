@@ -22,7 +22,7 @@ class ColumnFamily(IntEnum):
     """The state machine: streams and their indexes."""
 
 
-class Put(msgspec.Struct, frozen=True):
+class Put(msgspec.Struct, frozen=True, gc=False):
     """An operation that sets ``key`` to ``value``."""
 
     family: ColumnFamily

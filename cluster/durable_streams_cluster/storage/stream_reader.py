@@ -26,6 +26,8 @@ MAX_PRODUCER_CACHE_BYTES = 16 * MIB
 MAX_STALE_ENTRIES = 10_000
 """Maximum entries of stale install epochs to skip per call, because the scan blocks the event loop."""
 
+_CACHED_END_BYTES = 40
+"""Memory of one element of ``ProducerState.ends``."""
 _DATA = ColumnFamily.DATA
 
 K = TypeVar("K")
@@ -53,12 +55,17 @@ class _ProducerCache:
 
     def put(self, ref: StreamRef, producer_id: str, state: ProducerState) -> None:
         """Cache ``state``. If the cache is full, evict the oldest state of the least recently updated stream."""
-        states = self._streams.pop(ref, None) or OrderedDict()
-        if (replaced := states.pop(producer_id, None)) is not None:
-            self._size_bytes -= _cached_size(producer_id, replaced)
+        states = self._streams.get(ref)
+        if states is None:
+            states = self._streams[ref] = OrderedDict()
+        replaced = states.get(producer_id)
         states[producer_id] = state
-        self._streams[ref] = states
-        self._size_bytes += _cached_size(producer_id, state)
+        states.move_to_end(producer_id)
+        self._streams.move_to_end(ref)
+        if replaced is None:
+            self._size_bytes += _cached_size(producer_id, state)
+        else:
+            self._size_bytes += _CACHED_END_BYTES * (len(state.ends) - len(replaced.ends))
         while self._size_bytes > MAX_PRODUCER_CACHE_BYTES:
             oldest, states = next(iter(self._streams.items()))
             self._size_bytes -= _cached_size(*states.popitem(last=False))
@@ -72,7 +79,7 @@ class _ProducerCache:
 
 def _cached_size(producer_id: str, state: ProducerState) -> int:
     """Return an upper bound on the memory of a cached producer state, even if it is the only one of its stream."""
-    return 800 + 4 * len(producer_id) + 40 * len(state.ends)
+    return 800 + 4 * len(producer_id) + _CACHED_END_BYTES * len(state.ends)
 
 
 class StreamReader:
@@ -246,11 +253,14 @@ class StreamReader:
             if ref is not None:
                 _cache_put(self._paths, path, ref)
         for ref, meta in metas.items():
-            self._metas.pop(ref, None)
-            if meta is not None:
-                _cache_put(self._metas, ref, meta)
-            else:
+            if meta is None:
+                self._metas.pop(ref, None)
                 self._producers.evict_stream(ref)
+            elif ref in self._metas:
+                self._metas[ref] = meta
+                self._metas.move_to_end(ref)
+            else:
+                _cache_put(self._metas, ref, meta)
         for ref, states in producers.items():
             for producer_id, state in states.items():
                 self._producers.put(ref, producer_id, state)

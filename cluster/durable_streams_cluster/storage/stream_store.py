@@ -131,21 +131,23 @@ class StreamStore:
         Metadata, producer states, usage and counters are deferred until ``finish``, so a stream that receives a hundred
         appends in one batch has its metadata written once.
         """
-        staged: list[Record] = []
-        last_ref: StreamRef | None = None
         for write in writes:
             # Fast path for the writes of an append: a type check is much faster than pattern matching.
             if type(write) is PutRecord:
                 ref, record = write.ref, write.record
-                if ref is not last_ref:
-                    staged, last_ref = self._records.setdefault(ref, []), ref
-                staged.append(record)
+                self._records.setdefault(ref, []).append(record)
                 key = keys.record(ref.slot, self._epoch, ref.id, record.end)
                 batch.put(_DATA, key, codecs.encode_record(write.at, record))
             elif type(write) is PutMeta:
-                if write.meta.owner is not None:
-                    self._update_usage(write.meta.owner, write.ref, write.meta)
+                owner = write.meta.owner
+                if owner is not None and write.added_bytes is not None:
+                    usage = self.usage(owner)
+                    self._usages[owner] = OwnerUsage(usage.streams, usage.stored_bytes + write.added_bytes)
+                elif owner is not None:
+                    self._update_usage(owner, write.ref, write.meta)
                 self._metas[write.ref] = write.meta
+            elif type(write) is PutProducer:
+                self._producers.setdefault(write.ref, {})[write.producer_id] = write.state
             else:
                 self._stage(batch, write)
 
@@ -157,8 +159,6 @@ class StreamStore:
                 start, end = keys.stream_range(ref.slot, self._epoch, ref.id)
                 _delete_range(self._kv, batch, start, end, size, has_staged_records=ref in self._records)
                 self._records.pop(ref, None)
-            case PutProducer(ref, producer_id, state):
-                self._producers.setdefault(ref, {})[producer_id] = state
             case PutPath(path, ref):
                 self._paths[path] = ref
                 batch.put(_DATA, keys.path(ref.slot, self._epoch, path), keys.encode_stream_id(ref.id))
@@ -172,8 +172,8 @@ class StreamStore:
                     batch.put(_DATA, keys.expiry(wall, new_due, ref.slot, self._epoch, ref.id), path.encode())
             case DropStream(ref, meta):
                 self._drop(batch, ref, meta)
-            case PutRecord() | PutMeta():
-                raise AssertionError("stage() handles PutRecord and PutMeta")
+            case PutRecord() | PutMeta() | PutProducer():
+                raise AssertionError("stage() handles the writes of an append")
 
     def sessions(self) -> dict[int, Session]:
         """Return the stored sessions, keyed by the proposer's run ID."""

@@ -1,7 +1,7 @@
 """The deterministic state machine of the Durable Streams protocol. It performs no I/O and reads no clock.
 
-``state_machine.apply(view, command, stamp)`` returns an outcome, the writes to store and the readers to wake.
-``apply_run`` does the same for consecutive appends to one stream. The caller must:
+``state_machine.apply(view, command, stamp)`` returns an outcome, the writes to store and the changed paths.
+``append.apply_appends`` does the same for consecutive appends to one stream. The caller must:
 
 * apply commands in log order, with the ``Stamp`` that the leader assigned to their entry;
 * pass a ``StreamView`` that shows the writes of all earlier commands, including uncommitted ones in the same batch;

@@ -43,7 +43,7 @@ class ResolvedFork(msgspec.Struct, frozen=True, array_like=True):
     """End position in bytes of the record that contains the last inherited byte. The source must keep that record."""
 
 
-class Producer(msgspec.Struct, frozen=True, array_like=True):
+class Producer(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """The three producer headers (PROTOCOL 5.2.1)."""
 
     id: str
@@ -58,7 +58,7 @@ class Quota(msgspec.Struct, frozen=True, array_like=True):
     max_bytes: int | None
 
 
-class AppendQuota(msgspec.Struct, frozen=True, array_like=True):
+class AppendQuota(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """The storage quota of a stream's owner, as the proposing node looked it up."""
 
     stream_id: int
@@ -92,7 +92,7 @@ class Create(msgspec.Struct, frozen=True, array_like=True, tag=1):
     """Whether the leader, which is low on disk space, admitted the command only because it would store nothing."""
 
 
-class Append(msgspec.Struct, frozen=True, array_like=True, tag=2):
+class Append(msgspec.Struct, frozen=True, array_like=True, tag=2, gc=False):
     """Append, close, or both at once. An empty ``body`` only closes."""
 
     path: str

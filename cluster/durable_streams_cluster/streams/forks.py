@@ -14,7 +14,7 @@ from durable_streams_cluster.streams import compaction, json_mode, read, retenti
 from durable_streams_cluster.streams.commands import Fork, ResolvedFork
 from durable_streams_cluster.streams.metadata import ForkParent, Generation, StreamMeta, StreamRef
 from durable_streams_cluster.streams.outcomes import ForkRejected, ForkUnresolved
-from durable_streams_cluster.streams.view import DropStream, MoveExpiry, PutMeta, StreamView, Wake, Write
+from durable_streams_cluster.streams.view import DropStream, MoveExpiry, PutMeta, StreamView, Write
 
 OFFSET_FIELD = "Stream-Fork-Offset"
 SUB_OFFSET_FIELD = "Stream-Fork-Sub-Offset"
@@ -132,24 +132,19 @@ def inherited_generations(source: StreamMeta, at: int) -> tuple[Generation, ...]
     return tuple(generation for generation in source.generations if generation.start < at)
 
 
-def delete_stream(view: StreamView, ref: StreamRef, meta: StreamMeta) -> tuple[bool, list[Write], list[Wake]]:
+def delete_stream(view: StreamView, ref: StreamRef, meta: StreamMeta) -> tuple[bool, list[Write]]:
     """Delete a stream, or soft-delete it if it has forks.
 
     A hard delete also drops each soft-deleted ancestor that has no other fork. The cascade follows one chain of
     parents, so a command drops at most ``MAX_FORK_DEPTH`` + 1 streams.
 
     Returns:
-        Whether the stream was only soft-deleted, the writes, and the readers to wake.
+        Whether the stream was only soft-deleted, and the writes.
     """
     if meta.forks > 0:
         soft_deleted = replace(meta, deleted=True, expiry_due=None)
-        return (
-            True,
-            [*_unschedule_expiry(ref, meta), *retention.put_meta_and_free(ref, soft_deleted)],
-            [Wake(meta.path)],
-        )
+        return True, [*_unschedule_expiry(ref, meta), *retention.put_meta_and_free(ref, soft_deleted)]
     writes: list[Write] = []
-    wakes = [Wake(meta.path)]
     while True:
         writes += [*_unschedule_expiry(ref, meta), *compaction.drop_prefixes(ref, meta), DropStream(ref, meta)]
         if meta.parent is None:
@@ -161,7 +156,7 @@ def delete_stream(view: StreamView, ref: StreamRef, meta: StreamMeta) -> tuple[b
             writes += retention.put_meta_and_free(ref, replace(parent, forks=parent.forks - 1))
             break
         meta = parent
-    return False, writes, wakes
+    return False, writes
 
 
 def _unschedule_expiry(ref: StreamRef, meta: StreamMeta) -> list[Write]:

@@ -13,7 +13,7 @@ from durable_streams_cluster.streams.offsets import START, Offset
 DEFAULT_CONTENT_TYPE = "application/octet-stream"
 
 
-class StreamRef(msgspec.Struct, frozen=True, array_like=True):
+class StreamRef(msgspec.Struct, frozen=True, array_like=True, cache_hash=True, gc=False):
     """The identity of a stream: its slot and ID. A stream that is recreated at the same path gets a new ID."""
 
     slot: int
@@ -90,7 +90,7 @@ class Gap(msgspec.Struct, frozen=True, array_like=True):
     upto: int
 
 
-class StreamMeta(msgspec.Struct, frozen=True, array_like=True):
+class StreamMeta(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """The metadata of one stream.
 
     A stream's *own* records are those stored under its ID, as opposed to inherited or compacted ones.

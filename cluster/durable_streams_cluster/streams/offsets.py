@@ -14,7 +14,7 @@ FORMAT_HINT = "an offset is two groups of 16 digits joined by '_', as returned i
 _PATTERN = re.compile(r"([0-9]{16})_([0-9]{16})")
 
 
-class Offset(msgspec.Struct, frozen=True, array_like=True):
+class Offset(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """A position in bytes from the start of the stream, and the generation that it belongs to."""
 
     generation: int

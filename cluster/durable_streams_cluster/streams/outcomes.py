@@ -21,7 +21,7 @@ class Created(msgspec.Struct, frozen=True):
     expires_at_ms: int | None
 
 
-class Appended(msgspec.Struct, frozen=True):
+class Appended(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """The append or close succeeded. ``duplicate`` marks a producer batch that was already stored (PROTOCOL 5.2.1)."""
 
     next_offset: Offset

@@ -13,7 +13,7 @@ STATE_OVERHEAD_BYTES = 64
 """Nominal size of a stored producer state, excluding the producer ID."""
 
 
-class ProducerState(msgspec.Struct, frozen=True, array_like=True):
+class ProducerState(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """A stream's record of one producer: its epoch, its last sequence number and its recent batches."""
 
     epoch: int
@@ -62,4 +62,4 @@ def advance_state(state: ProducerState | None, producer: Producer, end: int) -> 
     """Return the producer's state after an accepted batch that ends at byte position ``end``."""
     if state is None or producer.epoch > state.epoch:
         return ProducerState(epoch=producer.epoch, seq=producer.seq, ends=(end,))
-    return ProducerState(epoch=state.epoch, seq=producer.seq, ends=(*state.ends[1 - PRODUCER_WINDOW :], end))
+    return ProducerState(state.epoch, producer.seq, state.ends[1 - PRODUCER_WINDOW :] + (end,))  # noqa: RUF005 (faster)

@@ -28,8 +28,10 @@ def size_limit(meta: StreamMeta) -> int:
 
 def max_tail(meta: StreamMeta) -> int:
     """Return the highest byte position that the tail may reach."""
+    if meta.max_bytes is None:
+        return MAX_OFFSET_PART
     start = meta.compacted_prefix.upto - meta.compacted_prefix.size if meta.compacted_prefix is not None else meta.head
-    return min(start + size_limit(meta), MAX_OFFSET_PART)
+    return min(start + meta.max_bytes, MAX_OFFSET_PART)
 
 
 def trim(view: StreamView, ref: StreamRef, meta: StreamMeta, before: int) -> tuple[Write, ...]:

@@ -1,6 +1,6 @@
 """The stream state machine, which computes the effects of a command (PROTOCOL 4, 5.1-5.5).
 
-The effects are an outcome, the writes to store and the notifications for readers (``Wake``).
+The effects are an outcome, the writes to store and the paths of the streams whose readers must be notified.
 
 It reads no clock and no configuration: the time comes from the leader's ``Stamp``, and defaults come with the command.
 Replicas that apply the same commands to the same state reach the same outcomes, including rejections.
@@ -9,7 +9,7 @@ Every check that depends on stream state belongs here, because commands in fligh
 has admitted a request. No command searches a payload, because all replicas would stall at the same time.
 """
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Sequence
 
 import msgspec
 from msgspec.structs import replace
@@ -62,7 +62,6 @@ from durable_streams_cluster.streams.view import (
     PutRecord,
     Record,
     StreamView,
-    Wake,
     Write,
 )
 
@@ -71,30 +70,16 @@ class Applied(msgspec.Struct, frozen=True):
     """The effects of one command."""
 
     outcome: Outcome | RetryableRejection
-    writes: Iterable[Write] = ()
-    wakes: Iterable[Wake] = ()
-
-
-class AppliedRun(msgspec.Struct, frozen=True):
-    """The effects of consecutive appends to one path."""
-
-    outcomes: Sequence[Outcome | RetryableRejection]
-    writes: Iterable[Write]
-    wakes: Iterable[Wake]
-
-
-def apply_run(view: StreamView, commands: Sequence[Append], stamp: Stamp) -> AppliedRun:
-    """Apply one or more appends to the same path. This is equivalent to calling ``apply`` on each in order."""
-    outcomes, writes = append.apply_appends(view, commands, stamp)
-    return AppliedRun(outcomes, writes, (Wake(commands[0].path),) if writes else ())
+    writes: Sequence[Write] = ()
+    changed_paths: Sequence[str] = ()
 
 
 def apply(view: StreamView, command: Command, stamp: Stamp) -> Applied:
     """Compute the effects of one command. The caller stores the writes."""
     match command:
         case Append():
-            run = apply_run(view, (command,), stamp)
-            return Applied(run.outcomes[0], run.writes, run.wakes)
+            outcomes, writes = append.apply_appends(view, (command,), stamp)
+            return Applied(outcomes[0], writes, (command.path,) if writes else ())
         case Create():
             return _create(view, command, stamp)
         case Delete():
@@ -176,7 +161,7 @@ def _create(view: StreamView, command: Create, stamp: Stamp) -> Applied:
         PutPath(command.path, ref),
         PutMeta(ref, meta),
     ]
-    return Applied(_created(meta, existed=False), writes, [Wake(command.path)])
+    return Applied(_created(meta, existed=False), writes, (command.path,))
 
 
 def _check_limits(view: StreamView, command: Create, meta: StreamMeta) -> StreamFull | RetryableRejection | None:
@@ -235,8 +220,8 @@ def _delete(view: StreamView, command: Delete) -> Applied:
         return Applied(NotFound())
     if meta.deleted:
         return Applied(SoftDeleted())
-    soft, writes, wakes = forks.delete_stream(view, ref, meta)
-    return Applied(Deleted(soft=soft), writes, wakes)
+    soft, writes = forks.delete_stream(view, ref, meta)
+    return Applied(Deleted(soft=soft), writes, (meta.path,))
 
 
 def _touch(view: StreamView, command: Touch, stamp: Stamp) -> Applied:
@@ -253,8 +238,8 @@ def _expire(view: StreamView, command: Expire) -> Applied:
         return Applied(NotFound())
     if meta.ttl_s is not None and meta.touched_at != command.touched_at:
         return Applied(Updated())
-    soft, writes, wakes = forks.delete_stream(view, ref, meta)
-    return Applied(Deleted(soft=soft), writes, wakes)
+    soft, writes = forks.delete_stream(view, ref, meta)
+    return Applied(Deleted(soft=soft), writes, (meta.path,))
 
 
 def _reschedule_expiry(view: StreamView, command: RescheduleExpiry) -> Applied:

@@ -12,7 +12,7 @@ from durable_streams_cluster.streams.metadata import StreamMeta, StreamRef
 from durable_streams_cluster.streams.outcomes import QuotaExceeded
 
 
-class OwnerUsage(msgspec.Struct, frozen=True, array_like=True):
+class OwnerUsage(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """The usage of one owner. Field order is the stored format: add fields only at the end and with a default."""
 
     streams: int = 0

@@ -29,7 +29,7 @@ class GroupState(msgspec.Struct, frozen=True, array_like=True):
     """
 
 
-class Record(msgspec.Struct, frozen=True, array_like=True):
+class Record(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """One or more consecutive appends that are stored together and end at byte position ``end``."""
 
     end: int
@@ -159,14 +159,16 @@ class PutPath(msgspec.Struct, frozen=True):
     ref: StreamRef
 
 
-class PutMeta(msgspec.Struct, frozen=True):
+class PutMeta(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """Set a stream's metadata."""
 
     ref: StreamRef
     meta: StreamMeta
+    added_bytes: int | None = None
+    """The growth of an existing stream's usage, if known. Otherwise the store computes it from the metadata."""
 
 
-class PutRecord(msgspec.Struct, frozen=True):
+class PutRecord(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """Store a record. ``at`` is its cluster time in milliseconds."""
 
     ref: StreamRef
@@ -193,7 +195,7 @@ class DropPrefix(msgspec.Struct, frozen=True):
     """Their total size in bytes."""
 
 
-class PutProducer(msgspec.Struct, frozen=True):
+class PutProducer(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """Set a producer's state."""
 
     ref: StreamRef
@@ -219,9 +221,3 @@ class DropStream(msgspec.Struct, frozen=True):
 
 
 Write = PutGroup | PutPath | PutMeta | PutRecord | DropRecords | DropPrefix | PutProducer | MoveExpiry | DropStream
-
-
-class Wake(msgspec.Struct, frozen=True):
-    """A notification for the readers of ``path``."""
-
-    path: str

@@ -5,7 +5,8 @@ from hypothesis import strategies as st
 
 from durable_streams_cluster.common.ids import Index
 from durable_streams_cluster.replica.sessions import MAX_ORIGINS, Sessions
-from durable_streams_cluster.storage.codecs import Session
+from durable_streams_cluster.storage.codecs import Origin, Proposal, Session
+from durable_streams_cluster.streams.commands import Delete
 
 commands = st.tuples(st.integers(1, 3), st.integers(0, 12))
 
@@ -28,6 +29,20 @@ def test_sequence_number_is_new_until_applied(entries: list[list[tuple[int, int]
             for number in range(13):
                 assert restarted.is_new(origin, number) is sessions.is_new(origin, number)
     assert not sessions.take_changes()
+
+
+@given(st.lists(st.lists(commands, max_size=6), max_size=12))
+def test_deduplicate_keeps_first_copy_of_each_proposal(entries: list[list[tuple[int, int]]]) -> None:
+    sessions, reference = Sessions({}), Sessions({})
+    for index, entry in enumerate(entries, 1):
+        proposals = [Proposal(Origin(*origin), Delete(str(position))) for position, origin in enumerate(entry)]
+        expected = []
+        for proposal, (origin, number) in zip(proposals, entry, strict=True):
+            if reference.is_new(origin, number):
+                reference.mark_applied(origin, number, Index(index))
+                expected.append(proposal)
+        assert sessions.deduplicate(proposals, Index(index)) == expected
+        assert sessions.take_changes() == reference.take_changes()
 
 
 def test_evicts_least_recent_origin() -> None:

@@ -103,7 +103,7 @@ def make_hasher(*outcomes: Outcome) -> StateHasher:
     hasher = StateHasher()
     hasher.finish_entry(Index(WINDOW_ENTRIES))
     for outcome in outcomes:
-        hasher.update([((outcome,), ())])
+        hasher.update([outcome], [])
     return hasher
 
 
@@ -148,7 +148,7 @@ def test_learners_do_not_count_toward_majority() -> None:
 
 def test_skips_window_started_by_previous_run() -> None:
     hasher = StateHasher()
-    hasher.update([((NotFound(),), ())])
+    hasher.update([NotFound()], [])
     hasher.finish_entry(Index(WINDOW_ENTRIES))
     assert not hasher.compare(VOTERS, is_leader=True)
     hasher.finish_entry(Index(2 * WINDOW_ENTRIES))

@@ -33,12 +33,13 @@ from durable_streams_cluster.storage.stream_store import StreamStore
 from durable_streams_cluster.streams import commands as c
 from durable_streams_cluster.streams import compaction, forks, generations, json_mode, retention, state_machine
 from durable_streams_cluster.streams import read as reading
+from durable_streams_cluster.streams.append import apply_appends
 from durable_streams_cluster.streams.metadata import StreamMeta, StreamRef
 from durable_streams_cluster.streams.offsets import START, Offset
 from durable_streams_cluster.streams.outcomes import ForkUnresolved, Outcome, RetryableRejection
 from durable_streams_cluster.streams.producers import state_size
 from durable_streams_cluster.streams.usage import OwnerUsage
-from durable_streams_cluster.streams.view import PutGroup, PutMeta, PutPath, PutProducer, StreamView, Wake, Write
+from durable_streams_cluster.streams.view import PutGroup, PutMeta, PutPath, PutProducer, StreamView, Write
 from tests.support.datadriven import Command
 from tests.support.generators import run_to_completion
 
@@ -77,21 +78,21 @@ class Machine:
         if isinstance(applied.outcome, ForkUnresolved) and isinstance(command, c.Create) and command.fork is not None:
             resolved = run_to_completion(forks.resolve_fork_point(self.store, command.fork))
             applied = state_machine.apply(self.store, replace(command, resolved_fork=resolved), self._stamp())
-        self._stage(tuple(applied.writes), applied.wakes)
+        self._stage(tuple(applied.writes), applied.changed_paths)
         return applied.outcome
 
     def apply_run(self, commands: list[c.Append]) -> Sequence[Outcome | RetryableRejection]:
         """Apply consecutive appends to one path as a batch."""
-        run = state_machine.apply_run(self.store, commands, self._stamp())
-        self._stage(tuple(run.writes), run.wakes)
-        return run.outcomes
+        outcomes, writes = apply_appends(self.store, commands, self._stamp())
+        self._stage(tuple(writes), [commands[0].path] if writes else [])
+        return outcomes
 
     def _stamp(self) -> c.Stamp:
         return c.Stamp(self.cluster_ms, self.wall_ms)
 
-    def _stage(self, writes: tuple[Write, ...], wakes: Iterable[Wake]) -> None:
+    def _stage(self, writes: tuple[Write, ...], changed_paths: Iterable[str]) -> None:
         self.store.stage(self._batch, writes)
-        self.woken = [wake.path for wake in wakes]
+        self.woken = list(changed_paths)
         for write in writes:
             match write:
                 case PutMeta(ref, meta):

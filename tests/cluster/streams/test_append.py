@@ -7,9 +7,10 @@ from durable_streams_cluster.storage import codecs, keys
 from durable_streams_cluster.storage.kv import WriteBatch
 from durable_streams_cluster.streams import commands as c
 from durable_streams_cluster.streams import state_machine
+from durable_streams_cluster.streams.append import apply_appends
 from durable_streams_cluster.streams.offsets import START, Offset
 from durable_streams_cluster.streams.outcomes import Appended, Created
-from durable_streams_cluster.streams.view import PutMeta, PutRecord, Record, Wake
+from durable_streams_cluster.streams.view import PutMeta, PutRecord, Record
 from tests.cluster.streams.harness import Machine
 
 STAMP = c.Stamp(2_000, 2_000_000)
@@ -71,14 +72,14 @@ def test_batch_is_equivalent_to_sequential_appends(initial_state: str, commands:
         applied = state_machine.apply(sequential.store, command, STAMP)
         sequential.store.stage(batch, applied.writes)
         expected.append(applied.outcome)
-        woken |= bool(tuple(applied.wakes))
-    run = state_machine.apply_run(batched.store, commands, STAMP)
+        woken |= bool(applied.changed_paths)
+    outcomes, writes = apply_appends(batched.store, commands, STAMP)
 
-    assert list(run.outcomes) == expected
-    assert tuple(run.wakes) == ((Wake("s"),) if woken else ())
-    assert sum(isinstance(write, PutMeta) for write in run.writes) == woken, "the stream is written once, or not at all"
+    assert outcomes == expected
+    assert bool(writes) == woken
+    assert sum(isinstance(write, PutMeta) for write in writes) == woken, "the stream is written once, or not at all"
     run_batch = WriteBatch()
-    batched.store.stage(run_batch, run.writes)
+    batched.store.stage(run_batch, writes)
     for machine, staged in ((sequential, batch), (batched, run_batch)):
         machine.store.finish(staged, 9, 1, STAMP.cluster_ms)
         machine.kv.write(staged)
@@ -102,12 +103,10 @@ def split_records(stored: list[tuple[bytes, bytes]]) -> list[tuple[bytes, bytes]
 
 def test_batch_is_stored_as_one_record() -> None:
     machine = make_machine("fresh")
-    run = state_machine.apply_run(
+    _, writes = apply_appends(
         machine.store, [make_append(b"one"), make_append(b""), make_append(b"two"), make_append(b"three")], STAMP
     )
-    assert [write.record for write in run.writes if isinstance(write, PutRecord)] == [
-        Record(11, b"onetwothree", (3, 6))
-    ]
+    assert [write.record for write in writes if isinstance(write, PutRecord)] == [Record(11, b"onetwothree", (3, 6))]
 
 
 TEXTS = st.lists(st.binary(min_size=1, max_size=3), min_size=1, max_size=4)
