@@ -4,7 +4,7 @@ import sys
 
 import atheris
 
-with atheris.instrument_imports(include=["durable_streams_cluster", "uvicorn.protocols.http"]):
+with atheris.instrument_imports(include=["durable_streams_cluster"]):
     from tests.fuzz.targets import TARGETS
 
 

@@ -12,7 +12,6 @@ from typing import Any
 from durable_streams_cluster.common.limits import Limits
 from durable_streams_cluster.http_server.connection import Connection
 from durable_streams_cluster.streams.commands import Append, Create, Fork
-from tests.support.http_stack import http_server
 from tests.support.virtual_time_node import StallingKv, VirtualTimeLoop, _VirtualTimeSelector, start_node
 
 LIMITS = replace(
@@ -134,21 +133,16 @@ async def settle() -> None:
 
 
 class Harness:
-    """The state that all inputs share: the event loop, uvicorn's configuration, the error log and a template store."""
+    """The state that all inputs share: the event loop, the error log and a template store."""
 
     def __init__(self) -> None:
         self.loop = NoIoLoop()
         atexit.register(self.loop.close)
-        self.app: Any = None
         self.errors = ErrorCollector()
-        for name in ("durable_streams_cluster", "uvicorn", "asyncio"):
+        for name in ("durable_streams_cluster", "asyncio"):
             logging.getLogger(name).addHandler(self.errors)
-        self.config = http_server(self._serve, "127.0.0.1", 0, LIMITS)._config
         self.loop.set_exception_handler(lambda _, context: self.errors.messages.append(str(context)))
         self.kv = self.run(create_template_store)
-
-    async def _serve(self, scope: Any, receive: Any, send: Any) -> None:
-        await self.app(scope, receive, send)
 
     def run(self, main: Callable[[], Coroutine[Any, Any, Any]]) -> Any:
         """Run ``main`` from virtual time 0, and assert that it leaks no task or timer and logs no error."""

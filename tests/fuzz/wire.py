@@ -65,9 +65,9 @@ class Session:
         self.behavior = Behavior(flags & 127)
         self.rng = Random(seed)
         self.chunks = list(self.split(data[2:])) if seed else [data[2:]]
-        self.recorder = get_harness().app = RequestRecorder(app)
+        self.recorder = RequestRecorder(app)
         self.state = SharedState(LIMITS, clock, budget=ResponseBudget(LIMITS), origins=None, unauthenticated=None)
-        self.connection = Connection(get_harness().config, self.state)
+        self.connection = Connection(self.recorder, self.state)
         self.transport = FakeTransport(self.connection, stalls=Behavior.STALLS in self.behavior)
 
     def split(self, data: bytes) -> Any:
@@ -129,11 +129,14 @@ class Session:
         connection = self.connection
         assert len(connection.pipeline) <= MAX_PIPELINED
         assert connection.unparsed_bytes <= max(LINGER_BYTES, 2 * LIMITS.max_append_bytes) + MAX_BUFFERED_BYTES
-        assert sum(len(name) + len(value) for name, value in connection.headers or ()) <= MAX_BUFFERED_BYTES
-        waiting = [exchange for exchange, _ in connection.pipeline]
+        headers = [*connection.headers.items(), *connection.repeated_headers]
+        assert sum(len(name) + len(value) for name, value in headers) <= MAX_BUFFERED_BYTES
         body_bytes = sum(
             len(exchange.body)
-            for exchange in [*waiting, *((connection.active_exchange,) if connection.active_exchange else ())]
+            for exchange in [
+                *connection.pipeline,
+                *((connection.active_exchange,) if connection.active_exchange else ()),
+            ]
         )
         assert body_bytes <= MAX_BUFFERED_BYTES
 
@@ -142,7 +145,7 @@ class Session:
         state.now_ms = state.clock.monotonic_ms()
         state.date_line = b"date: Sun, 15 Jun 2025 15:06:40 GMT\r\n"
         for connection in [*state.connections, *state.lingering]:
-            connection.check_timeouts(state.now_ms)  # type: ignore[union-attr]
+            connection.check_timeouts(state.now_ms)
 
     def checked_responses(self) -> list[Response]:
         """Return the responses, after checking that each is well-formed and has an allowed status."""

@@ -5,6 +5,8 @@ import logging
 from collections.abc import Callable, Generator
 from typing import Any
 
+import msgspec
+
 from durable_streams_cluster.streams.outcomes import Outcome
 
 _log = logging.getLogger(__name__)
@@ -13,7 +15,7 @@ WriteResult = Outcome | Exception
 """The outcome of a write, or the exception that prevented one (usually a ``ClusterError``)."""
 
 
-class WriteFuture:
+class WriteFuture(msgspec.Struct, eq=False):
     """The pending result of a write. Await it, or register a callback.
 
     Unlike ``asyncio.Future``, it runs its callbacks synchronously. A small HTTP append has no waiting task: the
@@ -21,25 +23,25 @@ class WriteFuture:
     cost. Callbacks must be fast, because all writes that are applied in one batch are resolved consecutively.
     """
 
-    __slots__ = ("_callbacks", "_result")
-
-    def __init__(self) -> None:
-        self._result: WriteResult | None = None
-        self._callbacks: list[Callable[[WriteResult], None]] = []
+    _result: WriteResult | None = None
+    _callbacks: tuple[Callable[[WriteResult], None], ...] = ()
 
     def add_done_callback(self, callback: Callable[[WriteResult], None]) -> None:
         """Call ``callback`` with the result, immediately if it is already set. Its exceptions are logged."""
         if self._result is None:
-            self._callbacks.append(callback)
+            self._callbacks += (callback,)
         else:
-            _run_callback(callback, self._result)
+            WriteFuture(None, (callback,)).set_result(self._result)
 
     def set_result(self, result: WriteResult) -> None:
         """Set the result and run the callbacks. Do nothing if the result is already set."""
         if self._result is None:
             self._result = result
             for callback in self._callbacks:
-                _run_callback(callback, result)
+                try:
+                    callback(result)
+                except Exception:  # The remaining callbacks must still run.
+                    _log.exception("write result callback failed")
 
     def __await__(self) -> Generator[Any, None, Outcome]:
         if self._result is None:
@@ -61,10 +63,3 @@ def resolve_if_pending(future: asyncio.Future[None]) -> None:
     """Resolve ``future`` unless it is already done or cancelled."""
     if not future.done():
         future.set_result(None)
-
-
-def _run_callback(callback: Callable[[WriteResult], None], result: WriteResult) -> None:
-    try:
-        callback(result)
-    except Exception:  # The remaining callbacks must still run.
-        _log.exception("write result callback failed")

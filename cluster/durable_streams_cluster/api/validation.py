@@ -155,8 +155,13 @@ def parse_offset(text: str, field: str, rule: str) -> Offset:
 
 def encode_body(body: bytes, content_type: str | None) -> bytes:
     """Convert a body to its stored form: unchanged, or comma-separated messages in JSON mode (PROTOCOL 9.1)."""
-    if content_type is None or (content_type != "application/json" and not is_json(content_type)):
-        return body
+    return _to_json_record(body) if content_type is not None and _is_json(content_type) else body
+
+
+_is_json = lru_cache(maxsize=256)(is_json)
+
+
+def _to_json_record(body: bytes) -> bytes:
     try:
         return json_mode.to_record(body)
     except json_mode.InvalidJson as error:
@@ -165,7 +170,7 @@ def encode_body(body: bytes, content_type: str | None) -> bytes:
 
 def encode_append_body(body: bytes, content_type: str) -> bytes:
     """Convert the body of an append to its stored form, rejecting an empty JSON array."""
-    stored = encode_body(body, content_type)
+    stored = _to_json_record(body) if _is_json(content_type) else body
     if not stored:
         raise BadRequest("body", "is an empty array: there is nothing to append", INVALID_JSON)
     return stored

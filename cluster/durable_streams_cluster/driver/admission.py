@@ -92,7 +92,7 @@ class Admission:
             raise Overloaded("too many bytes are in flight; nothing was stored")
         if self.pending_writes >= self._limits.max_pending_proposals:
             raise Overloaded("too many proposals are pending; nothing was stored")
-        admitted = self._admit_to_disk(command, size) if self._replica.is_leader else command
+        admitted = self._admit_to_disk(command, size)
         if admitted is None:
             raise StorageFull(DISK_FULL_MESSAGE)
         self.inflight_bytes += size
@@ -144,11 +144,11 @@ class Admission:
 
     def _admit_to_disk(self, command: Command, size: int) -> Command | None:
         """Return the command to log, or None if the disk has no space for it."""
-        if not consumes_disk_space(command):
-            return command
         # Every byte is written twice: to the Raft log, and again when it is applied.
         incoming = 2 * (self.inflight_bytes + size)
         if self._space.can_fit(incoming) and not self._replica.core.is_quorum_low_on_disk:
+            return command
+        if not self._replica.is_leader or not consumes_disk_space(command):
             return command
         if isinstance(command, Compact) or (command.body and not self._space.can_fit(incoming, persistent=False)):
             return None

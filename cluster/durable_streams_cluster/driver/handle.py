@@ -65,8 +65,9 @@ class GroupHandle:
             ShuttingDown: The node is draining.
             Unavailable: The node has failed or was removed from the cluster.
         """
-        self._check_available()
-        if self._ready_loop.is_draining:
+        ready_loop = self._ready_loop
+        if ready_loop.failure is not None or ready_loop.is_draining or self._removal.is_removed:
+            self._check_available()
             raise ShuttingDown("this node is shutting down")
         try:
             command = self._admission.admit(command, size)
@@ -77,7 +78,7 @@ class GroupHandle:
         self._replica.propose(command, (future, size), self._clock.monotonic_ms())
         if self._tracer is not None:
             self._tracer.trace(command, future)
-        self._ready_loop.schedule_proposals()
+        ready_loop.schedule_proposals()
         return future
 
     async def read_barrier(self, path: str | None = None, *, renews: bool = False) -> None:

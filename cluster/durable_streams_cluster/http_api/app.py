@@ -59,9 +59,6 @@ _STREAM_ROUTES: Mapping[str, str] = {
     "DELETE": "stream.delete",
 }
 """Route names by method."""
-MAX_CACHED_PATHS = 10_000
-MAX_CACHED_PATH_BYTES = 256
-"""Longer paths are not cached."""
 
 T = TypeVar("T")
 
@@ -112,7 +109,7 @@ class HttpApp:
         self._limits = limits
         self._clock = clock
         self._metrics = metrics
-        self._path_cache: dict[bytes, str] = {}
+        self._path_cache = paths.PathCache(limits.max_path_bytes)
         self._decode_queue = WorkQueue()
         """Keeps large bodies from occupying the default thread pool and competing with the event loop for the GIL."""
         self._bodies = _BodyBudget(limits.max_inflight_bytes)
@@ -227,19 +224,10 @@ class HttpApp:
     def _resolve_stream_route(self, request: Request) -> tuple[str, str]:
         if _is_listing(request.path, request.method):
             return "stream.list", ""
-        path = self._path_cache.get(request.path) or self._decode_and_cache_path(request.path)
+        path = self._path_cache[request.path]
         if request.method not in _STREAM_ROUTES:
             raise RequestRejected(_not_allowed())
         return _STREAM_ROUTES[request.method], path
-
-    def _decode_and_cache_path(self, raw_path: bytes) -> str:
-        path = paths.stream_path(raw_path[len(paths.PREFIX) :], self._limits.max_path_bytes)
-        if len(raw_path) > MAX_CACHED_PATH_BYTES:
-            return path
-        if len(self._path_cache) >= MAX_CACHED_PATHS:
-            self._path_cache.clear()
-        self._path_cache[raw_path] = path
-        return path
 
     def _origin(self, scope: Scope, headers: Headers, mount: bytes) -> bytes:
         if self._public_url is not None:

@@ -30,27 +30,20 @@ class HttpAuthenticator:
         """Create the authenticator. Passing None disables authentication and allows every request."""
         self._authenticator = authenticator
         self._clock = clock
+        self.is_enabled = authenticator is not None
 
-    def cached_principal(self, scope: Mapping[str, Any], headers: Headers) -> Principal | None:
-        """Return the principal if it is cached, otherwise None. Raises BadRequest."""
+    def cached_principal(self, credentials: Credentials) -> Principal | None:
+        """Return the principal if it is cached, otherwise None."""
         return (
-            UNRESTRICTED_PRINCIPAL
-            if self._authenticator is None
-            else self._authenticator.cached_principal(extract_credentials(scope, headers))
+            UNRESTRICTED_PRINCIPAL if self._authenticator is None else self._authenticator.cached_principal(credentials)
         )
 
     async def authenticate(self, scope: Mapping[str, Any], headers: Headers) -> Principal:
         """Authenticate the request. Raises BadRequest, Unauthenticated or Unavailable."""
-        return (
-            UNRESTRICTED_PRINCIPAL
-            if self._authenticator is None
-            else await self._authenticator.authenticate(extract_credentials(scope, headers))
-        )
-
-    @property
-    def is_enabled(self) -> bool:
-        """Whether authentication is enabled."""
-        return self._authenticator is not None
+        if self._authenticator is None:
+            return UNRESTRICTED_PRINCIPAL
+        credentials = extract_credentials(scope, scope["method"], scope["query_string"], headers)
+        return await self._authenticator.authenticate(credentials)
 
     async def authenticate_token(self, token: str | None) -> Principal:
         """Authenticate a bare token. Raises Unauthenticated or Unavailable."""
@@ -101,17 +94,18 @@ def mark_authenticated(scope: Mapping[str, Any], principal: Principal) -> None:
         scope[ON_AUTHENTICATED_KEY]()
 
 
-def extract_credentials(scope: Mapping[str, Any], headers: Headers) -> Credentials:
+def extract_credentials(
+    connection_scope: Mapping[str, Any], method: str, query: bytes, headers: Headers
+) -> Credentials:
     """Extract the credentials of a request. Raises BadRequest if they are malformed."""
-    names: tuple[str, ...] = scope.get(CERT_NAMES_KEY, ())
+    names: tuple[str, ...] = connection_scope.get(CERT_NAMES_KEY, ())
     authorization = headers.get(b"authorization")
     if authorization is not None:
         scheme, _, token = authorization.partition(b" ")
         if scheme.lower() != b"bearer":
             raise BadRequest("Authorization", "must be 'Bearer' followed by a token")
         return Credentials(token.strip().decode("latin-1"), names)
-    query: bytes = scope["query_string"]
-    if _TOKEN_PARAMETER in query and scope["method"] in _SAFE_METHODS:
+    if _TOKEN_PARAMETER in query and method in _SAFE_METHODS:
         tokens = parse_qs(query.decode("latin-1"), keep_blank_values=True).get(ACCESS_TOKEN_PARAMETER, [])
         if len(tokens) > 1:
             raise BadRequest(ACCESS_TOKEN_PARAMETER, "may be given only once")

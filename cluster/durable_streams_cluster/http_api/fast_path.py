@@ -16,18 +16,21 @@ from durable_streams_cluster.api.backpressure import ResponseBudget
 from durable_streams_cluster.api.future import WriteResult, unwrap_result
 from durable_streams_cluster.api.interface import Page, ReadRejected, StreamService
 from durable_streams_cluster.api.validation import BadRequest
+from durable_streams_cluster.auth.principal import UNRESTRICTED_PRINCIPAL, Principal
+from durable_streams_cluster.auth.scopes import Operation
 from durable_streams_cluster.common.clock import Clock
 from durable_streams_cluster.common.errors import ClusterError
 from durable_streams_cluster.common.limits import Limits
 from durable_streams_cluster.http_api import headers as h
 from durable_streams_cluster.http_api import pages, requests, responses
-from durable_streams_cluster.http_api.auth import HttpAuthenticator, mark_authenticated
+from durable_streams_cluster.http_api.auth import HttpAuthenticator, extract_credentials, mark_authenticated
 from durable_streams_cluster.http_api.event_offsets import inject_offsets, needs_offsets
+from durable_streams_cluster.http_api.headers import Headers
 from durable_streams_cluster.http_api.pages import INLINE_RENDER_BYTES, PageRenderer
+from durable_streams_cluster.http_api.paths import PathCache
 from durable_streams_cluster.http_api.requests import ReadMode, ReadRequest
 from durable_streams_cluster.http_api.responses import Response
 from durable_streams_cluster.streams.commands import Append
-from durable_streams_cluster.streams.offsets import Offset
 from durable_streams_cluster.streams.outcomes import Appended, Outcome
 from durable_streams_cluster.telemetry.metrics import Metrics
 
@@ -36,11 +39,31 @@ INLINE_DECODE_BYTES = 256 * 1024
 
 
 class FastRequest(Protocol):
-    """A completely received request, with the methods to respond to it."""
+    """A completely received request in which no header is repeated, with the methods to respond to it."""
 
     @property
-    def scope(self) -> Mapping[str, Any]:
-        """The ASGI scope."""
+    def connection_scope(self) -> Mapping[str, Any]:
+        """The part of the ASGI scope that all requests of the connection share."""
+        ...
+
+    @property
+    def method(self) -> str:
+        """The method, in upper case."""
+        ...
+
+    @property
+    def raw_path(self) -> bytes:
+        """The percent-encoded path."""
+        ...
+
+    @property
+    def query(self) -> bytes:
+        """The query string."""
+        ...
+
+    @property
+    def headers(self) -> Headers:
+        """The headers, by lower-case name."""
         ...
 
     @property
@@ -52,8 +75,8 @@ class FastRequest(Protocol):
         """Send a complete response, framed by its headers. Do nothing if the client has disconnected."""
         ...
 
-    def acknowledge(self, offset: Offset) -> None:
-        """Send ``responses.append_headers``, the most common response, from preserialized bytes."""
+    def acknowledge(self, status: int, header_lines: bytes) -> None:
+        """Send a response without content: the ``COMMON`` headers, then ``header_lines``, which are not checked."""
         ...
 
     def fail(self, error: Exception) -> None:
@@ -80,11 +103,10 @@ class FastPath:
         limits: Limits,
         clock: Clock,
         metrics: Metrics,
-        paths: Mapping[bytes, str],
+        paths: PathCache,
         auth: HttpAuthenticator,
         cache_all_pages: bool,
     ) -> None:
-        """Create the fast path. It serves only the stream paths in ``paths``, the application's decoded-path cache."""
         self._streams = streams
         self._budget = budget
         self._limits = limits
@@ -100,31 +122,38 @@ class FastPath:
 
     def begin(self, request: FastRequest) -> bool:
         """Handle the request if it qualifies; see :class:`FastPathHandler`."""
-        scope = request.scope
-        path = self._paths.get(scope["raw_path"])
-        if path is None:
-            return False
-        method = scope["method"]
-        if method == "POST":
-            return self._begin_append(request, scope, path)
-        return method == "GET" and self._begin_read(request, scope, path)
+        if request.method == "POST":
+            return self._begin_append(request)
+        return request.method == "GET" and self._begin_read(request)
+
+    def _authorize(self, request: FastRequest, operation: Operation, path: str) -> Principal | None:
+        """Return the authorized principal, or None if it is not cached, because authentication may have to wait."""
+        scope = request.connection_scope
+        principal = self._auth.cached_principal(
+            extract_credentials(scope, request.method, request.query, request.headers)
+        )
+        if principal is not None:
+            mark_authenticated(scope, principal)
+            principal.check(operation, path)
+        return principal
 
     # ------------------------------------------------------------------------------------------------------- appends
 
-    def _begin_append(self, request: FastRequest, scope: Mapping[str, Any], path: str) -> bool:
-        body = bytes(request.body)
+    def _begin_append(self, request: FastRequest) -> bool:
+        headers, body = request.headers, request.body
         if len(body) > self._max_body_bytes:
             return False
         try:
-            headers = h.index(scope["headers"])
-            principal = self._auth.cached_principal(scope, headers)
+            path = self._paths[request.raw_path]
+            if not path:
+                return False
+            principal = self._authorize(request, "append", path) if self._auth.is_enabled else UNRESTRICTED_PRINCIPAL
             if principal is None:
-                return False  # Not cached, and authentication may have to wait.
-            mark_authenticated(scope, principal)
-            principal.check("append", path)
+                return False
             h.check_body_coding(headers)
-            command = requests.decode_append(path, headers, body, self._limits)
-            self._auth.charge(principal, requests=1, append_bytes=len(body))
+            command = requests.decode_append(path, headers, bytes(body), self._limits)
+            if self._auth.is_enabled:
+                self._auth.charge(principal, requests=1, append_bytes=len(body))
         except (BadRequest, ClusterError):
             return False  # The ASGI path reports the error.
         on_result = partial(self._respond_to_append, request, command, len(body))
@@ -137,10 +166,10 @@ class FastPath:
         return True
 
     def _respond_to_append(self, request: FastRequest, command: Append, size: int, result: WriteResult) -> None:
-        if type(result) is Appended and not result.closed and result.producer_seq is None and command.if_match is None:
-            self._count_append(result, command, size)
-            self._metrics.count_request("POST", 204)
-            request.acknowledge(result.next_offset)
+        if type(result) is Appended and not (result.closed or result.duplicate) and command.if_match is None:
+            status, header_lines = responses.serialize_stored(result)
+            self._metrics.count_http_append(status, size)
+            request.acknowledge(status, header_lines)
             return
         try:
             response = self.complete_append(unwrap_result(result), command, size)
@@ -155,26 +184,22 @@ class FastPath:
 
     def complete_append(self, outcome: Outcome, command: Append, size: int) -> Response:
         """Count an append of ``size`` bytes and return its response."""
-        if isinstance(outcome, Appended):
-            self._count_append(outcome, command, size)
-        return responses.from_outcome(outcome, append=command)
-
-    def _count_append(self, outcome: Appended, command: Append, size: int) -> None:
-        if command.body and not outcome.duplicate:
+        if isinstance(outcome, Appended) and command.body and not outcome.duplicate:
             self._metrics.appends += 1
             self._metrics.append_bytes += size
+        return responses.from_outcome(outcome, append=command)
 
     # --------------------------------------------------------------------------------------------------------- reads
 
-    def _begin_read(self, request: FastRequest, scope: Mapping[str, Any], path: str) -> bool:
+    def _begin_read(self, request: FastRequest) -> bool:
         try:
-            headers = h.index(scope["headers"])
-            principal = self._auth.cached_principal(scope, headers)
+            path = self._paths[request.raw_path]
+            if not path:
+                return False
+            principal = self._authorize(request, "read", path) if self._auth.is_enabled else UNRESTRICTED_PRINCIPAL
             if principal is None:
-                return False  # Not cached, and authentication may have to wait.
-            mark_authenticated(scope, principal)
-            principal.check("read", path)
-            read = requests.decode_read(scope["query_string"], headers, principal)
+                return False
+            read = requests.decode_read(request.query, request.headers, principal)
         except (BadRequest, ClusterError):
             return False  # The ASGI path reports the error.
         if read.live is not ReadMode.CATCH_UP or read.view is not None:

@@ -109,9 +109,9 @@ def integer(headers: Headers, name: bytes, field: str, maximum: int = MAX_SAFE_I
     value = headers.get(name)
     if value is None:
         return None
-    if _INTEGER.fullmatch(value) is None or int(value) > maximum:
+    if _INTEGER.fullmatch(value) is None or (number := int(value)) > maximum:
         raise BadRequest(field, f"must be an integer from 0 to {maximum}, without sign or leading zeros")
-    return int(value)
+    return number
 
 
 def ttl(headers: Headers) -> int | None:
@@ -211,10 +211,10 @@ def producer(headers: Headers, limits: Limits) -> Producer | None:
         BadRequest: Only some are present, the ID is invalid, or the epoch or sequence number is not an integer.
     """
     producer_id = headers.get(b"producer-id")
+    if producer_id is None and b"producer-epoch" not in headers and b"producer-seq" not in headers:
+        return None
     epoch = integer(headers, b"producer-epoch", "Producer-Epoch")
     seq = integer(headers, b"producer-seq", "Producer-Seq")
-    if producer_id is None and epoch is None and seq is None:
-        return None
     if producer_id is None or epoch is None or seq is None:
         missing = "Producer-Id" if producer_id is None else "Producer-Epoch" if epoch is None else "Producer-Seq"
         raise BadRequest(missing, "is missing; Producer-Id, Producer-Epoch and Producer-Seq must be sent together")

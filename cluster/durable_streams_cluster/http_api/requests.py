@@ -25,17 +25,8 @@ from durable_streams_cluster.streams.offsets import Offset
 DEFAULT_LIST_LIMIT = 100
 MAX_LIST_LIMIT = 1000
 """The maximum number of streams in one listing response."""
-_APPEND_OPTION_HEADERS = frozenset(
-    {
-        b"if-match",
-        b"producer-epoch",
-        b"producer-id",
-        b"producer-seq",
-        b"stream-closed",
-        b"stream-seq",
-    }
-)
-"""The headers other than Content-Type that ``decode_append`` reads. One check for all is cheaper than parsing each."""
+_RARE_APPEND_HEADERS = frozenset({b"if-match", b"stream-closed", b"stream-seq"})
+"""Headers of ``decode_append`` that most appends lack. One check for all is cheaper than parsing each."""
 
 ACCESS_TOKEN_PARAMETER = "access_token"  # noqa: S105  # A parameter name, not a secret.
 """The token query parameter, for readers that cannot set headers: EventSource, images, links (RFC 6750 section 2.3)."""
@@ -143,10 +134,10 @@ def decode_delete(path: str, headers: Headers) -> Delete:
 
 def decode_append(path: str, headers: Headers, body: bytes, limits: Limits) -> Append:
     """Decode a POST request (PROTOCOL 5.2, 5.3). Only a close may have no body; its content type is then ignored."""
-    if body and _APPEND_OPTION_HEADERS.isdisjoint(headers) and (content_type := h.content_type(headers, limits)):
-        return Append(path, content_type, validation.encode_append_body(body, content_type), False, None, None)
-    close = h.is_closed(headers)
     producer = h.producer(headers, limits)
+    if body and _RARE_APPEND_HEADERS.isdisjoint(headers) and (content_type := h.content_type(headers, limits)):
+        return Append(path, content_type, validation.encode_append_body(body, content_type), False, None, producer)
+    close = h.is_closed(headers)
     content_type = None
     if body:
         content_type = h.content_type(headers, limits)

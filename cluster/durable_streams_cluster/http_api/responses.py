@@ -160,9 +160,17 @@ def created(outcome: Created, location: bytes) -> Response:
     return Response(200 if outcome.existed else 201, headers)
 
 
-def append_headers(offset: Offset) -> list[Header]:
-    """Return the headers of every successful append. A plain append gets a 204 with only these."""
-    return [*COMMON, next_offset(offset)]
+def serialize_stored(outcome: Appended) -> tuple[int, bytes]:
+    """Return :func:`appended` for the most common outcome, new data in an open stream, ready to send.
+
+    Returns:
+        The status, and the serialized headers other than ``COMMON``.
+    """
+    offset, epoch, seq = outcome.next_offset.__bytes__(), outcome.producer_epoch, outcome.producer_seq
+    if epoch is None or seq is None:
+        return 204, b"stream-next-offset: %b\r\n" % offset
+    template = b"stream-next-offset: %b\r\nproducer-epoch: %d\r\nproducer-seq: %d\r\ncontent-length: 0\r\n"
+    return 200, template % (offset, epoch, seq)
 
 
 def appended(outcome: Appended, *, stored: bool) -> Response:
@@ -170,7 +178,7 @@ def appended(outcome: Appended, *, stored: bool) -> Response:
 
     The status is 200 if a producer stored new data, and 204 for a plain append, a duplicate or a close without a body.
     """
-    headers = append_headers(outcome.next_offset)
+    headers = [*COMMON, next_offset(outcome.next_offset)]
     if outcome.closed:
         headers.append(CLOSED)
     if outcome.producer_epoch is None or outcome.producer_seq is None:

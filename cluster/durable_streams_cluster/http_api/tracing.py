@@ -1,11 +1,10 @@
 """OpenTelemetry tracing of HTTP requests: one span per request, the parent of the work it causes in this process."""
 
-from collections.abc import Mapping, Sequence
-from typing import TYPE_CHECKING, Any
+from collections.abc import Iterable, Sequence
+from typing import TYPE_CHECKING
 
 from durable_streams_cluster.http_api import paths
 from durable_streams_cluster.http_api.fast_path import FastRequest
-from durable_streams_cluster.streams.offsets import Offset
 
 if TYPE_CHECKING:
     from durable_streams_cluster.http_api.app import HttpApp, Message, Receive, Scope, Send
@@ -26,7 +25,9 @@ class TracedApp:
 
     def begin(self, request: FastRequest) -> bool:
         """Run the fast path inside a span."""
-        span = self._start_span(request.scope)
+        span = self._start_span(
+            request.method, request.connection_scope["scheme"], request.raw_path, request.headers.items()
+        )
         with self._span_factory.use_parent(span):
             # If the fast path declines, this span never ends and is not exported; ASGI starts its own.
             return self._app.begin(_TracedRequest(request, span) if span.is_recording() else request)
@@ -36,7 +37,8 @@ class TracedApp:
         if scope["type"] != "http":
             await self._app(scope, receive, send)
             return
-        span = self._start_span(scope)
+        raw_path = scope.get("raw_path") or scope["path"].encode()
+        span = self._start_span(scope["method"], scope["scheme"], raw_path, scope["headers"])
 
         async def traced_send(message: "Message") -> None:
             if message["type"] == "http.response.start":
@@ -53,16 +55,12 @@ class TracedApp:
             finally:
                 span.end()
 
-    def _start_span(self, scope: Mapping[str, Any]) -> "Span":
-        method: str = scope["method"]
-        raw: bytes = scope.get("raw_path") or scope["path"].encode()
+    def _start_span(self, method: str, scheme: str, raw: bytes, headers: Iterable[tuple[bytes, bytes]]) -> "Span":
         is_stream = raw.startswith(paths.PREFIX)
-        attributes = {"http.request.method": method, "url.scheme": scope["scheme"], "url.path": raw.decode("latin-1")}
+        attributes = {"http.request.method": method, "url.scheme": scheme, "url.path": raw.decode("latin-1")}
         if is_stream:
             attributes["http.route"] = ROUTE
-        return self._span_factory.start_request(
-            f"{method} {ROUTE}" if is_stream else method, scope["headers"], attributes
-        )
+        return self._span_factory.start_request(f"{method} {ROUTE}" if is_stream else method, headers, attributes)
 
 
 class _TracedRequest:
@@ -71,23 +69,21 @@ class _TracedRequest:
     def __init__(self, request: FastRequest, span: "Span") -> None:
         self._request = request
         self._span = span
-
-    @property
-    def scope(self) -> Mapping[str, Any]:
-        return self._request.scope
-
-    @property
-    def body(self) -> bytes | bytearray:
-        return self._request.body
+        self.connection_scope = request.connection_scope
+        self.method = request.method
+        self.raw_path = request.raw_path
+        self.query = request.query
+        self.headers = request.headers
+        self.body = request.body
 
     def respond(self, status: int, headers: Sequence[tuple[bytes, bytes]], body: bytes) -> None:
         self._request.respond(status, headers, body)
         _record_status(self._span, status)
         self._span.end()
 
-    def acknowledge(self, offset: Offset) -> None:
-        self._request.acknowledge(offset)
-        _record_status(self._span, 204)
+    def acknowledge(self, status: int, header_lines: bytes) -> None:
+        self._request.acknowledge(status, header_lines)
+        _record_status(self._span, status)
         self._span.end()
 
     def fail(self, error: Exception) -> None:

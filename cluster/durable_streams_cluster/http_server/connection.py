@@ -1,29 +1,24 @@
-"""One HTTP connection: uvicorn's httptools protocol with size and time limits.
+"""One HTTP/1.1 connection: an asyncio protocol around the httptools parser, with size and time limits.
 
-uvicorn's protocol is fast and correct but enforces few limits: it keeps an incomplete request forever and accepts
-headers of any size. :class:`Connection` enforces ``Limits`` cheaply. Sizes are counted per read, not per header, and
-one sweep per second over all connections replaces a timer per request. As a result, a timeout can fire up to a second
-late, and the part of a head that shares a read with the previous body (at most 256 KiB) is not counted.
+:class:`Connection` enforces ``Limits`` cheaply. Sizes are counted per read, not per header, and one sweep per second
+over all connections replaces a timer per request. As a result, a timeout can fire up to a second late, and the part of
+a head that shares a read with the previous body (at most 256 KiB) is not counted.
 
 With authentication enabled, a connection belongs to the listener's ``UnauthenticatedPool`` until one of its requests
 presents valid credentials. Until then, each request and each ``BYTES_PER_PERMIT`` of input takes a rate limit permit.
-
-``tests/cluster/http_server/test_uvicorn_contract.py`` fails if uvicorn changes something that is overridden here.
 """
 
 import asyncio
 import socket
-from collections import Counter
+from collections import Counter, deque
 from collections.abc import Callable
 from functools import partial
 from typing import Any, cast
 
 import httptools
-import uvicorn
-from uvicorn._types import HTTPScope
 from uvicorn.protocols.http.flow_control import HIGH_WATER_LIMIT, FlowControl
-from uvicorn.protocols.http.httptools_impl import STATUS_LINE, HttpToolsProtocol
-from uvicorn.server import ServerState
+from uvicorn.protocols.http.httptools_impl import STATUS_LINE
+from uvicorn.protocols.utils import get_local_addr, get_remote_addr, is_ssl
 
 from durable_streams_cluster.api.backpressure import ResponseBudget
 from durable_streams_cluster.common.clock import Clock
@@ -31,14 +26,8 @@ from durable_streams_cluster.common.limits import KIB, MIB, Limits, Unauthentica
 from durable_streams_cluster.http_api.auth import CERT_NAMES_KEY, ON_AUTHENTICATED_KEY, certificate_names
 from durable_streams_cluster.http_api.fast_path import FastPathHandler
 from durable_streams_cluster.http_api.responses import problem
-from durable_streams_cluster.http_server.cycle import Exchange, ResponseState
-from durable_streams_cluster.http_server.request_head import (
-    Scope,
-    build_scope,
-    is_valid_host,
-    scope_template,
-    without_upgrade,
-)
+from durable_streams_cluster.http_server.exchange import App, Exchange, ResponseState
+from durable_streams_cluster.http_server.request_head import is_valid_host, split_target, without_upgrade
 from durable_streams_cluster.net.listener import acked_bytes_while_sending
 from durable_streams_cluster.net.unauthenticated import UnauthenticatedPool
 
@@ -52,6 +41,9 @@ MAX_HEADERS = 100
 MAX_PIPELINED = 32
 MAX_PIPELINED_HEADERS = 160
 """Limits on the queued requests of one connection and on their headers. One 256 KiB read could hold 14,000 requests."""
+MAX_AWAITED_BODY_BYTES = 8 * KIB
+"""A POST with a body up to this size waits for it until the next sweep, so that it can take the fast path. Many clients
+write the head and the body separately. The size is small, because no budget counts these bytes."""
 BYTES_PER_PERMIT = 8 * KIB
 """Input of an unauthenticated connection that is parsed per permit. As one-byte chunks, it takes about 0.4 ms."""
 
@@ -76,7 +68,7 @@ REJECTIONS = {
 }
 
 
-class SharedState(ServerState, ResponseState):
+class SharedState(ResponseState):
     """State shared by all of a listener's connections."""
 
     def __init__(
@@ -88,8 +80,11 @@ class SharedState(ServerState, ResponseState):
         origins: frozenset[bytes] | None,
         unauthenticated: UnauthenticatedLimits | None,
     ) -> None:
-        ServerState.__init__(self)
-        ResponseState.__init__(self, origins)
+        super().__init__(origins)
+        self.connections: set[Connection] = set()
+        self.tasks: set[asyncio.Task[None]] = set()
+        """The running ASGI requests."""
+        self.total_requests = 0
         self._budget = budget
         self.limits = limits
         self.clock = clock
@@ -102,7 +97,7 @@ class SharedState(ServerState, ResponseState):
         )
         """Without authentication, it holds only the TLS handshakes."""
         self.draining = False
-        self.lingering: set[asyncio.Protocol] = set()
+        self.lingering: set[Connection] = set()
         """Rejected connections in a lingering close. They are no longer in ``connections``."""
         self.max_lingering = max_lingering(limits.max_connections)
         self.rejected: Counter[str] = Counter()
@@ -188,7 +183,11 @@ class _RejectedError(Exception):
         self.status = status
 
 
-class Connection(HttpToolsProtocol):
+_NO_EXCHANGE = cast("Exchange", None)
+"""``Connection.last_exchange`` before the first request head, when no body or response can be in progress."""
+
+
+class Connection(asyncio.Protocol):
     """One client connection.
 
     Attributes:
@@ -196,39 +195,83 @@ class Connection(HttpToolsProtocol):
         unparsed_bytes: Bytes read since the parser last completed a head or a message, or produced body bytes.
         since_ms: The time from which the sweep measures timeouts. It is reset when the connection opens, a request head
             begins, a response completes, a request is rejected, or an idle connection starts to close.
-        cycle: The exchange being received. With pipelining, it can be later than ``active_exchange``.
+        connection_scope: The part of the ASGI scope that all requests of the connection share.
+        url, headers, repeated_headers: The head being received; see ``Exchange``.
+        pipeline: The exchanges that wait for ``active_exchange`` to complete, oldest first.
+        last_exchange: The exchange being received. With pipelining, it can be later than ``active_exchange``.
         active_exchange: The exchange being responded to.
         pending_exchange: An exchange that the application has not seen yet. It starts after the whole read is parsed,
-            so that a body in the same read is available to the fast path.
+            so that a body in the same read is available to the fast path. It may also wait for a small body; see
+            ``MAX_AWAITED_BODY_BYTES``.
         valid_host: The last ``Host`` value that passed validation. Most connections send only one.
         is_unauthenticated: Whether the connection still draws on the budget of unauthenticated connections.
         backlog: Input that waits for a permit.
         is_request_waiting: Whether ``active_exchange`` waits for a permit.
     """
 
-    server_state: SharedState
-    cycle: Exchange
+    # CPython accesses the attributes of an instance more slowly if there are more than 30 and they are not slots.
+    __slots__ = (
+        "active_exchange",
+        "app",
+        "backlog",
+        "connection_scope",
+        "fast_path",
+        "flow",
+        "has_upgrade_offer",
+        "headers",
+        "in_head",
+        "initial_permits",
+        "is_rejected",
+        "is_request_waiting",
+        "is_unauthenticated",
+        "last_exchange",
+        "loop",
+        "max_head_bytes",
+        "max_target_bytes",
+        "parser",
+        "pending_exchange",
+        "pipeline",
+        "queued_headers",
+        "repeated_headers",
+        "server_state",
+        "since_ms",
+        "slow_reader",
+        "tls_drain",
+        "transport",
+        "unparsed_bytes",
+        "url",
+        "valid_host",
+    )
 
-    def __init__(self, config: uvicorn.Config, server_state: SharedState) -> None:
-        super().__init__(config, server_state, {})
+    transport: asyncio.Transport
+    flow: FlowControl
+
+    def __init__(self, app: App, server_state: SharedState) -> None:
+        self.app = app
+        self.server_state = server_state
+        self.loop = asyncio.get_running_loop()
+        self.parser = self._create_parser()
         limits = server_state.limits
         self.max_head_bytes = limits.max_header_bytes
         self.max_target_bytes = limits.max_target_bytes
         self.in_head = True
         self.unparsed_bytes = 0
         self.url = b""
-        self.host: bytes | None = None
+        self.headers: dict[bytes, bytes] = {}
+        self.repeated_headers: tuple[tuple[bytes, bytes], ...] = ()
         self.valid_host = b""
         self.since_ms = server_state.now_ms
+        self.last_exchange = _NO_EXCHANGE
         self.active_exchange: Exchange | None = None
+        self.pipeline: deque[Exchange] = deque()
         self.pending_exchange: Exchange | None = None
-        self.fast_path: FastPathHandler | None = self.app if hasattr(self.app, "begin") else None
+        self.fast_path: FastPathHandler | None = cast("FastPathHandler", app) if hasattr(app, "begin") else None
         self.is_rejected = False
         self.has_upgrade_offer = False
         self.queued_headers = 0
         self.slow_reader = SlowReaderDetector(limits)
         self.tls_drain: TlsDrainMonitor | None = None
-        self.scope_template: Scope = {}
+        self.connection_scope: dict[str, Any] = {}
         self.is_unauthenticated = False
         self.initial_permits = server_state.unauthenticated.limits.initial_permits
         self.backlog = bytearray()
@@ -240,35 +283,46 @@ class Connection(HttpToolsProtocol):
         """Accept the connection, or reject it before reading if the listener is full of authenticated ones."""
         state = self.server_state
         self.since_ms = state.now_ms
+        self.transport = transport
+        self.flow = FlowControl(transport)
         if len(state.connections) >= state.limits.max_connections and not state.unauthenticated.evict():
-            self.transport = transport
-            self.flow = FlowControl(transport)
             self.reject(503)
-        else:
-            super().connection_made(transport)
-            cert_names = certificate_names(transport.get_extra_info("peercert") or {})
-            self.scope_template = scope_template(
-                {"server": self.server, "client": self.client, "scheme": self.scheme, CERT_NAMES_KEY: cert_names}
-            )
-            if state.requires_authentication:
-                self.is_unauthenticated = True
-                self.scope_template[ON_AUTHENTICATED_KEY] = self._on_authenticated
-                state.unauthenticated.add(self, self.client[0] if self.client else "", self._evict)
-            # Pause as soon as the kernel's buffer is full. Not high=0: with TLS, uvloop would pause on an empty buffer.
-            transport.set_write_buffer_limits(high=1, low=0)
+            return
+        state.connections.add(self)
+        client = get_remote_addr(transport)
+        self.connection_scope = {
+            "type": "http",
+            "asgi": {"version": "3.0", "spec_version": "2.3"},
+            "root_path": "",
+            "server": get_local_addr(transport),
+            "client": client,
+            "scheme": "https" if is_ssl(transport) else "http",
+            CERT_NAMES_KEY: certificate_names(transport.get_extra_info("peercert") or {}),
+        }
+        if state.requires_authentication:
+            self.is_unauthenticated = True
+            self.connection_scope[ON_AUTHENTICATED_KEY] = self._on_authenticated
+            state.unauthenticated.add(self, client[0] if client else "", self._evict)
+        # Pause as soon as the kernel's buffer is full. Not high=0: with TLS, uvloop would pause on an empty buffer.
+        transport.set_write_buffer_limits(high=1, low=0)
 
     def connection_lost(self, exc: Exception | None) -> None:
-        """Notify the exchanges in flight and, for the last connection, a waiting drain."""
-        super().connection_lost(exc)  # Notifies ``cycle`` only.
-        self.pipeline.clear()
+        """Notify the exchange in flight and, for the last connection, a waiting drain."""
         if self.active_exchange is not None and not self.active_exchange.response_complete:
-            self.active_exchange.disconnected = True
-            self.active_exchange.notify()
-        # Exchanges refer back to the connection. Break the reference cycle, because the GC rarely runs.
-        self.cycle = self.active_exchange = self.pending_exchange = None  # type: ignore[assignment]
-        self.scope_template = {}
+            self.active_exchange.disconnect()
+        self.flow.resume_writing()  # Wakes a blocked ``send``.
+        if exc is None:
+            self.transport.close()
+        # The parser, the exchanges and the scope refer back to the connection. Break these reference cycles, because
+        # the GC rarely runs.
+        del self.parser
+        self.pipeline.clear()
+        self.last_exchange = _NO_EXCHANGE
+        self.active_exchange = self.pending_exchange = None
+        self.connection_scope.pop(ON_AUTHENTICATED_KEY, None)
         self.backlog.clear()
         state = self.server_state
+        state.connections.discard(self)
         state.unauthenticated.discard(self)
         state.set_unsent_bytes(self, 0)
         state.lingering.discard(self)
@@ -291,22 +345,15 @@ class Connection(HttpToolsProtocol):
         """Start tracking a client that is not reading fast enough."""
         unsent = self.transport.get_write_buffer_size()
         self.slow_reader.begin(unsent, self.server_state.clock.monotonic_ms())
-        super().pause_writing()
+        self.flow.pause_writing()
         self._report_unsent_bytes(unsent)
 
     def resume_writing(self) -> None:
         """Stop charging the connection to the response budget, because the client has caught up."""
         self._report_unsent_bytes(0)
-        super().resume_writing()
+        self.flow.resume_writing()
 
     # --- Parser callbacks.
-
-    def on_message_begin(self) -> None:
-        """Reset the head state. The scope is built once the head is complete."""
-        self.url = b""
-        self.expect_100_continue = False
-        self.headers = []
-        self.host = None
 
     def on_url(self, url: bytes) -> None:
         """Collect the request target and enforce its size limit."""
@@ -315,85 +362,100 @@ class Connection(HttpToolsProtocol):
             raise _RejectedError(414)
 
     def on_header(self, name: bytes, value: bytes) -> None:
-        """Collect a header as uvicorn does, but strip the whitespace around its value (RFC 9110 5.5)."""
-        name = name.lower()
-        value = value.strip(b" \t")  # Cheaper than checking first.
-        if name == b"host":
-            # Join repeated Host headers with ", ", so that ``_check_host`` rejects them as an invalid host.
-            self.host = value if self.host is None else b"%s, %s" % (self.host, value)
-        elif name == b"expect" and value.lower() == b"100-continue":
-            self.expect_100_continue = True
-        if len(self.headers) == MAX_HEADERS:
+        """Collect a header or a trailer, without the whitespace around its value (RFC 9110 5.5)."""
+        name, headers = name.lower(), self.headers
+        if len(headers) + len(self.repeated_headers) == MAX_HEADERS:
             raise _RejectedError(431)  # Checked per header: 6,000 four-byte headers would take a megabyte.
-        self.headers.append((name, value))
+        if name in headers:
+            self.repeated_headers += ((name, value.strip()),)
+        else:
+            headers[name] = value.strip()  # The parser has rejected all whitespace other than spaces and tabs.
 
     def on_headers_complete(self) -> None:
         """Create the exchange, and queue it if an earlier one is still being answered."""
-        headers, parser = self.headers, self.parser
-        if len(self.pipeline) >= MAX_PIPELINED or self.queued_headers > MAX_PIPELINED_HEADERS:
+        headers, parser, state = self.headers, self.parser, self.server_state
+        if self.pipeline and (len(self.pipeline) >= MAX_PIPELINED or self.queued_headers > MAX_PIPELINED_HEADERS):
             raise _RejectedError(431)
         if parser.should_upgrade():
             self._record_upgrade_offer()
             return
         version = parser.get_http_version()
-        if self.host != self.valid_host:
+        if headers.get(b"host") != self.valid_host or self.repeated_headers:
             self._check_host(version)
-        scope = build_scope(self.scope_template, parser.get_method(), self.url, version, headers)
-        self.cycle = exchange = Exchange(
-            cast("HTTPScope", scope),
+        raw_path, query = split_target(self.url)
+        keep_alive = version != "1.0" and parser.should_keep_alive() and not state.draining
+        expects_continue = b"expect" in headers and headers[b"expect"].lower() == b"100-continue"
+        self.last_exchange = exchange = Exchange(
             self.transport,
             self.flow,
+            state,
             self.on_response_complete,
-            self.server_state,
-            keep_alive=version != "1.0" and parser.should_keep_alive() and not self.server_state.draining,
-            expect_100_continue=self.expect_100_continue,
+            self.connection_scope,
+            parser.get_method().decode(),
+            raw_path,
+            query,
+            version,
+            headers,
+            self.repeated_headers,
+            keep_alive,
+            expects_continue,
         )
         self.in_head = False
         self.unparsed_bytes = 0
-        self.headers = []  # The scope keeps the old list, so trailers cannot pose as headers.
+        self.headers, self.repeated_headers = {}, ()  # Trailers must not pose as headers of this request.
         if self.active_exchange is None or self.active_exchange.response_complete:
             self.active_exchange = self.pending_exchange = exchange
         else:
             self.flow.pause_reading()
-            self.queued_headers += len(headers)
-            self.pipeline.appendleft((exchange, self.app))
+            self.queued_headers += exchange.header_count
+            self.pipeline.append(exchange)
 
     def on_body(self, body: bytes) -> None:
         """Pass body bytes to the exchange. If it has already responded, drop them and count them as unparsed."""
-        exchange = self.cycle
+        exchange = self.last_exchange
         if exchange.response_complete:
             return
         self.unparsed_bytes = 0
-        exchange.body += body
+        if not exchange.body:
+            exchange.body = body
+        elif isinstance(exchange.body, bytearray):
+            exchange.body += body
+        else:
+            exchange.body = bytearray(exchange.body) + body  # Appending to bytes would take quadratic time.
         if len(exchange.body) > HIGH_WATER_LIMIT:
             self.flow.pause_reading()
-        exchange.notify()
+        if exchange.receiver is not None:
+            exchange.receiver.set()
 
     def on_message_complete(self) -> None:
         """Complete the request body and expect the next head."""
         if self.has_upgrade_offer:
             return
-        if not self.cycle.response_complete:
-            self.cycle.more_body = False
-            self.cycle.notify()
         self.in_head = True
         self.unparsed_bytes = 0
         self.url = b""
-        if self.cycle.response_complete and not self.cycle.keep_alive:
+        if self.headers:
+            self.headers, self.repeated_headers = {}, ()  # Trailers must not pose as headers of the next request.
+        exchange = self.last_exchange
+        if not exchange.response_complete:
+            exchange.more_body = False
+            if exchange.receiver is not None:
+                exchange.receiver.set()
+        elif not exchange.keep_alive:
             self._close()
 
     def on_response_complete(self) -> None:
-        """Start the next pipelined request. Unlike uvicorn, leave the idle timeout to the sweep."""
+        """Resume reading and start the next pipelined request."""
         state = self.server_state
         state.total_requests += 1
         self.since_ms = state.now_ms
-        if self.transport.is_closing():
+        if not (self.flow.read_paused or self.pipeline) or self.transport.is_closing():
             return
         self.flow.resume_reading()
         if self.pipeline:
-            self.active_exchange = cast("Exchange", self.pipeline.pop()[0])
-            self.queued_headers -= len(cast("list[Any]", self.active_exchange.scope["headers"]))
-            self.loop.call_soon(self._admit, self.active_exchange)  # Deferred to avoid recursion.
+            self.active_exchange = self.pipeline.popleft()
+            self.queued_headers -= self.active_exchange.header_count
+            self.loop.call_soon(self._begin, self.active_exchange)  # Deferred to avoid recursion.
 
     # --- Called by HttpServer.
 
@@ -402,13 +464,13 @@ class Connection(HttpToolsProtocol):
 
         A response that has already started did not announce the close, so one more request may follow it.
         """
-        if self.is_busy and not self.cycle.response_started:
-            self.cycle.keep_alive = False
+        if self.is_busy and not self.last_exchange.response_started:
+            self.last_exchange.keep_alive = False
 
     def shutdown(self) -> None:
         """Close the connection now if it is idle, otherwise after the current request."""
         if self.is_busy:
-            self.cycle.keep_alive = False
+            self.last_exchange.keep_alive = False
         elif not self.unparsed_bytes and not self.backlog:
             self.since_ms = self.server_state.now_ms
             self._close()
@@ -421,6 +483,9 @@ class Connection(HttpToolsProtocol):
 
     def check_timeouts(self, now_ms: int) -> None:
         """Enforce the timeouts; called by the sweep."""
+        if self.pending_exchange is not None:  # Its body is late. The application enforces the body timeout.
+            exchange, self.pending_exchange = self.pending_exchange, None
+            self._begin(exchange)
         limits = self.server_state.limits
         waited_s = (now_ms - self.since_ms) / 1000
         if self.flow.write_paused:
@@ -436,7 +501,7 @@ class Connection(HttpToolsProtocol):
         elif self.unparsed_bytes:
             if waited_s >= limits.header_timeout_s:
                 self.reject(408)
-        elif waited_s >= (limits.header_timeout_s if self.cycle is None else limits.idle_timeout_s):
+        elif waited_s >= (limits.header_timeout_s if self.last_exchange is _NO_EXCHANGE else limits.idle_timeout_s):
             self.server_state.rejected["idle"] += 1
             self.since_ms = now_ms
             self._close()
@@ -450,13 +515,12 @@ class Connection(HttpToolsProtocol):
         self.since_ms = state.now_ms
         state.rejected[str(status)] += 1
         if self.is_busy and self.in_head:
-            self.cycle.keep_alive = False  # Answer the earlier, valid requests, then close.
+            self.last_exchange.keep_alive = False  # Answer the earlier, valid requests, then close.
             return
         if self.is_busy:
             # The body being received is malformed. The application must not treat it as complete.
-            self.cycle.disconnected = True
-            self.cycle.notify()
-            if self.cycle.response_started or self.pipeline:
+            self.last_exchange.disconnect()
+            if self.last_exchange.response_started or self.pipeline:
                 self._close()
                 return
         self._respond_and_linger(status)
@@ -472,11 +536,11 @@ class Connection(HttpToolsProtocol):
     def _on_authenticated(self) -> None:
         if self.is_unauthenticated:
             self.is_unauthenticated = False
-            self.scope_template.pop(ON_AUTHENTICATED_KEY, None)
+            self.connection_scope.pop(ON_AUTHENTICATED_KEY, None)
             self.server_state.unauthenticated.discard(self)
 
     def _evict(self) -> None:
-        self.connections.discard(self)
+        self.server_state.connections.discard(self)
         self.abort("evicted")
 
     def _run_rate_limited(self, work: Callable[[], None]) -> None:
@@ -506,14 +570,14 @@ class Connection(HttpToolsProtocol):
 
     def _begin_after_wait(self, exchange: Exchange) -> None:
         self.is_request_waiting = False
-        self._begin(exchange)
+        self._begin(exchange, has_permit=True)
         # The application runs first, because reading the EOF of a half-closed connection would discard its response.
         self.loop.call_soon(self._resume_reading)
 
     def _resume_reading(self) -> None:
         if self.backlog or self.is_request_waiting or self.pipeline or self.transport.is_closing():
             return
-        if not self.is_busy or len(self.cycle.body) <= HIGH_WATER_LIMIT:
+        if not self.is_busy or len(self.last_exchange.body) <= HIGH_WATER_LIMIT:
             self.flow.resume_reading()
 
     def _report_unsent_bytes(self, unsent: int) -> None:
@@ -528,7 +592,7 @@ class Connection(HttpToolsProtocol):
             size += self.unparsed_bytes
         # A legitimate client may send a large body with its first request. Its initial permits cover the head.
         if not self.initial_permits:
-            size += len(self.backlog) + (len(self.cycle.body) if self.is_busy else 0)
+            size += len(self.backlog) + (len(self.last_exchange.body) if self.is_busy else 0)
         self.server_state.unauthenticated.set_buffered_bytes(self, size)
 
     # --- Internals.
@@ -546,20 +610,26 @@ class Connection(HttpToolsProtocol):
         if self.unparsed_bytes > self.max_head_bytes and not self.in_head:
             self._check_stuck_body()
 
-    def _admit(self, exchange: Exchange) -> None:
-        if self.is_unauthenticated:
+    def _create_parser(self) -> httptools.HttpRequestParser:
+        parser = httptools.HttpRequestParser(self)
+        # Ignore the input after a request with ``connection: close``. A parse error would prevent its response.
+        parser.set_dangerous_leniencies(lenient_data_after_close=True)
+        return parser
+
+    def _begin(self, exchange: Exchange, *, has_permit: bool = False) -> None:
+        """Pass the request to the application: to its fast path if possible, otherwise to an ASGI task."""
+        if self.is_unauthenticated and not has_permit:
             self.is_request_waiting = True
             self._run_rate_limited(partial(self._begin_after_wait, exchange))
-        else:
-            self._begin(exchange)
-
-    def _begin(self, exchange: Exchange) -> None:
+            return
         if exchange.disconnected or self.transport.is_closing():
             return  # Its body was rejected, or the previous response closed the connection.
         # A client that is not reading takes the ASGI path, whose ``send`` applies backpressure.
-        fast_path = self.fast_path if not exchange.more_body and not self.flow.write_paused else None
-        if fast_path is None or not fast_path.begin(exchange):
-            self._start_asgi_task(exchange, self.app)
+        needs_asgi = exchange.more_body or exchange.repeated_headers or self.flow.write_paused
+        if needs_asgi or self.fast_path is None or not self.fast_path.begin(exchange):
+            task = self.loop.create_task(exchange.run_asgi(self.app))
+            self.server_state.tasks.add(task)
+            task.add_done_callback(self.server_state.tasks.discard)
 
     def _close(self) -> None:
         """Flush the coalesced responses, then close."""
@@ -570,13 +640,14 @@ class Connection(HttpToolsProtocol):
         """Return whether the request being rejected is a HEAD, whose response has no content (RFC 9110 9.3.2)."""
         if self.in_head:
             return self.url != b"" and self.parser.get_method() == b"HEAD"  # A target implies a parsed method.
-        return not self.cycle.response_complete and self.cycle.scope["method"] == "HEAD"
+        return not self.last_exchange.response_complete and self.last_exchange.method == "HEAD"
 
     def _check_host(self, version: str) -> None:
         """Reject a Host that is invalid, repeated or, except in HTTP/1.0, missing (RFC 9112 3.2)."""
-        if self.host is not None and is_valid_host(self.host):
-            self.valid_host = self.host
-        elif self.host is not None or version >= "1.1":
+        host = self.headers.get(b"host")
+        if host is not None and is_valid_host(host) and all(name != b"host" for name, _ in self.repeated_headers):
+            self.valid_host = host
+        elif host is not None or version >= "1.1":
             raise _RejectedError(400)
 
     def _feed(self, data: bytes | memoryview) -> None:
@@ -589,9 +660,16 @@ class Connection(HttpToolsProtocol):
             except httptools.HttpParserError as error:
                 cause = error.__context__
                 self.reject(cause.status if isinstance(cause, _RejectedError) else 400)
-        if self.pending_exchange is not None:
-            exchange, self.pending_exchange = self.pending_exchange, None
-            self._admit(exchange)
+        exchange = self.pending_exchange
+        if exchange is not None and not (exchange.more_body and self._should_await_body(exchange)):
+            self.pending_exchange = None
+            self._begin(exchange)
+
+    def _should_await_body(self, exchange: Exchange) -> bool:
+        if self.fast_path is None or self.is_unauthenticated or exchange.waiting_for_100_continue:
+            return False
+        length = exchange.headers.get(b"content-length", b"")  # The parser allows any number of leading zeros.
+        return exchange.method == "POST" and 0 < len(length) < 10 and int(length) <= MAX_AWAITED_BODY_BYTES
 
     def _feed_in_pieces(self, data: bytes) -> None:
         """Split a read that exceeds the remaining head limit, so that the limit is enforced exactly."""
@@ -631,11 +709,12 @@ class Connection(HttpToolsProtocol):
         the next request.
         """
         line = b"%s %s HTTP/%s" % (self.parser.get_method(), self.url, self.parser.get_http_version().encode())
+        head = without_upgrade(line, [*self.headers.items(), *self.repeated_headers])
+        self.url, self.headers, self.repeated_headers = b"", {}, ()
         self.has_upgrade_offer = False
         self.unparsed_bytes = len(rest)
-        self.parser = httptools.HttpRequestParser(self)
-        self.parser.set_dangerous_leniencies(lenient_data_after_close=True)
-        return without_upgrade(line, self.headers) + rest
+        self.parser = self._create_parser()
+        return head + rest
 
     def _check_reader(self, now_ms: int) -> None:
         state = self.server_state
@@ -646,7 +725,7 @@ class Connection(HttpToolsProtocol):
             self.abort("slow_reader")
 
     def _is_draining_tls(self, now_ms: int) -> bool:
-        if self.scheme != "https":
+        if self.connection_scope.get("scheme") != "https":
             return False
         state = self.server_state
         if self.tls_drain is None:
@@ -662,7 +741,7 @@ class Connection(HttpToolsProtocol):
         lingering = self.server_state.lingering
         if len(lingering) < self.server_state.max_lingering:
             lingering.add(self)
-            self.connections.discard(self)
+            self.server_state.connections.discard(self)
             self.server_state.unauthenticated.discard(self)  # Evicting it would not free a slot.
             if self.transport.can_write_eof():  # TLS has no half-close, but the response has a content-length.
                 self.transport.write_eof()

@@ -1,7 +1,4 @@
-"""The HTTP listener, which serves an ASGI application with uvicorn's httptools protocol.
-
-uvicorn's ``Server`` is not used, because it installs signal handlers, polls ten times a second, and exits the process
-when it cannot bind. Only its protocol class is used, with the limits that ``connection`` adds.
+"""The HTTP listener, which serves an ASGI application with one ``Connection`` per client.
 
 The application can rely on the following:
 
@@ -16,21 +13,16 @@ import asyncio
 import contextlib
 import socket
 from collections import Counter
-from collections.abc import Awaitable, Callable, Iterator
+from collections.abc import Iterator
 from email.utils import formatdate
-from typing import Any, cast
-
-import uvicorn
 
 from durable_streams_cluster.api.backpressure import ResponseBudget
 from durable_streams_cluster.common.clock import Clock, SystemClock
 from durable_streams_cluster.common.limits import Limits, UnauthenticatedLimits
 from durable_streams_cluster.http_server.connection import Connection, SharedState
+from durable_streams_cluster.http_server.exchange import App
 from durable_streams_cluster.net.listener import Acceptor, TlsProvider, limit_unsent_bytes, listen
 from durable_streams_cluster.telemetry.metrics import Collector, Metric, counter, gauge
-
-App = Callable[[Any, Any, Any], Awaitable[None]]
-"""An ASGI 3 application, with any types for scope, receive and send."""
 
 DRAIN_IDLE_GRACE_S = 0.5
 """The time for which idle connections stay open during a drain.
@@ -81,22 +73,7 @@ class HttpServer:
         self.port = port
         """The configured port or, after :meth:`start`, the bound port."""
         self.name = name
-        self._config = uvicorn.Config(
-            cast("Any", app),
-            interface="asgi3",
-            http=Connection,
-            ws="none",
-            lifespan="off",
-            log_config=None,
-            log_level="error",
-            access_log=False,
-            proxy_headers=False,
-            server_header=False,
-            # Unused, but set so that uvicorn does not read them from the environment.
-            workers=1,
-            forwarded_allow_ips=[],
-        )
-        self._config.load()
+        self._app = app
         self.state = SharedState(
             limits, clock or SystemClock(), budget=budget, origins=origins, unauthenticated=unauthenticated
         )
@@ -158,10 +135,10 @@ class HttpServer:
         for acceptor in self._acceptors:
             await acceptor.wait_for_pending()
         for connection in list(state.connections):
-            cast("Connection", connection).announce_close()
+            connection.announce_close()
         is_drained = await self._wait_for_drain(timeout_s)
         for remaining in [*state.connections, *state.lingering]:
-            cast("Connection", remaining).abort("drain")
+            remaining.abort("drain")
         for task in list(state.tasks):
             task.cancel()
         await asyncio.gather(*state.tasks, return_exceptions=True)
@@ -178,9 +155,8 @@ class HttpServer:
         """Enforce the timeouts of all connections and refresh the date header. Runs automatically once per second."""
         state = self.state
         state.now_ms = state.clock.monotonic_ms()
-        if self._config.date_header:
-            date = formatdate(state.clock.wall_ms() / 1000, usegmt=True)
-            state.date_line = b"date: %s\r\n" % date.encode("ascii")
+        date = formatdate(state.clock.wall_ms() / 1000, usegmt=True)
+        state.date_line = b"date: %s\r\n" % date.encode("ascii")
         state.unauthenticated.trim()
         self._sweep_batch([*state.connections, *state.lingering], 0)
 
@@ -201,7 +177,7 @@ class HttpServer:
                 with contextlib.suppress(TimeoutError):
                     await asyncio.wait_for(self._wait_all_closed(), DRAIN_IDLE_GRACE_S)
                 for connection in list(state.connections):
-                    cast("Connection", connection).shutdown()
+                    connection.shutdown()
                 await self._wait_all_closed()
                 while state.tasks:  # Requests that are still running after their client disconnected.
                     await asyncio.wait(state.tasks)
@@ -218,14 +194,14 @@ class HttpServer:
     def _free_slots(self) -> int:
         return self.state.limits.max_connections - len(self.state.connections)
 
-    def _create_protocol(self) -> "Connection":
-        return Connection(self._config, self.state)
+    def _create_protocol(self) -> Connection:
+        return Connection(self._app, self.state)
 
     def _tick(self) -> None:
         self.sweep()
         self._timer = asyncio.get_running_loop().call_later(SWEEP_INTERVAL_S, self._tick)
 
-    def _sweep_batch(self, connections: list[Any], start: int) -> None:
+    def _sweep_batch(self, connections: list[Connection], start: int) -> None:
         for connection in connections[start : start + SWEEP_BATCH]:
             connection.check_timeouts(self.state.now_ms)
         if start + SWEEP_BATCH < len(connections):

@@ -76,6 +76,9 @@ A validator yields after every few milliseconds of work. Validators run only for
 node has prefix policies.
 """
 
+_Stage = Callable[[Create | Append | Delete, int], WriteFuture]
+"""A stage of the write path. It takes a command and the memory that the command holds, in bytes."""
+
 
 class LocalStreamService:
     """The ``StreamService`` of a node that holds a replica."""
@@ -105,6 +108,10 @@ class LocalStreamService:
         self._pages = PageCache(PAGE_CACHE_BYTES)
         self._page_builds: dict[PageKey, asyncio.Future[Page]] = {}
         self._build_slots = WorkQueue(MAX_PAGE_BUILDS)
+        # A write passes three stages in order: prefix policies, owner quotas and fork resolution. Each stage passes it
+        # on or queues it. The chain omits the stages that this node is not configured for.
+        self._submit_validated: _Stage = self._propose if authenticator is None else self._apply_quota
+        self._submit: _Stage = self._validate if policies else self._submit_validated
         self.watches = LocalWatches(group.notifier, self._appended_page)
 
     # ------------------------------------------------------------------------------------------------------- writes
@@ -116,29 +123,23 @@ class LocalStreamService:
 
     def create(self, command: Create) -> WriteFuture:
         """Create a stream, or confirm that it exists with the same configuration."""
-        return self._submit(command)
+        return self._submit(command, COMMAND_OVERHEAD_BYTES + len(command.body))
 
     def append(self, command: Append) -> WriteFuture:
         """Append to a stream, close it, or both."""
-        future = self._submit(command)
+        future = self._submit(command, COMMAND_OVERHEAD_BYTES + len(command.body))
         if self.retention.is_enabled:
             future.add_done_callback(lambda _: self.retention.on_append(command.path))
         return future
 
-    def _submit(self, command: Create | Append | Delete) -> WriteFuture:
-        """Propose a write, or queue it if it must wait for validation, ``QuotaGate`` or ``ForkResolver``.
-
-        Raises:
-            BadRequest: A prefix policy rejects the write.
-        """
-        size = _memory_size(command)
-        if self._policies:
-            steps = self._check_policy(command)
-            for _ in steps:  # The check of a small write finishes without yielding.
-                wait = partial(self._finish_validation, steps, size)
-                return self._validating.hold(command, size, wait, self._submit_validated)
-            if command.path in self._validating.last_by_path:
-                return self._validating.hold(command, size, None, self._submit_validated)
+    def _validate(self, command: Create | Append | Delete, size: int) -> WriteFuture:
+        """Check a write against its prefix policy. Raises BadRequest if the policy rejects it."""
+        steps = self._check_policy(command)
+        for _ in steps:  # The check of a small write finishes without yielding.
+            wait = partial(self._finish_validation, steps, size)
+            return self._validating.hold(command, size, wait, self._submit_validated)
+        if command.path in self._validating.last_by_path:
+            return self._validating.hold(command, size, None, self._submit_validated)
         return self._submit_validated(command, size)
 
     async def _finish_validation(self, steps: Iterator[None], size: int) -> None:
@@ -146,7 +147,7 @@ class LocalStreamService:
             for _ in steps:
                 await asyncio.sleep(0)
 
-    def _submit_validated(self, command: Create | Append | Delete, size: int) -> WriteFuture:
+    def _apply_quota(self, command: Create | Append | Delete, size: int) -> WriteFuture:
         authenticator = self._authenticator
         try:
             # Writes may still be held after a reload of the auth file has removed the last quota.
@@ -159,9 +160,14 @@ class LocalStreamService:
             raise self._fail_node(error) from error
 
     def _propose(self, command: Create | Append | Delete, size: int) -> WriteFuture:
-        may_need_queueing = type(command) is Create or bool(self._fork_resolver.queues)
-        queued = self._fork_resolver.enqueue_if_needed(command, size) if may_need_queueing else None
-        return queued or self._group.propose(command, size)
+        if type(command) is Create or self._fork_resolver.queues:
+            try:
+                queued = self._fork_resolver.enqueue_if_needed(command, size)
+            except StorageError as error:
+                raise self._fail_node(error) from error
+            if queued is not None:
+                return queued
+        return self._group.propose(command, size)
 
     def _check_policy(self, command: Create | Append | Delete) -> Iterator[None]:
         if isinstance(command, Delete):
@@ -177,7 +183,7 @@ class LocalStreamService:
     def delete(self, command: Delete) -> WriteFuture:
         """Delete a stream."""
         ref = self._view.find(command.path)
-        future = self._submit(command)
+        future = self._submit(command, COMMAND_OVERHEAD_BYTES)
         if ref is not None:
             future.add_done_callback(lambda result: self.expiry.forget(ref) if isinstance(result, Deleted) else None)
         return future
@@ -387,11 +393,6 @@ class LocalStreamService:
         if at.position <= meta.head or not media_type(meta.content_type).startswith("text/"):
             return False
         return next(read.records(self._view, ref, meta, at.position - 1)).body[:1] == b"\r"
-
-
-def _memory_size(command: Create | Append | Delete) -> int:
-    """Return the memory that a command holds, in bytes."""
-    return COMMAND_OVERHEAD_BYTES + (0 if isinstance(command, Delete) else len(command.body))
 
 
 def _retrieve_exception(build: asyncio.Future[Page]) -> None:

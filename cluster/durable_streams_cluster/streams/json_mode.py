@@ -60,7 +60,8 @@ def to_record(body: bytes) -> bytes:
     Raises:
         InvalidJson: The body is not UTF-8, is not JSON, or is nested too deeply.
     """
-    _check_utf8(body)
+    if not body.isascii():
+        _check_utf8(body)
     try:
         _JSON.decode(body)
     except msgspec.DecodeError as error:
@@ -202,11 +203,10 @@ def _split(stored: bytes) -> Sequence[msgspec.Raw | bytes]:
 
 def _check_utf8(body: bytes) -> None:
     # Decode in slices. Decoding 16 MiB at once could take four times that in memory, and would block everything else.
-    decoder = codecs.getincrementaldecoder("utf-8")()
-    view = memoryview(body)
-    for position in range(0, len(body), _CHUNK_BYTES):
+    position = 0
+    for end in range(_CHUNK_BYTES, len(body) + _CHUNK_BYTES, _CHUNK_BYTES):
         try:
-            decoder.decode(view[position : position + _CHUNK_BYTES], final=position + _CHUNK_BYTES >= len(body))
+            position += codecs.utf_8_decode(body[position:end], "strict", end >= len(body))[1]
         except UnicodeDecodeError as error:
             raise InvalidJson(f"not UTF-8 near byte {position + error.start}") from None
 

@@ -123,6 +123,12 @@ class Metrics:
         """Count one completed HTTP request. Unknown methods share the label value ``other``."""
         self.http_requests[method if method in METHODS else "other", status] += 1
 
+    def count_http_append(self, status: int, size: int) -> None:
+        """Count one completed HTTP request that appended ``size`` bytes."""
+        self.http_requests["POST", status] += 1
+        self.appends += 1
+        self.append_bytes += size
+
     def render(self) -> bytes:
         """Return all metrics in the Prometheus text format (:data:`CONTENT_TYPE`)."""
         return generate_latest(self)

@@ -241,14 +241,16 @@ class FakeFastRequest:
     """A ``FastRequest`` that records its response statuses."""
 
     def __init__(self, exchange: Exchange) -> None:
-        self.scope, self.body = exchange.scope(), b"x"
+        scope = self.connection_scope = exchange.scope()
+        self.method, self.raw_path, self.query = scope["method"], scope["raw_path"], scope["query_string"]
+        self.headers, self.body = dict(scope["headers"]), b"x"
         self.statuses: list[int] = []
 
     def respond(self, status: int, *_: object) -> None:
         self.statuses.append(status)
 
-    def acknowledge(self, _: object) -> None:
-        self.respond(204)
+    def acknowledge(self, status: int, _: bytes) -> None:
+        self.respond(status)
 
     def fail(self, error: Exception) -> None:
         raise error

@@ -10,6 +10,8 @@ import pytest
 from durable_streams_cluster.api.future import WriteFuture
 from durable_streams_cluster.common.errors import ClusterError, OutcomeUnknown, Overloaded
 from durable_streams_cluster.common.limits import Limits
+from durable_streams_cluster.http_api.paths import MAX_CACHED_PATH_BYTES
+from durable_streams_cluster.http_server.connection import MAX_AWAITED_BODY_BYTES
 from durable_streams_cluster.streams.commands import Append
 from durable_streams_cluster.streams.offsets import Offset
 from durable_streams_cluster.streams.outcomes import Appended, NotFound, Outcome
@@ -50,7 +52,7 @@ class FastPathWorld(World):
 
 @contextlib.asynccontextmanager
 async def serve_fast_path(origins: frozenset[bytes] | None = None) -> AsyncIterator[FastPathWorld]:
-    """Serve an application that has cached the stream path. The first request to a path always uses ASGI."""
+    """Serve an application that has answered one append, on a connection that stays open."""
     streams, metrics = FakeStreamService(), Metrics()
     app = http_app(cast("Any", streams), Limits(), ManualClock(), metrics)
     async with serving(app, Limits(), origins) as world:
@@ -59,7 +61,6 @@ async def serve_fast_path(origins: frozenset[bytes] | None = None) -> AsyncItera
         client = await world.connect()
         client.send(post(b"first"))
         await wait_until(lambda: bool(streams.pending))
-        assert world.server.state.tasks
         streams.complete()
         assert await client.status() == 204
         yield fast_path_world
@@ -112,19 +113,17 @@ async def test_response_matches_asgi_path() -> None:
         b"origin: https://a\r\n",
     ):
         for origins in (None, frozenset({b"https://a"})):
-            await assert_paths_agree(post(b"x", extra_headers), origins)
+            for outcome in (Appended(Offset(1, 5), False), Appended(Offset(1, 5), False, 2, 3)):
+                await assert_paths_agree(extra_headers, origins, outcome)
 
 
-async def assert_paths_agree(request: bytes, origins: frozenset[bytes] | None) -> None:
+async def assert_paths_agree(extra_headers: bytes, origins: frozenset[bytes] | None, outcome: Appended) -> None:
     async with serve_fast_path(origins) as world:
-        fast_client, asgi_client = await world.connect(), await world.connect()
-        asgi_client.send(request[:-1])
-        await wait_until(lambda: bool(world.server.state.tasks))
         responses = []
-        for client, rest in ((fast_client, request), (asgi_client, b"x")):
-            client.send(rest)
-            await wait_until(lambda: bool(world.streams.pending))
-            world.streams.complete()
+        for repeated_headers in (b"", b"via: a\r\nvia: b\r\n"):
+            client = await start_append(world, post(b"x", extra_headers + repeated_headers))
+            assert bool(world.server.state.tasks) == bool(repeated_headers)
+            world.streams.complete(outcome)
             responses.append(await client.response())
         assert responses[0] == responses[1]
 
@@ -146,19 +145,65 @@ async def test_pipelined_responses_keep_request_order() -> None:
 async def test_pipelined_appends_need_no_tasks() -> None:
     async with serve_fast_path() as world:
         client = await world.connect()
-        client.send(b"".join(post(b"%d" % number) for number in range(5)) + post(b"last")[:-1])
+        client.send(b"".join(post(b"%d" % number) for number in range(5)))
         for number in range(5):
             await wait_until(lambda: bool(world.streams.pending))
             assert not world.server.state.tasks
             assert world.streams.pending[0][0].body == b"%d" % number
             world.streams.complete()
         assert [await client.status() for _ in range(5)] == [204] * 5
-        await wait_until(lambda: bool(world.server.state.tasks))  # The last body is incomplete, so it uses ASGI.
-        client.send(b"t")
+
+
+@async_test
+async def test_uncached_path_needs_no_task() -> None:
+    async with serve_fast_path() as world:
+        for path in ("new", "p" * MAX_CACHED_PATH_BYTES):
+            await start_append(world, post(b"x").replace(b"/s ", b"/%s " % path.encode()))
+            assert not world.server.state.tasks
+            assert world.streams.pending.pop()[0].path == path
+
+
+@async_test
+async def test_small_body_in_later_reads_needs_no_task() -> None:
+    async with serve_fast_path() as world:
+        (connection,) = world.connections
+        for data in (post(b"abc")[:-3], b"a", b"b", b"c"):
+            connection.data_received(data)
+        assert not world.server.state.tasks
+        assert world.streams.pending[0][0].body == b"abc"
+
+
+@async_test
+async def test_late_body_moves_to_asgi_path_at_next_sweep() -> None:
+    async with serve_fast_path() as world:
+        (connection,), (client,) = world.connections, world.clients
+        connection.data_received(post(b"abc")[:-1])
+        world.advance_time(1)
+        assert world.server.state.tasks
+        client.send(b"c")
         await wait_until(lambda: bool(world.streams.pending))
-        assert world.streams.pending[0][0].body == b"last"
+        assert [command.body for command, _ in world.streams.pending] == [b"abc"]
         world.streams.complete()
         assert await client.status() == 204
+
+
+@async_test
+async def test_large_or_unrequested_body_is_not_awaited() -> None:
+    for request in (post(b"x" * (MAX_AWAITED_BODY_BYTES + 1)), post(b"x", b"expect: 100-continue\r\n")):
+        async with serve_fast_path() as world:
+            world.connections[0].data_received(request[:-1])
+            assert world.server.state.tasks
+
+
+@async_test
+async def test_trailers_are_not_headers_of_any_request() -> None:
+    async with serve_fast_path() as world:
+        head = post(b"").replace(b"content-length: 0", b"transfer-encoding: chunked")
+        world.clients[0].send(head + b"1\r\nx\r\n0\r\nstream-closed: true\r\n\r\n" + post(b"x"))
+        for _ in range(2):
+            await wait_until(lambda: bool(world.streams.pending))
+            assert world.streams.pending[0][0] == Append("s", "text/plain", b"x", False, None, None)
+            world.streams.complete()
 
 
 @async_test
@@ -187,7 +232,7 @@ async def test_coalesced_response_is_flushed_before_close() -> None:
 async def test_stalled_client_uses_asgi_path_and_gets_backpressure() -> None:
     async with serve_fast_path() as world:
         client = await world.connect_and_wait()
-        (connection,) = (candidate for candidate in world.connections if candidate.cycle is None)
+        (connection,) = (candidate for candidate in world.connections if candidate.active_exchange is None)
         connection.pause_writing()  # As the transport does when the client stops reading.
         client.send(post(b"1"))
         await wait_until(lambda: bool(world.streams.pending))

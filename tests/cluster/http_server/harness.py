@@ -4,7 +4,7 @@ import asyncio
 import contextlib
 from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine
 from dataclasses import replace
-from typing import Any, cast
+from typing import Any
 
 import uvloop
 
@@ -90,7 +90,7 @@ class World:
 
     @property
     def connections(self) -> list[Connection]:
-        return cast("list[Connection]", list(self.server.state.connections))
+        return list(self.server.state.connections)
 
     def advance_time(self, seconds: float) -> None:
         self.clock.ms += int(seconds * 1000)

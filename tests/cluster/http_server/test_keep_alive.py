@@ -48,7 +48,7 @@ class TokenEchoApp:
     """A fast-path application that responds with the request's Authorization header."""
 
     def begin(self, request: FastRequest) -> bool:
-        authorization = dict(request.scope["headers"])[b"authorization"]
+        authorization = request.headers[b"authorization"]
         request.respond(200, [(b"content-length", b"%d" % len(authorization))], authorization)
         return True
 

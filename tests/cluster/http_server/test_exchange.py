@@ -1,118 +1,15 @@
-"""Pins the uvicorn internals that ``http_server.connection`` and ``http_server.cycle`` depend on.
+"""The socket writes of an ``Exchange``."""
 
-A failure means that a uvicorn upgrade changed a method that we override or rely on. Review the diff of that method,
-port what matters (a fix, a new attribute), and then update its digest in the table.
-"""
-
-import ast
 import asyncio
 import gc
-import hashlib
-import inspect
-import textwrap
 import weakref
 from collections.abc import Callable, Iterable
 from typing import Any, cast
 
 import pytest
 from uvicorn.protocols.http.flow_control import FlowControl
-from uvicorn.protocols.http.httptools_impl import HttpToolsProtocol, RequestResponseCycle
-from uvicorn.server import ServerState
 
-from durable_streams_cluster.http_server.connection import Connection
-from durable_streams_cluster.http_server.cycle import MAX_JOIN_BYTES, Exchange, ResponseState
-
-# The uvicorn methods that we replace, extend or rely on, with a digest of their source text.
-UPSTREAM: dict[type, dict[str, str]] = {
-    HttpToolsProtocol: {
-        "__init__": "4f0899941034",
-        "connection_made": "6efb565ff3d3",
-        "connection_lost": "c91a4c9bf2e2",
-        "eof_received": "5652627579a0",
-        "data_received": "010a7ae59a5d",
-        "on_message_begin": "96d377fdc7c2",
-        "on_url": "37be44e962b0",
-        "on_header": "65d62c044f61",
-        "on_headers_complete": "1ea8589acfad",
-        "_start_asgi_task": "9c08c2571ae9",
-        "on_body": "dba9c32aeba3",
-        "on_message_complete": "1fbad42dc31f",
-        "on_response_complete": "64e254f28e38",
-        "shutdown": "d7351fa33f00",
-        "pause_writing": "17a8fd215d96",
-        "resume_writing": "7844bbaa8cce",
-    },
-    RequestResponseCycle: {
-        "__init__": "4d2f220910c3",
-        "run_asgi": "0f33f2449a44",
-        "send_500_response": "37c64da40eed",
-        "send": "abdd8601b326",
-        "receive": "8124ae006be7",
-    },
-    FlowControl: {
-        "__init__": "0152d94a0407",
-        "drain": "4bda6b61c277",
-        "pause_reading": "7c27388bb984",
-        "resume_reading": "a0429d30857e",
-        "pause_writing": "93d4a08a9f2d",
-        "resume_writing": "a343e8b0baf0",
-    },
-    ServerState: {
-        "__init__": "8daf3a9b4e4e",
-    },
-}
-# uvicorn methods that our code never reaches: WebSockets and the per-connection keep-alive timer.
-UNUSED = {
-    "_get_upgrade",
-    "_should_upgrade",
-    "_should_upgrade_to_ws",
-    "_unset_keepalive_if_required",
-    "_unsupported_upgrade_warning",
-    "handle_websocket_upgrade",
-    "send_400_response",
-    "timeout_keep_alive_handler",
-}
-
-
-def methods(owner: type) -> dict[str, Any]:
-    return {name: member for name, member in vars(owner).items() if inspect.isfunction(member)}
-
-
-def digest(member: Any) -> str:
-    return hashlib.sha256(inspect.getsource(member).encode()).hexdigest()[:12]
-
-
-@pytest.mark.parametrize("owner", UPSTREAM, ids=lambda owner: owner.__name__)
-def test_upstream_source_matches_reviewed_digests(owner: type) -> None:
-    digests = {name: digest(member) for name, member in methods(owner).items() if name not in UNUSED}
-    assert digests == UPSTREAM[owner]
-
-
-@pytest.mark.parametrize(("ours", "theirs"), [(Connection, HttpToolsProtocol), (Exchange, RequestResponseCycle)])
-def test_overrides_keep_the_signature(ours: type, theirs: type) -> None:
-    overridden = (set(methods(ours)) & set(methods(theirs))) - {"__init__"}
-    assert overridden
-    for name in overridden:
-        our_parameters, their_parameters = (
-            list(inspect.signature(vars(owner)[name]).parameters) for owner in (ours, theirs)
-        )
-        assert our_parameters == their_parameters, name
-    for name in set(methods(ours)) - overridden:
-        assert not name.startswith("on_"), f"{name} looks like a parser callback but overrides none"
-
-
-def test_exchange_has_every_attribute_that_inherited_methods_read() -> None:
-    inherited = set(methods(RequestResponseCycle)) - set(methods(Exchange))
-    assert inherited == {"receive", "send_500_response"}
-    read: set[str] = set()
-    for name in inherited:
-        tree = ast.parse(textwrap.dedent(inspect.getsource(getattr(RequestResponseCycle, name))))
-        read |= {
-            node.attr
-            for node in ast.walk(tree)
-            if isinstance(node, ast.Attribute) and isinstance(node.value, ast.Name) and node.value.id == "self"
-        }
-    assert read <= {*vars(make_exchange(RecordingTransport())), *dir(Exchange)}
+from durable_streams_cluster.http_server.exchange import MAX_JOIN_BYTES, Exchange, ResponseState
 
 
 class RecordingTransport(asyncio.Transport):
@@ -137,15 +34,20 @@ class RecordingTransport(asyncio.Transport):
 
 
 def make_exchange(transport: RecordingTransport, method: str = "GET") -> Exchange:
-    scope = cast("Any", {"method": method, "http_version": "1.1", "path": "/"})
     return Exchange(
-        scope,
         transport,
         FlowControl(transport),
-        lambda: None,
         ResponseState(None),
+        on_response=lambda: None,
+        connection_scope={},
+        method=method,
+        raw_path=b"/",
+        query=b"",
+        http_version="1.1",
+        headers={},
+        repeated_headers=(),
         keep_alive=True,
-        expect_100_continue=False,
+        waiting_for_100_continue=False,
     )
 
 

@@ -1,27 +1,28 @@
-"""A subclass of uvicorn's request-response cycle that needs fewer socket writes.
+"""One HTTP request and its response, for both ASGI and the fast path.
 
 :class:`Exchange` holds the response head until the first body chunk, as the ASGI specification asks. That saves a
-system call and a packet, measured at a third of the CPU time of a small response. ``receive`` is inherited unchanged.
-:class:`WriteCoalescer` coalesces the writes of small responses across connections.
-
-``tests/cluster/http_server/test_uvicorn_contract.py`` fails if uvicorn changes something that is replaced here.
+system call and a packet, measured at a third of the CPU time of a small response. :class:`WriteCoalescer` coalesces the
+writes of small responses across connections.
 """
 
 import asyncio
 import logging
 import re
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from random import SystemRandom
+from typing import Any
+from urllib.parse import unquote
 
-from uvicorn._types import ASGI3Application, ASGISendEvent, HTTPScope
+import msgspec
 from uvicorn.protocols.http.flow_control import FlowControl
-from uvicorn.protocols.http.httptools_impl import STATUS_LINE, RequestResponseCycle
+from uvicorn.protocols.http.httptools_impl import STATUS_LINE
 
 from durable_streams_cluster.http_api.extensions import ResponseAborted
 from durable_streams_cluster.http_api.headers import COMMON
 from durable_streams_cluster.http_api.push import push_extension
-from durable_streams_cluster.http_api.responses import append_headers
-from durable_streams_cluster.streams.offsets import Offset
+
+App = Callable[[Any, Any, Any], Awaitable[None]]
+"""An ASGI 3 application, with any types for scope, receive and send."""
 
 MAX_JOIN_BYTES = 128 * 1024
 """Maximum size of a body chunk that is copied into one buffer with its framing."""
@@ -39,7 +40,6 @@ _random = SystemRandom()
 _COMMON = b"".join(b"%s: %s\r\n" % header for header in COMMON)
 _COMMON_FIRST, _COMMON_COUNT = COMMON[0], len(COMMON)
 _ALLOW_ANY_ORIGIN = b"%s: %s\r\n" % _COMMON_FIRST
-_BEFORE_OFFSET = _COMMON + b"stream-next-offset: "
 
 _log = logging.getLogger(__name__)
 
@@ -83,61 +83,93 @@ class ResponseState:
         """The origins that CORS allows. None allows all."""
 
 
-class Exchange(RequestResponseCycle):
-    """One request and its response. Implements both ASGI and ``FastRequest``."""
+class Exchange(msgspec.Struct, eq=False):
+    """One request and its response. Implements both ASGI and ``FastRequest``, which describes the request's fields.
 
-    def __init__(
-        self,
-        scope: HTTPScope,
-        transport: asyncio.Transport,
-        flow: FlowControl,
-        on_response: Callable[[], None],
-        state: ResponseState,
-        *,
-        keep_alive: bool,
-        expect_100_continue: bool,
-    ) -> None:
-        # uvicorn's constructor is skipped: half of its work is only for its own ``send``.
-        self.scope = scope
-        self.transport = transport
-        self.flow = flow
-        self.on_response = on_response
-        self.state = state
-        self._event: asyncio.Event | None = None
-        self.disconnected = False
-        self.keep_alive = keep_alive
-        self.waiting_for_100_continue = expect_100_continue
-        self.body = bytearray()
-        self.more_body = True
-        self.response_started = False
-        self.response_complete = False
-        self.chunked_encoding = None
-        self.expected_content_length = 0
-        self.head = b""
-        """The serialized response head, until it is sent."""
-        self._body_declined = False
-        """Whether the client expected ``100 Continue`` and received the final response instead."""
-        self.bodiless = False
-        """Whether the response has no content, whatever its content-length says (RFC 9110 6.4.1)."""
+    It is a ``Struct`` because every request creates one, and a constructor in Python takes several times as long.
+
+    Attributes:
+        on_response: Called when the response is complete.
+        headers: The first line of each header, by lower-case name.
+        repeated_headers: The further lines of headers that occur more than once, in order.
+        body: The part of the request body that has arrived and that ``receive`` has not returned yet.
+        head: The serialized response head, until it is sent.
+        bodiless: Whether the response has no content, whatever its content-length says (RFC 9110 6.4.1).
+        is_body_declined: Whether the client expected ``100 Continue`` and received the final response instead.
+        receiver: The event that ``receive`` waits for. Most small requests never need one.
+    """
+
+    transport: asyncio.Transport
+    flow: FlowControl
+    state: ResponseState
+    on_response: Callable[[], None]
+    connection_scope: Mapping[str, Any]
+    method: str
+    raw_path: bytes
+    query: bytes
+    http_version: str
+    headers: dict[bytes, bytes]
+    repeated_headers: tuple[tuple[bytes, bytes], ...]
+    keep_alive: bool
+    waiting_for_100_continue: bool
+    body: bytes | bytearray = b""
+    more_body: bool = True
+    disconnected: bool = False
+    response_started: bool = False
+    response_complete: bool = False
+    chunked_encoding: bool | None = None
+    expected_content_length: int = 0
+    head: bytes = b""
+    bodiless: bool = False
+    is_body_declined: bool = False
+    receiver: asyncio.Event | None = None
 
     @property
-    def message_event(self) -> asyncio.Event:  # type: ignore[override]
-        """The event that ``receive`` waits for. Created lazily, because most small requests never need it."""
-        if self._event is None:
-            self._event = asyncio.Event()
-            if self.body or not self.more_body or self.disconnected or self.response_complete:
-                self._event.set()
-        return self._event
+    def path(self) -> str:
+        """The decoded path."""
+        return unquote(self.raw_path.decode("ascii"))
 
-    def notify(self) -> None:
-        """Wake a pending ``receive``."""
-        if self._event is not None:
-            self._event.set()
+    @property
+    def header_count(self) -> int:
+        """The number of header lines in the request."""
+        return len(self.headers) + len(self.repeated_headers)
 
-    async def run_asgi(self, app: ASGI3Application) -> None:
+    def disconnect(self) -> None:
+        """Make ``receive`` report a disconnect, and discard the rest of the response."""
+        self.disconnected = True
+        if self.receiver is not None:
+            self.receiver.set()
+
+    async def receive(self) -> dict[str, Any]:
+        """Wait for more of the request body, or for the end of the exchange, and return it as an ASGI message."""
+        if self.waiting_for_100_continue and not self.transport.is_closing():
+            self.waiting_for_100_continue = False
+            self.transport.write(STATUS_LINE[100] + b"\r\n")
+        if not (self.disconnected or self.response_complete):
+            self.flow.resume_reading()
+            if self.receiver is None:
+                self.receiver = asyncio.Event()
+                if self.body or not self.more_body:
+                    self.receiver.set()
+            await self.receiver.wait()
+            self.receiver.clear()
+        if self.disconnected or self.response_complete:
+            return {"type": "http.disconnect"}
+        body, self.body = bytes(self.body), b""
+        return {"type": "http.request", "body": body, "more_body": self.more_body}
+
+    async def run_asgi(self, app: App) -> None:
         """Run the application. The client gets either a complete response or a closed connection."""
-        scope = self.scope
-        scope["extensions"] = push_extension(self.push)
+        scope = {
+            **self.connection_scope,
+            "http_version": self.http_version,
+            "method": self.method,
+            "path": self.path,
+            "raw_path": self.raw_path,
+            "query_string": self.query,
+            "headers": [*self.headers.items(), *self.repeated_headers],
+            "extensions": push_extension(self.push),
+        }
         failure: Exception | None = None
         try:
             await app(scope, self.receive, self.send)
@@ -149,8 +181,6 @@ class Exchange(RequestResponseCycle):
             raise
         except Exception as error:
             failure = error
-        finally:
-            scope.pop("extensions", None)  # Breaks a reference cycle through this exchange.
         if failure is None and not (self.response_complete or self.disconnected):
             failure = RuntimeError("the ASGI application returned without completing its response")
         if failure is not None:
@@ -159,7 +189,7 @@ class Exchange(RequestResponseCycle):
     def fail(self, error: Exception) -> None:
         """Log the error, then respond with 500 or, if the head was already sent, close the connection."""
         request_id = self._request_id()
-        fields = {"request_id": request_id.decode(), "method": self.scope["method"], "path": self.scope["path"]}
+        fields = {"request_id": request_id.decode(), "method": self.method, "path": self.path}
         _log.error("HTTP request failed", exc_info=error, extra={"fields": fields})
         if self.disconnected or self.response_complete:
             return
@@ -175,7 +205,7 @@ class Exchange(RequestResponseCycle):
 
     def _request_id(self) -> bytes:
         """Return the request's ``x-request-id`` if it is valid, otherwise a random ID."""
-        request_id = next((value for name, value in self.scope["headers"] if name == b"x-request-id"), b"")
+        request_id = self.headers.get(b"x-request-id", b"")
         return request_id if _REQUEST_ID.fullmatch(request_id) else b"%016x" % _random.getrandbits(64)
 
     def respond(self, status: int, headers: Sequence[tuple[bytes, bytes]], body: bytes) -> None:
@@ -190,18 +220,22 @@ class Exchange(RequestResponseCycle):
         else:
             self._write(body, more_body=False)
 
-    def acknowledge(self, offset: Offset) -> None:
-        """Send the 204 for a plain append, from preserialized headers if possible."""
-        state = self.state
-        if self.disconnected or not self.keep_alive or state.origins is not None:
-            self.respond(204, append_headers(offset), b"")
+    def acknowledge(self, status: int, header_lines: bytes) -> None:
+        """Send a response without content, from serialized headers; see ``FastRequest``."""
+        if self.disconnected:
             return
-        data = b"".join((STATUS_LINE[204], state.date_line, _BEFORE_OFFSET, bytes(offset), b"\r\n\r\n"))
-        state.coalescer.write(self.transport, data)
+        state = self.state
+        common = _COMMON if state.origins is None else self._common_headers()
+        end = b"\r\n" if self.keep_alive else b"connection: close\r\n\r\n"
+        state.coalescer.write(
+            self.transport, b"".join((STATUS_LINE[status], state.date_line, common, header_lines, end))
+        )
+        if not self.keep_alive:
+            state.coalescer.flush()
         self.response_started = True
         self._complete()
 
-    async def send(self, message: ASGISendEvent) -> None:
+    async def send(self, message: Mapping[str, Any]) -> None:
         """Send an ASGI message and wait until the transport has drained. Do nothing after a disconnect.
 
         The call does not wait after the last message of a response. During the wait, only the transport holds the body.
@@ -242,17 +276,17 @@ class Exchange(RequestResponseCycle):
         if len(header_lines) - len(header_lines.translate(None, _CONTROLS)) != 2 * len(headers):
             raise RuntimeError("control character in a response header")
         extra_lines = b""
-        self.bodiless = self.scope["method"] == "HEAD" or status in (204, 304)
+        self.bodiless = self.method == "HEAD" or status in (204, 304)
         if self.bodiless:
             self.chunked_encoding = False
         elif self.chunked_encoding is None:
-            self.chunked_encoding = self.scope["http_version"] != "1.0"
+            self.chunked_encoding = self.http_version != "1.0"
             if self.chunked_encoding:
                 extra_lines = b"transfer-encoding: chunked\r\n"
             else:
                 self.keep_alive, self.expected_content_length = False, _UNTIL_CLOSE
         if self.waiting_for_100_continue and self.more_body and not self.body:
-            self._body_declined, self.keep_alive = True, False  # The next bytes could be a body or a request.
+            self.is_body_declined, self.keep_alive = True, False  # The next bytes could be a body or a request.
         if not self.keep_alive and not closing:
             extra_lines += b"connection: close\r\n"
         self.head = b"".join((STATUS_LINE[status], self.state.date_line, common, header_lines, extra_lines, b"\r\n"))
@@ -264,7 +298,7 @@ class Exchange(RequestResponseCycle):
         if origins is None:
             return _COMMON
         # The response names the origin, so caches must not reuse it for another one.
-        origin = next((value for name, value in self.scope["headers"] if name == b"origin"), None)
+        origin = self.headers.get(b"origin")
         allow_origin = b"%s: %s\r\n" % (_COMMON_FIRST[0], origin) if origin in origins else b""
         return _COMMON.replace(_ALLOW_ANY_ORIGIN, b"vary: origin\r\n" + allow_origin)
 
@@ -300,8 +334,9 @@ class Exchange(RequestResponseCycle):
 
     def _complete(self) -> None:
         self.response_complete = True
-        self.notify()
-        if not self.keep_alive and (self._body_declined or not self.more_body):
+        if self.receiver is not None:
+            self.receiver.set()
+        if not self.keep_alive and (self.is_body_declined or not self.more_body):
             # Close only if no more of the request body is expected. Unread input causes a TCP reset, which could make
             # the client discard the response.
             self.transport.close()
