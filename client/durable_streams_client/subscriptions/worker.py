@@ -5,6 +5,7 @@ import contextlib
 import logging
 import os
 import socket
+from collections import OrderedDict
 from collections.abc import AsyncIterator, Awaitable, Callable
 from dataclasses import dataclass, replace
 from random import SystemRandom
@@ -55,7 +56,7 @@ class ActiveLease:
         self.claim = claim
         self._progress = progress
         self._max_bytes = max_bytes
-        self.remaining = {stream.path: stream for stream in claim.streams}
+        self.remaining = OrderedDict((stream.path, stream) for stream in claim.streams)
         self._unacked = {
             path: reached
             for path, reached in progress.items()
@@ -212,7 +213,7 @@ class Worker:
         self._idle_s = idle_s
         self._events: Consumer | None = None
         self._next_event: asyncio.Task[Page] | None = None
-        self._candidates: dict[str, str] = {}
+        self._candidates: OrderedDict[str, str] = OrderedDict()
         """Subscriptions that may have work, each with the idempotency key of its next claim."""
         self._progress: dict[str, dict[str, Offset]] = {}
         """By subscription and path, the processed offsets that may not be acknowledged yet."""

@@ -4,6 +4,7 @@ A reader registers its watch first, then reads, then waits, so it cannot miss an
 """
 
 import asyncio
+from collections import OrderedDict
 from collections.abc import Awaitable, Callable, MutableMapping
 from random import Random
 from typing import Any, Self
@@ -50,7 +51,7 @@ class ClosedPollThrottle:
     """
 
     def __init__(self) -> None:
-        self._polls: dict[tuple[str, str], tuple[int, int]] = {}
+        self._polls: OrderedDict[tuple[str, str], tuple[int, int]] = OrderedDict()
 
     def delay_s(self, host: str, path: str, now_ms: int) -> float:
         """Count one "closed" response and return its delay. ``now_ms`` is monotonic."""
@@ -59,7 +60,7 @@ class ClosedPollThrottle:
         if now_ms - last_ms > CLOSED_POLL_RESET_MS:
             count = 0
         if len(self._polls) >= MAX_TRACKED_POLLERS:
-            del self._polls[next(iter(self._polls))]
+            self._polls.popitem(last=False)
         self._polls[key] = (count + 1, now_ms)
         return min(MAX_CLOSED_POLL_DELAY_S, CLOSED_POLL_DELAY_STEP_S * max(0, count + 1 - CLOSED_POLL_BURST))
 

@@ -16,6 +16,7 @@ import socket
 import ssl
 import struct
 import sys
+from collections import OrderedDict
 from collections.abc import Callable
 from functools import partial
 from typing import Any, Protocol
@@ -120,7 +121,7 @@ class Acceptor:
         self._failing = False
         self._closed = False
         self._connecting: set[asyncio.Task[None]] = set()
-        self._handshakes: dict[asyncio.Task[None], socket.socket] = {}
+        self._handshakes: OrderedDict[asyncio.Task[None], socket.socket] = OrderedDict()
         """The connections that are in a TLS handshake, oldest first."""
         self._tls_accepted, self._had_burst = 0, False
         """TLS connections since the last trim, and whether they included a burst."""

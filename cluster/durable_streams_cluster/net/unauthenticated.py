@@ -6,6 +6,7 @@ The victim comes from the host with the most such connections, so a flood from o
 """
 
 import asyncio
+from collections import OrderedDict
 from collections.abc import Callable, Hashable
 from typing import NamedTuple
 
@@ -42,11 +43,11 @@ class UnauthenticatedPool:
         self.limits = limits
         self._now_s = now_s
         self._members: dict[Hashable, _Member] = {}
-        self._by_host: dict[str, dict[Hashable, None]] = {}
+        self._by_host: dict[str, OrderedDict[Hashable, None]] = {}
         """The connections of each host, oldest first."""
         self._buffered: dict[Hashable, int] = {}
         self._buffered_bytes = 0
-        self._waiting: dict[Hashable, list[Callable[[], None]]] = {}
+        self._waiting: OrderedDict[Hashable, list[Callable[[], None]]] = OrderedDict()
         """The work that waits for a permit, by connection, in arrival order."""
         self._next_permit_s = float("-inf")
         self._timer: asyncio.TimerHandle | None = None
@@ -54,7 +55,7 @@ class UnauthenticatedPool:
     def add(self, connection: Hashable, host: str, abort: Callable[[], None]) -> None:
         """Add a new connection. ``abort`` must close it and free its slot before returning."""
         self._members[connection] = _Member(host, self._now_s(), abort)
-        self._by_host.setdefault(host, {})[connection] = None
+        self._by_host.setdefault(host, OrderedDict())[connection] = None
 
     def discard(self, connection: Hashable) -> None:
         """Remove a connection that has authenticated or closed. Its waiting work runs without a permit."""
@@ -118,7 +119,7 @@ class UnauthenticatedPool:
         now_s = loop.time()
         self._next_permit_s = max(self._next_permit_s, now_s - BURST_S)
         while self._waiting and self._next_permit_s <= now_s:
-            for work in self._waiting.pop(next(iter(self._waiting))):
+            for work in self._waiting.popitem(last=False)[1]:
                 self._next_permit_s += 1 / self.limits.permits_per_s
                 loop.call_soon(work)
         self._timer = loop.call_later(self._next_permit_s - now_s, self._grant_permits) if self._waiting else None

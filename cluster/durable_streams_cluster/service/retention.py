@@ -10,6 +10,7 @@ Only an active leader (one that has applied an entry of its own term) trims stre
 
 import asyncio
 import contextlib
+from collections import OrderedDict
 from itertools import islice
 
 from durable_streams_cluster.api.future import WriteFuture
@@ -45,7 +46,7 @@ class RetentionManager:
         self._policies = policies
         self._trim_queue: dict[str, None] = {}
         """The paths of the streams that are queued for trimming. The dict serves as an ordered set."""
-        self._oldest_appends: dict[StreamRef, tuple[int, int]] = {}
+        self._oldest_appends: OrderedDict[StreamRef, tuple[int, int]] = OrderedDict()
         """The byte position and cluster time (ms) of each stream's oldest append, cached for age retention.
 
         An entry is stale once the position differs from ``StreamMeta.head``.
@@ -131,7 +132,7 @@ class RetentionManager:
             oldest_ms = stored_ms
             self._oldest_appends.pop(ref, None)
             if len(self._oldest_appends) >= MAX_CACHED_AGES:
-                del self._oldest_appends[next(iter(self._oldest_appends))]
+                self._oldest_appends.popitem(last=False)
             self._oldest_appends[ref] = meta.head, oldest_ms
             await asyncio.sleep(0)
         if oldest_ms >= before_ms:

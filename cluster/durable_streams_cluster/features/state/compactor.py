@@ -10,6 +10,7 @@ twice on average.
 
 import asyncio
 import logging
+from collections import OrderedDict
 from collections.abc import AsyncIterator
 
 from durable_streams_cluster.common.limits import MIB
@@ -122,7 +123,7 @@ class StateCompactor:
         self._view = self._group.view
         self._rewriter = PrefixRewriter(group)
         self._scanner = StreamScanner(self._view, policies.compaction_prefixes)
-        self._min_tails: dict[StreamRef, int] = {}
+        self._min_tails: OrderedDict[StreamRef, int] = OrderedDict()
         """Streams to skip until their tail reaches a position, in bytes."""
         self.queue = CompactionQueue("state-compaction", group, self._compact_if_due)
 
@@ -158,7 +159,7 @@ class StateCompactor:
     def _defer(self, ref: StreamRef, min_tail: int) -> None:
         self._min_tails.pop(ref, None)
         if len(self._min_tails) >= MAX_DEFERRED_STREAMS:
-            del self._min_tails[next(iter(self._min_tails))]
+            self._min_tails.popitem(last=False)
         self._min_tails[ref] = min_tail
 
     async def _find_age_cutoff(self, ref: StreamRef, meta: StreamMeta, before_ms: int) -> int:

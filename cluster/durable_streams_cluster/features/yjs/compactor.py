@@ -11,6 +11,7 @@ deleted content only if both are in the same segment.
 
 import asyncio
 import logging
+from collections import OrderedDict
 from collections.abc import AsyncIterator, Collection
 
 from durable_streams_cluster.common.limits import MIB
@@ -55,7 +56,7 @@ class DocumentCompactor:
         self._threshold_bytes = threshold_bytes
         self._max_update_bytes = max_update_bytes
         self.queue = CompactionQueue("yjs-compaction", group, self._compact_if_due)
-        self._last_write_s: dict[str, float] = {}
+        self._last_write_s: OrderedDict[str, float] = OrderedDict()
         """Event loop time of the last write to each document, oldest first. Idle documents have no entry."""
         group.notifier.subscribe(self._on_changes)
 
@@ -68,7 +69,7 @@ class DocumentCompactor:
         """Record a possible write to a document, and queue the document if this node is the leader."""
         self._last_write_s.pop(path, None)
         if len(self._last_write_s) >= MAX_TRACKED_DOCUMENTS:
-            del self._last_write_s[next(iter(self._last_write_s))]
+            self._last_write_s.popitem(last=False)
         self._last_write_s[path] = asyncio.get_running_loop().time()
         if self._group.is_active_leader:
             self.queue.add(path)
