@@ -258,10 +258,11 @@ class NodeProcess:
         self.node.world.observer.on_send(self.node, effects.outbox)
         return effects
 
-    def _verified_idle_ms(self, now: Now, *, syncing: bool) -> int | None:
+    def _verified_idle_ms(self, monotonic_ms: int, *, syncing: bool) -> int | None:
         """Call ``idle_ms``. If the step may be skipped, run it anyway and assert that it has no effect."""
-        idle_ms = self._idle_ms(now, syncing=syncing)
+        idle_ms = self._idle_ms(monotonic_ms, syncing=syncing)
         if idle_ms is not None:
+            now = Now(monotonic_ms, self.driver.clock.now().wall_ms)
             released = list(self.replica._gate._released)
             effects = self._step(
                 now, admission=self.driver.admission, prepare=self.streams.expiry.prepare, syncing=syncing

@@ -273,7 +273,7 @@ class ReadyLoop:
         """Return whether a step can be skipped (see ``Replica.idle_ms``), and schedule a later one if needed."""
         if self._steps.is_due or self._is_paused or self._tracer is not None or self._hooks is None:
             return False
-        idle_ms = self._replica.idle_ms(self._clock.now(), syncing=self._syncs.in_flight)
+        idle_ms = self._replica.idle_ms(self._clock.monotonic_ms(), syncing=self._syncs.in_flight)
         if idle_ms:
             self._steps.run_within(idle_ms)
         return idle_ms is not None

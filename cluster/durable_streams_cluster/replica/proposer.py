@@ -5,7 +5,7 @@ from functools import partial
 from typing import Generic
 
 from durable_streams_cluster.common.ids import Index, Term
-from durable_streams_cluster.common.limits import KIB, MAX_ENTRY_BYTES, MAX_INFLIGHT_BYTES
+from durable_streams_cluster.common.limits import MAX_ENTRY_BYTES, MAX_INFLIGHT_BYTES
 from durable_streams_cluster.raft import EntryKind, RaftCore, Role
 from durable_streams_cluster.replica.cluster_time import ClusterTime, Now
 from durable_streams_cluster.replica.feature_level import MIN_FEATURE_LEVEL, FeatureLevels
@@ -19,77 +19,12 @@ from durable_streams_cluster.streams.commands import Append, is_expensive_to_app
 
 HOLD_MS = 20
 """Maximum time that writes wait for the entry in flight; several times the commit latency of a nearby quorum."""
-MAX_LINGER_WRITES, MAX_LINGER_BYTES = 64, 64 * KIB
-"""Limits for lingering. For a larger batch, it is faster to receive one half while replicating the other."""
-LINGER_ROUNDS, MAX_LINGER_MS = 2, 10
-"""A linger lasts at most this multiple of the last entry's commit latency, and at most this long."""
-MAX_BACKOFF_ROUNDS = 255
-"""Maximum number of rounds without lingering after repeated misses."""
 MAX_EXPENSIVE_COMMANDS_PER_ENTRY = 16
 """Maximum number of expensive commands (``is_expensive_to_apply``) in one entry, which is applied without yielding.
 
 One delete can drop a chain of 65 streams, so an entry drops about a thousand at most.
 """
 _NO_ORIGIN = Origin()
-
-
-class Linger:
-    """Adaptive group commit: wait briefly for the writers that were just answered, as long as that pays off.
-
-    Writers that send an append as soon as the previous one is answered split into two cohorts, each waiting while the
-    other's entry is replicated. An append then takes two rounds, and each round serves half of the writers. If the
-    leader waits for the cohort that it just answered, all share one round. This is PostgreSQL's ``commit_delay``
-    without a setting: the wait ends when the expected writes have arrived, a single writer never waits, and misses
-    cause exponential backoff.
-
-    Times are from the monotonic clock. ``waiting`` is the number of writes that are not in an entry yet.
-
-    Attributes:
-        expected: The number of writes to wait for; 0 if not lingering.
-    """
-
-    def __init__(self) -> None:
-        self.expected = 0
-        self._writes = self._bytes = self._since_ms = 0
-        """Totals of the entries in flight, and when the newest was appended."""
-        self._until_ms = 0
-        self._backoff = self._next_backoff = 0
-        """Rounds without lingering: from now on, and after the next miss."""
-
-    def on_appended(self, writes: int, size: int, now_ms: int) -> None:
-        """Record an entry that is now in flight."""
-        self._writes += writes
-        self._bytes += size
-        self._since_ms = now_ms
-
-    def on_committed(self, waiting: int, now_ms: int) -> None:
-        """Decide whether to linger, now that no entry is in flight and its writers are being answered."""
-        writes, size, self._writes, self._bytes = self._writes, self._bytes, 0, 0
-        if not (writes and 1 < writes + waiting <= MAX_LINGER_WRITES and size <= MAX_LINGER_BYTES):
-            return
-        if now_ms == self._since_ms:
-            return  # The shortest possible timer is longer than the round that lingering would save.
-        if self._backoff:
-            self._backoff -= 1
-        else:
-            round_ms = now_ms - self._since_ms + 1  # Rounded up.
-            self.expected, self._until_ms = writes + waiting, now_ms + min(LINGER_ROUNDS * round_ms, MAX_LINGER_MS)
-
-    def remaining_ms(self, waiting: int, now_ms: int) -> int:
-        """Return how much longer to wait for more writes."""
-        return max(0, self._until_ms - now_ms) if waiting < self.expected else 0
-
-    def end(self, waiting: int) -> None:
-        """Stop lingering and adjust the backoff.
-
-        One miss weighs as much as five hits. Writers that send on their own schedule often reach the expected count by
-        chance, and gain nothing from the wait.
-        """
-        if waiting < self.expected:
-            self._backoff, self._next_backoff = self._next_backoff, min(2 * self._next_backoff + 4, MAX_BACKOFF_ROUNDS)
-        elif self.expected:
-            self._next_backoff = self._next_backoff * 7 // 8
-        self.expected = 0
 
 
 class Proposer(Generic[W]):
@@ -118,7 +53,6 @@ class Proposer(Generic[W]):
         self._forwarded: deque[tuple[Proposal, int]] = deque()
         """Accepted writes from followers that are not in an entry yet, with their sizes."""
         self._sequencer = ForwardSequencer()
-        self._linger = Linger()
         self._unapplied: deque[tuple[Index, int]] = deque()
         """Index and size of each entry that this leader appended and has not applied."""
         self._unapplied_bytes = 0
@@ -184,22 +118,18 @@ class Proposer(Generic[W]):
         """Whether this node is the leader and would hold a new write to share an entry with later ones.
 
         An entry costs the leader and each follower as much time as 20 small appends (measured). Only one is therefore
-        in flight at a time, and the next may linger.
+        in flight at a time.
         """
-        return (self._waiting < self._linger.expected or self._core.has_uncommitted) and self._core.may_propose
+        return self._core.has_uncommitted and self._core.may_propose
 
-    @property
-    def _waiting(self) -> int:
-        return self._local.unsent_count + len(self._forwarded)
-
-    def delay_ms(self, now: Now, *, syncing: bool) -> int | None:
+    def delay_ms(self, monotonic_ms: int, *, syncing: bool) -> int | None:
         """Return how many milliseconds ``append`` would hold the queued writes, or None if it has work to do now."""
-        if self._linger.expected:
-            return self._linger.remaining_ms(self._waiting, now.monotonic_ms) or None
-        if not self._waiting:
+        if not (self._forwarded or self._local.has_unsent):
             return 0
-        delay_ms = max(0, self._appended_ms + HOLD_MS - now.monotonic_ms)
-        return delay_ms if self._core.has_uncommitted and (delay_ms or syncing) else None
+        if not self._core.has_uncommitted:
+            return None
+        delay_ms = max(0, self._appended_ms + HOLD_MS - monotonic_ms)
+        return delay_ms if delay_ms or syncing else None
 
     def append(self, now: Now, prepare: Prepare, *, syncing: bool) -> int:
         """Append the queued local and forwarded writes, or hold them for a larger batch.
@@ -214,12 +144,9 @@ class Proposer(Generic[W]):
             How many more milliseconds the writes may be held; 0 if none are held or they wait for the fsync.
         """
         local, self._is_throttled = self._local, False
-        if not self._core.has_uncommitted:
-            self._linger.on_committed(self._waiting, now.monotonic_ms)
-        delay_ms = self.delay_ms(now, syncing=syncing)
+        delay_ms = self.delay_ms(now.monotonic_ms, syncing=syncing)
         if delay_ms is not None:
             return delay_ms
-        self._linger.end(self._waiting)
         self._appended_ms = now.monotonic_ms
         while local.has_unsent and not self._is_full:
             self._append_batch([pending.proposal for pending in local.take(MAX_ENTRY_BYTES)], now, prepare)
@@ -239,13 +166,12 @@ class Proposer(Generic[W]):
         """Append the writes as one entry, or as several if that would take too long to apply."""
         prepared: list[Proposal] = []
         prepared_paths: set[str] = set()
-        writes = expensive_count = 0
+        expensive_count = 0
         for proposal in proposals:
             command = proposal.command
             if type(command) is Append:
                 if command.path in prepared_paths:
                     prepared.append(proposal)  # Any expiry of this stream is already in the batch.
-                    writes += 1
                     continue
                 prepared_paths.add(command.path)
             commands = prepare(command)
@@ -254,19 +180,17 @@ class Proposer(Generic[W]):
                 expiries = commands[:-1]
                 new_expensive_count = len(expiries) + is_expensive_to_apply(command)
                 if expensive_count + new_expensive_count > MAX_EXPENSIVE_COMMANDS_PER_ENTRY:
-                    self._append_entry(prepared, writes, now)
-                    prepared, writes, expensive_count = [], 0, 0
+                    self._append_entry(prepared, now)
+                    prepared, expensive_count = [], 0
                 expensive_count += new_expensive_count
                 prepared += [Proposal(_NO_ORIGIN, expiry) for expiry in expiries]
             prepared.append(proposal if command is proposal.command else Proposal(proposal.origin, command))
-            writes += 1
         if prepared:
-            self._append_entry(prepared, writes, now)
+            self._append_entry(prepared, now)
 
-    def _append_entry(self, proposals: list[Proposal], writes: int, now: Now) -> None:
+    def _append_entry(self, proposals: list[Proposal], now: Now) -> None:
         data = encode_proposals(proposals)
         entry = self._core.propose(EntryKind.COMMANDS, data, self._time.at(now), now.wall_ms)
-        self._linger.on_appended(writes, len(data), now.monotonic_ms)
         self._unapplied.append((entry.index, len(data)))
         self._unapplied_bytes += len(data)
 
@@ -287,7 +211,6 @@ class Proposer(Generic[W]):
     def reset(self) -> None:
         """Drop the leader's state after stepping down. Followers resend their writes to the next leader."""
         self._forwarded.clear()
-        self._linger = Linger()
         self._unapplied.clear()
         self._unapplied_bytes = 0
         self._is_throttled = False

@@ -320,7 +320,7 @@ class Replica(Generic[W, R]):
         effects.has_more = has_more or can_send or bool(self._deferred)
         return effects
 
-    def idle_ms(self, now: Now, *, syncing: bool) -> int | None:
+    def idle_ms(self, monotonic_ms: int, *, syncing: bool) -> int | None:
         """Return for how long a step would do no more than the much cheaper ``take_urgent``.
 
         This applies to two of a leader's three steps per entry (after its own fsync, and after a reply that commits
@@ -332,7 +332,7 @@ class Replica(Generic[W, R]):
         if self._inbox or self.core.has_ready:
             return None
         if self.core.may_propose:
-            return None if self.conf_changes.has_more else self.proposer.delay_ms(now, syncing=syncing)
+            return None if self.conf_changes.has_more else self.proposer.delay_ms(monotonic_ms, syncing=syncing)
         return None if self._proposals.has_unsent else 0
 
     def take_urgent(self) -> Effects[W]:

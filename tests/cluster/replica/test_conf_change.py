@@ -147,10 +147,10 @@ def test_step_is_not_skipped_when_promotion_is_due() -> None:
     """Regression test from the simulator: n4's promotion waited for the next tick although n3 had responded."""
     cluster = make_cluster_with_blocked_promotion()
     leader, now = cluster.leader.replica, cluster.leader.now
-    assert leader.idle_ms(now, syncing=False) is not None
+    assert leader.idle_ms(now.monotonic_ms, syncing=False) is not None
     core = leader.core
     leader.deliver(N3, (AppendReply(core.term, core.log.last),))
-    assert leader.idle_ms(now, syncing=False) is None
+    assert leader.idle_ms(now.monotonic_ms, syncing=False) is None
 
 
 def test_learner_without_auto_promote_needs_explicit_promotion() -> None:
