@@ -138,7 +138,6 @@ class SyncScheduler:
         self._metrics = metrics
         self._on_synced = on_synced
         self._on_error = on_error
-        self._loop = asyncio.get_running_loop()
         self.in_flight = False
         self.blocks_writes = False
         self._quiesced_work: Callable[[], None] | None = None
@@ -149,30 +148,21 @@ class SyncScheduler:
         """Require the written batch of this Ready, and all earlier ones, to become durable."""
         self._requested_seq = ready_seq
 
-    def start_if_due(self, *, defer: bool) -> bool:
+    def start_if_due(self) -> bool:
         """Start a sync if one is needed and none is in flight. Return whether it includes a flush."""
         if self.in_flight:
             return False
         flush = self._kv.flush_due()
         if flush or self._requested_seq != self._durable_seq:
-            self.start(flush=flush, defer=defer)
+            self.start(flush=flush)
         return flush
 
-    def start(self, *, flush: bool, defer: bool = False) -> None:
-        """Start a sync. None may be in flight.
-
-        Args:
-            flush: Also flush the memtables.
-            defer: Wait one loop iteration, so that queued messages leave before the disk thread competes for the GIL.
-        """
+    def start(self, *, flush: bool) -> None:
+        """Start a sync, and with ``flush`` also a flush of the memtables. No sync may be in flight."""
         work, self._quiesced_work = self._quiesced_work, None
         self.in_flight, self.blocks_writes = True, flush or work is not None
         done = partial(self._on_sync_done, self._requested_seq, self._clock.monotonic_ns())
-        sync = partial(self._disk.sync, done, then_flush=flush, after=work)
-        if defer:
-            self._loop.call_soon(sync)
-        else:
-            sync()
+        self._disk.sync(done, then_flush=flush, after=work)
 
     def run_quiesced(self, work: Callable[[], None]) -> None:
         """Run ``work`` on the disk thread after the next sync, with writes paused. ``work`` must not raise."""

@@ -22,7 +22,7 @@ from durable_streams_cluster.driver.scheduler import StepScheduler
 from durable_streams_cluster.driver.wall_clock import NodeClock
 from durable_streams_cluster.driver.write_tracing import WriteTracer
 from durable_streams_cluster.replica.effects import RemoteRead, ReplicaEvent
-from durable_streams_cluster.replica.messages import PeerMessage
+from durable_streams_cluster.replica.messages import Envelope, PeerMessage
 from durable_streams_cluster.replica.notifier import StreamNotifier
 from durable_streams_cluster.storage.kv import BallastTooSmall, Kv, WriteStalled
 from durable_streams_cluster.streams.commands import Command
@@ -36,7 +36,7 @@ log = logging.getLogger(__name__)
 MAX_QUEUED_MESSAGES = 1000
 """Maximum number of peer messages to queue while the store is stalled."""
 MAX_EAGER_COMPLETIONS = 64
-"""Up to this many writes are completed before a step's messages are sent."""
+"""Up to this many writes are completed, and their readers notified, before followers are sent the commit index."""
 STALL_RETRY_S = 0.005
 STALL_LOG_INTERVAL_MS = 10_000
 """A disk that cannot keep up stalls many times per second, so the warning is rate-limited."""
@@ -174,7 +174,9 @@ class ReadyLoop:
     def schedule_proposals(self) -> None:
         """Schedule a step for new proposals, unless work in flight will trigger a step when it finishes."""
         steps = self._steps
-        if not (steps.is_due or self._syncs.in_flight or (steps.has_deadline and self._replica.proposer.is_batching)):
+        if steps.is_due or self._syncs.in_flight:
+            return
+        if not (self._replica.proposer.is_batching and (steps.has_deadline or self._try_skip_step())):
             steps.run_soon()
 
     def schedule_reads(self) -> None:
@@ -296,16 +298,19 @@ class ReadyLoop:
         for read in self._replica.on_written():
             resolve_if_pending(read)
         # Followers need new entries to make progress, so those are sent first. Other messages are less urgent.
-        completes_first = not effects.must_sync and len(effects.completions) <= MAX_EAGER_COMPLETIONS
-        if completes_first:
+        clients_first = not effects.must_sync and len(effects.completions) <= MAX_EAGER_COMPLETIONS
+        if clients_first:
+            self._notify_readers(effects)
             self._complete(effects.completions)
-        self._send(effects)
+        self._send(effects.outbox)
         if effects.must_sync:
             self._syncs.request(effects.ready_seq)
-        self._sync_if_due(defer=bool(effects.outbox))
-        self._dispatch(effects, hooks)
-        if effects.completions and not completes_first:
-            self._loop.call_soon(self._complete, effects.completions)
+        self._sync_if_due()
+        self._dispatch(effects, hooks)  # After sending: a listener may disconnect a member that was just removed.
+        if not clients_first:
+            self._notify_readers(effects)
+            if effects.completions:
+                self._loop.call_soon(self._complete, effects.completions)
         if effects.has_more:
             self._steps.run_soon()
         if effects.hold_ms:
@@ -313,9 +318,14 @@ class ReadyLoop:
         if not self._elected.done() and self._replica.is_active_leader:
             self._elected.set_result(None)
 
-    def _send(self, effects: NodeEffects) -> None:
-        lost = [to for to, lane, payload in codec.pack(effects.outbox) if not self._transport.send(to, payload, lane)]
-        for peer in dict.fromkeys(lost):
+    def _send(self, outbox: list[Envelope]) -> None:
+        if not outbox:
+            return
+        lost: dict[NodeId, None] = {}
+        for to, lane, payload in codec.pack(outbox):
+            if not self._transport.send(to, payload, lane):
+                lost[to] = None
+        for peer in lost:
             self._replica.report_unreachable(peer)
 
     def _dispatch(self, effects: NodeEffects, hooks: LeaderHooks) -> None:
@@ -333,6 +343,8 @@ class ReadyLoop:
             task = self._loop.create_task(self._serve_remote_read(request, hooks))
             self._remote_reads.add(task)
             task.add_done_callback(self._remote_reads.discard)
+
+    def _notify_readers(self, effects: NodeEffects) -> None:
         if effects.state_replaced:
             self.notifier.notify_reset()
         elif effects.changed_paths:
@@ -352,18 +364,15 @@ class ReadyLoop:
         if durable_seq is not None:
             self._replica.on_durable(durable_seq)
         if blocked_writes or not self._try_skip_step():
-            self._step()  # Input that arrived while writes were blocked is waiting for this step.
+            self._steps.run_now()  # Input that arrived while writes were blocked is waiting for this step.
             return
         self._send(self._replica.take_urgent())
-        self._sync_if_due(defer=True)
+        self._sync_if_due()
         self._notify_if_idle()
 
-    def _sync_if_due(self, *, defer: bool) -> None:
-        if not self._syncs.start_if_due(defer=defer):
-            return
-        if defer:  # The check must follow the flush on the disk thread.
-            self._loop.call_soon(self.check_disk)
-        else:
+    def _sync_if_due(self) -> None:
+        is_flushing = self._syncs.start_if_due()
+        if is_flushing:
             self.check_disk()
 
     def _is_idle(self) -> bool:

@@ -20,11 +20,16 @@ class StepScheduler:
         self._timer: asyncio.TimerHandle | None = None
         self._deadline_s = 0.0
 
+    def run_now(self) -> None:
+        """Run a step at once. It replaces the queued step, if any."""
+        self.is_due = False
+        self._step()
+
     def run_soon(self) -> None:
         """Run a step in the next iteration of the event loop."""
         if not self.is_due:
             self.is_due = True
-            self._loop.call_soon(self._run)
+            self._loop.call_soon(self._run_if_due)
 
     def run_within(self, delay_ms: int) -> None:
         """Run a step after ``delay_ms``, unless an earlier deadline is already set."""
@@ -36,9 +41,9 @@ class StepScheduler:
         self.has_deadline, self._deadline_s = True, deadline_s
         self._timer = self._loop.call_later(delay_ms / 1000, self._on_deadline)
 
-    def _run(self) -> None:
-        self.is_due = False
-        self._step()
+    def _run_if_due(self) -> None:
+        if self.is_due:
+            self.run_now()
 
     def _on_deadline(self) -> None:
         self.has_deadline = False

@@ -46,6 +46,7 @@ from durable_streams_cluster.raft.messages import (
     SnapshotMeta,
     TimeoutNow,
     VoteReply,
+    data_bytes,
     entry_crc,
 )
 from durable_streams_cluster.raft.read_index import ReadContext
@@ -110,5 +111,6 @@ __all__ = [
     "UpdateAddress",
     "VoteReply",
     "apply_change",
+    "data_bytes",
     "entry_crc",
 ]

@@ -112,7 +112,7 @@ class RaftCore:
     @property
     def term(self) -> Term:
         """The current term."""
-        return self._state.term
+        return self._state.hard_state.term
 
     @property
     def leader(self) -> NodeId | None:
@@ -244,15 +244,16 @@ class RaftCore:
         # Accept messages from any sender: it may be missing from this node's membership, because it was added recently
         # or has been removed (thesis 4.1).
         state = self._state
-        is_current_leader = state.role is Role.LEADER and message.term == state.term
+        term = state.term
+        is_current_leader = state.role is Role.LEADER and message.term == term
         acks_current_term = (
             is_current_leader and isinstance(message, AppendReply) and message.match >= state.term_start_index
         )
         self.rollback_detector.observe(sender, message, acks_current_term=acks_current_term)
-        if message.term < state.term:
+        if message.term < term:
             self._handle_lower_term(sender, message)
             return
-        if message.term > state.term and not self._handle_higher_term(sender, message):
+        if message.term > term and not self._handle_higher_term(sender, message):
             return
         match message:
             case AppendEntries():

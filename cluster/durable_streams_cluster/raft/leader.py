@@ -18,6 +18,7 @@ from durable_streams_cluster.raft.messages import (
     HeartbeatReply,
     TimeoutNow,
     consumes_disk_space,
+    data_bytes,
 )
 from durable_streams_cluster.raft.progress import Progress, ProgressState
 from durable_streams_cluster.raft.ready import BecameLeader, SnapshotNeeded
@@ -150,7 +151,7 @@ def _send_to_full_follower(state: RaftState, peer: NodeId, progress: Progress) -
         progress.pause_probe()
         return False
     state.send(peer, AppendEntries(state.term, EntryId(term, previous), tuple(entries), log.committed))
-    progress.on_sent(entries[-1].index, sum(len(entry.data) for entry in entries), log.committed)
+    progress.on_sent(entries[-1].index, data_bytes(entries), log.committed)
     return False
 
 
@@ -169,14 +170,16 @@ def _maybe_send_append(state: RaftState, peer: NodeId, progress: Progress) -> bo
     ):
         return False
     term = log.term_at(previous)
-    entries = [] if progress.is_paused else log.entries(progress.next, state.config.max_message_bytes)
+    entries = (
+        [] if previous == log.last or progress.is_paused else log.entries(progress.next, state.config.max_message_bytes)
+    )
     if term is None or entries is None:
         progress.become_snapshot()
         state.events.append(SnapshotNeeded(peer))
         return False
     if not entries and knows_commit and progress.state is ProgressState.REPLICATE and not progress.needs_empty_append:
         return False
-    size = sum(len(entry.data) for entry in entries)
+    size = data_bytes(entries)
     if progress.must_drain_before(size):
         if not progress.needs_empty_append:
             return False
@@ -186,7 +189,7 @@ def _maybe_send_append(state: RaftState, peer: NodeId, progress: Progress) -> bo
     state.send(peer, message)
     progress.on_sent(entries[-1].index if entries else previous, size, log.committed)
     # Reading from disk blocks the step, so send at most one message per step that is not in memory.
-    return bool(entries) and log.is_in_memory(progress.next)
+    return bool(entries) and progress.next <= log.last and log.is_in_memory(progress.next)
 
 
 def on_append_reply(state: RaftState, sender: NodeId, message: AppendReply) -> None:
@@ -202,7 +205,8 @@ def on_append_reply(state: RaftState, sender: NodeId, message: AppendReply) -> N
     if progress.on_ack(message.match):
         if progress.state is ProgressState.SNAPSHOT and state.log.can_replicate_after(progress.match):
             progress.resume()
-        advance_commit(state)
+        if progress.match > state.log.committed:
+            advance_commit(state)
     if state.transferee == sender:
         _maybe_send_timeout_now(state)
 

@@ -5,7 +5,7 @@ from collections.abc import Iterator, Sequence
 from typing import Protocol
 
 from durable_streams_cluster.common.ids import Index, Term
-from durable_streams_cluster.raft.messages import ZERO_ENTRY_ID, Entry, EntryId
+from durable_streams_cluster.raft.messages import ZERO_ENTRY_ID, Entry, EntryId, data_bytes
 
 MAX_DISK_READ_ENTRIES = 64
 """Maximum number of entries read from disk for one message. A 600-byte entry in RocksDB's memory takes 2.5 µs."""
@@ -67,6 +67,8 @@ class RaftLog:
         self.backlog_bytes = 0
         """The size of the entries that are committed but not applied."""
         self._tail: list[Entry] = []
+        self._first_in_memory = Index(applied.index + 1)
+        """The index of the first entry in ``_tail``, or ``last + 1`` if it is empty."""
         self._cached_bytes = 0
         """The memory used by the applied entries in ``_tail``."""
         self._pending_writes: deque[tuple[int, Index, Index]] = deque()
@@ -93,10 +95,6 @@ class RaftLog:
         in_memory, on_disk = self._first_in_memory, self._reader.first
         is_contiguous = on_disk <= self._reader.last and self._reader.last + 1 >= in_memory
         return Index(max(on_disk, self._restored.index + 1)) if is_contiguous and on_disk < in_memory else in_memory
-
-    @property
-    def _first_in_memory(self) -> Index:
-        return Index(self.last - len(self._tail) + 1)
 
     # ------------------------------------------------------------------------------------------------------- reading
 
@@ -127,6 +125,8 @@ class RaftLog:
 
         The first entry is returned even if it exceeds the limit.
         """
+        if start == self.last >= self._first_in_memory:
+            return self._tail[-1:]  # The usual case: a follower needs only the newest entry.
         if start < self.first:
             return None
         result: list[Entry] = []
@@ -220,6 +220,7 @@ class RaftLog:
         """Reset the log to start after a snapshot that includes all entries up to ``last``."""
         assert last.index > self.committed
         self._tail.clear()
+        self._first_in_memory = Index(last.index + 1)
         self._cached_bytes = self.backlog_bytes = 0
         # Committed entries stay durable, as entries or in the snapshot. Everything after them is replaced.
         self.durable = min(self.durable, self.committed)
@@ -248,17 +249,18 @@ class RaftLog:
             last_written = self._pending_writes.popleft()[2]
         if last_written is None:
             return
-        overwrite_from = [first for _, first, _ in self._pending_writes]
+        stable = min(last_written, self.submitted)
+        for _, overwrite_from, _ in self._pending_writes:
+            stable = min(stable, Index(overwrite_from - 1))
         if self._overwrite_from is not None:
-            overwrite_from.append(self._overwrite_from)
-        stable = min([last_written, self.submitted, *(Index(first - 1) for first in overwrite_from)])
+            stable = min(stable, Index(self._overwrite_from - 1))
         self.durable = max(self.durable, stable)
 
     def commit_to(self, index: Index) -> None:
         """Advance the commit index to ``index``. It never decreases."""
         assert index <= self.last
         if index > self.committed:
-            self.backlog_bytes += sum(len(entry.data) for entry in self._slice(self.committed, index))
+            self.backlog_bytes += data_bytes(self._slice(self.committed, index))
             self.committed = index
 
     def take_committed(self, max_bytes: int | None = None) -> tuple[Entry, ...]:
@@ -266,7 +268,7 @@ class RaftLog:
         end = self.committed
         if end == self._applying:
             return ()
-        if max_bytes is not None:
+        if max_bytes is not None and self.backlog_bytes > max_bytes:
             size = 0
             for entry in self._slice(self._applying, self.committed):
                 size += len(entry.data)
@@ -309,6 +311,7 @@ class RaftLog:
             self._cached_bytes -= _memory_size(self._tail[evicted])
             evicted += 1
         del self._tail[:evicted]
+        self._first_in_memory = Index(self._first_in_memory + evicted)
 
     def _slice(self, after: Index, end: Index) -> tuple[Entry, ...]:
         if after >= end:
@@ -321,9 +324,9 @@ class RaftLog:
         """Assert the invariants."""
         assert self.applied <= self.committed <= self.last
         assert self.durable <= self.submitted <= self.last
-        assert self._first_in_memory <= self.applied + 1
+        assert self._first_in_memory == self.last - len(self._tail) + 1 <= self.applied + 1
         assert self._restored.index <= self.applied
-        assert self.backlog_bytes == sum(len(entry.data) for entry in self._slice(self.applied, self.committed))
+        assert self.backlog_bytes == data_bytes(self._slice(self.applied, self.committed))
         for position, entry in enumerate(self._tail):
             assert entry.index == self._first_in_memory + position
 

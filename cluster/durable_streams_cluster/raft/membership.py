@@ -74,7 +74,10 @@ class Membership(msgspec.Struct, frozen=True, array_like=True):
 
     def member(self, node: NodeId) -> Member | None:
         """Return the member with this name, or None."""
-        return next((member for member in self.members if member.node == node), None)
+        for member in self.members:
+            if member.node == node:
+                return member
+        return None
 
     def _with_member(self, member: Member) -> "Membership":
         others = [other for other in self.members if other.node != member.node]

@@ -4,6 +4,7 @@ Every message carries its sender's term at the time of creation. The sender's na
 properties of the connection (see ``transport``), so messages from other clusters never reach the core.
 """
 
+from collections.abc import Iterable
 from enum import IntEnum
 from struct import Struct as Layout
 from zlib import crc32
@@ -44,6 +45,14 @@ class Entry(msgspec.Struct, frozen=True, array_like=True):
 
 FULL_DISK_MESSAGE_BYTES = 16 * KIB
 """Maximum size of the entries in one message to a follower whose disk is full."""
+
+
+def data_bytes(entries: Iterable[Entry]) -> int:
+    """Return the total size of the entries' data."""
+    size = 0
+    for entry in entries:  # There is usually one entry, for which ``sum`` of a generator takes three times as long.
+        size += len(entry.data)
+    return size
 
 
 def consumes_disk_space(entry: Entry) -> bool:

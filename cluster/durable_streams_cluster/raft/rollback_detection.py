@@ -22,8 +22,6 @@ acknowledges to a client.
 See docs/design/membership.md#stale-data-directories.
 """
 
-from typing import NamedTuple
-
 import msgspec
 
 from durable_streams_cluster.common.ids import Index, NodeId, Term
@@ -53,8 +51,8 @@ class StartupState(msgspec.Struct, frozen=True):
     last: EntryId
 
 
-class DurableWatermark(NamedTuple):
-    """State that is known to have been durable on a member's disk. A greater tuple means more state."""
+class DurableWatermark(msgspec.Struct, frozen=True, order=True):
+    """State that is known to have been durable on a member's disk. A greater watermark means more state."""
 
     term: Term = Term(0)
     last_index: Index = Index(0)
@@ -87,10 +85,8 @@ def watermark_from(message: Message, *, acks_current_term: bool) -> DurableWater
 
 def is_rolled_back(startup_state: StartupState, watermark: DurableWatermark) -> bool:
     """Return whether a run started below the watermark of an earlier run on the same data directory."""
-    return (
-        startup_state.term,
-        startup_state.last.index if startup_state.last.term == startup_state.term else 0,
-    ) < watermark
+    last_index = startup_state.last.index if startup_state.last.term == startup_state.term else Index(0)
+    return DurableWatermark(startup_state.term, last_index) < watermark
 
 
 class _PeerRecord:

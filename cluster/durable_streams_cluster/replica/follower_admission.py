@@ -6,7 +6,7 @@ data that it has, and catches up once space is freed. It still accepts the entri
 """
 
 from durable_streams_cluster.common.ids import NodeId, Term
-from durable_streams_cluster.raft import FULL_DISK_MESSAGE_BYTES, AppendEntries, DiskPressure, RaftCore
+from durable_streams_cluster.raft import FULL_DISK_MESSAGE_BYTES, AppendEntries, DiskPressure, RaftCore, data_bytes
 from durable_streams_cluster.replica.messages import SnapshotChunk
 from durable_streams_cluster.replica.policy import AdmissionPolicy
 
@@ -43,7 +43,7 @@ class FollowerAdmission:
         return True
 
     def _admit_entries(self, message: AppendEntries, policy: AdmissionPolicy) -> DiskPressure:
-        size, rejected = sum(len(entry.data) for entry in message.entries), self._rejected_bytes(message.term)
+        size, rejected = data_bytes(message.entries), self._rejected_bytes(message.term)
         # Small entries that follow a rejected large one cannot be appended without it.
         pressure = policy.disk_pressure(self._accepted_bytes + max(size, rejected))
         if pressure is DiskPressure.FULL and not (

@@ -284,27 +284,30 @@ class Replica(Generic[W, R]):
             prepare: Expands each command that this node appends as the leader.
             syncing: Whether a sync is in flight.
         """
+        core = self.core
         effects: Effects[W] = Effects(WriteBatch())
-        self.core.clock_skew.record_local(now.monotonic_ms, now.wall_ms)
+        core.clock_skew.record_local(now.monotonic_ms, now.wall_ms)
         deferred, self._deferred = self._deferred, ()
         self._apply(effects, deferred)
         snapshot = None if deferred else self._snapshots.take_complete()
         if snapshot is not None:
             meta = SnapshotMeta(snapshot.last, snapshot.membership or self.identity.initial_membership)
-            self.core.step(snapshot.sender, InstallSnapshot(snapshot.term, meta))
-        self.core.set_disk_pressure(self._follower_admission.begin_step(self.core.term, admission))
+            core.step(snapshot.sender, InstallSnapshot(snapshot.term, meta))
+        core.set_disk_pressure(self._follower_admission.begin_step(core.term, admission))
         for sender, message in self._inbox:
             self._receive(effects, sender, message, admission)
         self._inbox.clear()
-        if self.core.role is not Role.LEADER:
-            self.time.observe(self.core.cluster_ms, now)
-        self._snapshots.receiver.set_term(self.core.term)
-        self._forwarder.set_leader(self.core.term, self.core.leader)
-        if self.core.may_propose:
+        term, leader, is_leader = core.term, core.leader, core.role is Role.LEADER
+        self._snapshots.receiver.set_term(term)
+        self._forwarder.set_leader(term, leader)
+        if not is_leader:
+            self.time.observe(core.cluster_ms, now)
+            if leader is not None:
+                for request in self._forwarder.take_messages():
+                    effects.outbox.append(Envelope(leader, request))
+        elif core.may_propose:
             self._step_leader(effects, now, prepare, syncing=syncing)
-        elif (leader := self.core.leader) is not None and self.core.role is not Role.LEADER:
-            effects.outbox += [Envelope(leader, message) for message in self._forwarder.take_messages()]
-        ready = self.core.ready()
+        ready = core.ready()
         if snapshot is not None:
             self._install(effects, ready, snapshot, now)
         if ready is not None:
@@ -313,10 +316,8 @@ class Replica(Generic[W, R]):
         effects.conf_changes, self.conf_changes.completions = self.conf_changes.completions, []
         effects.outbox += self._gate.take_released()
         self._snapshots.advance(effects)
-        can_send = (
-            self.proposer.has_more if self.is_leader else self.core.leader is not None and self._forwarder.has_more
-        )
-        has_more = self.core.has_more_committed or self.conf_changes.has_more or self._snapshots.has_more
+        can_send = self.proposer.has_more if is_leader else leader is not None and self._forwarder.has_more
+        has_more = core.has_more_committed or self.conf_changes.has_more or self._snapshots.has_more
         effects.has_more = has_more or can_send or bool(self._deferred)
         return effects
 
@@ -335,14 +336,19 @@ class Replica(Generic[W, R]):
             return None if self.conf_changes.has_more else self.proposer.delay_ms(monotonic_ms, syncing=syncing)
         return None if self._proposals.has_unsent else 0
 
-    def take_urgent(self) -> Effects[W]:
-        """Return only the messages that must not wait, such as heartbeats. The batch is always empty."""
-        return Effects(
-            WriteBatch(), outbox=self._gate.take_released() + _to_envelopes(self.core.take_urgent_messages())
-        )
+    def take_urgent(self) -> list[Envelope]:
+        """Remove and return the messages that need no step and must not wait, such as heartbeats."""
+        messages = self._gate.take_released()
+        if urgent := self.core.take_urgent_messages():
+            messages += _to_envelopes(urgent)
+        return messages
 
     def _receive(self, effects: Effects[W], sender: NodeId, message: PeerMessage, admission: AdmissionPolicy) -> None:
         match message:
+            case AppendEntries() if message.entries:
+                self._follower_admission.step_entries(self.core, sender, message, admission)
+            case AppendEntries() | AppendReply():
+                self.core.step(sender, message)
             case ForwardedBatch():
                 effects.outbox += [
                     Envelope(sender, rejection) for rejection in self.proposer.accept(message, admission)
@@ -366,8 +372,6 @@ class Replica(Generic[W, R]):
                 self._snapshots.on_ack(effects, sender, message)
             case StateHash():
                 self._consistency.on_hash(self._applier.hashes, sender, message)
-            case AppendEntries() if message.entries:
-                self._follower_admission.step_entries(self.core, sender, message, admission)
             case InstallSnapshot():
                 pass  # Only ``step`` passes this to the core, once all chunks are stored.
             case _:
@@ -417,7 +421,8 @@ class Replica(Generic[W, R]):
         if ready.must_sync:
             effects.must_sync = True
             effects.ready_seq = ready.ready_seq
-        effects.outbox += _to_envelopes(ready.send_now)
+        if ready.send_now:
+            effects.outbox += _to_envelopes(ready.send_now)
         if ready.send_once_durable:
             self._gate.hold(ready.ready_seq, _to_envelopes(ready.send_once_durable))
         for context, index in ready.reads:

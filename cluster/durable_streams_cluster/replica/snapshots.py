@@ -154,7 +154,10 @@ class SnapshotSender:
     @property
     def sent_bytes(self) -> int:
         """The most snapshot bytes sent in one transfer since this node became the leader."""
-        return max([self._largest_bytes, *(transfer.size for transfer in self._transfers.values())])
+        largest_bytes = self._largest_bytes
+        for transfer in self._transfers.values():
+            largest_bytes = max(largest_bytes, transfer.size)
+        return largest_bytes
 
     def start(self, to: NodeId) -> None:
         """Start a new attempt to send the store's current state."""
@@ -173,7 +176,9 @@ class SnapshotSender:
     @property
     def has_more(self) -> bool:
         """Whether a chunk can be sent now."""
-        return self._budget_bytes > 0 and any(transfer.has_more for transfer in self._transfers.values())
+        if not self._transfers or self._budget_bytes <= 0:
+            return False
+        return any(transfer.has_more for transfer in self._transfers.values())
 
     def on_ack(self, follower: NodeId, ack: SnapshotChunkAck) -> SnapshotSent | None:
         """Process an acknowledgement. Return an event if it completes the transfer."""

@@ -5,7 +5,7 @@ and have a default. One message of an unknown type makes the whole payload undec
 message type that its peers do not support.
 """
 
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Mapping
 
 import msgspec
 
@@ -19,6 +19,7 @@ from durable_streams_cluster.raft import (
     RequestVote,
     TimeoutNow,
     VoteReply,
+    data_bytes,
     entry_crc,
 )
 from durable_streams_cluster.replica.messages import (
@@ -38,6 +39,14 @@ MAX_BATCH_BYTES = MIB
 """Approximate size limit for batching messages to one peer. A larger message gets its own payload."""
 BULK_THRESHOLD_BYTES = MIB + 512 * KIB
 """A message above this size (a single large append) uses the bulk lane, so that it does not delay others."""
+_FIXED_LANES: Mapping[type[PeerMessage], Lane] = {
+    Heartbeat: Lane.HEARTBEAT,
+    HeartbeatReply: Lane.HEARTBEAT,
+    RequestVote: Lane.HEARTBEAT,
+    VoteReply: Lane.HEARTBEAT,
+    TimeoutNow: Lane.HEARTBEAT,
+    SnapshotChunk: Lane.BULK,
+}
 
 
 class Packet(msgspec.Struct, frozen=True, array_like=True):
@@ -105,13 +114,8 @@ def unpack(payload: bytes) -> Packet:
 
 def classify(message: PeerMessage, size: int) -> Lane:
     """Return the lane for a message of about ``size`` bytes. Delayed heartbeats and votes cause elections."""
-    match message:
-        case Heartbeat() | HeartbeatReply() | RequestVote() | VoteReply() | TimeoutNow():
-            return Lane.HEARTBEAT
-        case SnapshotChunk():
-            return Lane.BULK
-        case _:
-            return Lane.BULK if size > BULK_THRESHOLD_BYTES else Lane.RAFT
+    lane = _FIXED_LANES.get(type(message))
+    return lane or (Lane.BULK if size > BULK_THRESHOLD_BYTES else Lane.RAFT)
 
 
 def estimate_size(message: PeerMessage) -> int:
@@ -121,7 +125,7 @@ def estimate_size(message: PeerMessage) -> int:
     """
     match message:
         case AppendEntries():
-            return 100 + sum(len(entry.data) + 100 for entry in message.entries)
+            return 100 + data_bytes(message.entries) + 100 * len(message.entries)
         case ForwardedBatch():
             return 100 + sum(command_size(proposal.command) for proposal in message.proposals)
         case SnapshotChunk():

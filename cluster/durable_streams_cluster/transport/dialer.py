@@ -268,8 +268,7 @@ class Dialer:
     def _flush(self) -> None:
         """Write one batch from the send queue. Under backpressure, write nothing and let the queue fill up.
 
-        The remaining payloads, and any that are queued during this loop iteration, wait for the next iteration. This
-        batches them and lets other callbacks run.
+        The remaining payloads wait for the next loop iteration, which lets other callbacks run.
         """
         self._is_flush_scheduled = False
         if self._connection is None or self._connection.is_write_paused or not (batch := self._queue.pop_batch()):
@@ -277,8 +276,9 @@ class Dialer:
         self._connection.write(encode_payload_frames(batch))
         self.sent_payloads += len(batch)
         self.sent_bytes += sum(map(len, batch))
-        self._is_flush_scheduled = True
-        asyncio.get_running_loop().call_soon(self._flush)
+        if self._queue:
+            self._is_flush_scheduled = True
+            asyncio.get_running_loop().call_soon(self._flush)
 
     def _mark_connected(self, connection: "_OutboundConnection") -> None:
         self._connection = connection

@@ -371,6 +371,6 @@ class _InboundConnection(Connection):
 
 def _parse_lane(hello: list[tuple[str, str]]) -> Lane:
     try:
-        return Lane(dict(hello).get(LANE))
+        return Lane(dict(hello).get(LANE, ""))
     except ValueError as error:
         raise HandshakeError(RejectionReason.MALFORMED, "handshake has no valid lane") from error

@@ -1,12 +1,12 @@
 """The bounded send queue of one peer connection. It batches payloads."""
 
 from collections import deque
-from enum import Enum
+from enum import StrEnum
 
 from durable_streams_cluster.common.limits import PeerLimits
 
 
-class Lane(Enum):
+class Lane(StrEnum):
     """One of the connections to a peer. A payload waits only for earlier payloads on the same lane."""
 
     HEARTBEAT = "heartbeat"
@@ -56,7 +56,9 @@ class SendQueue:
             ValueError: The payload exceeds the size limit of the lane.
         """
         self.check_size(payload)
-        self.full = self.full or self.queued_bytes >= self._max_bytes or len(self) >= self._limits.queue_payloads
+        self.full = (
+            self.full or self.queued_bytes >= self._max_bytes or len(self._payloads) >= self._limits.queue_payloads
+        )
         if self.full:
             self.dropped += 1
             return False

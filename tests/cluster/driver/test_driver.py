@@ -38,3 +38,14 @@ def test_only_small_batches_complete_before_commit_is_broadcast(writes: int, upd
         assert count_commit_updates(followers, "stream-0") == 2
 
     simulate(main)
+
+
+def test_readers_are_notified_before_commit_is_broadcast() -> None:
+    async def main() -> None:
+        driver, followers = await start_leader()
+        update_counts: list[int] = []
+        driver._ready_loop.notifier.subscribe(lambda *_: update_counts.append(count_commit_updates(followers, "chat")))
+        await driver.group.propose(create("chat"), 100)
+        assert update_counts == [0]
+
+    simulate(main)

@@ -23,37 +23,23 @@ def test_sync_covers_only_writes_before_its_start() -> None:
         disk = SimulatedDisk(kv, asyncio.get_running_loop())
         durable_seqs: list[int | None] = []
         syncs = make_scheduler(disk, lambda durable, _: durable_seqs.append(durable))
-        syncs.start_if_due(defer=False)
+        syncs.start_if_due()
         assert not syncs.in_flight, "no sync was requested"
         syncs.request(1)
         syncs.request(2)
         disk.hold = True
-        syncs.start_if_due(defer=False)
+        syncs.start_if_due()
         syncs.request(3)
-        syncs.start_if_due(defer=False)
+        syncs.start_if_due()
         assert (disk.waiting, syncs.in_flight) == (1, True)
         disk.release()
         await asyncio.sleep(0)
         assert (durable_seqs, syncs.in_flight) == ([2], False), "Ready 3 may have been written after the sync started"
-        syncs.start_if_due(defer=False)
+        syncs.start_if_due()
         await asyncio.sleep(0)
         syncs.start(flush=False)
         await asyncio.sleep(0)
         assert durable_seqs == [2, 3, None], "the last sync covered no new Ready"
-
-    simulate(main)
-
-
-def test_deferred_sync_counts_as_in_flight() -> None:
-    async def main() -> None:
-        kv = StallingKv()
-        disk = SimulatedDisk(kv, asyncio.get_running_loop())
-        syncs = make_scheduler(disk, lambda *_: None)
-        syncs.request(1)
-        syncs.start_if_due(defer=True)
-        assert (syncs.in_flight, disk.syncs) == (True, 0)
-        await asyncio.sleep(0)
-        assert disk.syncs == 1
 
     simulate(main)
 
