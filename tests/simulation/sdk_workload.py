@@ -22,6 +22,7 @@ from durable_streams_cluster.common.errors import ClusterError
 from durable_streams_cluster.grpc_api import codec
 from durable_streams_cluster.grpc_api.errors import encode_cluster_error
 from durable_streams_cluster.streams.commands import Create, Delete
+from durable_streams_cluster.streams.outcomes import Outcome
 from durable_streams_proto.v1 import streams_pb2 as pb
 from tests.simulation.clients import TEXT, Client
 from tests.simulation.node import LIMITS, BrokenConnection, NodeProcess
@@ -101,12 +102,12 @@ async def _serve(process: NodeProcess, request: pb.WriteRequest) -> pb.WriteResp
             future = streams.create(codec.decode_create(request.create, None, None, None, LIMITS))
         else:
             future = streams.delete(Delete(request.delete.path))
-        outcome = codec.encode_outcome(await future)
+        result: Outcome | pb.Error = await future
     except ClusterError as error:
-        outcome = encode_cluster_error(error)
-    result: dict[str, Any] = {"error" if isinstance(outcome, pb.Error) else str(kind): outcome}
-    response = pb.WriteResponse(request_id=request.request_id, **result)
-    return pb.WriteResponseBatch(responses=[response], last_stream_id=streams.last_stream_id)
+        result = encode_cluster_error(error)
+    batch = codec.encode_write_responses([(request.request_id, result)])
+    batch.last_stream_id = streams.last_stream_id
+    return batch
 
 
 def _connection_error() -> AioRpcError:

@@ -58,12 +58,23 @@ class Caller:
             Unauthenticated: The credentials are invalid.
             Unavailable: The credentials cannot be verified right now.
         """
-        if self._authenticator is None:
-            return UNRESTRICTED_PRINCIPAL
-        principal = self._principal
-        if principal is None or not principal.is_valid(self._clock.wall_ms()):
+        principal = self.authenticate_nowait()
+        if principal is None:
+            assert self._authenticator is not None
             principal = self._principal = await self._authenticator.authenticate(self._credentials)
         return principal
+
+    def authenticate_nowait(self) -> Principal | None:
+        """Return the cached principal if it is still valid, otherwise None."""
+        principal = self._principal
+        if self._authenticator is None or (principal is not None and principal.is_valid(self._clock.wall_ms())):
+            return principal
+        return None
+
+    def charge(self, principal: Principal, requests: int, append_bytes: int) -> None:
+        """Charge the rate limits of the caller's principal. Raises Overloaded if one is exceeded."""
+        if self._authenticator is not None:
+            principal.charge(self._clock.monotonic_ms, requests=requests, append_bytes=append_bytes)
 
     async def admit(self, authorize: Authorize, *, requests: int = 1, append_bytes: int = 0) -> Principal:
         """Authenticate the caller, charge its rate limits, and authorize its request.
@@ -75,8 +86,7 @@ class Caller:
             Unavailable: The credentials cannot be verified right now.
         """
         principal = await self.authenticate()
-        if self._authenticator is not None:
-            principal.charge(self._clock.monotonic_ms, requests=requests, append_bytes=append_bytes)
+        self.charge(principal, requests, append_bytes)
         authorize(principal)
         return principal
 

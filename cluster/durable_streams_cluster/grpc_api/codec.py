@@ -3,6 +3,8 @@
 An invalid request raises ``validation.BadRequest``.
 """
 
+from collections.abc import Iterable, Mapping
+
 from durable_streams_cluster.api import validation
 from durable_streams_cluster.api.interface import OffsetSentinel, Page, StreamInfo
 from durable_streams_cluster.api.validation import BadRequest
@@ -135,15 +137,14 @@ def _decode_offset(text: str, field: str) -> Offset:
 # ----------------------------------------------------------------------------------------------------------- responses
 
 EncodedOutcome = pb.AppendResponse | pb.CreateResponse | pb.DeleteResponse | pb.Error
+_RESULT_FIELDS: Mapping[type, str] = {pb.CreateResponse: "create", pb.DeleteResponse: "delete", pb.Error: "error"}
 
 
 def encode_outcome(outcome: Outcome) -> EncodedOutcome:
     """Convert the outcome of a write to its response or error."""
     match outcome:
-        case Appended(offset, closed, epoch, seq, duplicate):
-            return pb.AppendResponse(
-                next_offset=str(offset), closed=closed, duplicate=duplicate, producer_epoch=epoch, producer_seq=seq
-            )
+        case Appended():
+            return _fill_append_response(pb.AppendResponse(), outcome)
         case Created(existed, content_type, offset, closed, ttl_s, expires_at_ms):
             return pb.CreateResponse(
                 existed=existed,
@@ -159,6 +160,35 @@ def encode_outcome(outcome: Outcome) -> EncodedOutcome:
             raise AssertionError("unexpected outcome: no RPC only renews a TTL")
         case _:
             return encode_write_rejection(outcome)
+
+
+def encode_write_responses(results: Iterable[tuple[int, Outcome | pb.Error]]) -> pb.WriteResponseBatch:
+    """Convert pairs of a request ID and its result to one message of the ``Write`` RPC."""
+    batch = pb.WriteResponseBatch()
+    add_response = batch.responses.add
+    for request_id, result in results:
+        response = add_response()
+        response.request_id = request_id
+        if isinstance(result, Appended):
+            _fill_append_response(response.append, result)
+        else:
+            encoded = result if isinstance(result, pb.Error) else encode_outcome(result)
+            getattr(response, _RESULT_FIELDS[type(encoded)]).CopyFrom(encoded)
+    return batch
+
+
+def _fill_append_response(response: pb.AppendResponse, outcome: Appended) -> pb.AppendResponse:
+    """Encode an outcome in place. Constructors take three times as long, because they copy each nested message."""
+    response.next_offset = str(outcome.next_offset)
+    if outcome.closed:
+        response.closed = True
+    if outcome.duplicate:
+        response.duplicate = True
+    if outcome.producer_epoch is not None:
+        response.producer_epoch = outcome.producer_epoch
+    if outcome.producer_seq is not None:
+        response.producer_seq = outcome.producer_seq
+    return response
 
 
 def encode_head(info: StreamInfo) -> pb.HeadResponse:

@@ -3,6 +3,7 @@
 import asyncio
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
+from functools import partial
 from typing import TYPE_CHECKING, TypeVar
 
 from durable_streams_cluster.api import validation
@@ -234,6 +235,15 @@ class StreamsHandlers:
             raise Unavailable(NOT_JOINED)
         return backend
 
+    def decode_nowait(self, request: WriteOperation, body_bytes: int) -> Command | None:
+        """Return the result of :meth:`decode` for a small, valid append, and None for any other request."""
+        if not isinstance(request, pb.AppendRequest) or body_bytes > MAX_INLINE_DECODE_BYTES:
+            return None
+        try:
+            return codec.decode_append(request, self._limits)
+        except BadRequest:  # Which error to report can depend on the stream.
+            return None
+
     async def decode(self, principal: Principal, request: WriteOperation) -> Command:
         """Validate an authorized request, and return its command. Raises BadRequest, RpcFailure or ClusterError."""
         path, limits = request.path, self._limits
@@ -269,28 +279,23 @@ class StreamsHandlers:
 
     def submit(self, command: Command, traceparent: str = "") -> WriteFuture:
         """Submit a command within the given trace and return the future of its outcome. Raises ClusterError."""
-        if not traceparent or self.span_factory is None:
-            return self._submit(command)
-        with self.span_factory.use_parent(traceparent):
-            return self._submit(command)
+        if traceparent and self.span_factory is not None:
+            with self.span_factory.use_parent(traceparent):
+                return self.submit(command)
+        streams = self._joined.streams
+        if isinstance(command, Append):
+            future = streams.append(command)
+            future.add_done_callback(partial(self._count_append, len(command.body)))
+            return future
+        if isinstance(command, Create):
+            return streams.create(command)
+        assert isinstance(command, Delete)
+        return streams.delete(command)
 
-    def _submit(self, command: Command) -> WriteFuture:
-        match command:
-            case Append():
-                future = self._joined.streams.append(command)
-                future.add_done_callback(lambda result: self._count_append(command, result))
-                return future
-            case Create():
-                return self._joined.streams.create(command)
-            case Delete():
-                return self._joined.streams.delete(command)
-            case _:
-                raise AssertionError(command)
-
-    def _count_append(self, command: Append, result: object) -> None:
-        if isinstance(result, Appended) and command.body and not result.duplicate:
+    def _count_append(self, body_bytes: int, result: object) -> None:
+        if isinstance(result, Appended) and body_bytes and not result.duplicate:
             self._metrics.appends += 1
-            self._metrics.append_bytes += len(command.body)
+            self._metrics.append_bytes += body_bytes
 
     def _validate_path(self, path: str) -> str:
         if path not in self._valid_paths:

@@ -11,10 +11,11 @@ from durable_streams_cluster.api.validation import BadRequest
 from durable_streams_cluster.auth.principal import Principal
 from durable_streams_cluster.common.errors import ClusterError, OutcomeUnknown, Unauthenticated, Unavailable
 from durable_streams_cluster.grpc_api.auth import Caller
-from durable_streams_cluster.grpc_api.codec import EncodedOutcome, encode_outcome
+from durable_streams_cluster.grpc_api.codec import encode_write_responses
 from durable_streams_cluster.grpc_api.errors import RpcFailure, encode_bad_request, encode_cluster_error
 from durable_streams_cluster.grpc_api.fields import MAX_FIELD_LENGTH, check_fields
 from durable_streams_cluster.streams.commands import Command
+from durable_streams_cluster.streams.outcomes import Outcome
 from durable_streams_proto.v1 import streams_pb2 as pb
 
 log = logging.getLogger(__name__)
@@ -46,6 +47,10 @@ class CommandHandler(Protocol):
         """The highest stream ID that this node has applied."""
         ...
 
+    def decode_nowait(self, request: WriteOperation, body_bytes: int) -> Command | None:
+        """Return the result of :meth:`decode` if it is a command that is available without waiting, otherwise None."""
+        ...
+
     async def decode(self, principal: Principal, request: WriteOperation) -> Command:
         """Validate an authorized request, and return its command. Raises BadRequest, RpcFailure or ClusterError."""
         ...
@@ -65,11 +70,12 @@ class WriteCall:
         self._handler = handler
         self._caller = caller
         self._send = send
-        self._responses: list[pb.WriteResponse] = []
+        self._responses: list[tuple[int, Outcome | pb.Error]] = []
+        """The request IDs and results that have not been sent yet."""
         self._in_flight = 0
         """The number of submitted requests that have no outcome yet."""
         self._is_submitting = False
-        """Whether a request is being decoded or submitted."""
+        """Whether a batch of requests is being submitted."""
         self._is_input_closed = False
         """Whether the client has finished sending."""
         self._is_stopped = False
@@ -104,100 +110,72 @@ class WriteCall:
         """
         invalid_batch: BadRequest | None = None
         async with asyncio.TaskGroup() as tasks:
-            try:
-                await self._read_loop(read, tasks.create_task(self._send_loop()))
-            except BadRequest as error:
-                invalid_batch = error
-                self._stop_submitting()
+            read_task = tasks.create_task(self._read_loop(read))
+            await asyncio.wait({read_task, tasks.create_task(self._send_loop())}, return_when=asyncio.FIRST_COMPLETED)
+            if read_task.done():
+                invalid_batch = read_task.result()  # Raises CancelledError if the client has disconnected.
+            read_task.cancel()
         if invalid_batch is not None:
             raise invalid_batch
 
-    async def _read_loop(self, read: Callable[[], Awaitable[object]], send_task: "asyncio.Task[None]") -> None:
-        while not send_task.done():
-            read_task = asyncio.ensure_future(read())
-            try:
-                await asyncio.wait({read_task, send_task}, return_when=asyncio.FIRST_COMPLETED)
-                if not read_task.done():
-                    return
-                batch = read_task.result()  # Raises CancelledError if the client has disconnected.
-            finally:
-                read_task.cancel()
-            if not isinstance(batch, pb.WriteRequestBatch):
-                self._is_input_closed = True
-                self._state_changed.set()
-                return
+    async def _read_loop(self, read: Callable[[], Awaitable[object]]) -> BadRequest | None:
+        """Submit requests until the input ends. Return the error if an invalid batch ends it."""
+        try:
             # Keep reading to the end, even after submission has stopped. A client that is cut off while sending cannot
             # know the outcome of any request that it has sent.
-            await self._submit_batch(batch.requests)
+            while isinstance(batch := await read(), pb.WriteRequestBatch):
+                self._is_submitting = True
+                await self._submit_batch(batch.requests)
+                self._is_submitting = False
+                if self._is_stopped:
+                    self._state_changed.set()
+        except BadRequest as error:
+            self._stop_submitting()
+            return error
+        self._is_input_closed = True
+        self._state_changed.set()
+        return None
 
     async def _submit_batch(self, requests: Sequence[pb.WriteRequest]) -> None:
+        handler, caller = self._handler, self._caller
         for count, request in enumerate(requests, 1):
             if self._is_stopped:
                 return
-            self._is_submitting = True
-            await self._submit(request)
-            self._is_submitting = False
+            try:
+                operation = _get_operation(request)
+                body_bytes = body_size(operation)
+                principal = caller.authenticate_nowait() or await caller.authenticate()
+                caller.charge(principal, 1, body_bytes)
+                handler.authorize(operation, principal)
+                command = handler.decode_nowait(operation, body_bytes) or await handler.decode(principal, operation)
+                future = handler.submit(command, request.traceparent)
+            except (BadRequest, ClusterError, RpcFailure) as error:
+                self._enqueue_response(request.request_id, self._encode_rejection(error))
+            else:
+                self._in_flight += 1
+                future.add_done_callback(partial(self._on_result, request.request_id))
             if count % YIELD_INTERVAL == 0:
                 await asyncio.sleep(0)
             while self._in_flight + len(self._responses) > MAX_UNANSWERED and not self._is_stopped:
                 self._has_capacity.clear()
                 await self._has_capacity.wait()
-        self._state_changed.set()
 
-    async def _submit(self, request: pb.WriteRequest) -> None:
-        try:
-            if request.ByteSize() > MAX_FIELD_LENGTH:
-                check_fields(request)
-            operation = _get_operation(request)
-            authorize = partial(self._handler.authorize, operation)
-            principal = await self._caller.admit(authorize, append_bytes=body_size(operation))
-            command = await self._handler.decode(principal, operation)
-            future = self._handler.submit(command, request.traceparent)
-        except BadRequest as error:
-            self._enqueue_response(request.request_id, encode_bad_request(error))
-        except Unauthenticated as error:
+    def _encode_rejection(self, error: BadRequest | ClusterError | RpcFailure) -> pb.Error:
+        """Return the error for a request that was not submitted."""
+        if isinstance(error, Unauthenticated) and self._drain_notice_sent is not None:
             # A call keeps the token that it started with. If the call is draining, report a retryable error, because
             # the client may have a newer token for its next call.
-            is_draining = self._drain_notice_sent is not None
-            self._enqueue_response(
-                request.request_id,
-                encode_cluster_error(Unavailable(f"{error}; retry on a new call") if is_draining else error),
-            )
-        except ClusterError as error:
-            self._enqueue_response(request.request_id, encode_cluster_error(error))
-        except RpcFailure as failure:
-            self._enqueue_response(request.request_id, failure.error)
-        else:
-            self._in_flight += 1
-            future.add_done_callback(partial(self._on_result, request.request_id))
+            return encode_cluster_error(Unavailable(f"{error}; retry on a new call"))
+        return _encode_exception(error)
 
     def _on_result(self, request_id: int, result: WriteResult) -> None:
         self._in_flight -= 1
-        if isinstance(result, ClusterError):
-            self._enqueue_response(request_id, encode_cluster_error(result))
-        elif isinstance(result, BadRequest):  # Validation was deferred until an earlier request completed.
-            self._enqueue_response(request_id, encode_bad_request(result))
-        elif isinstance(result, Exception):
-            log.error("write failed unexpectedly", exc_info=result)
-            self._enqueue_response(
-                request_id,
-                encode_cluster_error(OutcomeUnknown("internal error; the write may or may not have been stored")),
-            )
-        else:
-            self._enqueue_response(request_id, encode_outcome(result))
+        self._enqueue_response(request_id, _encode_exception(result) if isinstance(result, Exception) else result)
 
-    def _enqueue_response(self, request_id: int, outcome: EncodedOutcome) -> None:
-        match outcome:
-            case pb.AppendResponse():
-                response = pb.WriteResponse(request_id=request_id, append=outcome)
-            case pb.CreateResponse():
-                response = pb.WriteResponse(request_id=request_id, create=outcome)
-            case pb.DeleteResponse():
-                response = pb.WriteResponse(request_id=request_id, delete=outcome)
-            case pb.Error():
-                response = pb.WriteResponse(request_id=request_id, error=outcome)
-        self._responses.append(response)
-        self._state_changed.set()
+    def _enqueue_response(self, request_id: int, result: Outcome | pb.Error) -> None:
+        if not self._responses:
+            self._state_changed.set()
+        self._responses.append((request_id, result))
 
     @property
     def _is_done(self) -> bool:
@@ -210,13 +188,10 @@ class WriteCall:
             await self._state_changed.wait()
             self._state_changed.clear()
             while self._responses:  # Responses that arrive during a send are batched into the next message.
-                responses, self._responses = (
-                    self._responses[:MAX_BATCH_RESPONSES],
-                    self._responses[MAX_BATCH_RESPONSES:],
-                )
-                await self._send(
-                    pb.WriteResponseBatch(responses=responses, last_stream_id=self._handler.last_stream_id)
-                )
+                batch = encode_write_responses(self._responses[:MAX_BATCH_RESPONSES])
+                del self._responses[:MAX_BATCH_RESPONSES]
+                batch.last_stream_id = self._handler.last_stream_id
+                await self._send(batch)
             self._has_capacity.set()
             if self._drain_notice_sent is False:
                 self._drain_notice_sent = True
@@ -228,7 +203,23 @@ def body_size(operation: WriteOperation) -> int:
     return 0 if isinstance(operation, pb.DeleteRequest) else len(operation.body)
 
 
+def _encode_exception(error: Exception) -> pb.Error:
+    match error:
+        case ClusterError():
+            return encode_cluster_error(error)
+        case BadRequest():
+            return encode_bad_request(error)
+        case RpcFailure():
+            return error.error
+        case _:
+            log.error("write failed unexpectedly", exc_info=error)
+            return encode_cluster_error(OutcomeUnknown("internal error; the write may or may not have been stored"))
+
+
 def _get_operation(request: pb.WriteRequest) -> WriteOperation:
+    """Return the operation of a request. Raises BadRequest if it has none, or if a field is too long."""
+    if request.ByteSize() > MAX_FIELD_LENGTH:
+        check_fields(request)
     kind = request.WhichOneof("operation")
     if kind is None:
         raise BadRequest("operation", "is missing or not supported by this server")

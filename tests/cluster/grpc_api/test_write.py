@@ -12,6 +12,7 @@ from durable_streams_cluster.api.validation import BadRequest
 from durable_streams_cluster.common.limits import KIB
 from durable_streams_cluster.grpc_api.fields import MAX_ITEMS
 from durable_streams_cluster.grpc_api.write import MAX_BATCH_RESPONSES, MAX_UNANSWERED, WriteCall
+from durable_streams_cluster.streams.commands import Delete
 from durable_streams_proto.v1 import streams_pb2 as pb
 from tests.cluster.gateway.fake_channel import ANONYMOUS
 from tests.cluster.grpc_api.harness import GrpcNode, append_request, grpc_node, read_responses
@@ -139,7 +140,7 @@ def test_reports_deferred_validation_error() -> None:
     async def scenario() -> None:
         future = WriteFuture()
         handler = SimpleNamespace(
-            authorize=lambda *_: None, decode=lambda *_: asyncio.sleep(0), submit=lambda *_: future, last_stream_id=0
+            authorize=lambda *_: None, decode_nowait=lambda *_: Delete("s"), submit=lambda *_: future, last_stream_id=0
         )
         sent: list[pb.WriteResponseBatch] = []
 
