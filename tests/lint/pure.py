@@ -48,7 +48,7 @@ PURE_DEFINITIONS = {
     f"{CLIENT}.cli.output": "printable format_table_lines",
     f"{CLIENT}.streams.producer": "ProducerConfig Accumulator",
     f"{CLIENT}.transport.grpc.codec": (
-        "encode_create encode_append encode_write decode_write decode_create decode_head decode_list decode_page "
+        "encode_create _fill_append encode_write decode_write decode_create decode_head decode_list decode_page "
         "decode_error"
     ),
     f"{CLIENT}.transport.grpc.writer": "current_traceparent",

@@ -1,11 +1,15 @@
 """The idempotent producer: appends records exactly once and in order (PROTOCOL 5.2.1).
 
-``Accumulator`` collects records into a batch. ``Producer`` numbers the batches and keeps several in flight.
+``Accumulator`` collects records into a batch. ``Producer`` numbers the batches and sends them.
+
+Like Nagle's algorithm in TCP, the producer pipelines only full batches. A partial batch waits until no batch is in
+flight. An idle producer thus sends at once, and a slower cluster gets fewer, larger appends instead of a longer queue.
 """
 
 import asyncio
 from collections import deque
 from dataclasses import asdict, dataclass
+from functools import partial
 from types import TracebackType
 from typing import TYPE_CHECKING, Any, Self
 
@@ -42,10 +46,13 @@ class ProducerConfig:
     linger_s: float = 0.0
     """The time in seconds that a record waits for its batch to fill.
 
-    With 0, records still accumulate while the maximum number of batches is in flight.
+    With 0, records still accumulate while an earlier batch is in flight.
     """
     max_in_flight: int = 8
-    """The maximum number of batches that are sent but not yet acknowledged."""
+    """The maximum number of batches that are sent but not yet acknowledged.
+
+    Only a batch that is full or flushed is sent while another one is in flight.
+    """
     buffered_bytes: int = 8 * 1024 * 1024
     """The maximum size of all unacknowledged records, plus 128 bytes each. ``append`` waits when it is reached."""
     delivery_timeout_s: float = 120.0
@@ -61,17 +68,12 @@ class ProducerConfig:
 
 
 class Accumulator:
-    """The records of the next batch, in order. Time is an argument, so it performs no I/O."""
+    """The records of the next batch, in order. It performs no I/O."""
 
     def __init__(self, config: ProducerConfig) -> None:
-        self._config = config
         self._max_bytes, self._max_records = config.batch_bytes, config.batch_records
         self._records: list[bytes] = []
         self._bytes = 0
-        self._first_record_s = 0.0
-
-    def __len__(self) -> int:
-        return len(self._records)
 
     def fits(self, size: int) -> bool:
         """Return whether a record of ``size`` bytes fits. Any record fits into an empty batch."""
@@ -79,20 +81,11 @@ class Accumulator:
         within = self._bytes + size < self._max_bytes and len(records) < self._max_records
         return within or not records
 
-    def add(self, record: bytes, now_s: float) -> None:
-        """Add a record that fits."""
-        if not self._records:
-            self._first_record_s = now_s
+    def add(self, record: bytes) -> bool:
+        """Add a record that fits, and return whether the batch has reached a limit."""
         self._records.append(record)
         self._bytes += len(record) + 1
-
-    def is_full(self) -> bool:
-        """Return whether the batch has reached a limit."""
         return self._bytes >= self._max_bytes or len(self._records) >= self._max_records
-
-    def linger_left_s(self, now_s: float) -> float:
-        """Return the remaining linger time in seconds."""
-        return max(0.0, self._first_record_s + self._config.linger_s - now_s)
 
     def drain(self) -> list[bytes]:
         """Remove and return all records."""
@@ -172,7 +165,8 @@ class Producer:
         self._seq = 0
         self._buffered_bytes = 0
         self._has_committed = False
-        self._timer: asyncio.TimerHandle | None = None
+        self._linger: asyncio.Handle | None = None
+        """The callback that ends the wait for more records, if the accumulator is still lingering."""
         self._changed = asyncio.Event()
         self._failure: DurableStreamError | None = None
         self._closed = False
@@ -209,13 +203,15 @@ class Producer:
             self._check_open()
         loop = asyncio.get_running_loop()
         ack: Acknowledgement = loop.create_future()
-        accumulator.add(data, loop.time())
         self._acks.append(ack)
         self._buffered_bytes += cost
-        if accumulator.is_full():
+        if accumulator.add(data):
             self._seal_batch()
-        elif self._timer is None:
-            self._schedule_batch()
+        elif len(self._acks) == 1:
+            if self._config.linger_s:
+                self._linger = loop.call_later(self._config.linger_s, self._end_linger)
+            elif not self._unacknowledged:  # Include the records that are appended in this event loop iteration.
+                self._linger = loop.call_soon(self._end_linger)
         return ack
 
     async def flush(self) -> None:
@@ -293,32 +289,21 @@ class Producer:
         if self._closed:
             raise ClientClosedError("this producer was closed")
 
-    @property
-    def _can_send(self) -> bool:
-        """Whether another batch may be sent now."""
-        return not self._has_gap and self._in_flight < (self._config.max_in_flight if self._has_committed else 1)
-
-    def _schedule_batch(self) -> None:
-        """Start the linger timer if records are waiting and a batch may be sent."""
-        if self._timer is None and self._accumulator and self._can_send:
-            loop = asyncio.get_running_loop()
-            self._timer = loop.call_later(self._accumulator.linger_left_s(loop.time()), self._on_timer)
-
-    def _on_timer(self) -> None:
-        self._timer = None
-        if self._can_send:
+    def _end_linger(self) -> None:
+        self._linger = None
+        if not self._unacknowledged:
             self._seal_batch()
 
     def _seal_batch(self) -> None:
         """Turn the accumulated records into a numbered batch and queue it."""
-        if self._timer is not None:
-            self._timer.cancel()
-            self._timer = None
-        if not self._accumulator or self._failure is not None:
+        if self._linger is not None:
+            self._linger.cancel()
+            self._linger = None
+        if not self._acks:
             return
         records, acks, self._acks = self._accumulator.drain(), self._acks, []
         assert self._stream.content_type is not None
-        body = b"[" + b",".join(records) + b"]" if is_json(self._stream.content_type) else b"".join(records)
+        body = b"[%b]" % b",".join(records) if is_json(self._stream.content_type) else b"".join(records)
         cost = sum(map(len, records)) + BUFFERED_RECORD_OVERHEAD_BYTES * len(records)
         self._unacknowledged.append(_Batch(self._seq, body, acks, cost))
         self._seq += 1
@@ -326,8 +311,9 @@ class Producer:
 
     def _send_queued(self) -> None:
         """Send queued batches, up to the in-flight limit."""
+        max_in_flight = self._config.max_in_flight if self._has_committed else 1
         for batch in list(self._unacknowledged):
-            if self._failure is not None or not self._can_send:
+            if self._failure is not None or self._has_gap or self._in_flight >= max_in_flight:
                 return
             if batch.needs_resend or not batch.is_sent:
                 self._send(batch)
@@ -335,7 +321,7 @@ class Producer:
     def _send(self, batch: _Batch) -> None:
         producer = ProducerBatch(self.id, self.epoch, batch.seq)
         content_type = None if batch.closes_stream else self._stream.content_type
-        request = AppendRequest(self._stream.path, batch.body, content_type, batch.closes_stream, producer=producer)
+        request = AppendRequest(self._stream.path, batch.body, content_type, batch.closes_stream, None, producer)
         try:
             response = self._session.transport.begin_append(request, self._config.delivery_timeout_s)
         except Exception as error:
@@ -343,7 +329,7 @@ class Producer:
             return
         batch.is_sent, batch.needs_resend = True, False
         self._in_flight += 1
-        response.add_done_callback(lambda done: self._on_response(batch, done))
+        response.add_done_callback(partial(self._on_response, batch))
 
     # -------------------------------------------------------------------------------------------------------- outcomes
 
@@ -380,8 +366,11 @@ class Producer:
         for ack in batch.acks:
             if not ack.done():
                 ack.set_result(result)
-        self._send_queued()
-        self._schedule_batch()
+        if self._unacknowledged:
+            self._send_queued()
+        elif self._acks and self._linger is None:
+            # The tasks that these acknowledgements wake run first, so that their next records join the batch.
+            self._linger = asyncio.get_running_loop().call_soon(self._end_linger)
         self._changed.set()
 
     def _check_own_duplicate(self, batch: _Batch, result: AppendResult) -> bool:
@@ -426,8 +415,8 @@ class Producer:
             return
         unknown = OutcomeUnknownError(f"this batch was in flight when another batch failed: {error}")
         self._failure = error
-        if self._timer is not None:
-            self._timer.cancel()
+        if self._linger is not None:
+            self._linger.cancel()
         failures = [
             (ack, unknown if batch.is_sent and batch is not rejected else error)
             for batch in self._unacknowledged

@@ -36,10 +36,11 @@ async def append_all(producer: Producer, *records: Any) -> list["asyncio.Future[
     return [await producer.append(record) for record in records]
 
 
-def test_batches_records_while_window_is_full() -> None:
+def test_batches_records_while_batch_is_in_flight() -> None:
     async def main() -> None:
         fake = FakeTransport()
-        producer = make_producer(fake, ProducerConfig(max_in_flight=1))
+        producer = make_producer(fake, ProducerConfig())
+        await commit_first_batch(fake, producer)
         first = await append_all(producer, "a")
         await settle()
         rest = await append_all(producer, b"b", "c", "d")
@@ -51,8 +52,40 @@ def test_batches_records_while_window_is_full() -> None:
         fake.respond(1, "4")
         await producer.flush()
         assert [(await ack).next_offset for ack in first + rest] == ["1", "4", "4", "4"]
-        assert fake.seqs() == [0, 1]
+        assert fake.seqs() == [1, 2]
         assert {request.producer.epoch for request, _ in fake.appends if request.producer} == {0}
+
+    simulate(main)
+
+
+def test_pipelines_full_and_flushed_batches() -> None:
+    async def main() -> None:
+        fake = FakeTransport()
+        producer = make_producer(fake, ProducerConfig(batch_records=2))
+        await commit_first_batch(fake, producer)
+        await append_all(producer, *"abcde")
+        await settle()
+        assert [request.body for request, _ in fake.appends] == [b"ab", b"cd"]
+        flushing = asyncio.ensure_future(producer.flush())
+        await settle()
+        assert [request.body for request, _ in fake.appends] == [b"ab", b"cd", b"e"]
+        for index in range(3):
+            fake.respond(index, str(index))
+        await flushing
+
+    simulate(main)
+
+
+def test_linger_outlasts_batch_in_flight() -> None:
+    async def main() -> None:
+        fake = FakeTransport()
+        producer = make_producer(fake, ProducerConfig(batch_records=2, linger_s=2))
+        await append_all(producer, *"abc")
+        fake.respond(0, "2")
+        await asyncio.sleep(1.9)
+        assert fake.seqs() == [0]
+        await asyncio.sleep(0.2)
+        assert fake.seqs() == [0, 1]
 
     simulate(main)
 

@@ -342,7 +342,7 @@ def decode_on_node(request: pb.CreateRequest, source_type: str) -> Create:
 def test_command_round_trips(command: Append | Create, source_type: str) -> None:
     if isinstance(command, Append):
         request = pb.AppendRequest.FromString(
-            codec.encode_append(convert.to_append_request(command)).SerializeToString()
+            codec.encode_write(1, convert.to_append_request(command)).append.SerializeToString()
         )
         assert streams_wire.decode_append(request, Limits()) == command
         return

@@ -35,33 +35,40 @@ def encode_create(request: types.CreateRequest) -> pb.CreateRequest:
     )
 
 
-def encode_append(request: types.AppendRequest) -> pb.AppendRequest:
-    """Encode an append request."""
-    batch = request.producer
-    return pb.AppendRequest(
-        path=request.path,
-        content_type=request.content_type,
-        body=request.body,
-        close=request.close,
-        stream_seq=request.stream_seq,
-        producer=pb.Producer(id=batch.id, epoch=batch.epoch, seq=batch.seq) if batch is not None else None,
-        if_match=request.if_match,
-        max_stream_id=request.max_stream_id,
-    )
+def _fill_append(message: pb.AppendRequest, request: types.AppendRequest) -> None:
+    """Encode an append in place. Constructors take three times as long, because they copy each nested message."""
+    message.path = request.path
+    message.body = request.body
+    if request.content_type is not None:
+        message.content_type = request.content_type
+    if request.close:
+        message.close = True
+    if request.stream_seq is not None:
+        message.stream_seq = request.stream_seq
+    if (batch := request.producer) is not None:
+        producer = message.producer
+        producer.id, producer.epoch, producer.seq = batch.id, batch.epoch, batch.seq
+    if request.if_match is not None:
+        message.if_match = request.if_match
+    if request.max_stream_id is not None:
+        message.max_stream_id = request.max_stream_id
 
 
 def encode_write(
     request_id: int, request: types.AppendRequest | types.CreateRequest | types.DeleteRequest, traceparent: str = ""
 ) -> pb.WriteRequest:
     """Encode a request for the ``Write`` RPC."""
-    match request:
-        case types.AppendRequest():
-            return pb.WriteRequest(request_id=request_id, append=encode_append(request), traceparent=traceparent)
-        case types.CreateRequest():
-            return pb.WriteRequest(request_id=request_id, create=encode_create(request), traceparent=traceparent)
-        case types.DeleteRequest():
-            deletion = pb.DeleteRequest(path=request.path)
-            return pb.WriteRequest(request_id=request_id, delete=deletion, traceparent=traceparent)
+    message = pb.WriteRequest()
+    message.request_id = request_id
+    if traceparent:
+        message.traceparent = traceparent
+    if isinstance(request, types.AppendRequest):
+        _fill_append(message.append, request)
+    elif isinstance(request, types.CreateRequest):
+        message.create.CopyFrom(encode_create(request))
+    else:
+        message.delete.path = request.path
+    return message
 
 
 def decode_write(response: pb.WriteResponse) -> WriteOutcome:

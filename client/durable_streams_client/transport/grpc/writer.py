@@ -52,12 +52,15 @@ It is longer than an election.
 MAX_BATCH_BYTES = 256 * 1024
 MAX_BATCH_REQUESTS = 512
 """The limits of one gRPC message. A larger append is sent in a message of its own."""
+TIMER_DELAY_S = 0.25
+"""The longest time that an operation is pending without a timeout timer. Most finish sooner and never need one."""
 
 
 class _Operation:
     """A write that has no outcome yet."""
 
     __slots__ = (
+        "deadline_s",
         "future",
         "has_waited_for_first_batch",
         "in_flight",
@@ -70,23 +73,26 @@ class _Operation:
         "request_id",
         "sent_s",
         "size",
+        "timeout_s",
         "timer",
         "was_retried_after_not_found",
     )
 
-    def __init__(self, request_id: int, request: Request, timer: asyncio.TimerHandle) -> None:
+    def __init__(self, request_id: int, request: Request, timeout_s: float, loop: asyncio.AbstractEventLoop) -> None:
         """Encode the request.
 
         Raises:
             BadRequestError: A path is too long.
             TypeError, ValueError: A value does not fit its protobuf field.
         """
-        source = request.fork.source if isinstance(request, CreateRequest) and request.fork is not None else ""
-        if max(len(request.path), len(source)) > MAX_PATH_LENGTH:
+        fork = request.fork if isinstance(request, CreateRequest) else None
+        if len(request.path) > MAX_PATH_LENGTH or (fork is not None and len(fork.source) > MAX_PATH_LENGTH):
             # An oversized message would fail the RPC, and every request on it.
             raise errors.BadRequestError(f"path is longer than {MAX_PATH_LENGTH} characters", "path", "path_too_long")
-        self.request_id, self.path, self.timer = request_id, request.path, timer
-        self.future: asyncio.Future[Any] = asyncio.get_running_loop().create_future()
+        self.request_id, self.path = request_id, request.path
+        self.timeout_s, self.deadline_s = timeout_s, loop.time() + timeout_s
+        self.timer: asyncio.Handle | None = None
+        self.future: asyncio.Future[Any] = loop.create_future()
         self.message = codec.encode_write(request_id, request, current_traceparent())
         self.size = OVERHEAD_BYTES + (len(request.body) if not isinstance(request, DeleteRequest) else 0)
         self.is_deduplicated = isinstance(request, AppendRequest) and request.producer is not None
@@ -133,6 +139,8 @@ class Writer:
         self._wakeup = asyncio.Event()
         """Set when there may be requests to send."""
         self._task: asyncio.Task[None] | None = None
+        self._timer_sweep: asyncio.TimerHandle | None = None
+        """The next call of ``_start_timers``, if an operation may lack a timer."""
         self._backoff = Backoff(random)
         self._retry_queue: list[_Operation] = []
         """Requests that await a short retry delay. Nothing is sent meanwhile, so that they are not overtaken."""
@@ -166,15 +174,12 @@ class Writer:
         if self._closed:
             raise errors.ClientClosedError("this client was closed")
         loop = asyncio.get_running_loop()
-        request_id = self._last_request_id + 1
-        timer = loop.call_later(timeout_s, self._on_timeout, request_id, timeout_s)
-        try:
-            operation = _Operation(request_id, request, timer)
-        except BaseException:
-            timer.cancel()
-            raise
-        self._last_request_id = request_id
-        self._pending[request_id] = operation
+        self._last_request_id = request_id = self._last_request_id + 1
+        operation = self._pending[request_id] = _Operation(request_id, request, timeout_s, loop)
+        if timeout_s < TIMER_DELAY_S:
+            operation.timer = loop.call_later(timeout_s, self._on_timeout, operation)
+        elif self._timer_sweep is None:
+            self._timer_sweep = loop.call_later(TIMER_DELAY_S, self._start_timers)
         self._unsent.append(operation)
         self._wakeup.set()
         if self._task is None:
@@ -190,6 +195,8 @@ class Writer:
     async def aclose(self) -> None:
         """Cancel the RPC and fail all pending operations."""
         self._closed = True
+        if self._timer_sweep is not None:
+            self._timer_sweep.cancel()
         if self._task is not None:
             self._task.cancel()
             await asyncio.wait({self._task})
@@ -200,7 +207,8 @@ class Writer:
 
     def _complete(self, operation: _Operation, outcome: codec.WriteOutcome) -> None:
         self._pending.pop(operation.request_id, None)
-        operation.timer.cancel()
+        if operation.timer is not None:
+            operation.timer.cancel()
         if operation.in_flight:
             self._end_attempt(operation)
         if operation.future.done():
@@ -226,8 +234,14 @@ class Writer:
         else:
             self._complete(operation, error_type(f"{reason}; nothing was stored"))
 
-    def _on_timeout(self, request_id: int, timeout_s: float) -> None:
-        operation = self._pending[request_id]
+    def _start_timers(self) -> None:
+        self._timer_sweep = None
+        loop = asyncio.get_running_loop()
+        for operation in self._pending.values():
+            if operation.timer is None:
+                operation.timer = loop.call_at(operation.deadline_s, self._on_timeout, operation)
+
+    def _on_timeout(self, operation: _Operation) -> None:
         if operation.in_flight and operation.sent_s >= self._last_response_s:
             # The node has sent no response since this request was sent. It may be waiting for an election, or its
             # process may be hung while gRPC still answers pings.
@@ -235,7 +249,7 @@ class Writer:
             if asyncio.get_running_loop().time() - self._unresponsive_since_s >= UNRESPONSIVE_TIMEOUT_S:
                 self._last_error = "the node is unresponsive"
                 self._disconnect.set()
-        reason = f"no response within {timeout_s:g} s{f': {self._last_error}' if self._last_error else ''}"
+        reason = f"no response within {operation.timeout_s:g} s{f': {self._last_error}' if self._last_error else ''}"
         self._abort(operation, reason, errors.UnavailableError)
         self._disconnect_if_drained()
 
@@ -245,12 +259,20 @@ class Writer:
             return
         self._end_attempt(operation)
         outcome = codec.decode_write(response)
+        if isinstance(outcome, DurableStreamError):
+            self._on_error(operation, outcome)
+        else:
+            self._backoff.reset()
+            self._complete(operation, outcome)
+
+    def _on_error(self, operation: _Operation, outcome: DurableStreamError) -> None:
+        """Retry or fail an operation that the node has answered with an error."""
         match outcome:
             case errors.UnavailableError():
                 self._is_draining, self._last_error = True, str(outcome)
                 now = asyncio.get_running_loop().time()
                 if not (
-                    operation.maybe_applied or has_time_to_retry(now - operation.sent_s, operation.timer.when() - now)
+                    operation.maybe_applied or has_time_to_retry(now - operation.sent_s, operation.deadline_s - now)
                 ):
                     self._complete(operation, outcome)  # Otherwise it is resent, in order, on the next RPC.
             case errors.StorageFullError():
