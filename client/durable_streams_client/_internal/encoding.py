@@ -2,6 +2,7 @@
 
 import json
 import re
+from functools import cache
 from typing import Any, NoReturn
 
 from durable_streams_client.errors import UnavailableError
@@ -86,9 +87,14 @@ def dump_json(value: Any, separators: tuple[str, str] | None = None, *, strict: 
     With ``strict``, NaN and infinity raise ValueError. They can come from valid JSON: ``1e999`` parses as infinity.
     """
     try:
-        return json.dumps(value, ensure_ascii=False, separators=separators, allow_nan=not strict).encode()
+        return _get_encoder(separators, strict=strict).encode(value).encode()
     except UnicodeEncodeError:
         return json.dumps(value, separators=separators, allow_nan=not strict).encode()
+
+
+@cache  # `json.dumps` would build an encoder for every value.
+def _get_encoder(separators: tuple[str, str] | None, *, strict: bool) -> json.JSONEncoder:
+    return json.JSONEncoder(ensure_ascii=False, separators=separators, allow_nan=not strict)
 
 
 def validate_token(text: str) -> str:
