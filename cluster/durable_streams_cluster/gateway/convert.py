@@ -81,7 +81,7 @@ def to_create_request(command: Create) -> types.CreateRequest:
 
 
 def _to_request_body(body: bytes, content_type: str | None) -> bytes:
-    return b"[" + body + b"]" if body and content_type is not None and is_json(content_type) else body
+    return b"[%b]" % body if body and content_type is not None and is_json(content_type) else body
 
 
 def to_outcome(result: Result) -> Outcome | OutcomeUnknown:
@@ -92,9 +92,9 @@ def to_outcome(result: Result) -> Outcome | OutcomeUnknown:
     node's response had been lost.
     """
     match result:
-        case types.AppendResult(duplicate=True, resent=True, producer_seq=0):
-            return OutcomeUnknown("an earlier attempt got no response and may have stored this batch")
         case types.AppendResult():
+            if result.duplicate and result.resent and result.producer_seq == 0:
+                return OutcomeUnknown("an earlier attempt got no response and may have stored this batch")
             next_offset = offsets.parse(result.next_offset)
             return Appended(next_offset, result.closed, result.producer_epoch, result.producer_seq, result.duplicate)
         case types.CreateResult():

@@ -9,7 +9,7 @@ import asyncio
 import logging
 from collections.abc import Awaitable, Callable, Coroutine, Iterator
 from functools import partial
-from typing import Any
+from typing import Any, TypeVar
 
 from durable_streams_client import errors
 from durable_streams_client.transport.base import Transport
@@ -38,6 +38,7 @@ partitioned, it also leaves time to retry a read on another node.
 TAIL_CACHE_BUDGET_DIVISOR = 8
 """The tail caches together may use 1/N of the memory budget, where N is this number."""
 
+T = TypeVar("T")
 _ReadKey = tuple[str, Offset | OffsetSentinel, int | None]
 _ReadTask = asyncio.Task[Page | ReadRejected]
 
@@ -87,31 +88,29 @@ class RemoteStreamService:
 
     def create(self, command: Create) -> WriteFuture:
         """Submit a create command to the cluster."""
-        return self._submit(
-            command.body, lambda timeout_s: self._transport.create(convert.to_create_request(command), timeout_s)
-        )
+        return self._submit(self._transport.create, convert.to_create_request(command), len(command.body))
 
     def append(self, command: Append) -> WriteFuture:
         """Submit an append command to the cluster."""
-        return self._submit(
-            command.body, lambda timeout_s: self._transport.begin_append(convert.to_append_request(command), timeout_s)
-        )
+        return self._submit(self._transport.begin_append, convert.to_append_request(command), len(command.body))
 
     def delete(self, command: Delete) -> WriteFuture:
         """Submit a delete command to the cluster."""
-        return self._submit(b"", lambda timeout_s: self._transport.delete(command.path, timeout_s))
+        return self._submit(self._transport.delete, command.path, 0)
 
-    def _submit(self, body: bytes, send: Callable[[float], Awaitable[convert.Result]]) -> WriteFuture:
-        size = len(body) + WRITE_OVERHEAD_BYTES
+    def _submit(
+        self, send: Callable[[T, float], Awaitable[convert.Result]], request: T, body_bytes: int
+    ) -> WriteFuture:
+        size = body_bytes + WRITE_OVERHEAD_BYTES
         fits = self.inflight_bytes + size <= self._limits.max_inflight_bytes or not self.pending_writes
         if not fits or self.pending_writes >= self._limits.max_pending_proposals:
             raise Overloaded("too many writes are in flight from this gateway to the cluster; nothing was stored")
         # gRPC reports no progress within a message, so allow for this body and those that are queued before it.
-        queued_bytes = self.inflight_bytes - self.pending_writes * WRITE_OVERHEAD_BYTES + len(body)
+        queued_bytes = self.inflight_bytes - self.pending_writes * WRITE_OVERHEAD_BYTES + body_bytes
         timeout_s = self._timeout_s + min(transfer_time_s(queued_bytes), self._limits.max_proposal_wait_s)
         write_future = WriteFuture()
         try:
-            future = asyncio.ensure_future(send(timeout_s))
+            future = asyncio.ensure_future(send(request, timeout_s))
         except errors.DurableStreamError as error:
             write_future.set_result(convert.to_write_failure(error))
         else:
