@@ -22,7 +22,7 @@ from durable_streams_cluster.common.errors import ClusterError, Overloaded
 from durable_streams_cluster.common.limits import Limits, transfer_time_s
 from durable_streams_cluster.common.version import __version__
 from durable_streams_cluster.common.work_queue import WorkQueue
-from durable_streams_cluster.http_api import caching, pages, paths, push, requests, responses
+from durable_streams_cluster.http_api import caching, pages, paths, requests, responses
 from durable_streams_cluster.http_api import headers as h
 from durable_streams_cluster.http_api.auth import HttpAuthenticator, mark_authenticated
 from durable_streams_cluster.http_api.extensions import (
@@ -391,10 +391,9 @@ class HttpApp:
     ) -> Response | None:
         """Serve an authorized read. Return None if the response was already sent or the client is gone."""
         if request.live is ReadMode.LONG_POLL:
-            client = scope.get("client")
-            return await self.live.long_poll(path, request, client[0] if client else "", receive)
+            return await self.live.long_poll(path, request, scope, receive)
         if request.live is ReadMode.SSE:
-            return await self.live.sse(path, request, receive, send, push.get_push(scope))
+            return await self.live.sse(path, request, scope, receive, send)
         if request.view is not None:
             if request.view not in self._views:
                 raise BadRequest("view", f"is unknown; available views: {', '.join(self._views) or 'none'}")

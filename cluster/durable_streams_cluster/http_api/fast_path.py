@@ -192,6 +192,8 @@ class FastPath:
     # --------------------------------------------------------------------------------------------------------- reads
 
     def _begin_read(self, request: FastRequest) -> bool:
+        if request.query.find(b"live=") >= 0:
+            return False  # Almost certainly a live read, which would be decoded twice.
         try:
             path = self._paths[request.raw_path]
             if not path:

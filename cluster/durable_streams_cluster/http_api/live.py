@@ -5,7 +5,7 @@ A reader registers its watch first, then reads, then waits, so it cannot miss an
 
 import asyncio
 from collections import OrderedDict
-from collections.abc import Awaitable, Callable, MutableMapping
+from collections.abc import Awaitable, Callable, Mapping, MutableMapping
 from random import Random
 from typing import Any, Self
 
@@ -20,7 +20,7 @@ from durable_streams_cluster.http_api import caching, pages, responses, sse
 from durable_streams_cluster.http_api.event_offsets import inject_offsets, needs_offsets
 from durable_streams_cluster.http_api.headers import COMMON
 from durable_streams_cluster.http_api.pages import PageRenderer
-from durable_streams_cluster.http_api.push import Push, SsePusher
+from durable_streams_cluster.http_api.push import SsePusher, get_push
 from durable_streams_cluster.http_api.requests import ReadRequest
 from durable_streams_cluster.http_api.responses import Response
 from durable_streams_cluster.streams.offsets import Offset
@@ -30,6 +30,11 @@ from durable_streams_cluster.telemetry.metrics import Metrics
 Message = MutableMapping[str, Any]
 Receive = Callable[[], Awaitable[Message]]
 Send = Callable[[Message], Awaitable[None]]
+SetDisconnectCallback = Callable[[Callable[[], None] | None], None]
+"""Sets or clears the function to call when the client disconnects. If it already has, the call is immediate."""
+
+ON_DISCONNECT_KEY = "durable-streams.on_disconnect"
+"""The ASGI scope key for a ``SetDisconnectCallback``. Without one, a live read needs a task that calls ``receive``."""
 
 CLOSED_POLL_BURST = 4
 """The number of "closed" responses per host and stream that are sent immediately, as PROTOCOL 5.7 requires."""
@@ -123,11 +128,13 @@ class LiveReads:
 
     # ---------------------------------------------------------------------------------------------------- long-poll
 
-    async def long_poll(self, path: str, request: ReadRequest, host: str, receive: Receive) -> Response | None:
+    async def long_poll(
+        self, path: str, request: ReadRequest, scope: Mapping[str, Any], receive: Receive
+    ) -> Response | None:
         """Return available data, or wait for an append, the close or the timeout (PROTOCOL 5.7)."""
         deadline_ms = self._deadline_ms(self._limits.long_poll_timeout_s, request.principal)
         offset: Offset | OffsetSentinel = request.at
-        with request.principal.live_read(), self._open_reader(path, receive, "long-poll") as reader:
+        with request.principal.live_read(), self._open_reader(path, scope, receive, "long-poll") as reader:
             page: Page | None = None
             woken = waited = False
             while True:
@@ -162,7 +169,8 @@ class LiveReads:
         ]
         if page.closed:
             if not waited:
-                await self._throttle.throttle(host, path, self._clock.monotonic_ms())
+                client = scope.get("client")
+                await self._throttle.throttle(client[0] if client else "", path, self._clock.monotonic_ms())
             headers.append(responses.CLOSED)
         else:
             headers.append((b"stream-cursor", self.cursor(request.cursor).encode()))
@@ -171,15 +179,16 @@ class LiveReads:
     # ---------------------------------------------------------------------------------------------------------- SSE
 
     async def sse(
-        self, path: str, request: ReadRequest, receive: Receive, send: Send, push: Push | None = None
+        self, path: str, request: ReadRequest, scope: Mapping[str, Any], receive: Receive, send: Send
     ) -> Response | None:
         """Stream pages until the SSE lifetime ends, each in one write with its control event (PROTOCOL 5.8).
 
-        With ``push``, new data is written directly while the reader waits at the tail (see ``SsePusher``).
+        If the server provides a ``Push``, new data is written directly while the reader waits at the tail (see
+        ``SsePusher``).
         """
         deadline_ms = self._deadline_ms(self._limits.sse_lifetime_s, request.principal)
         keep_alive_ms = int(self._limits.sse_keepalive_s * 1000)
-        with request.principal.live_read(), self._open_reader(path, receive, "sse") as reader:
+        with request.principal.live_read(), self._open_reader(path, scope, receive, "sse") as reader:
             result = await self._streams.read(path, request.at, self._budget.page_bytes())
             if not isinstance(result, Page):
                 return responses.from_read_rejection(result)
@@ -188,7 +197,7 @@ class LiveReads:
             self._metrics.count_request("GET", 200)
             await send({"type": "http.response.start", "status": 200, "headers": _sse_headers(page)})
             stream_id, renewal_ms = page.stream_id, _renewal_interval_ms(page)
-            pusher = SsePusher(push, self._budget, self._clock, page, self.cursor(request.cursor))
+            pusher = SsePusher(get_push(scope), self._budget, self._clock, page, self.cursor(request.cursor))
             sent_up_to_date = False
             """Whether the last control event reported ``upToDate`` at ``pusher.offset``."""
             while True:
@@ -244,8 +253,8 @@ class LiveReads:
         """Return the monotonic deadline of a read that starts now, capped at the principal's expiry."""
         return self._clock.monotonic_ms() + int(min(1000 * duration_s, principal.remaining_ms(self._clock.wall_ms())))
 
-    def _open_reader(self, path: str, receive: Receive, mode: str) -> "_Reader":
-        reader = _Reader(self._streams.watch(path), receive, self._open_reads, self._metrics, mode)
+    def _open_reader(self, path: str, scope: Mapping[str, Any], receive: Receive, mode: str) -> "_Reader":
+        reader = _Reader(self._streams.watch(path), scope, receive, self._open_reads, self._metrics, mode)
         reader.ended = self._draining
         return reader
 
@@ -254,12 +263,19 @@ class _Reader:
     """One open live read: its watch and its disconnect listener."""
 
     def __init__(
-        self, watch: Watch, receive: Receive, open_reads: "dict[int, _Reader]", metrics: Metrics, mode: str
+        self,
+        watch: Watch,
+        scope: Mapping[str, Any],
+        receive: Receive,
+        open_reads: "dict[int, _Reader]",
+        metrics: Metrics,
+        mode: str,
     ) -> None:
         self.watch = watch
         self.is_disconnected = False
         self.ended = False
         """Whether the read must end regardless of its deadline."""
+        self._set_disconnect_callback: SetDisconnectCallback | None = scope.get(ON_DISCONNECT_KEY)
         self._receive = receive
         self._open_reads = open_reads
         self._metrics = metrics
@@ -275,10 +291,15 @@ class _Reader:
         self.watch.__enter__()
         self._open_reads[id(self)] = self
         self._metrics.live_readers[self._mode] += 1
-        self._disconnect_task = asyncio.ensure_future(self._wait_for_disconnect())
+        if self._set_disconnect_callback is not None:
+            self._set_disconnect_callback(self._on_disconnect)
+        else:
+            self._disconnect_task = asyncio.ensure_future(self._wait_for_disconnect())
         return self
 
     def __exit__(self, *exc: object) -> None:
+        if self._set_disconnect_callback is not None:
+            self._set_disconnect_callback(None)
         if self._disconnect_task is not None:
             self._disconnect_task.cancel()
         self._metrics.live_readers[self._mode] -= 1
@@ -288,6 +309,9 @@ class _Reader:
     async def _wait_for_disconnect(self) -> None:
         while (await self._receive())["type"] != "http.disconnect":
             pass
+        self._on_disconnect()
+
+    def _on_disconnect(self) -> None:
         self.is_disconnected = True
         self.watch.wake()
 

@@ -6,7 +6,7 @@ An invalid request raises ``BadRequest`` before anything is stored.
 import re
 from collections.abc import Iterable, Mapping
 from enum import Enum
-from urllib.parse import parse_qsl
+from urllib.parse import parse_qsl, unquote_plus
 
 import msgspec
 
@@ -153,7 +153,10 @@ def decode_append(path: str, headers: Headers, body: bytes, limits: Limits) -> A
 def decode_read(query: bytes, headers: Headers, principal: Principal = UNRESTRICTED_PRINCIPAL) -> ReadRequest:
     """Decode a GET request (PROTOCOL 5.6-5.8). Unknown query parameters are ignored."""
     params: dict[str, str] = {}
-    for name, value in parse_qsl(query.decode("latin-1"), keep_blank_values=True):
+    for parameter in query.decode("latin-1").split("&"):
+        name, _, value = parameter.partition("=")
+        if "%" in parameter or "+" in parameter:  # Rare, which makes this loop several times faster than parse_qsl.
+            name, value = unquote_plus(name), unquote_plus(value)
         if name in ("offset", "live", "cursor", "view"):
             if name in params:
                 raise BadRequest(name, "may be given only once")

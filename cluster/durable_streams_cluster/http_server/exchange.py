@@ -19,6 +19,7 @@ from uvicorn.protocols.http.httptools_impl import STATUS_LINE
 
 from durable_streams_cluster.http_api.extensions import ResponseAborted
 from durable_streams_cluster.http_api.headers import COMMON
+from durable_streams_cluster.http_api.live import ON_DISCONNECT_KEY
 from durable_streams_cluster.http_api.push import push_extension
 
 App = Callable[[Any, Any, Any], Awaitable[None]]
@@ -123,6 +124,7 @@ class Exchange(msgspec.Struct, eq=False):
     bodiless: bool = False
     is_body_declined: bool = False
     receiver: asyncio.Event | None = None
+    disconnect_callback: Callable[[], None] | None = None
 
     @property
     def path(self) -> str:
@@ -139,6 +141,18 @@ class Exchange(msgspec.Struct, eq=False):
         self.disconnected = True
         if self.receiver is not None:
             self.receiver.set()
+        if self.disconnect_callback is not None:
+            self.disconnect_callback()
+
+    def set_disconnect_callback(self, callback: Callable[[], None] | None) -> None:
+        """Set or clear the function that ``disconnect`` calls; see ``http_api.live.SetDisconnectCallback``."""
+        self.disconnect_callback = callback
+        if callback is None:
+            return
+        if self.disconnected:
+            callback()
+        else:
+            self.flow.resume_reading()  # A transport that is not reading does not notice a disconnect.
 
     async def receive(self) -> dict[str, Any]:
         """Wait for more of the request body, or for the end of the exchange, and return it as an ASGI message."""
@@ -170,6 +184,8 @@ class Exchange(msgspec.Struct, eq=False):
             "headers": [*self.headers.items(), *self.repeated_headers],
             "extensions": push_extension(self.push),
         }
+        if not (self.more_body or self.body):  # Otherwise the application must call ``receive`` to drain the body.
+            scope[ON_DISCONNECT_KEY] = self.set_disconnect_callback
         failure: Exception | None = None
         try:
             await app(scope, self.receive, self.send)

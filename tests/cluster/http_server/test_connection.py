@@ -1,5 +1,6 @@
-"""A closed connection must not be retained in memory."""
+"""A closed connection must not be retained in memory, and must end its live read."""
 
+import asyncio
 import gc
 
 import pytest
@@ -8,6 +9,7 @@ from durable_streams_cluster.common.limits import Limits
 from durable_streams_cluster.http_server.connection import Connection
 from durable_streams_cluster.server.embedded import EmbeddedNode
 from tests.cluster.http_server.harness import async_test, serving, wait_until
+from tests.support.virtual_time_node import start_node
 
 PUT = b"PUT /v1/stream/s HTTP/1.1\r\nhost: a\r\ncontent-type: text/plain\r\ncontent-length: 0\r\n\r\n"
 REQUESTS = {
@@ -43,5 +45,28 @@ def test_closed_connection_is_freed_without_garbage_collection(request_: bytes) 
                 await wait_until(lambda: not is_retained())
             finally:
                 gc.enable()
+
+    test()
+
+
+@pytest.mark.parametrize(("body", "task_count"), [(b"", 1), (b"x", 2)])
+def test_disconnect_ends_long_poll(body: bytes, task_count: int) -> None:
+    """Only a request with a body needs a second task to detect the disconnect."""
+
+    @async_test
+    async def test() -> None:
+        world = await start_node()
+        async with serving(world.app, Limits()) as http:
+            client = await http.connect()
+            client.send(PUT)
+            assert await client.status() == 201
+            await wait_until(lambda: not http.server.state.tasks)
+            other_tasks = asyncio.all_tasks()
+            head = b"GET /v1/stream/s?offset=now&live=long-poll HTTP/1.1\r\nhost: a\r\ncontent-length: %d\r\n\r\n"
+            client.send(head % len(body) + body)
+            await wait_until(lambda: world.metrics.live_readers["long-poll"] == 1)
+            assert len(asyncio.all_tasks() - other_tasks) == task_count
+            client.writer.close()
+            await wait_until(lambda: world.metrics.live_readers["long-poll"] == 0)
 
     test()

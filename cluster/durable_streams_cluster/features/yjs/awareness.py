@@ -21,7 +21,7 @@ from durable_streams_cluster.features.yjs.paths import BINARY, DEFAULT_AWARENESS
 from durable_streams_cluster.features.yjs.requests import parse_query, require
 from durable_streams_cluster.features.yjs.responses import METHODS, to_read_query
 from durable_streams_cluster.features.yjs.rooms import Rooms
-from durable_streams_cluster.http_api import caching, pages, push, requests, responses
+from durable_streams_cluster.http_api import caching, pages, requests, responses
 from durable_streams_cluster.http_api.extensions import ExtensionHost, Request, Route
 from durable_streams_cluster.http_api.headers import COMMON
 from durable_streams_cluster.http_api.live import LiveReads
@@ -108,10 +108,9 @@ class AwarenessHandler:
 
     async def _get(self, request: Request, room: str, read_request: requests.ReadRequest) -> Response | None:
         if read_request.live is ReadMode.SSE:
-            return await self._live.sse(room, read_request, request.receive, request.send, push.get_push(request.scope))
+            return await self._live.sse(room, read_request, request.scope, request.receive, request.send)
         if read_request.live is ReadMode.LONG_POLL:
-            client = request.scope.get("client")
-            response = await self._live.long_poll(room, read_request, client[0] if client else "", request.receive)
+            response = await self._live.long_poll(room, read_request, request.scope, request.receive)
         else:
             response = pages.response(
                 await self._rooms.read(room, read_request.at), read_request, self._clock.wall_ms()
