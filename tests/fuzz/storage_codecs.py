@@ -228,7 +228,8 @@ def draw_meta(provider: DataProvider) -> StreamMeta:
 
 
 def draw_producer(provider: DataProvider) -> ProducerState:
-    return ProducerState(provider.integer(), provider.integer(), tuple(provider.list_of(provider.integer, 64)))
+    distances = b"".join(b"%d " % distance for distance in provider.list_of(provider.integer, 63))
+    return ProducerState(provider.integer(), provider.integer(), provider.integer(), distances)
 
 
 def draw_applied(provider: DataProvider) -> AppliedState:

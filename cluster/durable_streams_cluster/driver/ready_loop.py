@@ -49,7 +49,7 @@ class LeaderHooks(Protocol):
     def needs_cluster_time(self) -> bool:
         """Whether a policy, such as retention by age, depends on cluster time even if no stream has a TTL."""
 
-    def prepare(self, command: Command) -> tuple[Command, ...]:
+    def prepare(self, command: Command, cluster_ms: int) -> tuple[Command, ...]:
         """Return the commands to log for ``command``: any expiry that is due, then the command itself."""
 
     async def before_remote_read(self, *, renew_paths: Sequence[str], check_paths: Sequence[str]) -> bool:

@@ -7,8 +7,8 @@ from durable_streams_cluster.raft import DiskPressure
 from durable_streams_cluster.replica.messages import RejectReason
 from durable_streams_cluster.streams.commands import Command
 
-Prepare: TypeAlias = Callable[[Command], tuple[Command, ...]]
-"""Returns the commands that the leader logs for a command: any expiry that is due, then the command itself."""
+Prepare: TypeAlias = Callable[[Command, int], tuple[Command, ...]]
+"""Returns what the leader logs for a command at a cluster time (ms): any expiry that is due, then the command."""
 
 
 class AdmissionPolicy(Protocol):

@@ -98,11 +98,6 @@ class ProposalQueue(Generic[W]):
         return bool(self._unsent)
 
     @property
-    def unsent_count(self) -> int:
-        """Upper bound on the number of writes that are queued for sending."""
-        return len(self._unsent)
-
-    @property
     def oldest_sequence(self) -> int:
         """The sequence number of the oldest unresolved write; 0 if there is none."""
         return next(iter(self._open), 0)

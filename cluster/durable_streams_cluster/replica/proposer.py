@@ -166,6 +166,7 @@ class Proposer(Generic[W]):
         """Append the writes as one entry, or as several if that would take too long to apply."""
         prepared: list[Proposal] = []
         prepared_paths: set[str] = set()
+        cluster_ms = self._time.at(now)
         expensive_count = 0
         for proposal in proposals:
             command = proposal.command
@@ -174,7 +175,7 @@ class Proposer(Generic[W]):
                     prepared.append(proposal)  # Any expiry of this stream is already in the batch.
                     continue
                 prepared_paths.add(command.path)
-            commands = prepare(command)
+            commands = prepare(command, cluster_ms)
             command = commands[-1]
             if len(commands) > 1 or type(command) is not Append:
                 expiries = commands[:-1]

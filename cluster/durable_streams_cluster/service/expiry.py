@@ -71,37 +71,37 @@ class ExpiryManager:
 
     # -------------------------------------------------------------------------------------------------------- writes
 
-    def prepare(self, command: Command) -> tuple[Command, ...]:
-        """Return the commands that the leader appends to the log for ``command``.
+    def prepare(self, command: Command, cluster_ms: int) -> tuple[Command, ...]:
+        """Return the commands that the leader appends to the log for ``command`` at cluster time ``cluster_ms``.
 
         If ``command`` refers to a stream that is due, an ``Expire`` for that stream precedes ``command``. The stream is
         then already deleted when ``command`` is applied.
         """
         if type(command) is Append:  # A type check is much faster than pattern matching.
-            return self._expire_commands(command.path) + (command,)  # noqa: RUF005 (faster)
+            return self._expire_commands(command.path, cluster_ms) + (command,)  # noqa: RUF005 (faster)
         match command:
             case Create(path=path):
-                expirations = self._expire_commands(path)
+                expirations = self._expire_commands(path, cluster_ms)
                 if command.fork is not None:
-                    expirations += self._expire_commands(command.fork.source)
+                    expirations += self._expire_commands(command.fork.source, cluster_ms)
                 if self._policies:
                     policy = self._policies.for_path(path)
                     command = replace(command, default_ttl_s=policy.ttl_s, max_bytes=policy.max_bytes)
                 return (*expirations, command)
             case Delete(path=path):
-                return (*self._expire_commands(path), command)
+                return (*self._expire_commands(path, cluster_ms), command)
             case Expire(path=path):
                 # The command may come from a former leader that did not know of later reads. Check the stream
                 # again, and cancel the command if the stream is no longer due.
-                return self._expire_commands(path) or (replace(command, touched_at=NEVER_TOUCHED),)
+                return self._expire_commands(path, cluster_ms) or (replace(command, touched_at=NEVER_TOUCHED),)
             case _:
                 return (command,)
 
-    def _expire_commands(self, path: str) -> tuple[Command, ...]:
+    def _expire_commands(self, path: str, cluster_ms: int) -> tuple[Command, ...]:
         """Return one ``Expire`` if the stream at ``path`` is due, otherwise an empty tuple."""
         ref = self._view.find(path)
         meta = self._view.meta(ref) if ref is not None else None
-        if ref is None or meta is None or meta.deleted or not self.is_due(ref, meta):
+        if ref is None or meta is None or meta.deleted or not self.is_due(ref, meta, cluster_ms):
             return ()
         return (self._build_expire(path, ref, meta),)
 
@@ -215,7 +215,7 @@ class ExpiryManager:
     def expire_if_due(self, path: str) -> WriteFuture | None:
         """Propose to expire the stream at ``path`` if it is due. Return None if it is not."""
         try:
-            expirations = self._expire_commands(path)
+            expirations = self._expire_commands(path, self._group.cluster_time_ms())
         except StorageError as error:
             self._group.fail(error)
             raise Unavailable("this node has failed and is stopping") from error
@@ -235,11 +235,10 @@ class ExpiryManager:
         self._had_clock_skew = has_skew
         return has_skew
 
-    def is_due(self, ref: StreamRef, meta: StreamMeta) -> bool:
-        """Return whether the stream's deadline has passed, given the TTL renewals that this node knows of."""
+    def is_due(self, ref: StreamRef, meta: StreamMeta, cluster_ms: int) -> bool:
+        """Return whether the stream has expired by ``cluster_ms``, given the TTL renewals that this node knows of."""
         if meta.ttl_s is None and meta.expires_at_ms is None:
             return False
-        cluster_ms = self._group.cluster_time_ms()
         checks_expires_at = meta.expires_at_ms is not None and not self._check_clock_skew()
         wall_ms = self._group.wall_ms() if checks_expires_at else 0  # At time 0, no Expires-At time has passed.
         leader_since_ms = self._group.leader_since_ms

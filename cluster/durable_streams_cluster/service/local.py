@@ -227,7 +227,9 @@ class LocalStreamService:
                     continue
                 # Only the leader knows of recent TTL renewals. Other nodes list an expired stream until they apply its
                 # Expire command.
-                is_known_expired = self._group.is_leader and self.expiry.is_due(ref, meta)
+                is_known_expired = self._group.is_leader and self.expiry.is_due(
+                    ref, meta, self._group.cluster_time_ms()
+                )
                 if not is_known_expired:
                     infos.append(_stream_info(meta))
             if not paths:

@@ -26,8 +26,6 @@ MAX_PRODUCER_CACHE_BYTES = 16 * MIB
 MAX_STALE_ENTRIES = 10_000
 """Maximum entries of stale install epochs to skip per call, because the scan blocks the event loop."""
 
-_CACHED_END_BYTES = 40
-"""Memory of one element of ``ProducerState.ends``."""
 _DATA = ColumnFamily.DATA
 
 K = TypeVar("K")
@@ -65,7 +63,7 @@ class _ProducerCache:
         if replaced is None:
             self._size_bytes += _cached_size(producer_id, state)
         else:
-            self._size_bytes += _CACHED_END_BYTES * (len(state.ends) - len(replaced.ends))
+            self._size_bytes += len(state.distances) - len(replaced.distances)
         while self._size_bytes > MAX_PRODUCER_CACHE_BYTES:
             oldest, states = next(iter(self._streams.items()))
             self._size_bytes -= _cached_size(*states.popitem(last=False))
@@ -79,7 +77,7 @@ class _ProducerCache:
 
 def _cached_size(producer_id: str, state: ProducerState) -> int:
     """Return an upper bound on the memory of a cached producer state, even if it is the only one of its stream."""
-    return 800 + 4 * len(producer_id) + _CACHED_END_BYTES * len(state.ends)
+    return 840 + 4 * len(producer_id) + len(state.distances)
 
 
 class StreamReader:

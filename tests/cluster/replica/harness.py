@@ -57,7 +57,7 @@ class Policy:
         self.admit_forwarded: Callable[[Command, int], Command | RejectReason] = lambda command, _size: command
         self.disk_pressure: Callable[[int], DiskPressure] = lambda _: DiskPressure.NORMAL
         self.has_emergency_space: Callable[[int], bool] = lambda _: True
-        self.prepare: Prepare = lambda command: (command,)
+        self.prepare: Prepare = lambda command, _cluster_ms: (command,)
 
 
 def step(replica: Replica, now: Now, policy: Policy | None = None, *, syncing: bool = False) -> Effects:

@@ -33,7 +33,7 @@ def test_commit_index_is_piggybacked_under_load() -> None:
 
 def test_logs_one_expiry_per_stream_before_its_appends() -> None:
     node = Node().boot()
-    node.policy.prepare = lambda command: (Expire(getattr(command, "path", ""), 1, 0), command)
+    node.policy.prepare = lambda command, _cluster_ms: (Expire(getattr(command, "path", ""), 1, 0), command)
     for number, path in enumerate("aabab"):
         node.propose(append(path, b"x"), number)
     node.settle()

@@ -397,7 +397,7 @@ def test_limits_deletions_per_entry_and_step(is_expiry: bool) -> None:
         node.propose(create(path), f"create {path}")
     node.settle()
 
-    def expire_first(command: Command) -> tuple[Command, ...]:
+    def expire_first(command: Command, _cluster_ms: int) -> tuple[Command, ...]:
         return Expire(command.path, paths.index(command.path) + 1, 0), command
 
     if is_expiry:

@@ -102,8 +102,8 @@ MEMBERSHIP = Membership(
 STORED: dict[str, tuple[object, bytes, Decode]] = {
     "meta": (META, codecs.encode_meta(META), codecs.decode_meta),
     "producer": (
-        ProducerState(4, 5, (8, 12)),
-        codecs.encode_producer(ProducerState(4, 5, (8, 12))),
+        ProducerState(4, 5, 12, b"4 "),
+        codecs.encode_producer(ProducerState(4, 5, 12, b"4 ")),
         codecs.decode_producer,
     ),
     "applied": (
@@ -147,7 +147,7 @@ GOLDEN = {
         "a1700405c402ff313cc094920709a67372632fc3a9080102c201cdf2300908cd03e8a8746f6b656e20c3a9960b0805cd038404cd"
         "03b6920c06099192090acd07d0"
     ),
-    "producer": "0193040592080c",
+    "producer": "019404050cc4023420",
     "applied": "01950703cd04d2930a030006",
     "hard state": "0100000000000000050f0de39e9203a26e31",
     "entry": "01020001000000000000000300000000000004d2000001977420dc009573a1bd64617461",

@@ -99,7 +99,7 @@ def harness_with_stream(records: int = 3, kv: MemoryKv | None = None) -> StoreHa
     harness = StoreHarness(kv)
     harness.stage(PutPath("s", REF), PutMeta(REF, meta(records, producers=1)))
     harness.stage(*[PutRecord(REF, Record(end, b"x"), 5) for end in range(1, records + 1)])
-    harness.stage(PutProducer(REF, "p", ProducerState(0, 0, (1,))))
+    harness.stage(PutProducer(REF, "p", ProducerState(0, 0, 1)))
     harness.commit()
     return harness
 
@@ -108,7 +108,7 @@ def test_staged_writes_are_hidden_from_readers() -> None:
     harness = harness_with_stream()
     store, committed = harness.store, harness.store.committed
     harness.stage(
-        PutMeta(REF, meta(4)), PutRecord(REF, Record(4, b"y"), 6), PutProducer(REF, "p", ProducerState(1, 0, (4,)))
+        PutMeta(REF, meta(4)), PutRecord(REF, Record(4, b"y"), 6), PutProducer(REF, "p", ProducerState(1, 0, 4))
     )
     harness.stage(PutPath("t", StreamRef(2, 2)), PutGroup(GroupState(9, 9)))
     assert store.meta(REF) == meta(4)
@@ -145,7 +145,7 @@ def test_metadata_is_written_once_per_batch() -> None:
     harness = harness_with_stream()
     for end in range(4, 104):
         harness.stage(PutMeta(REF, meta(end)), PutRecord(REF, Record(end, b"x"), 5))
-        harness.stage(PutProducer(REF, "p", ProducerState(0, end, (end,))))
+        harness.stage(PutProducer(REF, "p", ProducerState(0, end, end)))
     puts = [op.key for op in harness.commit(2).ops if isinstance(op, Put)]
     assert puts.count(keys.meta(REF.slot, 0, REF.id)) == 1
     assert puts.count(keys.producer(REF.slot, 0, REF.id, "p")) == 1
@@ -257,7 +257,7 @@ def test_drop_deletes_all_keys(records: int, by_range: bool) -> None:
 def test_create_and_drop_in_one_batch_leaves_no_keys() -> None:
     harness = StoreHarness()
     harness.stage(PutPath("s", REF), PutMeta(REF, meta(1)), PutRecord(REF, Record(1, b"x"), 5))
-    harness.stage(PutProducer(REF, "p", ProducerState(0, 0, (1,))), DropStream(REF, meta(1)))
+    harness.stage(PutProducer(REF, "p", ProducerState(0, 0, 1)), DropStream(REF, meta(1)))
     assert list(harness.store.records_after(REF, 0)) == []
     recreated = StreamRef(REF.slot, 2)
     harness.stage(PutPath("s", recreated), PutMeta(recreated, meta(0)))
@@ -277,7 +277,7 @@ def test_drop_does_not_read_large_stream(start: int, last: int) -> None:
     ends = [start + MAX_POINT_DELETE_BYTES // 2, start + MAX_POINT_DELETE_BYTES // 2 + last]
     parent = ForkParent(StreamRef(REF.slot, 9), "parent", start, 1) if start else None
     fork = replace(meta(ends[-1]), parent=parent)
-    harness.stage(PutPath("s", REF), PutMeta(REF, fork), PutProducer(REF, "p", ProducerState(0, 0, (1,))))
+    harness.stage(PutPath("s", REF), PutMeta(REF, fork), PutProducer(REF, "p", ProducerState(0, 0, 1)))
     harness.stage(
         PutRecord(REF, Record(ends[0], bytes(MAX_POINT_DELETE_BYTES // 2)), 5),
         PutRecord(REF, Record(ends[1], bytes(last)), 5),
@@ -302,7 +302,7 @@ def test_reclaim_estimate_includes_record_overhead() -> None:
         harness.stage(
             *(PutRecord(REF, Record((number + 1) * append_bytes, bytes(append_bytes)), 5) for number in range(count))
         )
-        harness.stage(*(PutProducer(REF, f"p{number}", ProducerState(0, 0, (1,))) for number in range(count)))
+        harness.stage(*(PutProducer(REF, f"p{number}", ProducerState(0, 0, 1)) for number in range(count)))
         harness.commit()
         harness.stage(DropStream(REF, meta(count * append_bytes)))
         (dropped,) = (op for op in harness.batch.ops if isinstance(op, DeleteRange))
@@ -318,7 +318,7 @@ def test_drop_discards_deferred_writes(with_record: bool) -> None:
     for ref in (REF, neighbour):
         harness.stage(PutMeta(ref, meta(4, producers=2)))
         for producer_id in ("p", "q"):
-            harness.stage(PutProducer(ref, producer_id, ProducerState(1, 0, (4,))))
+            harness.stage(PutProducer(ref, producer_id, ProducerState(1, 0, 4)))
     if with_record:
         harness.stage(PutRecord(REF, Record(4, b"y"), 6))
     harness.stage(DropStream(REF, meta(4, producers=2)))
@@ -332,7 +332,7 @@ def test_drop_discards_deferred_writes(with_record: bool) -> None:
     assert harness.data_keys() == expected
     for view in (harness.store, harness.store.committed):
         assert [view.producer(REF, name) for name in "pq"] == [None, None]
-        assert [view.producer(neighbour, name) for name in "pq"] == [ProducerState(1, 0, (4,))] * 2
+        assert [view.producer(neighbour, name) for name in "pq"] == [ProducerState(1, 0, 4)] * 2
 
 
 def test_drop_cost_depends_only_on_own_producers() -> None:
@@ -351,7 +351,7 @@ def test_drop_cost_depends_only_on_own_producers() -> None:
     refs = [CountingRef(3, number) for number in range(1, 1001)]
     for index in (1, 2):
         for ref in refs:
-            harness.stage(PutMeta(ref, meta(0, producers=1)), PutProducer(ref, "p", ProducerState(0, index, (0,))))
+            harness.stage(PutMeta(ref, meta(0, producers=1)), PutProducer(ref, "p", ProducerState(0, index, 0)))
         if index == 1:
             harness.commit()
     compared = 0
@@ -365,14 +365,14 @@ def test_drop_cost_depends_only_on_own_producers() -> None:
 
 
 def test_producer_cache_is_bounded_across_streams(monkeypatch: pytest.MonkeyPatch) -> None:
-    entry_bytes = stream_reader._cached_size("a", ProducerState(0, 0, (0,)))
+    entry_bytes = stream_reader._cached_size("a", ProducerState(0, 0, 0))
     monkeypatch.setattr(stream_reader, "MAX_PRODUCER_CACHE_BYTES", 4 * entry_bytes)
     harness = StoreHarness()
     pairs = [(StreamRef(3, number), name) for number in (1, 2) for name in "abc"]
 
     def put(index: int, *selected: tuple[StreamRef, str]) -> None:
         harness.stage(*[PutMeta(ref, meta(0, f"s{ref.id}", producers=3)) for ref, _ in selected])
-        harness.stage(*[PutProducer(ref, name, ProducerState(0, index, (0,))) for ref, name in selected])
+        harness.stage(*[PutProducer(ref, name, ProducerState(0, index, 0)) for ref, name in selected])
         harness.commit(index)
 
     def cached() -> list[str]:
@@ -396,9 +396,12 @@ def test_producer_cache_is_bounded_across_streams(monkeypatch: pytest.MonkeyPatc
     pairs.extend((StreamRef(3, 3), name) for name in "abc")
     put(5, *pairs[6:])
     assert cached() == ["1b", "3a", "3b", "3c"]
-    harness.stage(PutMeta(pairs[0][0], meta(0, "s1")), PutProducer(*pairs[0], ProducerState(0, 63, tuple(range(64)))))
+    harness.stage(
+        PutMeta(pairs[0][0], meta(0, "s1")),
+        PutProducer(*pairs[0], ProducerState(0, 63, 10**15, b"1000000000000 " * 63)),
+    )
     harness.commit(6)
-    assert cached() == ["1a"], "a large state displaces several small ones"
+    assert cached() == ["1a", "1b"], "a large state displaces several small ones"
 
 
 def test_drop_does_not_read_many_producers() -> None:
@@ -449,7 +452,7 @@ def test_reads_are_correct_with_small_cache(monkeypatch: pytest.MonkeyPatch) -> 
     refs = [StreamRef(keys.slot_of(f"s{number}"), number) for number in range(1, 8)]
     for number, ref in enumerate(refs, 1):
         harness.stage(PutPath(f"s{number}", ref), PutMeta(ref, meta(0, f"s{number}")))
-        harness.stage(PutProducer(ref, "p", ProducerState(0, number, (0,))))
+        harness.stage(PutProducer(ref, "p", ProducerState(0, number, 0)))
         harness.commit(number)
     for _ in range(2):
         for number, ref in enumerate(refs, 1):

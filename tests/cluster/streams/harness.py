@@ -315,7 +315,11 @@ class Script(Machine):
     def do_producer(self, command: Command) -> Iterator[str]:
         ref, _ = self.lookup(command.word())
         state = self.store.producer(ref, command.word())
-        yield "unknown" if state is None else f"epoch={state.epoch} seq={state.seq} ends={len(state.ends)}"
+        yield (
+            "unknown"
+            if state is None
+            else f"epoch={state.epoch} seq={state.seq} ends={len(state.distances.split()) + 1}"
+        )
 
     def do_group(self, _: Command) -> Iterator[str]:
         state = self.store.group_state()

@@ -48,21 +48,21 @@ def test_any_batch_sequence_matches_reference(batches: list[tuple[int, int]]) ->
             end += 10
             state = producers.advance_state(state, producer, end)
             reference.store(epoch, end)
-            assert (state.epoch, state.seq, state.ends[-1]) == (epoch, seq, end)
+            assert (state.epoch, state.seq, state.end) == (epoch, seq, end)
 
 
 @given(st.integers(0, 200), st.integers(0, 220))
 def test_tracks_window_of_recent_batches(stored: int, retried: int) -> None:
     reference, state = ReferenceProducer(), None
     for seq in range(stored):
-        state = producers.advance_state(state, Producer("p", 0, seq), seq * 7)
-        reference.store(0, seq * 7)
+        state = producers.advance_state(state, Producer("p", 0, seq), seq**7)
+        reference.store(0, seq**7)
     assert producers.check_batch(state, Producer("p", 0, retried)) == reference.check_batch(0, retried)
-    assert state is None or len(state.ends) == min(stored, PRODUCER_WINDOW)
+    assert state is None or len(state.distances.split()) + 1 == min(stored, PRODUCER_WINDOW)
 
 
 def test_state_keeps_only_last_64_batches() -> None:
     state: ProducerState | None = None
     for seq in range(1_000):
         state = producers.advance_state(state, Producer("p", 5, seq), seq)
-    assert state == ProducerState(5, 999, tuple(range(936, 1_000)))
+    assert state == ProducerState(5, 999, 999, b"1 " * 63)
