@@ -42,7 +42,7 @@ REQUIRE = sh tests/preflight.sh --debian
 COMPILER = cc=gcc cc=libc6-dev
 NETNS = ip=iproute2 nft=nftables
 IMAGE_BUILDER = buildah=buildah debootstrap=debootstrap
-PEER_PROGRAMS = redis-server=redis-server redis-benchmark=redis-tools etcd=etcd-server nats-server=nats-server
+PEER_PROGRAMS = redis-server=redis-server etcd=etcd-server nats-server=nats-server
 # Free space that the tests need, in GiB. Each node takes at least 17 MB, some tests write gigabytes,
 # and failed tests keep their data.
 FREE_GIB = 8
@@ -156,7 +156,7 @@ nightly-packaging: dev ## Install the wheel and the sdist with pip and uv on eve
 	$(NIGHTLY) -n 2
 
 nightly-benchmark: node ## Check that the benchmark runs; too short to be a measurement
-	@$(REQUIRE) wrk=wrk
+	@$(REQUIRE) $(COMPILER) wrk=wrk
 	$(BIN)/python -m benchmarks --quick
 
 ##@ Individual checks
@@ -211,16 +211,16 @@ chaos: dev ## Inject faults into a real cluster under load and check its history
 
 ##@ Benchmarks
 
-bench: node $(VENV)/.bench ## Produce the table in docs/benchmarks.md; PEERS=all adds other systems (ARGS=--help)
-	@$(REQUIRE) wrk=wrk $(if $(PEERS),$(PEER_PROGRAMS))
+bench: node $(VENV)/.bench ## Produce the tables in docs/benchmarks.md; PEERS=all adds other systems (ARGS=--help)
+	@$(REQUIRE) $(COMPILER) wrk=wrk $(if $(PEERS),$(PEER_PROGRAMS))
 	$(BIN)/python -m benchmarks $(if $(PEERS),--peers $(PEERS)) $(ARGS)
 
-bench-chart: ## Measure rows 1 and 4 again and redraw the chart in README.md; three minutes
-	@$(MAKE) bench PEERS=all ARGS="--rows 1 4 --out .cache/bench/chart $(ARGS)"
-	cp .cache/bench/chart/appends-s.svg docs/assets/benchmark.svg
+bench-chart: ## Measure token latency against the number of chats and redraw the chart in README.md; eight minutes
+	@$(MAKE) bench PEERS=all ARGS="--rows curve --rounds 3 --out .cache/bench/chart $(ARGS)"
+	cp .cache/bench/chart/latency.svg docs/assets/benchmark.svg
 
-profile: dev $(VENV)/.bench ## Profile the CPU of a leader and a follower under appends (ARGS="--connections 128")
-	@$(REQUIRE) wrk=wrk perf=linux-perf
+profile: dev $(VENV)/.bench ## Profile the CPU of a leader and a follower under load (ARGS="--concurrency 500")
+	@$(REQUIRE) $(COMPILER) wrk=wrk perf=linux-perf
 	$(BIN)/python -m benchmarks.profile $(ARGS)
 
 bench-soak: node ## Track disk, memory and latency for 10 GB of writes with retention; 11 minutes (ARGS=--help)

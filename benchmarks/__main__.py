@@ -1,4 +1,4 @@
-"""Entry point of ``python -m benchmarks``, which produces the main table in docs/benchmarks.md."""
+"""Entry point of ``python -m benchmarks``, which produces the main tables in docs/benchmarks.md."""
 
 import sys
 

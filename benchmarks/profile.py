@@ -1,8 +1,8 @@
-"""Profile the CPU use of a leader and a follower under append load.
+"""Profile the CPU use of a leader and a follower under load.
 
 The profiler starts one or three nodes and appends to the leader. It samples Python functions with py-spy, which also
-writes flame graphs, and native code with perf, if that is installed. A round is one append per connection, or one full
-window of a producer's records.
+writes flame graphs, and native code with perf, if that is installed. A message is one token, record or small
+append. The CPU time per message includes the setup of the streams and connections.
 """
 
 import argparse
@@ -15,13 +15,15 @@ import subprocess
 import sys
 import tempfile
 from collections import Counter
-from collections.abc import Callable, Iterator
+from functools import partial
 from pathlib import Path
 
-from benchmarks.loadgen import latency
+from benchmarks.loadgen import tokens
+from benchmarks.loadgen.producer import run_producer
 from benchmarks.loadgen.workloads import ROOT
 from benchmarks.loadgen.wrk import wrk
-from benchmarks.suite.three_nodes import STREAM, ClusterNode, ProducerBenchmark, leader_system
+from benchmarks.suite.machine import raise_file_limit
+from benchmarks.systems.base import leader_system
 from tests.support.cluster_process import LocalCluster, running_cluster
 
 CACHE = ROOT / ".cache" / "profile"
@@ -93,55 +95,52 @@ def start_profilers(pid: int, output_dir: Path, name: str, seconds: int) -> list
     return [subprocess.Popen(command, stdin=devnull, stdout=devnull, stderr=devnull) for command in commands]
 
 
-@contextlib.contextmanager
-def load_runner(cluster: LocalCluster, kind: str, concurrency: int) -> Iterator[Callable[[int], float]]:
-    """Yield a function that runs the load for a number of seconds and returns the number of rounds completed."""
+def run_load(cluster: LocalCluster, kind: str, concurrency: int, seconds: int) -> float:
+    """Run a load against the leader, and return the number of tokens, records or appends that it wrote."""
     leader = leader_system(cluster)
     if kind == "producer":
-        with contextlib.closing(ProducerBenchmark(cluster, None)) as benchmark:
-            yield lambda seconds: benchmark.run_sdk(concurrency, seconds)["rate"] * seconds / concurrency
-    elif kind == "long-poll":
-        port = leader.server.ports["http"]
-        read_port = next((ClusterNode(url).ports["http"] for url in cluster.urls if url != leader.server.url), port)
-        yield lambda seconds: latency.long_poll_latency(port, read_port, STREAM, seconds)["appends"]
-    else:
-        leader.create(f"{STREAM}0", "text/plain")
-        script_args = [f"/v1/stream/{STREAM}", "1"]
-        yield (
-            lambda seconds: (
-                wrk([leader.server.url], "append.lua", script_args, concurrency, seconds)["succeeded"] / concurrency
-            )
-        )
+        return run_producer(cluster.targets, concurrency, seconds)["rate"] * seconds
+    if kind == "wrk":
+        leader.create("small0", "text/plain")
+        return wrk([leader.server.url], "append.lua", ["/v1/stream/small", "1"], concurrency, seconds)["succeeded"]
+    endpoint = tokens.Endpoint(leader.port, [], sdk_targets=cluster.targets if kind == "sdk-chats" else ())
+    tokens.run_chats(endpoint, concurrency, seconds, warm_up_s=0)
+    return concurrency * tokens.TOKENS_PER_S * seconds
 
 
 def main() -> int:
     parser = argparse.ArgumentParser(prog="python -m benchmarks.profile", description=__doc__)
     parser.add_argument("--nodes", type=int, choices=(1, 3), default=3, help="cluster size (default %(default)s)")
-    loads = ("wrk", "producer", "long-poll")
     parser.add_argument(
-        "--load", choices=loads, default="wrk", help="workload of rows 1-4, row 6 or row 11 (default %(default)s)"
+        "--load",
+        choices=("chats", "sdk-chats", "wrk", "producer"),
+        default="chats",
+        help="token streams with HTTP or SDK writers, 100-byte appends, or one SDK producer (default %(default)s)",
     )
     parser.add_argument(
-        "--connections", type=int, default=32, help="connections, or producer records in flight (default %(default)s)"
+        "--concurrency", type=int, default=100, help="chats, connections or records in flight (default %(default)s)"
     )
     parser.add_argument("--seconds", type=int, default=5, help="duration of the measurement (default %(default)s)")
     parser.add_argument("--rows", type=int, default=40, help="number of functions to show (default %(default)s)")
     options = parser.parse_args()
+    raise_file_limit()
     output_dir = CACHE / f"{datetime.datetime.now(datetime.UTC):%Y%m%dT%H%M%SZ}"
     output_dir.mkdir(parents=True)
     with contextlib.ExitStack() as stack:
         data_dir = Path(stack.enter_context(tempfile.TemporaryDirectory(dir=output_dir)))
         cluster = stack.enter_context(running_cluster(folder=data_dir / "nodes", nodes=options.nodes))
-        load = stack.enter_context(load_runner(cluster, options.load, options.connections))
+        load = partial(run_load, cluster, options.load, options.concurrency)
         load(2)
-        pids = cluster.pids | ({} if options.load == "wrk" else {"load generator": os.getpid()})
+        pids = cluster.pids | ({"load generator": os.getpid()} if options.load == "producer" else {})
         before = {name: cpu_usage(pid) for name, pid in pids.items()}
-        rounds = load(options.seconds)
-        print(f"{rounds / options.seconds:,.0f} rounds/s")
+        messages = load(options.seconds)
+        print(f"{messages / options.seconds:,.0f} messages/s")
         for name, pid in pids.items():
             seconds, switches = (now - then for now, then in zip(cpu_usage(pid), before[name], strict=True))
             role = " (leader)" if name == cluster.leader() else " (follower)" if name in cluster.names else ""
-            print(f"{name}{role}: {1000 * seconds / rounds:.2f} ms CPU, {switches / rounds:.0f} switches per round")
+            print(
+                f"{name}{role}: {1e6 * seconds / messages:.0f} µs CPU, {switches / messages:.2f} switches per message"
+            )
         follower = next((name for name in cluster.names if name != cluster.leader()), None)
         profiled_pids = {"leader": cluster.pids[cluster.leader()]}
         profiled_pids |= {"follower": cluster.pids[follower]} if follower is not None else {}

@@ -1,1 +1,1 @@
-"""Load generators: wrk with the scripts in ``lua/``, open-loop and pipelined appends, producers and SSE readers."""
+"""Load generators: token streams, large appends, wrk with the scripts in ``lua/``, producers and SSE readers."""

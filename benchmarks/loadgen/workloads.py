@@ -26,18 +26,18 @@ LARGE_APPEND_BYTES = 10_000
 """Appends of at least this many bytes are not pipelined."""
 
 
-def create_streams(system: SystemUnderTest, prefix: str, streams: int) -> None:
-    for index in range(streams):
-        system.create(f"{prefix}{index}", "text/plain")
+def run_appends(
+    system: SystemUnderTest, prefix: str, streams: int, connections: int, seconds: float, urls: list[str] | None = None
+) -> Measurement:
+    """Run closed-loop appends, one in flight per connection, and verify that the acknowledged bytes were stored.
 
-
-def run_appends(system: SystemUnderTest, prefix: str, streams: int, connections: int, seconds: float) -> Measurement:
-    """Run closed-loop appends, one in flight per connection, and verify that the acknowledged bytes were stored."""
+    The connections are divided among ``urls``, which default to the system's own.
+    """
     bytes_before, syncs_before = _total_stream_bytes(system, prefix, streams), system.fsync_count()
-    result = wrk([system.server.url], "append.lua", [f"/v1/stream/{prefix}", str(streams)], connections, seconds)
-    # The file-backed reference server fails some appends with HTTP 500 when more than 100 streams are in use. Those
-    # appends are not counted.
-    if result["failed"] and system.name == "ours":
+    result = wrk(
+        urls or [system.server.url], "append.lua", [f"/v1/stream/{prefix}", str(streams)], connections, seconds
+    )
+    if result["failed"]:
         raise LoadError(f"{system.name}: {result['failed']:.0f} appends failed")
     added_bytes = _total_stream_bytes(system, prefix, streams) - bytes_before
     if added_bytes < result["succeeded"] * RECORD_BYTES:
@@ -57,14 +57,13 @@ def _total_stream_bytes(system: SystemUnderTest, prefix: str, streams: int) -> i
     return sum(system.tail_position(f"{prefix}{index}") for index in range(streams))
 
 
-def fill(system: SystemUnderTest, path: str, size: int, megabytes: int) -> None:
-    """Create a stream and fill it with ``megabytes`` MB of concurrent appends of ``size`` bytes each."""
+def fill(system: SystemUnderTest, path: str, size: int, count: int) -> None:
+    """Create a stream and fill it with ``count`` concurrent appends of ``size`` bytes each."""
     system.create(path, "application/octet-stream")
-    count = megabytes * MEGABYTE // size
     request = pipelined.encode_request("POST", f"/v1/stream/{path}", "application/octet-stream", b"x" * size)
     connections, depth = (FILL_CONNECTIONS, pipelined.PIPELINE_DEPTH) if size < LARGE_APPEND_BYTES else (2, 1)
     requests = itertools.repeat(request, count)
-    asyncio.run(pipelined.send(system.server.ports["http"], requests, connections, pipelined.Progress(), depth))
+    asyncio.run(pipelined.send(system.port, requests, connections, pipelined.Progress(), depth))
 
 
 def catch_up(system: SystemUnderTest, path: str, megabytes: int, passes: int = 3) -> dict[str, float]:
@@ -95,7 +94,7 @@ def catch_up(system: SystemUnderTest, path: str, megabytes: int, passes: int = 3
 def fan_out(system: SystemUnderTest, path: str, readers: int, messages: int) -> dict[str, float]:
     """Measure deliveries per second from one writer to many SSE readers, from the first append to the last delivery."""
     system.create(path, "text/plain")
-    args = [str(system.server.ports["http"]), f"/v1/stream/{path}?offset=-1&live=sse", str(readers), str(messages)]
+    args = [str(system.port), f"/v1/stream/{path}?offset=-1&live=sse", str(readers), str(messages)]
     child = subprocess.Popen(
         [sys.executable, "-m", "benchmarks.loadgen.sse_readers", *args],
         cwd=ROOT,
@@ -132,9 +131,13 @@ def fan_out(system: SystemUnderTest, path: str, readers: int, messages: int) -> 
     }
 
 
-def open_slow_reader(port: int, path: str) -> socket.socket:
+def open_stalled_reader(port: int, path: str) -> socket.socket:
     """Open an SSE request whose response is never read."""
-    reader = socket.create_connection((LOOPBACK, port), timeout=10)
+    reader = socket.socket()
+    # With loopback's 64 KiB segments, the kernel would buffer megabytes before the server notices the stall.
+    reader.setsockopt(socket.IPPROTO_TCP, socket.TCP_MAXSEG, 1400)
+    reader.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, 4096)
+    reader.connect((LOOPBACK, port))
     reader.sendall(f"GET /v1/stream/{path}?offset=-1&live=sse HTTP/1.1\r\nhost: a\r\n\r\n".encode())
     return reader
 

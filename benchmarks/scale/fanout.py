@@ -8,7 +8,6 @@ import time
 from pathlib import Path
 
 from benchmarks.loadgen import pipelined
-from benchmarks.loadgen.latency import HEADERS
 from benchmarks.loadgen.open_loop import OpenLoopLoad
 from benchmarks.loadgen.workloads import MARKER, RECORD_BYTES, ROOT
 from benchmarks.loadgen.wrk import LoadError
@@ -16,6 +15,7 @@ from benchmarks.scale.results import RowResults, absolute_result
 from benchmarks.suite.cases import Measurement
 from tests.support.server_process import Server, cpu_s, running_server
 
+HEADERS = {"content-type": "text/plain"}
 STREAMS, READERS_PER_STREAM = 100, 100
 DURATION_S = 10.0
 """Duration of the append phase."""

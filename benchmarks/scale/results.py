@@ -3,7 +3,7 @@
 from collections.abc import Iterator, Mapping
 from typing import NamedTuple
 
-from benchmarks.suite.cases import Measurement, Row
+from benchmarks.suite.cases import Bound, Measurement, Row, Target
 
 
 class RowResult(NamedTuple):
@@ -20,7 +20,8 @@ def absolute_result(
     number: str, title: str, unit: str, measurement: Measurement | float, *, max_value: float | None = None
 ) -> RowResult:
     """Return a result with an optional upper limit. A plain number stands for the measurement's ``rate``."""
-    return RowResult(Row(number, title, unit, {}, max_value=max_value), {"ours": _to_measurement(measurement)})
+    targets = [] if max_value is None else [Target(Bound(max_value), is_upper_bound=True)]
+    return RowResult(Row(number, title, unit, {}, targets), {"ours": _to_measurement(measurement)})
 
 
 def relative_result(
@@ -34,7 +35,7 @@ def relative_result(
 ) -> RowResult:
     """Return a result whose target is at least ``min_ratio`` times the value of baseline ``baseline_name``."""
     return RowResult(
-        Row(number, title, unit, {}, {baseline_name: min_ratio}),
+        Row(number, title, unit, {}, [Target(Bound(min_ratio, baseline_name))]),
         {"ours": _to_measurement(ours), baseline_name: _to_measurement(baseline)},
     )
 

@@ -16,9 +16,10 @@ from pathlib import Path
 
 from benchmarks.scale import degraded, fanout, gateway_workers, idle_readers, large_stream, many_streams, sustained
 from benchmarks.scale.results import RowResults
-from benchmarks.suite.cases import Measurement, Row, evaluate_targets
-from benchmarks.suite.report import render_markdown
-from benchmarks.suite.run import CACHE, calibrate_cpu_s, measure_fsync_ms, raise_file_limit
+from benchmarks.suite.cases import Measurement, Row, misses_target
+from benchmarks.suite.machine import calibrate_cpu_s, measure_fsync_ms, raise_file_limit
+from benchmarks.suite.report import render_results, render_targets
+from benchmarks.suite.run import CACHE
 
 ScaleTest = Callable[[Path, Path, float], RowResults]
 """A scale test. Its arguments are a data directory, an output directory and a scale factor (1.0 is full size)."""
@@ -48,7 +49,7 @@ def main() -> int:
     raise_file_limit()
     output_dir: Path = options.out or CACHE / f"{datetime.datetime.now(datetime.UTC):%Y%m%dT%H%M%SZ}-scale"
     output_dir.mkdir(parents=True, exist_ok=True)
-    rows, results, verdicts_by_row = list[Row](), dict[str, dict[str, list[Measurement]]](), {}
+    rows, results = list[Row](), dict[str, dict[str, Measurement]]()
     started = time.monotonic()
     for number in options.rows:
         with tempfile.TemporaryDirectory(prefix="data-", dir=output_dir) as scratch:
@@ -57,10 +58,9 @@ def main() -> int:
             print(f"row {number}: {machine}", file=sys.stderr, flush=True)
             for row, measurements in ROWS[number](Path(scratch), output_dir, options.share):
                 rows.append(row)
-                results[row.number] = {name: [measurement] for name, measurement in measurements.items()}
-                verdicts_by_row[row.number] = evaluate_targets(row, measurements)
-                print(f"  {row.number}: {row.title}: {dict(measurements)} {row.unit}", file=sys.stderr, flush=True)
+                results[row.name] = dict(measurements)
+                print(f"  {row.name}: {row.title}: {dict(measurements)} {row.unit}", file=sys.stderr, flush=True)
     (output_dir / "results.json").write_text(json.dumps(results, indent=1) + "\n")
-    print(render_markdown(rows, results, verdicts_by_row))
+    print(render_targets(rows, results), render_results(rows, results), sep="\n\n")
     print(f"\n{time.monotonic() - started:.0f} s; results and plots are in {output_dir}")
-    return int(any(not verdict.met for row_verdicts in verdicts_by_row.values() for verdict in row_verdicts))
+    return int(any(misses_target(row, results[row.name]) for row in rows))

@@ -20,7 +20,7 @@ from benchmarks.loadgen.wrk import LoadError, wrk
 from benchmarks.scale.results import RowResults, absolute_result
 from benchmarks.scenarios.soak import disk_mib
 from benchmarks.suite.cases import Measurement
-from benchmarks.suite.run import calibrate_cpu_s
+from benchmarks.suite.machine import calibrate_cpu_s
 from tests.support.server_process import Server, running_server
 
 MINUTES, WARMUP_MINUTES = 60, 10

@@ -1,74 +1,70 @@
 """Definitions of benchmark table rows, and the evaluation of their targets."""
 
-from collections.abc import Callable, Mapping
-from dataclasses import dataclass, field
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass
 
 Measurement = dict[str, float]
-"""The values from one trial, by name. ``rate`` is the primary value, to which targets apply."""
-Trial = Callable[[float], Measurement]
-"""A function that runs one trial for about the given number of seconds."""
+"""The values from one trial, by key."""
+Trial = Callable[[], Measurement]
+"""A function that measures one system once."""
+
+
+@dataclass(frozen=True, slots=True)
+class Bound:
+    """A limit on a result: a multiple of the result of the system ``baseline``, or else an absolute value."""
+
+    value: float
+    baseline: str | None = None
+
+
+@dataclass(frozen=True, slots=True)
+class Target:
+    """A required bound on one system's result, and optionally a more ambitious goal."""
+
+    required: Bound
+    goal: Bound | None = None
+    is_upper_bound: bool = False
+    system: str = "ours"
+    key: str | None = None
+    """The measured value to which the bounds apply. The default is the row's."""
+    title: str | None = None
+    """The default is the row's title."""
 
 
 @dataclass(frozen=True, slots=True)
 class Row:
-    """A row of the benchmark table: a workload, the systems that run it, and its targets."""
+    """A workload, the systems that run it, and its targets."""
 
-    number: str
-    """The row's number in docs/benchmarks.md, with a suffix if several rows share that number."""
+    name: str
     title: str
     unit: str
     trials: Mapping[str, Trial]
-    """The trial of each system, by name. Targets apply to the system ``ours``."""
-    min_ratios: Mapping[str, float] = field(default_factory=dict)
-    """Minimum ratio of our result to another system's, by system name."""
-    min_value: float | None = None
-    """Minimum result, where higher is better."""
-    max_value: float | None = None
-    """Maximum result, where lower is better."""
+    """The trial of each system, by name."""
+    targets: Sequence[Target] = ()
+    key: str = "rate"
+    """The key of the main result, which is measured in ``unit``."""
+    rounds: int = 3
 
 
 @dataclass(frozen=True, slots=True)
 class Verdict:
-    """The evaluation of one target."""
+    """The comparison of a result with a bound. ``actual`` is a ratio if the bound has a baseline."""
 
-    target: str
     actual: float
-    required: float
-    met: bool
-    within_2x: bool
-    """Whether the result meets the target or misses it by at most a factor of two."""
+    is_met: bool
 
 
-def evaluate_targets(row: Row, medians: Mapping[str, Measurement]) -> list[Verdict]:
-    """Evaluate each of the row's targets for which the necessary systems were measured."""
-    if "ours" not in medians:
-        return []
-    ours = medians["ours"]["rate"]
-    results = []
-    for name, min_ratio in row.min_ratios.items():
-        if name in medians and medians[name]["rate"]:
-            ratio = ours / medians[name]["rate"]
-            results.append(
-                Verdict(f">= {min_ratio:g} x {name}", ratio, min_ratio, ratio >= min_ratio, ratio >= min_ratio / 2)
-            )
-    if row.min_value is not None:
-        results.append(
-            Verdict(
-                f">= {row.min_value:,g} {row.unit}",
-                ours,
-                row.min_value,
-                ours >= row.min_value,
-                ours >= row.min_value / 2,
-            )
-        )
-    if row.max_value is not None:
-        results.append(
-            Verdict(
-                f"<= {row.max_value:,g} {row.unit}",
-                ours,
-                row.max_value,
-                ours <= row.max_value,
-                ours <= row.max_value * 2,
-            )
-        )
-    return results
+def evaluate(row: Row, target: Target, bound: Bound, medians: Mapping[str, Measurement]) -> Verdict | None:
+    """Evaluate one bound of a target. Return None if the system was not measured, or the baseline has no result."""
+    key = target.key or row.key
+    baseline = medians.get(bound.baseline, {}).get(key) if bound.baseline else 1.0
+    if target.system not in medians or not baseline:
+        return None
+    actual = medians[target.system][key] / baseline
+    return Verdict(actual, actual <= bound.value if target.is_upper_bound else actual >= bound.value)
+
+
+def misses_target(row: Row, medians: Mapping[str, Measurement]) -> bool:
+    """Return whether a result violates a required bound."""
+    verdicts = (evaluate(row, target, target.required, medians) for target in row.targets)
+    return any(verdict is not None and not verdict.is_met for verdict in verdicts)

@@ -1,27 +1,57 @@
-"""Rendering of benchmark results as a Markdown table and as plots."""
+"""Rendering of benchmark results as Markdown tables and as a plot."""
 
 import statistics
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from pathlib import Path
-from typing import Any
 
-from benchmarks.suite.cases import Measurement, Row, Verdict
+from benchmarks.suite.cases import Bound, Measurement, Row, Target, evaluate
 
-Rounds = Mapping[str, Mapping[str, Sequence[Measurement]]]
-"""The measurements of all rounds, by row number and system name."""
+Results = Mapping[str, Mapping[str, Measurement]]
+"""The medians of all rounds, by row name and system name."""
 TITLES = {
-    "ours": "this server",
-    "memory": "reference, in memory",
-    "files": "reference, file-backed (1 node)",
-    "redis": "Redis, appendfsync always",
-    "etcd": "etcd, 3 nodes",
-    "nats": "NATS R3, no fsync",
-    "to the leader": "this server, to the leader",
-    "one worker": "one worker",
-    "healthy": "healthy cluster",
+    "ours": "This server",
+    "json": "This server, JSON",
+    "producer-headers": "This server, producer headers",
+    "long-poll": "This server, long-poll readers",
+    "sdk": "This server, SDK writers",
+    "cluster": "This server, three nodes",
+    "all-nodes": "This server, writers at all three nodes",
+    "gateway": "This server, writers and readers at a gateway",
+    "read-gateway": "This server, readers at a gateway",
+    "memory": "Reference in memory",
+    "files": "Reference file-backed",
+    "disk": "Synced disk writes",
+    "redis": "Redis Streams",
+    "etcd": "etcd",
+    "nats": "NATS JetStream",
+    "one worker": "One worker",
+    "healthy": "Healthy cluster",
 }
+DETAILS = {
+    "p50_ms": "p50 {:,.1f} ms",
+    "p99_ms": "p99 {:,.1f} ms",
+    "appends_per_s": "{:,.0f} appends/s",
+    "server_cores": "servers {:.2f} cores",
+    "client_cores": "clients {:.2f} cores",
+    "lag_ms": "generator lag {:.2f} ms",
+    "retries": "{:,.0f} retries",
+    "appends_per_sync": "{:.1f} appends per fsync",
+    "write_amplification": "{:.2f} bytes written per byte",
+    "peak_mib": "peak {:,.0f} MiB",
+    "growth_mib": "{:+,.0f} MiB",
+}
+"""The format of each secondary value that the table shows unless it is zero."""
 NO_FSYNC = frozenset({"memory", "nats"})
 """The systems that acknowledge a write before it is on disk."""
+COLORS = {
+    "ours": "#1f5fd6",
+    "sdk": "#17a2c9",
+    "cluster": "#14286e",
+    "memory": "#e08a1e",
+    "files": "#a5611a",
+    "nats": "#4a9a5b",
+    "redis": "#c9484d",
+}
 
 
 def medians(rounds: Mapping[str, Sequence[Measurement]]) -> dict[str, Measurement]:
@@ -36,100 +66,83 @@ def medians(rounds: Mapping[str, Sequence[Measurement]]) -> dict[str, Measuremen
 
 
 def format_number(value: float) -> str:
-    return f"{value:,.0f}" if value >= 100 else f"{value:.2f}"
+    return f"{value:,.0f}" if value >= 100 or value == int(value) else f"{value:.2f}"
 
 
-def render_markdown(rows: Sequence[Row], results: Rounds, verdicts: Mapping[str, Sequence[Verdict]]) -> str:
-    """Render one line per row, with our result, the other systems' results, and the verdict on each target."""
-    lines = ["| row | workload | ours | others | target: result |", "|---|---|---|---|---|"]
+def _render_table(header: Sequence[str], lines: Iterable[Sequence[str]]) -> str:
+    return "\n".join(f"| {' | '.join(cells)} |" for cells in (header, ["---"] * len(header), *lines))
+
+
+def render_targets(rows: Sequence[Row], results: Results) -> str:
+    """Render one line per target, with the result and the verdicts on the required bound and the goal."""
+    lines = []
     for row in rows:
-        if row.number not in results:
-            continue
-        row_medians = medians(results[row.number])
-        ours = _format_cell(row, row_medians.get("ours"))
-        others = "; ".join(
-            f"{TITLES[name]} {format_number(values['rate'])}" for name, values in row_medians.items() if name != "ours"
-        )
-        targets = "; ".join(_format_verdict(verdict) for verdict in verdicts[row.number]) or "-"
-        lines.append(f"| {row.number} | {row.title} | {ours} {row.unit} | {others or '-'} | {targets} |")
-    return "\n".join(lines)
+        measured = results[row.name]
+        for target in (target for target in row.targets if target.system in measured):
+            unit = "" if target.key else f" {row.unit}"
+            result = format_number(measured[target.system][target.key or row.key]) + unit
+            verdicts = [_format_verdict(row, target, bound, measured) for bound in (target.required, target.goal)]
+            lines.append([target.title or row.title, result, *verdicts])
+    return _render_table(["Target", "This server", "Required", "Goal"], lines)
 
 
-def _format_cell(row: Row, ours: Measurement | None) -> str:
-    if ours is None:
+def _format_verdict(row: Row, target: Target, bound: Bound | None, measured: Mapping[str, Measurement]) -> str:
+    if bound is None:
         return "-"
-    details = []
-    if "p99_ms" in ours and row.unit != "ms":
-        details.append(f"p50 {ours['p50_ms']:.1f} ms, p99 {ours['p99_ms']:.1f} ms")
-    if "appends_per_sync" in ours:
-        details.append(f"{ours['appends_per_sync']:.1f} per fsync")
-    if "growth_mib" in ours:
-        details.append(f"+{ours['growth_mib']:.0f} MiB")
-    return format_number(ours["rate"]) + (f" ({', '.join(details)})" if details else "")
+    limit = f"{'≤' if target.is_upper_bound else '≥'} {bound.value:,g}"
+    if bound.baseline:
+        limit += f" \N{MULTIPLICATION SIGN} {TITLES[bound.baseline]}"
+    verdict = evaluate(row, target, bound, measured)
+    if verdict is None:
+        return f"{limit}: not measured"
+    if bound.baseline:
+        limit += f" ({format_number(measured[bound.baseline][target.key or row.key])})"
+    return f"{limit}: {format_number(verdict.actual)}, {'met' if verdict.is_met else '**missed**'}"
 
 
-def _format_verdict(verdict: Verdict) -> str:
-    status = "met" if verdict.met else ("missed" if verdict.within_2x else "missed by more than 2x")
-    return f"{verdict.target}: {format_number(verdict.actual)}, {status}"
+def render_results(rows: Sequence[Row], results: Results) -> str:
+    """Render one line per row and system."""
+    lines = []
+    for row in rows:
+        for system, values in results[row.name].items():
+            details = [text.format(values[key]) for key, text in DETAILS.items() if key != row.key and values.get(key)]
+            result = f"{format_number(values[row.key])} {row.unit}"
+            lines.append([row.name, row.title, TITLES[system], result, ", ".join(details)])
+    return _render_table(["Row", "Workload", "System", "Result", "Details"], lines)
 
 
-def write_plots(rows: Sequence[Row], results: Rounds, output_dir: Path, caption: str) -> list[Path]:
-    """Write one bar chart per unit and return the paths. Return no paths if matplotlib is not installed."""
+def plot_latency(points: Sequence[Mapping[str, Measurement]], path: Path, caption: str) -> bool:
+    """Plot p50 and p99 token latency against the number of chats. Return False if matplotlib is not installed.
+
+    Each point holds the measurements for one number of chats, by system name.
+    """
     try:
-        import matplotlib
-
-        matplotlib.use("Agg")
-        from matplotlib import patches, pyplot
+        from matplotlib.figure import Figure
     except ImportError:
-        return []
-    measured = [row for row in rows if row.number in results]
-    legend = [
-        patches.Patch(label="solid: fsyncs before it acknowledges", **_bar_style("etcd")),
-        patches.Patch(label="hatched: does not fsync", **_bar_style("memory")),
-    ]
-    paths = []
-    for unit in dict.fromkeys(row.unit for row in measured):
-        unit_rows = [row for row in measured if row.unit == unit]
-        bars = [len(results[row.number]) for row in unit_rows]
-        figure, grid = pyplot.subplots(
-            len(bars),
-            sharex=True,
-            squeeze=False,
-            height_ratios=bars,
-            figsize=(9, 1.2 + 0.35 * len(bars) + 0.22 * sum(bars)),
-            layout="constrained",
-        )
-        for (axes,), row in zip(grid, unit_rows, strict=True):
-            _draw_row(axes, row, results[row.number])
-        grid[-1][0].tick_params(bottom=True)
-        grid[-1][0].set_xlabel(f"{unit}: median, and range of the rounds")
-        figure.legend(handles=legend, loc="outside upper right", ncols=2, frameon=False)
-        figure.supxlabel(caption, fontsize=9, color="dimgray")
-        paths.append(output_dir / f"{unit.replace('/', '-').replace('%', 'percent')}.svg")
-        figure.savefig(paths[-1], bbox_inches="tight", pad_inches=0.2, metadata={"Date": None})
-        pyplot.close(figure)
-    return paths
-
-
-def _draw_row(axes: Any, row: Row, rounds: Mapping[str, Sequence[Measurement]]) -> None:
-    for name, measurements in rounds.items():
-        rates = [measurement["rate"] for measurement in measurements]
-        median = statistics.median(rates)
-        spread = [[median - min(rates)], [max(rates) - median]]
-        axes.barh(TITLES[name], median, xerr=spread, error_kw={"linewidth": 1}, **_bar_style(name))
-        axes.annotate(
-            format_number(median), (max(rates), TITLES[name]), (5, 0), textcoords="offset points", va="center"
-        )
-    axes.set_title(row.title, loc="left", fontsize=10, fontweight="bold")
-    axes.invert_yaxis()
-    axes.margins(x=0.12)
-    axes.spines[["top", "right", "bottom"]].set_visible(False)
-    axes.tick_params(left=False, bottom=False)
-    axes.xaxis.set_major_formatter("{x:,g}")
-
-
-def _bar_style(name: str) -> dict[str, Any]:
-    color = "#3f6fd8" if name == "ours" else "#9aa3af"
-    return {"edgecolor": color} | (
-        {"facecolor": "white", "hatch": "////"} if name in NO_FSYNC else {"facecolor": color}
-    )
+        return False
+    figure = Figure(figsize=(9, 4.6), layout="constrained")
+    panels = figure.subplots(ncols=2, sharey=True)
+    ticks = sorted({values["chats"] for point in points for values in point.values()})
+    for axes, percentile in zip(panels, ("p50", "p99"), strict=True):
+        for system, color in COLORS.items():
+            if series := [point[system] for point in points if system in point]:
+                axes.loglog(
+                    [values["chats"] for values in series],
+                    [values[f"{percentile}_ms"] for values in series],
+                    "o--" if system in NO_FSYNC else "o-",
+                    color=color,
+                    markersize=3,
+                    linewidth=2.2 if system in ("ours", "sdk", "cluster") else 1.2,
+                    label=TITLES[system] + (" (no fsync)" if system in NO_FSYNC else ""),
+                )
+        axes.set_title(f"{percentile} token latency, ms (lower is better)", loc="left", fontsize=10, fontweight="bold")
+        axes.set_xlabel("Concurrent chats")
+        axes.set_xticks(ticks, [f"{chats:,.0f}" for chats in ticks])
+        axes.yaxis.set_major_formatter("{x:,g}")
+        axes.minorticks_off()
+        axes.grid(color="#e5e7eb")
+        axes.spines[["top", "right"]].set_visible(False)
+    figure.legend(handles=panels[0].lines, loc="outside upper center", ncols=3, frameon=False, fontsize=9)
+    figure.supxlabel(caption, fontsize=9, color="dimgray")
+    figure.savefig(path, bbox_inches="tight", pad_inches=0.2, metadata={"Date": None})
+    return True

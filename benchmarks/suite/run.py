@@ -1,252 +1,158 @@
-"""Run the benchmarks for the main table in docs/benchmarks.md.
+"""Run the benchmarks for the main tables in docs/benchmarks.md.
 
-The rows are grouped by the servers that they need. All servers of a group run until the group is done, and each is idle
-while another is measured. The order of the systems rotates between rounds. Without --peers, only this server is
-measured.
+Each group of rows starts its own servers, and each server is idle while another is measured. The order of the systems
+rotates between rounds. Without --peers, only this server is measured. The exit code is 1 if a trial of this server
+fails, but not if a target is missed.
 """
 
 import argparse
-import contextlib
+import dataclasses
 import datetime
 import json
 import os
 import platform
-import resource
 import shutil
-import subprocess
 import sys
 import tempfile
 import time
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
 
-from benchmarks.loadgen import workloads
-from benchmarks.loadgen.wrk import wrk
-from benchmarks.suite import single_node, three_nodes
-from benchmarks.suite.cases import Measurement, Row, Verdict, evaluate_targets
-from benchmarks.suite.report import Rounds, medians, render_markdown, write_plots
-from benchmarks.systems.base import make_systems
-from benchmarks.systems.etcd import running_etcd
-from benchmarks.systems.nats import running_nats
-from benchmarks.systems.redis import running_redis
-from tests.support.cluster_process import running_cluster
-from tests.support.server_process import LOOPBACK, ReferenceServer, free_ports, running
+from benchmarks.loadgen import tokens, workloads
+from benchmarks.loadgen.wrk import LoadError
+from benchmarks.suite import append_rows, machine, memory_rows, read_rows, report, token_rows
+from benchmarks.suite.cases import Measurement, Row
+from benchmarks.suite.testbed import PEERS, Settings, Testbed, open_testbed
 
 CACHE = workloads.ROOT / ".cache" / "bench"
-PEERS = ("memory", "files", "redis", "etcd", "nats")
 PEER_PROGRAMS = {"redis": "redis-server", "etcd": "etcd", "nats": "nats-server"}
 """The executable that each peer system requires."""
-FSYNC_SAMPLES = 200
-RowGroup = Callable[[contextlib.ExitStack, Path, argparse.Namespace], Sequence[Row]]
+GROUPS: dict[str, Callable[[Testbed], Iterator[Row]]] = {
+    "throughput": token_rows.throughput,
+    "capacity": token_rows.capacity,
+    "latency": token_rows.latency,
+    "large": append_rows.large,
+    "small": append_rows.small,
+    "variations": token_rows.variations,
+    "sizing": token_rows.sizing,
+    "curve": token_rows.curve,
+    "memory": memory_rows.memory,
+    "forwarding": append_rows.forwarding,
+    "batches": append_rows.batches,
+    "reads": read_rows.reads,
+    "fan-out": read_rows.fan_out,
+    "overload": append_rows.overload,
+}
+TARGET_GROUPS = ("throughput", "capacity", "latency", "large", "small")
+"""The groups that ``--rows targets`` selects."""
 
 
-def parse_args() -> argparse.Namespace:
+def parse_args(argv: Sequence[str] | None = None) -> argparse.Namespace:
     parser = argparse.ArgumentParser(prog="python -m benchmarks", description=__doc__)
     parser.add_argument(
         "--peers", nargs="+", choices=[*PEERS, "all"], default=[], help="other systems to compare with (default none)"
     )
-    parser.add_argument("--rows", nargs="+", default=[], help="run only the rows with these numbers, such as: 1 4 10")
-    parser.add_argument("--rounds", type=int, default=3, help="number of rounds; medians are reported (default 3)")
-    parser.add_argument("--seconds", type=float, default=3.0, help="duration of each trial (default 3)")
     parser.add_argument(
-        "--megabytes", type=int, default=200, help="stream size for row 9 (default 200; the published results use 1000)"
+        "--rows",
+        nargs="+",
+        choices=["targets", *GROUPS],
+        default=list(GROUPS),
+        metavar="NAME",
+        help=f"rows to run (default all): {', '.join(GROUPS)}; `targets` stands for {', '.join(TARGET_GROUPS)}",
     )
-    parser.add_argument("--quick", action="store_true", help="run one round of one-second trials as a smoke test")
-    parser.add_argument("--out", type=Path, help="directory for results and plots (default .cache/bench/TIME)")
-    options = parser.parse_args()
+    parser.add_argument("--rounds", type=int, help="rounds, whose median counts (default 3; 1 for curve and memory)")
+    parser.add_argument("--seconds", type=float, default=2.0, help="duration of each timed trial (default 2)")
+    parser.add_argument("--quick", action="store_true", help="run one round of short, small trials as a smoke test")
+    parser.add_argument("--out", type=Path, help="directory for the results and the plot (default .cache/bench/TIME)")
+    options = parser.parse_args(argv)
     if "all" in options.peers:
         options.peers = list(PEERS)
+    selected = {*options.rows, *(TARGET_GROUPS if "targets" in options.rows else ())}
+    options.rows = [name for name in GROUPS if name in selected]
     if options.quick:
-        options.rounds, options.seconds, options.megabytes = 1, 1.0, 20
+        options.rounds, options.seconds = 1, 0.25
     return options
 
 
 def require_programs(peers: Sequence[str]) -> None:
     """Exit before any measurement if a required program is not installed."""
-    programs = ["wrk", *(PEER_PROGRAMS[peer] for peer in peers if peer in PEER_PROGRAMS)]
+    programs = ["cc", "wrk", *(PEER_PROGRAMS[peer] for peer in peers if peer in PEER_PROGRAMS)]
     path = os.environ["PATH"] + os.pathsep + "/usr/sbin"
     missing = [name for name in programs if shutil.which(name, path=path) is None]
     if missing:
         raise SystemExit(f"missing programs: {', '.join(missing)}; install them with `make bench PEERS=all`")
 
 
-def single_node_rows(stack: contextlib.ExitStack, data_dir: Path, options: argparse.Namespace) -> Sequence[Row]:
-    """Start the single-node systems and return rows 1 to 3 and 7 to 11."""
-    systems = make_systems(data_dir, {"ours", *options.peers})
-    for system in systems:
-        stack.enter_context(running(system.server))
-    redis = stack.enter_context(running_redis(data_dir / "redis")) if "redis" in options.peers else None
-    return list(single_node.rows({system.name: system for system in systems}, redis, options.megabytes))
+@dataclasses.dataclass(frozen=True, slots=True)
+class Failure:
+    """A trial that produced no valid measurement."""
+
+    row: str
+    system: str
+    reason: str
 
 
-def three_node_rows(stack: contextlib.ExitStack, data_dir: Path, options: argparse.Namespace) -> Sequence[Row]:
-    """Start the three-node systems and return rows 4, 5, 11 and 12."""
-    cluster = stack.enter_context(running_cluster(folder=data_dir / "cluster"))
-    etcd = stack.enter_context(running_etcd(data_dir / "etcd")) if "etcd" in options.peers else None
-    files = make_systems(data_dir, {"files"})[0] if "files" in options.peers else None
-    if files is not None:
-        assert isinstance(stack.enter_context(running(files.server)), ReferenceServer)
-    return list(three_nodes.rows(cluster, etcd, files))
+def run_row(row: Row, rounds: int, failures: list[Failure]) -> dict[str, list[Measurement]]:
+    """Return each system's measurements. A system that fails in any round is added to ``failures`` instead."""
+    names = list(row.trials)
+    measurements: dict[str, list[Measurement]] = {name: [] for name in names}
+    for round_index in range(rounds):
+        first = round_index % len(names)
+        for name in filter(measurements.__contains__, names[first:] + names[:first]):
+            try:
+                measurements[name].append(row.trials[name]())
+                outcome = f"{measurements[name][-1][row.key]:12,.2f} {row.unit}"
+            except LoadError as error:
+                del measurements[name]
+                failures.append(Failure(row.name, name, str(error)))
+                outcome = f"failed: {error}"
+            print(f"  {row.name:30} {name:16} {outcome}", file=sys.stderr, flush=True)
+    return measurements
 
 
-def producer_rows(stack: contextlib.ExitStack, data_dir: Path, options: argparse.Namespace) -> Sequence[Row]:
-    """Start the systems for the producer comparison and return row 6."""
-    cluster = stack.enter_context(running_cluster(folder=data_dir / "cluster"))
-    nats = stack.enter_context(running_nats(data_dir / "nats")) if "nats" in options.peers else None
-    benchmark = three_nodes.ProducerBenchmark(cluster, nats)
-    stack.callback(benchmark.close)
-    return list(benchmark.rows())
-
-
-ROW_GROUPS: dict[RowGroup, tuple[str, ...]] = {
-    single_node_rows: ("1", "1b", "2", "3", "7", "8", "9", "10", "11, one"),
-    three_node_rows: ("4", "5", "11, 3", "12"),
-    producer_rows: ("6",),
-}
-
-
-def is_selected(number: str, rows: Sequence[str]) -> bool:
-    return not rows or any(number.partition(",")[0].rstrip("b") == row for row in rows)
-
-
-def run_rounds(
-    rows: Sequence[Row], options: argparse.Namespace, results: dict[str, dict[str, list[Measurement]]]
-) -> None:
-    """Run all rounds of a group of rows, and add the measurements to ``results``."""
-    for round_index in range(options.rounds):
-        for row in rows:
-            names = list(row.trials)
-            for name in names[round_index % len(names) :] + names[: round_index % len(names)]:
-                measurement = row.trials[name](options.seconds)
-                results.setdefault(row.number, {}).setdefault(name, []).append(measurement)
-                print(
-                    f"  {row.number:12} {name:14} {measurement['rate']:14,.2f} {row.unit}", file=sys.stderr, flush=True
-                )
-
-
-@contextlib.contextmanager
-def noop_server() -> Iterator[str]:
-    port = free_ports(1)[0]
-    command = [sys.executable, "-m", "benchmarks.systems.noop", str(port)]
-    with subprocess.Popen(command, cwd=workloads.ROOT, stdin=subprocess.DEVNULL, stdout=subprocess.PIPE) as child:
-        try:
-            assert child.stdout is not None
-            child.stdout.readline()
-            yield f"http://{LOOPBACK}:{port}"
-        finally:
-            child.terminate()
-
-
-def measure_load_ceiling(seconds: float) -> float:
-    """Return the load generator's maximum request rate, measured against a no-op server."""
-    with noop_server() as url:
-        return wrk([url], "append.lua", ["/v1/stream/x", "1"], 128, seconds)["rate"]
-
-
-class _CalibrationObject:
-    def __init__(self, number: int) -> None:
-        self.number = number
-
-    def add(self, number: int) -> int:
-        return self.number + number
-
-
-def calibrate_cpu_s() -> float:
-    """Return the seconds needed for a million object allocations and method calls (best of five runs)."""
-
-    def time_once() -> float:
-        total, started = 0, time.perf_counter()
-        for round_index in range(100_000):
-            total += _CalibrationObject(round_index).add(1)
-        return 10 * (time.perf_counter() - started)
-
-    return min(time_once() for _ in range(5))
-
-
-def measure_fsync_ms(data_dir: Path) -> float:
-    """Return the median latency of fdatasync after a small write, in milliseconds."""
-    latencies_s = []
-    with (data_dir / "syncs").open("wb", buffering=0) as file:
-        for _ in range(FSYNC_SAMPLES):
-            file.write(b"x" * workloads.RECORD_BYTES)
-            started = time.perf_counter()
-            os.fdatasync(file.fileno())
-            latencies_s.append(time.perf_counter() - started)
-    return sorted(latencies_s)[FSYNC_SAMPLES // 2] * 1e3
-
-
-def raise_file_limit() -> None:
-    """Raise the open file limit of this process and its children to 65,536, if the hard limit allows it."""
-    soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
-    resource.setrlimit(resource.RLIMIT_NOFILE, (min(hard, max(soft, 65_536)), hard))
+def describe_machine(output_dir: Path) -> str:
+    with tempfile.TemporaryDirectory(prefix="data-", dir=output_dir) as scratch:
+        fsync_ms = machine.measure_fsync_ms(Path(scratch))
+    return (
+        f"{datetime.datetime.now(datetime.UTC):%Y-%m-%d}. "
+        f"Servers and load generator share {os.cpu_count()} cores. An fsync takes {fsync_ms:.2f} ms."
+    )
 
 
 def main() -> int:
     options = parse_args()
     require_programs(options.peers)
-    raise_file_limit()
-    timestamp = datetime.datetime.now(datetime.UTC)
-    output_dir = options.out or CACHE / f"{timestamp:%Y%m%dT%H%M%SZ}"
-    output_dir.mkdir(parents=True, exist_ok=True)
+    machine.raise_file_limit()
+    tokens.build_generator()
     started = time.monotonic()
+    output_dir = (options.out or CACHE / f"{datetime.datetime.now(datetime.UTC):%Y%m%dT%H%M%SZ}").resolve()
+    output_dir.mkdir(parents=True, exist_ok=True)
+    warm_up_s, scale = (0.1, 0.01) if options.quick else (1.0, 1.0)
+    settings = Settings(options.peers, options.seconds, warm_up_s, scale)
+    caption = describe_machine(output_dir)
+    preamble = (
+        f"{caption} Timed trials last {settings.seconds:g} s.\n"
+        f"Python {platform.python_version()} needs {machine.calibrate_cpu_s():.2f} s for a million allocations and "
+        f"method calls. wrk reaches {machine.measure_load_ceiling(1):,.0f} requests/s against a no-op server."
+    )
     rows: list[Row] = []
-    results: dict[str, dict[str, list[Measurement]]] = {}
-    with tempfile.TemporaryDirectory(prefix="data-", dir=output_dir) as scratch:
-        machine = {
-            "cpus": os.cpu_count(),
-            "kernel": platform.release(),
-            "python": platform.python_version(),
-            "calls_s": calibrate_cpu_s(),
-            "sync_ms": measure_fsync_ms(Path(scratch)),
-            "ceiling": measure_load_ceiling(options.seconds),
-        }
-    for group, numbers in ROW_GROUPS.items():
-        if not any(is_selected(number, options.rows) for number in numbers):
-            continue
-        with contextlib.ExitStack() as stack:
-            data_dir = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="data-", dir=output_dir)))
-            selected = [row for row in group(stack, data_dir, options) if is_selected(row.number, options.rows)]
-            run_rounds(selected, options, results)
-            rows += selected
-    verdicts_by_row = {row.number: evaluate_targets(row, medians(results[row.number])) for row in rows}
-    save_results(output_dir, timestamp, machine, options, results, verdicts_by_row)
-    table = render_markdown(rows, results, verdicts_by_row)
-    print(f"{machine['cpus']} cores; an fsync takes {machine['sync_ms']:.2f} ms.")
-    print(f"Python {machine['python']}: a million object allocations and method calls take {machine['calls_s']:.2f} s.")
-    print(f"The load generator reaches {machine['ceiling']:,.0f} requests/s against a no-op server.")
-    print(f"Medians of {options.rounds} rounds of {options.seconds:g} s.\n")
-    print(table)
-    caption = (
-        f"{timestamp:%Y-%m-%d}. Servers and load generator share {machine['cpus']} cores. "
-        f"An fsync takes {machine['sync_ms']:.2f} ms. {options.rounds} rounds of {options.seconds:g} s."
-    )
-    plot_paths = write_plots(rows, results, output_dir, caption)
-    print(
-        f"\n{time.monotonic() - started:.0f} s; results{' and plots' if plot_paths else ''} "
-        f"are in {os.path.relpath(output_dir)}"
-    )
-    return 0
-
-
-def save_results(
-    output_dir: Path,
-    timestamp: datetime.datetime,
-    machine: Mapping[str, object],
-    options: argparse.Namespace,
-    results: Rounds,
-    verdicts_by_row: dict[str, list[Verdict]],
-) -> None:
-    report = {
-        "timestamp": timestamp.isoformat(timespec="seconds"),
-        "machine": machine,
-        "options": {"rounds": options.rounds, "seconds": options.seconds, "megabytes": options.megabytes},
-        "medians": {number: medians(rounds) for number, rounds in results.items()},
-        "targets": {
-            number: [
-                {"target": verdict.target, "actual": verdict.actual, "met": verdict.met} for verdict in row_verdicts
-            ]
-            for number, row_verdicts in verdicts_by_row.items()
-        },
-        "rounds": results,
-    }
-    (output_dir / "results.json").write_text(json.dumps(report, indent=1) + "\n")
+    rounds: dict[str, dict[str, list[Measurement]]] = {}
+    failures: list[Failure] = []
+    for group in options.rows:
+        with open_testbed(output_dir, settings) as testbed:
+            for row in GROUPS[group](testbed):
+                rounds[row.name] = run_row(row, options.rounds or row.rounds, failures)
+                rows.append(row)
+        # Save after each group, so that an interrupted run keeps its results.
+        results = {name: report.medians(measurements) for name, measurements in rounds.items()}
+        sections = [preamble, report.render_targets(rows, results), report.render_results(rows, results)]
+        sections += [f"Failed: {failure.row}, {failure.system}: {failure.reason}" for failure in failures]
+        (output_dir / "report.md").write_text("\n\n".join(sections) + "\n")
+        (output_dir / "results.json").write_text(json.dumps({"medians": results, "rounds": rounds}, indent=1) + "\n")
+    print((output_dir / "report.md").read_text())
+    if points := [results[row.name] for row in rows if row.name.startswith("curve")]:
+        caption = f"Each chat writes {tokens.TOKENS_PER_S} tokens per second to one live reader.\n{caption}"
+        if not report.plot_latency(points, output_dir / "latency.svg", caption):
+            print("matplotlib is not installed, so there is no plot")
+    print(f"{time.monotonic() - started:.0f} s; the results are in {os.path.relpath(output_dir)}")
+    return int(any(failure.system not in PEERS for failure in failures))

@@ -1,13 +1,18 @@
-"""The Durable Streams servers under test."""
+"""The Durable Streams servers under test, and a launcher for other programs."""
 
+import contextlib
 import dataclasses
 import re
+import socket
+import subprocess
 import urllib.error
 import urllib.request
+from collections.abc import Iterator, Sequence
 from http.client import HTTPConnection
 from pathlib import Path
 
-from tests.support.server_process import LOOPBACK, ReferenceServer, Server
+from tests.support.cluster_process import LocalCluster
+from tests.support.server_process import LOOPBACK, ReferenceServer, Server, wait_until
 
 SYNC_METRIC = "durable_streams_wal_syncs_total"
 
@@ -17,8 +22,17 @@ class SystemUnderTest:
     name: str
     server: Server
 
+    @property
+    def port(self) -> int:
+        return self.server.ports["http"]
+
+    @property
+    def pid(self) -> int:
+        assert self.server.process is not None
+        return self.server.process.pid
+
     def connect(self) -> HTTPConnection:
-        return HTTPConnection(LOOPBACK, self.server.ports["http"], timeout=60)
+        return HTTPConnection(LOOPBACK, self.port, timeout=60)
 
     def create(self, path: str, content_type: str) -> None:
         self._request("PUT", path, {"content-type": content_type}, b"", {200, 201})
@@ -57,10 +71,31 @@ class SystemUnderTest:
         return int(sum(map(float, samples))) if samples else None
 
 
-def make_systems(data_dir: Path, only: set[str]) -> list[SystemUnderTest]:
-    systems = [
-        SystemUnderTest("ours", Server(data_dir / "ours")),
-        SystemUnderTest("memory", ReferenceServer(data_dir / "memory", durable=False)),
-        SystemUnderTest("files", ReferenceServer(data_dir / "files", durable=True)),
-    ]
-    return [system for system in systems if not only or system.name in only]
+class ClusterNode(Server):
+    """An adapter that presents one node of a running cluster as a ``Server``."""
+
+    def __init__(self, url: str) -> None:
+        http = int(url.rpartition(":")[2])
+        self.ports = {"http": http, "ops": http + 3}
+
+
+def leader_system(cluster: LocalCluster) -> SystemUnderTest:
+    return SystemUnderTest("cluster", ClusterNode(cluster.urls[cluster.names.index(cluster.leader())]))
+
+
+@contextlib.contextmanager
+def running_program(command: Sequence[str], data_dir: Path, port: int) -> Iterator[int]:
+    """Run a server for the duration of the block. Yield its process ID once it listens on ``port``."""
+
+    def is_listening() -> bool:
+        with socket.socket() as probe:
+            return probe.connect_ex((LOOPBACK, port)) == 0
+
+    data_dir.mkdir()
+    log_path = data_dir / "output.log"
+    with log_path.open("wb") as log, subprocess.Popen(command, stdout=log, stderr=log) as child:
+        try:
+            wait_until(is_listening, lambda: f"{command[0]} did not start:\n{log_path.read_text()}")
+            yield child.pid
+        finally:
+            child.kill()

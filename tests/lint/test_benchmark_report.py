@@ -1,62 +1,81 @@
-"""Tests of the benchmarks' pure logic: target evaluation, row selection and report rendering."""
+"""Tests of the benchmarks' pure logic: target evaluation, row selection, the capacity search and report rendering."""
 
 from pathlib import Path
 
 import pytest
 
+from benchmarks.loadgen.tokens import SEARCH_STEP, find_capacity
+from benchmarks.loadgen.wrk import LoadError
 from benchmarks.scale.sustained import percent_per_hour
-from benchmarks.suite.cases import Row, evaluate_targets
-from benchmarks.suite.report import medians, render_markdown, write_plots
-from benchmarks.suite.run import is_selected
+from benchmarks.suite.cases import Bound, Measurement, Row, Target, Verdict, evaluate, misses_target
+from benchmarks.suite.report import medians, plot_latency, render_results, render_targets
+from benchmarks.suite.run import Failure, parse_args, run_row
 
-THROUGHPUT_ROW = Row("1", "appends", "appends/s", {}, {"files": 20, "memory": 1})
-
-
-def test_ratio_target_is_met_missed_or_below_half() -> None:
-    results = {"ours": {"rate": 1000.0}, "files": {"rate": 50.0}, "memory": {"rate": 1500.0}}
-    files, memory = evaluate_targets(THROUGHPUT_ROW, results)
-    assert (files.met, files.within_2x, files.actual) == (True, True, 20.0)
-    assert (memory.met, memory.within_2x) == (False, True)
-    assert not evaluate_targets(THROUGHPUT_ROW, results | {"memory": {"rate": 2001.0}})[1].within_2x
+RATE_TARGET = Target(Bound(1.0, "files"), Bound(0.8, "disk"))
+AMPLIFICATION_TARGET = Target(Bound(4), is_upper_bound=True, key="write_amplification", title="Amplification")
+ROW = Row("large", "Appends", "MB/s", {}, [RATE_TARGET, AMPLIFICATION_TARGET])
 
 
-def test_unmeasured_server_gets_no_verdict() -> None:
-    assert evaluate_targets(THROUGHPUT_ROW, {"files": {"rate": 50.0}}) == []
-    assert [
-        verdict.target for verdict in evaluate_targets(THROUGHPUT_ROW, {"ours": {"rate": 1.0}, "memory": {"rate": 1.0}})
-    ] == [">= 1 x memory"]
+@pytest.mark.parametrize(("baseline", "verdict"), [(100.0, Verdict(1.0, True)), (200.0, Verdict(0.5, False))])
+def test_bound_with_baseline_applies_to_the_ratio(baseline: float, verdict: Verdict) -> None:
+    results = {"ours": {"rate": 100.0}, "files": {"rate": baseline}}
+    assert evaluate(ROW, RATE_TARGET, RATE_TARGET.required, results) == verdict
 
 
-@pytest.mark.parametrize(("actual", "met", "within_2x"), [(1.9, True, True), (3.9, False, True), (4.1, False, False)])
-def test_half_of_upper_bound_target_is_twice_the_bound(actual: float, met: bool, within_2x: bool) -> None:
-    verdict = evaluate_targets(Row("11", "wait", "ms", {}, max_value=2.0), {"ours": {"rate": actual}})[0]
-    assert (verdict.met, verdict.within_2x) == (met, within_2x)
+@pytest.mark.parametrize("system", ["ours", "files"])
+def test_bound_needs_both_systems(system: str) -> None:
+    assert evaluate(ROW, RATE_TARGET, RATE_TARGET.required, {system: {"rate": 1.0}}) is None
 
 
-def test_table_shows_medians_and_verdicts() -> None:
-    results = {"1": {"ours": [{"rate": rate, "appends_per_sync": 50.0} for rate in (1.0, 2000.0, 1000.0)]}}
-    results["1"]["files"] = [{"rate": 100.0}]
-    row_verdicts = {"1": evaluate_targets(THROUGHPUT_ROW, medians(results["1"]))}
-    line = render_markdown([THROUGHPUT_ROW, Row("2", "not run", "x", {})], results, row_verdicts).splitlines()[-1]
-    assert line == (
-        "| 1 | appends | 1,000 (50.0 per fsync) appends/s | reference, file-backed (1 node) 100 | "
-        ">= 20 x files: 10.00, missed |"
+@pytest.mark.parametrize(("amplification", "is_missed"), [(4.0, False), (4.1, True)])
+def test_upper_bound_is_missed_by_a_larger_value(amplification: float, is_missed: bool) -> None:
+    assert misses_target(ROW, {"ours": {"rate": 1.0, "write_amplification": amplification}}) == is_missed
+
+
+def test_tables_show_medians_and_verdicts() -> None:
+    ours = [{"rate": rate, "write_amplification": 3.0} for rate in (1.0, 2000.0, 100.0)]
+    results = {"large": medians({"ours": ours, "files": [{"rate": 200.0}]})}
+    assert render_targets([ROW], results).replace("\N{MULTIPLICATION SIGN}", "x").splitlines()[2:] == [
+        "| Appends | 100 MB/s | ≥ 1 x Reference file-backed (200): 0.50, **missed** | "
+        "≥ 0.8 x Synced disk writes: not measured |",
+        "| Amplification | 3 | ≤ 4: 3, met | - |",
+    ]
+    assert render_results([ROW], results).splitlines()[2] == (
+        "| large | Appends | This server | 100 MB/s | 3.00 bytes written per byte |"
     )
 
 
-def test_scenario_number_selects_all_its_rows() -> None:
-    for number, rows, chosen in (
-        ("4, 32", ["4"], True),
-        ("1b", ["1"], True),
-        ("11, one node", ["1"], False),
-        ("10", [], True),
-    ):
-        assert is_selected(number, rows) == chosen
+def test_system_that_fails_one_round_has_no_result() -> None:
+    remaining = [{"rate": 1.0}]
+
+    def fail_in_second_round() -> Measurement:
+        if not remaining:
+            raise LoadError("lost a token")
+        return remaining.pop()
+
+    row = Row("row", "", "", {"ours": fail_in_second_round, "memory": lambda: {"rate": 2.0}})
+    failures: list[Failure] = []
+    assert run_row(row, 3, failures) == {"memory": [{"rate": 2.0}] * 3}
+    assert failures == [Failure("row", "ours", "lost a token")]
 
 
-def test_generated_plots_are_not_empty(tmp_path: Path) -> None:
-    paths = write_plots([THROUGHPUT_ROW], {"1": {"ours": [{"rate": 1.0}], "files": [{"rate": 2.0}]}}, tmp_path, "")
-    assert all(path.stat().st_size for path in paths)
+def test_targets_selects_its_groups_once() -> None:
+    rows = parse_args(["--rows", "curve", "targets", "large"]).rows
+    assert rows == ["throughput", "capacity", "latency", "large", "small", "curve"]
+
+
+@pytest.mark.parametrize("guess", [0, 7, 500, 9_000])
+@pytest.mark.parametrize("capacity", [0, 1, 9, 480, 520, 3_999, 5_000])
+def test_search_finds_capacity_to_within_one_step(capacity: int, guess: int) -> None:
+    found = find_capacity(lambda chats: chats <= capacity, guess, 4_000)
+    assert found <= min(capacity, 4_000) <= found * SEARCH_STEP
+
+
+def test_plot_allows_missing_points(tmp_path: Path) -> None:
+    pytest.importorskip("matplotlib")
+    few, many = ({"chats": chats, "p50_ms": 1.0, "p99_ms": 2.0} for chats in (10.0, 100.0))
+    assert plot_latency([{"ours": few, "files": few}, {"ours": many}], tmp_path / "plot.svg", "")
+    assert (tmp_path / "plot.svg").stat().st_size
 
 
 def test_growth_rate_ignores_outliers() -> None:

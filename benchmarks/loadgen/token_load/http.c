@@ -63,7 +63,7 @@ static size_t parse_head(struct connection *connection, char *input) {
     const char *end = strstr(input, "\r\n\r\n"), *value;
     if (!end) return 0;
     int status = connection->http.status = atoi(input + strlen("HTTP/1.1 "));
-    bool is_retriable = !connection->is_reader && connection->is_set_up && (status == 429 || status >= 500);
+    bool is_retriable = !connection->is_reader && connection->is_set_up && (status == 429 || status == 503);
     if (status / 100 != 2 && !is_retriable) fail("%s: unexpected response:\n%.1000s", chat->stream, input);
 
     connection->http.state = UNTIL_CLOSE;

@@ -96,6 +96,7 @@ static void open_connection(struct connection *connection, struct chat *chat, in
     if (fd < 0 || connect(fd, (struct sockaddr *)&address, sizeof address))
         fail("cannot connect to port %d: %s", port, strerror(errno));
     setsockopt(fd, IPPROTO_TCP, TCP_NODELAY, &enabled, sizeof enabled);
+    free(connection->input);
     *connection = (struct connection){.chat = chat, .fd = fd, .is_reader = connection == &chat->reader};
     epoll_ctl(epoll_fd, EPOLL_CTL_ADD, fd, &(struct epoll_event){.events = EPOLLIN, .data.ptr = connection});
 }
@@ -139,28 +140,38 @@ static void poll_connections(void) {
 void on_set_up(struct connection *connection) {
     struct chat *chat = connection->chat;
     connection->is_set_up = true;
-    if (connection->is_reader) {
+    if (chat->reader.is_set_up) {
         ready_chats++;
         return;
     }
-    if (options.writer_pid) close(connection->fd);
+    close(connection->fd);
     open_connection(&chat->reader, chat, options.read_port);
     protocol->subscribe(chat);
 }
 
-static void set_up_chats(void) {
-    chats = allocated(calloc(options.chats, sizeof *chats));
+/* Send each chat's idempotent create request on a new writer connection, and wait until on_set_up is done with it. */
+static void create_streams(void) {
     double deadline_s = now_s() + SETUP_TIMEOUT_S;
+    ready_chats = 0;
     for (int started = 0; ready_chats < options.chats; poll_connections()) {
         if (now_s() > deadline_s) fail("only %d chats were set up after %d s", ready_chats, SETUP_TIMEOUT_S);
         for (; started < options.chats && started - ready_chats < CONCURRENT_SETUPS; started++) {
-            struct chat *chat = &chats[started];
-            chat->index = started;
-            snprintf(chat->stream, sizeof chat->stream, "%s-%d", options.prefix, started);
-            open_connection(&chat->writer, chat, options.port);
-            protocol->create(chat);
+            open_connection(&chats[started].writer, &chats[started], options.port);
+            protocol->create(&chats[started]);
         }
     }
+}
+
+/* The first pass creates the streams and connects the readers. It can take longer than a server keeps an idle
+ * connection (5 s for Node.js), so a second, faster pass opens the connections that the writers keep. */
+static void set_up_chats(void) {
+    chats = allocated(calloc(options.chats, sizeof *chats));
+    for (int i = 0; i < options.chats; i++) {
+        chats[i].index = i;
+        snprintf(chats[i].stream, sizeof chats[i].stream, "%s-%d", options.prefix, i);
+    }
+    create_streams();
+    if (!options.writer_pid) create_streams();
 }
 
 /* Writers */
@@ -186,6 +197,7 @@ static void send_due_tokens(struct chat *chat) {
 void on_acknowledged(struct chat *chat) {
     chat->acknowledged = chat->sent;
     chat->appends++;
+    if (chat->acknowledged * options.chats == schedule.total) close(chat->writer.fd); /* Before it times out. */
     send_due_tokens(chat);
 }
 

@@ -1,0 +1,124 @@
+"""The token workload: a wrapper of the C program in ``token_load/``, and the search for the sustainable chat count."""
+
+import contextlib
+import functools
+import json
+import subprocess
+import sys
+import time
+import uuid
+from collections.abc import Callable, Iterator, Sequence
+from dataclasses import dataclass
+from pathlib import Path
+
+from benchmarks.loadgen.wrk import LoadError
+from benchmarks.suite.cases import Measurement
+from tests.support.server_process import ROOT
+
+TOKENS_PER_S = 40
+"""The token rate of each chat."""
+SEARCH_STEP = 1.12
+"""The resolution of the search for the sustainable chat count, as a ratio."""
+
+
+@dataclass(frozen=True, slots=True)
+class Endpoint:
+    """The loopback addresses and the processes of a running system."""
+
+    port: int
+    pids: Sequence[int]
+    """The processes whose CPU time is reported as ``server_cores``."""
+    protocol: str = "http"
+    read_port: int | None = None
+    """The readers' port, if it differs from the writers'."""
+    sdk_targets: Sequence[str] = ()
+    """If not empty, the writers are SDK producers that connect to these gRPC addresses."""
+
+
+@functools.cache
+def build_generator() -> Path:
+    """Compile the load generator, once per process, and return its path."""
+    program = ROOT / ".cache" / "bench" / "token_load"
+    program.parent.mkdir(parents=True, exist_ok=True)
+    sources = sorted(Path(__file__).with_name("token_load").glob("*.c"))
+    subprocess.run(["cc", "-O2", "-Wall", "-Wextra", "-o", program, *sources], check=True)
+    return program
+
+
+def run_chats(
+    endpoint: Endpoint, chats: int, seconds: float, *, warm_up_s: float = 1.0, flags: Sequence[str] = ()
+) -> Measurement:
+    """Run concurrent chats on new streams, and return the generator's results. ``flags`` are passed to the generator.
+
+    Raises:
+        LoadError: A request failed, or a token was lost, duplicated or reordered.
+    """
+    prefix = f"chat-{uuid.uuid4().hex[:8]}"
+    workload = ["--prefix", prefix, "--chats", str(chats), "--rate", str(TOKENS_PER_S)]
+    workload += ["--warm-up", str(warm_up_s), "--seconds", str(seconds)]
+    command = [str(build_generator()), *workload, *flags, "--protocol", endpoint.protocol]
+    command += ["--port", str(endpoint.port), "--read-port", str(endpoint.read_port or endpoint.port)]
+    command += [f"--server-pid={pid}" for pid in endpoint.pids]
+    with contextlib.ExitStack() as stack:
+        if endpoint.sdk_targets:
+            module = [sys.executable, "-m", "benchmarks.loadgen.sdk_writers"]
+            writers = stack.enter_context(_child([*module, *workload, *endpoint.sdk_targets]))
+            generator = stack.enter_context(_child([*command, f"--writer-pid={writers.pid}"]))
+            _start_together([writers, generator])
+        else:
+            generator = stack.enter_context(_child(command))
+        return {"chats": chats, **json.loads(_read_line(generator))}
+
+
+@contextlib.contextmanager
+def _child(command: Sequence[str]) -> Iterator[subprocess.Popen[str]]:
+    pipe = subprocess.PIPE
+    with subprocess.Popen(command, cwd=ROOT, stdin=pipe, stdout=pipe, text=True) as child:
+        try:
+            yield child
+        finally:
+            child.kill()
+
+
+def _read_line(child: subprocess.Popen[str]) -> str:
+    """Return a child's next output line. The children have their own timeouts, so this call needs none."""
+    assert child.stdout is not None
+    line: str = child.stdout.readline()
+    if not line:
+        raise LoadError(f"the load generator exited with code {child.wait()}; its standard error has the cause")
+    return line
+
+
+def _start_together(children: Sequence[subprocess.Popen[str]]) -> None:
+    """Wait until all children are ready, then send them the first due time."""
+    for child in children:
+        _read_line(child)
+    start_s = time.monotonic() + 0.01
+    for child in children:
+        print(start_s, file=child.stdin, flush=True)
+
+
+def find_capacity(is_sustained: Callable[[int], bool], guess: int, limit: int) -> int:
+    """Return the largest chat count up to ``limit`` that is sustained, to within ``SEARCH_STEP``, or 0 if none is.
+
+    The search moves away from ``guess`` in growing steps until the outcome changes, and then bisects. A good guess
+    therefore needs only two probes.
+    """
+    passed, failed = 0, limit + 1
+    chats, step = max(1, min(guess, limit)), SEARCH_STEP
+    while True:
+        if is_sustained(chats):
+            passed = chats
+        else:
+            failed = chats
+        if passed == limit or failed == 1:
+            return passed
+        if failed > limit:
+            chats = min(limit, max(passed + 1, int(passed * step)))
+        elif not passed:
+            chats = max(1, min(failed - 1, round(failed / step + 0.5)))
+        elif failed > max(passed + 1, passed * SEARCH_STEP + 1):
+            chats = round((passed * failed) ** 0.5)
+        else:
+            return passed
+        step = min(2.0, step * step)

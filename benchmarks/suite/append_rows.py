@@ -1,0 +1,139 @@
+"""The rows of closed-loop appends without readers: large, small, forwarded and batched appends, and overload."""
+
+import contextlib
+import re
+import statistics
+import urllib.request
+from collections.abc import Iterator
+
+from benchmarks.loadgen import large_appends, workloads
+from benchmarks.loadgen.producer import run_producer
+from benchmarks.loadgen.wrk import LoadError, wrk
+from benchmarks.suite.cases import Bound, Measurement, Row, Target
+from benchmarks.suite.testbed import Testbed
+from benchmarks.systems.base import ClusterNode
+from benchmarks.systems.etcd import Etcd, to_base64
+from tests.support.cluster_process import LocalCluster
+
+LARGE_MEGABYTES = 3_000
+DISK_MEGABYTES = 1_000
+CONNECTIONS = 128
+BATCH_MESSAGES, BATCH_PRODUCERS = 100, 16
+PRODUCER_WINDOW = 1_000
+PIPELINE_DEPTH = 16
+STALLED_READERS = 100
+
+
+def large(testbed: Testbed) -> Iterator[Row]:
+    """Yield the rate and the write amplification of large appends, each time to an empty server."""
+    megabytes = testbed.scaled(LARGE_MEGABYTES)
+
+    def measure(name: str) -> Measurement:
+        with testbed.fresh() as fresh:
+            if name == "disk":
+                return large_appends.write_to_disk(fresh.directory, testbed.scaled(DISK_MEGABYTES))
+            return large_appends.append_large(fresh.server(name), megabytes)
+
+    title = f"256 KiB appends to {large_appends.STREAMS} streams, {megabytes:,} MB"
+    amplification = "Bytes written to disk per byte stored, same run"
+    targets = [
+        Target(Bound(1.0, "files"), Bound(0.8, "disk")),
+        Target(Bound(4), Bound(2.5), is_upper_bound=True, key="write_amplification", title=amplification),
+    ]
+    yield Row("large", title, "MB/s", testbed.trials(("ours", "files", "disk"), measure), targets, key="mb_per_s")
+
+
+def small(testbed: Testbed) -> Iterator[Row]:
+    """Yield the rate of 100-byte appends to one stream."""
+    seconds = testbed.settings.seconds
+
+    def measure(name: str) -> Measurement:
+        if name == "etcd":
+            return _put_keys(testbed.etcd, seconds)
+        system = testbed.server(name)
+        system.create("small0", "text/plain")
+        return workloads.run_appends(system, "small", 1, CONNECTIONS, seconds)
+
+    title = f"100-byte appends, {CONNECTIONS} connections"
+    targets = [
+        Target(Bound(1.0, "memory"), Bound(1.5, "memory"), title=f"{title}, one node"),
+        Target(Bound(2, "etcd"), Bound(3, "etcd"), system="cluster", title=f"{title}, three nodes"),
+    ]
+    yield Row("small", title, "appends/s", testbed.trials(("ours", "memory", "cluster", "etcd"), measure), targets)
+
+
+def _put_keys(etcd: Etcd, seconds: float) -> Measurement:
+    before = etcd.revision()
+    script_args = [to_base64(b"bench"), to_base64(b"x" * workloads.RECORD_BYTES)]
+    result = wrk([etcd.url], "put.lua", script_args, CONNECTIONS, seconds)
+    if result["failed"] or etcd.revision() - before < result["succeeded"]:
+        raise LoadError("etcd failed some puts, or stored fewer than it acknowledged")
+    return result
+
+
+def forwarding(testbed: Testbed) -> Iterator[Row]:
+    """Yield the rate of 100-byte appends that are sent to all nodes, so that the followers forward two thirds."""
+
+    def measure(name: str) -> Measurement:
+        leader = testbed.server("cluster")
+        leader.create("small0", "text/plain")
+        urls = testbed.cluster.urls if name == "all-nodes" else [leader.server.url]
+        return workloads.run_appends(leader, "small", 1, CONNECTIONS, testbed.settings.seconds, urls)
+
+    title, trials = f"100-byte appends, {CONNECTIONS} connections", testbed.trials(("all-nodes", "cluster"), measure)
+    target = Target(Bound(0.8, "cluster"), system="all-nodes", title=f"{title} across all nodes")
+    yield Row("forwarding", title, "appends/s", trials, [target])
+
+
+def batches(testbed: Testbed) -> Iterator[Row]:
+    """Yield the rates of writers that put many messages into each append."""
+    seconds = testbed.settings.seconds
+
+    def post_batches() -> Measurement:
+        system = testbed.server("ours")
+        system.create("batches", "application/json")
+        script_args = ["/v1/stream/batches", str(BATCH_MESSAGES)]
+        result = wrk([system.server.url], "batches.lua", script_args, BATCH_PRODUCERS, seconds, threads=BATCH_PRODUCERS)
+        if result["failed"]:
+            raise LoadError(f"{result['failed']:.0f} batches were rejected")
+        return result | {"rate": BATCH_MESSAGES * result["rate"]}
+
+    def produce() -> Measurement:
+        return run_producer(testbed.cluster.targets, PRODUCER_WINDOW, seconds)
+
+    title = f"JSON batches of {BATCH_MESSAGES} from {BATCH_PRODUCERS} HTTP producers"
+    yield Row("batches, HTTP", title, "messages/s", {"ours": post_batches}, [Target(Bound(100_000))])
+    title = f"One SDK producer with {PRODUCER_WINDOW:,} records in flight"
+    yield Row("batches, SDK", title, "records/s", {"cluster": produce})
+
+
+def overload(testbed: Testbed) -> Iterator[Row]:
+    """Yield the throughput under four times the connections that saturate the leader, with pipelining."""
+    seconds = testbed.settings.seconds
+
+    def measure() -> Measurement:
+        leader = testbed.server("cluster")
+        leader.create("overload", "text/plain")
+        urls, target = [leader.server.url], "/v1/stream/overload"
+        peak = wrk(urls, "overload.lua", [target, "1"], CONNECTIONS, seconds)["rate"]
+        term = _current_term(testbed.cluster)
+        with contextlib.ExitStack() as readers:
+            for _ in range(STALLED_READERS):
+                readers.enter_context(workloads.open_stalled_reader(leader.port, "overload"))
+            result = wrk(urls, "overload.lua", [target, str(PIPELINE_DEPTH)], 4 * CONNECTIONS, seconds)
+        if _current_term(testbed.cluster) != term:
+            raise LoadError("an election occurred under load")
+        return result | {"rate": 100 * result["rate"] / peak}
+
+    title = f"{4 * CONNECTIONS} connections with {PIPELINE_DEPTH} appends in flight, {STALLED_READERS} stalled readers"
+    unit = f"% of the rate with {CONNECTIONS} connections"
+    yield Row("overload", title, unit, {"cluster": measure}, [Target(Bound(80), system="cluster")])
+
+
+def _current_term(cluster: LocalCluster) -> int:
+    """Return the median of the terms that the nodes' readiness endpoints report."""
+    terms = []
+    for url in cluster.urls:
+        with urllib.request.urlopen(f"{ClusterNode(url).ops_url}/readyz?verbose", timeout=10) as response:
+            terms += [int(term) for term in re.findall(r"term (\d+)", response.read().decode())]
+    return int(statistics.median(terms))
