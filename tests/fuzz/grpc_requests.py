@@ -1,13 +1,23 @@
-"""Fuzz target for gRPC write requests: each raises ``BadRequest`` or satisfies the same rules as over HTTP."""
+"""Fuzz targets for gRPC requests.
+
+A write request raises ``BadRequest`` or satisfies the same rules as over HTTP. The requests of a ``Follow`` call fail
+it only with ``BadRequest``, and leave nothing behind.
+"""
+
+import asyncio
+from contextlib import suppress
 
 from google.protobuf.message import DecodeError
 
 from durable_streams_cluster.api.validation import BadRequest
 from durable_streams_cluster.grpc_api import codec as wire
 from durable_streams_cluster.grpc_api.errors import encode_bad_request
+from durable_streams_cluster.grpc_api.fields import decode_request
 from durable_streams_cluster.streams.commands import Append, Create
 from durable_streams_proto.v1 import streams_pb2 as pb
+from tests.cluster.gateway.fake_channel import ANONYMOUS, make_stub
 from tests.fuzz.requests import LIMITS, assert_storable
+from tests.support.virtual_time_node import append, create, simulate, start_node
 
 
 def check_write_batch(data: bytes) -> None:
@@ -39,3 +49,30 @@ def _check_request(request: pb.WriteRequest) -> None:
         case _:
             return
     assert_storable(command)
+
+
+def check_follow_batch(data: bytes) -> None:
+    """Send a serialized ``FollowRequestBatch`` to a node before and after an append, and then cancel the call."""
+
+    async def main() -> None:
+        world = await start_node()
+        await world.streams.create(create("s"))
+        received = 0
+
+        async def receive() -> object:
+            nonlocal received
+            received += 1
+            if received == 2:
+                await asyncio.sleep(0.01)
+                await world.streams.append(append("s", b"x"))
+            return decode_request(pb.FollowRequestBatch, data) if received <= 2 else None
+
+        async def send(batch: pb.FollowResponseBatch) -> None:
+            assert all(response.cost_bytes or response.error.code for response in batch.responses)
+
+        with suppress(BadRequest, TimeoutError):
+            await asyncio.wait_for(make_stub(world).handlers.follow(ANONYMOUS, receive, send), 0.5)
+        assert (world.metrics.live_readers["follow"], world.app.budget.unsent_bytes) == (0, 0)
+        assert not world.streams.watches.paths
+
+    simulate(main)

@@ -399,6 +399,20 @@ WRITE_BATCHES = tuple(
 )
 """Serialized ``WriteRequestBatch`` messages."""
 
+FOLLOW_BATCHES = tuple(
+    streams.FollowRequestBatch(
+        requests=[
+            streams.FollowRequest(read_id=1, start=streams.FollowStart(path="s", max_bytes=1, window_bytes=1)),
+            streams.FollowRequest(read_id=2, start=streams.FollowStart(path="s", offset=offset)),
+            streams.FollowRequest(read_id=1, credit_bytes=600),
+            streams.FollowRequest(read_id=2, cancel=True),
+            streams.FollowRequest(read_id=3, start=streams.FollowStart(path="missing")),
+        ]
+    ).SerializeToString()
+    for offset in ("-1", "now", OFFSET.decode())
+)
+"""Serialized ``FollowRequestBatch`` messages."""
+
 AUTH_FILES = (
     POLICY.encode(),
     b'[signing]\nkeys = ["' + 32 * b"k" + b'"]\n[limits]\nlive-reads = 1\nappend-bytes-per-second = "1MiB"',

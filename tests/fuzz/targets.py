@@ -292,6 +292,13 @@ _ALL = (
         weight=8,
     ),
     Target(
+        "follow",
+        grpc_requests.check_follow_batch,
+        seeds.FOLLOW_BATCHES,
+        (b"\x0a\x04\x08\x01\x20\x01", b"\x0a\x07\x08\x01\x12\x03\x0a\x01s", b"\x18", b"\xff" * 9 + b"\x01", b"now"),
+        test_inputs=200,
+    ),
+    Target(
         "token",
         auth.check_token,
         (auth.TOKEN.encode(), auth.sign_token(auth.VALID_CLAIMS, b'{"alg":"none"}').encode(), b"a.b.c"),

@@ -148,6 +148,12 @@ class NotificationQueue:
         if not self._is_scheduled:
             self._deliver_slice()
 
+    def deliver_soon(self) -> None:
+        """Deliver in the next iteration of the event loop, for a caller that cannot tell where a batch ends."""
+        if not self._is_scheduled:
+            self._is_scheduled = True
+            asyncio.get_running_loop().call_soon(self._deliver_slice)
+
     def _deliver_slice(self) -> None:
         remaining_calls = SLICE_CALLS
         while self._current is not None or self._queued:

@@ -131,7 +131,7 @@ def grpc_connections(connections: int) -> int:
 
 
 GRPC_CALLS = 10_000
-"""Maximum number of concurrent calls on the client gRPC listener, including live reads."""
+"""Maximum number of concurrent calls on the client gRPC listener."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -328,8 +328,8 @@ class GrpcLimits:
     appends (about 256 KiB); and a status response (under 1 KiB for each of up to ``MAX_MEMBERS`` members)."""
     connections: int = grpc_connections(Limits().max_connections)
     streams: int = 2 * GRPC_CALLS
-    """Maximum concurrent calls per connection. It exceeds ``GRPC_CALLS`` on purpose: a gateway runs all its live
-    reads over one connection, and excess calls must be rejected instead of being queued silently by HTTP/2."""
+    """Maximum concurrent calls per connection. It exceeds ``GRPC_CALLS`` on purpose: a gateway makes all its
+    calls over one connection, and excess calls must be rejected instead of being queued silently by HTTP/2."""
     unauthenticated_calls: int = 500
     """Concurrent calls without credentials, not counting the first one of each connection."""
     unfinished_bytes: int = 128 * MIB

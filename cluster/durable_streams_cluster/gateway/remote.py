@@ -12,7 +12,7 @@ from functools import partial
 from typing import Any, TypeVar
 
 from durable_streams_client import errors
-from durable_streams_client.transport.base import Transport
+from durable_streams_client.transport.grpc.transport import GrpcTransport
 from durable_streams_cluster.api.future import WriteFuture, WriteResult
 from durable_streams_cluster.api.interface import OffsetSentinel, Page, ReadRejected, StreamInfo
 from durable_streams_cluster.api.watch import PathWatch
@@ -46,11 +46,11 @@ _ReadTask = asyncio.Task[Page | ReadRejected]
 class RemoteStreamService:
     """A ``StreamService`` implementation that forwards operations to the cluster."""
 
-    def __init__(self, transport: Transport, limits: Limits) -> None:
+    def __init__(self, transport: GrpcTransport, limits: Limits) -> None:
         self._transport = transport
         self._limits = limits
         self._timeout_s = limits.proposal_timeout_s + TIMEOUT_MARGIN_S
-        self.tailers = TailerPool(transport, limits.memory_budget // TAIL_CACHE_BUDGET_DIVISOR)
+        self.tailers = TailerPool(transport.follower, limits.memory_budget // TAIL_CACHE_BUDGET_DIVISOR)
         self.inflight_bytes = 0
         """Bytes of the writes in flight, including their estimated overhead."""
         self.pending_writes = 0

@@ -5,11 +5,10 @@ page with its notification. Readers that lag slightly read from the ``tail_cache
 """
 
 import asyncio
-import contextlib
 import logging
 
-from durable_streams_client import errors
-from durable_streams_client.transport.base import Transport
+from durable_streams_client import errors, types
+from durable_streams_client.transport.grpc.follower import Follower, LiveRead
 from durable_streams_client.types import NOW
 from durable_streams_cluster.api.interface import Page
 from durable_streams_cluster.api.watch import NotificationQueue, Notify
@@ -26,7 +25,7 @@ Tailers of streams with a TTL do not linger, because their open upstream read wo
 MAX_LINGERING_TAILERS = 1000
 """If the pool has more tailers than this, a tailer stops as soon as its last reader leaves.
 
-Each tailer holds a gRPC call, and a node allows 10,000 calls across all its clients.
+Each tailer holds an upstream read, and a node allows a limited number of them (``grpc_api.follow``).
 """
 UNREACHABLE_TIMEOUT_S = 15.0
 """Live reads fail when no node has been reachable for this long."""
@@ -39,9 +38,9 @@ MAX_CACHE_BYTES = 2 * 1024 * 1024
 class TailerPool:
     """The gateway's tailers, one per watched stream, and the memory budget that their caches share."""
 
-    def __init__(self, transport: Transport, max_bytes: int) -> None:
+    def __init__(self, follower: Follower, max_bytes: int) -> None:
         """Create an empty pool whose caches may hold ``max_bytes`` in total."""
-        self._transport = transport
+        self._follower = follower
         self._max_bytes = max_bytes
         self._tailers: dict[str, Tailer] = {}
         """Tailers by path, from least to most recently updated."""
@@ -70,7 +69,7 @@ class TailerPool:
         """
         tailer = self._tailers.get(path)
         if tailer is None:
-            tailer = self._tailers[path] = Tailer(path, self._transport, self)
+            tailer = self._tailers[path] = Tailer(path, self._follower, self)
         tailer.add(token, notify)
 
     def remove(self, path: str, token: object) -> None:
@@ -105,16 +104,20 @@ class TailerPool:
 
 
 class Tailer:
-    """A background task that follows one stream from its tail, fills a cache and notifies readers."""
+    """An upstream read that follows one stream from its tail, fills a cache and notifies readers.
 
-    def __init__(self, path: str, transport: Transport, pool: TailerPool) -> None:
+    Pages arrive through a callback. The tailer's task only restarts the read after it has ended.
+    """
+
+    def __init__(self, path: str, follower: Follower, pool: TailerPool) -> None:
         self.path = path
         self.cache = TailCache()
         self.error: errors.DurableStreamError | None = None
         """The error to report to readers while the cluster is unreachable or rejects the gateway's token."""
-        self._transport = transport
+        self._follower = follower
         self._pool = pool
         self._readers: dict[object, Notify] = {}
+        self._read: LiveRead | None = None
         self._linger_timer: asyncio.TimerHandle | None = None
         self._failing_since_s: float | None = None
         """Event loop time of the first failure since the last page was received."""
@@ -140,6 +143,8 @@ class Tailer:
 
     def stop(self) -> None:
         """Cancel the upstream read and leave the pool."""
+        if self._read is not None:
+            self._read.cancel()
         self.task.cancel()
         self._pool.discard(self)
 
@@ -165,14 +170,14 @@ class Tailer:
 
     async def _follow(self) -> None:
         """Read pages into the cache until the stream is closed."""
-        offset = self.cache.end
-        pages = self._transport.follow(self.path, str(offset) if offset is not None else NOW, 0)
-        async with contextlib.aclosing(pages):
-            async for page in pages:
-                self._on_page(convert.to_page(page))
-                del page
+        offset = str(self.cache.end) if self.cache.end is not None else NOW
+        ended: asyncio.Queue[Exception | None] = asyncio.Queue()
+        self._read = self._follower.start(self.path, offset, 0, self._on_page, ended.put_nowait)
+        if (error := await ended.get()) is not None:
+            raise error
 
-    def _on_page(self, page: Page) -> None:
+    def _on_page(self, received: types.Page) -> None:
+        page = convert.to_page(received)
         self._failing_since_s, self._backoff_s, self.error = None, MIN_BACKOFF_S, None
         old_size = self.cache.size
         if self.cache.add(page):
@@ -210,4 +215,4 @@ class Tailer:
 
     def _notify_readers(self, page: Page | None = None) -> None:
         self._pool.notifications.put(self.path, self._readers, page)
-        self._pool.notifications.deliver()
+        self._pool.notifications.deliver_soon()

@@ -12,7 +12,7 @@ from google.protobuf.message import DecodeError, Message
 
 from durable_streams_cluster.api.validation import TOO_LARGE, BadRequest, path_too_long
 from durable_streams_cluster.common.limits import KIB, MIB
-from durable_streams_proto.v1.streams_pb2 import WriteRequestBatch
+from durable_streams_proto.v1.streams_pb2 import FollowRequestBatch, WriteRequestBatch
 
 MAX_FIELD_LENGTH = 8 * KIB
 """Maximum length of a string or bytes field. It equals the limit of an HTTP request target and of a token."""
@@ -38,7 +38,7 @@ _SIZED_TYPES = (FieldDescriptor.TYPE_STRING, FieldDescriptor.TYPE_BYTES, FieldDe
 def decode_request(message_type: type[Message], data: bytes) -> Message:
     """Parse a request message within the limits.
 
-    The requests of a ``Write`` batch fail one by one, so the caller applies :func:`check_fields` to each of them.
+    The requests of a ``Write`` or ``Follow`` batch fail one by one, so the caller applies :func:`check_fields` to each.
 
     Raises:
         BadRequest: The message is malformed, or it or one of its fields is too large.
@@ -52,7 +52,7 @@ def decode_request(message_type: type[Message], data: bytes) -> Message:
         message = message_type.FromString(data)
     except (DecodeError, LookupError, RecursionError):
         raise BadRequest("request", f"is not a valid {descriptor.name} message") from None
-    if isinstance(message, WriteRequestBatch):
+    if isinstance(message, WriteRequestBatch | FollowRequestBatch):
         _check_count("requests", len(message.requests))
     elif len(data) > MAX_FIELD_LENGTH:
         check_fields(message)

@@ -1,136 +1,111 @@
-"""The ``Follow`` RPC, which streams new pages to live readers.
+"""The ``Follow`` RPC, which multiplexes a client's live reads on one call.
 
-As in ``http_api.live``, a reader registers its watch first, then reads, then waits, so that it misses no append.
+A read registers its watch first and then reads, so that it misses no append. At the tail, the watch's callback *pushes*
+each new page into the call's next message, which needs no task switch and no read. If a page cannot be pushed, for any
+reason, the read waits in one of the call's two lanes for a read from the store. One lane serves the reads at the tail,
+and the other those that are catching up. Each has its own limit on unsent bytes, so neither can starve the other.
+
+A read that has used up its credit holds no data. It continues from its offset when the client returns credit.
 """
 
 import asyncio
+from collections import OrderedDict, deque
 from collections.abc import Awaitable, Callable, Iterator
-from contextlib import contextmanager
-
-from msgspec.structs import replace
+from contextlib import ExitStack, contextmanager
+from functools import partial
 
 from durable_streams_cluster.api.backpressure import ResponseBudget
-from durable_streams_cluster.api.interface import OffsetSentinel, Page, StreamService, Watch
-from durable_streams_cluster.auth.principal import Principal
-from durable_streams_cluster.auth.revocation import RECONNECT_JITTER_S
-from durable_streams_cluster.common.errors import ShuttingDown
-from durable_streams_cluster.common.limits import Limits, transfer_time_s
-from durable_streams_cluster.grpc_api.codec import encode_page
-from durable_streams_cluster.grpc_api.errors import encode_cluster_error, encode_read_rejection
+from durable_streams_cluster.api.interface import OffsetSentinel, Page, ReadRejected, StreamService
+from durable_streams_cluster.api.validation import BadRequest
+from durable_streams_cluster.auth.principal import UNRESTRICTED_PRINCIPAL, Principal
+from durable_streams_cluster.auth.revocation import GRACE_PERIOD_S, RECONNECT_JITTER_S
+from durable_streams_cluster.common.errors import ClusterError, Overloaded, ShuttingDown
+from durable_streams_cluster.common.limits import MIB, Limits, transfer_time_s
+from durable_streams_cluster.grpc_api.auth import Caller
+from durable_streams_cluster.grpc_api.codec import decode_read_offset, encode_page
+from durable_streams_cluster.grpc_api.errors import encode_bad_request, encode_cluster_error, encode_read_rejection
+from durable_streams_cluster.grpc_api.fields import check_fields
 from durable_streams_cluster.streams.offsets import Offset
 from durable_streams_cluster.streams.outcomes import NotFound
 from durable_streams_cluster.telemetry.metrics import Metrics
 from durable_streams_proto.v1 import streams_pb2 as pb
 
+MAX_READS_PER_CALL = 10_000
+MAX_READS_PER_NODE = 20_000
+MAX_ANONYMOUS_READS = 500
+"""Maximum number of reads of all callers without credentials. A call's only read is admitted beyond this limit."""
+DEFAULT_WINDOW_BYTES = MIB
+MAX_LANE_BYTES = MIB
+"""A lane adds no page while this many of its bytes are unsent."""
+MAX_MESSAGE_BYTES = MIB
+"""Maximum cost of the responses in one message. A larger page is sent alone."""
+RESPONSE_OVERHEAD_BYTES, APPEND_OVERHEAD_BYTES = 512, 32
+"""Estimated memory of a response and of each append in it, in addition to the data."""
+YIELD_INTERVAL = 100
+"""Number of requests, or of reads from the store, after which a call yields to the event loop."""
+FLUSH_TIMEOUT_S = GRACE_PERIOD_S - RECONNECT_JITTER_S
+"""Time for which a call that has ended still sends queued messages. It keeps revocation within its deadline."""
 IDLE_REREAD_S = 3600.0
-"""Interval at which an idle reader of a stream without a TTL reads again, even without a notification."""
+"""Interval at which a read of a stream without a TTL reads again, even without a notification."""
 PRESSURE_POLL_S = 1.0
 """Interval between checks for memory pressure while a send is blocked."""
 READER_MODE = "follow"
-"""The key of these readers in ``Metrics.live_readers``."""
+"""The key of these reads in ``Metrics.live_readers``."""
+
+AuthorizeRead = Callable[[pb.FollowStart, Principal], None]
+"""Validates the path of a read, and checks the principal's scopes for it."""
 
 
 class FollowRegistry:
-    """The registry of this node's open ``Follow`` calls."""
+    """The registry of this node's open ``Follow`` calls, and the limits that they share."""
 
     def __init__(self, limits: Limits, metrics: Metrics, budget: ResponseBudget) -> None:
         self._limits = limits
-        self._metrics = metrics
-        metrics.live_readers[READER_MODE] = 0
-        self._budget = budget
-        self._readers: dict[FollowCall, None] = {}
-        self._draining = False
+        self._live_readers = metrics.live_readers
+        self._live_readers[READER_MODE] = 0
+        self._anonymous_reads = 0
+        self.budget = budget
+        self.calls: dict[FollowCall, str] = {}
+        """The open calls and their peers."""
+        self.is_draining = False
 
     def drain(self) -> None:
-        """End all calls, so that their clients continue on another node. New calls end after their first page."""
-        self._draining = True
+        """End all calls, so that their clients continue on another node. New reads end after their first page."""
+        self.is_draining = True
         self.end_all()
 
     def end_all(self) -> None:
         """End all open calls."""
-        for reader in tuple(self._readers):
-            reader.end()
+        for call in self.calls:
+            call.end()
 
     def reauthenticate(self) -> None:
-        """End all calls, spread over ``RECONNECT_JITTER_S``, so that their clients reconnect and authenticate again."""
+        """End all calls, spread over ``RECONNECT_JITTER_S``, so that their clients reconnect and authenticate again.
+
+        This is what revokes a read whose scope was removed, so a call must end even if its client does not cooperate.
+        """
         loop = asyncio.get_running_loop()
-        for index, reader in enumerate(tuple(self._readers)):
-            loop.call_later(RECONNECT_JITTER_S * index / len(self._readers), reader.end)
+        for index, call in enumerate(self.calls):
+            loop.call_later(RECONNECT_JITTER_S * index / len(self.calls), call.end)
 
     @contextmanager
-    def register(self, streams: StreamService, path: str, principal: Principal) -> Iterator["FollowCall"]:
-        """Register a reader of a stream for the duration of the block.
-
-        Args:
-            streams: The service that provides the stream's watch.
-            path: The stream path.
-            principal: The reader, whose live reads may be limited.
-
-        Raises:
-            Overloaded: The principal has too many live reads.
-        """
-        with principal.live_read(), streams.watch(path) as watch:
-            reader = FollowCall(watch, is_ended=self._draining)
-            self._readers[reader] = None
-            self._metrics.live_readers[READER_MODE] += 1
+    def count_read(self, principal: Principal, reads_of_call: int) -> Iterator[None]:
+        """Count the block as a live read. Raises Overloaded if the call, the node or the principal has too many."""
+        is_anonymous = principal.is_anonymous and principal is not UNRESTRICTED_PRINCIPAL
+        if reads_of_call >= MAX_READS_PER_CALL:
+            raise Overloaded(f"too many live reads on one call: the limit is {MAX_READS_PER_CALL}")
+        if self._live_readers[READER_MODE] >= MAX_READS_PER_NODE:
+            raise Overloaded(f"too many live reads on this node: the limit is {MAX_READS_PER_NODE}")
+        if is_anonymous and reads_of_call and self._anonymous_reads >= MAX_ANONYMOUS_READS:
+            raise Overloaded(f"too many live reads without credentials: the limit is {MAX_ANONYMOUS_READS}")
+        with principal.live_read():
+            self._live_readers[READER_MODE] += 1
+            self._anonymous_reads += is_anonymous
             try:
-                yield reader
+                yield
             finally:
-                self._metrics.live_readers[READER_MODE] -= 1
-                del self._readers[reader]
-
-    async def run(
-        self,
-        reader: "FollowCall",
-        streams: StreamService,
-        path: str,
-        offset: Offset | OffsetSentinel,
-        max_bytes: int,
-        send: Callable[[pb.Page], Awaitable[None]],
-    ) -> pb.Error | None:
-        """Send the pages of one stream to one reader.
-
-        Args:
-            reader: A reader that is registered for the same stream.
-            streams: The service to read from.
-            path: The stream path.
-            offset: The offset to start at.
-            max_bytes: The size limit of one page. 0 selects the default.
-            send: Sends a page. It blocks while flow control applies backpressure.
-
-        Returns:
-            The error that ends the call, or None if the stream is closed and was sent completely.
-
-        Raises:
-            ClusterError: The stream cannot be read right now.
-        """
-        previous: Page | None = None
-        was_notified = False
-        while True:
-            result = await streams.read(
-                path, offset, self._budget.capped_page_bytes(max_bytes), linearizable=not was_notified
-            )
-            if not isinstance(result, Page):
-                return encode_read_rejection(result)
-            page = self._budget.admit(result)
-            if previous is not None and page.stream_id != previous.stream_id:
-                return encode_read_rejection(NotFound())
-            has_update = page.records or page.closed or (page.up_to_date and not (previous and previous.up_to_date))
-            if (has_update or previous is None) and not await self.send_with_timeout(
-                page.size, send(encode_page(page))
-            ):
-                return encode_cluster_error(
-                    ShuttingDown("the client is reading too slowly; resume from the last offset")
-                )
-            if page.closed:
-                return None
-            if reader.is_ended:
-                return encode_cluster_error(ShuttingDown("this node has ended the call; resume on another node"))
-            # Release the page's data, because the wait for the next append may be long.
-            previous, offset, was_notified = replace(page, records=[], encoded={}), page.next, True
-            del result, page
-            if previous.up_to_date:
-                was_notified = await reader.watch.wait(previous.ttl_s / 2 if previous.ttl_s else IDLE_REREAD_S)
+                self._live_readers[READER_MODE] -= 1
+                self._anonymous_reads -= is_anonymous
 
     async def send_with_timeout(self, size: int, send: Awaitable[None]) -> bool:
         """Await ``send`` and charge its ``size`` bytes to the response budget until it completes.
@@ -141,32 +116,345 @@ class FollowRegistry:
         Returns:
             Whether the send completed in time.
         """
-        self._budget.unsent_bytes += size
-        send_task = asyncio.ensure_future(send)
-        remaining_s = self._limits.write_timeout_s + transfer_time_s(size)
+        loop = asyncio.get_running_loop()
+        timeout_s = self._limits.write_timeout_s + transfer_time_s(size)
+        timer: asyncio.TimerHandle
+
+        def poll(remaining_s: float) -> None:
+            nonlocal timer
+            if remaining_s <= 0 or self.budget.is_under_pressure_from_others(size):
+                scope.reschedule(0)
+            else:
+                timer = loop.call_later(min(PRESSURE_POLL_S, remaining_s), poll, remaining_s - PRESSURE_POLL_S)
+
+        timer = loop.call_later(min(PRESSURE_POLL_S, timeout_s), poll, timeout_s - PRESSURE_POLL_S)
+        self.budget.unsent_bytes += size
         try:
-            while remaining_s > 0:
-                if (await asyncio.wait({send_task}, timeout=min(PRESSURE_POLL_S, remaining_s)))[0]:
-                    await send_task
-                    return True
-                if self._budget.is_under_pressure_from_others(size):
-                    break
-                remaining_s -= PRESSURE_POLL_S
+            async with asyncio.timeout(None) as scope:
+                await send
+        except TimeoutError:
             return False
         finally:
-            send_task.cancel()
-            self._budget.unsent_bytes -= size
+            timer.cancel()
+            self.budget.unsent_bytes -= size
+        return True
+
+
+class _Read:
+    """The state of one live read."""
+
+    def __init__(self, read_id: int, start: pb.FollowStart, lane: "_Lane") -> None:
+        self.id = read_id
+        self.path = start.path
+        self.offset: Offset | OffsetSentinel = decode_read_offset(start.offset)
+        """The offset of the next page."""
+        self.max_bytes = start.max_bytes
+        self.window_bytes = self.credit_bytes = start.window_bytes or DEFAULT_WINDOW_BYTES
+        self.stream_id = ""
+        """Empty until the stream has been looked up."""
+        self.lane = lane
+        self.was_up_to_date: bool | None = None
+        """Whether the last page reached the tail. None before the first page."""
+        self.needs_read = True
+        """Whether the stream may have changed in a way that only a read from the store reveals."""
+        self.is_scheduled = False
+        """Whether the read is waiting in its lane, or its lane is reading for it."""
+        self.is_open = True
+        self.renewal: asyncio.Task[None] | None = None
+        self.resources = ExitStack()
+
+
+class _Lane:
+    """A queue of reads that take turns to read one page from the store."""
+
+    def __init__(self) -> None:
+        self.reads: OrderedDict[_Read, None] = OrderedDict()
+        self.has_reads = asyncio.Event()
+        self.unsent_bytes = 0
+        """The cost of the lane's responses that are queued or being sent."""
+        self.sent_bytes = 0
+
+
+class _Message:
+    """A message that has not been sent yet."""
+
+    def __init__(self) -> None:
+        self.batch = pb.FollowResponseBatch()
+        self.size = 0
+        self.lane_bytes: dict[_Lane, int] = {}
 
 
 class FollowCall:
     """The state of one ``Follow`` call."""
 
-    def __init__(self, watch: Watch, is_ended: bool) -> None:
-        self.watch = watch
-        self.is_ended = is_ended
-        """Whether the call must end after its next read."""
+    def __init__(
+        self, registry: FollowRegistry, streams: StreamService, caller: Caller, authorize: AuthorizeRead
+    ) -> None:
+        self._registry = registry
+        self._budget = registry.budget
+        self._streams = streams
+        self._caller = caller
+        self._authorize = authorize
+        self._reads: dict[int, _Read] = {}
+        self._live_lane, self._catch_up_lane = _Lane(), _Lane()
+        self._messages: deque[_Message] = deque()
+        """One queue for both lanes, which keeps the responses of each read in order."""
+        self._tasks = asyncio.TaskGroup()
+        self._state_changed = asyncio.Event()
+        """Set when there is something to send or the call may be complete."""
+        self._message_sent = asyncio.Event()
+        self._is_input_closed = False
+        self._error: BadRequest | ClusterError | None = None
+        """Why the call has ended. None while it is open."""
+        self._flush_deadline_s = float("inf")
 
-    def end(self) -> None:
-        """Mark the call as ended and wake it."""
-        self.is_ended = True
-        self.watch.wake()
+    def end(self, error: BadRequest | ClusterError | None = None) -> None:
+        """Stop all reads now, and fail the call after its queued messages. By default, the client may resume."""
+        if self._error is None:
+            self._error = error or _resume_elsewhere()
+            self._flush_deadline_s = asyncio.get_running_loop().time() + FLUSH_TIMEOUT_S
+            for read in tuple(self._reads.values()):
+                self._close(read)
+            self._state_changed.set()
+
+    async def run(
+        self, receive: Callable[[], Awaitable[object]], send: Callable[[pb.FollowResponseBatch], Awaitable[None]]
+    ) -> None:
+        """Serve the call until it is ended, or until its input and all its reads have ended.
+
+        Args:
+            receive: Returns the next request batch. Any other value means end of input.
+            send: Sends a message. It blocks while gRPC's flow control applies backpressure.
+
+        Raises:
+            BadRequest: A batch is malformed or exceeds the limits.
+            ClusterError: The call was ended, or the client reads too slowly.
+        """
+        self._registry.calls[self] = self._caller.peer
+        async with self._tasks:
+            loops = self._receive_loop(receive), self._read_loop(self._live_lane), self._read_loop(self._catch_up_lane)
+            tasks = [self._tasks.create_task(loop) for loop in loops]
+            try:
+                await self._send_loop(send)
+            except ClusterError as error:
+                self.end(error)
+            finally:
+                failure = self._error
+                self.end()
+                for task in tasks:
+                    task.cancel()
+                self._budget.unsent_bytes -= sum(message.size for message in self._messages)
+                self._messages.clear()
+                del self._registry.calls[self]
+        if failure is not None:
+            raise failure
+
+    # -------------------------------------------------------------------------------------------------------- requests
+
+    async def _receive_loop(self, receive: Callable[[], Awaitable[object]]) -> None:
+        try:
+            while isinstance(batch := await receive(), pb.FollowRequestBatch):
+                await self._handle_batch(batch)
+                del batch  # Release it, because the wait for the next one may be long.
+        except BadRequest as error:
+            self.end(error)
+        self._is_input_closed = True
+        self._state_changed.set()
+
+    async def _handle_batch(self, batch: pb.FollowRequestBatch) -> None:
+        for count, request in enumerate(batch.requests, 1):
+            await self._handle(request)
+            if count % YIELD_INTERVAL == 0:
+                await asyncio.sleep(0)
+
+    async def _handle(self, request: pb.FollowRequest) -> None:
+        read = self._reads.get(request.read_id)
+        match request.WhichOneof("action"):
+            case "start" if read is not None:
+                raise BadRequest("read_id", f"{read.id} belongs to a read that is still open")
+            case "start":
+                await self._start(request.read_id, request.start)
+            case "credit_bytes" if read is not None:
+                read.credit_bytes = min(read.window_bytes, read.credit_bytes + request.credit_bytes)
+                if read.needs_read:
+                    self._schedule(read)
+            case "cancel" if read is not None:
+                self._close(read)
+
+    async def _start(self, read_id: int, start: pb.FollowStart) -> None:
+        try:
+            check_fields(start)
+            principal = await self._caller.admit(partial(self._authorize, start))
+            if self._error is not None:
+                return
+            read = _Read(read_id, start, self._catch_up_lane)
+            read.resources.enter_context(self._registry.count_read(principal, len(self._reads)))
+        except (BadRequest, ClusterError) as error:
+            encoded = encode_bad_request(error) if isinstance(error, BadRequest) else encode_cluster_error(error)
+            self._queue_error(read_id, encoded)
+        else:
+            self._reads[read_id] = read
+            read.resources.enter_context(self._streams.watch(read.path)).set_callback(partial(self._on_change, read))
+            read.renewal = self._tasks.create_task(self._renew_loop(read))
+        # Errors are queued even if the lane is full. Bound them by not starting further reads.
+        while self._live_lane.unsent_bytes >= 2 * MAX_LANE_BYTES:
+            await self._wait_for_send()
+
+    def _close(self, read: _Read) -> None:
+        read.is_open = False
+        del self._reads[read.id]
+        read.lane.reads.pop(read, None)
+        read.resources.close()
+        if read.renewal is not None:
+            read.renewal.cancel()
+            read.renewal = None
+        self._state_changed.set()
+
+    def _fail(self, read: _Read, error: pb.Error) -> None:
+        if read.is_open:
+            self._queue_error(read.id, error)
+            self._close(read)
+
+    # ----------------------------------------------------------------------------------------------------------- pages
+
+    async def _renew_loop(self, read: _Read) -> None:
+        """Look up the stream linearizably, which renews its TTL: before the first page, and then twice per TTL.
+
+        A lookup may wait for the leader, so it runs outside the lanes. It reads no data, so any number can run at once.
+        """
+        while (tail := await self._read_page(read, OffsetSentinel.NOW, linearizable=True)) is not None:
+            if not read.stream_id:
+                read.stream_id = tail.stream_id
+                if read.offset in (OffsetSentinel.NOW, tail.next):
+                    read.offset, read.lane = tail.next, self._live_lane
+            self._schedule(read)
+            await asyncio.sleep(tail.ttl_s / 2 if tail.ttl_s else IDLE_REREAD_S)
+
+    def _on_change(self, read: _Read, page: Page | None) -> bool:
+        if read.is_open and (page is None or not self._try_push(read, page)):
+            self._schedule(read)
+        return True
+
+    def _try_push(self, read: _Read, page: Page) -> bool:
+        if read.needs_read or read.is_scheduled or read.credit_bytes <= 0 or page.stream_id != read.stream_id:
+            return False
+        size, unsent_bytes = page.next.position - page.start.position, self._live_lane.unsent_bytes
+        if page.start != read.offset or 0 < read.max_bytes < size:
+            return False
+        if unsent_bytes >= MAX_LANE_BYTES or not self._budget.can_send(unsent_bytes + size):
+            return False
+        self._queue_page(read, page, self._live_lane)
+        return True
+
+    def _schedule(self, read: _Read) -> None:
+        """Arrange a read from the store, now or as soon as the read has credit and its stream has been looked up."""
+        read.needs_read = True
+        if read.is_scheduled or not read.stream_id:
+            return
+        if read.credit_bytes <= 0:
+            read.lane = self._catch_up_lane
+            return
+        read.is_scheduled = True
+        read.lane.reads[read] = None
+        read.lane.has_reads.set()
+
+    async def _read_loop(self, lane: _Lane) -> None:
+        while True:
+            await lane.has_reads.wait()
+            for _ in range(YIELD_INTERVAL):
+                await self._wait_for_capacity(lane)
+                if not lane.reads:
+                    lane.has_reads.clear()
+                    break
+                await self._read_next_page(lane.reads.popitem(last=False)[0], lane)
+            else:
+                await asyncio.sleep(0)
+
+    async def _wait_for_capacity(self, lane: _Lane) -> None:
+        """If the lane is full, wait until its responses are sent. Later pushes do not prolong the wait."""
+        if lane.unsent_bytes > (0 if self._budget.is_under_pressure else MAX_LANE_BYTES):
+            target_bytes = lane.sent_bytes + lane.unsent_bytes
+            while lane.sent_bytes < target_bytes:
+                await self._wait_for_send()
+
+    async def _read_next_page(self, read: _Read, lane: _Lane) -> None:
+        read.needs_read = False
+        page = await self._read_page(read, read.offset, linearizable=False)
+        if page is None:
+            return
+        if page.records or page.closed or page.up_to_date != read.was_up_to_date:
+            self._queue_page(read, page, lane)
+        read.is_scheduled = False
+        read.lane = self._live_lane if page.up_to_date else self._catch_up_lane
+        if self._registry.is_draining:
+            self._fail(read, encode_cluster_error(_resume_elsewhere()))
+        elif read.is_open and (read.needs_read or not page.up_to_date):
+            self._schedule(read)
+
+    async def _read_page(self, read: _Read, at: Offset | OffsetSentinel, *, linearizable: bool) -> Page | None:
+        """Return the page at ``at``, or None if the read has ended. If the stream cannot be read, fail the read."""
+        max_bytes = self._budget.capped_page_bytes(read.max_bytes)
+        try:
+            result: Page | ReadRejected = await self._streams.read(read.path, at, max_bytes, linearizable=linearizable)
+            if isinstance(result, Page) and read.stream_id in ("", result.stream_id):
+                return self._budget.admit(result) if read.is_open else None
+            error = encode_read_rejection(NotFound() if isinstance(result, Page) else result)
+        except ClusterError as reason:
+            error = encode_cluster_error(reason)
+        self._fail(read, error)
+        return None
+
+    # ------------------------------------------------------------------------------------------------------- responses
+
+    def _queue_page(self, read: _Read, page: Page, lane: _Lane) -> None:
+        cost = RESPONSE_OVERHEAD_BYTES
+        for record in page.records:
+            cost += len(record.body) + APPEND_OVERHEAD_BYTES * (len(record.boundaries) + 1)
+        self._reserve(cost, lane).responses.add(read_id=read.id, page=encode_page(page), cost_bytes=cost)
+        read.credit_bytes -= cost
+        read.offset, read.was_up_to_date = page.next, page.up_to_date
+        if page.closed:
+            self._close(read)
+
+    def _queue_error(self, read_id: int, error: pb.Error) -> None:
+        batch = self._reserve(RESPONSE_OVERHEAD_BYTES + error.ByteSize(), self._live_lane)
+        batch.responses.add(read_id=read_id, error=error)
+
+    def _reserve(self, cost: int, lane: _Lane) -> pb.FollowResponseBatch:
+        """Charge a response to its lane and to the response budget, and return the batch to add it to."""
+        if not self._messages or self._messages[-1].size + cost > MAX_MESSAGE_BYTES:
+            self._messages.append(_Message())
+            self._state_changed.set()
+        message = self._messages[-1]
+        message.size += cost
+        message.lane_bytes[lane] = message.lane_bytes.get(lane, 0) + cost
+        lane.unsent_bytes += cost
+        self._budget.unsent_bytes += cost
+        return message.batch
+
+    async def _send_loop(self, send: Callable[[pb.FollowResponseBatch], Awaitable[None]]) -> None:
+        now = asyncio.get_running_loop().time
+        while True:
+            self._state_changed.clear()
+            while self._messages and now() < self._flush_deadline_s:
+                await self._send(self._messages.popleft(), send)
+            if self._error is not None or (self._is_input_closed and not self._reads):
+                return
+            await self._state_changed.wait()
+
+    async def _send(self, message: _Message, send: Callable[[pb.FollowResponseBatch], Awaitable[None]]) -> None:
+        self._budget.unsent_bytes -= message.size  # From here on, ``send_with_timeout`` charges it.
+        if not await self._registry.send_with_timeout(message.size, send(message.batch)):
+            raise ShuttingDown("the client is reading too slowly; resume from the last offset")
+        for lane, size in message.lane_bytes.items():
+            lane.unsent_bytes -= size
+            lane.sent_bytes += size
+        self._message_sent.set()
+
+    async def _wait_for_send(self) -> None:
+        self._message_sent.clear()
+        await self._message_sent.wait()
+
+
+def _resume_elsewhere() -> ShuttingDown:
+    return ShuttingDown("this node has ended the live read; resume on another node")

@@ -25,7 +25,7 @@ from durable_streams_cluster.grpc_api.errors import (
     encode_read_rejection,
     encode_write_rejection,
 )
-from durable_streams_cluster.grpc_api.follow import FollowRegistry
+from durable_streams_cluster.grpc_api.follow import FollowCall, FollowRegistry
 from durable_streams_cluster.grpc_api.write import WriteCall, WriteOperation
 from durable_streams_cluster.membership.topology import TopologyPublisher
 from durable_streams_cluster.streams.commands import Append, Command, Create, Delete
@@ -43,7 +43,7 @@ MAX_CACHED_PATHS = 10_000
 MAX_CACHED_PATH_CHARS = 256
 
 T = TypeVar("T")
-StreamRequest = WriteOperation | pb.HeadRequest | pb.ReadRequest | pb.FollowRequest | pb.ListRequest
+StreamRequest = WriteOperation | pb.HeadRequest | pb.ReadRequest | pb.FollowStart | pb.ListRequest
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -118,9 +118,13 @@ class StreamsHandlers:
             self._backend.value.topology.close()
         self._end_bidirectional_calls()
 
-    def end_write_calls(self, peer: str) -> None:
-        """End the ``Write`` calls of one connection after their pending replies."""
-        for call, call_peer in self._write_calls.items():
+    def end_connection_calls(self, peer: str) -> None:
+        """End the ``Write`` and ``Follow`` calls of one connection after their pending replies."""
+        calls: list[tuple[WriteCall | FollowCall, str]] = [
+            *self._write_calls.items(),
+            *self.follow_registry.calls.items(),
+        ]
+        for call, call_peer in calls:
             if call_peer == peer:
                 call.end()
 
@@ -195,17 +199,15 @@ class StreamsHandlers:
     # -------------------------------------------------------------------------------------------------- streaming RPCs
 
     async def follow(
-        self, caller: Caller, request: pb.FollowRequest, send: Callable[[pb.Page], Awaitable[None]]
+        self,
+        caller: Caller,
+        read: Callable[[], Awaitable[object]],
+        send: Callable[[pb.FollowResponseBatch], Awaitable[None]],
     ) -> None:
-        """Stream pages to a live reader. ``send`` blocks while flow control applies backpressure."""
-        streams, path, offset = self._joined.streams, request.path, codec.decode_read_offset(request.offset)
-        with (
-            self.follow_registry.register(streams, path, caller.principal) as reader,
-            caller.on_expiry(reader.end),
-        ):
-            error = await self.follow_registry.run(reader, streams, path, offset, request.max_bytes, send)
-        if error is not None:
-            raise RpcFailure(error)
+        """Serve a ``Follow`` call. ``read`` returns the next request batch; any other value means end of input."""
+        call = FollowCall(self.follow_registry, self._joined.streams, caller, self.authorize)
+        with caller.on_expiry(call.end):
+            await call.run(read, send)
 
     async def watch_topology(self, send: Callable[[pb.TopologyResponse], Awaitable[None]]) -> None:
         """Send the cluster topology, and send it again whenever it changes."""

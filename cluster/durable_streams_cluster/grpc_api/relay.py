@@ -35,12 +35,12 @@ class GrpcRelay:
 
     Args:
         limits: Connection and message limits.
-        end_write_calls: Gracefully ends the ``Write`` calls of a peer, which frees their unfinished messages.
+        end_calls: Gracefully ends the ``Write`` and ``Follow`` calls of a peer, which frees their unfinished messages.
     """
 
-    def __init__(self, limits: GrpcLimits, end_write_calls: Callable[[str], None]) -> None:
+    def __init__(self, limits: GrpcLimits, end_calls: Callable[[str], None]) -> None:
         self.limits = limits
-        self._end_write_calls = end_write_calls
+        self._end_calls = end_calls
         self.unauthenticated = UnauthenticatedPool(UnauthenticatedLimits.for_grpc(limits))
         self.connections: set[RelayedConnection] = set()
         self.by_peer: dict[str, RelayedConnection] = {}
@@ -103,7 +103,7 @@ class GrpcRelay:
             self._all_closed.set()
 
     def shed_unfinished_messages(self, sender: "RelayedConnection") -> None:
-        """End the ``Write`` calls of the connections with the most unfinished bytes, because the budget is exceeded.
+        """End the streaming calls of the connections with the most unfinished bytes, because the budget is exceeded.
 
         The count is an upper bound, because it includes framing. Ending a call gracefully is harmless if the count is
         too high: the client continues on a new call. Only real data can grow much further before the calls have ended,
@@ -117,7 +117,7 @@ class GrpcRelay:
                     break
                 excess -= connection.unfinished_bytes
                 self._shed.append(connection)
-                self._end_write_calls(connection.peer)
+                self._end_calls(connection.peer)
             asyncio.get_running_loop().call_later(SWEEP_INTERVAL_S, self._finish_shedding)
         if self.unfinished_bytes > max_bytes * 3 // 2 and sender.unfinished_bytes > MIB:
             self._paused.add(sender)
@@ -125,7 +125,7 @@ class GrpcRelay:
 
     def _finish_shedding(self) -> None:
         for connection in self._shed:
-            self._end_write_calls(connection.peer)  # The calls that have started meanwhile.
+            self._end_calls(connection.peer)  # The calls that have started meanwhile.
             connection.add_unfinished_bytes(-connection.unfinished_bytes)
         for connection in self._paused:
             connection.set_allowance(math.inf)

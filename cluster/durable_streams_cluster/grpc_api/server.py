@@ -145,7 +145,7 @@ def channel_options(limits: GrpcLimits) -> list[tuple[str, int]]:
         ("grpc.server_handshake_timeout_ms", 5_000),
         ("grpc.max_connection_idle_ms", 30_000),
         # Calls that have arrived but are not dispatched yet. By default gRPC starts cancelling them above 1,000, but a
-        # gateway that fails over opens thousands of Follow calls at once.
+        # gateway whose readers reconnect makes thousands of Read calls at once.
         ("grpc.server.max_pending_requests", limits.streams),
         ("grpc.server.max_pending_requests_hard_limit", limits.streams),
     ]
@@ -194,7 +194,7 @@ class GrpcServer:
         self._supervisor = Supervisor(metrics)
         self._callers = CallerFactory(authenticator, SystemClock())
         self._runner = RpcRunner(self._callers, metrics)
-        self._relay = None if authenticator is None else GrpcRelay(limits, streams.end_write_calls)
+        self._relay = None if authenticator is None else GrpcRelay(limits, streams.end_connection_calls)
         if authenticator is not None:
             authenticator.on_change.append(streams.reauthenticate)
         self.health = HealthService(is_ready)

@@ -11,6 +11,7 @@ from durable_streams_cluster.common.errors import ShuttingDown
 from durable_streams_cluster.grpc_api.auth import Caller, allow_any_principal
 from durable_streams_cluster.grpc_api.codec import EncodedOutcome
 from durable_streams_cluster.grpc_api.errors import encode_cluster_error
+from durable_streams_cluster.grpc_api.follow import MAX_READS_PER_CALL
 from durable_streams_cluster.grpc_api.handlers import StreamRequest, StreamsHandlers
 from durable_streams_cluster.grpc_api.runner import Context, RpcRunner, abort
 from durable_streams_cluster.grpc_api.write import WriteOperation, body_size
@@ -21,6 +22,8 @@ MAX_APPEND_BYTES_KEY = "ds-max-append-bytes"
 """Key of the initial metadata of ``Write`` that advertises the maximum append size."""
 LAST_STREAM_ID_KEY = "ds-last-stream-id"
 """Key of the initial metadata of ``Write`` that reports the highest stream ID."""
+MAX_READS_KEY = "ds-max-reads"
+"""Key of the initial metadata of ``Follow`` that advertises the maximum number of reads on the call."""
 TRACEPARENT_KEY = "traceparent"
 """Key of the request metadata that carries the trace context of ``Create``, ``Append`` and ``Delete``."""
 
@@ -60,11 +63,13 @@ class _StreamsServicer(StreamsServicer):
     async def Read(self, request: pb.ReadRequest, context: Context) -> pb.Page:  # noqa: N802
         return await self._run("Read", request, context, lambda _: self._handlers.read(request))
 
-    async def Follow(self, request: pb.FollowRequest, context: Context) -> None:  # type: ignore[override]  # noqa: N802
-        authorize = partial(self._handlers.authorize, request)
-        await self._runner.run_streaming(
-            "Follow", context, authorize, lambda caller: self._handlers.follow(caller, request, context.write)
-        )
+    async def Follow(self, request_iterator: object, context: Context) -> None:  # type: ignore[override]  # noqa: N802
+        async def follow(caller: Caller) -> None:
+            await context.send_initial_metadata(((MAX_READS_KEY, str(MAX_READS_PER_CALL)),))
+            await self._handlers.follow(caller, context.read, context.write)
+
+        # Each read is charged and authorized on its own.
+        await self._runner.run_streaming("Follow", context, allow_any_principal, follow, requests=0)
 
     async def WatchTopology(self, request: pb.TopologyRequest, context: Context) -> None:  # type: ignore[override]  # noqa: N802
         await self._runner.run_streaming(

@@ -12,7 +12,7 @@ are cited below. The protocol's HTTP headers are message fields here. A create, 
 only after a majority of the voters has persisted it.
 
 A failed call ends with a gRPC status and an Error in the binary trailer "ds-error-bin". If a single request of a Write
-call fails, its response carries the Error and the call continues.
+call or a single read of a Follow call fails, its response carries the Error and the call continues.
 """
 
 from collections import abc as _abc
@@ -655,31 +655,150 @@ class ReadRequest(_message.Message):
 Global___ReadRequest: _TypeAlias = ReadRequest  # noqa: Y015
 
 @_typing.final
+class FollowRequestBatch(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    REQUESTS_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def requests(self) -> _containers.RepeatedCompositeFieldContainer[Global___FollowRequest]: ...
+    def __init__(
+        self,
+        *,
+        requests: _abc.Iterable[Global___FollowRequest] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["requests", b"requests"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___FollowRequestBatch: _TypeAlias = FollowRequestBatch  # noqa: Y015
+
+@_typing.final
 class FollowRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    READ_ID_FIELD_NUMBER: _builtins.int
+    START_FIELD_NUMBER: _builtins.int
+    CREDIT_BYTES_FIELD_NUMBER: _builtins.int
+    CANCEL_FIELD_NUMBER: _builtins.int
+    read_id: _builtins.int
+    """Identifies the read within this call. Chosen by the client, which should not reuse it. A start with the ID of an open
+    read fails the call. Other actions are ignored unless the read is open.
+    """
+    credit_bytes: _builtins.int
+    """Returns credit: the total `cost_bytes` of pages that the client has consumed. Credit never exceeds the window."""
+    cancel: _builtins.bool
+    """Ends the read, without a response. Pages that are already on their way still arrive."""
+    @_builtins.property
+    def start(self) -> Global___FollowStart:
+        """Starts a read. Each read is authorized and counted against the caller's limits on its own."""
+
+    def __init__(
+        self,
+        *,
+        read_id: _builtins.int = ...,
+        start: Global___FollowStart | None = ...,
+        credit_bytes: _builtins.int = ...,
+        cancel: _builtins.bool = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["action", b"action", "cancel", b"cancel", "credit_bytes", b"credit_bytes", "start", b"start"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["action", b"action", "cancel", b"cancel", "credit_bytes", b"credit_bytes", "read_id", b"read_id", "start", b"start"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    _WhichOneofReturnType_action: _TypeAlias = _typing.Literal["start", "credit_bytes", "cancel"]  # noqa: Y015
+    _WhichOneofArgType_action: _TypeAlias = _typing.Literal["action", b"action"]  # noqa: Y015
+    def WhichOneof(self, oneof_group: _WhichOneofArgType_action) -> _WhichOneofReturnType_action | None: ...
+
+Global___FollowRequest: _TypeAlias = FollowRequest  # noqa: Y015
+
+@_typing.final
+class FollowStart(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
     PATH_FIELD_NUMBER: _builtins.int
     OFFSET_FIELD_NUMBER: _builtins.int
     MAX_BYTES_FIELD_NUMBER: _builtins.int
+    WINDOW_BYTES_FIELD_NUMBER: _builtins.int
     path: _builtins.str
     offset: _builtins.str
     """As in ReadRequest."""
     max_bytes: _builtins.int
     """As in ReadRequest, for each page."""
+    window_bytes: _builtins.int
+    """The read's initial credit. The server sends pages while the credit is positive, so the last one may exceed it. 0
+    selects 1 MiB.
+    """
     def __init__(
         self,
         *,
         path: _builtins.str = ...,
         offset: _builtins.str = ...,
         max_bytes: _builtins.int = ...,
+        window_bytes: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["max_bytes", b"max_bytes", "offset", b"offset", "path", b"path"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["max_bytes", b"max_bytes", "offset", b"offset", "path", b"path", "window_bytes", b"window_bytes"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___FollowRequest: _TypeAlias = FollowRequest  # noqa: Y015
+Global___FollowStart: _TypeAlias = FollowStart  # noqa: Y015
+
+@_typing.final
+class FollowResponseBatch(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    RESPONSES_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def responses(self) -> _containers.RepeatedCompositeFieldContainer[Global___FollowResponse]:
+        """The responses of each read are in order."""
+
+    def __init__(
+        self,
+        *,
+        responses: _abc.Iterable[Global___FollowResponse] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["responses", b"responses"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___FollowResponseBatch: _TypeAlias = FollowResponseBatch  # noqa: Y015
+
+@_typing.final
+class FollowResponse(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    READ_ID_FIELD_NUMBER: _builtins.int
+    PAGE_FIELD_NUMBER: _builtins.int
+    ERROR_FIELD_NUMBER: _builtins.int
+    COST_BYTES_FIELD_NUMBER: _builtins.int
+    read_id: _builtins.int
+    cost_bytes: _builtins.int
+    """The credit that the page has used: the size of its bodies plus an estimate of its memory overhead."""
+    @_builtins.property
+    def page(self) -> Global___Page: ...
+    @_builtins.property
+    def error(self) -> Global___Error: ...
+    def __init__(
+        self,
+        *,
+        read_id: _builtins.int = ...,
+        page: Global___Page | None = ...,
+        error: Global___Error | None = ...,
+        cost_bytes: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["error", b"error", "page", b"page", "result", b"result"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["cost_bytes", b"cost_bytes", "error", b"error", "page", b"page", "read_id", b"read_id", "result", b"result"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    _WhichOneofReturnType_result: _TypeAlias = _typing.Literal["page", "error"]  # noqa: Y015
+    _WhichOneofArgType_result: _TypeAlias = _typing.Literal["result", b"result"]  # noqa: Y015
+    def WhichOneof(self, oneof_group: _WhichOneofArgType_result) -> _WhichOneofReturnType_result | None: ...
+
+Global___FollowResponse: _TypeAlias = FollowResponse  # noqa: Y015
 
 @_typing.final
 class Page(_message.Message):

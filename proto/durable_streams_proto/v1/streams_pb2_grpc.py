@@ -64,10 +64,10 @@ class StreamsStub(object):
                 request_serializer=durable__streams__proto_dot_v1_dot_streams__pb2.ReadRequest.SerializeToString,
                 response_deserializer=durable__streams__proto_dot_v1_dot_streams__pb2.Page.FromString,
                 _registered_method=True)
-        self.Follow = channel.unary_stream(
+        self.Follow = channel.stream_stream(
                 '/durable_streams.v1.Streams/Follow',
-                request_serializer=durable__streams__proto_dot_v1_dot_streams__pb2.FollowRequest.SerializeToString,
-                response_deserializer=durable__streams__proto_dot_v1_dot_streams__pb2.Page.FromString,
+                request_serializer=durable__streams__proto_dot_v1_dot_streams__pb2.FollowRequestBatch.SerializeToString,
+                response_deserializer=durable__streams__proto_dot_v1_dot_streams__pb2.FollowResponseBatch.FromString,
                 _registered_method=True)
         self.Write = channel.stream_stream(
                 '/durable_streams.v1.Streams/Write',
@@ -132,10 +132,17 @@ class StreamsServicer(object):
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
-    def Follow(self, request, context):
-        """Reads from an offset, then streams new appends as they are committed. A page without bodies means that the reader is
-        up to date. The call ends with OK after the last page of a closed stream, and with an Error otherwise. After
-        UNAVAILABLE, resume on another node from the `next_offset` of the last page.
+    def Follow(self, request_iterator, context):
+        """Multiplexes live reads. Each read starts at an offset, and then receives new appends as they are committed. A page
+        without bodies means that the read is up to date.
+
+        A read ends after the last page of a closed stream, with an Error, or when the client cancels it. The other reads
+        continue. If the call fails, all its reads end. After UNAVAILABLE, resume on another node from the `next_offset` of the
+        last page. If the client stops sending, the call ends with OK after its last read.
+
+        Flow control is per read. The client must keep receiving from the call, and withhold credit to slow a read down.
+
+        The server sends its initial metadata immediately. "ds-max-reads" is the maximum number of open reads on the call.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -209,10 +216,10 @@ def add_StreamsServicer_to_server(servicer, server):
                     request_deserializer=durable__streams__proto_dot_v1_dot_streams__pb2.ReadRequest.FromString,
                     response_serializer=durable__streams__proto_dot_v1_dot_streams__pb2.Page.SerializeToString,
             ),
-            'Follow': grpc.unary_stream_rpc_method_handler(
+            'Follow': grpc.stream_stream_rpc_method_handler(
                     servicer.Follow,
-                    request_deserializer=durable__streams__proto_dot_v1_dot_streams__pb2.FollowRequest.FromString,
-                    response_serializer=durable__streams__proto_dot_v1_dot_streams__pb2.Page.SerializeToString,
+                    request_deserializer=durable__streams__proto_dot_v1_dot_streams__pb2.FollowRequestBatch.FromString,
+                    response_serializer=durable__streams__proto_dot_v1_dot_streams__pb2.FollowResponseBatch.SerializeToString,
             ),
             'Write': grpc.stream_stream_rpc_method_handler(
                     servicer.Write,
@@ -403,7 +410,7 @@ class Streams(object):
             _registered_method=True)
 
     @staticmethod
-    def Follow(request,
+    def Follow(request_iterator,
             target,
             options=(),
             channel_credentials=None,
@@ -413,12 +420,12 @@ class Streams(object):
             wait_for_ready=None,
             timeout=None,
             metadata=None):
-        return grpc.experimental.unary_stream(
-            request,
+        return grpc.experimental.stream_stream(
+            request_iterator,
             target,
             '/durable_streams.v1.Streams/Follow',
-            durable__streams__proto_dot_v1_dot_streams__pb2.FollowRequest.SerializeToString,
-            durable__streams__proto_dot_v1_dot_streams__pb2.Page.FromString,
+            durable__streams__proto_dot_v1_dot_streams__pb2.FollowRequestBatch.SerializeToString,
+            durable__streams__proto_dot_v1_dot_streams__pb2.FollowResponseBatch.FromString,
             options,
             channel_credentials,
             insecure,

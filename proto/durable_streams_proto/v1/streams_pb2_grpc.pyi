@@ -12,7 +12,7 @@ are cited below. The protocol's HTTP headers are message fields here. A create, 
 only after a majority of the voters has persisted it.
 
 A failed call ends with a gRPC status and an Error in the binary trailer "ds-error-bin". If a single request of a Write
-call fails, its response carries the Error and the call continues.
+call or a single read of a Follow call fails, its response carries the Error and the call continues.
 """
 
 from collections import abc as _abc
@@ -57,10 +57,17 @@ class StreamsStub:
     """
     Read: _grpc.UnaryUnaryMultiCallable[_streams_pb2.ReadRequest, _streams_pb2.Page]
     """Returns one page of complete appends, starting at an offset (PROTOCOL 5.6)."""
-    Follow: _grpc.UnaryStreamMultiCallable[_streams_pb2.FollowRequest, _streams_pb2.Page]
-    """Reads from an offset, then streams new appends as they are committed. A page without bodies means that the reader is
-    up to date. The call ends with OK after the last page of a closed stream, and with an Error otherwise. After
-    UNAVAILABLE, resume on another node from the `next_offset` of the last page.
+    Follow: _grpc.StreamStreamMultiCallable[_streams_pb2.FollowRequestBatch, _streams_pb2.FollowResponseBatch]
+    """Multiplexes live reads. Each read starts at an offset, and then receives new appends as they are committed. A page
+    without bodies means that the read is up to date.
+
+    A read ends after the last page of a closed stream, with an Error, or when the client cancels it. The other reads
+    continue. If the call fails, all its reads end. After UNAVAILABLE, resume on another node from the `next_offset` of the
+    last page. If the client stops sending, the call ends with OK after its last read.
+
+    Flow control is per read. The client must keep receiving from the call, and withhold credit to slow a read down.
+
+    The server sends its initial metadata immediately. "ds-max-reads" is the maximum number of open reads on the call.
     """
     Write: _grpc.StreamStreamMultiCallable[_streams_pb2.WriteRequestBatch, _streams_pb2.WriteResponseBatch]
     """Pipelines batches of creates, appends and deletes.
@@ -103,10 +110,17 @@ class StreamsAsyncStub(StreamsStub):
     """
     Read: _aio.UnaryUnaryMultiCallable[_streams_pb2.ReadRequest, _streams_pb2.Page]  # type: ignore[assignment]
     """Returns one page of complete appends, starting at an offset (PROTOCOL 5.6)."""
-    Follow: _aio.UnaryStreamMultiCallable[_streams_pb2.FollowRequest, _streams_pb2.Page]  # type: ignore[assignment]
-    """Reads from an offset, then streams new appends as they are committed. A page without bodies means that the reader is
-    up to date. The call ends with OK after the last page of a closed stream, and with an Error otherwise. After
-    UNAVAILABLE, resume on another node from the `next_offset` of the last page.
+    Follow: _aio.StreamStreamMultiCallable[_streams_pb2.FollowRequestBatch, _streams_pb2.FollowResponseBatch]  # type: ignore[assignment]
+    """Multiplexes live reads. Each read starts at an offset, and then receives new appends as they are committed. A page
+    without bodies means that the read is up to date.
+
+    A read ends after the last page of a closed stream, with an Error, or when the client cancels it. The other reads
+    continue. If the call fails, all its reads end. After UNAVAILABLE, resume on another node from the `next_offset` of the
+    last page. If the client stops sending, the call ends with OK after its last read.
+
+    Flow control is per read. The client must keep receiving from the call, and withhold credit to slow a read down.
+
+    The server sends its initial metadata immediately. "ds-max-reads" is the maximum number of open reads on the call.
     """
     Write: _aio.StreamStreamMultiCallable[_streams_pb2.WriteRequestBatch, _streams_pb2.WriteResponseBatch]  # type: ignore[assignment]
     """Pipelines batches of creates, appends and deletes.
@@ -186,12 +200,19 @@ class StreamsServicer(metaclass=_abc_1.ABCMeta):
     @_abc_1.abstractmethod
     def Follow(
         self,
-        request: _streams_pb2.FollowRequest,
+        request_iterator: _MaybeAsyncIterator[_streams_pb2.FollowRequestBatch],
         context: _ServicerContext,
-    ) -> _typing.Union[_abc.Iterator[_streams_pb2.Page], _abc.AsyncIterator[_streams_pb2.Page]]:
-        """Reads from an offset, then streams new appends as they are committed. A page without bodies means that the reader is
-        up to date. The call ends with OK after the last page of a closed stream, and with an Error otherwise. After
-        UNAVAILABLE, resume on another node from the `next_offset` of the last page.
+    ) -> _typing.Union[_abc.Iterator[_streams_pb2.FollowResponseBatch], _abc.AsyncIterator[_streams_pb2.FollowResponseBatch]]:
+        """Multiplexes live reads. Each read starts at an offset, and then receives new appends as they are committed. A page
+        without bodies means that the read is up to date.
+
+        A read ends after the last page of a closed stream, with an Error, or when the client cancels it. The other reads
+        continue. If the call fails, all its reads end. After UNAVAILABLE, resume on another node from the `next_offset` of the
+        last page. If the client stops sending, the call ends with OK after its last read.
+
+        Flow control is per read. The client must keep receiving from the call, and withhold credit to slow a read down.
+
+        The server sends its initial metadata immediately. "ds-max-reads" is the maximum number of open reads on the call.
         """
 
     @_abc_1.abstractmethod

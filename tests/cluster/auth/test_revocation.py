@@ -114,9 +114,8 @@ async def test_fails_streaming_call_that_is_blocked(method: MethodDescriptor, mo
         for handler in ("follow", "write", "broadcast", "watch_topology"):
             monkeypatch.setattr(node.handlers, handler, block)
         token = tokens.mint(SIGNING_KEY, allow=["all:*", "all:__ds/", "admin"])
-        request = streams_pb2.FollowRequest(path="s").SerializeToString() if method.name == "Follow" else b""
         call: Any = channel.unary_stream(f"/{method.containing_service.full_name}/{method.name}")(
-            request, metadata=(("authorization", f"Bearer {token}"),), timeout=30
+            b"", metadata=(("authorization", f"Bearer {token}"),), timeout=30
         )
         await started.wait()
         authenticator.set_policy(parse(REVOKED))

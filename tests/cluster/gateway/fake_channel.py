@@ -26,7 +26,7 @@ from durable_streams_cluster.grpc_api.errors import (
 )
 from durable_streams_cluster.grpc_api.handlers import StreamsBackend, StreamsHandlers
 from durable_streams_cluster.grpc_api.runner import ERROR_TRAILER
-from durable_streams_cluster.grpc_api.streams_servicer import LAST_STREAM_ID_KEY, MAX_APPEND_BYTES_KEY
+from durable_streams_cluster.grpc_api.streams_servicer import LAST_STREAM_ID_KEY, MAX_APPEND_BYTES_KEY, MAX_READS_KEY
 from durable_streams_cluster.telemetry.metrics import Metrics
 from durable_streams_proto.v1 import streams_pb2 as pb
 from tests.cluster.grpc_api.harness import handlers_for, join
@@ -89,7 +89,9 @@ class FakeCall:
         await self._node.transmit()
         handlers = self._node.handlers
         return Metadata(
-            (MAX_APPEND_BYTES_KEY, str(handlers.max_append_bytes)), (LAST_STREAM_ID_KEY, str(handlers.last_stream_id))
+            (MAX_APPEND_BYTES_KEY, str(handlers.max_append_bytes)),
+            (LAST_STREAM_ID_KEY, str(handlers.last_stream_id)),
+            (MAX_READS_KEY, "1"),
         )
 
     async def __aiter__(self) -> Any:
@@ -120,7 +122,7 @@ class FakeStub:
         self.call_counts: Counter[str] = Counter()
         """Number of calls of each method."""
         self.follow_offsets: list[str] = []
-        """The start offset of each Follow call."""
+        """The start offset of each live read."""
         self.open_calls: list[FakeCall] = []
         self.is_reachable = True
         """If False, every call fails with UNAVAILABLE."""
@@ -169,15 +171,15 @@ class FakeStub:
     async def Read(self, request: pb.ReadRequest, **_: Any) -> pb.Page:  # noqa: N802
         return await self._unary("Read", lambda: self.handlers.read(request))
 
-    def Follow(self, request: pb.FollowRequest, **_: Any) -> FakeCall:  # noqa: N802
+    def Follow(self, **_: Any) -> FakeCall:  # noqa: N802
         self.call_counts["Follow"] += 1
-        self.follow_offsets.append(request.offset)
 
-        async def run(call: FakeCall) -> None:
-            await self.transmit()
-            await self.handlers.follow(ANONYMOUS, request, call.send)
+        async def receive(call: FakeCall) -> Any:
+            batch = await call.receive()
+            self.follow_offsets += [request.start.offset for request in batch.requests if request.HasField("start")]
+            return batch
 
-        return FakeCall(self, "Follow", run)
+        return FakeCall(self, "Follow", lambda call: self.handlers.follow(ANONYMOUS, lambda: receive(call), call.send))
 
     def Write(self, **_: Any) -> FakeCall:  # noqa: N802
         self.call_counts["Write"] += 1
@@ -199,7 +201,7 @@ def make_transport(node: FakeStub) -> GrpcTransport:
             raise ClientClosedError("this client was closed")
         return node
 
-    transport._stub = transport._writer._stub = stub  # type: ignore[method-assign]
+    transport._stub = transport._writer._stub = transport.follower._stub = stub  # type: ignore[method-assign]
     return transport
 
 

@@ -292,6 +292,8 @@ class FixedResultTransport:
 class FailingTransport:
     """A transport that fails every call, either synchronously or after a delay."""
 
+    follower = None
+
     def __init__(self, outcome: Any, *, synchronous: bool) -> None:
         self.outcome, self.synchronous = outcome, synchronous
         self.futures: list[asyncio.Future[Any]] = []

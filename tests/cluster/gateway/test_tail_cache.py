@@ -122,7 +122,7 @@ class CacheSimulation:
     # --- Upstream actions.
 
     def deliver_page(self) -> None:
-        """Deliver the next page if the stream has changed, as a node's Follow call does."""
+        """Deliver the next page if the stream has changed, as a node's live read does."""
         if self.upstream_offset is None:
             self.upstream_offset = self.cache.end or self.stream.ends[-1]
             if self.upstream_offset not in self.stream.ends:  # The node would return 410, so the cache is invalid.

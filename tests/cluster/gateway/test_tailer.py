@@ -1,15 +1,16 @@
 """Tests of tailers: sharing, reconnection, stream lifecycle, lingering and cache limits."""
 
 import asyncio
-from collections.abc import AsyncGenerator
 from dataclasses import replace
 from typing import Any
+from unittest.mock import Mock
 
 import grpc
 import pytest
 from grpc.aio import AioRpcError, Metadata
 
 from durable_streams_client import errors
+from durable_streams_client.transport.grpc.follower import OnEnd, OnPage
 from durable_streams_client.types import Page
 from durable_streams_cluster.api.interface import OffsetSentinel
 from durable_streams_cluster.common.errors import Unavailable
@@ -47,14 +48,15 @@ def test_readers_share_one_upstream_read() -> None:
     run_with_gateway(script)
 
 
-def test_each_stream_has_its_own_tailer() -> None:
+def test_tailers_of_all_streams_share_one_call() -> None:
     async def script(gateway: GatewayFixture) -> None:
         await create(gateway, "t")
         one, other = await start_readers(gateway), await start_readers(gateway, path="t")
         await append(gateway, b"one")
         await append(gateway, b"other", "t")
         await settle()
-        assert (one[0].data, other[0].data, gateway.node.call_counts["Follow"]) == (b"one", b"other", 2)
+        assert (one[0].data, other[0].data, gateway.node.call_counts["Follow"]) == (b"one", b"other", 1)
+        assert len(gateway.streams.tailers) == 2
         await stop_readers(*one, *other)
 
     run_with_gateway(script)
@@ -168,9 +170,11 @@ def test_reports_rejected_token_and_retries() -> None:
 
 def _failing_follow(error: Exception) -> Any:
     class Call:
-        async def __aiter__(self) -> Any:
+        async def initial_metadata(self) -> Metadata:
+            return Metadata()
+
+        async def read(self) -> None:
             raise error
-            yield
 
         def cancel(self) -> None:
             pass
@@ -307,14 +311,15 @@ def test_lingering_tailer_is_reused() -> None:
 
 
 def test_limits_number_of_lingering_tailers(monkeypatch: pytest.MonkeyPatch) -> None:
-    """A client that reads many streams in sequence does not leave an open call for each."""
+    """A client that reads many streams in sequence does not leave an upstream read for each."""
     monkeypatch.setattr(tailer, "MAX_LINGERING_TAILERS", 20)
 
     async def script(gateway: GatewayFixture) -> None:
         for number in range(50):
             await create(gateway, f"p{number}")
             await stop_readers(*await start_readers(gateway, path=f"p{number}"))
-        assert len(gateway.streams.tailers) == len(gateway.node.open_calls) == 20
+        await settle()
+        assert len(gateway.streams.tailers) == gateway.world.metrics.live_readers["follow"] == 20
 
     run_with_gateway(script)
 
@@ -405,22 +410,21 @@ def test_delivers_append_larger_than_cache() -> None:
 # --- Unexpected input.
 
 
-class ScriptedTransport:
-    """A transport whose successive ``follow`` calls yield or raise the scripted items."""
+class ScriptedFollower:
+    """A follower whose successive reads deliver the scripted pages, or end with the scripted exceptions."""
 
-    def __init__(self, *calls: list[Any]) -> None:
-        self.calls = list(calls)
-        self.closed = 0
+    def __init__(self, *scripts: list[Any]) -> None:
+        self._scripts = list(scripts)
+        self.reads: list[Mock] = []
 
-    async def follow(self, path: str, offset: str, max_bytes: int) -> AsyncGenerator[Page, None]:
-        try:
-            for item in self.calls.pop(0) if self.calls else ():
-                if isinstance(item, Exception):
-                    raise item
-                yield item
-            await asyncio.get_running_loop().create_future()
-        finally:
-            self.closed += 1
+    def start(self, path: str, offset: str, max_bytes: int, on_page: OnPage, on_end: OnEnd) -> Mock:
+        for item in self._scripts.pop(0):
+            try:
+                on_end(item) if isinstance(item, Exception) else on_page(item)
+            except ValueError as error:
+                on_end(error)
+        self.reads.append(Mock())
+        return self.reads[-1]
 
 
 VALID_PAGE = Page((b"x",), f"{1:016d}_{0:016d}", f"{1:016d}_{1:016d}", True, False, "text/plain", 0, "1")
@@ -440,8 +444,8 @@ def test_tailer_survives_unexpected_failure(failure: Any, caplog: pytest.LogCapt
     """A tailer whose task died would stay in the pool, and its readers would wait forever."""
 
     async def main() -> None:
-        transport = ScriptedTransport([VALID_PAGE, failure], [VALID_PAGE])
-        pool = TailerPool(transport, MIB)  # type: ignore[arg-type]
+        follower = ScriptedFollower([VALID_PAGE, failure], [VALID_PAGE])
+        pool = TailerPool(follower, MIB)  # type: ignore[arg-type]
         wakes = []
         pool.register("s", "reader", lambda _: wakes.append(1))
         await asyncio.sleep(5)
@@ -452,7 +456,8 @@ def test_tailer_survives_unexpected_failure(failure: Any, caplog: pytest.LogCapt
         assert len(wakes) >= 1
         await pool.aclose()
         await settle()
-        assert transport.closed == 2
+        assert len(follower.reads) == 2
+        follower.reads[-1].cancel.assert_called()
 
     simulate(main)
 

@@ -113,6 +113,10 @@ class GrpcNode:
         page: pb.Page = await self.stub.Read(pb.ReadRequest(path=path, **fields))
         return page
 
+    def follow(self, *requests: pb.FollowRequest) -> Any:
+        """Open a ``Follow`` call that sends one batch. By default, it reads the stream ``s`` from its start."""
+        return self.stub.Follow(iter([pb.FollowRequestBatch(requests=requests or [start_request()])]))
+
 
 @asynccontextmanager
 async def grpc_node(
@@ -158,6 +162,10 @@ async def grpc_node(
 def append_request(request_id: int, body: bytes, path: str = "s", **fields: Any) -> pb.WriteRequest:
     request = pb.AppendRequest(path=path, content_type="text/plain", body=body, **fields)
     return pb.WriteRequest(request_id=request_id, append=request)
+
+
+def start_request(read_id: int = 1, path: str = "s", **fields: Any) -> pb.FollowRequest:
+    return pb.FollowRequest(read_id=read_id, start=pb.FollowStart(path=path, **fields))
 
 
 async def read_responses(call: Any, count: int) -> dict[int, pb.WriteResponse]:

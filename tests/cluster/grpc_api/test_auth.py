@@ -23,7 +23,7 @@ from durable_streams_proto.v1 import streams_pb2 as pb
 from tests.cluster.auth.factories import POLICY, SIGNING_KEY, async_test
 from tests.cluster.grpc_api.harness import grpc_node
 from tests.support.certificates import CertificateAuthority
-from tests.support.virtual_time_node import create
+from tests.support.virtual_time_node import append, create
 
 START = "-1"
 
@@ -60,6 +60,25 @@ async def test_each_rpc_requires_its_scope() -> None:
                     await get_method(node.stub)(request, metadata=metadata)
                 assert raised.value.code().name == code
             await get_method(node.stub)(request, metadata=token_metadata(scope.strip()))
+
+
+@async_test
+async def test_each_live_read_of_a_call_requires_its_scope() -> None:
+    token = tokens.mint(SIGNING_KEY, read="a")
+    async with (
+        grpc_node(authenticator=make_authenticator()) as node,
+        Client(node.target, token=lambda: token) as client,
+    ):
+        for path in "ab":
+            await node.world.streams.create(create(path))
+        allowed = client.session.transport.follow("a", START, 0)
+        await anext(allowed)
+        with pytest.raises(PermissionDeniedError, match="required scope: read:b"):
+            await anext(client.session.transport.follow("b", START, 0))
+        await node.world.streams.append(append("a", b"x"))
+        assert (await anext(allowed)).data == b"x"
+        token = tokens.mint(SIGNING_KEY, read="b")
+        assert (await anext(client.session.transport.follow("b", START, 0))).up_to_date, "it must use the new token"
 
 
 @async_test

@@ -1,7 +1,7 @@
 """Metrics of gRPC calls."""
 
 from durable_streams_proto.v1 import streams_pb2 as pb
-from tests.cluster.grpc_api.harness import START, expect_error, grpc_node
+from tests.cluster.grpc_api.harness import expect_error, grpc_node
 from tests.cluster.http_server.harness import wait_until
 from tests.cluster.transport.harness import run
 
@@ -12,7 +12,7 @@ def test_counts_calls_by_method_and_status() -> None:
             await node.create()
             await expect_error(node.stub.Read(pb.ReadRequest(path="elsewhere")))
             await expect_error(node.stub.Read(pb.ReadRequest(path="a//b")))
-            follow = node.stub.Follow(pb.FollowRequest(path="s", offset=START))
+            follow = node.follow()
             await follow.read()
             follow.cancel()
             counts = node.world.metrics.grpc_calls

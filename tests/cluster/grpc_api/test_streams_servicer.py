@@ -2,17 +2,26 @@
 
 import asyncio
 from dataclasses import replace
-from typing import Any
+from typing import Any, cast
 
 import grpc
 import pytest
 
 from durable_streams_cluster.common.ids import Term
 from durable_streams_cluster.common.limits import KIB, MIB, Limits
+from durable_streams_cluster.grpc_api import follow
 from durable_streams_cluster.grpc_api.runner import ERROR_TRAILER
 from durable_streams_cluster.raft import LeaderChanged
 from durable_streams_proto.v1 import streams_pb2 as pb
-from tests.cluster.grpc_api.harness import LIMITS, START, append_request, expect_error, grpc_node, read_responses
+from tests.cluster.grpc_api.harness import (
+    LIMITS,
+    START,
+    append_request,
+    expect_error,
+    grpc_node,
+    read_responses,
+    start_request,
+)
 from tests.cluster.http_server.harness import wait_until
 from tests.cluster.transport.harness import run
 
@@ -161,7 +170,7 @@ INVALID_REQUESTS = [
     (pb.CreateRequest(path="t", fork=pb.Fork(source="")), pb.Error.BAD_REQUEST, "fork.source is empty"),
     (pb.ReadRequest(path="s", offset="7"), pb.Error.BAD_REQUEST, "offset must be -1, now, or an offset"),
     (pb.ReadRequest(path="s", offset=f"{9:016d}_{9:016d}"), pb.Error.OFFSET_GONE, "read from -1"),
-    (pb.FollowRequest(path="no"), pb.Error.NOT_FOUND, "create it first"),
+    (pb.ReadRequest(path="no"), pb.Error.NOT_FOUND, "create it first"),
     (pb.ListRequest(limit=1001), pb.Error.BAD_REQUEST, "limit must be a number from 1 to 1000"),
     (pb.ListRequest(prefix="\0"), pb.Error.BAD_REQUEST, "prefix must not contain control characters"),
     (pb.HeadRequest(path="no"), pb.Error.NOT_FOUND, "no stream at this path"),
@@ -179,7 +188,7 @@ def test_rejects_invalid_request_with_specific_error(request_: Any, code: int, e
             await node.create("c", "application/json", closed=True)
             method = getattr(node.stub, type(request_).__name__.removesuffix("Request"))
             call = method(request_)
-            status, error = await expect_error(call.read() if isinstance(request_, pb.FollowRequest) else call)
+            status, error = await expect_error(call)
             assert error.code == code, error
             assert expected in error.message
             assert not error.retryable
@@ -212,11 +221,10 @@ def test_unavailable_before_joining_cluster() -> None:
 
 
 async def read_pages(call: Any, count: int) -> list[tuple[list[bytes], bool, bool]]:
-    results = []
-    for _ in range(count):
-        page = await call.read()
-        results.append((list(page.bodies), page.up_to_date, page.closed))
-    return results
+    pages: list[pb.Page] = []
+    while len(pages) < count:
+        pages += [response.page for response in (await call.read()).responses]
+    return [(list(page.bodies), page.up_to_date, page.closed) for page in pages]
 
 
 def test_follow_sends_existing_then_new_appends() -> None:
@@ -225,7 +233,7 @@ def test_follow_sends_existing_then_new_appends() -> None:
             await node.create()
             await node.append(b"1")
             await node.append(b"2")
-            call = node.stub.Follow(pb.FollowRequest(path="s", max_bytes=1))
+            call = node.follow(start_request(max_bytes=1))
             assert await read_pages(call, 2) == [([b"1"], False, False), ([b"2"], True, False)]
             await node.append(b"3")
             assert await read_pages(call, 1) == [([b"3"], True, False)]
@@ -244,8 +252,8 @@ def test_follow_from_now_reports_tail_offset() -> None:
         async with grpc_node() as node:
             await node.create()
             before = await node.append(b"1")
-            call = node.stub.Follow(pb.FollowRequest(path="s", offset="now"))
-            page = await call.read()
+            call = node.follow(start_request(offset="now"))
+            page = (await call.read()).responses[0].page
             assert (list(page.bodies), page.up_to_date, page.next_offset) == ([], True, before.next_offset)
             await node.append(b"2")
             assert await read_pages(call, 1) == [([b"2"], True, False)]
@@ -257,10 +265,10 @@ def test_follow_fails_if_stream_is_deleted_and_recreated() -> None:
     async def scenario() -> None:
         async with grpc_node() as node:
             await node.create()
-            call = node.stub.Follow(pb.FollowRequest(path="s"))
+            call = node.follow()
             await read_pages(call, 1)
             await asyncio.gather(node.stub.Delete(pb.DeleteRequest(path="s")), node.create())
-            assert (await expect_error(call.read()))[1].code == pb.Error.NOT_FOUND
+            assert (await call.read()).responses[0].error.code == pb.Error.NOT_FOUND
 
     run(scenario())
 
@@ -269,7 +277,7 @@ def test_drain_ends_follow_and_write_calls_without_losing_data() -> None:
     async def scenario() -> None:
         async with grpc_node() as node:
             await node.create()
-            call = node.stub.Follow(pb.FollowRequest(path="s"))
+            call = node.follow()
             await read_pages(call, 1)
             writes = node.stub.Write()
             await writes.write(pb.WriteRequestBatch(requests=[append_request(1, b"1")]))
@@ -283,16 +291,17 @@ def test_drain_ends_follow_and_write_calls_without_losing_data() -> None:
             assert [response.request_id for response in (await writes.read()).responses] == [2]
             await writes.done_writing()
             assert await writes.read() is grpc.aio.EOF
-            late = node.stub.Follow(pb.FollowRequest(path="s"))
-            assert await read_pages(late, 1) == [([b"1", b"2"], True, False)]
-            assert (await expect_error(late.read()))[1].code == pb.Error.UNAVAILABLE
+            late = node.follow()
+            first, last = (await late.read()).responses
+            assert (list(first.page.bodies), last.error.code) == ([b"1", b"2"], pb.Error.UNAVAILABLE)
             assert (await expect_error(node.stub.Write().read()))[1].code == pb.Error.UNAVAILABLE
 
     run(scenario())
 
 
-def test_disconnects_stalled_reader() -> None:
-    limits = replace(LIMITS, max_unsent_bytes=400 * KIB, write_timeout_s=5.0)
+def test_disconnects_stalled_reader(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(follow, "transfer_time_s", lambda _: 0)
+    limits = replace(LIMITS, max_unsent_bytes=400 * KIB, write_timeout_s=0.5)
 
     async def scenario() -> None:
         async with grpc_node(limits) as node:
@@ -300,25 +309,25 @@ def test_disconnects_stalled_reader() -> None:
             await node.create()
             for _ in range(40):
                 await node.append(b"x" * 250 * KIB)
-            stalled = [node.stub.Follow(pb.FollowRequest(path="s")) for _ in range(3)]
+            stalled = [node.follow(start_request(window_bytes=100 * MIB)) for _ in range(3)]
             await wait_until(lambda: budget.unsent_bytes > 0)
-            await wait_until(lambda: budget.unsent_bytes == 0)
+            await wait_until(lambda: budget.unsent_bytes == node.world.metrics.live_readers["follow"] == 0)
             assert list((await node.read(max_bytes=1)).bodies) == [b"x" * 250 * KIB]
             for call in stalled:
-                while isinstance(result := await read_page_or_error(call), pb.Page):
-                    pass
+                result = await read_until_error(call)
                 assert result.code in (pb.Error.UNAVAILABLE, pb.Error.OVERLOADED)
                 assert result.retryable
 
     run(scenario())
 
 
-async def read_page_or_error(call: Any) -> pb.Page | pb.Error:
+async def read_until_error(call: Any) -> pb.Error:
     try:
-        page: pb.Page = await call.read()
+        while not (last := (await call.read()).responses[-1]).HasField("error"):
+            pass
     except grpc.aio.AioRpcError as error:
         return pb.Error.FromString(dict(error.trailing_metadata() or ())[ERROR_TRAILER])  # type: ignore[arg-type]
-    return page
+    return cast("pb.Error", last.error)
 
 
 @pytest.mark.slow
@@ -364,16 +373,13 @@ def test_watch_topology_sends_changes_until_drain() -> None:
     run(scenario())
 
 
-@pytest.mark.slow
-def test_follows_over_a_thousand_streams_on_one_connection() -> None:
+def test_follows_over_a_thousand_reads_on_one_call() -> None:
     async def scenario() -> None:
         async with grpc_node() as node:
             await node.create()
-            calls = [node.stub.Follow(pb.FollowRequest(path="s", offset="now")) for _ in range(1_200)]
-            for page in await asyncio.gather(*(call.read() for call in calls)):
-                assert page.up_to_date
+            call = node.follow(*(start_request(read_id, offset="now") for read_id in range(1_200)))
+            assert await read_pages(call, 1_200) == [([], True, False)] * 1_200
             await node.append(body=b"x", path="s")
-            for page in await asyncio.gather(*(call.read() for call in calls)):
-                assert list(page.bodies) == [b"x"]
+            assert await read_pages(call, 1_200) == [([b"x"], True, False)] * 1_200
 
     run(scenario())

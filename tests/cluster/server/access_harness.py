@@ -169,7 +169,9 @@ class Tenant:
             return pb.Error.Code.Name(pb.Error.FromString(trailer).code) if trailer else error.code().name
         finally:
             call.cancel()
-        if isinstance(response, pb.WriteResponseBatch) and response.responses[0].HasField("error"):
+        if isinstance(response, pb.WriteResponseBatch | pb.FollowResponseBatch) and response.responses[0].HasField(
+            "error"
+        ):
             return pb.Error.Code.Name(response.responses[0].error.code)
         return OK
 

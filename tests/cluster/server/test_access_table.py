@@ -239,7 +239,9 @@ RPCS: Mapping[str, Row] = {
     "Streams.Write delete": Row(write("delete", lambda t: {"path": t.stream}), "delete"),
     "Streams.Head": Row(on_stream("Head"), "read"),
     "Streams.Read": Row(on_stream("Read"), "read"),
-    "Streams.Follow": Row(on_stream("Follow"), "read", [LIVE_READS]),
+    "Streams.Follow": Row(
+        lambda t: t.rpc("Streams.Follow", requests=[{"read_id": 1, "start": {"path": t.stream}}]), "read", [LIVE_READS]
+    ),
     "Streams.List": Row(lambda t: t.rpc("Streams.List", prefix=f"{t.name}/"), "list"),
     "Streams.WatchTopology": Row(rpc("Streams.WatchTopology"), ""),
     "Streams.Broadcast": Row(rpc("Streams.Broadcast"), "", allowed="PERMISSION_DENIED"),

@@ -14,6 +14,7 @@ from jwt.utils import base64url_encode
 from durable_streams_cluster.common.limits import KIB, MIB, Limits
 from durable_streams_cluster.grpc_api.fields import MAX_FIELD_LENGTH, MAX_ITEMS, PAYLOAD_FIELDS
 from durable_streams_cluster.http_api.headers import ALLOWED
+from durable_streams_proto.v1 import streams_pb2 as pb
 
 MAX_BODY_BYTES = Limits().max_append_bytes
 HEADERS = (
@@ -107,6 +108,9 @@ def rpc_variants(request: Message) -> Iterator[tuple[str, bytes]]:
     yield "malformed", b"\xff" * MIB
     yield "unknown fields", valid + b"\xf8\x07\x00" * (MAX_BODY_BYTES // 3)
     yield "too large", bytes(MAX_BODY_BYTES + MIB)
+    if isinstance(request, pb.FollowRequestBatch):
+        starts = [pb.FollowRequest(read_id=number, start=request.requests[0].start) for number in range(MAX_ITEMS)]
+        yield "most reads", pb.FollowRequestBatch(requests=starts).SerializeToString()
     for path in _field_paths(request.DESCRIPTOR):
         name = ".".join(field.name for field in path)
         for label, value in _values(path[-1]).items():

@@ -16,6 +16,7 @@ from durable_streams_client.errors import DurableStreamError
 from durable_streams_client.transport.advice import find_advice
 from durable_streams_client.transport.grpc import codec
 from durable_streams_client.transport.grpc.codec import decode_status
+from durable_streams_client.transport.grpc.follower import Follower
 from durable_streams_client.transport.grpc.routing import MetadataProvider, NodeDiscovery, Routes
 from durable_streams_client.transport.grpc.subscriptions import GrpcSubscriptions
 from durable_streams_client.transport.grpc.writer import Writer
@@ -109,6 +110,7 @@ class GrpcTransport:
         self._writer = Writer(
             self._routes, self._stub, self._metadata, RANDOM.random, retry_on_overload=retry_on_overload
         )
+        self.follower = Follower(self._routes, self._stub, self._metadata)
         self._discovery = NodeDiscovery(
             targets, self._routes, self._stub, self._metadata, self._writer.on_leader_change
         )
@@ -152,26 +154,9 @@ class GrpcTransport:
         request = pb.ReadRequest(path=path, offset=offset, max_bytes=max_bytes)
         return codec.decode_page(await self._invoke(lambda target: self._stub(target).Read, request, timeout_s))
 
-    async def follow(self, path: str, offset: Offset, max_bytes: int) -> AsyncGenerator[Page, None]:
-        """Yield the pages of one ``Follow`` call."""
-        target = self._routes.choose(_now())
-        call = self._stub(target).Follow(
-            pb.FollowRequest(path=path, offset=offset, max_bytes=max_bytes), metadata=self._metadata()
-        )
-        try:
-            pages = aiter(call)
-            while (page := await self._receive(target, pages)) is not None:
-                self._routes.mark_healthy(target)
-                decoded = codec.decode_page(page)
-                del page  # Do not hold the page in memory while waiting for the next one.
-                yield decoded
-                del decoded
-        except grpc.aio.AioRpcError as error:
-            raise self._handle_rpc_error(target, error) from None
-        except asyncio.CancelledError:
-            raise self._cancellation_error() from None
-        finally:
-            call.cancel()
+    def follow(self, path: str, offset: Offset, max_bytes: int) -> AsyncGenerator[Page, None]:
+        """Yield the pages of one read on the ``Follow`` RPC."""
+        return self.follower.follow(path, offset, max_bytes)
 
     async def broadcast(self, outgoing: AsyncIterator[Broadcasts]) -> AsyncGenerator[Broadcasts, None]:
         """Exchange ephemeral broadcasts with a node until the call ends. Only gateways use this."""
@@ -304,11 +289,13 @@ class GrpcTransport:
         self._tls_files = files
         self._retired_channels += self._channels.values()  # Closing a channel would cancel its calls.
         self._channels = {}
+        self.follower.retire_calls()
         return True
 
     async def aclose(self) -> None:
-        """Stop the writer and discovery, and close all channels."""
+        """Stop the live reads, the writer and discovery, and close all channels."""
         self._closed.set()
+        await self.follower.aclose()
         await self._writer.aclose()
         await self._discovery.aclose()
         channels, self._channels, self._retired_channels = [*self._retired_channels, *self._channels.values()], {}, []

@@ -1,0 +1,257 @@
+"""Live reads, multiplexed on one ``Follow`` call per node.
+
+The client always reads from the call, so a slow consumer delays no other. Flow control is per read instead: the node
+sends at most ``WINDOW_BYTES`` plus one page that the consumer has not taken.
+"""
+
+import asyncio
+from collections import deque
+from collections.abc import AsyncGenerator, Callable
+from functools import partial
+from itertools import count
+from typing import Any
+
+import grpc
+
+from durable_streams_client import errors
+from durable_streams_client.transport.grpc import codec
+from durable_streams_client.transport.grpc.routing import MetadataProvider, Routes, StubFactory
+from durable_streams_client.types import Offset, Page
+from durable_streams_proto.v1 import streams_pb2 as pb
+
+WINDOW_BYTES = 1024 * 1024
+BATCH_BYTES = 32 * 1024
+"""A batch of requests is complete at this size. With its last request, it stays below every node's message limit."""
+MAX_REQUEST_BYTES = 16 * 1024
+"""A larger request is invalid. It is not sent, because an oversized batch would fail all reads of the call."""
+YIELD_INTERVAL = 256
+"""The number of responses that are handled before yielding to the event loop."""
+MAX_READS_KEY = "ds-max-reads"
+"""A key of the initial metadata. It is present only if the node has accepted the call."""
+
+OnPage = Callable[[Page], None]
+"""Receives each page of a read. If it raises an exception, the read ends with it."""
+OnEnd = Callable[[Exception | None], None]
+"""Receives the error that ended a read, or None after the last page of a closed stream. It must not raise."""
+
+
+class Follower:
+    """The live reads of one client."""
+
+    def __init__(self, routes: Routes, stub: StubFactory, metadata: MetadataProvider) -> None:
+        self._routes, self._stub, self._metadata = routes, stub, metadata
+        self._calls: dict[object, _Call] = {}
+        """The call for new reads, by target and metadata. A read never uses an older token than the current one."""
+        self._running: dict[asyncio.Task[None], _Call] = {}
+
+    def start(self, path: str, offset: Offset, max_bytes: int, on_page: OnPage, on_end: OnEnd) -> "LiveRead":
+        """Start a live read on one node. The callbacks run later, in the task that serves all reads of that node.
+
+        Raises:
+            BadRequestError: The path or the offset is far too long.
+            ClientClosedError: The client is closed.
+            UnavailableError: The token provider failed.
+        """
+        start = pb.FollowStart(path=path, offset=offset, max_bytes=max_bytes, window_bytes=WINDOW_BYTES)
+        if start.ByteSize() > MAX_REQUEST_BYTES:
+            if len(offset) > len(path):
+                raise errors.BadRequestError("offset is too long", "offset")
+            raise errors.BadRequestError("path is too long", "path", "path_too_long")
+        key = target, metadata = self._routes.choose(_now()), self._metadata()
+        call = self._calls.get(key)
+        if call is None or call.has_ended:
+            call = self._calls[key] = _Call(self._routes, target, self._stub(target).Follow(metadata=metadata))
+            self._running[call.task] = call
+            call.task.add_done_callback(partial(self._forget, key))
+        return call.start(start, on_page, on_end)
+
+    async def follow(self, path: str, offset: Offset, max_bytes: int) -> AsyncGenerator[Page, None]:
+        """Yield the pages of one live read."""
+        items: asyncio.Queue[Page | Exception | None] = asyncio.Queue()
+
+        def on_page(page: Page) -> None:
+            read.pause()
+            items.put_nowait(page)
+
+        read = self.start(path, offset, max_bytes, on_page, items.put_nowait)
+        try:
+            while isinstance(item := await items.get(), Page):
+                if items.empty():
+                    read.resume()
+                yield item
+                del item  # Do not hold the page in memory while waiting for the next one.
+        finally:
+            read.cancel()
+        if item is not None:
+            raise item
+
+    def retire_calls(self) -> None:
+        """Start later reads on new calls. Open reads continue."""
+        self._calls.clear()
+
+    async def aclose(self) -> None:
+        """Fail all reads with ``ClientClosedError``."""
+        for call in self._running.values():
+            call.end(partial(errors.ClientClosedError, "this client was closed"))
+        if self._running:
+            await asyncio.wait(self._running)
+
+    def _forget(self, key: object, task: "asyncio.Task[None]") -> None:
+        if self._running.pop(task) is self._calls.get(key):
+            del self._calls[key]
+
+
+class LiveRead:
+    """The handle of one live read. All methods do nothing after the read has ended."""
+
+    __slots__ = ("_call", "_id", "_is_paused", "_received_bytes", "on_end", "on_page")
+
+    def __init__(self, call: "_Call", read_id: int, on_page: OnPage, on_end: OnEnd) -> None:
+        self._call, self._id = call, read_id
+        self.on_page, self.on_end = on_page, on_end
+        self._is_paused = False
+        self._received_bytes = 0
+        """The cost of the received pages that has not been returned as credit."""
+
+    def pause(self) -> None:
+        """Stop returning credit. Pages still arrive until the window is used up."""
+        self._is_paused = True
+
+    def resume(self) -> None:
+        """Return credit again, because all pages received so far have been consumed."""
+        self._is_paused = False
+        self.add_received(0)
+
+    def cancel(self) -> None:
+        """End the read. No callback runs afterwards."""
+        if self._call.remove(self._id):
+            self._call.send(pb.FollowRequest(read_id=self._id, cancel=True))
+
+    def add_received(self, cost_bytes: int) -> None:
+        """Count a received page, and return credit in steps of at least half a window."""
+        self._received_bytes += cost_bytes
+        if self._received_bytes >= WINDOW_BYTES // 2 and not self._is_paused:
+            self._call.send(pb.FollowRequest(read_id=self._id, credit_bytes=self._received_bytes))
+            self._received_bytes = 0
+
+
+class _Call:
+    """One ``Follow`` call. It ends with its last read."""
+
+    def __init__(self, routes: Routes, target: str, rpc: Any) -> None:
+        self._routes, self._target, self._rpc = routes, target, rpc
+        self._reads: dict[int, LiveRead] = {}
+        self._read_ids = count(1)
+        self._requests: deque[pb.FollowRequest] = deque()
+        self._has_requests = asyncio.Event()
+        self.has_ended = False
+        self.task = asyncio.get_running_loop().create_task(self._run(), name="durable-streams-follow")
+
+    def start(self, start: pb.FollowStart, on_page: OnPage, on_end: OnEnd) -> LiveRead:
+        read_id = next(self._read_ids)
+        read = self._reads[read_id] = LiveRead(self, read_id, on_page, on_end)
+        self.send(pb.FollowRequest(read_id=read_id, start=start))
+        return read
+
+    def send(self, request: pb.FollowRequest) -> None:
+        self._requests.append(request)
+        self._has_requests.set()
+
+    def remove(self, read_id: int) -> bool:
+        """Remove a read, and return whether it was open."""
+        was_open = self._reads.pop(read_id, None) is not None
+        if was_open and not self._reads:
+            self._stop()
+        return was_open
+
+    def end(self, create_error: Callable[[], Exception]) -> None:
+        """End the call, and fail each read with an exception of its own."""
+        self._stop()
+        while self._reads:
+            self._reads.popitem()[1].on_end(create_error())
+
+    def _stop(self) -> None:
+        self.has_ended = True
+        self._rpc.cancel()
+        self.task.cancel()
+
+    async def _run(self) -> None:
+        create_error: Callable[[], Exception] = partial(errors.UnavailableError, f"{self._target} ended the call")
+        try:
+            async with self._routes.interrupt_if_stale(self._target):
+                await self._exchange()
+        except grpc.aio.AioRpcError as error:
+            # gRPC replaces the status with INTERNAL if the call fails during a write.
+            if error.code() is not grpc.StatusCode.INTERNAL:
+                create_error = partial(codec.decode_status, self._target, error)
+            self._mark_if_unavailable(create_error())
+        except errors.UnavailableError as error:  # The node is stale.
+            create_error = partial(errors.UnavailableError, str(error))
+        finally:
+            self.end(create_error)
+
+    async def _exchange(self) -> None:
+        # Write only after the node has accepted the call. A failed write would hide the reason for a rejection.
+        if MAX_READS_KEY not in dict(await self._rpc.initial_metadata() or ()):
+            await self._rpc.read()  # Raises the call's status.
+            return
+        sender = asyncio.create_task(self._send_all())
+        # Mark a send failure as retrieved. The next read reports it.
+        sender.add_done_callback(lambda done: done.cancelled() or done.exception())
+        try:
+            while isinstance(batch := await self._rpc.read(), pb.FollowResponseBatch):
+                await self._dispatch(batch)
+                del batch  # Do not hold the pages in memory while waiting for the next ones.
+        finally:
+            sender.cancel()
+
+    async def _send_all(self) -> None:
+        while True:
+            await self._has_requests.wait()
+            self._has_requests.clear()
+            while self._requests:
+                await self._rpc.write(self._take_batch())
+
+    def _take_batch(self) -> pb.FollowRequestBatch:
+        batch, size = pb.FollowRequestBatch(), 0
+        while self._requests and size < BATCH_BYTES:
+            request = self._requests.popleft()
+            batch.requests.append(request)
+            size += request.ByteSize() + 2  # With its tag and length.
+        return batch
+
+    async def _dispatch(self, batch: pb.FollowResponseBatch) -> None:
+        self._routes.mark_healthy(self._target)
+        for index, response in enumerate(batch.responses, 1):
+            read_id = response.read_id
+            if (read := self._reads.get(read_id)) is not None:  # Otherwise it was cancelled.
+                self._deliver(read_id, read, response)
+            if index % YIELD_INTERVAL == 0:
+                await asyncio.sleep(0)
+
+    def _deliver(self, read_id: int, read: LiveRead, response: pb.FollowResponse) -> None:
+        if not response.HasField("page"):
+            error = codec.decode_error(response.error)
+            self._mark_if_unavailable(error)
+            self.remove(read_id)
+            read.on_end(error)
+            return
+        page = codec.decode_page(response.page)
+        try:
+            read.on_page(page)
+        except Exception as failure:  # The other reads must continue.
+            read.cancel()
+            read.on_end(failure)
+            return
+        if not page.closed:
+            read.add_received(response.cost_bytes)
+        elif self.remove(read_id):
+            read.on_end(None)
+
+    def _mark_if_unavailable(self, error: Exception) -> None:
+        if isinstance(error, errors.UnavailableError):
+            self._routes.mark_failed(self._target, _now())
+
+
+def _now() -> float:
+    return asyncio.get_running_loop().time()

@@ -1,0 +1,83 @@
+"""The SDK's multiplexed live reads, against an in-process node."""
+
+import asyncio
+from unittest.mock import Mock
+
+import pytest
+
+from durable_streams_client.errors import BadRequestError, ClientClosedError, StreamNotFoundError, UnavailableError
+from durable_streams_client.transport.grpc.follower import WINDOW_BYTES
+from durable_streams_client.types import NOW, Page
+from tests.cluster.gateway.fake_channel import GatewayFixture
+from tests.cluster.gateway.harness import append, run_with_gateway
+from tests.support.virtual_time_node import settle
+
+BODY = b"x" * 200_000
+
+
+def test_slow_consumer_does_not_block_others_and_loses_nothing() -> None:
+    async def script(gateway: GatewayFixture) -> None:
+        slow, fast = (gateway.transport.follow("s", NOW, 0) for _ in range(2))
+        await asyncio.gather(anext(slow), anext(fast))
+        for _ in range(30):
+            await append(gateway, BODY)
+            assert (await anext(fast)).data == BODY
+        sizes: list[int] = []
+        while sum(sizes) < 30 * len(BODY):
+            sizes.append(len((await anext(slow)).data))
+        buffered = next(index for index, size in enumerate(sizes) if size > len(BODY))
+        assert buffered * len(BODY) <= WINDOW_BYTES + len(BODY), "the rest must be read later, in larger pages"
+        assert gateway.node.call_counts["Follow"] == 1
+
+    run_with_gateway(script)
+
+
+def test_failure_of_one_read_does_not_affect_others() -> None:
+    async def script(gateway: GatewayFixture) -> None:
+        pages = gateway.transport.follow("s", NOW, 0)
+        await anext(pages)
+        for path, error in (("missing", StreamNotFoundError), ("x" * 3_000_000, BadRequestError)):
+            with pytest.raises(error):
+                await anext(gateway.transport.follow(path, NOW, 0))
+        failure, on_end = ValueError("injected failure"), Mock()
+        gateway.transport.follower.start("s", NOW, 0, Mock(side_effect=failure), on_end)
+        await append(gateway, b"x")
+        assert (await anext(pages)).data == b"x"
+        await settle()
+        on_end.assert_called_once_with(failure)
+        assert gateway.world.metrics.live_readers["follow"] == 1
+
+    run_with_gateway(script)
+
+
+def test_call_ends_with_its_last_read() -> None:
+    async def script(gateway: GatewayFixture) -> None:
+        pages: list[Page] = []
+        on_end = Mock()
+        reads = [gateway.transport.follower.start("s", NOW, 0, pages.append, on_end) for _ in range(2)]
+        await settle()
+        for read, open_calls in zip(reads, (1, 0), strict=True):
+            read.cancel()
+            await append(gateway, b"x")
+            await settle()
+            assert len(gateway.node.open_calls) == open_calls
+        assert [page.data for page in pages] == [b"", b"", b"x"]
+        on_end.assert_not_called()
+
+    run_with_gateway(script)
+
+
+@pytest.mark.parametrize("error", [UnavailableError, ClientClosedError])
+def test_end_of_call_fails_all_reads(error: type[Exception]) -> None:
+    async def script(gateway: GatewayFixture) -> None:
+        reads = [gateway.transport.follow("s", NOW, 0) for _ in range(2)]
+        await asyncio.gather(*map(anext, reads))
+        if error is ClientClosedError:
+            await gateway.transport.aclose()
+        else:
+            gateway.node.abort_calls()
+        for pages in reads:
+            with pytest.raises(error):
+                await anext(pages)
+
+    run_with_gateway(script)
