@@ -3,7 +3,8 @@
 ``Accumulator`` collects records into a batch. ``Producer`` numbers the batches and sends them.
 
 Like Nagle's algorithm in TCP, the producer pipelines only full batches. A partial batch waits until no batch is in
-flight. An idle producer thus sends at once, and a slower cluster gets fewer, larger appends instead of a longer queue.
+flight, and then for a slot in the client's ``SendWindow``. An idle producer thus sends at once, and a slower cluster
+gets fewer, larger appends instead of a longer queue.
 """
 
 import asyncio
@@ -165,8 +166,9 @@ class Producer:
         self._seq = 0
         self._buffered_bytes = 0
         self._has_committed = False
-        self._linger: asyncio.Handle | None = None
-        """The callback that ends the wait for more records, if the accumulator is still lingering."""
+        self._linger: asyncio.TimerHandle | None = None
+        """The timer of ``linger_s``, while the accumulated records are lingering."""
+        self._has_requested_slot = False
         self._changed = asyncio.Event()
         self._failure: DurableStreamError | None = None
         self._closed = False
@@ -210,8 +212,8 @@ class Producer:
         elif len(self._acks) == 1:
             if self._config.linger_s:
                 self._linger = loop.call_later(self._config.linger_s, self._end_linger)
-            elif not self._unacknowledged:  # Include the records that are appended in this event loop iteration.
-                self._linger = loop.call_soon(self._end_linger)
+            else:
+                self._request_slot()
         return ack
 
     async def flush(self) -> None:
@@ -289,10 +291,31 @@ class Producer:
         if self._closed:
             raise ClientClosedError("this producer was closed")
 
+    @property
+    def _is_partial_batch_due(self) -> bool:
+        return bool(self._acks) and self._linger is None and not self._unacknowledged
+
     def _end_linger(self) -> None:
         self._linger = None
-        if not self._unacknowledged:
+        self._request_slot()
+
+    def _request_slot(self) -> None:
+        """Queue for a slot in the client's send window if a partial batch is due. Records accumulate meanwhile."""
+        if self._has_requested_slot or not self._is_partial_batch_due:
+            return
+        try:
+            self._session.check_usable()  # Only the client's event loop may use the window.
+        except ClientClosedError as error:
+            self._fail(error)
+        else:
+            self._has_requested_slot = True
+            self._session.send_window.request(self._send_partial_batch)
+
+    def _send_partial_batch(self) -> bool:
+        self._has_requested_slot = False
+        if is_due := self._is_partial_batch_due:  # The batch may have been filled or flushed since the request.
             self._seal_batch()
+        return is_due
 
     def _seal_batch(self) -> None:
         """Turn the accumulated records into a numbered batch and queue it."""
@@ -368,9 +391,9 @@ class Producer:
                 ack.set_result(result)
         if self._unacknowledged:
             self._send_queued()
-        elif self._acks and self._linger is None:
-            # The tasks that these acknowledgements wake run first, so that their next records join the batch.
-            self._linger = asyncio.get_running_loop().call_soon(self._end_linger)
+        else:
+            self._session.send_window.release(self._send_partial_batch)
+            self._request_slot()
         self._changed.set()
 
     def _check_own_duplicate(self, batch: _Batch, result: AppendResult) -> bool:

@@ -6,6 +6,7 @@ from typing import Protocol
 
 from durable_streams_client.errors import ClientClosedError
 from durable_streams_client.transport.base import Transport
+from durable_streams_client.transport.send_window import SendWindow
 
 ONE_CLIENT_PER_LOOP = (
     "create one client per process and event loop: in a lifespan hook or post_fork with gunicorn --preload, "
@@ -22,6 +23,8 @@ class Session:
         self._pid = os.getpid()
         self._loop: asyncio.AbstractEventLoop | None = None
         self._closed = False
+        self.send_window = SendWindow()
+        """The window that this client's producers share."""
 
     @property
     def transport(self) -> Transport:
@@ -30,6 +33,11 @@ class Session:
         Raises:
             ClientClosedError: The session is closed, or belongs to another process or event loop.
         """
+        self.check_usable()
+        return self._transport
+
+    def check_usable(self) -> None:
+        """Raise ClientClosedError if the session is closed, or belongs to another process or event loop."""
         if self._closed:
             raise ClientClosedError("this client was closed")
         if self._pid != os.getpid():
@@ -39,7 +47,6 @@ class Session:
             self._loop = loop
         elif self._loop is not loop:
             raise ClientClosedError(f"this client was used on another event loop; {ONE_CLIENT_PER_LOOP}")
-        return self._transport
 
     def timeout(self, timeout_s: float | None = None) -> float:
         """Return ``timeout_s``, or the default if it is None. Zero is a valid timeout."""
