@@ -35,8 +35,6 @@ log = logging.getLogger(__name__)
 
 MAX_QUEUED_MESSAGES = 1000
 """Maximum number of peer messages to queue while the store is stalled."""
-MAX_EAGER_COMPLETIONS = 64
-"""Up to this many writes are completed, and their readers notified, before followers are sent the commit index."""
 STALL_RETRY_S = 0.005
 STALL_LOG_INTERVAL_MS = 10_000
 """A disk that cannot keep up stalls many times per second, so the warning is rate-limited."""
@@ -297,20 +295,16 @@ class ReadyLoop:
         self._metrics.replica_steps += 1
         for read in self._replica.on_written():
             resolve_if_pending(read)
-        # Followers need new entries to make progress, so those are sent first. Other messages are less urgent.
-        clients_first = not effects.must_sync and len(effects.completions) <= MAX_EAGER_COMPLETIONS
-        if clients_first:
-            self._notify_readers(effects)
-            self._complete(effects.completions)
+        # Send and start the fsync first, so that followers and the disk work while this node responds to clients.
         self._send(effects.outbox)
         if effects.must_sync:
             self._syncs.request(effects.ready_seq)
         self._sync_if_due()
-        self._dispatch(effects, hooks)  # After sending: a listener may disconnect a member that was just removed.
-        if not clients_first:
-            self._notify_readers(effects)
-            if effects.completions:
-                self._loop.call_soon(self._complete, effects.completions)
+        self._dispatch(effects, hooks)
+        if effects.completions and effects.must_sync:
+            self._loop.call_soon(self._complete, effects.completions)  # Polling releases the GIL to the disk thread.
+        elif effects.completions:
+            self._complete(effects.completions)
         if effects.has_more:
             self._steps.run_soon()
         if effects.hold_ms:
@@ -343,8 +337,6 @@ class ReadyLoop:
             task = self._loop.create_task(self._serve_remote_read(request, hooks))
             self._remote_reads.add(task)
             task.add_done_callback(self._remote_reads.discard)
-
-    def _notify_readers(self, effects: NodeEffects) -> None:
         if effects.state_replaced:
             self.notifier.notify_reset()
         elif effects.changed_paths:

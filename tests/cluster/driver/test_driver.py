@@ -2,10 +2,7 @@
 
 import asyncio
 
-import pytest
-
 from durable_streams_cluster.api.future import WriteResult
-from durable_streams_cluster.driver.ready_loop import MAX_EAGER_COMPLETIONS
 from durable_streams_cluster.raft import AppendEntries
 from tests.cluster.replica.harness import create
 from tests.support.fake_followers import FakeFollowers, start_leader
@@ -19,10 +16,7 @@ def count_commit_updates(followers: FakeFollowers, path: str) -> int:
     return sum(1 for message in sent if message.commit >= index and not message.entries)
 
 
-@pytest.mark.parametrize(
-    ("writes", "updates_before"), [(1, 0), (MAX_EAGER_COMPLETIONS, 0), (MAX_EAGER_COMPLETIONS + 1, 2)]
-)
-def test_only_small_batches_complete_before_commit_is_broadcast(writes: int, updates_before: int) -> None:
+def test_commit_is_broadcast_before_writes_complete() -> None:
     async def main() -> None:
         driver, followers = await start_leader()
         update_counts: list[int] = []
@@ -30,22 +24,10 @@ def test_only_small_batches_complete_before_commit_is_broadcast(writes: int, upd
         def on_result(_: WriteResult) -> None:
             update_counts.append(count_commit_updates(followers, "stream-0"))
 
-        for number in range(writes):
+        for number in range(3):
             driver.group.propose(create(f"stream-{number}"), 100).add_done_callback(on_result)
         await asyncio.sleep(0.001)
-        assert len(update_counts) == writes
-        assert set(update_counts) == {updates_before}
+        assert update_counts == [2, 2, 2]
         assert count_commit_updates(followers, "stream-0") == 2
-
-    simulate(main)
-
-
-def test_readers_are_notified_before_commit_is_broadcast() -> None:
-    async def main() -> None:
-        driver, followers = await start_leader()
-        update_counts: list[int] = []
-        driver._ready_loop.notifier.subscribe(lambda *_: update_counts.append(count_commit_updates(followers, "chat")))
-        await driver.group.propose(create("chat"), 100)
-        assert update_counts == [0]
 
     simulate(main)
