@@ -207,13 +207,14 @@ def to_cluster_error(error: errors.DurableStreamError) -> ClusterError:
 
 def to_page(page: types.Page) -> Page:
     """Convert an SDK page to a server page."""
+    next_offset = offsets.parse(page.next_offset)
     return Page(
         stream_id=page.stream_id,
         content_type=page.content_type,
         is_json=page.is_json,
         start=offsets.parse(page.offset),
-        next=offsets.parse(page.next_offset),
-        records=_to_records(page, offsets.parse(page.next_offset).position),
+        next=next_offset,
+        records=_to_records(page, next_offset.position),
         up_to_date=page.up_to_date,
         closed=page.closed,
         ttl_s=page.ttl_s,
@@ -232,8 +233,9 @@ def _to_records(page: types.Page, end: int) -> list[Record]:
         return []
     if page.end_positions:
         return [Record(end, body) for end, body in zip(page.end_positions, page.bodies, strict=True)]
-    *boundaries, _ = accumulate(map(len, page.bodies))
-    return [Record(end, page.bodies[0] if not boundaries else b"".join(page.bodies), tuple(boundaries))]
+    if len(page.bodies) == 1:
+        return [Record(end, page.bodies[0])]
+    return [Record(end, b"".join(page.bodies), tuple(accumulate(map(len, page.bodies[:-1]))))]
 
 
 def to_stream_info(path: str, metadata: types.HeadResult | types.ListedStream) -> StreamInfo:

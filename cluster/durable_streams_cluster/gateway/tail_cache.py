@@ -5,7 +5,6 @@ starts with a read of its own, which has different page boundaries.
 """
 
 from collections import deque
-from itertools import islice
 
 from msgspec.structs import replace
 
@@ -13,8 +12,8 @@ from durable_streams_cluster.api.interface import Page
 from durable_streams_cluster.streams.offsets import START, Offset
 from durable_streams_cluster.streams.view import limit_records
 
-MAX_LOOKBACK_PAGES = 64
-"""Only this many of the newest pages are searched. A reader that lags further gets one large page from the cluster."""
+MAX_PAGES = 64
+"""Maximum number of cached pages. A reader that lags further gets one large page from the cluster."""
 
 
 class TailCache:
@@ -54,6 +53,8 @@ class TailCache:
                 self._pages[-1] = replace(self._pages[-1], up_to_date=False, encoded={})
             self._pages.append(page)
             self.size += page.size
+            if len(self._pages) > MAX_PAGES:
+                self.size -= self._pages.popleft().size
         elif self._pages and page.closed:
             self._pages[-1] = replace(self._pages[-1], closed=True, up_to_date=True, encoded={})
         return previous is None or bool(page.records) or page.closed
@@ -92,7 +93,7 @@ class TailCache:
             return None
         if at == end_page.next:
             return end_page if end_page.up_to_date and self._observed_tail[1] <= at.position else None
-        for page in islice(reversed(self._pages), MAX_LOOKBACK_PAGES):
+        for page in reversed(self._pages):
             if page.start.position <= at.position < page.next.position:
                 rest = page.slice_from(at)
                 return _truncate(rest, max_bytes) if rest is not None else None

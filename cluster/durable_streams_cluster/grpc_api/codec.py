@@ -234,7 +234,7 @@ def encode_page(page: Page) -> pb.Page:
         ttl_s=page.ttl_s,
         expires_at_ms=page.expires_at_ms,
         after_cr=page.after_cr,
-        generation_starts=map(str, page.generation_starts),
+        generation_starts=map(str, page.generation_starts) if page.generation_starts else None,
         compacted_upto=page.compacted_upto,
-        end_positions=() if page.is_contiguous else page.end_positions,
+        end_positions=None if page.is_contiguous else page.end_positions,
     )

@@ -9,7 +9,7 @@ import pytest
 from msgspec.structs import replace
 
 from durable_streams_cluster.api.interface import Page
-from durable_streams_cluster.gateway.tail_cache import MAX_LOOKBACK_PAGES, TailCache
+from durable_streams_cluster.gateway.tail_cache import MAX_PAGES, TailCache
 from durable_streams_cluster.streams.offsets import START, Offset
 from tests.support.records import randomly_merged_records
 
@@ -270,13 +270,14 @@ def test_serves_offsets_until_evicted() -> None:
     assert [cache.get(end, None) is not None for end in stream.ends] == [False, False, False, True, True, True]
 
 
-def test_misses_beyond_lookback_limit() -> None:
+def test_keeps_only_the_newest_pages() -> None:
     cache, stream = TailCache(), StreamModel("1", 1, "x/y")
-    for _ in range(MAX_LOOKBACK_PAGES + 3):
+    for _ in range(MAX_PAGES + 3):
         stream.append(b"x")
         cache.add(stream.page(stream.ends[-2], None))
     served = [cache.get(end, None) is not None for end in stream.ends]
-    assert served == [False] * 3 + [True] * (MAX_LOOKBACK_PAGES + 1)
+    assert served == [False] * 3 + [True] * (MAX_PAGES + 1)
+    assert cache.size == MAX_PAGES
 
 
 def test_non_contiguous_page_resets_cache() -> None:

@@ -135,8 +135,9 @@ def decode_list(response: pb.ListResponse) -> list[types.ListedStream]:
 
 def decode_page(message: pb.Page) -> types.Page:
     """Decode a page."""
+    # Slicing a repeated field is several times faster than iterating over it.
     return types.Page(
-        tuple(message.bodies),
+        tuple(message.bodies[:]),
         message.offset,
         message.next_offset,
         message.up_to_date,
@@ -147,9 +148,9 @@ def decode_page(message: pb.Page) -> types.Page:
         message.ttl_s if message.HasField("ttl_s") else None,
         message.expires_at_ms if message.HasField("expires_at_ms") else None,
         message.after_cr,
-        tuple(message.generation_starts),
+        tuple(message.generation_starts[:]),
         message.compacted_upto,
-        tuple(message.end_positions),
+        tuple(message.end_positions[:]),
     )
 
 
