@@ -11,6 +11,8 @@ RETAINED_LOG_BYTES = 16 * MIB
 """Approximate size of the applied entries to retain, so that a slow follower does not need a snapshot."""
 MAX_PINNED_LOG_BYTES = 16 * RETAINED_LOG_BYTES
 """Limit on the log size retained for a follower that is catching up, since it might never finish."""
+SOLE_MEMBER_DIVISOR = 16
+"""A node without peers divides ``RETAINED_LOG_BYTES`` by this, so that it deletes most entries before a flush."""
 MIN_ENTRY_BYTES = 250
 """Minimum accounted size of an entry. An idle cluster appends an empty entry every ten seconds to record time."""
 
@@ -24,7 +26,13 @@ class LogRetention:
         self._bytes = sum(size for _, size in self._sizes)
 
     def on_appended(
-        self, entries: Iterable[Entry], applied: Index, oldest_needed: Callable[[], Index | None], snapshot_bytes: int
+        self,
+        entries: Iterable[Entry],
+        applied: Index,
+        oldest_needed: Callable[[], Index | None],
+        snapshot_bytes: int,
+        *,
+        has_peers: bool,
     ) -> Index | None:
         """Account for newly appended entries, and return the compaction index if compaction is due.
 
@@ -37,9 +45,10 @@ class LogRetention:
                 after the snapshot, so up to this many bytes of log are retained for it. Otherwise it would need another
                 snapshot at once, indefinitely. This limit is sufficient whenever the log grows more slowly than a
                 snapshot is transferred.
+            has_peers: Whether the cluster has other members, including learners.
 
         Returns:
-            The first index to retain, or None until the log exceeds twice ``RETAINED_LOG_BYTES``.
+            The first index to retain, or None until the log exceeds twice the size to retain.
         """
         for entry in entries:
             while self._sizes and self._sizes[-1][0] >= entry.index:
@@ -47,11 +56,12 @@ class LogRetention:
             size = max(MIN_ENTRY_BYTES, len(entry.data))
             self._sizes.append((entry.index, size))
             self._bytes += size
-        if self._bytes <= 2 * RETAINED_LOG_BYTES:
+        retained_bytes = RETAINED_LOG_BYTES if has_peers else RETAINED_LOG_BYTES // SOLE_MEMBER_DIVISOR
+        if self._bytes <= 2 * retained_bytes:
             return None
         needed_index = oldest_needed() if self._bytes <= max(MAX_PINNED_LOG_BYTES, snapshot_bytes) else None
         limit = applied if needed_index is None else min(applied, needed_index)
-        while self._bytes > RETAINED_LOG_BYTES and len(self._sizes) > 1 and self._sizes[0][0] < limit:
+        while self._bytes > retained_bytes and len(self._sizes) > 1 and self._sizes[0][0] < limit:
             self._bytes -= self._sizes.popleft()[1]
         # The log found at startup is tracked in segments, and the first remaining one may start after the applied
         # index.

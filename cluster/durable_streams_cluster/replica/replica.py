@@ -438,7 +438,11 @@ class Replica(Generic[W, R]):
             self.conf_changes.reset()  # Only after applying: a leader may have just applied its own removal.
         snapshots = self._snapshots
         keep_from = self._retention.on_appended(
-            ready.entries, self.core.log.applied, snapshots.oldest_needed_index, snapshots.sender.sent_bytes
+            ready.entries,
+            self.core.log.applied,
+            snapshots.oldest_needed_index,
+            snapshots.sender.sent_bytes,
+            has_peers=len(self.core.membership.members) > 1,
         )
         if keep_from is not None:
             self.log.compact(effects.batch, keep_from)

@@ -20,6 +20,11 @@ from tests.cluster.replica.harness import Node, append, create, step
 from tests.cluster.replica.three_replicas import ReplicaCluster
 
 
+def retain_log(monkeypatch: pytest.MonkeyPatch, size: int) -> None:
+    """Make a node without peers retain ``size`` bytes of log."""
+    monkeypatch.setattr(log_compaction, "RETAINED_LOG_BYTES", size * log_compaction.SOLE_MEMBER_DIVISOR)
+
+
 def puts(batch: WriteBatch) -> list[Put]:
     return [op for op in batch.ops if isinstance(op, Put)]
 
@@ -170,7 +175,8 @@ def test_stalled_batch_is_invisible_until_retried() -> None:
     assert list(node.outcomes)[-2:] == ["two", "three"]
 
 
-def test_oversized_append_gets_its_own_entry() -> None:
+def test_oversized_append_gets_its_own_entry(monkeypatch: pytest.MonkeyPatch) -> None:
+    retain_log(monkeypatch, 16 * MIB)
     node = Node().boot()
     node.commit(create("s"))
     before = len(node.entries())
@@ -242,7 +248,7 @@ def test_abandon_separates_withdrawn_from_logged_writes() -> None:
 
 def test_idle_node_log_is_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
     """Regression test: entries that only record time counted as 0 bytes, so the log grew by one every ten seconds."""
-    monkeypatch.setattr(log_compaction, "RETAINED_LOG_BYTES", 2_000)
+    retain_log(monkeypatch, 2_000)
     node = Node().boot()
     node.commit(create("s", ttl_s=10**6))
     for _ in range(100):
@@ -253,7 +259,7 @@ def test_idle_node_log_is_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def test_compaction_retains_tail_and_survives_restart(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(log_compaction, "RETAINED_LOG_BYTES", 2_000)
+    retain_log(monkeypatch, 2_000)
     node = Node().boot()
     node.commit(create("s"))
     lengths = []
@@ -273,7 +279,7 @@ def test_compaction_retains_tail_and_survives_restart(monkeypatch: pytest.Monkey
 
 def test_log_is_bounded_across_frequent_restarts(monkeypatch: pytest.MonkeyPatch) -> None:
     """Regression test: each run counted only its own entries, so a node that restarted often never compacted."""
-    monkeypatch.setattr(log_compaction, "RETAINED_LOG_BYTES", 2_000)
+    retain_log(monkeypatch, 2_000)
     node = Node().boot()
     node.commit(create("s"))
     for number in range(60):
@@ -285,7 +291,7 @@ def test_log_is_bounded_across_frequent_restarts(monkeypatch: pytest.MonkeyPatch
 
 
 def test_compaction_retains_unapplied_entries(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(log_compaction, "RETAINED_LOG_BYTES", 500)
+    retain_log(monkeypatch, 500)
     node = Node().boot()
     node.commit(create("s"))
     for number in range(50):
@@ -303,7 +309,7 @@ def test_compaction_retains_unapplied_entries_of_previous_run(monkeypatch: pytes
         node.propose(append("s", b"%d" % number), number)
         node.monotonic_ms += HOLD_MS
         node.step()
-    monkeypatch.setattr(log_compaction, "RETAINED_LOG_BYTES", 100)
+    retain_log(monkeypatch, 100)
     restarted = Node(node.batches)
     restarted.replica.tick()
     restarted.step()
