@@ -4,6 +4,7 @@ An invalid request raises ``validation.BadRequest``.
 """
 
 from collections.abc import Iterable, Mapping
+from typing import Any
 
 from durable_streams_cluster.api import validation
 from durable_streams_cluster.api.interface import OffsetSentinel, Page, StreamInfo
@@ -222,19 +223,24 @@ def encode_list(infos: list[StreamInfo], limit: int) -> pb.ListResponse:
 
 def encode_page(page: Page) -> pb.Page:
     """Convert a page to protobuf (PROTOCOL 5.6)."""
-    return pb.Page(
-        bodies=page.bodies,
-        offset=str(page.start),
-        next_offset=str(page.next),
-        up_to_date=page.up_to_date,
-        closed=page.closed,
-        content_type=page.content_type,
-        stream_id=page.stream_id,
-        lag_bytes=page.lag_bytes,
-        ttl_s=page.ttl_s,
-        expires_at_ms=page.expires_at_ms,
-        after_cr=page.after_cr,
-        generation_starts=map(str, page.generation_starts) if page.generation_starts else None,
-        compacted_upto=page.compacted_upto,
-        end_positions=None if page.is_contiguous else page.end_positions,
-    )
+    return pb.Page(**encode_page_fields(page))
+
+
+def encode_page_fields(page: Page) -> dict[str, Any]:
+    """Return the fields of a ``pb.Page``. An enclosing message accepts them in its place, which saves two copies."""
+    return {
+        "bodies": page.bodies,
+        "offset": str(page.start),
+        "next_offset": str(page.next),
+        "up_to_date": page.up_to_date,
+        "closed": page.closed,
+        "content_type": page.content_type,
+        "stream_id": page.stream_id,
+        "lag_bytes": page.lag_bytes,
+        "ttl_s": page.ttl_s,
+        "expires_at_ms": page.expires_at_ms,
+        "after_cr": page.after_cr,
+        "generation_starts": list(map(str, page.generation_starts)) if page.generation_starts else None,
+        "compacted_upto": page.compacted_upto,
+        "end_positions": None if page.is_contiguous else page.end_positions,
+    }

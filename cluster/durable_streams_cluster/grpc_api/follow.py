@@ -22,7 +22,7 @@ from durable_streams_cluster.auth.revocation import GRACE_PERIOD_S, RECONNECT_JI
 from durable_streams_cluster.common.errors import ClusterError, Overloaded, ShuttingDown
 from durable_streams_cluster.common.limits import MIB, Limits, transfer_time_s
 from durable_streams_cluster.grpc_api.auth import Caller
-from durable_streams_cluster.grpc_api.codec import decode_read_offset, encode_page
+from durable_streams_cluster.grpc_api.codec import decode_read_offset, encode_page_fields
 from durable_streams_cluster.grpc_api.errors import encode_bad_request, encode_cluster_error, encode_read_rejection
 from durable_streams_cluster.grpc_api.fields import check_fields
 from durable_streams_cluster.streams.offsets import Offset
@@ -410,7 +410,7 @@ class FollowCall:
         cost = RESPONSE_OVERHEAD_BYTES
         for record in page.records:
             cost += len(record.body) + APPEND_OVERHEAD_BYTES * (len(record.boundaries) + 1)
-        self._reserve(cost, lane).responses.add(read_id=read.id, page=encode_page(page), cost_bytes=cost)
+        self._reserve(cost, lane).responses.add(read_id=read.id, page=encode_page_fields(page), cost_bytes=cost)
         read.credit_bytes -= cost
         read.offset, read.was_up_to_date = page.next, page.up_to_date
         if page.closed:
