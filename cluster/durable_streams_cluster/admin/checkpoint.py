@@ -1,6 +1,6 @@
 """Store checkpoints for backups: point-in-time copies whose files are streamed to the client.
 
-SST files are immutable, so a checkpoint shares them with the live store and needs almost no time or disk space.
+SST and blob files are immutable, so a checkpoint shares them with the live store and needs almost no time or space.
 However, their space cannot be reclaimed until the transfer ends and the checkpoint is deleted.
 """
 
@@ -26,7 +26,10 @@ from durable_streams_proto.v1.admin_pb2 import CheckpointFile, CheckpointManifes
 CHUNK_BYTES = 256 * KIB
 """Size of one file chunk. The node takes 5 ms per MiB sent with this size, and 9 ms per MiB with 1 MiB chunks."""
 CONTENT_ID_BYTES = 4096
-"""Size of the tail of an SST file that is hashed for its content ID. RocksDB stores the file's unique ID there."""
+"""Size of the tail of an immutable file that is hashed for its content ID.
+
+An SST file has its unique ID there. A blob file has none; it ends with its last value and the number of values.
+"""
 IDLE_TIMEOUT_S = 600.0
 """Time after which an idle client is considered gone. It is long because the client may be uploading a file."""
 FLUSH_POLL_S = 0.05
@@ -160,7 +163,7 @@ async def _with_idle_timeout(operation: Awaitable[object]) -> object:
 
 def _list_files(directory: Path) -> Iterator[CheckpointFile]:
     for path in sorted(path for path in directory.rglob("*") if path.is_file()):
-        content_id = _content_id(path) if path.suffix == ".sst" else ""
+        content_id = _content_id(path) if path.suffix in (".sst", ".blob") else ""
         yield CheckpointFile(path=str(path.relative_to(directory)), size=path.stat().st_size, content_id=content_id)
 
 

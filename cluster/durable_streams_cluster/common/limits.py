@@ -83,7 +83,7 @@ DISK_RESERVE_BYTES = 512 * MIB
 
 
 STORE_OPEN_FILES = 512
-"""Number of SST files that the store keeps open."""
+"""Number of SST and blob files that the store keeps open."""
 
 OTHER_OPEN_FILES = 256
 """Allowance for all other files: write-ahead logs, SST files being written, extra SST files pinned by readers, locks,

@@ -16,7 +16,8 @@ from durable_streams_cluster.storage.rocksdb.store import RocksKv
 from durable_streams_cluster.telemetry.metrics import Metric, counter, gauge, write_path_gauges
 
 _STORE_HELP: Mapping[str, str] = {
-    "blob_bytes": "Size of RocksDB's blob files.",
+    "blob_bytes": "Size of RocksDB's blob files, which hold large records.",
+    "blob_garbage_bytes": "Deleted data in blob files that awaits garbage collection.",
     "dead_bytes": "Estimated size of deleted data that compaction has not reclaimed yet.",
     "immutable_memtables": "Number of memtables that are waiting to be flushed.",
     "memtable_bytes": "Size of RocksDB's memtables.",

@@ -34,7 +34,7 @@ ACCESS_ADVICE: Final = (
 UNKNOWN_JOB: Final = "background work"
 """Placeholder for the name of a failed background job that does not (yet) appear in RocksDB's info log."""
 
-_FILE_PATTERN: Final = re.compile(r"/\d+\.(sst|log)|/MANIFEST-\d+|/CURRENT")
+_FILE_PATTERN: Final = re.compile(r"/\d+\.(sst|blob|log)|/MANIFEST-\d+|/CURRENT")
 _DISK_FULL_PATTERN: Final = re.compile(r"No space left on device|Disk quota exceeded")
 _BACKGROUND_ERROR_PATTERN: Final = re.compile(
     r"Waiting after background (\w+) error: (.*?), Accumulated background error counts: (\d+)"

@@ -12,7 +12,7 @@ from collections import defaultdict
 from tests.robustness.power_loss.journal import DONE, SYNC_KINDS, Change, DiskModel
 from tests.robustness.power_loss.shim import CallKind
 
-FILE_KINDS_BY_SUFFIX = {".log": "WAL", "synced-batch": "synced-batch", ".sst": "table"}
+FILE_KINDS_BY_SUFFIX = {".log": "WAL", "synced-batch": "synced-batch", ".sst": "table", ".blob": "blob"}
 
 
 def list_crash_points(model: DiskModel) -> dict[str, list[int]]:

@@ -154,7 +154,7 @@ def write_crash_image(
             created[inode], file = path, model.files[inode]
             content = choose_content(file, rng, loss, weights.content)
             is_intact = content == file.content and not file.changed_later
-            if is_intact and (link or name.endswith(".sst")):
+            if is_intact and (link or name.endswith((".sst", ".blob"))):
                 path.hardlink_to(file.path)
             else:
                 path.write_bytes(content)

@@ -11,6 +11,7 @@ Modules:
     ``corruption``: identifies the corrupt file.
     ``disk_guard``: pauses compactions when disk space is low.
     ``lsm_levels``: level sizing and flush pacing.
+    ``blobs``: blob files for large values, and their garbage collection.
     ``reclaim``: selects deleted key ranges to compact.
 
 Only this package imports ``rocksdict``. It may import ``common`` and the rest of ``storage``.

@@ -52,6 +52,7 @@ _PROPERTIES: Final = {
     "memtable_bytes": "rocksdb.cur-size-all-mem-tables",
     "sst_bytes": "rocksdb.total-sst-files-size",
     "blob_bytes": "rocksdb.total-blob-file-size",
+    "blob_garbage_bytes": "rocksdb.live-blob-file-garbage-size",
     "immutable_memtables": "rocksdb.num-immutable-mem-table",
     "pending_compaction_bytes": "rocksdb.estimate-pending-compaction-bytes",
 }
@@ -207,7 +208,7 @@ class DiskGuard:
         """Move the ballast to its target size. If free space is low, grow it only as far as the next open requires."""
         ballast = budget.ballast
         required = _OPEN_OVERHEAD_BYTES * (wal_size_bytes // _OPEN_OVERHEAD_BYTES + 2)
-        target = 2 * _OPEN_OVERHEAD_BYTES + 2 * (self._sst_bytes() + wal_size_bytes) // MIB * MIB
+        target = 2 * _OPEN_OVERHEAD_BYTES + 2 * (self._stored_bytes() + wal_size_bytes) // MIB * MIB
         current = ballast.current_bytes()
         if current > target + target // 4:
             self._covered_bytes = target - _OPEN_OVERHEAD_BYTES
@@ -225,8 +226,11 @@ class DiskGuard:
         is_exhausted = current < required or not ballast.missing_bytes()
         self._covered_bytes = _UNLIMITED_BYTES if is_exhausted else current - _OPEN_OVERHEAD_BYTES
 
-    def _sst_bytes(self) -> int:
-        return sum(family.property_int_value(_PROPERTIES["sst_bytes"]) or 0 for family in self._all_families)
+    def _stored_bytes(self) -> int:
+        return self._total("sst_bytes") + self._total("blob_bytes")
+
+    def _total(self, statistic: str) -> int:
+        return sum(family.property_int_value(_PROPERTIES[statistic]) or 0 for family in self._all_families)
 
     def has_recent_failure(self) -> bool:
         """Return whether a compaction may have failed recently."""
@@ -277,7 +281,7 @@ class DiskGuard:
     def _background_error_count(self) -> int:
         return self._all_families[-1].property_int_value("rocksdb.background-errors") or 0
 
-    def check(self, memtable_bytes: int, *, has_deleted_data: bool) -> SpaceReport | None:
+    def check(self, memtable_bytes: int, *, has_deleted_data: bool, blob_gc_bytes: int) -> SpaceReport | None:
         """Measure free space, pause or resume compactions, and resize the ballast.
 
         Only a compaction frees the space of deleted data. If there is too little space to run one, the ballast is
@@ -287,6 +291,7 @@ class DiskGuard:
         Args:
             memtable_bytes: The size of the memtables, in bytes.
             has_deleted_data: Whether deleted data is waiting to be reclaimed.
+            blob_gc_bytes: The space that blob garbage collection adds to a compaction, or 0 if it is not due.
 
         Returns:
             The disk space, or None if monitoring is disabled.
@@ -304,9 +309,10 @@ class DiskGuard:
             if free_bytes < _AMPLE_RESERVE_FACTOR * plan.reserve
             else [0] * len(self._families)
         )
+        compaction_sizes[ColumnFamily.DATA] += blob_gc_bytes
         # Leave space for the memtable flushes that happen during a compaction. A small store leaves less, so that its
         # small ballast can pay for the compaction. Appends are rejected long before free space is this low.
-        flush_bytes = min(plan.flush_bytes, max(MIB, self._sst_bytes() // 4))
+        flush_bytes = min(plan.flush_bytes, max(MIB, self._stored_bytes() // 4))
         needed = [
             compaction_bytes + max((1 if enabled else 2) * flush_bytes, memtable_bytes)
             for compaction_bytes, enabled in zip(compaction_sizes, self._compaction_enabled, strict=True)
@@ -317,7 +323,7 @@ class DiskGuard:
         shortfall = needed[ColumnFamily.DATA] - free_bytes
         if (
             shortfall > 0
-            and has_deleted_data
+            and (has_deleted_data or blob_gc_bytes)
             and memtable_bytes <= _OPEN_OVERHEAD_BYTES
             and self._stable_checks >= _MIN_STABLE_CHECKS
         ):
@@ -346,11 +352,7 @@ class DiskGuard:
 
     def statistics(self) -> dict[str, int]:
         """Return storage statistics: sizes in bytes and the number of immutable memtables."""
-        totals = {
-            name: sum(family.property_int_value(source) or 0 for family in self._all_families)
-            for name, source in _PROPERTIES.items()
-        }
-        return {"wal_bytes": wal_bytes(self._path), **totals}
+        return {"wal_bytes": wal_bytes(self._path), **{name: self._total(name) for name in _PROPERTIES}}
 
     def _set_compaction_enabled(self, enabled: list[bool], free_bytes: int, compaction_bytes: int) -> None:
         """Enable or disable compactions per column family. ``free_bytes`` and ``compaction_bytes`` are only logged."""

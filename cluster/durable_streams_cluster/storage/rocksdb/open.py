@@ -27,6 +27,7 @@ from durable_streams_cluster.common.errors import CorruptData, StorageError
 from durable_streams_cluster.common.limits import MIB, STORE_OPEN_FILES
 from durable_streams_cluster.storage import io_errors
 from durable_streams_cluster.storage.kv import ColumnFamily
+from durable_streams_cluster.storage.rocksdb.blobs import enable_blob_files, verify_blob_files
 from durable_streams_cluster.storage.rocksdb.corruption import describe_corruption, list_nonempty_wals, list_wals
 from durable_streams_cluster.storage.rocksdb.lsm_levels import (
     FANOUT,
@@ -82,7 +83,7 @@ class RocksConfig:
             options.set_wal_dir(str(wal_dir))
         families = {
             FAMILY_NAMES[ColumnFamily.LOG]: _log_options(cache),
-            FAMILY_NAMES[ColumnFamily.DATA]: _data_options(cache),
+            FAMILY_NAMES[ColumnFamily.DATA]: _data_options(cache, target_file_bytes(self.flush_bytes)),
         }
         families[SEQ_FAMILY] = _log_options(cache)
         for family in families.values():
@@ -266,6 +267,7 @@ def _try_truncate_manifest(path: Path, config: RocksConfig, synced_seq: int) -> 
             try:
                 seq = _read_last_seq(database, path) or 0
                 _verify_families(database, path, seq)
+                _verify_blob_files(database, path)
             finally:
                 database.close()
         except Exception:  # The caller's error, from the untruncated file, is more informative.
@@ -309,6 +311,7 @@ def _choose_recovery_mode(path: Path, config: RocksConfig, synced_seq: int) -> t
     try:
         seq = _read_last_seq(database, path) or 0
         _verify_families(database, path, seq)
+        _verify_blob_files(database, path)
     finally:
         database.close()
     if seq < synced_seq:
@@ -370,6 +373,10 @@ def _verify_families(database: Rdict, path: Path, seq: int) -> None:
     except Exception as error:
         raise _to_open_error(path, error) from error
     check_families(family_seqs, seq, read_current(path))
+
+
+def _verify_blob_files(database: Rdict, path: Path) -> None:
+    verify_blob_files(database.get_column_family(FAMILY_NAMES[ColumnFamily.DATA]), path)
 
 
 def _to_open_error(path: Path, error: Exception) -> StorageError:
@@ -441,14 +448,10 @@ def _log_options(cache: Cache | None) -> Options:
     return options
 
 
-def _data_options(cache: Cache) -> Options:
-    """Return options for stream data, which is long-lived and read sequentially.
-
-    Blob files are not used. With 16 KiB values they reduced the bytes written by 20 % (4.1 GB instead of 5.1 GB to
-    store 1.57 GB), but a full scan took twice as long and deleted streams freed no space. SST files without values are
-    too small for RocksDB to ever compact, so it never garbage-collects the blobs that they reference.
-    """
+def _data_options(cache: Cache, file_bytes: int) -> Options:
+    """Return options for stream data, which is long-lived and read sequentially."""
     options = _log_options(cache)
+    enable_blob_files(options, file_bytes)
     # Small streams are deleted key by key, so compact files with long runs of tombstones early. ``reclaim`` handles
     # large streams. The deletion ratio trigger is off: half of a memtable that is flushed early can be tombstones
     # (three of six keys), which would compact the files below it every time (measured: 100 MB for 20 kB deleted).

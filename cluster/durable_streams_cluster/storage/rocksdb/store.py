@@ -30,8 +30,9 @@ from durable_streams_cluster.storage.kv import (
     WriteStalled,
 )
 from durable_streams_cluster.storage.rocksdb import reclaim
+from durable_streams_cluster.storage.rocksdb.blobs import BlobCollector
 from durable_streams_cluster.storage.rocksdb.disk_guard import DiskGuard, free_quota_for_open, free_space_for_open
-from durable_streams_cluster.storage.rocksdb.lsm_levels import LevelBalancer
+from durable_streams_cluster.storage.rocksdb.lsm_levels import LevelBalancer, target_file_bytes
 from durable_streams_cluster.storage.rocksdb.open import (
     FAMILY_NAMES,
     WRITE_BUFFER_BYTES,
@@ -92,6 +93,7 @@ class RocksKv(RocksReader):
             database, families, directory.db, disk_budget, compaction_enabled=config.compaction_enabled
         )
         self._level_balancer = LevelBalancer((*families, database), families[ColumnFamily.DATA], config.flush_bytes)
+        self._blob_collector = BlobCollector(families[ColumnFamily.DATA], target_file_bytes(config.flush_bytes))
         self._closed = False
         self._sync_lock = threading.Lock()
         """Held during a sync, flush or close."""
@@ -312,7 +314,7 @@ class RocksKv(RocksReader):
     def create_checkpoint(self, destination: Path) -> None:
         """Create a checkpoint: a data directory at ``destination`` that contains all writes so far.
 
-        SST files are hard-linked, so ``destination`` must be on the same file system. Writes stall until the
+        SST and blob files are hard-linked, so ``destination`` must be on the same file system. Writes stall until the
         memtables are flushed, so call ``flush`` shortly before to keep that stall short.
 
         Raises:
@@ -361,20 +363,22 @@ class RocksKv(RocksReader):
                 self._raise_fault()
             try:
                 background_error = self._disk_guard.poll_background_error()
-                has_deleted_data = self._reclaim_queue.pending_bytes > 0
-                space = (
-                    self._disk_guard.check(self._memtable_bytes(), has_deleted_data=has_deleted_data)
-                    if background_error is None
-                    else None
-                )
-                if background_error is None:
-                    self._level_balancer.balance()
+                space = self._adjust_compactions() if background_error is None else None
             except Exception as error:
                 raise self._record_fault("disk check", error) from error
             if background_error is not None:
                 raise self._record_fault(*background_error)
             self._reclaim_queue.is_urgent = self._disk_guard.is_low
             return space
+
+    def _adjust_compactions(self) -> SpaceReport | None:
+        blob_gc_bytes = self._blob_collector.required_bytes(is_urgent=self._disk_guard.is_low)
+        space = self._disk_guard.check(
+            self._memtable_bytes(), has_deleted_data=self._reclaim_queue.pending_bytes > 0, blob_gc_bytes=blob_gc_bytes
+        )
+        self._blob_collector.set_enabled(enabled=blob_gc_bytes > 0)
+        self._level_balancer.balance()
+        return space
 
     def reclaim(self) -> None:
         """Compact the SST files that overlap deleted ranges, where enough space would be freed.

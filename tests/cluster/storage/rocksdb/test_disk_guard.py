@@ -112,7 +112,7 @@ def test_small_store_reopens_and_frees_space_on_full_disk(tmp_path: Path) -> Non
 
     def used_bytes() -> int:
         total = ballast_bytes(tmp_path)
-        for file in tmp_path.glob("db/*.sst"):
+        for file in [*tmp_path.glob("db/*.sst"), *tmp_path.glob("db/*.blob")]:
             with contextlib.suppress(FileNotFoundError):  # RocksDB deletes obsolete files in the background.
                 total += file.stat().st_size
         return total
@@ -136,7 +136,7 @@ def test_small_store_reopens_and_frees_space_on_full_disk(tmp_path: Path) -> Non
     wait_for_flush(kv)
     kv._clock.now += 5_000  # type: ignore[attr-defined]
     kv.reclaim()
-    assert kv.properties()["sst_bytes"] < MIB
+    assert kv.properties()["sst_bytes"] + kv.properties()["blob_bytes"] < MIB
     kv.check_health()
     assert ballast_bytes(tmp_path) == 16 * MIB, "the ballast shrinks with the data"
     kv.close()

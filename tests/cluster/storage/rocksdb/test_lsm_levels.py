@@ -108,8 +108,8 @@ def test_flush_is_not_due_within_flush_interval(tmp_path: Path, monkeypatch: pyt
 def test_small_flushes_continue_with_large_base_level(tmp_path: Path) -> None:
     kv = reopen(tmp_path, flush_bytes=MIB)
     batch = WriteBatch()
-    for number in range(12):
-        batch.put(DATA, b"%d" % number, Random(number).randbytes(MIB))
+    for number in range(12 * 16):
+        batch.put(DATA, b"%d" % number, Random(number).randbytes(MIB // 16))  # Too small for a blob file.
     kv.write(batch)
     kv.flush()
     data = kv._families[DATA]
