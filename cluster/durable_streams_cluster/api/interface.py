@@ -27,6 +27,28 @@ class OffsetSentinel(Enum):
     NOW = "now"
 
 
+class Tail(msgspec.Struct, frozen=True):
+    """A start position ``count`` messages before the end of the stream, or before the offset ``before``.
+
+    In a stream that is not in JSON mode, each append counts as one message. An append is never split, so the read may
+    start earlier.
+    """
+
+    count: int
+    before: Offset | None = None
+    """If set, the page ends exactly here. If the messages exceed the page size, the page holds the newest of them."""
+
+
+class Since(msgspec.Struct, frozen=True):
+    """A start position at the first append that was committed at or after a time, or at the tail if there is none."""
+
+    unix_ms: int
+
+
+ReadStart = Offset | OffsetSentinel | Tail | Since
+"""The position at which a read starts. ``Page.start`` is the offset to which the node resolved it."""
+
+
 class BadOffset(msgspec.Struct, frozen=True):
     """Rejection: the offset is not at an append boundary of this stream, so the server never issued it."""
 
@@ -88,6 +110,8 @@ class Page(msgspec.Struct):
 
     compacted_upto: int = 0
     """The byte position before which compaction may have removed superseded changes (``streams.compaction``)."""
+    at_start: bool = False
+    """Whether the stream retains nothing before this page. Set only for a read from ``Tail`` or ``Since``."""
 
     @property
     def bodies(self) -> list[bytes]:
@@ -141,7 +165,7 @@ class Page(msgspec.Struct):
         records = [record.between(position, record.end), *self.records[index + 1 :]]
         splits_crlf = previous_byte == b"\r" and records[0].body[:1] == b"\n"
         after_cr = splits_crlf and media_type(self.content_type).startswith("text/")
-        return replace(self, start=at, records=records, encoded={}, after_cr=after_cr)
+        return replace(self, start=at, records=records, encoded={}, after_cr=after_cr, at_start=False)
 
 
 class StreamInfo(msgspec.Struct, frozen=True):
@@ -202,14 +226,21 @@ class ReadSource(Protocol):
     """A source of catch-up and live reads."""
 
     async def read(
-        self, path: str, at: Offset | OffsetSentinel, max_bytes: int | None = None, *, linearizable: bool = True
+        self,
+        path: str,
+        at: ReadStart,
+        max_bytes: int | None = None,
+        *,
+        limit: int | None = None,
+        linearizable: bool = True,
     ) -> Page | ReadRejected:
         """Read up to one page of complete appends, starting at ``at`` (PROTOCOL 5.6).
 
         Args:
             path: The stream's path.
-            at: The offset or sentinel to start from.
+            at: The position to start from. To continue a read, pass the ``next`` offset of its last page.
             max_bytes: A page size below the default. A page always holds at least one append, however large.
+            limit: The page ends with the append that brings it to this many messages, counted as for ``Tail``.
             linearizable: If true, the read reflects every result that any client received before the call, and renews
                 the stream's TTL. If false, it uses the local state, which may be stale but never moves backwards. That
                 is enough after a change notification, or for a subsequent page.

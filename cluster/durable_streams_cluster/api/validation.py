@@ -8,6 +8,7 @@ before anything is stored.
 import re
 from functools import lru_cache
 
+from durable_streams_cluster.api.interface import OffsetSentinel, ReadStart, Since, Tail
 from durable_streams_cluster.common.limits import MAX_SAFE_INTEGER, MAX_TTL_S, Limits
 from durable_streams_cluster.common.text import truncate
 from durable_streams_cluster.streams import json_mode, offsets
@@ -21,6 +22,9 @@ TOO_LARGE = "too_large"
 
 EXPIRES_AT_LIMIT_MS = 253_402_300_800_000
 """The start of the year 10000 in Unix milliseconds, which is the exclusive upper bound on expiry times."""
+
+MAX_READ_COUNT = 10_000
+"""The maximum value of the read parameters ``tail`` and ``limit``."""
 
 _CONTENT_TYPE = re.compile(r"[!#$%&'*+.^_`|~0-9A-Za-z-]+/[!#$%&'*+.^_`|~0-9A-Za-z-]+[ \t]*(;[\x20-\x7e\t]*)?")
 _CONTROL = re.compile("[\x00-\x1f\x7f]")
@@ -148,6 +152,40 @@ def parse_offset(text: str, field: str, rule: str) -> Offset:
         return offsets.parse(text)
     except ValueError:
         raise BadRequest(field, rule) from None
+
+
+# --------------------------------------------------------------------------------------------------------------- reads
+
+
+def resolve_read_start(
+    offset: Offset | OffsetSentinel, *, tail: int | None, before: Offset | None, since_ms: int | None, is_live: bool
+) -> ReadStart:
+    """Combine the parameters that say where a read starts. Pass ``OffsetSentinel.START`` for an absent offset.
+
+    Any other offset overrides ``tail``, ``before`` and ``since``, because clients repeat their custom parameters when
+    they continue from the offset of a response. The overridden parameters must still be valid.
+    """
+    if tail is not None:
+        validate_integer(tail, "tail", MAX_READ_COUNT)
+        if since_ms is not None:
+            raise BadRequest("tail", "and since are mutually exclusive")
+    if before is not None:
+        if tail is None:
+            raise BadRequest("before", "requires tail, the number of messages to read before that offset")
+        if is_live:
+            raise BadRequest("before", "cannot be combined with a live mode")
+    if offset is not OffsetSentinel.START:
+        return offset
+    if tail is not None:
+        return Tail(tail, before)
+    return offset if since_ms is None else Since(since_ms)
+
+
+def validate_read_limit(limit: int) -> int:
+    """Validate the ``limit`` of a read, which is a number of messages."""
+    if not 1 <= limit <= MAX_READ_COUNT:
+        raise BadRequest("limit", f"must be an integer from 1 to {MAX_READ_COUNT}, without sign or leading zeros")
+    return limit
 
 
 # ------------------------------------------------------------------------------------------------------------- appends

@@ -14,7 +14,7 @@ from typing import Any, TypeVar
 from durable_streams_client import errors
 from durable_streams_client.transport.grpc.transport import GrpcTransport
 from durable_streams_cluster.api.future import WriteFuture, WriteResult
-from durable_streams_cluster.api.interface import OffsetSentinel, Page, ReadRejected, StreamInfo
+from durable_streams_cluster.api.interface import OffsetSentinel, Page, ReadRejected, ReadStart, StreamInfo
 from durable_streams_cluster.api.watch import PathWatch
 from durable_streams_cluster.common.errors import OutcomeUnknown, Overloaded
 from durable_streams_cluster.common.limits import Limits, transfer_time_s
@@ -39,7 +39,7 @@ TAIL_CACHE_BUDGET_DIVISOR = 8
 """The tail caches together may use 1/N of the memory budget, where N is this number."""
 
 T = TypeVar("T")
-_ReadKey = tuple[str, Offset | OffsetSentinel, int | None]
+_ReadKey = tuple[str, ReadStart, int | None]
 _ReadTask = asyncio.Task[Page | ReadRejected]
 
 
@@ -147,7 +147,13 @@ class RemoteStreamService:
         return [convert.to_stream_info(stream.path, stream) for stream in listed]
 
     async def read(
-        self, path: str, at: Offset | OffsetSentinel, max_bytes: int | None = None, *, linearizable: bool = True
+        self,
+        path: str,
+        at: ReadStart,
+        max_bytes: int | None = None,
+        *,
+        limit: int | None = None,
+        linearizable: bool = True,
     ) -> Page | ReadRejected:
         """Read a page from the cluster, or from the tail cache if the read need not be linearizable."""
         if not linearizable and isinstance(at, Offset) and (tailer := self.tailers.get(path)) is not None:

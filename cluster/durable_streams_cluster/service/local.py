@@ -21,6 +21,7 @@ from durable_streams_cluster.api.interface import (
     OffsetSentinel,
     Page,
     ReadRejected,
+    ReadStart,
     StreamInfo,
 )
 from durable_streams_cluster.api.validation import BadRequest
@@ -239,7 +240,13 @@ class LocalStreamService:
         return infos
 
     async def read(
-        self, path: str, at: Offset | OffsetSentinel, max_bytes: int | None = None, *, linearizable: bool = True
+        self,
+        path: str,
+        at: ReadStart,
+        max_bytes: int | None = None,
+        *,
+        limit: int | None = None,
+        linearizable: bool = True,
     ) -> Page | ReadRejected:
         """Read up to one page, starting at ``at``. A page never ends in the middle of an append."""
         if self._group.has_failed:
@@ -270,7 +277,7 @@ class LocalStreamService:
         return Unavailable("this node has failed and is stopping")
 
     def _read_local(
-        self, lookup: LookupResult, at: Offset | OffsetSentinel, max_bytes: int
+        self, lookup: LookupResult, at: ReadStart, max_bytes: int
     ) -> "Page | ReadRejected | asyncio.Future[Page]":
         """Read from the local state. Return a future if the page is too large to build without yielding."""
         if not isinstance(lookup, tuple):

@@ -9,7 +9,7 @@ import asyncio
 from collections import Counter, defaultdict, deque
 from collections.abc import Callable
 
-from durable_streams_cluster.api.interface import OffsetSentinel, Page
+from durable_streams_cluster.api.interface import OffsetSentinel, Page, ReadStart
 from durable_streams_cluster.api.watch import NotificationQueue, Notify, PathWatch
 from durable_streams_cluster.common.clock import Clock
 from durable_streams_cluster.common.limits import KIB, MIB
@@ -124,7 +124,13 @@ class Rooms:
                 self.clear(name)
 
     async def read(
-        self, path: str, at: Offset | OffsetSentinel, max_bytes: int | None = None, *, linearizable: bool = True
+        self,
+        path: str,
+        at: ReadStart,
+        max_bytes: int | None = None,
+        *,
+        limit: int | None = None,
+        linearizable: bool = True,
     ) -> Page:
         """Read a room as if it were a stream.
 
