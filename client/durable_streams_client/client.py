@@ -12,7 +12,7 @@ from durable_streams_client.transport.base import DEFAULT_TARGET, Transport
 from durable_streams_client.transport.http.codec import RequestHeaders
 from durable_streams_client.transport.session import Session
 from durable_streams_client.transport.tls import Tls
-from durable_streams_client.types import CallOptions, ListedStream, SubscriptionInfo, Token
+from durable_streams_client.types import AsgiApp, CallOptions, ListedStream, SubscriptionInfo, Token
 
 LIST_PAGE_SIZE = 1000
 
@@ -36,7 +36,7 @@ class Client:
 
     def __init__(
         self,
-        target: str | Sequence[str] = DEFAULT_TARGET,
+        target: str | Sequence[str] | AsgiApp = DEFAULT_TARGET,
         *,
         token: Token | None = None,
         headers: RequestHeaders | None = None,
@@ -48,7 +48,8 @@ class Client:
         Args:
             target: The ``HOST:PORT`` gRPC addresses of one or more nodes, as a list or a comma-separated string.
                 Alternatively one HTTP URL, such as ``https://example.com``, which requires the ``[http]`` extra. Stream
-                paths are relative to the URL's path, which defaults to ``/v1/stream``.
+                paths are relative to the URL's path, which defaults to ``/v1/stream``. ``EmbeddedNode.client`` passes
+                an ASGI application, which is called in this process.
             token: A bearer token, or a function that returns one. The function is called before each request, so that
                 it can refresh an expiring token. It must not block.
             headers: Extra headers for every HTTP request, or a function that returns them. An ``authorization`` header
@@ -62,8 +63,7 @@ class Client:
         """
         if isinstance(token, str):
             encoding.validate_token(token)
-        targets = [target] if isinstance(target, str) else list(target)
-        self.session = Session(_create_transport(targets, token, headers, tls), timeout_s)
+        self.session = Session(_create_transport(target, token, headers, tls), timeout_s)
         """The transport and default timeout that this client's handles share."""
 
     def stream(self, path: str, *, content_type: str | None = None) -> Stream:
@@ -180,16 +180,22 @@ class Client:
 
 
 def _create_transport(
-    targets: Sequence[str],
+    target: str | Sequence[str] | AsgiApp,
     token: Token | None,
     headers: RequestHeaders | None,
     tls: Tls | None,
 ) -> Transport:
-    addresses = [address.strip() for target in targets for address in target.split(",") if address.strip()]
+    # Each transport is imported on demand: httpx is optional, and grpc is slow to import.
+    if callable(target):
+        from durable_streams_client.transport.http.asgi import ASGI_URL, create_asgi_client
+        from durable_streams_client.transport.http.transport import HttpTransport
+
+        return HttpTransport(ASGI_URL, token, headers, client=create_asgi_client(target))
+    targets = [target] if isinstance(target, str) else target
+    addresses = [address.strip() for item in targets for address in item.split(",") if address.strip()]
     if not addresses:
         raise ValueError("the target is empty: pass the HOST:PORT of a node's --grpc listener, or a URL")
     urls = [address for address in addresses if address.startswith(("http://", "https://"))]
-    # Each transport is imported on demand: httpx is optional, and grpc is slow to import.
     if not urls:
         if headers is not None:
             raise ValueError("headers require an HTTP target; over gRPC, use token and tls")

@@ -85,6 +85,12 @@ class TooLargeError(BadRequestError):
     code = "too_large"
 
 
+class ResultTooLargeError(DurableStreamError):
+    """The data that ``Stream.read_all`` would return exceeds its ``max_total_bytes``."""
+
+    code = "result_too_large"
+
+
 class StreamNotFoundError(DurableStreamError):
     """The stream does not exist."""
 

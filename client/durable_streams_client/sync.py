@@ -31,6 +31,7 @@ from durable_streams_client.streams import consumer, producer, stream
 from durable_streams_client.streams.consumer import OffsetStore
 from durable_streams_client.streams.cursor import ConsumerProgress
 from durable_streams_client.streams.producer import ProducerConfig
+from durable_streams_client.streams.stream import DEFAULT_MAX_TOTAL_BYTES
 from durable_streams_client.subscriptions import claim, subscription, worker
 from durable_streams_client.subscriptions.worker import WorkItem
 from durable_streams_client.transport.base import DEFAULT_TARGET
@@ -40,6 +41,7 @@ from durable_streams_client.transport.tls import Tls
 from durable_streams_client.types import (
     START,
     AppendResult,
+    AsgiApp,
     CreateResult,
     HeadResult,
     ListedStream,
@@ -158,7 +160,7 @@ class Client:
 
     def __init__(
         self,
-        target: str | Sequence[str] = DEFAULT_TARGET,
+        target: str | Sequence[str] | AsgiApp = DEFAULT_TARGET,
         *,
         token: Token | None = None,
         headers: RequestHeaders | None = None,
@@ -170,7 +172,8 @@ class Client:
         Args:
             target: The ``HOST:PORT`` gRPC addresses of one or more nodes, as a list or a comma-separated string.
                 Alternatively one HTTP URL, such as ``https://example.com``, which requires the ``[http]`` extra. Stream
-                paths are relative to the URL's path, which defaults to ``/v1/stream``.
+                paths are relative to the URL's path, which defaults to ``/v1/stream``. ``EmbeddedNode.client`` passes
+                an ASGI application, which is called in this process.
             token: A bearer token, or a function that returns one. The function is called before each request, so that
                 it can refresh an expiring token. It must not block.
             headers: Extra headers for every HTTP request, or a function that returns them. An ``authorization`` header
@@ -482,6 +485,8 @@ class Stream:
     def read(self, offset: Offset = START, *, max_bytes: int = 0, timeout_s: float | None = None) -> Page:
         """Read one page without waiting for new data (PROTOCOL 5.6).
 
+        A page holds about 1 MiB at most, so more data may follow it. Use ``read_all`` to read to the tail.
+
         Args:
             offset: The offset to read from: ``START``, ``NOW``, or an offset that the server returned.
             max_bytes: The maximum page size, unless a single append is larger. 0 selects the server's limit, about 1
@@ -494,9 +499,32 @@ class Stream:
         Raises:
             StreamNotFoundError: The stream does not exist.
             RetentionGoneError: The data at ``offset`` is no longer retained.
+            TypeError: ``offset`` is not a string.
             UnavailableError: The cluster was unreachable or had no leader until the timeout expired.
         """
         return self.loop.run(self.inner.read(offset, max_bytes=max_bytes, timeout_s=timeout_s))
+
+    def read_all(
+        self, offset: Offset = START, *, max_total_bytes: int = DEFAULT_MAX_TOTAL_BYTES, timeout_s: float | None = None
+    ) -> Page:
+        """Read all data from an offset to the stream's tail, without waiting for new data.
+
+        Args:
+            offset: The offset to read from: ``START``, ``NOW``, or an offset that the server returned.
+            max_total_bytes: The maximum size of the result. To process more data than fits in memory, use ``consume``.
+            timeout_s: How long to retry each request, in seconds. Defaults to the client's timeout.
+
+        Returns:
+            One page with all the data. It is up to date.
+
+        Raises:
+            ResultTooLargeError: The data exceeds ``max_total_bytes``.
+            StreamNotFoundError: The stream does not exist.
+            RetentionGoneError: The data at ``offset`` is no longer retained.
+            TypeError: ``offset`` is not a string.
+            UnavailableError: The cluster was unreachable or had no leader until the timeout expired.
+        """
+        return self.loop.run(self.inner.read_all(offset, max_total_bytes=max_total_bytes, timeout_s=timeout_s))
 
     def consume(
         self,
@@ -519,6 +547,9 @@ class Stream:
 
         Returns:
             The consumer, an iterator of pages. It sends no request until iteration starts.
+
+        Raises:
+            TypeError: ``offset`` is not a string.
         """
         return Consumer(
             self.loop,

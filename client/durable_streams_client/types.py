@@ -1,7 +1,7 @@
 """Immutable request and result types."""
 
 import json
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
 from dataclasses import dataclass, field
 from functools import lru_cache
 from typing import Any, Literal
@@ -16,6 +16,9 @@ NOW: Offset = "now"
 
 Token = str | Callable[[], str]
 """A bearer token, or a non-blocking function that is called before each request to provide a current one."""
+
+AsgiApp = Callable[[Any, Any, Any], Awaitable[None]]
+"""An ASGI 3 application."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -73,6 +73,33 @@ def test_stream_lifecycle(target: str) -> None:
     run_script(target, script)
 
 
+def test_read_all_joins_pages_within_its_limit(target: str) -> None:
+    async def script(client: Client, path: str) -> None:
+        stream = client.stream(path, content_type="application/json")
+        await stream.create()
+        assert (await stream.read_all()).json() == []
+        messages = [letter * 90_000 for letter in "abcdefghijklmn"]
+        results = [await stream.append(message) for message in messages]
+        first, whole = await stream.read(), await stream.read_all()
+        assert (first.up_to_date, whole.up_to_date, whole.json()) == (False, True, messages)
+        assert (whole.offset, whole.next_offset) == (first.offset, results[-1].next_offset)
+        assert (await stream.read_all(results[-2].next_offset, max_total_bytes=90_002)).json() == messages[-1:]
+        with pytest.raises(e.ResultTooLargeError, match="max_total_bytes"):
+            await stream.read_all(max_total_bytes=1_200_000)
+
+    run_script(target, script)
+
+
+def test_numeric_offset_raises_type_error_that_names_the_alternatives() -> None:
+    async def script(client: Client, path: str) -> None:
+        stream: Any = client.stream(path)
+        for method in (stream.read, stream.read_all, stream.consume):
+            with pytest.raises(TypeError, match=r"not -1: pass START.*read_all"):
+                await method(-1)
+
+    run_script("nowhere:1", script)
+
+
 def test_json_messages_round_trip(target: str) -> None:
     async def script(client: Client, path: str) -> None:
         stream = client.stream(path)

@@ -1,9 +1,11 @@
 """A handle to one stream."""
 
+from dataclasses import replace
 from typing import Any
 from uuid import uuid4
 
 from durable_streams_client._internal.encoding import encode
+from durable_streams_client.errors import ResultTooLargeError
 from durable_streams_client.streams.consumer import Consumer, OffsetStore
 from durable_streams_client.streams.producer import Producer, ProducerConfig
 from durable_streams_client.transport.session import Session
@@ -18,6 +20,8 @@ from durable_streams_client.types import (
     Offset,
     Page,
 )
+
+DEFAULT_MAX_TOTAL_BYTES = 64 * 1024 * 1024
 
 
 class Stream:
@@ -200,6 +204,8 @@ class Stream:
     async def read(self, offset: Offset = START, *, max_bytes: int = 0, timeout_s: float | None = None) -> Page:
         """Read one page without waiting for new data (PROTOCOL 5.6).
 
+        A page holds about 1 MiB at most, so more data may follow it. Use ``read_all`` to read to the tail.
+
         Args:
             offset: The offset to read from: ``START``, ``NOW``, or an offset that the server returned.
             max_bytes: The maximum page size, unless a single append is larger. 0 selects the server's limit, about 1
@@ -212,11 +218,45 @@ class Stream:
         Raises:
             StreamNotFoundError: The stream does not exist.
             RetentionGoneError: The data at ``offset`` is no longer retained.
+            TypeError: ``offset`` is not a string.
             UnavailableError: The cluster was unreachable or had no leader until the timeout expired.
         """
+        _check_offset(offset)
         page = await self._session.transport.read(self.path, offset, max_bytes, self._session.timeout(timeout_s))
         self.content_type = page.content_type
         return page
+
+    async def read_all(
+        self, offset: Offset = START, *, max_total_bytes: int = DEFAULT_MAX_TOTAL_BYTES, timeout_s: float | None = None
+    ) -> Page:
+        """Read all data from an offset to the stream's tail, without waiting for new data.
+
+        Args:
+            offset: The offset to read from: ``START``, ``NOW``, or an offset that the server returned.
+            max_total_bytes: The maximum size of the result. To process more data than fits in memory, use ``consume``.
+            timeout_s: How long to retry each request, in seconds. Defaults to the client's timeout.
+
+        Returns:
+            One page with all the data. It is up to date.
+
+        Raises:
+            ResultTooLargeError: The data exceeds ``max_total_bytes``.
+            StreamNotFoundError: The stream does not exist.
+            RetentionGoneError: The data at ``offset`` is no longer retained.
+            TypeError: ``offset`` is not a string.
+            UnavailableError: The cluster was unreachable or had no leader until the timeout expired.
+        """
+        pages: list[Page] = []
+        total_bytes = 0
+        while not pages or not (pages[-1].up_to_date or pages[-1].closed):
+            pages.append(await self.read(pages[-1].next_offset if pages else offset, timeout_s=timeout_s))
+            total_bytes += sum(map(len, pages[-1].bodies))
+            if total_bytes > max_total_bytes:
+                raise ResultTooLargeError(
+                    f"cannot read all of {self.path!r}: the data exceeds max_total_bytes ({max_total_bytes}); "
+                    "raise the limit, or use consume() to process one page at a time"
+                )
+        return _join_pages(pages)
 
     def consume(
         self,
@@ -239,7 +279,12 @@ class Stream:
 
         Returns:
             The consumer, an iterator of pages. It sends no request until iteration starts.
+
+        Raises:
+            TypeError: ``offset`` is not a string.
         """
+        if offset is not None:
+            _check_offset(offset)
         return Consumer(self._session, self, offset, max_bytes, store, name or self.path, retry_timeout_s)
 
     def producer(
@@ -290,3 +335,24 @@ class Stream:
     def _cache_content_type(self, created: CreateResult) -> CreateResult:
         self.content_type = created.content_type
         return created
+
+
+def _check_offset(offset: object) -> None:
+    """Reject a number. ``read(-1)`` could mean the start of the stream, all its data, or its last message."""
+    if not isinstance(offset, str):
+        raise TypeError(
+            f"offset must be a str, not {offset!r}: pass START (the string '-1'), NOW or a page's next_offset; "
+            "to read the whole stream, call read_all()"
+        )
+
+
+def _join_pages(pages: list[Page]) -> Page:
+    """Join consecutive pages. The result omits the positions of single appends, which only gateways use."""
+    return replace(
+        pages[-1],
+        bodies=tuple(body for page in pages for body in page.bodies),
+        offset=pages[0].offset,
+        after_cr=pages[0].after_cr,
+        generation_starts=(),
+        end_positions=(),
+    )

@@ -99,6 +99,14 @@ class MountedApp:
         elif scope["type"] == "http":
             await self._serve(scope, receive, send)
 
+    async def serve_from_any_loop(self, scope: Scope, receive: Receive, send: Send) -> None:
+        """Serve one request on the node's event loop, which also runs ``receive`` and ``send``."""
+        target = self._target
+        if isinstance(target, _Target) and asyncio.get_running_loop() is not target.loop:
+            await asyncio.wrap_future(asyncio.run_coroutine_threadsafe(self(scope, receive, send), target.loop))
+        else:
+            await self(scope, receive, send)
+
     async def _serve(self, scope: Scope, receive: Receive, send: Send) -> None:
         target = self._target
         if isinstance(target, _Target) and asyncio.get_running_loop() is not target.loop:

@@ -1,7 +1,8 @@
 """A node inside another program: ``async with EmbeddedNode("./data") as node``, with ``node.asgi`` mounted in its app.
 
 This composition root has no HTTP, peer or ops listener, installs no signal handlers and does not configure logging.
-Requests arrive through the program's own server (``http_api.mount``) and, optionally, over gRPC.
+Requests arrive through the program's own server (``http_api.mount``), from ``node.client()`` and, optionally,
+over gRPC.
 
 Log records carry their details in a ``fields`` attribute, which the standard formatter omits. To show them, set
 ``telemetry.logs.TextFormatter`` or ``JsonFormatter`` on the handler of the ``durable_streams_cluster`` logger.
@@ -10,10 +11,12 @@ Log records carry their details in a ``fields`` attribute, which the standard fo
 import asyncio
 import logging
 import os
-from collections.abc import Awaitable, Callable, Mapping
+from collections.abc import Mapping
 from types import TracebackType
-from typing import Any, Self
+from typing import Self
 
+from durable_streams_client import Client, sync
+from durable_streams_client.types import AsgiApp, Token
 from durable_streams_cluster.admin.service import AdminService
 from durable_streams_cluster.common.clock import SystemClock
 from durable_streams_cluster.common.errors import ConfigError, DataDirLocked, Unavailable
@@ -73,8 +76,8 @@ class EmbeddedNode:
         Args:
             data_dir: The data directory, which only one process may use at a time. If None, streams are kept in memory
                 and lost when the node stops.
-            grpc: The ``HOST:PORT`` to listen on for the client SDK and ``durable-streams admin``. Port 0 selects a free
-                port. If None, there is no gRPC listener.
+            grpc: The ``HOST:PORT`` to listen on for other processes and ``durable-streams admin``. Port 0 selects a
+                free port. If None, there is no gRPC listener.
             public_url: The URL (scheme, host and path) at which clients reach the mounted application. Set it if the
                 URL cannot be derived from requests.
             settings: Any limit, by its configuration name (``max_append_bytes="16MiB"``, ``sse_lifetime="30s"``). Also
@@ -104,7 +107,7 @@ class EmbeddedNode:
         """
 
     @property
-    def asgi(self) -> Callable[[Any, Any, Any], Awaitable[None]]:
+    def asgi(self) -> AsgiApp:
         """The ASGI application. It is the same object across restarts, and responds 503 unless the node is running."""
         return self._mount
 
@@ -117,6 +120,35 @@ class EmbeddedNode:
     def failure(self) -> BaseException | None:
         """The error that made the running node fail, or None."""
         return self._run.failure if self._run is not None else None
+
+    def client(self, *, token: Token | None = None, timeout_s: float = 30.0) -> Client:
+        """Create an SDK client that calls this node in process, without a listener.
+
+        The client uses the HTTP API, but bypasses the application's middleware. It stays valid across restarts. While
+        the node is not running, its calls retry and then raise ``UnavailableError``.
+
+        Args:
+            token: A bearer token, or a function that returns one. Needed only with ``auth_file``.
+            timeout_s: How long each call retries by default, in seconds.
+
+        Returns:
+            A new client, which the caller closes.
+        """
+        return Client(self._mount.serve_from_any_loop, token=token, timeout_s=timeout_s)
+
+    def sync_client(self, *, token: Token | None = None, timeout_s: float = 30.0) -> sync.Client:
+        """Create a blocking SDK client that calls this node in process, like :meth:`client`.
+
+        Use it only in other threads. A call on the node's event loop blocks the node until the call times out.
+
+        Args:
+            token: A bearer token, or a function that returns one. Needed only with ``auth_file``.
+            timeout_s: How long each call retries by default, in seconds.
+
+        Returns:
+            A new client, which the caller closes.
+        """
+        return sync.Client(self._mount.serve_from_any_loop, token=token, timeout_s=timeout_s)
 
     def drain(self) -> None:
         """End live reads with a control event, and end new ones after their first response. Other requests continue.

@@ -16,7 +16,7 @@ import pytest
 from grpc_health.v1.health_pb2 import HealthCheckRequest, HealthCheckResponse
 from grpc_health.v1.health_pb2_grpc import HealthStub
 
-from durable_streams_client import Client, tokens
+from durable_streams_client import Client, UnavailableError, tokens
 from durable_streams_client.testing import running_node
 from durable_streams_cluster import EmbeddedNode
 from durable_streams_cluster.common.errors import ConfigError, DataDirLocked, DiskUnresponsive, StorageError
@@ -387,6 +387,40 @@ def test_auth_file_enables_authentication(tmp_path: Path) -> None:
             async with Client(node.target, token=tokens.mint(32 * "k", create="s", read="s")) as client:
                 await client.stream("s").create(content_type="text/plain", body="one")
                 assert (await client.stream("s").read()).text() == "one"
+
+    run(main())
+
+
+def test_in_process_client_needs_no_listener_and_survives_restart(tmp_path: Path) -> None:
+    async def main() -> None:
+        node, sockets = EmbeddedNode(tmp_path), listening_sockets()
+        async with node.client() as client:
+            stream = client.stream("s", content_type="application/json")
+            messages = stream.consume().iter_json()
+            async with node:
+                await stream.create(body=1)
+                assert await anext(messages) == 1
+                waiting = asyncio.ensure_future(anext(messages))
+                assert (await (await stream.fork("fork")).read_all()).json() == [1]
+                assert listening_sockets() == sockets
+            with pytest.raises(UnavailableError):
+                await stream.append(0, timeout_s=0.01)
+            async with node, stream.producer() as producer:
+                await producer.append(2)
+                assert await waiting == 2
+
+    run(main())
+
+
+def test_in_process_blocking_client_works_in_another_thread() -> None:
+    def write_and_read(node: EmbeddedNode) -> str:
+        with node.sync_client() as client:
+            client.stream("s").create(content_type="text/plain", body="one")
+            return client.stream("s").read_all().text()
+
+    async def main() -> None:
+        async with EmbeddedNode(None) as node:
+            assert await asyncio.to_thread(write_and_read, node) == "one"
 
     run(main())
 

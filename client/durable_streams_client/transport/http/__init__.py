@@ -1,6 +1,7 @@
 """The HTTP transport.
 
-- ``transport``: connections and retries. Only this module needs the ``[http]`` extra.
+- ``transport``: connections and retries. Only this module and ``asgi`` need the ``[http]`` extra.
+- ``asgi``: in-process requests to an ASGI application.
 - ``subscriptions``: the subscription API.
 - ``codec``: request building, response parsing and error mapping.
 """

@@ -71,7 +71,7 @@ class HttpTransport:
             token: A bearer token, or a function that provides one.
             headers: Extra headers for every request, or a function that provides them.
             tls: The CA and client certificate, or None for the system's CAs.
-            client: An httpx client to use instead of a new one, for tests.
+            client: An httpx client to use instead of a new one.
             params: Extra query parameters for every request.
 
         Raises:
