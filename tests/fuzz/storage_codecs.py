@@ -58,8 +58,8 @@ def check_values(data: bytes) -> None:
         if value is not None:
             assert decode(encode(value)) == value
     record = try_decode(lambda value: codecs.decode_record(1 << 40, value), data)
-    at_ms = try_decode(codecs.record_time, data)
-    assert record is None or (at_ms is not None and codecs.encode_record(at_ms, record) == data)
+    times = try_decode(codecs.record_times, data)
+    assert record is None or (times is not None and codecs.encode_record(*times, record) == data)
 
 
 def check_corruption(data: bytes) -> None:

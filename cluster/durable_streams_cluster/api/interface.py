@@ -244,6 +244,9 @@ class ReadSource(Protocol):
             linearizable: If true, the read reflects every result that any client received before the call, and renews
                 the stream's TTL. If false, it uses the local state, which may be stale but never moves backwards. That
                 is enough after a change notification, or for a subsequent page.
+
+        Raises:
+            BadRequest: ``Tail.before`` is not an append boundary of the stream.
         """
         ...
 

@@ -7,6 +7,7 @@
 - ``held_writes``: writes that wait for a quota check or for validation, in arrival order.
 - ``watches``: the delivery of applied appends to live readers.
 - ``page_cache``: a cache of pages. A page holds the records that one read returns.
+- ``seeker``: the search for the start of a read by message count or by time.
 - ``retention``: trimming by size and age.
 - ``prefix_rewriter``: replacement of a stream's oldest records with compacted ones, for features that compact streams.
 - ``compaction_queue``: the scheduling of those compactions.

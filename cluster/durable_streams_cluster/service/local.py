@@ -22,7 +22,9 @@ from durable_streams_cluster.api.interface import (
     Page,
     ReadRejected,
     ReadStart,
+    Since,
     StreamInfo,
+    Tail,
 )
 from durable_streams_cluster.api.validation import BadRequest
 from durable_streams_cluster.api.watch import PathWatch
@@ -36,15 +38,17 @@ from durable_streams_cluster.replica.notifier import AppendedRecords
 from durable_streams_cluster.service.expiry import ExpiryManager, LookupResult
 from durable_streams_cluster.service.forks import ForkResolver
 from durable_streams_cluster.service.held_writes import HeldWrites
-from durable_streams_cluster.service.page_cache import PageCache, PageKey
+from durable_streams_cluster.service.page_cache import PageBounds, PageCache, PageKey
 from durable_streams_cluster.service.quotas import QuotaGate, attach_quota
 from durable_streams_cluster.service.retention import COMMAND_OVERHEAD_BYTES, RetentionManager
+from durable_streams_cluster.service.seeker import Seeker, SeekResult
 from durable_streams_cluster.service.watches import LocalWatches
 from durable_streams_cluster.streams import read
 from durable_streams_cluster.streams.commands import Append, Create, Delete
 from durable_streams_cluster.streams.metadata import StreamMeta, StreamRef, is_json, media_type
 from durable_streams_cluster.streams.offsets import MAX_OFFSET_PART, Offset
 from durable_streams_cluster.streams.outcomes import Deleted, NotFound, SoftDeleted
+from durable_streams_cluster.streams.seek import MessageCounter
 from durable_streams_cluster.streams.view import Record, limit_records
 
 AFTER_RESERVED = f"{RESERVED_PREFIX}\U0010ffff"
@@ -108,6 +112,7 @@ class LocalStreamService:
         self._authenticator = authenticator
         self._pages = PageCache(PAGE_CACHE_BYTES)
         self._page_builds: dict[PageKey, asyncio.Future[Page]] = {}
+        self._seeker = Seeker(self._view, self.expiry.lookup_local)
         self._build_slots = WorkQueue(MAX_PAGE_BUILDS)
         # A write passes three stages in order: prefix policies, owner quotas and fork resolution. Each stage passes it
         # on or queues it. The chain omits the stages that this node is not configured for.
@@ -253,7 +258,15 @@ class LocalStreamService:
             raise Unavailable("this node has failed and is stopping")
         try:
             lookup = await self.expiry.lookup(path, renew=True) if linearizable else self.expiry.lookup_local(path)
-            page = self._read_local(lookup, at, min(max_bytes or MAX_OFFSET_PART, self._limits.max_read_bytes))
+            bounds = PageBounds(min(max_bytes or MAX_OFFSET_PART, self._limits.max_read_bytes), limit)
+            page: Page | ReadRejected | asyncio.Future[Page]
+            if isinstance(at, Tail | Since):
+                found = await self._seeker.find(path, lookup, at, bounds)
+                if not isinstance(found, SeekResult):
+                    return found
+                page = self._read_range(found.ref, found.meta, found.start, found.bounds)
+            else:
+                page = self._read_local(lookup, at, bounds)
             return await asyncio.shield(page) if isinstance(page, asyncio.Future) else page
         except StorageError as error:
             raise self._fail_node(error) from error
@@ -266,7 +279,8 @@ class LocalStreamService:
             lookup = self.expiry.lookup_nowait(path)
             if lookup is None:
                 return None
-            page = self._read_local(lookup, at, min(max_bytes or MAX_OFFSET_PART, self._limits.max_read_bytes))
+            bounds = PageBounds(min(max_bytes or MAX_OFFSET_PART, self._limits.max_read_bytes))
+            page = self._read_local(lookup, at, bounds)
         except StorageError as error:
             raise self._fail_node(error) from error
         return None if isinstance(page, asyncio.Future) else page
@@ -277,7 +291,7 @@ class LocalStreamService:
         return Unavailable("this node has failed and is stopping")
 
     def _read_local(
-        self, lookup: LookupResult, at: ReadStart, max_bytes: int
+        self, lookup: LookupResult, at: Offset | OffsetSentinel, bounds: PageBounds
     ) -> "Page | ReadRejected | asyncio.Future[Page]":
         """Read from the local state. Return a future if the page is too large to build without yielding."""
         if not isinstance(lookup, tuple):
@@ -292,9 +306,17 @@ class LocalStreamService:
             return BadOffset()
         if status is read.OffsetStatus.GONE:
             return OffsetGone(meta.head_offset)
-        if status is read.OffsetStatus.BEYOND_TAIL or start.position == meta.tail:
-            return self._make_page(ref, meta, start, [])
-        return self._get_page(ref, meta, start, max_bytes)
+        return self._read_range(ref, meta, start, bounds)
+
+    def _read_range(
+        self, ref: StreamRef, meta: StreamMeta, start: Offset, bounds: PageBounds
+    ) -> "Page | asyncio.Future[Page]":
+        """Return the page at ``start``, which is an append boundary or beyond the tail."""
+        if start.position < (meta.tail if bounds.end is None else bounds.end):
+            return self._get_page(ref, meta, start, bounds)
+        page = self._make_page(ref, meta, start, [], bounds.end)
+        page.at_start = bounds.at_start
+        return page
 
     def watch(self, path: str) -> PathWatch:
         """Return a watch on the stream at ``path``."""
@@ -316,23 +338,23 @@ class LocalStreamService:
         return page
 
     def _get_page(
-        self, ref: StreamRef, meta: StreamMeta, start: Offset, max_bytes: int
+        self, ref: StreamRef, meta: StreamMeta, start: Offset, bounds: PageBounds
     ) -> "Page | asyncio.Future[Page]":
         """Return the page at ``start`` from the cache or build it. Concurrent readers share one build."""
-        key = (ref, meta.compacted_prefix_id, start.position, meta.tail, meta.closed, max_bytes)
+        key = (ref, meta.compacted_prefix_id, start.position, meta.tail, meta.closed, bounds)
         page = self._pages.get(key)
         if page is not None:
             return page
         build = self._page_builds.get(key)
         if build is None:
-            slices = self._build_page(ref, meta, start, max_bytes)
+            slices = self._build_page(ref, meta, start, bounds)
             try:
                 next(slices)
             except StopIteration as stop:  # The common case: the page fits into the first slice.
                 built: Page = stop.value
                 self._pages.put(key, built)
                 return built
-            size = min(max_bytes, meta.tail - start.position)
+            size = min(bounds.max_bytes, meta.tail - start.position)
             build = self._page_builds[key] = asyncio.ensure_future(self._finish_page_build(key, slices, size))
             build.add_done_callback(_retrieve_exception)
         return build
@@ -351,7 +373,7 @@ class LocalStreamService:
             del self._page_builds[key]
 
     def _build_page(
-        self, ref: StreamRef, meta: StreamMeta, start: Offset, max_bytes: int
+        self, ref: StreamRef, meta: StreamMeta, start: Offset, bounds: PageBounds
     ) -> Generator[None, None, Page]:
         """Build the page at ``start``, yielding after each slice of records. The generator returns the page."""
         records: list[Record] = []
@@ -360,30 +382,39 @@ class LocalStreamService:
         # Call compacted_upto and _follows_cr before the first yield: the stream may be deleted while this generator is
         # paused.
         compacted_upto = read.compacted_upto(self._view, ref, meta)
-        for record in limit_records(read.records(self._view, ref, meta, start.position), max_bytes):
+        counter = MessageCounter(bounds.limit, is_json=meta.is_json) if bounds.limit is not None else None
+        for record in limit_records(read.records(self._view, ref, meta, start.position, bounds.end), bounds.max_bytes):
             page_starts_with_lf = not records and record.body[:1] == b"\n"
             if page_starts_with_lf:
                 after_cr = self._follows_cr(ref, meta, start)
             records.append(record)
+            # A record above the page size is a single append that fills the page, so its count does not matter.
+            if counter is not None and len(record.body) <= bounds.max_bytes:
+                records[-1] = yield from counter.take(record)
+                if counter.remaining <= 0:
+                    break
             append_count += len(record.boundaries) + 1
             if append_count >= MAX_PAGE_APPENDS:
                 break
             if len(records) == FIRST_SLICE_RECORDS or len(records) % SLICE_RECORDS == 0:
                 yield
-        page = self._make_page(ref, meta, start, records)
-        page.after_cr, page.compacted_upto = after_cr, compacted_upto
+        page = self._make_page(ref, meta, start, records, bounds.end)
+        page.after_cr, page.compacted_upto, page.at_start = after_cr, compacted_upto, bounds.at_start
         return page
 
-    def _make_page(self, ref: StreamRef, meta: StreamMeta, start: Offset, records: list[Record]) -> Page:
-        """Return the page of ``records``. Without records, ``start`` must be at or beyond the tail."""
-        end = records[-1].end if records else meta.tail
+    def _make_page(
+        self, ref: StreamRef, meta: StreamMeta, start: Offset, records: list[Record], end: int | None = None
+    ) -> Page:
+        """Return the page of ``records``. It ends at byte ``end``, or else with its last record or at the tail."""
+        if end is None:
+            end = records[-1].end if records else meta.tail
         page = Page(
             # A new cluster at the same URL allocates the same IDs and offsets. The creation time keeps ETags distinct.
             stream_id=f"{ref.slot:x}-{ref.id:x}-{meta.created_at:x}",
             content_type=meta.content_type,
             is_json=is_json(meta.content_type),
             start=start,
-            next=meta.offset_at(end) if records else start,
+            next=meta.offset_at(end) if end > start.position else start,
             records=records,
             up_to_date=end == meta.tail,
             closed=meta.closed and end == meta.tail,

@@ -2,14 +2,29 @@
 
 from collections import OrderedDict
 
+import msgspec
+
 from durable_streams_cluster.api.interface import Page
 from durable_streams_cluster.streams.metadata import StreamRef
 
-PageKey = tuple[StreamRef, int, int, int, bool, int]
+
+class PageBounds(msgspec.Struct, frozen=True, gc=False):
+    """What a reader asks of a page, apart from its start offset."""
+
+    max_bytes: int
+    limit: int | None = None
+    """The number of messages at which the page ends."""
+    end: int | None = None
+    """The byte position at which a backward page ends. The records before it must fit into ``max_bytes``."""
+    at_start: bool = False
+    """The value of ``Page.at_start``."""
+
+
+PageKey = tuple[StreamRef, int, int, int, bool, PageBounds]
 """The values that determine a page's content.
 
 In order: the stream, the ID of its compacted prefix (the oldest records, as rewritten by compaction), the page's start
-position, the stream's tail position, whether the stream is closed, and the maximum page size in bytes.
+position, the stream's tail position, whether the stream is closed, and the page's bounds.
 """
 
 

@@ -23,7 +23,7 @@ from durable_streams_cluster.streams.view import GroupState, Record
 
 FORMAT = 1
 _FORMAT_BYTE = bytes([FORMAT])
-_UNKNOWN_RECORD_FORMAT = "cannot decode record: unknown format; a newer build wrote it, or the file is corrupt"
+_UNKNOWN_RECORD_FORMAT = "cannot decode record: unknown format; another build wrote it, or the file is corrupt"
 
 T = TypeVar("T")
 
@@ -121,37 +121,41 @@ decode_proposals = _make_decoder(list[Proposal], "commands")
 
 # ----------------------------------------------------------------------------------------------------------- records
 
-_RECORD = Struct(">BQ")
-_MULTI_RECORD = Struct(">BQI")
-_MULTI_RECORD_FORMAT = 2
+# Formats 1 and 2 had no wall time. Their numbers are not reused, so that such a record is rejected and not misread.
+_RECORD = Struct(">BQQ")
+_RECORD_FORMAT = 3
+_RECORD_BYTE = bytes([_RECORD_FORMAT])
+_MULTI_RECORD = Struct(">BQQI")
+_MULTI_RECORD_FORMAT = 4
 _MULTI_RECORD_BYTE = bytes([_MULTI_RECORD_FORMAT])
 
 
-def encode_record(cluster_ms: int, record: Record) -> bytes:
-    """Encode a record, which holds one or more consecutive appends, stored at cluster time ``cluster_ms``.
+def encode_record(cluster_ms: int, wall_ms: int, record: Record) -> bytes:
+    """Encode a record, which holds one or more consecutive appends.
 
-    The layout is the format byte, the cluster time (u64) and the body. A record with several appends also has, before
-    the body, the number of boundaries between them and the offset of each boundary (all u32).
+    The layout is the format byte, the cluster time and the wall time (both u64), and the body. A record with several
+    appends also has, before the body, the number of boundaries between them and the offset of each boundary (all u32).
     """
     boundaries = record.boundaries
     if not boundaries:
-        return _RECORD.pack(FORMAT, cluster_ms) + record.body
+        return _RECORD.pack(_RECORD_FORMAT, cluster_ms, wall_ms) + record.body
     return b"%b%b%b" % (
-        _MULTI_RECORD.pack(_MULTI_RECORD_FORMAT, cluster_ms, len(boundaries)),
+        _MULTI_RECORD.pack(_MULTI_RECORD_FORMAT, cluster_ms, wall_ms, len(boundaries)),
         pack(f">{len(boundaries)}I", *boundaries),
         record.body,
     )
 
 
-def record_time(value: bytes) -> int:
-    """Return the cluster time at which a record was stored, in milliseconds.
+def record_times(value: bytes) -> tuple[int, int]:
+    """Return the cluster time and the wall time of a record, in milliseconds.
 
     Raises:
         CorruptData: The format is unknown or the value is truncated.
     """
-    if len(value) < _RECORD.size or value[0] not in (FORMAT, _MULTI_RECORD_FORMAT):
+    if len(value) < _RECORD.size or value[0] not in (_RECORD_FORMAT, _MULTI_RECORD_FORMAT):
         raise CorruptData(_UNKNOWN_RECORD_FORMAT)
-    return int(_RECORD.unpack_from(value)[1])
+    _, cluster_ms, wall_ms = _RECORD.unpack_from(value)
+    return cluster_ms, wall_ms
 
 
 def record_boundaries(end: int, value: bytes) -> tuple[int, tuple[int, ...]]:
@@ -162,11 +166,11 @@ def record_boundaries(end: int, value: bytes) -> tuple[int, tuple[int, ...]]:
     Raises:
         CorruptData: The format is unknown or the value is corrupt.
     """
-    if value[:1] == _FORMAT_BYTE and len(value) >= _RECORD.size:
+    if value[:1] == _RECORD_BYTE and len(value) >= _RECORD.size:
         return end - (len(value) - _RECORD.size), ()
     if value[:1] != _MULTI_RECORD_BYTE or len(value) < _MULTI_RECORD.size:
         raise CorruptData(_UNKNOWN_RECORD_FORMAT)
-    count = _MULTI_RECORD.unpack_from(value)[2]
+    count = _MULTI_RECORD.unpack_from(value)[3]
     size = len(value) - _MULTI_RECORD.size - 4 * count
     boundaries = unpack_from(f">{count}I", value, _MULTI_RECORD.size) if size >= 0 else (0,)
     if not boundaries or boundaries[0] <= 0 or boundaries[-1] >= size or list(boundaries) != sorted(boundaries):

@@ -13,7 +13,7 @@ from durable_streams_cluster.storage.kv import ColumnFamily, KvView
 from durable_streams_cluster.streams.metadata import StreamMeta, StreamRef
 from durable_streams_cluster.streams.producers import ProducerState
 from durable_streams_cluster.streams.usage import ZERO_USAGE, OwnerUsage
-from durable_streams_cluster.streams.view import GroupState, Record
+from durable_streams_cluster.streams.view import GroupState, Record, RecordTime
 
 MAX_CACHE_ENTRIES = 20_000
 """Maximum entries per cache, except that of producers. Each takes about 1 KiB.
@@ -172,6 +172,23 @@ class StreamReader:
             record = codecs.decode_record(keys.record_end(key), value)
             yield record if record.start >= position else record.between(position, record.end)
 
+    def records_before(self, ref: StreamRef, position: int) -> Iterator[Record]:
+        """Iterate backwards over the stream's own records, from the first that ends at or after byte ``position``.
+
+        If there is no such record, start at the last one.
+        """
+        upto = self._first_end(ref, position) or position
+        start, end = keys.record_range(ref.slot, self.epoch, ref.id, after=0, upto=upto)
+        pairs = self._kv.scan(_DATA, start, end, reverse=True)
+        return (codecs.decode_record(keys.record_end(key), value) for key, value in pairs)
+
+    def time_after(self, ref: StreamRef, position: int) -> RecordTime | None:
+        """Return the extent and wall time of the stream's first own record that ends after byte ``position``."""
+        for key, value in self._scan_from(ref, position):
+            end = keys.record_end(key)
+            return RecordTime(end, end - codecs.record_boundaries(end, value)[0], codecs.record_times(value)[1])
+        return None
+
     def _record_layout(self, ref: StreamRef, position: int) -> tuple[int, tuple[int, ...], int, int] | None:
         """Return ``(start, append boundaries, end, cluster ms)`` of the first record that ends after ``position``.
 
@@ -179,7 +196,7 @@ class StreamReader:
         """
         for key, value in self._scan_from(ref, position):
             end = keys.record_end(key)
-            return *codecs.record_boundaries(end, value), end, codecs.record_time(value)
+            return *codecs.record_boundaries(end, value), end, codecs.record_times(value)[0]
         return None
 
     def _inner_boundaries(self, ref: StreamRef, position: int, next_end: int) -> tuple[int, ...]:

@@ -50,7 +50,7 @@ MIN_RECLAIM_HINT_BYTES = 16 * KIB
 
 SST_RECORD_OVERHEAD_BYTES = 17
 """The measured SST overhead of a record in addition to its body. It dominates in token-by-token LLM responses."""
-_RECORD_HEADER_BYTES = 9
+_RECORD_HEADER_BYTES = 17
 """The part of that overhead that is the record header in the value."""
 
 _DATA = ColumnFamily.DATA
@@ -137,7 +137,7 @@ class StreamStore:
                 ref, record = write.ref, write.record
                 self._records.setdefault(ref, []).append(record)
                 key = keys.record(ref.slot, self._epoch, ref.id, record.end)
-                batch.put(_DATA, key, codecs.encode_record(write.at, record))
+                batch.put(_DATA, key, codecs.encode_record(write.at, write.wall_ms, record))
             elif type(write) is PutMeta:
                 owner = write.meta.owner
                 if owner is not None and write.added_bytes is not None:

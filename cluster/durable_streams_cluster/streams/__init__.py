@@ -12,7 +12,7 @@ Modules:
     ``state_machine``, ``append``: command application.
     ``metadata``, ``offsets``, ``generations``: per-stream state and offsets.
     ``producers``, ``forks``, ``expiry``, ``retention``, ``compaction``, ``usage``: the rules for each topic.
-    ``read``, ``json_mode``: also used by reads, which do not go through the log.
+    ``read``, ``seek``, ``json_mode``: also used by reads, which do not go through the log.
 
 This package may import only ``common``.
 """

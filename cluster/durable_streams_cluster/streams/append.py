@@ -55,6 +55,7 @@ def apply_appends(
     states: dict[str, ProducerState] = {}
     added_bytes = 0
     has_accepted = False
+    wall_ms = stamp.wall_ms if stamp.wall_ms > meta.appended_at_ms else meta.appended_at_ms  # noqa: FURB136  # No call.
     for command in commands:
         body, producer = command.body, command.producer
         state = (states.get(producer.id) or view.producer(ref, producer.id)) if producer is not None else None
@@ -68,7 +69,9 @@ def apply_appends(
                 writes.append(PutGroup(group))
             bodies.append(body)
             added_bytes += len(body)
-        meta = replace(meta, touched_at=stamp.cluster_ms, tail=meta.tail + len(body))
+            meta = replace(meta, touched_at=stamp.cluster_ms, tail=meta.tail + len(body), appended_at_ms=wall_ms)
+        else:
+            meta = replace(meta, touched_at=stamp.cluster_ms)
         if command.stream_seq is not None:
             meta = replace(meta, stream_seq=command.stream_seq)
         if command.close:
@@ -85,7 +88,7 @@ def apply_appends(
         outcomes.append(Appended(meta.tail_offset, command.close, producer.epoch, producer.seq))
     if bodies:
         boundaries = tuple(accumulate(map(len, bodies[:-1]))) if len(bodies) > 1 else ()
-        writes.append(PutRecord(ref, Record(meta.tail, b"".join(bodies), boundaries), stamp.cluster_ms))
+        writes.append(PutRecord(ref, Record(meta.tail, b"".join(bodies), boundaries), stamp.cluster_ms, wall_ms))
     for producer_id, state in states.items():
         writes.append(PutProducer(ref, producer_id, state))
     if has_accepted:

@@ -161,6 +161,8 @@ class CompactedRecord(msgspec.Struct, frozen=True, array_like=True):
     end: int
     """End position in bytes, normally that of the original append."""
     body: bytes
+    wall_ms: int = 0
+    """Wall time of the original append in Unix ms. 0 for the merged records of internal streams."""
 
 
 class Compact(msgspec.Struct, frozen=True, array_like=True, tag=24):

@@ -81,7 +81,10 @@ def apply_part(view: StreamView, ref: StreamRef, meta: StreamMeta, command: Comp
     elif draft is None or draft.id != command.draft_id:
         return ()
     draft_ref = prefix_ref(ref, draft)
-    writes += [PutRecord(draft_ref, Record(record.end, record.body), stamp.cluster_ms) for record in command.records]
+    writes += [
+        PutRecord(draft_ref, Record(record.end, record.body), stamp.cluster_ms, record.wall_ms)
+        for record in command.records
+    ]
     draft = replace(draft, size=draft.size + sum(len(record.body) for record in command.records))
     if not command.upto:
         return (*writes, PutMeta(ref, replace(meta, draft=draft)))

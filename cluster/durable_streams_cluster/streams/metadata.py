@@ -149,6 +149,11 @@ class StreamMeta(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """Ranges that were freed although forks still need earlier data."""
     owner_quota_at_creation_bytes: int | None = None
     """The owner's storage quota when the stream was created (see ``usage.append_limit``)."""
+    appended_at_ms: int = 0
+    """Wall time of the newest append with data in Unix ms, or 0 if there is none. It never decreases.
+
+    A fork starts with its source's value, so that its own appends are never older than the inherited ones.
+    """
 
     @property
     def tail_offset(self) -> Offset:

@@ -116,19 +116,26 @@ def compacted_upto(view: StreamView, ref: StreamRef, meta: StreamMeta) -> int:
     return next((segment.hi for segment in segments(view, ref, meta) if segment.compacted_prefix is not None), 0)
 
 
-def records(view: StreamView, ref: StreamRef, meta: StreamMeta, start: int) -> Iterator[Record]:
-    """Yield the stream's records from byte position ``start``, an append boundary, cutting them at fork points."""
+def records(view: StreamView, ref: StreamRef, meta: StreamMeta, start: int, end: int | None = None) -> Iterator[Record]:
+    """Yield the stream's records from byte ``start`` to ``end`` or the tail, cutting them at fork points.
+
+    Both positions must be append boundaries.
+    """
+    end = meta.tail if end is None else end
     # Open every range before yielding the first record. A caller that pauses between records then still reads a
     # consistent snapshot, even if the stream is dropped in the meantime.
-    parts = [segment for segment in segments(view, ref, meta) if segment.hi > start]
+    parts = [segment for segment in segments(view, ref, meta) if segment.hi > start and segment.lo < end]
     opened = [
         (segment, view.records_after(segment.ref, max(segment.lo, start), whole=segment.compacted_prefix is not None))
         for segment in parts
     ]
     for segment, stored_records in opened:
+        high = min(segment.hi, end)
         for record in stored_records:
-            if record.end >= segment.hi:
-                yield record.between(record.start, segment.hi)
+            if record.end >= high:
+                # A compacted record lies entirely at its end position, so it is never cut at ``end``.
+                if segment.compacted_prefix is None or min(record.end, segment.hi) <= end:
+                    yield record.between(record.start, high)
                 break
             yield record
         else:

@@ -142,6 +142,7 @@ def _create(view: StreamView, command: Create, stamp: Stamp) -> Applied:
         expires_at_ms=expires_at_ms,
         parent=parent,
         head=source.head if source is not None else 0,
+        appended_at_ms=source.appended_at_ms if source is not None else 0,
         max_bytes=command.max_bytes,
         owner=command.owner,
         owner_quota_at_creation_bytes=command.quota.max_bytes if command.quota is not None else None,
@@ -150,8 +151,8 @@ def _create(view: StreamView, command: Create, stamp: Stamp) -> Applied:
         return Applied(rejection)
     if command.body:
         meta, state = start_generation(state, meta)
-        meta = replace(meta, tail=meta.tail + len(command.body))
-        writes.append(PutRecord(ref, Record(meta.tail, command.body), stamp.cluster_ms))
+        meta = replace(meta, tail=meta.tail + len(command.body), appended_at_ms=max(meta.appended_at_ms, stamp.wall_ms))
+        writes.append(PutRecord(ref, Record(meta.tail, command.body), stamp.cluster_ms, meta.appended_at_ms))
     due = expiry.deadline(meta)
     meta = replace(meta, closed=command.closed, expiry_due=due)
     if due is not None:

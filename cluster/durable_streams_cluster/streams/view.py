@@ -7,7 +7,7 @@ and those of a compacted prefix (see ``compaction``).
 from bisect import bisect_left, bisect_right
 from collections.abc import Iterable, Iterator
 from itertools import pairwise
-from typing import Protocol
+from typing import NamedTuple, Protocol
 
 import msgspec
 
@@ -146,6 +146,29 @@ class RetentionView(StreamView, Protocol):
         ...
 
 
+class RecordTime(NamedTuple):
+    """The end position and size of a record in bytes, and its wall time in Unix milliseconds."""
+
+    end: int
+    size: int
+    wall_ms: int
+
+
+class SeekView(StreamView, Protocol):
+    """A view of the committed streams, with the additional lookups that ``seek`` needs."""
+
+    def records_before(self, ref: StreamRef, position: int) -> Iterator[Record]:
+        """Iterate backwards over the stream's own records, from the first that ends at or after byte ``position``.
+
+        If there is no such record, start at the last one.
+        """
+        ...
+
+    def time_after(self, ref: StreamRef, position: int) -> RecordTime | None:
+        """Return the extent and wall time of the stream's first own record that ends after byte ``position``."""
+        ...
+
+
 class PutGroup(msgspec.Struct, frozen=True):
     """Set the group's counters."""
 
@@ -174,6 +197,8 @@ class PutRecord(msgspec.Struct, frozen=True, array_like=True, gc=False):
     ref: StreamRef
     record: Record
     at: int
+    wall_ms: int
+    """The record's wall time in Unix milliseconds. It never decreases within a stream."""
 
 
 class DropRecords(msgspec.Struct, frozen=True):

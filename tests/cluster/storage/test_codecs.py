@@ -123,12 +123,12 @@ STORED: dict[str, tuple[object, bytes, Decode]] = {
     ),
     "record": (
         Record(7, b"body"),
-        codecs.encode_record(1_234, Record(7, b"body")),
+        codecs.encode_record(1_234, 5_678, Record(7, b"body")),
         lambda value: codecs.decode_record(7, value),
     ),
     "records": (
         Record(9, b"onetwo", (3,)),
-        codecs.encode_record(1_234, Record(9, b"onetwo", (3,))),
+        codecs.encode_record(1_234, 5_678, Record(9, b"onetwo", (3,))),
         lambda value: codecs.decode_record(9, value),
     ),
     "usage": (OwnerUsage(3, 1_234), codecs.encode_usage(OwnerUsage(3, 1_234)), codecs.decode_usage),
@@ -143,16 +143,16 @@ STORED: dict[str, tuple[object, bytes, Decode]] = {
 }
 GOLDEN = {
     "meta": (
-        "01dc001ba3612f62aa746578742f706c61696e94c03cc093a67372632fc3a992020503cd03e8cd07d00c92920100920308c2c393"
+        "01dc001ca3612f62aa746578742f706c61696e94c03cc093a67372632fc3a992020503cd03e8cd07d00c92920100920308c2c393"
         "a1700405c402ff313cc094920709a67372632fc3a9080102c201cdf2300908cd03e8a8746f6b656e20c3a9960b0805cd038404cd"
-        "03b6920c06099192090acd07d0"
+        "03b6920c06099192090acd07d000"
     ),
     "producer": "019404050cc4023420",
     "applied": "01950703cd04d2930a030006",
     "hard state": "0100000000000000050f0de39e9203a26e31",
     "entry": "01020001000000000000000300000000000004d2000001977420dc009573a1bd64617461",
-    "record": "0100000000000004d2626f6479",
-    "records": "0200000000000004d200000001000000036f6e6574776f",
+    "record": "0300000000000004d2000000000000162e626f6479",
+    "records": "0400000000000004d2000000000000162e00000001000000036f6e6574776f",
     "usage": "019203cd04d2",
     "membership": "01929295a26e3107a6686f73743a31c3c295a26e3208a0c2c39109",
     "command 0 Create": (
@@ -170,7 +170,7 @@ GOLDEN = {
     "command 6 RescheduleExpiry": "0191929202039306a3612f6209",
     "command 7 Trim": "0191929202039417a3612f62090c",
     "command 8 Append": "0191929202039c02a161aa746578742f706c61696ec404626f6479c2c0c092030cc292090ac2c0",
-    "command 9 Compact": "0191929202039918a3612f62090c929204c401619208c402626308cd0384030b",
+    "command 9 Compact": "0191929202039918a3612f62090c929304c40161009308c40262630008cd0384030b",
     "command 10 ConditionalDelete": "0191929202039319a3612f6209",
 }
 
@@ -244,7 +244,7 @@ def test_random_bytes_decode_or_raise_corrupt_data(name: str, noise: bytes, with
 
 
 @pytest.mark.parametrize("name", STORED)
-@pytest.mark.parametrize("first", [b"", b"\x00", b"\x03", b"\xff"])
+@pytest.mark.parametrize("first", [b"", b"\x00", b"\x02", b"\x05", b"\xff"])
 def test_rejects_unknown_format(name: str, first: bytes) -> None:
     _, stored, decode = STORED[name]
     with pytest.raises(CorruptData):

@@ -98,7 +98,7 @@ class StoreHarness:
 def harness_with_stream(records: int = 3, kv: MemoryKv | None = None) -> StoreHarness:
     harness = StoreHarness(kv)
     harness.stage(PutPath("s", REF), PutMeta(REF, meta(records, producers=1)))
-    harness.stage(*[PutRecord(REF, Record(end, b"x"), 5) for end in range(1, records + 1)])
+    harness.stage(*[PutRecord(REF, Record(end, b"x"), 5, 0) for end in range(1, records + 1)])
     harness.stage(PutProducer(REF, "p", ProducerState(0, 0, 1)))
     harness.commit()
     return harness
@@ -108,7 +108,7 @@ def test_staged_writes_are_hidden_from_readers() -> None:
     harness = harness_with_stream()
     store, committed = harness.store, harness.store.committed
     harness.stage(
-        PutMeta(REF, meta(4)), PutRecord(REF, Record(4, b"y"), 6), PutProducer(REF, "p", ProducerState(1, 0, 4))
+        PutMeta(REF, meta(4)), PutRecord(REF, Record(4, b"y"), 6, 0), PutProducer(REF, "p", ProducerState(1, 0, 4))
     )
     harness.stage(PutPath("t", StreamRef(2, 2)), PutGroup(GroupState(9, 9)))
     assert store.meta(REF) == meta(4)
@@ -144,7 +144,7 @@ def test_cache_hides_written_batch_until_commit() -> None:
 def test_metadata_is_written_once_per_batch() -> None:
     harness = harness_with_stream()
     for end in range(4, 104):
-        harness.stage(PutMeta(REF, meta(end)), PutRecord(REF, Record(end, b"x"), 5))
+        harness.stage(PutMeta(REF, meta(end)), PutRecord(REF, Record(end, b"x"), 5, 0))
         harness.stage(PutProducer(REF, "p", ProducerState(0, end, end)))
     puts = [op.key for op in harness.commit(2).ops if isinstance(op, Put)]
     assert puts.count(keys.meta(REF.slot, 0, REF.id)) == 1
@@ -185,7 +185,9 @@ def test_record_end_check_does_not_read_value() -> None:
 @pytest.mark.parametrize("committed", [True, False])
 def test_multi_append_record_keeps_boundaries(committed: bool) -> None:
     harness = harness_with_stream(2)
-    harness.stage(PutRecord(REF, merged_record(b"abc", b"d", b"ef", start=2), 7), PutRecord(REF, Record(9, b"g"), 8))
+    harness.stage(
+        PutRecord(REF, merged_record(b"abc", b"d", b"ef", start=2), 7, 0), PutRecord(REF, Record(9, b"g"), 8, 0)
+    )
     if committed:
         harness.commit(2)
     view = harness.store.committed if committed else harness.store
@@ -198,7 +200,7 @@ def test_multi_append_record_keeps_boundaries(committed: bool) -> None:
 @pytest.mark.parametrize("committed", [True, False])
 def test_whole_record_may_be_longer_than_its_end_position(committed: bool) -> None:
     harness = harness_with_stream(2)
-    harness.stage(PutRecord(REF, Record(4, b"compacted content"), 7))
+    harness.stage(PutRecord(REF, Record(4, b"compacted content"), 7, 0))
     if committed:
         harness.commit(2)
     view = harness.store.committed if committed else harness.store
@@ -207,7 +209,9 @@ def test_whole_record_may_be_longer_than_its_end_position(committed: bool) -> No
 
 def test_history_and_trim_of_multi_append_record() -> None:
     harness = harness_with_stream(2)
-    harness.stage(PutRecord(REF, merged_record(b"abc", b"d", b"ef", start=2), 7), PutRecord(REF, Record(9, b"g"), 8))
+    harness.stage(
+        PutRecord(REF, merged_record(b"abc", b"d", b"ef", start=2), 7, 0), PutRecord(REF, Record(9, b"g"), 8, 0)
+    )
     harness.commit(2)
     reader = harness.store.committed
     assert [reader.last_end(REF, position) for position in range(11)] == [None, 1, 2, 2, 2, 5, 6, 6, 8, 9, 9]
@@ -226,7 +230,7 @@ def test_record_scan_ignores_later_writes() -> None:
     harness = harness_with_stream(2)
     scan = harness.store.committed.records_after(REF, 0)
     next(scan)
-    harness.stage(PutRecord(REF, Record(3, b"x"), 5))
+    harness.stage(PutRecord(REF, Record(3, b"x"), 5, 0))
     harness.commit(2)
     assert [record.end for record in scan] == [2]
 
@@ -239,7 +243,7 @@ def test_drop_deletes_all_keys(records: int, by_range: bool) -> None:
     harness = harness_with_stream(records)
     neighbours = [StreamRef(REF.slot, REF.id + 1), StreamRef(REF.slot + 1, REF.id)]
     for number, ref in enumerate(neighbours):
-        harness.stage(PutPath(f"n{number}", ref), PutMeta(ref, meta(1)), PutRecord(ref, Record(1, b"n"), 5))
+        harness.stage(PutPath(f"n{number}", ref), PutMeta(ref, meta(1)), PutRecord(ref, Record(1, b"n"), 5, 0))
     harness.stage(MoveExpiry(REF, "s", wall=False, old_due=None, new_due=7))
     harness.commit(2)
     harness.stage(MoveExpiry(REF, "s", wall=False, old_due=7, new_due=None), DropStream(REF, meta(records)))
@@ -256,7 +260,7 @@ def test_drop_deletes_all_keys(records: int, by_range: bool) -> None:
 
 def test_create_and_drop_in_one_batch_leaves_no_keys() -> None:
     harness = StoreHarness()
-    harness.stage(PutPath("s", REF), PutMeta(REF, meta(1)), PutRecord(REF, Record(1, b"x"), 5))
+    harness.stage(PutPath("s", REF), PutMeta(REF, meta(1)), PutRecord(REF, Record(1, b"x"), 5, 0))
     harness.stage(PutProducer(REF, "p", ProducerState(0, 0, 1)), DropStream(REF, meta(1)))
     assert list(harness.store.records_after(REF, 0)) == []
     recreated = StreamRef(REF.slot, 2)
@@ -279,8 +283,8 @@ def test_drop_does_not_read_large_stream(start: int, last: int) -> None:
     fork = replace(meta(ends[-1]), parent=parent)
     harness.stage(PutPath("s", REF), PutMeta(REF, fork), PutProducer(REF, "p", ProducerState(0, 0, 1)))
     harness.stage(
-        PutRecord(REF, Record(ends[0], bytes(MAX_POINT_DELETE_BYTES // 2)), 5),
-        PutRecord(REF, Record(ends[1], bytes(last)), 5),
+        PutRecord(REF, Record(ends[0], bytes(MAX_POINT_DELETE_BYTES // 2)), 5, 0),
+        PutRecord(REF, Record(ends[1], bytes(last)), 5, 0),
     )
     harness.commit()
     kv.value_bytes = 0
@@ -300,7 +304,7 @@ def test_reclaim_estimate_includes_record_overhead() -> None:
         count = 5 * MAX_POINT_DELETE_KEYS
         harness.stage(PutPath("s", REF), PutMeta(REF, meta(count * append_bytes)))
         harness.stage(
-            *(PutRecord(REF, Record((number + 1) * append_bytes, bytes(append_bytes)), 5) for number in range(count))
+            *(PutRecord(REF, Record((number + 1) * append_bytes, bytes(append_bytes)), 5, 0) for number in range(count))
         )
         harness.stage(*(PutProducer(REF, f"p{number}", ProducerState(0, 0, 1)) for number in range(count)))
         harness.commit()
@@ -320,7 +324,7 @@ def test_drop_discards_deferred_writes(with_record: bool) -> None:
         for producer_id in ("p", "q"):
             harness.stage(PutProducer(ref, producer_id, ProducerState(1, 0, 4)))
     if with_record:
-        harness.stage(PutRecord(REF, Record(4, b"y"), 6))
+        harness.stage(PutRecord(REF, Record(4, b"y"), 6, 0))
     harness.stage(DropStream(REF, meta(4, producers=2)))
     batch = harness.commit(2)
     start, end = keys.stream_range(REF.slot, 0, REF.id)
@@ -422,7 +426,7 @@ def test_batch_limits_bytes_read_for_deletions(monkeypatch: pytest.MonkeyPatch) 
     harness = StoreHarness(kv)
     streams = {StreamRef(3, number): meta(10_000, f"s{number}") for number in range(1, 21)}
     for ref, stream in streams.items():
-        harness.stage(PutMeta(ref, stream), PutRecord(ref, Record(10_000, bytes(10_000)), 5))
+        harness.stage(PutMeta(ref, stream), PutRecord(ref, Record(10_000, bytes(10_000)), 5, 0))
     harness.commit()
     kv.value_bytes = 0
     harness.stage(*(DropStream(ref, stream) for ref, stream in streams.items()))

@@ -91,11 +91,11 @@ def split_records(stored: list[tuple[bytes, bytes]]) -> list[tuple[bytes, bytes]
     pairs = []
     for key, value in stored:
         if key[:1] == b"S" and key[15:16] == b"R":
-            record, at = codecs.decode_record(keys.record_end(key), value), codecs.record_time(value)
+            record, times = codecs.decode_record(keys.record_end(key), value), codecs.record_times(value)
             end = record.start
             for body in record.appends:
                 end += len(body)
-                pairs.append((key[:16] + end.to_bytes(8), codecs.encode_record(at, Record(end, body))))
+                pairs.append((key[:16] + end.to_bytes(8), codecs.encode_record(*times, Record(end, body))))
         else:
             pairs.append((key, value))
     return pairs

@@ -27,9 +27,10 @@ from durable_streams_cluster.service.scan import (
     scan_appends,
 )
 from durable_streams_cluster.storage.stream_reader import StreamReader
-from durable_streams_cluster.streams import compaction, retention
+from durable_streams_cluster.streams import compaction, read, retention, seek
 from durable_streams_cluster.streams.commands import CompactedRecord
 from durable_streams_cluster.streams.metadata import StreamMeta, StreamRef
+from durable_streams_cluster.streams.view import RecordTime
 
 MIN_EVENT_AGE_MS = 60_000
 """Minimum age of an event before it is compacted, so that a client that waits for its own write still sees it."""
@@ -103,6 +104,7 @@ class _PrefixBuilder:
         self._index.start_pass(head)
         self._can_move_records = True
         new_end = head
+        record: RecordTime | None = None
         async for end, body in scan_appends(self._view, self._ref, self._meta, self._meta.head, upto):
             surviving: bytes | None = None
             for surviving in self._index.filter_append(end, body, is_indexed=end > self._uncompacted_start):
@@ -111,7 +113,15 @@ class _PrefixBuilder:
             if surviving:
                 new_end = max(end, new_end + len(surviving))
                 self._can_move_records = self._can_move_records and (new_end == end or not self._index.has_non_event)
-                yield CompactedRecord(new_end, surviving)
+                if record is None or record.end < end:  # The appends of one record have the same time.
+                    record = self._find_record(end)
+                yield CompactedRecord(new_end, surviving, record.wall_ms)
+
+    def _find_record(self, end: int) -> RecordTime:
+        """Return the record that holds the append which ends at byte position ``end``."""
+        if not is_stored_data_unchanged(self._view, self._ref, self._meta):
+            raise OperationAborted("stream was deleted, trimmed or compacted")
+        return seek.record_after(self._view, read.segments(self._view, self._ref, self._meta), end - 1)[1]
 
 
 class StateCompactor:

@@ -1,0 +1,105 @@
+"""Resolution of ``Tail`` and ``Since`` to offsets without blocking the event loop (see ``streams.seek``)."""
+
+import asyncio
+from collections.abc import Callable, Generator
+from typing import NamedTuple, cast
+
+from durable_streams_cluster.api.interface import OffsetGone, ReadRejected, Since, Tail
+from durable_streams_cluster.api.validation import BadRequest
+from durable_streams_cluster.common.errors import Overloaded
+from durable_streams_cluster.common.limits import MIB
+from durable_streams_cluster.common.work_queue import WorkQueue
+from durable_streams_cluster.service.expiry import LookupResult
+from durable_streams_cluster.service.page_cache import PageBounds
+from durable_streams_cluster.service.scan import is_stored_data_unchanged
+from durable_streams_cluster.storage.stream_reader import StreamReader
+from durable_streams_cluster.streams import read, seek
+from durable_streams_cluster.streams.metadata import StreamMeta, StreamRef
+from durable_streams_cluster.streams.offsets import Offset
+
+MAX_TAIL_BYTES = 16 * MIB
+"""The most data that a ``Tail`` without ``before`` reaches back over, however few messages that is."""
+MAX_ATTEMPTS = 5
+"""Number of times that a long search starts, if the stream is trimmed or compacted during each attempt."""
+
+
+class SeekResult(NamedTuple):
+    """The page to read, and the state of the stream in which it was found."""
+
+    ref: StreamRef
+    meta: StreamMeta
+    start: Offset
+    bounds: PageBounds
+
+
+class Seeker:
+    """The runner of searches. A short one completes at once, and long ones take turns, one per size class."""
+
+    def __init__(self, view: StreamReader, lookup_local: Callable[[str], LookupResult]) -> None:
+        self._view = view
+        self._lookup_local = lookup_local
+        self._slots = WorkQueue()
+
+    async def find(
+        self, path: str, lookup: LookupResult, at: Tail | Since, bounds: PageBounds
+    ) -> SeekResult | ReadRejected:
+        """Find the page that a read from ``at`` returns. The result is valid until the caller's next ``await``.
+
+        Raises:
+            BadRequest: ``at.before`` is not an append boundary of the stream.
+            Overloaded: The stream's records changed during every attempt.
+        """
+        if not isinstance(lookup, tuple):
+            return lookup
+        try:
+            # Discard a search that needs more than one slice, so that it holds no record while it waits for a slot.
+            next(self._search(*lookup, at, bounds))
+        except StopIteration as stop:
+            return cast("SeekResult | OffsetGone", stop.value)
+        async with self._slots.slot(min(lookup[1].tail - lookup[1].head, _max_search_bytes(at, bounds))):
+            for _ in range(MAX_ATTEMPTS):
+                await asyncio.sleep(0)
+                lookup = self._lookup_local(path)
+                if not isinstance(lookup, tuple):
+                    return lookup
+                search = self._search(*lookup, at, bounds)
+                try:
+                    while is_stored_data_unchanged(self._view, *lookup):
+                        next(search)
+                        await asyncio.sleep(0)
+                except StopIteration as stop:
+                    return cast("SeekResult | OffsetGone", stop.value)
+        raise Overloaded("cannot find the start of the read: the stream was trimmed during every attempt")
+
+    def _search(
+        self, ref: StreamRef, meta: StreamMeta, at: Tail | Since, bounds: PageBounds
+    ) -> Generator[None, None, SeekResult | OffsetGone]:
+        limit, end = bounds.limit, None
+        if isinstance(at, Since):
+            start = yield from seek.find_by_time(self._view, ref, meta, at.unix_ms)
+        else:
+            count = at.count
+            if at.before is not None:
+                status = read.classify_offset(self._view, ref, meta, at.before)
+                if status is read.OffsetStatus.GONE:
+                    return OffsetGone(meta.head_offset)
+                if status is not read.OffsetStatus.BOUNDARY:
+                    raise BadRequest("before", "is not an offset of this stream; use one from an earlier response")
+                # A backward page must reach ``before``, so the limit removes its oldest messages and not its newest.
+                count, limit, end = min(count, limit or count), None, at.before.position
+            start = yield from seek.find_by_count(
+                self._view,
+                ref,
+                meta,
+                end=meta.tail if end is None else end,
+                count=count,
+                max_bytes=_max_search_bytes(at, bounds),
+            )
+        return SeekResult(
+            ref, meta, meta.offset_at(start), PageBounds(bounds.max_bytes, limit, end, start == meta.head)
+        )
+
+
+def _max_search_bytes(at: Tail | Since, bounds: PageBounds) -> int:
+    """Return the amount of data that a search may span."""
+    return MAX_TAIL_BYTES if isinstance(at, Tail) and at.before is None else bounds.max_bytes

@@ -1,0 +1,134 @@
+"""Searches for the position at which a read starts, by message count or by time, and the counting of messages.
+
+The searches are generators that yield after about two milliseconds of work. The caller must not resume a search if the
+stream has been trimmed, compacted or deleted in the meantime.
+"""
+
+from collections.abc import Generator, Iterator, Sequence
+
+from durable_streams_cluster.common.limits import KIB
+from durable_streams_cluster.streams import json_mode, read
+from durable_streams_cluster.streams.metadata import StreamMeta, StreamRef
+from durable_streams_cluster.streams.view import Record, RecordTime, SeekView
+
+SLICE_COST = 2_048 * KIB
+"""The work between two yields. The unit of all costs is the work of reading one byte from the store."""
+_APPEND_COST = 8 * KIB
+_LOOKUP_COST = 32 * KIB
+_JSON_BYTE_COST = SLICE_COST // json_mode.BATCH_BYTES
+_NEVER_MS = 2**64
+
+
+class MessageCounter:
+    """A countdown of messages. In a stream that is not in JSON mode, each append counts as one message."""
+
+    def __init__(self, count: int, *, is_json: bool) -> None:
+        self.remaining = count
+        """The number of messages that are still wanted. Zero or less means that the count is reached."""
+        self._is_json = is_json
+        self._cost = 0
+
+    def count(self, append: bytes) -> Iterator[None]:
+        """Count the messages of one append, and yield after each slice of work."""
+        if self._cost >= SLICE_COST:
+            self._cost = 0
+            yield
+        if not self._is_json or self.remaining == 1 or b"," not in append:
+            self.remaining -= 1
+            self._cost += _APPEND_COST + len(append)
+            return
+        self._cost += _APPEND_COST + _JSON_BYTE_COST * len(append)
+        for batch in json_mode.iter_message_batches(append):
+            self.remaining -= len(batch)
+            if self.remaining <= 0:
+                return
+            if len(append) > json_mode.BATCH_BYTES:
+                yield
+
+    def take(self, record: Record) -> Generator[None, None, Record]:
+        """Count the record's appends, and return the record up to the append that reaches the count."""
+        for end, append in zip(record.ends, record.appends, strict=True):
+            yield from self.count(append)
+            if self.remaining <= 0:
+                return record.between(record.start, end)
+        return record
+
+
+def find_by_count(
+    view: SeekView, ref: StreamRef, meta: StreamMeta, *, end: int, count: int, max_bytes: int
+) -> Generator[None, None, int]:
+    """Return the byte position at which the last ``count`` messages before the append boundary ``end`` start.
+
+    The position is rounded down to an append boundary. If the appends exceed ``max_bytes``, the result covers the
+    newest ones that fit, but at least one.
+    """
+    if not count:
+        return end
+    counter = MessageCounter(count, is_json=meta.is_json)
+    size = 0
+    for append_end, append, is_compacted in _appends_before(view, ref, meta, end):
+        if size and (counter.remaining <= 0 or size + len(append) > max_bytes):
+            return append_end
+        size += len(append)
+        yield from counter.count(append)
+        # A compacted append is shorter than its range, so only the end of the previous one tells where it starts.
+        if counter.remaining <= 0 and not is_compacted:
+            return append_end - len(append)
+    return meta.head
+
+
+def _appends_before(view: SeekView, ref: StreamRef, meta: StreamMeta, end: int) -> Iterator[tuple[int, bytes, bool]]:
+    """Yield the retained appends up to byte ``end``, newest first, as ``(end, body, is in a compacted prefix)``."""
+    for segment in reversed(read.segments(view, ref, meta)):
+        low, high = max(segment.lo, meta.head), min(segment.hi, end)
+        if low >= high:
+            continue
+        for record in view.records_before(segment.ref, high):
+            if segment.compacted_prefix is not None:
+                if record.end <= low:
+                    break
+                if record.end <= high:
+                    yield record.end, record.body, True
+                continue
+            retained = record.between(low, high)
+            for append_end, append in zip(reversed(retained.ends), reversed(retained.appends), strict=True):
+                yield append_end, append, False
+            if record.start <= low:
+                break  # Another step would make the store skip over the tombstones of the trimmed records.
+
+
+def find_by_time(view: SeekView, ref: StreamRef, meta: StreamMeta, unix_ms: int) -> Generator[None, None, int]:
+    """Return the byte position of the first retained append whose wall time is at least ``unix_ms``, or the tail.
+
+    Wall times never decrease within a stream, so this is a binary search over byte positions.
+    """
+    if unix_ms > meta.appended_at_ms:
+        return meta.tail
+    segments = read.segments(view, ref, meta)
+    low, high, cost = meta.head, meta.tail, 0
+    while low < high:
+        if cost >= SLICE_COST:
+            cost = 0
+            yield
+        middle = (low + high) // 2
+        start, record = record_after(view, segments, middle)
+        if record.wall_ms < unix_ms:
+            low = record.end
+        else:
+            high = start
+        cost += _LOOKUP_COST + record.size
+    return low
+
+
+def record_after(view: SeekView, segments: Sequence[read.Segment], position: int) -> tuple[int, RecordTime]:
+    """Return the first record that ends after ``position``, and the lowest position known to lead to that record."""
+    for segment in segments:
+        if position >= segment.hi:
+            continue
+        record = view.time_after(segment.ref, max(position, segment.lo))
+        if record is None:  # Compaction has removed all records from here to the end of the prefix.
+            continue
+        start = position if segment.compacted_prefix is not None else min(position, record.end - record.size)
+        return start, record if record.end <= segment.hi else record._replace(end=segment.hi)
+    # Only a fork at the end of its source's compacted prefix has no record after such a range.
+    return position, RecordTime(segments[-1].hi, 0, _NEVER_MS)
