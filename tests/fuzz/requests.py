@@ -10,8 +10,8 @@ from datetime import date
 from random import Random
 from urllib.parse import quote, unquote_to_bytes
 
-from durable_streams_cluster.api.interface import OffsetSentinel, Page
-from durable_streams_cluster.api.validation import BadRequest
+from durable_streams_cluster.api.interface import OffsetSentinel, Page, Since, Tail
+from durable_streams_cluster.api.validation import MAX_READ_COUNT, BadRequest
 from durable_streams_cluster.common.limits import MAX_SAFE_INTEGER, MAX_TTL_S, Limits
 from durable_streams_cluster.http_api import caching, paths, requests, responses
 from durable_streams_cluster.http_api import headers as h
@@ -165,12 +165,16 @@ def check_read(data: bytes) -> None:
     except BadRequest as error:
         assert_client_error(error)
         return
-    assert request.live is ReadMode.CATCH_UP or b"offset" in unquote_to_bytes(query)
+    assert request.live is ReadMode.CATCH_UP or re.search(b"offset|tail|since", unquote_to_bytes(query))
+    assert request.limit is None or 1 <= request.limit <= MAX_READ_COUNT
     if isinstance(request.at, Offset):
         assert offsets.parse(str(request.at)) == request.at
         assert str(request.at).encode() in unquote_to_bytes(query)
+    elif isinstance(request.at, Tail):
+        assert 0 <= request.at.count <= MAX_READ_COUNT
+        assert request.at.before is None or request.live is ReadMode.CATCH_UP
     else:
-        assert request.at in OffsetSentinel
+        assert isinstance(request.at, Since | OffsetSentinel)
     cursor = caching.cursor(request.cursor, 1_750_000_000_000, 0.5)
     assert cursor.isascii()
     assert cursor.isdigit()

@@ -9,7 +9,7 @@ KNOWN_HEADERS = frozenset(
     b"cross-origin-resource-policy date etag location producer-epoch producer-expected-seq producer-received-seq "
     b"producer-seq retry-after stream-closed stream-cursor stream-expires-at stream-first-offset stream-next-offset "
     b"stream-sse-data-encoding stream-ttl stream-up-to-date transfer-encoding x-accel-buffering "
-    b"x-content-type-options".split()
+    b"stream-at-start stream-start-offset x-content-type-options".split()
 )
 """Every header that the server sends. Any other header indicates header injection."""
 

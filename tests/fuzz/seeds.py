@@ -42,6 +42,7 @@ QUERY_TOKENS = (
     b"offset=",
     b"live=",
     b"cursor=",
+    *(b"tail=", b"before=", b"limit=", b"since=", b"2025-06-15T15:06:40Z"),
     b"&",
     b"now",
     b"-1",
@@ -59,6 +60,7 @@ VERSION_AND_HOST = b" HTTP/1.1\r\nHost: h\r\n"
 APPEND_HEAD = b"POST /v1/stream/t" + VERSION_AND_HOST + b"Content-Type: text/plain\r\n"
 REQUESTS = (
     b"GET /v1/stream/t?offset=-1" + VERSION_AND_HOST + b"\r\n",
+    b"GET /v1/stream/j?tail=2&limit=1" + VERSION_AND_HOST + b"\r\n",
     b"GET /v1/stream/j?offset=now&live=long-poll&cursor=1" + VERSION_AND_HOST + b"If-None-Match: *\r\n\r\n",
     b"GET /v1/stream/b?offset=-1&live=sse" + VERSION_AND_HOST + b"\r\n",
     b"HEAD /v1/stream/c" + VERSION_AND_HOST + b"\r\n",

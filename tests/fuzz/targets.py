@@ -54,6 +54,8 @@ _ALL = (
         (
             b"offset=" + seeds.OFFSET + b"&live=sse&cursor=5" + seeds.HEADER_LINES[13] + b"\n\n",
             b"offset=now&live=long-poll",
+            b"tail=50&limit=10&before=" + seeds.OFFSET,
+            b"since=2025-06-15T15:06:40.5+02:00&live=sse",
             b"offset=-1",
             b"",
             b"live=sse",

@@ -46,12 +46,12 @@ class ReadInterceptor:
     def __getattr__(self, name: str) -> Any:
         return getattr(self._streams, name)
 
-    async def read(self, path: str, at: Any, max_bytes: int | None = None, *, linearizable: bool = True) -> Any:
+    async def read(self, path: str, at: Any, max_bytes: int | None = None, **options: Any) -> Any:
         self.reads += 1
         action, self._action = self._action, None
         if action is not None and self._before:
             await action()
-        result = await self._streams.read(path, at, max_bytes, linearizable=linearizable)
+        result = await self._streams.read(path, at, max_bytes, **options)
         if action is not None and not self._before:
             await action()
         return result

@@ -2,7 +2,7 @@
 
 import re
 
-from durable_streams_cluster.api.interface import OffsetSentinel, Page
+from durable_streams_cluster.api.interface import OffsetSentinel, Page, Since, Tail
 from durable_streams_cluster.http_api.requests import ReadMode, ReadRequest
 from durable_streams_cluster.streams import offsets
 
@@ -26,6 +26,8 @@ def etag(page: Page) -> bytes:
     keep reporting the page as up to date.
     """
     suffix = ":c" if page.closed else ":u" if page.up_to_date else ""
+    if page.at_start:  # Trimming can make a page the first one without changing its range.
+        suffix += ":s"
     return f'"{page.stream_id}:{page.start}:{page.next}{suffix}"'.encode()
 
 
@@ -44,11 +46,12 @@ def cache_control(page: Page, request: ReadRequest, wall_ms: int, *, cache_all_p
     A cache may reuse a page without revalidation only if the same URL cannot have a newer answer. A long-poll from an
     issued offset qualifies, which lets a CDN collapse the requests of live readers: a client that receives an old
     page polls again from its end. ``cache_all_pages`` extends this to every page with data, as PROTOCOL 10.1
-    recommends.
+    recommends, except for those whose start depends on the time of the request.
 
     The stream's TTL or expiry time caps the cache lifetime, because reads served by a cache do not renew the TTL.
     """
-    if not page.records or (not cache_all_pages and _can_change(page, request)):
+    has_moving_start = isinstance(request.at, Since) or (isinstance(request.at, Tail) and request.at.before is None)
+    if not page.records or has_moving_start or (not cache_all_pages and _can_change(page, request)):
         return b"private, no-cache" if request.is_private else b"no-cache"
     lifetime_s = page.ttl_s
     if page.expires_at_ms is not None:

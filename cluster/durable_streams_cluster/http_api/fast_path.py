@@ -14,7 +14,7 @@ from typing import Any, Protocol, TypeGuard
 
 from durable_streams_cluster.api.backpressure import ResponseBudget
 from durable_streams_cluster.api.future import WriteResult, unwrap_result
-from durable_streams_cluster.api.interface import Page, ReadRejected, StreamService
+from durable_streams_cluster.api.interface import OffsetSentinel, Page, ReadRejected, StreamService
 from durable_streams_cluster.api.validation import BadRequest
 from durable_streams_cluster.auth.principal import UNRESTRICTED_PRINCIPAL, Principal
 from durable_streams_cluster.auth.scopes import Operation
@@ -31,6 +31,7 @@ from durable_streams_cluster.http_api.paths import PathCache
 from durable_streams_cluster.http_api.requests import ReadMode, ReadRequest
 from durable_streams_cluster.http_api.responses import Response
 from durable_streams_cluster.streams.commands import Append
+from durable_streams_cluster.streams.offsets import Offset
 from durable_streams_cluster.streams.outcomes import Appended, Outcome
 from durable_streams_cluster.telemetry.metrics import Metrics
 
@@ -208,7 +209,9 @@ class FastPath:
             return False
         try:
             self._auth.charge(principal, requests=1)
-            result = self._streams.read_nowait(path, read.at, self._budget.page_bytes())
+            result = None
+            if read.limit is None and isinstance(read.at, (Offset, OffsetSentinel)):
+                result = self._streams.read_nowait(path, read.at, self._budget.page_bytes())
             response = None if result is None or _is_large(result) else self._page_response(result, read)
         except Exception as error:
             self._fail_read(request, error)
@@ -238,7 +241,7 @@ class FastPath:
 
     async def read(self, path: str, read: ReadRequest) -> Response:
         """Return the response to a catch-up read. Raises ClusterError or BadRequest."""
-        page = await self._streams.read(path, read.at, self._budget.page_bytes())
+        page = await self._streams.read(path, read.at, self._budget.page_bytes(), limit=read.limit)
         if _is_large(page):
             await self._renderer.render(page, inject_offsets)
         return self._page_response(page, read)

@@ -41,6 +41,7 @@ _LIST_VALUED = (b"content-encoding", b"if-none-match", b"transfer-encoding")
 EXPOSED = (
     b"Stream-Next-Offset, Stream-Cursor, Stream-Up-To-Date, Stream-Closed, Stream-SSE-Data-Encoding, Stream-TTL, "
     b"Stream-Expires-At, Producer-Epoch, Producer-Seq, Producer-Expected-Seq, Producer-Received-Seq, ETag, Location, "
+    b"Stream-Start-Offset, Stream-At-Start, "
     b"Stream-First-Offset, Content-Type, Content-Encoding, Vary, Upstream-Content-Type, Upstream-Status, "
     b"Upstream-Outcome, Retry-After"
 )
@@ -128,17 +129,26 @@ def expires_at(headers: Headers) -> int | None:
     value = headers.get(b"stream-expires-at")
     if value is None:
         return None
-    match = _RFC3339.fullmatch(value.decode("latin-1"))
+    return validation.validate_expires_at(parse_time(value.decode("latin-1"), "Stream-Expires-At"), "Stream-Expires-At")
+
+
+def parse_time(text: str, field: str) -> int:
+    """Parse an RFC 3339 timestamp into Unix milliseconds, rounded down.
+
+    Raises:
+        BadRequest: The text is not an RFC 3339 timestamp.
+    """
+    match = _RFC3339.fullmatch(text)
     if match is None:
-        raise BadRequest("Stream-Expires-At", "must be an RFC 3339 timestamp such as 2030-01-01T00:00:00Z")
+        raise BadRequest(field, "must be an RFC 3339 timestamp such as 2030-01-01T00:00:00Z")
     day, time_of_day, fraction, zone = match.groups()
     try:
         moment = datetime.fromisoformat(f"{day}T{time_of_day}{'+00:00' if zone in 'Zz' else zone}")
         seconds = int(moment.timestamp())
     except (ValueError, OverflowError):
-        raise BadRequest("Stream-Expires-At", "is not a valid date and time") from None
+        raise BadRequest(field, "is not a valid date and time") from None
     milliseconds = int(((fraction or ".0")[1:] + "00")[:3])
-    return validation.validate_expires_at(seconds * 1000 + milliseconds, "Stream-Expires-At")
+    return seconds * 1000 + milliseconds
 
 
 def format_time(unix_ms: int) -> str:

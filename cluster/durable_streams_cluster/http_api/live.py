@@ -9,8 +9,10 @@ from collections.abc import Awaitable, Callable, Mapping, MutableMapping
 from random import Random
 from typing import Any, Self
 
+from msgspec.structs import replace
+
 from durable_streams_cluster.api.backpressure import ResponseBudget
-from durable_streams_cluster.api.interface import OffsetSentinel, Page, ReadSource, Watch
+from durable_streams_cluster.api.interface import Page, ReadSource, Watch
 from durable_streams_cluster.auth.principal import Principal
 from durable_streams_cluster.auth.revocation import RECONNECT_JITTER_S
 from durable_streams_cluster.common.clock import Clock
@@ -133,20 +135,23 @@ class LiveReads:
     ) -> Response | None:
         """Return available data, or wait for an append, the close or the timeout (PROTOCOL 5.7)."""
         deadline_ms = self._deadline_ms(self._limits.long_poll_timeout_s, request.principal)
-        offset: Offset | OffsetSentinel = request.at
+        offset, limit, at_start = request.at, request.limit, False
         with request.principal.live_read(), self._open_reader(path, scope, receive, "long-poll") as reader:
             page: Page | None = None
             woken = waited = False
             while True:
-                result = (page and reader.watch.take_page(page.stream_id, page.next)) or await self._streams.read(
-                    path, offset, self._budget.page_bytes(), linearizable=not woken
+                # The page of a notification may exceed the limit.
+                notified = reader.watch.take_page(page.stream_id, page.next) if page and limit is None else None
+                result = notified or await self._streams.read(
+                    path, offset, self._budget.page_bytes(), limit=limit, linearizable=not woken
                 )
                 if not isinstance(result, Page):
                     return responses.from_read_rejection(result)
                 self._budget.admit(result)
                 if page is not None and result.stream_id != page.stream_id:
                     return responses.from_read_rejection(NotFound())
-                page, offset = result, result.start
+                at_start = at_start or result.at_start  # Only the first read, which resolves the start, reports it.
+                page, offset = replace(result, at_start=True) if at_start else result, result.start
                 if page.records or page.closed:
                     break
                 remaining_ms = deadline_ms - self._clock.monotonic_ms()
@@ -167,6 +172,8 @@ class LiveReads:
             responses.UP_TO_DATE,
             (b"cache-control", caching.NO_STORE),
         ]
+        if request.reports_start:
+            headers += responses.start_headers(page)
         if page.closed:
             if not waited:
                 client = scope.get("client")
@@ -189,15 +196,19 @@ class LiveReads:
         deadline_ms = self._deadline_ms(self._limits.sse_lifetime_s, request.principal)
         keep_alive_ms = int(self._limits.sse_keepalive_s * 1000)
         with request.principal.live_read(), self._open_reader(path, scope, receive, "sse") as reader:
-            result = await self._streams.read(path, request.at, self._budget.page_bytes())
+            result = await self._streams.read(path, request.at, self._budget.page_bytes(), limit=request.limit)
             if not isinstance(result, Page):
                 return responses.from_read_rejection(result)
             page = self._budget.admit(result)
             del result
             self._metrics.count_request("GET", 200)
-            await send({"type": "http.response.start", "status": 200, "headers": _sse_headers(page)})
+            await send({"type": "http.response.start", "status": 200, "headers": _sse_headers(page, request)})
             stream_id, renewal_ms = page.stream_id, _renewal_interval_ms(page)
-            pusher = SsePusher(get_push(scope), self._budget, self._clock, page, self.cursor(request.cursor))
+            limit = request.limit  # The page of a notification may exceed it, so such a reader uses none of them.
+            encode_event = sse.first_event if request.reports_start else sse.event
+            pusher = SsePusher(
+                get_push(scope) if limit is None else None, self._budget, self._clock, page, self.cursor(request.cursor)
+            )
             sent_up_to_date = False
             """Whether the last control event reported ``upToDate`` at ``pusher.offset``."""
             while True:
@@ -209,9 +220,10 @@ class LiveReads:
                         await self._renderer.render(page, sse.encode)
                         if not self._budget.can_send(page.size):  # Other readers of this page used up the budget.
                             break
-                    event = [_chunk(sse.event(page, pusher.cursor), more=not done)]
+                    event = [_chunk(encode_event(page, pusher.cursor), more=not done)]
                     del page  # A stalled client must hold only the copy in the transport.
                     await send(event.pop())
+                    encode_event = sse.event
                     sent_up_to_date, pusher.sent_ms = is_at_tail, now_ms
                     if done:
                         return None
@@ -228,9 +240,11 @@ class LiveReads:
                         await send(_chunk(b""))  # Sends nothing; waits until pushed data has drained.
                 if reader.is_disconnected:
                     return None
-                next_page = reader.watch.take_page(stream_id, pusher.offset) or await self._read_next_page(
-                    path, stream_id, pusher.offset, linearizable=not woken
-                )
+                next_page = reader.watch.take_page(stream_id, pusher.offset) if limit is None else None
+                if next_page is None:
+                    next_page = await self._read_next_page(
+                        path, stream_id, pusher.offset, limit, linearizable=not woken
+                    )
                 if next_page is None:
                     break
                 page = next_page
@@ -239,10 +253,14 @@ class LiveReads:
             await send(_chunk(b"", more=False))
             return None
 
-    async def _read_next_page(self, path: str, stream_id: str, at: Offset, *, linearizable: bool) -> Page | None:
+    async def _read_next_page(
+        self, path: str, stream_id: str, at: Offset, limit: int | None, *, linearizable: bool
+    ) -> Page | None:
         """Read the next page. Return None if the read fails, the stream was replaced, or the budget is exhausted."""
         try:
-            result = await self._streams.read(path, at, self._budget.page_bytes(), linearizable=linearizable)
+            result = await self._streams.read(
+                path, at, self._budget.page_bytes(), limit=limit, linearizable=linearizable
+            )
         except ClusterError:
             return None
         if not isinstance(result, Page) or result.stream_id != stream_id:
@@ -325,13 +343,15 @@ def _chunk(body: bytes, *, more: bool = True) -> Message:
     return {"type": "http.response.body", "body": body, "more_body": more}
 
 
-def _sse_headers(page: Page) -> list[tuple[bytes, bytes]]:
+def _sse_headers(page: Page, request: ReadRequest) -> list[tuple[bytes, bytes]]:
     headers = [
         *COMMON,
         (b"content-type", b"text/event-stream"),
         (b"cache-control", b"no-cache, no-transform"),
         (b"x-accel-buffering", b"no"),
     ]
+    if request.reports_start:
+        headers += responses.start_headers(page)
     if sse.is_binary(page.content_type):
         headers.append((b"stream-sse-data-encoding", b"base64"))
     return headers

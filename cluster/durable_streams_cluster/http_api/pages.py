@@ -62,6 +62,8 @@ def response(
         headers.append(responses.UP_TO_DATE)
     if page.closed:
         headers.append(responses.CLOSED)
+    if request.reports_start:
+        headers += responses.start_headers(page)
     if cursor is not None:
         headers.append((b"stream-cursor", cursor.encode()))
     if from_now:

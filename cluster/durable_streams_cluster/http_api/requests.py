@@ -11,7 +11,7 @@ from urllib.parse import parse_qsl, unquote_plus
 import msgspec
 
 from durable_streams_cluster.api import validation
-from durable_streams_cluster.api.interface import OffsetSentinel
+from durable_streams_cluster.api.interface import OffsetSentinel, ReadStart, Since, Tail
 from durable_streams_cluster.api.validation import BadRequest
 from durable_streams_cluster.auth.principal import UNRESTRICTED_PRINCIPAL, Principal
 from durable_streams_cluster.common.limits import RESERVED_PREFIX, Limits
@@ -27,6 +27,11 @@ MAX_LIST_LIMIT = 1000
 """The maximum number of streams in one listing response."""
 _RARE_APPEND_HEADERS = frozenset({b"if-match", b"stream-closed", b"stream-seq"})
 """Headers of ``decode_append`` that most appends lack. One check for all is cheaper than parsing each."""
+
+RANGE_PARAMETERS = ("tail", "before", "since", "limit")
+"""The query parameters that select a part of a stream (a protocol extension)."""
+_READ_PARAMETERS = frozenset({"offset", "live", "cursor", "view", *RANGE_PARAMETERS})
+_COUNT = re.compile(r"0|[1-9][0-9]{0,8}")
 
 ACCESS_TOKEN_PARAMETER = "access_token"  # noqa: S105  # A parameter name, not a secret.
 """The token query parameter, for readers that cannot set headers: EventSource, images, links (RFC 6750 section 2.3)."""
@@ -50,7 +55,7 @@ _READ_MODES: Mapping[str | None, ReadMode] = {
 class ReadRequest(msgspec.Struct, frozen=True):
     """A decoded GET request for a stream."""
 
-    at: Offset | OffsetSentinel
+    at: ReadStart
     live: ReadMode
     cursor: str | None
     if_none_match: bytes | None
@@ -59,6 +64,13 @@ class ReadRequest(msgspec.Struct, frozen=True):
     """The name of the read view to return instead of the stream's messages (see ``extensions``)."""
     has_credentials: bool = False
     """Whether the request has credentials, possibly for a reverse proxy."""
+    limit: int | None = None
+    """The number of messages at which each page ends."""
+
+    @property
+    def reports_start(self) -> bool:
+        """Whether the response says where it begins. Responses to reads of the base protocol do not."""
+        return self.limit is not None or isinstance(self.at, (Tail, Since))
 
     @property
     def is_private(self) -> bool:
@@ -157,23 +169,49 @@ def decode_read(query: bytes, headers: Headers, principal: Principal = UNRESTRIC
         name, _, value = parameter.partition("=")
         if "%" in parameter or "+" in parameter:  # Rare, which makes this loop several times faster than parse_qsl.
             name, value = unquote_plus(name), unquote_plus(value)
-        if name in ("offset", "live", "cursor", "view"):
+        if name in _READ_PARAMETERS:
             if name in params:
                 raise BadRequest(name, "may be given only once")
             params[name] = value
     live = _READ_MODES.get(params.get("live"))
     if live is None:
         raise BadRequest("live", "must be long-poll or sse")
-    if live is not ReadMode.CATCH_UP and "offset" not in params:
-        raise BadRequest("offset", "is required in live modes")
+    if live is not ReadMode.CATCH_UP and "offset" not in params and "tail" not in params and "since" not in params:
+        raise BadRequest("offset", "is required in live modes, unless tail or since is given")
     view = params.get("view")
     if view is not None and live is not ReadMode.CATCH_UP:
         raise BadRequest("view", "cannot be combined with a live mode")
     offset = _parse_offset(params.get("offset"))
     has_credentials = b"authorization" in headers or b"cookie" in headers
-    return ReadRequest(
+    request = ReadRequest(
         offset, live, params.get("cursor"), headers.get(b"if-none-match"), principal, view, has_credentials
     )
+    if not params.keys().isdisjoint(RANGE_PARAMETERS):
+        request = _apply_range(request, offset, params)
+    return request
+
+
+def _apply_range(request: ReadRequest, offset: Offset | OffsetSentinel, params: Mapping[str, str]) -> ReadRequest:
+    """Return the request with the start position and limit that the ``RANGE_PARAMETERS`` give."""
+    if request.view is not None:
+        raise BadRequest(next(filter(params.__contains__, RANGE_PARAMETERS)), "cannot be combined with view")
+    tail, before, since, limit = map(params.get, RANGE_PARAMETERS)
+    before_rule = f"must be an offset of this stream: {offsets.FORMAT_HINT}"
+    at = validation.resolve_read_start(
+        offset,
+        tail=None if tail is None else _parse_count(tail),
+        before=None if before is None else validation.parse_offset(before, "before", before_rule),
+        # The "+" of a time zone arrives as a space unless the client has escaped it.
+        since_ms=None if since is None else h.parse_time(since.replace(" ", "+"), "since"),
+        is_live=request.live is not ReadMode.CATCH_UP,
+    )
+    max_messages = None if limit is None else validation.validate_read_limit(_parse_count(limit))
+    return msgspec.structs.replace(request, at=at, limit=max_messages)
+
+
+def _parse_count(text: str) -> int:
+    """Parse a number of messages. Return -1 if it is malformed, so that the range check reports the rule."""
+    return int(text) if _COUNT.fullmatch(text) else -1
 
 
 def decode_list(query: bytes) -> ListRequest:

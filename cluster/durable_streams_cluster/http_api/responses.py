@@ -8,7 +8,7 @@ from collections.abc import Mapping
 
 import msgspec
 
-from durable_streams_cluster.api.interface import BadOffset, OffsetGone, ReadRejected
+from durable_streams_cluster.api.interface import BadOffset, OffsetGone, Page, ReadRejected
 from durable_streams_cluster.api.validation import TOO_LARGE, BadRequest
 from durable_streams_cluster.common.errors import (
     ClusterError,
@@ -74,6 +74,12 @@ def next_offset(offset: Offset) -> Header:
 def first_offset(offset: Offset) -> Header:
     """Return the Stream-First-Offset header (a protocol extension): the earliest retained offset."""
     return (b"stream-first-offset", bytes(offset))
+
+
+def start_headers(page: Page) -> list[Header]:
+    """Return Stream-Start-Offset and, if nothing precedes the page, Stream-At-Start (protocol extensions)."""
+    start = (b"stream-start-offset", bytes(page.start))
+    return [start, (b"stream-at-start", b"true")] if page.at_start else [start]
 
 
 def offset_etag(offset: Offset) -> Header:

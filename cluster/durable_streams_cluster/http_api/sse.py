@@ -72,6 +72,13 @@ def control_event(page: Page, cursor: str) -> bytes:
     )
 
 
+def first_event(page: Page, cursor: str) -> bytes:
+    """Return ``event`` with the page's start in the control event, because an ``EventSource`` cannot read headers."""
+    events, field, rest = event(page, cursor).rpartition(b'"streamNextOffset"')
+    at_start = b'"atStart":true,' if page.at_start else b""
+    return b'%b"streamStartOffset":"%b",%b%b%b' % (events, bytes(page.start), at_start, field, rest)
+
+
 def event(page: Page, cursor: str) -> bytes:
     """Return the page's ``data`` event, if it has data, followed by its ``control`` event."""
     control = control_event(page, cursor)

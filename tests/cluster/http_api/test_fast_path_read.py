@@ -45,7 +45,9 @@ class FakeStreamService:
         self.read_offsets.append(at)
         return self._return_or_raise()
 
-    async def read(self, path: str, at: Offset | OffsetSentinel, max_bytes: int | None = None) -> Page | ReadRejected:
+    async def read(
+        self, path: str, at: Offset | OffsetSentinel, max_bytes: int | None = None, **_: object
+    ) -> Page | ReadRejected:
         self.read_offsets.append(at)
         if self.release is not None:
             await self.release.wait()

@@ -23,10 +23,15 @@ def test_read_barrier_is_used_after_timeout_but_not_after_wakeup() -> None:
         read = world.streams.read
 
         async def recording_read(
-            path: str, at: Offset | OffsetSentinel, max_bytes: int | None = None, *, linearizable: bool = True
+            path: str,
+            at: Offset | OffsetSentinel,
+            max_bytes: int | None = None,
+            *,
+            linearizable: bool = True,
+            **options: Any,
         ) -> Any:
             linearizable_flags.append(linearizable)
-            return await read(path, at, max_bytes, linearizable=linearizable)
+            return await read(path, at, max_bytes, linearizable=linearizable, **options)
 
         world.streams.read = recording_read  # type: ignore[method-assign]
         stream, poll = await sse(world, "s"), await long_poll(world, "s")

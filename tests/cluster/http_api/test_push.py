@@ -23,10 +23,15 @@ def record_reads(world: World) -> list[Offset | OffsetSentinel]:
     read, offsets = world.streams.read, []
 
     async def recording_read(
-        path: str, at: Offset | OffsetSentinel, max_bytes: int | None = None, *, linearizable: bool = True
+        path: str,
+        at: Offset | OffsetSentinel,
+        max_bytes: int | None = None,
+        *,
+        linearizable: bool = True,
+        **options: Any,
     ) -> Any:
         offsets.append(at)
-        return await read(path, at, max_bytes, linearizable=linearizable)
+        return await read(path, at, max_bytes, linearizable=linearizable, **options)
 
     world.streams.read = recording_read  # type: ignore[method-assign]
     return offsets

@@ -4,8 +4,10 @@ import json
 from collections.abc import Mapping
 from urllib.parse import urlencode
 
+from durable_streams_cluster.api.validation import BadRequest
 from durable_streams_cluster.http_api import responses
 from durable_streams_cluster.http_api.headers import COMMON
+from durable_streams_cluster.http_api.requests import RANGE_PARAMETERS
 from durable_streams_cluster.http_api.responses import Response
 
 METHODS = ("GET", "HEAD", "POST", "PUT", "DELETE")
@@ -21,7 +23,14 @@ _REGENERATED_HEADERS = {name for name, _ in COMMON} | {b"content-type", b"cache-
 
 
 def to_read_query(query: Mapping[str, str], mode: str) -> bytes:
-    """Convert a query to that of a base-protocol read, replacing ``live=true`` with ``live=<mode>``."""
+    """Convert a query to that of a base-protocol read, replacing ``live=true`` with ``live=<mode>``.
+
+    Raises:
+        BadRequest: The query selects a part of the stream. An update is useless without the earlier ones.
+    """
+    for name in RANGE_PARAMETERS:
+        if name in query:
+            raise BadRequest(name, "is not supported on Yjs routes")
     return urlencode({**query, "live": mode} if query.get("live") == "true" else query).encode()
 
 

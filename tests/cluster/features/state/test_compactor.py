@@ -10,7 +10,7 @@ import pytest
 from msgspec.structs import replace
 
 from durable_streams_client.state.events import build_change
-from durable_streams_cluster.api.interface import OffsetGone, OffsetSentinel, Page
+from durable_streams_cluster.api.interface import OffsetGone, OffsetSentinel, Page, Since
 from durable_streams_cluster.api.validation import BadRequest
 from durable_streams_cluster.common.errors import Overloaded, StorageError, StorageFull
 from durable_streams_cluster.common.limits import Limits
@@ -466,5 +466,29 @@ def test_tolerates_concurrent_fork_and_delete() -> None:
             await world.streams.delete(Delete(path))
             await compacting
         assert ("state-compaction", "failed") not in world.metrics.background_task_errors
+
+    run_scenario(main)
+
+
+def test_surviving_events_keep_their_wall_times() -> None:
+    async def main(world: StateWorld) -> None:
+        times_ms = []
+        for round_number in range(3):  # The later compactions copy the records of the earlier ones.
+            for number in range(60):
+                await write(
+                    world, {"type": "t", "key": "hot", "value": {"n": number}, "headers": {"operation": "update"}}
+                )
+            await asyncio.sleep(1)
+            times_ms.append(world.clock.wall_ms())
+            await write(world, {"marker": round_number})
+            await asyncio.sleep(1)
+            await write(world, {"other": round_number})
+            meta = await compact(world)
+            assert meta.compacted_prefix is not None
+        for round_number, unix_ms in enumerate(times_ms):
+            for at, first in ((Since(unix_ms), "marker"), (Since(unix_ms + 1), "other")):
+                page = await world.streams.read(PATH, at)
+                assert isinstance(page, Page)
+                assert json.loads(page.bodies[0]) == {first: round_number}
 
     run_scenario(main)
