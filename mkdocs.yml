@@ -80,6 +80,7 @@ nav:
   - Guides:
       - guides/cli.md
       - guides/python-sdk.md
+      - guides/browsers.md
       - guides/embedding.md
       - guides/retention.md
       - guides/subscriptions.md

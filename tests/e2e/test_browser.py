@@ -5,7 +5,7 @@ from pathlib import Path
 import httpx
 import pytest
 
-from tests.e2e.chromium import Reports, find_chromium, run_page, serve_pages
+from tests.e2e.chromium import TIMEOUT_S, Reports, find_chromium, launch_browser, run_page, serve_pages
 from tests.support.server_process import running_server
 
 pytestmark = [pytest.mark.integration, pytest.mark.serial]
@@ -33,3 +33,17 @@ def test_exposes_retry_and_upstream_headers(tmp_path: Path) -> None:
         response = httpx.get(server.stream("none"), headers={"origin": "http://page.example"})
     exposed = {name.strip().lower() for name in response.headers.get("access-control-expose-headers", "").split(",")}
     assert exposed >= OTHER_EXPOSED_HEADERS
+
+
+@pytest.mark.nightly(part="browser")
+@pytest.mark.parametrize("origins", ["{page}", "https://other.example", "*"])
+def test_only_listed_origin_may_send_credentials(origins: str, tmp_path: Path) -> None:
+    reports = Reports()
+    with (
+        serve_pages(reports) as origin,
+        running_server(folder=tmp_path / "server", cors_origins=origins.format(page=origin)) as server,
+        launch_browser(f"{origin}/credentials.html?url={server.stream('s')}", tmp_path),
+    ):
+        results = reports.get(timeout=TIMEOUT_S)
+    allowed = {"create": 201, "append": True, "read": "private, no-cache", "listen": "[1]"}
+    assert results == (allowed if origins == "{page}" else dict.fromkeys(allowed, "blocked"))

@@ -28,7 +28,7 @@ APPENDS_BETWEEN_FAULTS = 50
 """The number of appends between faults."""
 TIMEOUT_S = 600.0
 STREAM = "numbers"
-EVENT = re.compile(rb"event: (data|control)\n((?:data:.*\n)+)\n")
+EVENT = re.compile(rb"event: (data|control)\n((?:data:.*\n)+)id:.*\n\n")
 
 
 class Reader:

@@ -35,11 +35,11 @@ class Event:
 
 def parse_events(stream: bytes) -> Iterator[Event]:
     """Parse a complete event stream as in WHATWG HTML 9.2.6. Fail on fields that the server never sends."""
-    kind, data = "", b""
+    kind, data, last_id = "", b"", ""
     for line in re.split(rb"\r\n|\r|\n", stream):
         if not line:
             if data:
-                yield Event(kind or "message", data[:-1], "")
+                yield Event(kind or "message", data[:-1], last_id)
             kind, data = "", b""
             continue
         if line.startswith(b":"):
@@ -50,6 +50,8 @@ def parse_events(stream: bytes) -> Iterator[Event]:
         value = value.removeprefix(b" ")
         if name == b"event":
             kind = value.decode()
+        elif name == b"id":
+            last_id = value.decode()
         else:
             assert name == b"data", f"unexpected field: {line!r}"
             data += value + b"\n"
@@ -106,10 +108,11 @@ def check_pages(pages: list[Page], provider: DataProvider) -> None:
         sent = b"".join(page.bodies)[page.after_cr :]
         if sent:
             data_event = received.pop(0)
-            assert data_event.kind == "data"
+            assert (data_event.kind, data_event.last_id) == ("data", str(page.next))
             check_data(page, sent, data_event.data)
         control = received.pop(0)
         assert control.kind == "control"
+        assert control.last_id == str(page.next) + ":closed" * page.closed
         fields = json.loads(control.data)
         assert fields["streamNextOffset"] == str(page.next)
         assert fields.get("upToDate", False) == page.up_to_date

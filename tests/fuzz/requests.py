@@ -169,7 +169,8 @@ def check_read(data: bytes) -> None:
     assert request.limit is None or 1 <= request.limit <= MAX_READ_COUNT
     if isinstance(request.at, Offset):
         assert offsets.parse(str(request.at)) == request.at
-        assert str(request.at).encode() in unquote_to_bytes(query)
+        last_event_id = dict(raw).get(b"last-event-id") if request.live is ReadMode.SSE else None
+        assert str(request.at).encode() in (last_event_id or unquote_to_bytes(query))
     elif isinstance(request.at, Tail):
         assert 0 <= request.at.count <= MAX_READ_COUNT
         assert request.at.before is None or request.live is ReadMode.CATCH_UP

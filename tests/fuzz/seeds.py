@@ -13,6 +13,7 @@ HEADERS = (
     *(b"stream-ttl:60", b"stream-expires-at:2030-01-01T00:00:00Z", b"stream-closed:true", b"stream-seq:a1"),
     *(b"producer-id:p", b"producer-epoch:1", b"producer-seq:0", b"stream-forked-from:/v1/stream/t"),
     *(b"stream-fork-offset:0000000000000001_0000000000000004", b"stream-fork-sub-offset:1", b"if-none-match:*"),
+    *(b"last-event-id:0000000000000001_0000000000000004", b"last-event-id:0000000000000001_0000000000000004:closed"),
     *(b"if-match:0000000000000001_0000000000000004", b"if-match:*"),
 )
 HEADER_LINES = tuple(b"\n" + header for header in HEADERS)

@@ -8,7 +8,7 @@ from tests.support import asgi
 from tests.support.asgi import Exchange
 from tests.support.virtual_time_node import World, settle
 
-EVENT = re.compile(rb"event: (data|control)\n((?:data:.*\n)+)\n")
+EVENT = re.compile(rb"event: (data|control)\n((?:data:.*\n)+)id:.*\n\n")
 TEXT = "content-type: text/plain"
 
 

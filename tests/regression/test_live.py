@@ -298,4 +298,4 @@ async def test_drain_ends_live_reads_with_resume_offset() -> None:
         status, headers, _ = await poll.response()
         assert (status, headers["stream-next-offset"], headers["connection"]) == (204, tail.decode(), "close")
         status, _, body = await stream.response()
-        assert (status, body.count(tail)) == (200, 2), "the first and last events must both carry the offset"
+        assert (status, body.count(b'"%b"' % tail)) == (200, 2), "the first and last events must both carry the offset"

@@ -16,7 +16,7 @@ from tests.support.history.records import START, Op
 if TYPE_CHECKING:
     from tests.simulation.world import World
 
-EVENT = re.compile(rb"event: (data|control)\n((?:data:.*\n)+)\n")
+EVENT = re.compile(rb"event: (data|control)\n((?:data:.*\n)+)id:.*\n\n")
 CONNECTION_S = 8.0
 """Time in seconds after which a reader disconnects and picks a node again."""
 RECHECK_S = 0.02

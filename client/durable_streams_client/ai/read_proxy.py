@@ -14,7 +14,9 @@ from durable_streams_client.transport.tls import Tls
 
 Authorizer = Callable[[Request, str], bool | Awaitable[bool]]
 
-FORWARDED_PARAMS = ("offset", "live", "cursor")
+FORWARDED_PARAMS = ("offset", "live", "cursor", "tail", "before", "since", "limit")
+FORWARDED_HEADERS = ("accept", "cache-control", "if-none-match", "last-event-id")
+"""The cluster recognizes an ``EventSource`` by Accept and Cache-Control, or by Last-Event-ID."""
 DROPPED_HEADERS = frozenset(
     ("connection", "content-encoding", "content-length", "date", "keep-alive", "transfer-encoding")
 )
@@ -92,14 +94,17 @@ class ReadProxy:
                 limits=httpx.Limits(max_connections=None, max_keepalive_connections=100),
             )
         headers = {**self._headers, "accept-encoding": "identity"}
-        if (etag := request.headers.get("if-none-match")) is not None:
-            headers["if-none-match"] = etag
+        headers |= {name: request.headers[name] for name in FORWARDED_HEADERS if name in request.headers}
+        if not all(headers.get(name, "").isascii() for name in FORWARDED_HEADERS):
+            return PlainTextResponse(f"these headers must be ASCII: {', '.join(FORWARDED_HEADERS)}", 400)
         params = {name: value for name, value in request.query_params.items() if name in FORWARDED_PARAMS}
         try:
             response = await self._send_with_failover(
                 self._client, request.method, f"/v1/stream/{quote(path)}", params, headers
             )
         except httpx.TransportError as error:
+            if _is_event_source(request):  # It would never reconnect after an error status.
+                return Response(b"retry:1000\n", 200, {"cache-control": "no-store"}, "text/event-stream")
             return PlainTextResponse(f"the cluster is unreachable: {error}", 503, {"Retry-After": "1"})
         # Every read must be authorized here, so intermediaries must not cache the response.
         response_headers = {name: value for name, value in response.headers.items() if name not in DROPPED_HEADERS}
@@ -114,7 +119,7 @@ class ReadProxy:
         """Try each node in order, starting with the one that responded last.
 
         Returns:
-            The response. Its body has been read, unless it is an SSE stream.
+            The response. Its body has been read, unless it is an SSE stream of unknown length.
 
         Raises:
             httpx.TransportError: No node responded.
@@ -138,9 +143,16 @@ class ReadProxy:
     ) -> httpx.Response:
         request = client.build_request(method, f"{url}{path}", params=params, headers=headers)
         response = await client.send(request, stream=True)
-        if response.headers.get("content-type") != "text/event-stream":
+        if response.headers.get("content-type") != "text/event-stream" or "content-length" in response.headers:
             await response.aread()
         return response
+
+
+def _is_event_source(request: Request) -> bool:
+    """Return whether the request is an SSE read by an ``EventSource``, by the same rule as the server."""
+    headers = request.headers
+    is_browser = headers.get("accept") == "text/event-stream" and headers.get("cache-control") == "no-cache"
+    return request.query_params.get("live") == "sse" and (is_browser or "last-event-id" in headers)
 
 
 async def _forward_events(response: httpx.Response) -> AsyncIterator[bytes]:

@@ -107,7 +107,7 @@ SETTINGS: tuple[Setting, ...] = (
         "*",
         "URL,...",
         _LISTEN,
-        "allowed CORS origins, such as https://app.example.com; * allows all",
+        "allowed CORS origins, such as https://app.example.com, which may send credentials; * allows all, without them",
         "list",
         flag=False,
     ),

@@ -4,6 +4,8 @@ Modules:
     app: Routing and request handling. Start here.
     fast_path: Small appends and catch-up reads without an ASGI task.
     live, push: Long-poll and SSE reads, and direct delivery to the readers at a stream's tail.
+    event_source: Event IDs and automatic reconnection for a browser's ``EventSource`` (pure).
+    cors: The response headers for a list of allowed origins (pure).
     auth: Authentication of requests.
     paths, headers, requests: Decoding of requests into commands and reads (pure).
     responses, caching, sse, event_offsets, pages: Encoding of outcomes and pages (pure, except ``PageRenderer``).

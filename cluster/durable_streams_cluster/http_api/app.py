@@ -22,7 +22,7 @@ from durable_streams_cluster.common.errors import ClusterError, Overloaded
 from durable_streams_cluster.common.limits import Limits, transfer_time_s
 from durable_streams_cluster.common.version import __version__
 from durable_streams_cluster.common.work_queue import WorkQueue
-from durable_streams_cluster.http_api import caching, pages, paths, requests, responses
+from durable_streams_cluster.http_api import caching, event_source, pages, paths, requests, responses
 from durable_streams_cluster.http_api import headers as h
 from durable_streams_cluster.http_api.auth import HttpAuthenticator, mark_authenticated
 from durable_streams_cluster.http_api.extensions import (
@@ -168,7 +168,7 @@ class HttpApp:
         response = await self._serve(scope, receive, send)
         if response is not None:
             self._metrics.count_request(scope["method"], response.status)
-            await respond(send, response, head=scope["method"] == "HEAD")
+            await respond(scope, send, response)
 
     async def _serve(self, scope: Scope, receive: Receive, send: Send) -> Response | None:
         raw_path: bytes = scope.get("raw_path") or quote(scope["path"]).encode()
@@ -464,8 +464,12 @@ def _resume(generator: Generator[Any, Any, Message], awaited: Any) -> Generator[
         return cast("Message", stop.value)
 
 
-async def respond(send: Send, response: Response, *, head: bool = False) -> None:
-    """Send a complete response."""
+async def respond(scope: Scope, send: Send, response: Response) -> None:
+    """Send a complete response, in the form that the request needs."""
+    method = scope["method"]
+    if response.status >= 400:
+        response = event_source.keep_reconnecting(response, method, scope["query_string"], dict(scope["headers"]))
+    head = method == "HEAD"
     headers = responses.frame_headers(response, head=head)
     await send({"type": "http.response.start", "status": response.status, "headers": headers})
     await send({"type": "http.response.body", "body": b"" if head else response.body})

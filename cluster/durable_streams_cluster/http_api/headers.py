@@ -22,6 +22,7 @@ SINGLE_VALUED = frozenset(
         b"stream-expires-at",
         b"stream-seq",
         b"if-match",
+        b"last-event-id",
         b"max-stream-id",
         b"stream-closed",
         b"stream-forked-from",
@@ -48,11 +49,12 @@ EXPOSED = (
 ALLOWED = (
     b"Content-Type, Authorization, If-None-Match, If-Match, Stream-Seq, Stream-TTL, Stream-Expires-At, Stream-Closed, "
     b"Producer-Id, Producer-Epoch, Producer-Seq, Stream-Forked-From, Stream-Fork-Offset, Stream-Fork-Sub-Offset, "
-    b"Upstream-URL, Upstream-Method, Upstream-Authorization"
+    b"Upstream-URL, Upstream-Method, Upstream-Authorization, Last-Event-ID"
 )
 
+ALLOW_ANY_ORIGIN = (b"access-control-allow-origin", b"*")
 COMMON: tuple[tuple[bytes, bytes], ...] = (
-    (b"access-control-allow-origin", b"*"),
+    ALLOW_ANY_ORIGIN,
     (b"access-control-expose-headers", EXPOSED),
     (b"x-content-type-options", b"nosniff"),
     (b"cross-origin-resource-policy", b"cross-origin"),

@@ -18,7 +18,7 @@ from durable_streams_cluster.auth.revocation import RECONNECT_JITTER_S
 from durable_streams_cluster.common.clock import Clock
 from durable_streams_cluster.common.errors import ClusterError
 from durable_streams_cluster.common.limits import Limits
-from durable_streams_cluster.http_api import caching, pages, responses, sse
+from durable_streams_cluster.http_api import caching, event_source, pages, responses, sse
 from durable_streams_cluster.http_api.event_offsets import inject_offsets, needs_offsets
 from durable_streams_cluster.http_api.headers import COMMON
 from durable_streams_cluster.http_api.pages import PageRenderer
@@ -201,6 +201,8 @@ class LiveReads:
                 return responses.from_read_rejection(result)
             page = self._budget.admit(result)
             del result
+            if request.has_seen_close and page.closed and not page.records:
+                return _end_of_stream(page)
             self._metrics.count_request("GET", 200)
             await send({"type": "http.response.start", "status": 200, "headers": _sse_headers(page, request)})
             stream_id, renewal_ms = page.stream_id, _renewal_interval_ms(page)
@@ -209,6 +211,8 @@ class LiveReads:
             pusher = SsePusher(
                 get_push(scope) if limit is None else None, self._budget, self._clock, page, self.cursor(request.cursor)
             )
+            # Sent once. It also resets the longer delay that an earlier overload may have set.
+            retry = event_source.RETRY if request.is_event_source else b""
             sent_up_to_date = False
             """Whether the last control event reported ``upToDate`` at ``pusher.offset``."""
             while True:
@@ -220,10 +224,10 @@ class LiveReads:
                         await self._renderer.render(page, sse.encode)
                         if not self._budget.can_send(page.size):  # Other readers of this page used up the budget.
                             break
-                    event = [_chunk(encode_event(page, pusher.cursor), more=not done)]
+                    event = [_chunk(encode_event(page, pusher.cursor) + retry, more=not done)]
                     del page  # A stalled client must hold only the copy in the transport.
                     await send(event.pop())
-                    encode_event = sse.event
+                    encode_event, retry = sse.event, b""
                     sent_up_to_date, pusher.sent_ms = is_at_tail, now_ms
                     if done:
                         return None
@@ -343,12 +347,19 @@ def _chunk(body: bytes, *, more: bool = True) -> Message:
     return {"type": "http.response.body", "body": body, "more_body": more}
 
 
+def _end_of_stream(page: Page) -> Response:
+    """Return the response that stops an ``EventSource`` that has already received the closing event."""
+    position = (responses.next_offset(page.next), responses.UP_TO_DATE, responses.CLOSED)
+    return Response(204, [*COMMON, *position, (b"cache-control", caching.NO_STORE), event_source.VARY])
+
+
 def _sse_headers(page: Page, request: ReadRequest) -> list[tuple[bytes, bytes]]:
     headers = [
         *COMMON,
         (b"content-type", b"text/event-stream"),
         (b"cache-control", b"no-cache, no-transform"),
         (b"x-accel-buffering", b"no"),
+        event_source.VARY,
     ]
     if request.reports_start:
         headers += responses.start_headers(page)

@@ -16,8 +16,8 @@ from durable_streams_cluster.api.backpressure import ResponseBudget
 from durable_streams_cluster.api.validation import BadRequest
 from durable_streams_cluster.common.errors import ClusterError, OutcomeUnknown, ShuttingDown, Unavailable
 from durable_streams_cluster.common.limits import MIB, Limits
+from durable_streams_cluster.http_api import cors, responses
 from durable_streams_cluster.http_api import headers as h
-from durable_streams_cluster.http_api import responses
 from durable_streams_cluster.http_api.app import handle_lifespan, respond
 from durable_streams_cluster.http_api.extensions import ResponseAborted
 from durable_streams_cluster.http_api.responses import Response
@@ -47,8 +47,10 @@ class _Target(NamedTuple):
 class MountedApp:
     """Forwards requests to the current embedded node. One instance outlives any number of node restarts."""
 
-    def __init__(self, limits: Limits) -> None:
+    def __init__(self, limits: Limits, origins: frozenset[bytes] | None) -> None:
+        """Create the application. ``origins`` are the origins that CORS allows; None allows all."""
         self._limits = limits
+        self._origins = origins
         self._target: _Target | ClusterError = Unavailable(NOT_STARTED)
         """The node that serves new requests, or the error with which they are rejected."""
         self._in_flight: dict[asyncio.Task[None], _Exchange] = {}
@@ -97,7 +99,7 @@ class MountedApp:
         elif scope["type"] == "websocket":
             await send({"type": "websocket.close"})
         elif scope["type"] == "http":
-            await self._serve(scope, receive, send)
+            await self._serve(scope, receive, _with_cors(send, scope, self._origins))
 
     async def serve_from_any_loop(self, scope: Scope, receive: Receive, send: Send) -> None:
         """Serve one request on the node's event loop, which also runs ``receive`` and ``send``."""
@@ -112,7 +114,7 @@ class MountedApp:
         if isinstance(target, _Target) and asyncio.get_running_loop() is not target.loop:
             target = Unavailable("the embedded node runs in another event loop; nothing was stored")
         if isinstance(target, ClusterError):
-            await respond(send, responses.from_error(target), head=scope["method"] == "HEAD")
+            await respond(scope, send, responses.from_error(target))
             return
         exchange = _Exchange(target.budget, send, self._limits.write_timeout_s)
         task = asyncio.ensure_future(self._run(target.app, _with_raw_path(scope), receive, exchange))
@@ -124,7 +126,7 @@ class MountedApp:
             if not exchange.is_cancelled or (current is not None and current.cancelling()):
                 raise
             if not exchange.started:
-                await respond(send, _cancelled_response(scope, self._limits), head=scope["method"] == "HEAD")
+                await respond(scope, send, _cancelled_response(scope, self._limits))
         finally:
             del self._in_flight[task]
             self._request_ended.set()
@@ -195,6 +197,20 @@ def _split_body(message: Message) -> Iterator[Message]:
     for start in range(0, len(body), MAX_SEND_BYTES):
         end = start + MAX_SEND_BYTES
         yield {"type": "http.response.body", "body": body[start:end], "more_body": more_body or end < len(body)}
+
+
+def _with_cors(send: Send, scope: Scope, origins: frozenset[bytes] | None) -> Send:
+    """Return a ``send`` function that allows only the listed origins."""
+    if origins is None:
+        return send
+    origin = dict(scope["headers"]).get(b"origin")
+
+    def send_restricted(message: Message) -> Awaitable[None]:
+        if message["type"] == "http.response.start":
+            message = {**message, "headers": cors.restrict_origin(message["headers"], origins, origin)}
+        return send(message)
+
+    return send_restricted
 
 
 def _with_raw_path(scope: Scope) -> Scope:

@@ -15,8 +15,8 @@ from durable_streams_cluster.api.interface import OffsetSentinel, ReadStart, Sin
 from durable_streams_cluster.api.validation import BadRequest
 from durable_streams_cluster.auth.principal import UNRESTRICTED_PRINCIPAL, Principal
 from durable_streams_cluster.common.limits import RESERVED_PREFIX, Limits
+from durable_streams_cluster.http_api import event_source, paths
 from durable_streams_cluster.http_api import headers as h
-from durable_streams_cluster.http_api import paths
 from durable_streams_cluster.http_api.headers import Headers
 from durable_streams_cluster.streams import offsets
 from durable_streams_cluster.streams.commands import Append, Create, Delete, Fork
@@ -64,6 +64,10 @@ class ReadRequest(msgspec.Struct, frozen=True):
     """The name of the read view to return instead of the stream's messages (see ``extensions``)."""
     has_credentials: bool = False
     """Whether the request has credentials, possibly for a reverse proxy."""
+    is_event_source: bool = False
+    """Whether the client reconnects by itself, as a browser's ``EventSource`` does."""
+    has_seen_close: bool = False
+    """Whether Last-Event-ID is the ID of a closing event."""
     limit: int | None = None
     """The number of messages at which each page ends."""
 
@@ -188,7 +192,15 @@ def decode_read(query: bytes, headers: Headers, principal: Principal = UNRESTRIC
     )
     if not params.keys().isdisjoint(RANGE_PARAMETERS):
         request = _apply_range(request, offset, params)
+    if live is ReadMode.SSE and event_source.is_event_source(headers):
+        return _resume_event_source(request, headers.get(b"last-event-id"))
     return request
+
+
+def _resume_event_source(request: ReadRequest, last_event_id: bytes | None) -> ReadRequest:
+    """Let Last-Event-ID override the start position, because an ``EventSource`` reconnects with its original URL."""
+    at, has_seen_close = event_source.parse_event_id(last_event_id) if last_event_id else (request.at, False)
+    return msgspec.structs.replace(request, at=at, is_event_source=True, has_seen_close=has_seen_close)
 
 
 def _apply_range(request: ReadRequest, offset: Offset | OffsetSentinel, params: Mapping[str, str]) -> ReadRequest:

@@ -2,6 +2,10 @@
 
 A page becomes one ``data`` event and one ``control`` event, which are sent in a single write. If the connection ended
 between the two, the client would have the data but not the new offset, and would read the data again.
+
+An ``EventSource`` resumes from the ID of its last complete event instead, so both events have the page's end offset as
+their ID. Only the control event's ID shows the close: a client that missed that event must receive it on reconnecting.
+The ID is the last field, because the official suite expects ``data`` directly after ``event``.
 """
 
 from base64 import b64encode
@@ -10,6 +14,7 @@ from functools import lru_cache
 
 from durable_streams_cluster.api.interface import Page
 from durable_streams_cluster.http_api.event_offsets import inject_offsets
+from durable_streams_cluster.http_api.event_source import CLOSED_ID_SUFFIX
 from durable_streams_cluster.streams.metadata import media_type
 
 KEEP_ALIVE = b": keep-alive\n\n"
@@ -26,7 +31,7 @@ def is_binary(content_type: str) -> bool:
 
 
 def encode(page: Page) -> Iterator[None]:
-    """Encode the page's ``data`` event and cache it on the page for all its readers. Yield after each slice.
+    """Encode the page's ``data`` event up to its ID, and cache it for all its readers. Yield after each slice.
 
     CR, LF and CRLF all end a line in an event stream (WHATWG HTML 9.2.5), so each line gets its own ``data`` field.
     Parsers strip one space after the colon, so a line that starts with a space gets an extra one. A CRLF that is split
@@ -55,20 +60,19 @@ def encode(page: Page) -> Iterator[None]:
             at_line_start = lines[-1:] == b"\n"
         start = end
         yield
-    if parts:
-        parts.append(b"\n\n")
     page.encoded["sse"] = b"".join(parts)
 
 
-def control_event(page: Page, cursor: str) -> bytes:
-    """Return the ``control`` event after a page. It has no cursor if the stream is closed, as no request follows."""
-    offset = bytes(page.next)
+def control_event(page: Page, offset: bytes, cursor: str) -> bytes:
+    """Return the ``control`` event after a page that ends at ``offset``. A closed stream needs no cursor."""
     if page.closed:
-        return b'event: control\ndata:{"streamNextOffset":"%b","streamClosed":true,"upToDate":true}\n\n' % offset
-    return b'event: control\ndata:{"streamNextOffset":"%b","streamCursor":"%b"%b}\n\n' % (
+        template = b'event: control\ndata:{"streamNextOffset":"%b","streamClosed":true,"upToDate":true}\nid:%b%b\n\n'
+        return template % (offset, offset, CLOSED_ID_SUFFIX)
+    return b'event: control\ndata:{"streamNextOffset":"%b","streamCursor":"%b"%b}\nid:%b\n\n' % (
         offset,
         cursor.encode(),
         b',"upToDate":true' if page.up_to_date else b"",
+        offset,
     )
 
 
@@ -81,10 +85,12 @@ def first_event(page: Page, cursor: str) -> bytes:
 
 def event(page: Page, cursor: str) -> bytes:
     """Return the page's ``data`` event, if it has data, followed by its ``control`` event."""
-    control = control_event(page, cursor)
+    offset = bytes(page.next)
+    control = control_event(page, offset, cursor)
     if not page.records:
         return control
     if "sse" not in page.encoded:
         for _ in encode(page):
             pass
-    return page.encoded["sse"] + control
+    data = page.encoded["sse"]
+    return b"%b\nid:%b\n\n%b" % (data, offset, control) if data else control

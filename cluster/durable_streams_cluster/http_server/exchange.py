@@ -17,6 +17,7 @@ import msgspec
 from uvicorn.protocols.http.flow_control import FlowControl
 from uvicorn.protocols.http.httptools_impl import STATUS_LINE
 
+from durable_streams_cluster.http_api.cors import restrict_origin
 from durable_streams_cluster.http_api.extensions import ResponseAborted
 from durable_streams_cluster.http_api.headers import COMMON
 from durable_streams_cluster.http_api.live import ON_DISCONNECT_KEY
@@ -38,9 +39,7 @@ _CONTROLS = bytes({*range(32), 127} - {9})
 _REQUEST_ID = re.compile(rb"[!-~]{1,128}")
 _random = SystemRandom()
 
-_COMMON = b"".join(b"%s: %s\r\n" % header for header in COMMON)
 _COMMON_FIRST, _COMMON_COUNT = COMMON[0], len(COMMON)
-_ALLOW_ANY_ORIGIN = b"%s: %s\r\n" % _COMMON_FIRST
 
 _log = logging.getLogger(__name__)
 
@@ -80,8 +79,15 @@ class ResponseState:
         self.date_line = b""
         """The serialized ``date`` header, refreshed once per second."""
         self.coalescer = WriteCoalescer()
-        self.origins = origins
-        """The origins that CORS allows. None allows all."""
+        self.common_lines = _serialize(COMMON if origins is None else restrict_origin(COMMON, origins, None))
+        """The serialized ``COMMON`` headers for a request without a listed origin."""
+        self.common_lines_by_origin: dict[bytes | None, bytes] = (
+            {origin: _serialize(restrict_origin(COMMON, origins, origin)) for origin in origins} if origins else {}
+        )
+
+
+def _serialize(headers: Iterable[tuple[bytes, bytes]]) -> bytes:
+    return b"".join(b"%s: %s\r\n" % header for header in headers)
 
 
 class Exchange(msgspec.Struct, eq=False):
@@ -241,7 +247,7 @@ class Exchange(msgspec.Struct, eq=False):
         if self.disconnected:
             return
         state = self.state
-        common = _COMMON if state.origins is None else self._common_headers()
+        common = self._common_headers() if state.common_lines_by_origin else state.common_lines
         end = b"\r\n" if self.keep_alive else b"connection: close\r\n\r\n"
         state.coalescer.write(
             self.transport, b"".join((STATUS_LINE[status], state.date_line, common, header_lines, end))
@@ -310,13 +316,7 @@ class Exchange(msgspec.Struct, eq=False):
         self.waiting_for_100_continue = False
 
     def _common_headers(self) -> bytes:
-        origins = self.state.origins
-        if origins is None:
-            return _COMMON
-        # The response names the origin, so caches must not reuse it for another one.
-        origin = self.headers.get(b"origin")
-        allow_origin = b"%s: %s\r\n" % (_COMMON_FIRST[0], origin) if origin in origins else b""
-        return _COMMON.replace(_ALLOW_ANY_ORIGIN, b"vary: origin\r\n" + allow_origin)
+        return self.state.common_lines_by_origin.get(self.headers.get(b"origin"), self.state.common_lines)
 
     def _apply_framing_header(self, name: bytes, value: bytes) -> bool:
         """Apply a framing header. Return True if it closes the connection."""

@@ -40,7 +40,7 @@ from durable_streams_cluster.transport.broadcast import Broadcaster
 log = logging.getLogger(__name__)
 
 SUPPORTED_SETTINGS = (
-    *("node", "auth-file", "allow-unauthenticated", "traces"),
+    *("node", "auth-file", "allow-unauthenticated", "cors-origins", "traces"),
     *(setting.key for setting in SETTINGS if setting.group == "limits"),
 )
 """The settings that an embedded node accepts. The others configure listeners, a cluster or a process."""
@@ -82,7 +82,8 @@ class EmbeddedNode:
                 URL cannot be derived from requests.
             settings: Any limit, by its configuration name (``max_append_bytes="16MiB"``, ``sse_lifetime="30s"``). Also
                 ``node`` (the node name), ``auth_file`` (if the application does not authenticate requests itself),
-                ``allow_unauthenticated`` (for a ``grpc`` address that other machines can reach) and ``traces`` (to
+                ``allow_unauthenticated`` (for a ``grpc`` address that other machines can reach), ``cors_origins`` (the
+                only websites that may call the mounted application, also with credentials) and ``traces`` (to
                 record writes as child spans of the application's spans).
 
         Raises:
@@ -97,7 +98,7 @@ class EmbeddedNode:
         values |= dict.fromkeys(("http", "peer", "ops"), NO_LISTENER)
         self._config = Config.from_arguments(values)
         self._has_grpc_listener = grpc is not None
-        self._mount = MountedApp(self._config.limits)
+        self._mount = MountedApp(self._config.limits, self._config.origins)
         self._run: _Run | None = None
         self._entered = False
         self.failed = asyncio.Event()

@@ -48,6 +48,8 @@ def test_forwards_only_authorized_reads(server: Server) -> None:
             live = await browser.get(f"{url}?offset=-1&live=sse&secret=x", headers=credentials)
             assert live.headers["content-type"] == "text/event-stream"
             assert 'data:[{"a":1}]' in live.text
+            resumed = await browser.get(f"{url}?offset=-1&live=sse", headers={**credentials, "last-event-id": tail})
+            assert resumed.text.startswith("event: control")
             long_poll = await browser.get(f"{url}?offset={tail}&live=long-poll", headers=credentials)
             assert (long_poll.status_code, long_poll.headers["stream-up-to-date"]) == (204, "true")
             assert (await browser.get(f"/streams/{chat}/none", headers=credentials)).status_code == 404
@@ -116,6 +118,8 @@ def test_returns_503_when_cluster_is_unreachable() -> None:
         proxy = ReadProxy("http://127.0.0.1:1", lambda *_: True)
         async with browser_for(make_app(proxy)) as browser:
             response = await browser.get("/streams/x")
+            event_source = await browser.get("/streams/x?live=sse", headers={"last-event-id": "1"})
+        assert (event_source.status_code, event_source.text) == (200, "retry:1000\n")
         assert (response.status_code, response.headers["retry-after"]) == (503, "1")
         await proxy.aclose()
 

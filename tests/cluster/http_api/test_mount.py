@@ -41,7 +41,7 @@ class MountedNode:
 @asynccontextmanager
 async def mounted_node() -> AsyncIterator[MountedNode]:
     world = await start_node(limits=LIMITS)
-    node = MountedNode(world, MountedApp(LIMITS))
+    node = MountedNode(world, MountedApp(LIMITS, None))
     node.mount.start(world.app, world.app.budget)
     try:
         yield node
@@ -56,7 +56,7 @@ def status_and_code(exchange: Exchange) -> tuple[int | None, str]:
 def test_returns_503_before_start_and_after_stop() -> None:
     async def main() -> None:
         world = await start_node()
-        node = MountedNode(world, MountedApp(LIMITS))
+        node = MountedNode(world, MountedApp(LIMITS, None))
 
         async def assert_unavailable() -> None:
             response = await node.request(PUT)
@@ -78,7 +78,7 @@ def test_returns_503_before_start_and_after_stop() -> None:
 
 
 def test_rejects_request_from_another_event_loop() -> None:
-    mount = MountedApp(LIMITS)
+    mount = MountedApp(LIMITS, None)
 
     async def start() -> None:
         app = (await start_node()).app
@@ -97,7 +97,7 @@ def test_rejects_request_from_another_event_loop() -> None:
 
 def test_handles_lifespan_and_websocket_scopes() -> None:
     async def main() -> None:
-        mount, sent = MountedApp(LIMITS), []
+        mount, sent = MountedApp(LIMITS, None), []
 
         async def send(message: Any) -> None:
             sent.append(message["type"])

@@ -219,6 +219,7 @@ async def test_cors_allows_only_configured_origins() -> None:
             )
             _, headers, _ = await client.response()
             assert (headers.get("access-control-allow-origin"), headers["vary"]) == (allowed, "origin")
+            assert headers.get("access-control-allow-credentials") == ("true" if allowed else None)
             assert headers["x-content-type-options"] == "nosniff"
 
 

@@ -199,7 +199,7 @@ def test_drain_ends_live_reads_with_control_event(serve: Any) -> None:
             host.node.drain()
         text = (await tail).text
         assert "data:one" in text
-        assert text.rstrip().splitlines()[-1].startswith('data:{"streamNextOffset"')
+        assert text.rstrip().splitlines()[-2].startswith('data:{"streamNextOffset"')
 
     run(main())
 

@@ -263,7 +263,7 @@ def test_stop_ends_live_reads_with_control_event() -> None:
         async with running_gateway() as fixture:
             reader, writer = await asyncio.open_connection(LOOPBACK, fixture.gateway.http.port)
             writer.write(SSE.encode())
-            first_events = await reader.readuntil(b'"upToDate":true}\n\n')
+            first_events = await reader.readuntil(b'"upToDate":true}')
             poll = asyncio.ensure_future(fixture.get("/v1/stream/s?offset=now&live=long-poll"))
             await wait_until(lambda: fixture.gateway.metrics.live_readers["long-poll"] == 1)
             stopping = asyncio.ensure_future(fixture.gateway.stop())
@@ -363,7 +363,7 @@ def test_exports_live_read_metrics() -> None:
         async with running_gateway() as fixture:
             reader, writer = await asyncio.open_connection(LOOPBACK, fixture.gateway.http.port)
             writer.write(SSE.encode())
-            await reader.readuntil(b'"upToDate":true}\n\n')
+            await reader.readuntil(b'"upToDate":true}')
             body = (await fixture.ops("/metrics")).text
             assert "durable_streams_upstream_follows 1.0" in body
             assert 'durable_streams_live_readers{mode="sse"} 1.0' in body

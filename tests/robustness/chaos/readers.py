@@ -86,7 +86,7 @@ class SseReader(LiveReader):
                     return
                 *events, buffer = (buffer + chunk.body).split(b"\n\n")
                 for event in events:
-                    name, _, data = event.partition(b"\n")
+                    name, _, data = event.rpartition(b"\nid:")[0].partition(b"\n")
                     if name == b"event: data":
                         pending += data.removeprefix(b"data:").replace(b"\ndata:", b"\n")
                     elif name == b"event: control":
