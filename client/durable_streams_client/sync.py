@@ -22,6 +22,7 @@ import os
 import threading
 from collections.abc import Callable, Coroutine, Iterator, Mapping, Sequence
 from concurrent.futures import CancelledError, Future
+from datetime import datetime
 from types import TracebackType
 from typing import Any, Self, TypeVar
 
@@ -482,13 +483,31 @@ class Stream:
         """
         return self.loop.run(self.inner.head(timeout_s=timeout_s))
 
-    def read(self, offset: Offset = START, *, max_bytes: int = 0, timeout_s: float | None = None) -> Page:
+    def read(
+        self,
+        offset: Offset = START,
+        *,
+        tail: int | None = None,
+        since: datetime | None = None,
+        before: Offset | None = None,
+        limit: int | None = None,
+        max_bytes: int = 0,
+        timeout_s: float | None = None,
+    ) -> Page:
         """Read one page without waiting for new data (PROTOCOL 5.6).
 
         A page holds about 1 MiB at most, so more data may follow it. Use ``read_all`` to read to the tail.
 
         Args:
-            offset: The offset to read from: ``START``, ``NOW``, or an offset that the server returned.
+            offset: The offset to read from: ``START``, ``NOW``, or an offset that the server returned. Any offset other
+                than ``START`` overrides ``tail`` and ``since``.
+            tail: Start this many messages before the end, from 0 to 10,000. In a stream that is not JSON, each append
+                counts as one message. An append is never split, so the result may start earlier. The server counts back
+                over 16 MiB at most; ``read_backward`` has no such limit.
+            since: Start at the first append that was committed at or after this time, which needs a time zone.
+                Excludes ``tail``.
+            before: Count ``tail`` back from this offset, and end the page there. See also ``read_backward``.
+            limit: End the page with the append that brings it to this many messages, from 1 to 10,000.
             max_bytes: The maximum page size, unless a single append is larger. 0 selects the server's limit, about 1
                 MiB. Ignored over HTTP.
             timeout_s: How long to retry, in seconds. Defaults to the client's timeout.
@@ -500,17 +519,31 @@ class Stream:
             StreamNotFoundError: The stream does not exist.
             RetentionGoneError: The data at ``offset`` is no longer retained.
             TypeError: ``offset`` is not a string.
+            ValueError: ``since`` has no time zone.
             UnavailableError: The cluster was unreachable or had no leader until the timeout expired.
         """
-        return self.loop.run(self.inner.read(offset, max_bytes=max_bytes, timeout_s=timeout_s))
+        return self.loop.run(
+            self.inner.read(
+                offset, tail=tail, since=since, before=before, limit=limit, max_bytes=max_bytes, timeout_s=timeout_s
+            )
+        )
 
     def read_all(
-        self, offset: Offset = START, *, max_total_bytes: int = DEFAULT_MAX_TOTAL_BYTES, timeout_s: float | None = None
+        self,
+        offset: Offset = START,
+        *,
+        tail: int | None = None,
+        since: datetime | None = None,
+        max_total_bytes: int = DEFAULT_MAX_TOTAL_BYTES,
+        timeout_s: float | None = None,
     ) -> Page:
-        """Read all data from an offset to the stream's tail, without waiting for new data.
+        """Read all data from a start position to the stream's tail, without waiting for new data.
 
         Args:
-            offset: The offset to read from: ``START``, ``NOW``, or an offset that the server returned.
+            offset: The offset to read from: ``START``, ``NOW``, or an offset that the server returned. Any offset other
+                than ``START`` overrides ``tail`` and ``since``.
+            tail: Start this many messages before the end, as for ``read``.
+            since: Start at this time, as for ``read``.
             max_total_bytes: The maximum size of the result. To process more data than fits in memory, use ``consume``.
             timeout_s: How long to retry each request, in seconds. Defaults to the client's timeout.
 
@@ -522,14 +555,44 @@ class Stream:
             StreamNotFoundError: The stream does not exist.
             RetentionGoneError: The data at ``offset`` is no longer retained.
             TypeError: ``offset`` is not a string.
+            ValueError: ``since`` has no time zone.
             UnavailableError: The cluster was unreachable or had no leader until the timeout expired.
         """
-        return self.loop.run(self.inner.read_all(offset, max_total_bytes=max_total_bytes, timeout_s=timeout_s))
+        return self.loop.run(
+            self.inner.read_all(offset, tail=tail, since=since, max_total_bytes=max_total_bytes, timeout_s=timeout_s)
+        )
+
+    def read_backward(
+        self, count: int = 100, *, before: Offset | None = None, timeout_s: float | None = None
+    ) -> Iterator[Page]:
+        """Read pages from the newest to the oldest, fetching each one as the caller iterates.
+
+        Args:
+            count: The number of messages per page, counted like ``tail`` in ``read``. A page has fewer if they exceed
+                about 1 MiB.
+            before: The offset at which the first page ends, such as another page's ``offset``. Defaults to the tail.
+            timeout_s: How long to retry each request, in seconds. Defaults to the client's timeout.
+
+        Yields:
+            Each page that has data. The messages within a page are in stream order.
+
+        Raises:
+            StreamNotFoundError: The stream does not exist.
+            RetentionGoneError: The data at ``before``, or at the start of the previous page, is no longer retained.
+            ValueError: ``count`` is less than 1.
+            UnavailableError: The cluster was unreachable or had no leader until the timeout expired.
+        """
+        pages = self.inner.read_backward(count, before=before, timeout_s=timeout_s)
+        while (page := self.loop.run(_next_or_none(pages))) is not None:
+            yield page
 
     def consume(
         self,
         offset: Offset | None = None,
         *,
+        tail: int | None = None,
+        since: datetime | None = None,
+        limit: int | None = None,
         max_bytes: int = 0,
         store: OffsetStore | None = None,
         name: str = "",
@@ -538,7 +601,11 @@ class Stream:
         """Create a consumer that reads the existing data and then waits for new appends.
 
         Args:
-            offset: The start offset. Defaults to the offset committed in ``store``, or else ``START``.
+            offset: The start offset. Defaults to the offset committed in ``store``, or else ``START``. Any offset other
+                than ``START``, including a committed one, overrides ``tail`` and ``since``.
+            tail: Start this many messages before the end, as for ``read``.
+            since: Start at this time, as for ``read``.
+            limit: The number of messages at which each page ends, as for ``read``.
             max_bytes: The maximum page size, unless a single append is larger. 0 selects the server's limit, about 1
                 MiB. Ignored over HTTP.
             store: The store in which ``Consumer.commit`` saves the offset.
@@ -550,10 +617,20 @@ class Stream:
 
         Raises:
             TypeError: ``offset`` is not a string.
+            ValueError: ``since`` has no time zone.
         """
         return Consumer(
             self.loop,
-            self.inner.consume(offset, max_bytes=max_bytes, store=store, name=name, retry_timeout_s=retry_timeout_s),
+            self.inner.consume(
+                offset,
+                tail=tail,
+                since=since,
+                limit=limit,
+                max_bytes=max_bytes,
+                store=store,
+                name=name,
+                retry_timeout_s=retry_timeout_s,
+            ),
         )
 
     def producer(

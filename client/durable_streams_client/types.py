@@ -123,6 +123,8 @@ class Page:
 
     In the compacted prefix, positions cannot be derived from the lengths of the bodies.
     """
+    at_start: bool = False
+    """Whether the stream retains nothing before this page. Set only if ``tail`` or ``since`` selected its start."""
 
     @property
     def is_json(self) -> bool:
@@ -228,6 +230,18 @@ class DeleteRequest:
 
     path: str
 
+
+@dataclass(frozen=True, slots=True)
+class ReadBounds:
+    """The parameters of a read that go beyond the protocol. See ``Stream.read``."""
+
+    tail: int | None = None
+    since_ms: int | None = None
+    before: Offset | None = None
+    limit: int | None = None
+
+
+UNBOUNDED = ReadBounds()
 
 SubscriptionType = Literal["webhook", "pull-wake"]
 DEFAULT_LEASE_MS = 30_000

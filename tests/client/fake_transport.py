@@ -7,7 +7,7 @@ from typing import Any
 from durable_streams_client import Client
 from durable_streams_client.errors import DurableStreamError
 from durable_streams_client.transport.session import Session
-from durable_streams_client.types import AppendRequest, AppendResult, HeadResult, Page
+from durable_streams_client.types import AppendRequest, AppendResult, HeadResult, Page, ReadBounds
 
 
 class FakeTransport:
@@ -36,7 +36,7 @@ class FakeTransport:
     async def head(self, path: str, timeout_s: float) -> HeadResult:
         return HeadResult(self.content_type, "o", "o", False, None, None)
 
-    async def follow(self, path: str, offset: str, max_bytes: int) -> AsyncGenerator[Page, None]:
+    async def follow(self, path: str, offset: str, max_bytes: int, bounds: ReadBounds) -> AsyncGenerator[Page, None]:
         self.follow_offsets.append(offset)
         script = self.pages.pop(0)
         for step in script:

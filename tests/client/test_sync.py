@@ -5,6 +5,7 @@ import subprocess
 import sys
 import threading
 from concurrent.futures import Future
+from datetime import UTC, datetime
 from typing import Any
 from uuid import uuid4
 
@@ -46,6 +47,20 @@ def test_blocking_stream_api(server: Server) -> None:
     with pytest.raises(e.ClientClosedError):
         stream.head()
     client.close()
+
+
+def test_blocking_bounded_reads(server: Server) -> None:
+    with Client(f"{LOOPBACK}:{server.ports['grpc']}") as client:
+        stream = client.stream(uuid4().hex)
+        stream.create(content_type="text/plain")
+        offsets = [stream.append(letter, close=letter == "c").next_offset for letter in "abc"]
+        future = datetime(2999, 1, 1, tzinfo=UTC)
+        assert stream.read(tail=2, before=offsets[1]).text() == stream.read(limit=2).text() == "ab"
+        assert stream.read_all(tail=2).text() == "bc"
+        assert stream.read(since=future).data == stream.read_all(since=future).data == b""
+        assert [page.text() for page in stream.read_backward(1, before=offsets[1])] == ["b", "a"]
+        assert list(stream.consume(tail=2, limit=1).iter_text()) == ["b", "c"]
+        assert list(stream.consume(since=future)) == []
 
 
 def test_interrupt_loses_no_page(server: Server) -> None:

@@ -410,6 +410,8 @@ FOLLOW_BATCHES = tuple(
             streams.FollowRequest(read_id=1, credit_bytes=600),
             streams.FollowRequest(read_id=2, cancel=True),
             streams.FollowRequest(read_id=3, start=streams.FollowStart(path="missing")),
+            streams.FollowRequest(read_id=4, start=streams.FollowStart(path="s", offset=offset, tail=2, limit=1)),
+            streams.FollowRequest(read_id=5, start=streams.FollowStart(path="s", since_ms=1)),
         ]
     ).SerializeToString()
     for offset in ("-1", "now", OFFSET.decode())

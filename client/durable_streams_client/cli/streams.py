@@ -69,9 +69,23 @@ def _add_expiry_options(parser: argparse.ArgumentParser) -> None:
     )
 
 
-def _add_offset_option(parser: argparse.ArgumentParser, default: str) -> None:
+def _add_start_options(parser: argparse.ArgumentParser, default: str) -> None:
+    start = parser.add_mutually_exclusive_group()
     text = f"where to start: -1 (the beginning), now, or an offset printed earlier (default {default})"
-    parser.add_argument("--offset", metavar="OFFSET", default=default, help=text)
+    start.add_argument("--offset", metavar="OFFSET", help=text)
+    start.add_argument(
+        "-n",
+        "--tail",
+        metavar="N",
+        type=argtypes.non_negative_int,
+        help="start with the last N messages (JSON stream) or appends; an append is never split",
+    )
+    start.add_argument(
+        "--since",
+        metavar="TIME",
+        type=argtypes.start_time,
+        help="start at this time, such as 2030-01-01T14:00:00Z, or this long ago, such as 10m",
+    )
 
 
 def _define(
@@ -117,21 +131,41 @@ def _configure_append(parser: CommandParser) -> None:
 
 def _configure_read(parser: CommandParser) -> None:
     add_path_argument(parser)
-    _add_offset_option(parser, START)
+    _add_start_options(parser, START)
+    parser.add_argument("--before", metavar="OFFSET", help="with -n, print the page that ends at this offset")
+    parser.add_argument(
+        "--limit",
+        metavar="N",
+        type=argtypes.positive_int,
+        help="print one page, which ends after N messages or appends",
+    )
     parser.add_argument("--live", action="store_true", help="keep printing new appends until the stream is closed")
     description = "Print the contents of a stream. JSON messages are printed one per line."
-    _define(parser, _read, description, "durable-streams read notes", "durable-streams read chat/1 --live | jq .say")
+    _define(
+        parser,
+        _read,
+        description,
+        "durable-streams read notes",
+        "durable-streams read chat/1 -n 50",
+        "durable-streams read chat/1 --since 2030-01-01T14:00:00Z --limit 100",
+        "durable-streams read chat/1 --live | jq .say",
+    )
 
 
 def _configure_tail(parser: CommandParser) -> None:
     add_path_argument(parser)
-    _add_offset_option(parser, NOW)
+    _add_start_options(parser, NOW)
     description = (
         "Print new appends until the stream is closed. Nothing is skipped if a node fails.\n"
         "JSON messages are printed one per line."
     )
     _define(
-        parser, _tail, description, "durable-streams tail chat/1 | jq .say", "durable-streams tail notes --offset -1"
+        parser,
+        _tail,
+        description,
+        "durable-streams tail chat/1 | jq .say",
+        "durable-streams tail chat/1 -n 10",
+        "durable-streams tail notes --offset -1",
     )
 
 
@@ -275,23 +309,35 @@ async def append_records(stream: Stream, records: AsyncIterator[bytes]) -> None:
 
 
 async def _read(client: Client, options: argparse.Namespace) -> int:
-    stream, offset = client.stream(options.path), options.offset
+    is_single_page = options.before is not None or options.limit is not None
+    if options.live and is_single_page:
+        raise ValueError("--before and --limit print one page and cannot be combined with --live")
+    if options.before is not None and options.tail is None:
+        raise ValueError("--before requires -n, the number of messages to print before that offset")
     if options.live:
-        return await _print_pages(stream.consume(offset), options)
-    while True:
-        page = await stream.read(offset)
+        return await _follow(client, options, START)
+    stream = client.stream(options.path)
+    first = page = await stream.read(
+        options.offset or START, tail=options.tail, since=options.since, before=options.before, limit=options.limit
+    )
+    await _print_page(page, options)
+    while not (page.up_to_date or is_single_page):
+        page = await stream.read(page.next_offset)
         await _print_page(page, options)
-        if page.up_to_date:
-            return common.EXIT_OK
-        offset = page.next_offset
+    if options.tail and not first.at_start:
+        sys.stderr.write(f"for earlier data, use -n {options.tail} --before {first.offset}\n")
+    if options.limit and options.before is None and not page.up_to_date:
+        sys.stderr.write(f"for later data, use --offset {page.next_offset}\n")
+    return common.EXIT_OK
 
 
 async def _tail(client: Client, options: argparse.Namespace) -> int:
-    return await _print_pages(client.stream(options.path).consume(options.offset), options)
+    return await _follow(client, options, NOW if options.tail is None and options.since is None else START)
 
 
-async def _print_pages(pages: AsyncIterator[Page], options: argparse.Namespace) -> int:
-    async for page in pages:
+async def _follow(client: Client, options: argparse.Namespace, default_offset: str) -> int:
+    stream = client.stream(options.path)
+    async for page in stream.consume(options.offset or default_offset, tail=options.tail, since=options.since):
         await _print_page(page, options)
     return common.EXIT_OK
 

@@ -14,7 +14,7 @@ from durable_streams_client._fsync import replace_file
 from durable_streams_client.streams.cursor import ConsumerProgress, DeliveryCursor
 from durable_streams_client.streams.fetcher import PageFetcher
 from durable_streams_client.transport.session import Session
-from durable_streams_client.types import NOW, START, Offset, Page
+from durable_streams_client.types import NOW, START, Offset, Page, ReadBounds
 
 if TYPE_CHECKING:
     from durable_streams_client.streams.stream import Stream
@@ -146,6 +146,7 @@ class Consumer(ConsumerProgress):
         stream: "Stream",
         offset: Offset | None,
         max_bytes: int,
+        bounds: ReadBounds,
         store: OffsetStore | None,
         name: str,
         retry_timeout_s: float | None,
@@ -153,7 +154,7 @@ class Consumer(ConsumerProgress):
         super().__init__(DeliveryCursor(offset))
         self._store = store
         self._name = name
-        self._fetcher = PageFetcher(session, stream, self._resolve_start, max_bytes, retry_timeout_s)
+        self._fetcher = PageFetcher(session, stream, self._resolve_start, max_bytes, bounds, retry_timeout_s)
 
     def __aiter__(self) -> Self:
         self._fetcher.resume()

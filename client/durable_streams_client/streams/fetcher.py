@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING
 from durable_streams_client._internal.retry import Backoff
 from durable_streams_client.errors import DurableStreamError, StreamNotFoundError, UnavailableError
 from durable_streams_client.transport.session import Session
-from durable_streams_client.types import Offset, Page
+from durable_streams_client.types import Offset, Page, ReadBounds
 
 if TYPE_CHECKING:
     from durable_streams_client.streams.stream import Stream
@@ -24,6 +24,7 @@ class PageFetcher:
         stream: "Stream",
         resolve_start: Callable[[], Awaitable[Offset]],
         max_bytes: int,
+        bounds: ReadBounds,
         retry_timeout_s: float | None,
     ) -> None:
         self._session = session
@@ -33,6 +34,7 @@ class PageFetcher:
         """The offset of the next page. It runs ahead of the delivered data, so it must never be committed."""
         self._closed = False
         self._max_bytes = max_bytes
+        self._bounds = bounds
         self._retry_timeout_s = retry_timeout_s
         self._stream_id = ""
         self._pages: AsyncGenerator[Page, None] | None = None
@@ -74,7 +76,7 @@ class PageFetcher:
 
     async def _fetch_page(self, offset: Offset) -> Page | None:
         if self._pages is None:
-            self._pages = self._session.transport.follow(self._stream.path, offset, self._max_bytes)
+            self._pages = self._session.transport.follow(self._stream.path, offset, self._max_bytes, self._bounds)
         pages = self._pages
         fetch = self._fetch = asyncio.ensure_future(anext(pages))
         try:

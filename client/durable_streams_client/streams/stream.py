@@ -1,6 +1,8 @@
 """A handle to one stream."""
 
+from collections.abc import AsyncIterator
 from dataclasses import replace
+from datetime import UTC, datetime, timedelta
 from typing import Any
 from uuid import uuid4
 
@@ -19,6 +21,7 @@ from durable_streams_client.types import (
     HeadResult,
     Offset,
     Page,
+    ReadBounds,
 )
 
 DEFAULT_MAX_TOTAL_BYTES = 64 * 1024 * 1024
@@ -201,13 +204,31 @@ class Stream:
         self.content_type = metadata.content_type
         return metadata
 
-    async def read(self, offset: Offset = START, *, max_bytes: int = 0, timeout_s: float | None = None) -> Page:
+    async def read(
+        self,
+        offset: Offset = START,
+        *,
+        tail: int | None = None,
+        since: datetime | None = None,
+        before: Offset | None = None,
+        limit: int | None = None,
+        max_bytes: int = 0,
+        timeout_s: float | None = None,
+    ) -> Page:
         """Read one page without waiting for new data (PROTOCOL 5.6).
 
         A page holds about 1 MiB at most, so more data may follow it. Use ``read_all`` to read to the tail.
 
         Args:
-            offset: The offset to read from: ``START``, ``NOW``, or an offset that the server returned.
+            offset: The offset to read from: ``START``, ``NOW``, or an offset that the server returned. Any offset other
+                than ``START`` overrides ``tail`` and ``since``.
+            tail: Start this many messages before the end, from 0 to 10,000. In a stream that is not JSON, each append
+                counts as one message. An append is never split, so the result may start earlier. The server counts back
+                over 16 MiB at most; ``read_backward`` has no such limit.
+            since: Start at the first append that was committed at or after this time, which needs a time zone.
+                Excludes ``tail``.
+            before: Count ``tail`` back from this offset, and end the page there. See also ``read_backward``.
+            limit: End the page with the append that brings it to this many messages, from 1 to 10,000.
             max_bytes: The maximum page size, unless a single append is larger. 0 selects the server's limit, about 1
                 MiB. Ignored over HTTP.
             timeout_s: How long to retry, in seconds. Defaults to the client's timeout.
@@ -219,20 +240,33 @@ class Stream:
             StreamNotFoundError: The stream does not exist.
             RetentionGoneError: The data at ``offset`` is no longer retained.
             TypeError: ``offset`` is not a string.
+            ValueError: ``since`` has no time zone.
             UnavailableError: The cluster was unreachable or had no leader until the timeout expired.
         """
         _check_offset(offset)
-        page = await self._session.transport.read(self.path, offset, max_bytes, self._session.timeout(timeout_s))
+        bounds = ReadBounds(tail, _to_unix_ms(since), before, limit)
+        page = await self._session.transport.read(
+            self.path, offset, max_bytes, self._session.timeout(timeout_s), bounds
+        )
         self.content_type = page.content_type
         return page
 
     async def read_all(
-        self, offset: Offset = START, *, max_total_bytes: int = DEFAULT_MAX_TOTAL_BYTES, timeout_s: float | None = None
+        self,
+        offset: Offset = START,
+        *,
+        tail: int | None = None,
+        since: datetime | None = None,
+        max_total_bytes: int = DEFAULT_MAX_TOTAL_BYTES,
+        timeout_s: float | None = None,
     ) -> Page:
-        """Read all data from an offset to the stream's tail, without waiting for new data.
+        """Read all data from a start position to the stream's tail, without waiting for new data.
 
         Args:
-            offset: The offset to read from: ``START``, ``NOW``, or an offset that the server returned.
+            offset: The offset to read from: ``START``, ``NOW``, or an offset that the server returned. Any offset other
+                than ``START`` overrides ``tail`` and ``since``.
+            tail: Start this many messages before the end, as for ``read``.
+            since: Start at this time, as for ``read``.
             max_total_bytes: The maximum size of the result. To process more data than fits in memory, use ``consume``.
             timeout_s: How long to retry each request, in seconds. Defaults to the client's timeout.
 
@@ -244,12 +278,14 @@ class Stream:
             StreamNotFoundError: The stream does not exist.
             RetentionGoneError: The data at ``offset`` is no longer retained.
             TypeError: ``offset`` is not a string.
+            ValueError: ``since`` has no time zone.
             UnavailableError: The cluster was unreachable or had no leader until the timeout expired.
         """
         pages: list[Page] = []
         total_bytes = 0
         while not pages or not (pages[-1].up_to_date or pages[-1].closed):
-            pages.append(await self.read(pages[-1].next_offset if pages else offset, timeout_s=timeout_s))
+            pages.append(await self.read(offset, tail=tail, since=since, timeout_s=timeout_s))
+            offset = pages[-1].next_offset
             total_bytes += sum(map(len, pages[-1].bodies))
             if total_bytes > max_total_bytes:
                 raise ResultTooLargeError(
@@ -258,10 +294,45 @@ class Stream:
                 )
         return _join_pages(pages)
 
+    async def read_backward(
+        self, count: int = 100, *, before: Offset | None = None, timeout_s: float | None = None
+    ) -> AsyncIterator[Page]:
+        """Read pages from the newest to the oldest, fetching each one as the caller iterates.
+
+        Args:
+            count: The number of messages per page, counted like ``tail`` in ``read``. A page has fewer if they exceed
+                about 1 MiB.
+            before: The offset at which the first page ends, such as another page's ``offset``. Defaults to the tail.
+            timeout_s: How long to retry each request, in seconds. Defaults to the client's timeout.
+
+        Yields:
+            Each page that has data. The messages within a page are in stream order.
+
+        Raises:
+            StreamNotFoundError: The stream does not exist.
+            RetentionGoneError: The data at ``before``, or at the start of the previous page, is no longer retained.
+            ValueError: ``count`` is less than 1.
+            UnavailableError: The cluster was unreachable or had no leader until the timeout expired.
+        """
+        if count < 1:
+            raise ValueError(f"count must be at least 1, not {count}")
+        if before is None:  # Without `before`, a page that exceeds the size limit would omit the newest messages.
+            before = (await self.head(timeout_s=timeout_s)).offset
+        while True:
+            page = await self.read(tail=count, before=before, timeout_s=timeout_s)
+            if page.bodies:
+                yield page
+            if page.at_start:
+                return
+            before = page.offset
+
     def consume(
         self,
         offset: Offset | None = None,
         *,
+        tail: int | None = None,
+        since: datetime | None = None,
+        limit: int | None = None,
         max_bytes: int = 0,
         store: OffsetStore | None = None,
         name: str = "",
@@ -270,7 +341,11 @@ class Stream:
         """Create a consumer that reads the existing data and then waits for new appends.
 
         Args:
-            offset: The start offset. Defaults to the offset committed in ``store``, or else ``START``.
+            offset: The start offset. Defaults to the offset committed in ``store``, or else ``START``. Any offset other
+                than ``START``, including a committed one, overrides ``tail`` and ``since``.
+            tail: Start this many messages before the end, as for ``read``.
+            since: Start at this time, as for ``read``.
+            limit: The number of messages at which each page ends, as for ``read``.
             max_bytes: The maximum page size, unless a single append is larger. 0 selects the server's limit, about 1
                 MiB. Ignored over HTTP.
             store: The store in which ``Consumer.commit`` saves the offset.
@@ -282,10 +357,12 @@ class Stream:
 
         Raises:
             TypeError: ``offset`` is not a string.
+            ValueError: ``since`` has no time zone.
         """
         if offset is not None:
             _check_offset(offset)
-        return Consumer(self._session, self, offset, max_bytes, store, name or self.path, retry_timeout_s)
+        bounds = ReadBounds(tail, _to_unix_ms(since), limit=limit)
+        return Consumer(self._session, self, offset, max_bytes, bounds, store, name or self.path, retry_timeout_s)
 
     def producer(
         self,
@@ -342,8 +419,17 @@ def _check_offset(offset: object) -> None:
     if not isinstance(offset, str):
         raise TypeError(
             f"offset must be a str, not {offset!r}: pass START (the string '-1'), NOW or a page's next_offset; "
-            "to read the whole stream, call read_all()"
+            "call read_all() for the whole stream, or read(tail=1) for its last message"
         )
+
+
+def _to_unix_ms(since: datetime | None) -> int | None:
+    """Round a start time down to Unix milliseconds, so that the read misses no append."""
+    if since is None:
+        return None
+    if not isinstance(since, datetime) or since.utcoffset() is None:
+        raise ValueError(f"since must be a datetime with a time zone, such as datetime.now(UTC), not {since!r}")
+    return max(0, (since - datetime.fromtimestamp(0, UTC)) // timedelta(milliseconds=1))
 
 
 def _join_pages(pages: list[Page]) -> Page:
@@ -352,6 +438,7 @@ def _join_pages(pages: list[Page]) -> Page:
         pages[-1],
         bodies=tuple(body for page in pages for body in page.bodies),
         offset=pages[0].offset,
+        at_start=pages[0].at_start,
         after_cr=pages[0].after_cr,
         generation_starts=(),
         end_positions=(),

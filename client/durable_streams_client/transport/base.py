@@ -5,6 +5,7 @@ from collections.abc import AsyncGenerator, Awaitable, Sequence
 from typing import Protocol
 
 from durable_streams_client.types import (
+    UNBOUNDED,
     AppendRequest,
     AppendResult,
     CallOptions,
@@ -16,6 +17,7 @@ from durable_streams_client.types import (
     ListedStream,
     Offset,
     Page,
+    ReadBounds,
     SigningKey,
     StreamAck,
     SubscriptionInfo,
@@ -107,14 +109,19 @@ class Transport(Protocol):
         """Return up to ``limit`` streams whose paths start with ``prefix`` and sort after ``after``."""
         ...
 
-    async def read(self, path: str, offset: Offset, max_bytes: int, timeout_s: float) -> Page:
+    async def read(
+        self, path: str, offset: Offset, max_bytes: int, timeout_s: float, bounds: ReadBounds = UNBOUNDED
+    ) -> Page:
         """Read one page. If ``max_bytes`` is 0, the server chooses its size."""
         ...
 
-    def follow(self, path: str, offset: Offset, max_bytes: int) -> AsyncGenerator[Page, None]:
+    def follow(
+        self, path: str, offset: Offset, max_bytes: int, bounds: ReadBounds = UNBOUNDED
+    ) -> AsyncGenerator[Page, None]:
         """Yield pages as data arrives, until the stream is closed.
 
         This is a single attempt on one node. After ``UnavailableError``, resume from the last page's ``next_offset``.
+        That offset overrides the start position in ``bounds``.
         """
         ...
 

@@ -8,7 +8,17 @@ import math
 from itertools import accumulate
 
 from durable_streams_client import errors, types
-from durable_streams_cluster.api.interface import BadOffset, OffsetGone, Page, ReadRejected, StreamInfo
+from durable_streams_cluster.api.interface import (
+    BadOffset,
+    OffsetGone,
+    OffsetSentinel,
+    Page,
+    ReadRejected,
+    ReadStart,
+    Since,
+    StreamInfo,
+    Tail,
+)
 from durable_streams_cluster.api.validation import BadRequest
 from durable_streams_cluster.common.errors import (
     ClusterError,
@@ -82,6 +92,19 @@ def to_create_request(command: Create) -> types.CreateRequest:
 
 def _to_request_body(body: bytes, content_type: str | None) -> bytes:
     return b"[%b]" % body if body and content_type is not None and is_json(content_type) else body
+
+
+def to_read_request(at: ReadStart, limit: int | None) -> tuple[types.Offset, types.ReadBounds]:
+    """Convert the start position and the limit of a read to the SDK's offset and bounds."""
+    match at:
+        case Tail(count, before):
+            return types.START, types.ReadBounds(
+                tail=count, before=None if before is None else str(before), limit=limit
+            )
+        case Since(unix_ms):
+            return types.START, types.ReadBounds(since_ms=unix_ms, limit=limit)
+        case _:
+            return at.value if isinstance(at, OffsetSentinel) else str(at), types.ReadBounds(limit=limit)
 
 
 def to_outcome(result: Result) -> Outcome | OutcomeUnknown:
@@ -224,6 +247,7 @@ def to_page(page: types.Page) -> Page:
         after_cr=page.after_cr,
         generation_starts=tuple(map(offsets.parse, page.generation_starts)),
         compacted_upto=page.compacted_upto,
+        at_start=page.at_start,
     )
 
 

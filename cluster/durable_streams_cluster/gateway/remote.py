@@ -39,7 +39,8 @@ TAIL_CACHE_BUDGET_DIVISOR = 8
 """The tail caches together may use 1/N of the memory budget, where N is this number."""
 
 T = TypeVar("T")
-_ReadKey = tuple[str, ReadStart, int | None]
+_ReadKey = tuple[str, ReadStart, int | None, int | None]
+"""The path, start position, page size and limit of a read."""
 _ReadTask = asyncio.Task[Page | ReadRejected]
 
 
@@ -160,9 +161,10 @@ class RemoteStreamService:
             if tailer.error is not None:
                 raise convert.to_cluster_error(tailer.error)
             page = tailer.cache.get(at, max_bytes)
-            if page is not None:
+            # The cache does not count messages, so only its empty page is known to be within a limit.
+            if page is not None and (limit is None or not page.records):
                 return page
-        return await self._read_coalesced((path, at, max_bytes))
+        return await self._read_coalesced((path, at, max_bytes, limit))
 
     def read_nowait(
         self, path: str, at: Offset | OffsetSentinel, max_bytes: int | None = None
@@ -207,10 +209,10 @@ class RemoteStreamService:
             del self._inflight_reads[key]
 
     async def _read_upstream(self, key: _ReadKey) -> Page | ReadRejected:
-        path, at, max_bytes = key
-        offset = at.value if isinstance(at, OffsetSentinel) else str(at)
+        path, at, max_bytes, limit = key
+        offset, bounds = convert.to_read_request(at, limit)
         try:
-            page = convert.to_page(await self._transport.read(path, offset, max_bytes or 0, self._timeout_s))
+            page = convert.to_page(await self._transport.read(path, offset, max_bytes or 0, self._timeout_s, bounds))
         except errors.DurableStreamError as error:
             return convert.to_read_rejection(error)
         self.tailers.observe(path, page)

@@ -7,7 +7,7 @@ from collections.abc import Iterable, Mapping
 from typing import Any
 
 from durable_streams_cluster.api import validation
-from durable_streams_cluster.api.interface import OffsetSentinel, Page, StreamInfo
+from durable_streams_cluster.api.interface import OffsetSentinel, Page, ReadStart, StreamInfo
 from durable_streams_cluster.api.validation import BadRequest
 from durable_streams_cluster.common.limits import Limits
 from durable_streams_cluster.grpc_api.errors import encode_write_rejection
@@ -92,7 +92,26 @@ def decode_append(request: pb.AppendRequest, limits: Limits) -> Append:
     return validation.check_single_precondition(append, "if_match", "producer")
 
 
-def decode_read_offset(text: str) -> Offset | OffsetSentinel:
+def decode_read_start(request: pb.ReadRequest | pb.FollowStart) -> ReadStart:
+    """Validate the fields that say where a read starts, and combine them."""
+    before = None
+    if isinstance(request, pb.ReadRequest) and request.HasField("before"):
+        before = _decode_offset(request.before, "before")
+    return validation.resolve_read_start(
+        _decode_read_offset(request.offset),
+        tail=request.tail if request.HasField("tail") else None,
+        before=before,
+        since_ms=request.since_ms if request.HasField("since_ms") else None,
+        is_live=isinstance(request, pb.FollowStart),
+    )
+
+
+def decode_read_limit(request: pb.ReadRequest | pb.FollowStart) -> int | None:
+    """Return the number of messages at which a page ends, or None if only its size limits it."""
+    return validation.validate_read_limit(request.limit) if request.HasField("limit") else None
+
+
+def _decode_read_offset(text: str) -> Offset | OffsetSentinel:
     """Parse the start offset of a read (PROTOCOL 8)."""
     if text in ("", OffsetSentinel.START.value):
         return OffsetSentinel.START
@@ -243,4 +262,5 @@ def encode_page_fields(page: Page) -> dict[str, Any]:
         "generation_starts": list(map(str, page.generation_starts)) if page.generation_starts else None,
         "compacted_upto": page.compacted_upto,
         "end_positions": None if page.is_contiguous else page.end_positions,
+        "at_start": page.at_start,
     }

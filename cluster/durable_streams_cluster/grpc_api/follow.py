@@ -15,17 +15,16 @@ from contextlib import ExitStack, contextmanager
 from functools import partial
 
 from durable_streams_cluster.api.backpressure import ResponseBudget
-from durable_streams_cluster.api.interface import OffsetSentinel, Page, ReadRejected, StreamService
+from durable_streams_cluster.api.interface import OffsetSentinel, Page, ReadRejected, ReadStart, StreamService
 from durable_streams_cluster.api.validation import BadRequest
 from durable_streams_cluster.auth.principal import UNRESTRICTED_PRINCIPAL, Principal
 from durable_streams_cluster.auth.revocation import GRACE_PERIOD_S, RECONNECT_JITTER_S
 from durable_streams_cluster.common.errors import ClusterError, Overloaded, ShuttingDown
 from durable_streams_cluster.common.limits import MIB, Limits, transfer_time_s
 from durable_streams_cluster.grpc_api.auth import Caller
-from durable_streams_cluster.grpc_api.codec import decode_read_offset, encode_page_fields
+from durable_streams_cluster.grpc_api.codec import decode_read_limit, decode_read_start, encode_page_fields
 from durable_streams_cluster.grpc_api.errors import encode_bad_request, encode_cluster_error, encode_read_rejection
 from durable_streams_cluster.grpc_api.fields import check_fields
-from durable_streams_cluster.streams.offsets import Offset
 from durable_streams_cluster.streams.outcomes import NotFound
 from durable_streams_cluster.telemetry.metrics import Metrics
 from durable_streams_proto.v1 import streams_pb2 as pb
@@ -146,8 +145,9 @@ class _Read:
     def __init__(self, read_id: int, start: pb.FollowStart, lane: "_Lane") -> None:
         self.id = read_id
         self.path = start.path
-        self.offset: Offset | OffsetSentinel = decode_read_offset(start.offset)
-        """The offset of the next page."""
+        self.offset = decode_read_start(start)
+        """Where the next page starts. After the first page, it is always an offset."""
+        self.limit = decode_read_limit(start)
         self.max_bytes = start.max_bytes
         self.window_bytes = self.credit_bytes = start.window_bytes or DEFAULT_WINDOW_BYTES
         self.stream_id = ""
@@ -339,8 +339,8 @@ class FollowCall:
         if read.needs_read or read.is_scheduled or read.credit_bytes <= 0 or page.stream_id != read.stream_id:
             return False
         size, unsent_bytes = page.next.position - page.start.position, self._live_lane.unsent_bytes
-        if page.start != read.offset or 0 < read.max_bytes < size:
-            return False
+        if page.start != read.offset or 0 < read.max_bytes < size or read.limit:
+            return False  # Only a read from the store can cut a page to size.
         if unsent_bytes >= MAX_LANE_BYTES or not self._budget.can_send(unsent_bytes + size):
             return False
         self._queue_page(read, page, self._live_lane)
@@ -391,11 +391,13 @@ class FollowCall:
         elif read.is_open and (read.needs_read or not page.up_to_date):
             self._schedule(read)
 
-    async def _read_page(self, read: _Read, at: Offset | OffsetSentinel, *, linearizable: bool) -> Page | None:
+    async def _read_page(self, read: _Read, at: ReadStart, *, linearizable: bool) -> Page | None:
         """Return the page at ``at``, or None if the read has ended. If the stream cannot be read, fail the read."""
         max_bytes = self._budget.capped_page_bytes(read.max_bytes)
         try:
-            result: Page | ReadRejected = await self._streams.read(read.path, at, max_bytes, linearizable=linearizable)
+            result: Page | ReadRejected = await self._streams.read(
+                read.path, at, max_bytes, limit=read.limit, linearizable=linearizable
+            )
             if isinstance(result, Page) and read.stream_id in ("", result.stream_id):
                 return self._budget.admit(result) if read.is_open else None
             error = encode_read_rejection(NotFound() if isinstance(result, Page) else result)

@@ -191,7 +191,8 @@ class StreamsHandlers:
     async def read(self, request: pb.ReadRequest) -> pb.Page:
         """Return one page of a stream."""
         max_bytes = self.budget.capped_page_bytes(request.max_bytes)
-        result = await self._joined.streams.read(request.path, codec.decode_read_offset(request.offset), max_bytes)
+        at, limit = codec.decode_read_start(request), codec.decode_read_limit(request)
+        result = await self._joined.streams.read(request.path, at, max_bytes, limit=limit)
         if not isinstance(result, Page):
             raise RpcFailure(encode_read_rejection(result))
         return codec.encode_page(self.budget.admit(result))

@@ -632,6 +632,10 @@ class ReadRequest(_message.Message):
     PATH_FIELD_NUMBER: _builtins.int
     OFFSET_FIELD_NUMBER: _builtins.int
     MAX_BYTES_FIELD_NUMBER: _builtins.int
+    TAIL_FIELD_NUMBER: _builtins.int
+    SINCE_MS_FIELD_NUMBER: _builtins.int
+    LIMIT_FIELD_NUMBER: _builtins.int
+    BEFORE_FIELD_NUMBER: _builtins.int
     path: _builtins.str
     offset: _builtins.str
     """An offset returned for this stream, "-1" for the earliest retained data, or "now" for the tail. Defaults to "-1"."""
@@ -639,18 +643,52 @@ class ReadRequest(_message.Message):
     """Limits the total size of the bodies. The first append is always returned in full, even if it is larger. 0 selects the
     server's limit.
     """
+    tail: _builtins.int
+    """Starts this many messages before the end: 0 to 10,000. In a stream that is not JSON, each append counts as one message.
+    An append is never split, so the page may start earlier. The server counts back over 16 MiB at most. Any `offset` other
+    than "-1" overrides this field.
+    """
+    since_ms: _builtins.int
+    """Starts at the first append that was committed at or after this time, in Unix milliseconds. Excludes `tail`. Any `offset`
+    other than "-1" overrides this field.
+    """
+    limit: _builtins.int
+    """Ends the page with the append that brings it to this many messages: 1 to 10,000, counted as for `tail`."""
+    before: _builtins.str
+    """Requires `tail`, which then counts back from this offset. The page ends here. To page backwards, pass the `offset` of
+    the previous page, until a page has `at_start`.
+    """
     def __init__(
         self,
         *,
         path: _builtins.str = ...,
         offset: _builtins.str = ...,
         max_bytes: _builtins.int = ...,
+        tail: _builtins.int | None = ...,
+        since_ms: _builtins.int | None = ...,
+        limit: _builtins.int | None = ...,
+        before: _builtins.str | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_before", b"_before", "_limit", b"_limit", "_since_ms", b"_since_ms", "_tail", b"_tail", "before", b"before", "limit", b"limit", "since_ms", b"since_ms", "tail", b"tail"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["max_bytes", b"max_bytes", "offset", b"offset", "path", b"path"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_before", b"_before", "_limit", b"_limit", "_since_ms", b"_since_ms", "_tail", b"_tail", "before", b"before", "limit", b"limit", "max_bytes", b"max_bytes", "offset", b"offset", "path", b"path", "since_ms", b"since_ms", "tail", b"tail"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    def WhichOneof(self, oneof_group: _Never) -> None: ...
+    _WhichOneofReturnType__before: _TypeAlias = _typing.Literal["before"]  # noqa: Y015
+    _WhichOneofArgType__before: _TypeAlias = _typing.Literal["_before", b"_before"]  # noqa: Y015
+    _WhichOneofReturnType__limit: _TypeAlias = _typing.Literal["limit"]  # noqa: Y015
+    _WhichOneofArgType__limit: _TypeAlias = _typing.Literal["_limit", b"_limit"]  # noqa: Y015
+    _WhichOneofReturnType__since_ms: _TypeAlias = _typing.Literal["since_ms"]  # noqa: Y015
+    _WhichOneofArgType__since_ms: _TypeAlias = _typing.Literal["_since_ms", b"_since_ms"]  # noqa: Y015
+    _WhichOneofReturnType__tail: _TypeAlias = _typing.Literal["tail"]  # noqa: Y015
+    _WhichOneofArgType__tail: _TypeAlias = _typing.Literal["_tail", b"_tail"]  # noqa: Y015
+    @_typing.overload
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__before) -> _WhichOneofReturnType__before | None: ...
+    @_typing.overload
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__limit) -> _WhichOneofReturnType__limit | None: ...
+    @_typing.overload
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__since_ms) -> _WhichOneofReturnType__since_ms | None: ...
+    @_typing.overload
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__tail) -> _WhichOneofReturnType__tail | None: ...
 
 Global___ReadRequest: _TypeAlias = ReadRequest  # noqa: Y015
 
@@ -720,6 +758,9 @@ class FollowStart(_message.Message):
     OFFSET_FIELD_NUMBER: _builtins.int
     MAX_BYTES_FIELD_NUMBER: _builtins.int
     WINDOW_BYTES_FIELD_NUMBER: _builtins.int
+    TAIL_FIELD_NUMBER: _builtins.int
+    SINCE_MS_FIELD_NUMBER: _builtins.int
+    LIMIT_FIELD_NUMBER: _builtins.int
     path: _builtins.str
     offset: _builtins.str
     """As in ReadRequest."""
@@ -729,6 +770,11 @@ class FollowStart(_message.Message):
     """The read's initial credit. The server sends pages while the credit is positive, so the last one may exceed it. 0
     selects 1 MiB.
     """
+    tail: _builtins.int
+    """As in ReadRequest. To resume, set `offset`, which overrides both."""
+    since_ms: _builtins.int
+    limit: _builtins.int
+    """As in ReadRequest, for each page."""
     def __init__(
         self,
         *,
@@ -736,12 +782,26 @@ class FollowStart(_message.Message):
         offset: _builtins.str = ...,
         max_bytes: _builtins.int = ...,
         window_bytes: _builtins.int = ...,
+        tail: _builtins.int | None = ...,
+        since_ms: _builtins.int | None = ...,
+        limit: _builtins.int | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_limit", b"_limit", "_since_ms", b"_since_ms", "_tail", b"_tail", "limit", b"limit", "since_ms", b"since_ms", "tail", b"tail"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["max_bytes", b"max_bytes", "offset", b"offset", "path", b"path", "window_bytes", b"window_bytes"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_limit", b"_limit", "_since_ms", b"_since_ms", "_tail", b"_tail", "limit", b"limit", "max_bytes", b"max_bytes", "offset", b"offset", "path", b"path", "since_ms", b"since_ms", "tail", b"tail", "window_bytes", b"window_bytes"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    def WhichOneof(self, oneof_group: _Never) -> None: ...
+    _WhichOneofReturnType__limit: _TypeAlias = _typing.Literal["limit"]  # noqa: Y015
+    _WhichOneofArgType__limit: _TypeAlias = _typing.Literal["_limit", b"_limit"]  # noqa: Y015
+    _WhichOneofReturnType__since_ms: _TypeAlias = _typing.Literal["since_ms"]  # noqa: Y015
+    _WhichOneofArgType__since_ms: _TypeAlias = _typing.Literal["_since_ms", b"_since_ms"]  # noqa: Y015
+    _WhichOneofReturnType__tail: _TypeAlias = _typing.Literal["tail"]  # noqa: Y015
+    _WhichOneofArgType__tail: _TypeAlias = _typing.Literal["_tail", b"_tail"]  # noqa: Y015
+    @_typing.overload
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__limit) -> _WhichOneofReturnType__limit | None: ...
+    @_typing.overload
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__since_ms) -> _WhichOneofReturnType__since_ms | None: ...
+    @_typing.overload
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__tail) -> _WhichOneofReturnType__tail | None: ...
 
 Global___FollowStart: _TypeAlias = FollowStart  # noqa: Y015
 
@@ -820,6 +880,7 @@ class Page(_message.Message):
     GENERATION_STARTS_FIELD_NUMBER: _builtins.int
     COMPACTED_UPTO_FIELD_NUMBER: _builtins.int
     END_POSITIONS_FIELD_NUMBER: _builtins.int
+    AT_START_FIELD_NUMBER: _builtins.int
     offset: _builtins.str
     """The offset at which the first append starts."""
     next_offset: _builtins.str
@@ -840,6 +901,8 @@ class Page(_message.Message):
     """Text streams only: the previous append ends with CR and this page starts with LF. Together they are one line break."""
     compacted_upto: _builtins.int
     """The byte position up to which the stream is compacted. Superseded changes before it may have been removed."""
+    at_start: _builtins.bool
+    """Whether the stream retains nothing before this page. Set only if `tail` or `since_ms` selected the start of the page."""
     @_builtins.property
     def bodies(self) -> _containers.RepeatedScalarFieldContainer[_builtins.bytes]:
         """One body per append. For a JSON stream, a body holds the append's messages, separated by commas."""
@@ -873,10 +936,11 @@ class Page(_message.Message):
         generation_starts: _abc.Iterable[_builtins.str] | None = ...,
         compacted_upto: _builtins.int = ...,
         end_positions: _abc.Iterable[_builtins.int] | None = ...,
+        at_start: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_expires_at_ms", b"_expires_at_ms", "_ttl_s", b"_ttl_s", "expires_at_ms", b"expires_at_ms", "ttl_s", b"ttl_s"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_expires_at_ms", b"_expires_at_ms", "_ttl_s", b"_ttl_s", "after_cr", b"after_cr", "bodies", b"bodies", "closed", b"closed", "compacted_upto", b"compacted_upto", "content_type", b"content_type", "end_positions", b"end_positions", "expires_at_ms", b"expires_at_ms", "generation_starts", b"generation_starts", "lag_bytes", b"lag_bytes", "next_offset", b"next_offset", "offset", b"offset", "stream_id", b"stream_id", "ttl_s", b"ttl_s", "up_to_date", b"up_to_date"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_expires_at_ms", b"_expires_at_ms", "_ttl_s", b"_ttl_s", "after_cr", b"after_cr", "at_start", b"at_start", "bodies", b"bodies", "closed", b"closed", "compacted_upto", b"compacted_upto", "content_type", b"content_type", "end_positions", b"end_positions", "expires_at_ms", b"expires_at_ms", "generation_starts", b"generation_starts", "lag_bytes", b"lag_bytes", "next_offset", b"next_offset", "offset", b"offset", "stream_id", b"stream_id", "ttl_s", b"ttl_s", "up_to_date", b"up_to_date"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__expires_at_ms: _TypeAlias = _typing.Literal["expires_at_ms"]  # noqa: Y015
     _WhichOneofArgType__expires_at_ms: _TypeAlias = _typing.Literal["_expires_at_ms", b"_expires_at_ms"]  # noqa: Y015

@@ -126,7 +126,7 @@ class StreamsServicer(object):
         raise NotImplementedError('Method not implemented!')
 
     def Read(self, request, context):
-        """Returns one page of complete appends, starting at an offset (PROTOCOL 5.6).
+        """Returns one page of complete appends, starting at an offset (PROTOCOL 5.6), near the end or at a time.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')

@@ -56,7 +56,7 @@ class StreamsStub:
     change, and applications must not use them.
     """
     Read: _grpc.UnaryUnaryMultiCallable[_streams_pb2.ReadRequest, _streams_pb2.Page]
-    """Returns one page of complete appends, starting at an offset (PROTOCOL 5.6)."""
+    """Returns one page of complete appends, starting at an offset (PROTOCOL 5.6), near the end or at a time."""
     Follow: _grpc.StreamStreamMultiCallable[_streams_pb2.FollowRequestBatch, _streams_pb2.FollowResponseBatch]
     """Multiplexes live reads. Each read starts at an offset, and then receives new appends as they are committed. A page
     without bodies means that the read is up to date.
@@ -109,7 +109,7 @@ class StreamsAsyncStub(StreamsStub):
     change, and applications must not use them.
     """
     Read: _aio.UnaryUnaryMultiCallable[_streams_pb2.ReadRequest, _streams_pb2.Page]  # type: ignore[assignment]
-    """Returns one page of complete appends, starting at an offset (PROTOCOL 5.6)."""
+    """Returns one page of complete appends, starting at an offset (PROTOCOL 5.6), near the end or at a time."""
     Follow: _aio.StreamStreamMultiCallable[_streams_pb2.FollowRequestBatch, _streams_pb2.FollowResponseBatch]  # type: ignore[assignment]
     """Multiplexes live reads. Each read starts at an offset, and then receives new appends as they are committed. A page
     without bodies means that the read is up to date.
@@ -195,7 +195,7 @@ class StreamsServicer(metaclass=_abc_1.ABCMeta):
         request: _streams_pb2.ReadRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_streams_pb2.Page, _abc.Awaitable[_streams_pb2.Page]]:
-        """Returns one page of complete appends, starting at an offset (PROTOCOL 5.6)."""
+        """Returns one page of complete appends, starting at an offset (PROTOCOL 5.6), near the end or at a time."""
 
     @_abc_1.abstractmethod
     def Follow(

@@ -190,7 +190,7 @@ class InstantTransport(FakeTransport):
             future.set_result(AppendResult("o"))
         return future
 
-    async def read(self, path: str, offset: str, max_bytes: int, timeout_s: float) -> Page:
+    async def read(self, path: str, offset: str, *_: object) -> Page:
         return Page((b"x" * 3000, b"x" * 1000), "a", "b", True, False, "a/b")
 
     async def delete(self, path: str, timeout_s: float) -> bool:

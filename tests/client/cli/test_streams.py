@@ -280,3 +280,19 @@ def test_help_has_an_example(command: str, capsys: pytest.CaptureFixture[str]) -
     assert f"usage: durable-streams {command}" in out
     assert "examples:\n  durable-streams " in out
     assert "exit codes: 0 success" in out
+
+
+def test_reads_by_count_and_time(run: Run) -> None:
+    path = uuid4().hex
+    run("create", path, "--json")
+    offsets = [run("append", path, str(number))[1].strip() for number in range(1, 5)]
+    run("close", path)
+    assert run("tail", path) == run("tail", path, "-n", "0") == (0, "", "")
+    assert run("tail", path, "-n", "2") == run("read", path, "-n", "2", "--live") == (0, "3\n4\n", "")
+    assert run("tail", path, "--since", "1h") == (0, "1\n2\n3\n4\n", "")
+    assert run("read", path, "--since", "2999-01-01T00:00:00+02:00") == (0, "", "")
+    assert run("read", path, "-n", "2") == (0, "3\n4\n", f"for earlier data, use -n 2 --before {offsets[1]}\n")
+    assert run("read", path, "-n", "2", "--before", offsets[1]) == (0, "1\n2\n", "")
+    assert run("read", path, "--limit", "1") == (0, "1\n", f"for later data, use --offset {offsets[0]}\n")
+    assert "--before requires -n" in run("read", path, "--before", offsets[1])[2]
+    assert "cannot be combined with --live" in run("read", path, "--limit", "1", "--live")[2]

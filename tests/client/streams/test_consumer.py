@@ -2,6 +2,7 @@
 
 import asyncio
 from collections.abc import Callable, Iterator
+from datetime import datetime
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -53,6 +54,11 @@ def test_resumes_after_last_page_on_failure() -> None:
         assert [item async for item in consumer] == [], "a finished consumer must stay finished"
 
     simulate(main)
+
+
+def test_rejects_since_without_time_zone() -> None:
+    with pytest.raises(ValueError, match="since must be a datetime with a time zone"):
+        make_consumer(FakeTransport(), since=datetime.fromisoformat("2030-01-01T14:00"))
 
 
 def test_raises_permanent_errors() -> None:

@@ -14,7 +14,7 @@ from grpc.aio import AioRpcError, Metadata
 from durable_streams_client import errors
 from durable_streams_client.types import AppendResult, CreateResult
 from durable_streams_cluster.api.future import WriteResult
-from durable_streams_cluster.api.interface import OffsetSentinel, Page
+from durable_streams_cluster.api.interface import OffsetSentinel, Page, Since, Tail
 from durable_streams_cluster.api.validation import BadRequest
 from durable_streams_cluster.common.errors import ClusterError, OutcomeUnknown, Overloaded, StorageFull, Unavailable
 from durable_streams_cluster.common.limits import MIB, Limits, transfer_time_s
@@ -63,6 +63,18 @@ def test_coalesces_concurrent_identical_reads() -> None:
         other_offsets = [start_read(gateway, OffsetSentinel.NOW), start_read(gateway, START)]
         await asyncio.gather(*other_offsets)
         assert gateway.node.call_counts["Read"] == 4
+
+    run_with_gateway(script)
+
+
+def test_coalesces_only_reads_with_equal_start_and_limit() -> None:
+    async def script(gateway: GatewayFixture) -> None:
+        for body in (b"a", b"b", b"c"):
+            await gateway.world.streams.append(append("s", body))
+        reads = [(Tail(1), None), (Tail(2), None), (Tail(2), 1), (Since(-(2**63)), None)]
+        pages: Any = await asyncio.gather(*(gateway.streams.read("s", at, limit=limit) for at, limit in reads * 5))
+        assert [page.content for page in pages] == [b"c", b"bc", b"b", b"abc"] * 5
+        assert gateway.node.call_counts["Read"] == 2 * len(reads)
 
     run_with_gateway(script)
 

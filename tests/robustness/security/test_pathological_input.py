@@ -52,6 +52,7 @@ ROWS: Mapping[str, Row] = {
     "Streams.Append JSON": Row(
         lambda t: t.rpc("Streams.Append", path=f"{t.name}/json", content_type=JSON, body=b"1"), "", setup=json_stream
     ),
+    "Streams.Read tail": Row(lambda t: t.rpc("Streams.Read", path=f"{t.name}/json", tail=1), "", setup=json_stream),
 }
 
 

@@ -151,6 +151,7 @@ def decode_page(message: pb.Page) -> types.Page:
         tuple(message.generation_starts[:]),
         message.compacted_upto,
         tuple(message.end_positions[:]),
+        message.at_start,
     )
 
 

@@ -16,7 +16,7 @@ import grpc
 from durable_streams_client import errors
 from durable_streams_client.transport.grpc import codec
 from durable_streams_client.transport.grpc.routing import MetadataProvider, Routes, StubFactory
-from durable_streams_client.types import Offset, Page
+from durable_streams_client.types import UNBOUNDED, Offset, Page, ReadBounds
 from durable_streams_proto.v1 import streams_pb2 as pb
 
 WINDOW_BYTES = 1024 * 1024
@@ -44,7 +44,9 @@ class Follower:
         """The call for new reads, by target and metadata. A read never uses an older token than the current one."""
         self._running: dict[asyncio.Task[None], _Call] = {}
 
-    def start(self, path: str, offset: Offset, max_bytes: int, on_page: OnPage, on_end: OnEnd) -> "LiveRead":
+    def start(
+        self, path: str, offset: Offset, max_bytes: int, on_page: OnPage, on_end: OnEnd, bounds: ReadBounds = UNBOUNDED
+    ) -> "LiveRead":
         """Start a live read on one node. The callbacks run later, in the task that serves all reads of that node.
 
         Raises:
@@ -52,7 +54,15 @@ class Follower:
             ClientClosedError: The client is closed.
             UnavailableError: The token provider failed.
         """
-        start = pb.FollowStart(path=path, offset=offset, max_bytes=max_bytes, window_bytes=WINDOW_BYTES)
+        start = pb.FollowStart(
+            path=path,
+            offset=offset,
+            max_bytes=max_bytes,
+            window_bytes=WINDOW_BYTES,
+            tail=bounds.tail,
+            since_ms=bounds.since_ms,
+            limit=bounds.limit,
+        )
         if start.ByteSize() > MAX_REQUEST_BYTES:
             if len(offset) > len(path):
                 raise errors.BadRequestError("offset is too long", "offset")
@@ -65,7 +75,9 @@ class Follower:
             call.task.add_done_callback(partial(self._forget, key))
         return call.start(start, on_page, on_end)
 
-    async def follow(self, path: str, offset: Offset, max_bytes: int) -> AsyncGenerator[Page, None]:
+    async def follow(
+        self, path: str, offset: Offset, max_bytes: int, bounds: ReadBounds = UNBOUNDED
+    ) -> AsyncGenerator[Page, None]:
         """Yield the pages of one live read."""
         items: asyncio.Queue[Page | Exception | None] = asyncio.Queue()
 
@@ -73,7 +85,7 @@ class Follower:
             read.pause()
             items.put_nowait(page)
 
-        read = self.start(path, offset, max_bytes, on_page, items.put_nowait)
+        read = self.start(path, offset, max_bytes, on_page, items.put_nowait, bounds)
         try:
             while isinstance(item := await items.get(), Page):
                 if items.empty():

@@ -22,6 +22,7 @@ from durable_streams_client.transport.grpc.subscriptions import GrpcSubscription
 from durable_streams_client.transport.grpc.writer import Writer
 from durable_streams_client.transport.tls import Tls
 from durable_streams_client.types import (
+    UNBOUNDED,
     AppendRequest,
     AppendResult,
     CreateRequest,
@@ -31,6 +32,7 @@ from durable_streams_client.types import (
     ListedStream,
     Offset,
     Page,
+    ReadBounds,
     Token,
 )
 from durable_streams_proto.v1 import streams_pb2 as pb
@@ -149,14 +151,26 @@ class GrpcTransport:
         request = pb.ListRequest(prefix=prefix, after=after, limit=limit)
         return codec.decode_list(await self._invoke(lambda target: self._stub(target).List, request, timeout_s))
 
-    async def read(self, path: str, offset: Offset, max_bytes: int, timeout_s: float) -> Page:
+    async def read(
+        self, path: str, offset: Offset, max_bytes: int, timeout_s: float, bounds: ReadBounds = UNBOUNDED
+    ) -> Page:
         """Call ``Read``."""
-        request = pb.ReadRequest(path=path, offset=offset, max_bytes=max_bytes)
+        request = pb.ReadRequest(
+            path=path,
+            offset=offset,
+            max_bytes=max_bytes,
+            tail=bounds.tail,
+            since_ms=bounds.since_ms,
+            limit=bounds.limit,
+            before=bounds.before,
+        )
         return codec.decode_page(await self._invoke(lambda target: self._stub(target).Read, request, timeout_s))
 
-    def follow(self, path: str, offset: Offset, max_bytes: int) -> AsyncGenerator[Page, None]:
+    def follow(
+        self, path: str, offset: Offset, max_bytes: int, bounds: ReadBounds = UNBOUNDED
+    ) -> AsyncGenerator[Page, None]:
         """Yield the pages of one read on the ``Follow`` RPC."""
-        return self.follower.follow(path, offset, max_bytes)
+        return self.follower.follow(path, offset, max_bytes, bounds)
 
     async def broadcast(self, outgoing: AsyncIterator[Broadcasts]) -> AsyncGenerator[Broadcasts, None]:
         """Exchange ephemeral broadcasts with a node until the call ends. Only gateways use this."""

@@ -132,7 +132,7 @@ def create_headers(request: types.CreateRequest, base: str) -> Headers:
     if request.ttl_s is not None:
         headers.append(_encode_header("stream-ttl", str(request.ttl_s)))
     if request.expires_at_ms is not None:
-        headers.append(_encode_header("stream-expires-at", _rfc3339(request.expires_at_ms)))
+        headers.append(_encode_header("stream-expires-at", _rfc3339(request.expires_at_ms, "expires_at_ms")))
     if request.closed:
         headers.append((b"stream-closed", b"true"))
     if request.fork is not None:
@@ -142,6 +142,13 @@ def create_headers(request: types.CreateRequest, base: str) -> Headers:
         if request.fork.sub_offset:
             headers.append(_encode_header("stream-fork-sub-offset", str(request.fork.sub_offset)))
     return headers
+
+
+def read_params(offset: types.Offset, bounds: types.ReadBounds) -> dict[str, str]:
+    """Return the query parameters of a read (PROTOCOL 5.6)."""
+    since = _rfc3339(bounds.since_ms, "since") if bounds.since_ms is not None else None
+    params = {"offset": offset, "tail": bounds.tail, "since": since, "before": bounds.before, "limit": bounds.limit}
+    return {name: str(value) for name, value in params.items() if value is not None}
 
 
 def _encode_header(name: str, value: str | bytes) -> tuple[bytes, bytes]:
@@ -156,11 +163,11 @@ def _encode_header(name: str, value: str | bytes) -> tuple[bytes, bytes]:
     return name.encode(), encoded
 
 
-def _rfc3339(time_ms: int) -> str:
+def _rfc3339(time_ms: int, field: str) -> str:
     try:
         timestamp = datetime.fromtimestamp(time_ms // 1000, UTC)
     except (ValueError, OverflowError, OSError):
-        raise errors.BadRequestError("expires_at_ms must be in the years 1970 to 9999 (UTC)", "expires_at_ms") from None
+        raise errors.BadRequestError(f"{field} must be in the years 1970 to 9999 (UTC)", field) from None
     return f"{timestamp:%Y-%m-%dT%H:%M:%S}.{time_ms % 1000:03d}Z"
 
 
@@ -226,21 +233,28 @@ def _decode_rows(response: Response) -> list[Any]:
     return rows
 
 
-def decode_page(offset: types.Offset, response: Response) -> types.Page:
-    """Decode a read response, including the 204 of a long-poll timeout (PROTOCOL 5.6, 5.7)."""
+def decode_page(params: Mapping[str, str], response: Response) -> types.Page:
+    """Decode the response to a read with these query parameters, including a long poll's 204 (PROTOCOL 5.6, 5.7)."""
     end = response.require_header("stream-next-offset")
+    start = response.headers.get("stream-start-offset")
+    if start is None and params["offset"] == types.START and ("tail" in params or "since" in params):
+        # Other servers ignore unknown parameters, and return the oldest data instead.
+        raise DurableStreamError("the server does not support tail or since: its response has no Stream-Start-Offset")
     up_to_date = "stream-up-to-date" in response.headers
     content_type = response.headers.get("content-type", "")
     body = _strip_array(response.body) if types.is_json(content_type) else response.body
     bodies = (body,) if body else ()
-    start = offset if bodies else end
+    start = start or (params["offset"] if bodies else end)
+    at_start = response.headers.get("stream-at-start") == "true"
     lag_bytes, stream_id = 0 if up_to_date else None, response.headers.get("stream-id", "")
-    return types.Page(bodies, start, end, up_to_date, response.closed, content_type, lag_bytes, stream_id)
+    return types.Page(
+        bodies, start, end, up_to_date, response.closed, content_type, lag_bytes, stream_id, at_start=at_start
+    )
 
 
-def next_params(page: types.Page, response: Response) -> dict[str, str]:
+def next_params(page: types.Page, response: Response, limit: int | None) -> dict[str, str]:
     """Return the query parameters of the read that follows a page (PROTOCOL 5.7)."""
-    params = {"offset": page.next_offset}
+    params = read_params(page.next_offset, types.ReadBounds(limit=limit))
     if page.up_to_date:
         params["live"] = "long-poll"
     if cursor := response.headers.get("stream-cursor"):

@@ -20,6 +20,7 @@ from durable_streams_client.transport.http.codec import WRITE_METHODS, RequestIn
 from durable_streams_client.transport.http.subscriptions import HttpSubscriptions
 from durable_streams_client.transport.tls import Tls
 from durable_streams_client.types import (
+    UNBOUNDED,
     AppendRequest,
     AppendResult,
     CreateRequest,
@@ -28,6 +29,7 @@ from durable_streams_client.types import (
     ListedStream,
     Offset,
     Page,
+    ReadBounds,
     Token,
 )
 
@@ -186,22 +188,25 @@ class HttpTransport:
         params = {"prefix": prefix, "after": after, "limit": str(limit)}
         return codec.decode_list(await self._request("GET", "", _now() + timeout_s, params=params))
 
-    async def read(self, path: str, offset: Offset, max_bytes: int, timeout_s: float) -> Page:
+    async def read(
+        self, path: str, offset: Offset, max_bytes: int, timeout_s: float, bounds: ReadBounds = UNBOUNDED
+    ) -> Page:
         """Send a GET. ``max_bytes`` is ignored, because the server chooses the page size."""
-        return codec.decode_page(
-            offset, await self._request("GET", path, _now() + timeout_s, params={"offset": offset})
-        )
+        params = codec.read_params(offset, bounds)
+        return codec.decode_page(params, await self._request("GET", path, _now() + timeout_s, params=params))
 
-    async def follow(self, path: str, offset: Offset, max_bytes: int) -> AsyncGenerator[Page, None]:
+    async def follow(
+        self, path: str, offset: Offset, max_bytes: int, bounds: ReadBounds = UNBOUNDED
+    ) -> AsyncGenerator[Page, None]:
         """Yield pages from consecutive long polls (PROTOCOL 5.7)."""
-        params = {"offset": offset}
+        params = codec.read_params(offset, bounds)
         while True:
             response = await self._attempt("GET", path, [], b"", params, _now() + ATTEMPT_TIMEOUT_S)
-            page = codec.decode_page(params["offset"], response)
+            page = codec.decode_page(params, response)
             yield page
             if page.closed:
                 return
-            params = codec.next_params(page, response)
+            params = codec.next_params(page, response, bounds.limit)
 
     # -------------------------------------------------------------------------------------------------------- requests
 

@@ -272,7 +272,7 @@ def test_rejects_truncated_json_array(body: str) -> None:
 def test_accepts_whitespace_in_json_array() -> None:
     headers = {"content-type": "Application/JSON; charset=utf-8", "stream-next-offset": "1"}
     for body, messages in ((b"", []), (b" [ ] \n", []), (b" [ 1,\n[2] ] ", [1, [2]])):
-        page = codec.decode_page("-1", codec.Response(200, headers, body))
+        page = codec.decode_page({"offset": "-1"}, codec.Response(200, headers, body))
         assert (page.json(), bool(page.bodies)) == (messages, bool(messages))
 
 
@@ -347,3 +347,9 @@ def test_rejects_invalid_custom_headers() -> None:
                 await client.stream("s", content_type="text/plain").append("x")
 
     run_script(script)
+
+
+def test_rejects_page_from_server_that_ignores_tail() -> None:
+    response = codec.Response(200, {"stream-next-offset": "9"}, b"the oldest data")
+    with pytest.raises(e.DurableStreamError, match="does not support tail or since"):
+        codec.decode_page({"offset": "-1", "tail": "1"}, response)
