@@ -82,6 +82,7 @@ nav:
       - guides/python-sdk.md
       - guides/browsers.md
       - guides/embedding.md
+      - guides/metadata.md
       - guides/retention.md
       - guides/subscriptions.md
       - guides/state.md

@@ -160,11 +160,11 @@ class Client:
             page = await self.session.transport.list_streams(
                 prefix, after, LIST_PAGE_SIZE, self.session.timeout(timeout_s)
             )
-            for stream in page:
+            for stream in page.streams:
                 yield stream
-            if len(page) < LIST_PAGE_SIZE:
+            if page.next is None:
                 return
-            after = page[-1].path
+            after = page.next
 
     async def aclose(self) -> None:
         """Close all connections. Calls in flight fail with ``ClientClosedError`` or ``OutcomeUnknownError``."""

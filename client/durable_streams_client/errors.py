@@ -13,6 +13,7 @@
     ├── ContentTypeMismatchError                      the stream has a different content type
     ├── SeqConflictError                              ``stream_seq`` did not increase
     ├── OffsetMismatchError                           ``if_match`` is not the tail offset
+    ├── MetadataVersionMismatchError                  ``if_match`` is not the current metadata version
     ├── StreamFullError                               the stream reached its size limit
     ├── ProducerFencedError                           a newer epoch of this producer has written
     ├── SequenceGapError                              an earlier batch is missing
@@ -149,6 +150,12 @@ class OffsetMismatchError(_OffsetError):
     """``if_match`` differs from the stream's tail, which is ``offset``."""
 
     code = "offset_mismatch"
+
+
+class MetadataVersionMismatchError(DurableStreamError):
+    """``if_match`` is not the current metadata version: the metadata was replaced, or the stream was recreated."""
+
+    code = "metadata_version_mismatch"
 
 
 class StreamFullError(DurableStreamError):

@@ -46,6 +46,7 @@ from durable_streams_client.types import (
     CreateResult,
     HeadResult,
     ListedStream,
+    Metadata,
     Offset,
     Page,
     SubscriptionInfo,
@@ -316,6 +317,7 @@ class Stream:
         expires_at_ms: int | None = None,
         body: Any = b"",
         closed: bool = False,
+        metadata: Metadata | None = None,
         timeout_s: float | None = None,
     ) -> CreateResult:
         """Create the stream, or confirm that it exists with the same configuration (PROTOCOL 5.1).
@@ -327,6 +329,8 @@ class Stream:
             expires_at_ms: Expire the stream at this Unix time, in milliseconds.
             body: The initial data, encoded as for ``append``. ``b""`` creates an empty stream.
             closed: Create the stream already closed.
+            metadata: The user metadata, a JSON object of up to 4 KiB. If the stream exists, this must be None or equal
+                its initial or current metadata.
             timeout_s: How long to retry, in seconds. Defaults to the client's timeout.
 
         Returns:
@@ -335,7 +339,7 @@ class Stream:
         Raises:
             StreamExistsError: The stream exists with a different configuration.
             InvalidJsonError, TooLargeError: ``body`` is invalid JSON text or exceeds ``max-append-bytes``.
-            TypeError, ValueError: ``body`` does not suit the content type.
+            TypeError, ValueError: ``body`` does not suit the content type, or ``metadata`` is invalid.
             UnavailableError: The cluster was unreachable or had no leader until the timeout expired.
             OutcomeUnknownError: The request may or may not have taken effect.
         """
@@ -346,6 +350,7 @@ class Stream:
                 expires_at_ms=expires_at_ms,
                 body=body,
                 closed=closed,
+                metadata=metadata,
                 timeout_s=timeout_s,
             )
         )
@@ -358,6 +363,7 @@ class Stream:
         sub_offset: int = 0,
         ttl_s: int | None = None,
         expires_at_ms: int | None = None,
+        metadata: Metadata | None = None,
         timeout_s: float | None = None,
     ) -> "Stream":
         """Create a new stream that starts with this stream's data (PROTOCOL 4.2).
@@ -368,6 +374,7 @@ class Stream:
             sub_offset: The number of additional messages (JSON streams) or bytes to inherit after ``offset``.
             ttl_s: Expire the fork this many seconds after its last append or read.
             expires_at_ms: Expire the fork at this Unix time, in milliseconds.
+            metadata: The fork's user metadata, as for ``create``. It is not inherited from this stream.
             timeout_s: How long to retry, in seconds. Defaults to the client's timeout.
 
         Returns:
@@ -388,6 +395,7 @@ class Stream:
                     sub_offset=sub_offset,
                     ttl_s=ttl_s,
                     expires_at_ms=expires_at_ms,
+                    metadata=metadata,
                     timeout_s=timeout_s,
                 )
             ),
@@ -468,6 +476,31 @@ class Stream:
         """
         return self.loop.run(self.inner.delete(timeout_s=timeout_s))
 
+    def replace_metadata(
+        self, metadata: Metadata, *, if_match: str | None = None, timeout_s: float | None = None
+    ) -> str:
+        """Replace the stream's user metadata as a whole, even if the stream is closed.
+
+        The request is never resent after an ambiguous failure, so it takes effect at most once.
+
+        Args:
+            metadata: The new metadata, as for ``create``. ``{}`` clears it.
+            if_match: Replace only if this is the current ``metadata_version``, as returned by ``head`` or a listing.
+                None overwrites any version.
+            timeout_s: How long to retry, in seconds. Defaults to the client's timeout.
+
+        Returns:
+            The new version.
+
+        Raises:
+            MetadataVersionMismatchError: The metadata has been replaced, or the stream recreated, since ``if_match``.
+            StreamNotFoundError: The stream does not exist.
+            TypeError, ValueError: ``metadata`` has no JSON form, or is too large.
+            UnavailableError: The cluster was unreachable or had no leader until the timeout expired.
+            OutcomeUnknownError: The request may or may not have taken effect. Call ``head`` to find out.
+        """
+        return self.loop.run(self.inner.replace_metadata(metadata, if_match=if_match, timeout_s=timeout_s))
+
     def head(self, *, timeout_s: float | None = None) -> HeadResult:
         """Fetch the stream's metadata (PROTOCOL 5.5).
 
@@ -475,7 +508,7 @@ class Stream:
             timeout_s: How long to retry, in seconds. Defaults to the client's timeout.
 
         Returns:
-            The content type, offsets, closed flag and expiry.
+            The content type, offsets, closed flag, expiry and user metadata.
 
         Raises:
             StreamNotFoundError: The stream does not exist.

@@ -1,7 +1,7 @@
 """Immutable request and result types."""
 
 import json
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Mapping
 from dataclasses import dataclass, field
 from functools import lru_cache
 from typing import Any, Literal
@@ -13,6 +13,9 @@ START: Offset = "-1"
 """The start of a stream's retained data."""
 NOW: Offset = "now"
 """The current tail of a stream. Reading from it returns only new data."""
+
+Metadata = Mapping[str, Any] | bytes
+"""A stream's user metadata: a JSON-serializable mapping, or the ``bytes`` of a JSON object."""
 
 Token = str | Callable[[], str]
 """A bearer token, or a non-blocking function that is called before each request to provide a current one."""
@@ -70,11 +73,21 @@ class HeadResult:
     closed: bool
     ttl_s: int | None
     expires_at_ms: int | None
+    metadata_json: str = "{}"
+    """The user metadata as JSON text."""
+    metadata_version: str = ""
+    """The value to pass as ``if_match`` to ``Stream.replace_metadata``. Empty if the server has no user metadata."""
+
+    @property
+    def metadata(self) -> dict[str, Any]:
+        """The user metadata, which is empty if the stream has none. Decoded on each access."""
+        metadata: dict[str, Any] = json.loads(self.metadata_json)
+        return metadata
 
 
 @dataclass(frozen=True, slots=True)
 class ListedStream:
-    """The path and metadata of a stream in a listing. ``next_offset`` is its tail."""
+    """The path and metadata of a stream in a listing. ``next_offset`` is its tail. See also ``HeadResult``."""
 
     path: str
     content_type: str
@@ -83,6 +96,29 @@ class ListedStream:
     closed: bool
     ttl_s: int | None
     expires_at_ms: int | None
+    metadata_json: str
+    metadata_version: str
+    created_at_ms: int
+    """The creation time, in Unix milliseconds."""
+    last_append_at_ms: int | None
+    """The time of the last append, in Unix milliseconds. None if the stream has no append of its own."""
+    size_bytes: int
+    """The size of the retained data, including what a fork inherits."""
+
+    @property
+    def metadata(self) -> dict[str, Any]:
+        """The user metadata, which is empty if the stream has none. Decoded on each access."""
+        metadata: dict[str, Any] = json.loads(self.metadata_json)
+        return metadata
+
+
+@dataclass(frozen=True, slots=True)
+class Listing:
+    """One page of a stream listing."""
+
+    streams: list[ListedStream]
+    next: str | None
+    """The value of ``after`` for the next page, or None if there are no more streams."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -202,6 +238,8 @@ class CreateRequest:
     fork: Fork | None = None
     owner: str = ""
     """The principal on whose behalf a gateway creates the stream."""
+    metadata_json: str | None = None
+    """The user metadata as ASCII JSON text."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -222,6 +260,16 @@ class AppendRequest:
     def is_first_batch(self) -> bool:
         """Whether this batch starts a producer epoch. A recreated stream would accept it again, unlike later ones."""
         return self.producer is not None and self.producer.seq == 0
+
+
+@dataclass(frozen=True, slots=True)
+class ReplaceMetadataRequest:
+    """A request to replace a stream's user metadata."""
+
+    path: str
+    metadata_json: str
+    """The new metadata as ASCII JSON text."""
+    if_match: str | None = None
 
 
 @dataclass(frozen=True, slots=True)

@@ -40,6 +40,38 @@ async def create_text_stream(client: Client, path: str, *records: str) -> Stream
     return stream
 
 
+def test_user_metadata_is_set_replaced_and_listed(target: str) -> None:
+    async def script(client: Client, path: str) -> None:
+        stream, initial = client.stream(path), {"title": "Troms\u00f8 \U0001f600\x7f", "tags": [1]}
+        await stream.create(content_type="text/plain", body="abc", metadata=initial)
+        head = await stream.head()
+        assert head.metadata == initial
+        version = await stream.replace_metadata(b'{\n "n": 2}', if_match=head.metadata_version)
+        with pytest.raises(e.MetadataVersionMismatchError):
+            await stream.replace_metadata({}, if_match=head.metadata_version)
+        with pytest.raises(ValueError, match="the limit is 4096"):
+            await stream.replace_metadata({"text": "x" * 4096})
+        await stream.fork(f"{path}/fork", metadata={"n": 3})
+        source, fork = [listed async for listed in client.list(path)]
+        assert (source.metadata, source.metadata_version, source.size_bytes) == ({"n": 2}, version, 3)
+        assert source.last_append_at_ms == source.created_at_ms > 0
+        assert (fork.metadata, fork.last_append_at_ms, fork.size_bytes) == ({"n": 3}, None, 3)
+
+    run_script(target, script)
+
+
+def test_listing_continues_after_page_that_ends_early(server: Server, target: str) -> None:
+    async def script(client: Client, path: str) -> None:
+        paths = [f"{path}/{number:03}" for number in range(250)]
+        async with Client(f"{LOOPBACK}:{server.ports['grpc']}") as writer:
+            await asyncio.gather(*(writer.stream(name).create(metadata={"text": "x" * 4000}) for name in paths))
+        first_page = await client.session.transport.list_streams(path, "", 1000, 30)
+        assert len(first_page.streams) < len(paths)
+        assert [listed.path async for listed in client.list(path)] == paths
+
+    run_script(target, script)
+
+
 def test_stream_lifecycle(target: str) -> None:
     async def script(client: Client, path: str) -> None:
         stream = client.stream(f"{path}/\u00e9 ?#%")

@@ -22,6 +22,7 @@ from durable_streams_cluster.streams.commands import (
     Delete,
     Fork,
     Producer,
+    ReplaceMetadata,
     Trim,
 )
 from durable_streams_cluster.streams.outcomes import Created
@@ -131,7 +132,8 @@ async def build(directory: Path) -> None:
         ref = streams.expiry.lookup_local("gapped")
         assert isinstance(ref, tuple)
         await driver.group.propose(Trim("gapped", ref[0].id, len(b"inherited, freed, ")), 0)
-        await streams.create(create("owned", body=b"counted", owner="ann"))
+        await streams.create(create("owned", body=b"counted", owner="ann", user_metadata='{"n":1}'))
+        await streams.replace_metadata(ReplaceMetadata("owned", '{"title":"replaced"}'))
 
 
 async def describe(directory: Path, paths: Iterable[str] = PATHS) -> str:
@@ -156,6 +158,7 @@ async def describe(directory: Path, paths: Iterable[str] = PATHS) -> str:
                     "ttl_s": meta.ttl_s,
                     "expires_at_ms": meta.expires_at_ms,
                     "forks": local[1].forks,
+                    "metadata": meta.user_metadata,
                     "stream": page.stream_id.rpartition("-")[0],  # The slot and the stream ID.
                     "bodies": [body.decode() for body in page.bodies],
                 }

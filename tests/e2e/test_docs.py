@@ -30,6 +30,7 @@ PAGES = [
     "docs/guides/ai.md",
     "docs/guides/cli.md",
     "docs/guides/embedding.md",
+    "docs/guides/metadata.md",
     "docs/guides/proxy.md",
     "docs/guides/retention.md",
     "docs/guides/subscriptions.md",

@@ -13,10 +13,10 @@ from durable_streams_cluster.api.validation import BadRequest
 from durable_streams_cluster.grpc_api import codec as wire
 from durable_streams_cluster.grpc_api.errors import encode_bad_request
 from durable_streams_cluster.grpc_api.fields import decode_request
-from durable_streams_cluster.streams.commands import Append, Create
+from durable_streams_cluster.streams.commands import Append, Create, ReplaceMetadata
 from durable_streams_proto.v1 import streams_pb2 as pb
 from tests.cluster.gateway.fake_channel import ANONYMOUS, make_stub
-from tests.fuzz.requests import LIMITS, assert_storable
+from tests.fuzz.requests import LIMITS, assert_storable, check_user_metadata
 from tests.support.virtual_time_node import append, create, simulate, start_node
 
 
@@ -38,14 +38,18 @@ def check_write_batch(data: bytes) -> None:
 def _check_request(request: pb.WriteRequest) -> None:
     match request.WhichOneof("operation"):
         case "append":
-            command: Append | Create = wire.decode_append(request.append, LIMITS)
-            assert command.body or command.close
+            command: Append | Create | ReplaceMetadata = wire.decode_append(request.append, LIMITS)
             assert isinstance(command, Append)
+            assert command.body or command.close
             assert not (command.producer and command.if_match)
         case "create":
             fork = wire.decode_fork(request.create, LIMITS)
             command = wire.decode_create(request.create, fork, "text/plain", None, LIMITS)
             assert command.ttl_s is None or command.expires_at_ms is None
+            check_user_metadata(command.user_metadata, request.create.metadata.encode())
+        case "replace_metadata":
+            command = wire.decode_replace_metadata(request.replace_metadata)
+            check_user_metadata(command.user_metadata, request.replace_metadata.metadata.encode())
         case _:
             return
     assert_storable(command)

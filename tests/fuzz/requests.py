@@ -12,7 +12,7 @@ from urllib.parse import quote, unquote_to_bytes
 
 from durable_streams_cluster.api.interface import OffsetSentinel, Page, Since, Tail
 from durable_streams_cluster.api.validation import MAX_READ_COUNT, BadRequest
-from durable_streams_cluster.common.limits import MAX_SAFE_INTEGER, MAX_TTL_S, Limits
+from durable_streams_cluster.common.limits import MAX_METADATA_BYTES, MAX_SAFE_INTEGER, MAX_TTL_S, Limits
 from durable_streams_cluster.http_api import caching, paths, requests, responses
 from durable_streams_cluster.http_api import headers as h
 from durable_streams_cluster.http_api.headers import Headers, RawHeaders
@@ -82,6 +82,14 @@ def assert_storable(command: Command) -> None:
     assert codecs.decode_proposals(codecs.encode_proposals([proposal])) == [proposal]
 
 
+def check_user_metadata(stored: str | None, sent: bytes) -> None:
+    """Assert that accepted user metadata is the same JSON object as was sent, and fits into a header."""
+    if stored is not None:
+        assert re.fullmatch(r"\{[ -~]*\}", stored)
+        assert len(stored) <= MAX_METADATA_BYTES
+        assert json.loads(stored) == json.loads(sent)
+
+
 def check_append(data: bytes) -> None:
     path, raw, body = split_input(data)
     try:
@@ -137,6 +145,7 @@ def check_create(data: bytes) -> None:
         return
     assert_storable(command)
     check_expiry(command)
+    check_user_metadata(command.user_metadata, headers.get(b"stream-metadata", b""))
     if command.body:
         check_content_type(command.content_type, command.body, body)
     if command.fork is not None:

@@ -15,6 +15,7 @@ HEADERS = (
     *(b"stream-fork-offset:0000000000000001_0000000000000004", b"stream-fork-sub-offset:1", b"if-none-match:*"),
     *(b"last-event-id:0000000000000001_0000000000000004", b"last-event-id:0000000000000001_0000000000000004:closed"),
     *(b"if-match:0000000000000001_0000000000000004", b"if-match:*"),
+    *(b'stream-metadata:{"a": [1, "\xc3\xa9 \\""]}', b"if-match:1-0-f"),
 )
 HEADER_LINES = tuple(b"\n" + header for header in HEADERS)
 NUMBER_TOKENS = (

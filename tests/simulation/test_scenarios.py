@@ -196,6 +196,6 @@ def test_all_nodes_list_stream_renewed_by_read() -> None:
         await asyncio.sleep(95)
         for node in world.nodes:
             listed = await request(node, lambda process: process.streams.list_streams("", "", 100))
-            assert [stream.path for stream in listed] == ["long"]
+            assert [stream.path for stream in listed.streams] == ["long"]
 
     run_scenario(main)

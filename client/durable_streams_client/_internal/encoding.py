@@ -2,11 +2,14 @@
 
 import json
 import re
+from collections.abc import Mapping
 from functools import cache
 from typing import Any, NoReturn
 
 from durable_streams_client.errors import UnavailableError
-from durable_streams_client.types import Page, Token, is_json
+from durable_streams_client.types import Metadata, Page, Token, is_json
+
+MAX_METADATA_BYTES = 4096
 
 
 def _reject_constant(name: str) -> NoReturn:
@@ -20,6 +23,7 @@ _CHARSET = re.compile(r';\s*charset="?([^";\s]+)', re.IGNORECASE)
 _SEPARATORS = re.compile(r"[ \t\r\n,]*")
 _STRING_OR_WHITESPACE = re.compile(r'("[^"\\]*(?:\\.[^"\\]*)*")|[ \t\r\n]+')
 """A JSON string (group 1), or whitespace outside strings."""
+_NOT_PRINTABLE_ASCII = re.compile("[^ -~]+")
 
 
 def encode(data: Any, content_type: str) -> bytes:
@@ -69,6 +73,25 @@ def encode_json(data: Any) -> bytes:
         elif isinstance(value, (list, tuple)):
             values += value
     return encoded
+
+
+def encode_metadata(metadata: Metadata) -> str:
+    """Serialize user metadata as compact ASCII JSON, which is valid in an HTTP header.
+
+    Raises:
+        TypeError, ValueError: ``metadata`` has no JSON form, or is too large.
+    """
+    if isinstance(metadata, bytes):
+        check_json(metadata, "metadata")
+        text = _STRING_OR_WHITESPACE.sub(r"\1", metadata.decode())
+    elif isinstance(metadata, Mapping):
+        text = encode_json(dict(metadata)).decode()
+    else:
+        raise TypeError(f"metadata must be a mapping or the bytes of a JSON object, not {type(metadata).__name__}")
+    text = _NOT_PRINTABLE_ASCII.sub(lambda match: json.dumps(match[0])[1:-1], text)
+    if len(text) > MAX_METADATA_BYTES:  # A much larger request would fail its whole connection.
+        raise ValueError(f"metadata has {len(text)} bytes as ASCII JSON, but the limit is {MAX_METADATA_BYTES}")
+    return text
 
 
 def check_json(data: bytes, name: str) -> None:

@@ -152,7 +152,8 @@ class UIMessageStreams(ResponseWriter):
     async def _list_responses(self, chat_id: str, count: int) -> list[ListedStream]:
         """Return a chat's ``count`` newest streams, newest first."""
         session = self._client.session
-        return await session.transport.list_streams(self._chat_prefix(chat_id), "", count, session.timeout())
+        listing = await session.transport.list_streams(self._chat_prefix(chat_id), "", count, session.timeout())
+        return listing.streams
 
     def _chat_prefix(self, chat_id: str) -> str:
         if not chat_id:

@@ -17,6 +17,7 @@ from durable_streams_client.cli.common import read_blocks
 from durable_streams_client.cli.output import ProgressBar
 from durable_streams_client.cli.parser import CommandParser
 from durable_streams_client.cli.streams import (
+    add_metadata_option,
     add_path_argument,
     add_type_options,
     append_records,
@@ -41,6 +42,7 @@ _EXPORT = "Write the contents of a stream to FILE or standard output. An interru
 _EXPORT_EXAMPLES = """\
 examples:
   durable-streams export chat/1 -f chat.jsonl
+  durable-streams export chat/1 -f chat.jsonl --metadata-file chat.json
   durable-streams export numbers | gzip > numbers.gz"""
 _IMPORT = """\
 Append the records in FILE or standard input to a stream. If a content type is given, a missing stream is created.
@@ -49,6 +51,7 @@ Each record is stored exactly once, in order. Records are batched into larger ap
 _IMPORT_EXAMPLES = """\
 examples:
   durable-streams import chat/2 chat.jsonl --json
+  durable-streams import chat/2 chat.jsonl --json --metadata @chat.json
   durable-streams export chat/1 | durable-streams import chat/1 --json --target other:4438"""
 
 
@@ -62,6 +65,9 @@ def _configure_export(parser: CommandParser) -> None:
     add_path_argument(parser)
     parser.add_argument("-f", "--file", metavar="FILE", type=Path, help="output file (default: standard output)")
     parser.add_argument("--offset", metavar="OFFSET", default=START, help="where to start (default -1, the beginning)")
+    parser.add_argument(
+        "--metadata-file", metavar="FILE", type=Path, help="write the user metadata to this file, for import --metadata"
+    )
     _add_format_option(parser)
     common.define_client_command(parser, _export, _EXPORT, f"{_FORMAT_HELP}\n{_EXPORT_EXAMPLES}")
 
@@ -70,6 +76,7 @@ def _configure_import(parser: CommandParser) -> None:
     add_path_argument(parser)
     parser.add_argument("file", metavar="FILE", nargs="?", type=Path, help="input file (default: standard input)")
     add_type_options(parser)
+    add_metadata_option(parser)
     parser.add_argument("--close", action="store_true", help="close the stream afterwards")
     _add_format_option(parser)
     common.define_client_command(parser, _import, _IMPORT, f"{_FORMAT_HELP}\n{_IMPORT_EXAMPLES}")
@@ -193,7 +200,13 @@ class RecordDecoder:
 
 async def _export(client: Client, options: argparse.Namespace) -> int:
     stream, offset = client.stream(options.path), options.offset
-    format_ = options.format or default_format(json_stream=is_json(await stream.get_content_type()))
+    info = await stream.head()
+    format_ = options.format or default_format(json_stream=is_json(info.content_type))
+    if options.metadata_file is not None:
+        with _open_output(options.metadata_file) as write:
+            write(f"{info.metadata_json}\n".encode())
+    elif info.metadata:
+        sys.stderr.write("the stream's user metadata is not exported: to keep it, pass --metadata-file FILE\n")
     with _open_output(options.file) as write, ProgressBar(sys.stderr.isatty() and options.file is not None) as progress:
         while True:
             page = await stream.read(offset)
@@ -227,7 +240,9 @@ def _open_output(file: Path | None) -> Iterator[Callable[[bytes], object]]:
 async def _import(client: Client, options: argparse.Namespace) -> int:
     stream = client.stream(options.path, content_type=selected_content_type(options))
     if stream.content_type is not None:
-        await stream.create()
+        await stream.create(metadata=options.metadata)
+    elif options.metadata is not None:
+        raise ValueError("--metadata applies when the stream is created, so it requires --json or --content-type")
     try:
         json_stream = is_json(await stream.get_content_type())
     except StreamNotFoundError:

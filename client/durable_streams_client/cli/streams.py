@@ -1,4 +1,4 @@
-"""Stream commands: create, append, read, tail, head, close, delete, fork, list."""
+"""Stream commands: create, append, read, tail, head, metadata, close, delete, fork, list."""
 
 import argparse
 import asyncio
@@ -8,6 +8,7 @@ import os
 import re
 import sys
 from collections.abc import AsyncIterator
+from datetime import UTC, datetime
 
 from durable_streams_client._internal.encoding import check_json, dump_json, split_messages
 from durable_streams_client.cli import argtypes, common
@@ -17,9 +18,19 @@ from durable_streams_client.cli.parser import CommandParser
 from durable_streams_client.client import Client
 from durable_streams_client.errors import DurableStreamError
 from durable_streams_client.streams.stream import Stream
-from durable_streams_client.types import NOW, START, AppendResult, Page, is_json
+from durable_streams_client.types import NOW, START, AppendResult, ListedStream, Page, is_json
 
 JSON, TEXT = "application/json", "text/plain"
+_LIST_COLUMNS: tuple[str, ...] = (
+    "PATH",
+    "CONTENT TYPE",
+    "STATE",
+    "NEXT OFFSET",
+    "BYTES",
+    "CREATED",
+    "LAST APPEND",
+    "METADATA",
+)
 _ESCAPES = {b"\\n": b"\n", b"\\r": b"\r", b"\\t": b"\t", b"\\\\": b"\\"}
 _BACKSLASH_SEQUENCE = re.compile(rb"\\.?", re.DOTALL)
 
@@ -31,7 +42,8 @@ def register(root: CommandParser) -> None:
     root.add_command("write", "same as append", _configure_append)
     root.add_command("read", "print the contents of a stream", _configure_read)
     root.add_command("tail", "print new appends as they arrive", _configure_tail)
-    root.add_command("head", "show the metadata of a stream", _configure_head)
+    root.add_command("head", "show the state of a stream", _configure_head)
+    root.add_command("metadata", "show or replace the user metadata of a stream", _configure_metadata)
     root.add_command("close", "close a stream to further appends", _configure_close)
     root.add_command("delete", "delete a stream", _configure_delete)
     root.add_command("fork", "fork a stream", _configure_fork)
@@ -59,6 +71,12 @@ def add_type_options(parser: argparse.ArgumentParser, *, batch: bool = False) ->
     group.add_argument("--json", action="store_true", help=json_help)
     if batch:
         group.add_argument("--batch-json", action="store_true", help=f"use {JSON}; DATA is an array of messages")
+
+
+def add_metadata_option(parser: argparse.ArgumentParser) -> None:
+    """Add the option that sets the user metadata of a new stream."""
+    text = "the new stream's user metadata: a JSON object of up to 4 KiB, or @FILE to read it from a file"
+    parser.add_argument("--metadata", metavar="JSON", type=argtypes.metadata, help=text)
 
 
 def _add_expiry_options(parser: argparse.ArgumentParser) -> None:
@@ -100,6 +118,7 @@ def _configure_create(parser: CommandParser) -> None:
     add_path_argument(parser)
     add_type_options(parser)
     _add_expiry_options(parser)
+    add_metadata_option(parser)
     parser.add_argument("--closed", action="store_true", help="create the stream closed")
     description = (
         "Create a stream, or confirm that it exists with the same settings.\n"
@@ -171,7 +190,29 @@ def _configure_tail(parser: CommandParser) -> None:
 
 def _configure_head(parser: CommandParser) -> None:
     add_path_argument(parser)
-    _define(parser, _head, "Show the metadata of a stream.", "durable-streams head chat/1")
+    _define(
+        parser,
+        _head,
+        "Show the content type, offsets, expiry and user metadata of a stream.",
+        "durable-streams head chat/1",
+    )
+
+
+def _configure_metadata(parser: CommandParser) -> None:
+    add_path_argument(parser)
+    parser.add_argument(
+        "metadata", metavar="JSON", nargs="?", type=argtypes.metadata, help="the new metadata: a JSON object, or @FILE"
+    )
+    parser.add_argument("--if-match", metavar="VERSION", help="replace only if this is the current metadata version")
+    _define(
+        parser,
+        _metadata,
+        "Print the user metadata of a stream. With JSON, replace it as a whole and print the new version.\n"
+        "The current version is in the output of -o json, and in that of head.",
+        "durable-streams metadata chat/1",
+        'durable-streams metadata chat/1 \'{"title": "Trip to Oslo"}\'',
+        "durable-streams metadata chat/1 @new.json --if-match 1-0-19b5b1f0c00",
+    )
 
 
 def _configure_close(parser: CommandParser) -> None:
@@ -197,6 +238,7 @@ def _configure_fork(parser: CommandParser) -> None:
         help="also include the first N messages (JSON stream) or bytes after --offset",
     )
     _add_expiry_options(parser)
+    add_metadata_option(parser)
     _define(
         parser,
         _fork,
@@ -218,6 +260,9 @@ def _configure_list(parser: CommandParser) -> None:
     parser.add_argument(
         "--limit", metavar="N", type=argtypes.positive_int, default=1000, help="list at most N streams (default 1000)"
     )
+    parser.add_argument(
+        "-l", "--long", action="store_true", help="add the size, creation time, last append time and user metadata"
+    )
     parser.add_argument("--no-header", action="store_true", help="omit the header row of the table")
     _define(
         parser,
@@ -234,7 +279,9 @@ def _configure_list(parser: CommandParser) -> None:
 
 async def _create(client: Client, options: argparse.Namespace) -> int:
     stream = client.stream(options.path, content_type=selected_content_type(options))
-    result = await stream.create(ttl_s=options.ttl, expires_at_ms=options.expires_at, closed=options.closed)
+    result = await stream.create(
+        ttl_s=options.ttl, expires_at_ms=options.expires_at, closed=options.closed, metadata=options.metadata
+    )
     outcome = "already exists" if result.existed else "created"
     return _print_result(
         options,
@@ -351,10 +398,23 @@ async def _head(client: Client, options: argparse.Namespace) -> int:
         "closed": info.closed,
         "ttlSeconds": info.ttl_s,
         "expiresAtMs": info.expires_at_ms,
+        "metadata": info.metadata,
+        "metadataVersion": info.metadata_version or None,
     }
     width = max(map(len, rows))
     table = "\n".join(f"{name:<{width}}  {_format_value(value)}" for name, value in rows.items() if value is not None)
     return _print_result(options, table, **rows)
+
+
+async def _metadata(client: Client, options: argparse.Namespace) -> int:
+    stream = client.stream(options.path)
+    if options.metadata is not None:
+        version = await stream.replace_metadata(options.metadata, if_match=options.if_match)
+        return _print_result(options, version, metadataVersion=version)
+    if options.if_match is not None:
+        raise ValueError("--if-match requires JSON, the new metadata")
+    info = await stream.head()
+    return _print_result(options, info.metadata_json, metadata=info.metadata, metadataVersion=info.metadata_version)
 
 
 async def _close(client: Client, options: argparse.Namespace) -> int:
@@ -373,6 +433,7 @@ async def _fork(client: Client, options: argparse.Namespace) -> int:
         sub_offset=options.sub_offset,
         ttl_s=options.ttl,
         expires_at_ms=options.expires_at,
+        metadata=options.metadata,
     )
     return _print_result(
         options, f"created: {fork.path} ({fork.content_type})", path=fork.path, contentType=fork.content_type
@@ -381,7 +442,8 @@ async def _fork(client: Client, options: argparse.Namespace) -> int:
 
 async def _list(client: Client, options: argparse.Namespace) -> int:
     remaining = options.limit
-    table = [] if options.no_header else [("PATH", "CONTENT TYPE", "STATE", "NEXT OFFSET")]
+    columns = _LIST_COLUMNS if options.long else _LIST_COLUMNS[:4]
+    table = [] if options.no_header else [columns]
     async for stream in client.list(options.prefix, after=options.after):
         if options.output == "json":
             row = {
@@ -390,10 +452,15 @@ async def _list(client: Client, options: argparse.Namespace) -> int:
                 "firstOffset": stream.first_offset,
                 "nextOffset": stream.next_offset,
                 "closed": stream.closed,
+                "sizeBytes": stream.size_bytes,
+                "createdAtMs": stream.created_at_ms,
+                "lastAppendAtMs": stream.last_append_at_ms,
+                "metadata": stream.metadata,
+                "metadataVersion": stream.metadata_version,
             }
             _print_lines(json.dumps(row))
         else:
-            table.append((stream.path, stream.content_type, "closed" if stream.closed else "open", stream.next_offset))
+            table.append(_format_listed(stream)[: len(columns)])
         remaining -= 1
         if not remaining:
             break
@@ -495,5 +562,25 @@ def _print_lines(text: str) -> None:
     sys.stdout.flush()
 
 
+def _format_listed(stream: ListedStream) -> tuple[str, ...]:
+    """Return a stream's cell for each of ``_LIST_COLUMNS``."""
+    return (
+        stream.path,
+        stream.content_type,
+        "closed" if stream.closed else "open",
+        stream.next_offset,
+        str(stream.size_bytes),
+        _format_time(stream.created_at_ms),
+        _format_time(stream.last_append_at_ms) if stream.last_append_at_ms is not None else "-",
+        _format_value(stream.metadata),
+    )
+
+
+def _format_time(unix_ms: int) -> str:
+    return f"{datetime.fromtimestamp(unix_ms // 1000, UTC):%Y-%m-%dT%H:%M:%SZ}"
+
+
 def _format_value(value: object) -> str:
+    if isinstance(value, dict):
+        return dump_json(value).decode()
     return str(value).lower() if isinstance(value, bool) else str(value)

@@ -6,7 +6,7 @@ from datetime import UTC, datetime, timedelta
 from typing import Any
 from uuid import uuid4
 
-from durable_streams_client._internal.encoding import encode
+from durable_streams_client._internal.encoding import encode, encode_metadata
 from durable_streams_client.errors import ResultTooLargeError
 from durable_streams_client.streams.consumer import Consumer, OffsetStore
 from durable_streams_client.streams.producer import Producer, ProducerConfig
@@ -19,9 +19,11 @@ from durable_streams_client.types import (
     CreateResult,
     Fork,
     HeadResult,
+    Metadata,
     Offset,
     Page,
     ReadBounds,
+    ReplaceMetadataRequest,
 )
 
 DEFAULT_MAX_TOTAL_BYTES = 64 * 1024 * 1024
@@ -48,6 +50,7 @@ class Stream:
         expires_at_ms: int | None = None,
         body: Any = b"",
         closed: bool = False,
+        metadata: Metadata | None = None,
         timeout_s: float | None = None,
     ) -> CreateResult:
         """Create the stream, or confirm that it exists with the same configuration (PROTOCOL 5.1).
@@ -59,6 +62,8 @@ class Stream:
             expires_at_ms: Expire the stream at this Unix time, in milliseconds.
             body: The initial data, encoded as for ``append``. ``b""`` creates an empty stream.
             closed: Create the stream already closed.
+            metadata: The user metadata, a JSON object of up to 4 KiB. If the stream exists, this must be None or equal
+                its initial or current metadata.
             timeout_s: How long to retry, in seconds. Defaults to the client's timeout.
 
         Returns:
@@ -67,13 +72,16 @@ class Stream:
         Raises:
             StreamExistsError: The stream exists with a different configuration.
             InvalidJsonError, TooLargeError: ``body`` is invalid JSON text or exceeds ``max-append-bytes``.
-            TypeError, ValueError: ``body`` does not suit the content type.
+            TypeError, ValueError: ``body`` does not suit the content type, or ``metadata`` is invalid.
             UnavailableError: The cluster was unreachable or had no leader until the timeout expired.
             OutcomeUnknownError: The request may or may not have taken effect.
         """
         effective_type = content_type or self.content_type
         initial_data = encode(body, effective_type or "application/octet-stream") if body != b"" else b""
-        request = CreateRequest(self.path, effective_type, ttl_s, expires_at_ms, closed, initial_data)
+        metadata_json = encode_metadata(metadata) if metadata is not None else None
+        request = CreateRequest(
+            self.path, effective_type, ttl_s, expires_at_ms, closed, initial_data, metadata_json=metadata_json
+        )
         return self._cache_content_type(await self._session.transport.create(request, self._session.timeout(timeout_s)))
 
     async def fork(
@@ -84,6 +92,7 @@ class Stream:
         sub_offset: int = 0,
         ttl_s: int | None = None,
         expires_at_ms: int | None = None,
+        metadata: Metadata | None = None,
         timeout_s: float | None = None,
     ) -> "Stream":
         """Create a new stream that starts with this stream's data (PROTOCOL 4.2).
@@ -94,6 +103,7 @@ class Stream:
             sub_offset: The number of additional messages (JSON streams) or bytes to inherit after ``offset``.
             ttl_s: Expire the fork this many seconds after its last append or read.
             expires_at_ms: Expire the fork at this Unix time, in milliseconds.
+            metadata: The fork's user metadata, as for ``create``. It is not inherited from this stream.
             timeout_s: How long to retry, in seconds. Defaults to the client's timeout.
 
         Returns:
@@ -106,7 +116,10 @@ class Stream:
             OutcomeUnknownError: The request may or may not have taken effect.
         """
         fork = Stream(self._session, path)
-        request = CreateRequest(path, None, ttl_s, expires_at_ms, fork=Fork(self.path, offset, sub_offset))
+        metadata_json = encode_metadata(metadata) if metadata is not None else None
+        request = CreateRequest(
+            path, None, ttl_s, expires_at_ms, fork=Fork(self.path, offset, sub_offset), metadata_json=metadata_json
+        )
         fork._cache_content_type(await self._session.transport.create(request, self._session.timeout(timeout_s)))
         return fork
 
@@ -187,6 +200,32 @@ class Stream:
         """
         return await self._session.transport.delete(self.path, self._session.timeout(timeout_s))
 
+    async def replace_metadata(
+        self, metadata: Metadata, *, if_match: str | None = None, timeout_s: float | None = None
+    ) -> str:
+        """Replace the stream's user metadata as a whole, even if the stream is closed.
+
+        The request is never resent after an ambiguous failure, so it takes effect at most once.
+
+        Args:
+            metadata: The new metadata, as for ``create``. ``{}`` clears it.
+            if_match: Replace only if this is the current ``metadata_version``, as returned by ``head`` or a listing.
+                None overwrites any version.
+            timeout_s: How long to retry, in seconds. Defaults to the client's timeout.
+
+        Returns:
+            The new version.
+
+        Raises:
+            MetadataVersionMismatchError: The metadata has been replaced, or the stream recreated, since ``if_match``.
+            StreamNotFoundError: The stream does not exist.
+            TypeError, ValueError: ``metadata`` has no JSON form, or is too large.
+            UnavailableError: The cluster was unreachable or had no leader until the timeout expired.
+            OutcomeUnknownError: The request may or may not have taken effect. Call ``head`` to find out.
+        """
+        request = ReplaceMetadataRequest(self.path, encode_metadata(metadata), if_match)
+        return await self._session.transport.replace_metadata(request, self._session.timeout(timeout_s))
+
     async def head(self, *, timeout_s: float | None = None) -> HeadResult:
         """Fetch the stream's metadata (PROTOCOL 5.5).
 
@@ -194,7 +233,7 @@ class Stream:
             timeout_s: How long to retry, in seconds. Defaults to the client's timeout.
 
         Returns:
-            The content type, offsets, closed flag and expiry.
+            The content type, offsets, closed flag, expiry and user metadata.
 
         Raises:
             StreamNotFoundError: The stream does not exist.

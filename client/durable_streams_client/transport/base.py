@@ -14,10 +14,11 @@ from durable_streams_client.types import (
     HeadResult,
     LeaseGrant,
     LeaseRef,
-    ListedStream,
+    Listing,
     Offset,
     Page,
     ReadBounds,
+    ReplaceMetadataRequest,
     SigningKey,
     StreamAck,
     SubscriptionInfo,
@@ -101,11 +102,15 @@ class Transport(Protocol):
         """Delete a stream. Return whether its data is retained for forks."""
         ...
 
+    def replace_metadata(self, request: ReplaceMetadataRequest, timeout_s: float) -> Awaitable[str]:
+        """Replace a stream's user metadata, and return its new version."""
+        ...
+
     async def head(self, path: str, timeout_s: float) -> HeadResult:
         """Return a stream's metadata."""
         ...
 
-    async def list_streams(self, prefix: str, after: str, limit: int, timeout_s: float) -> list[ListedStream]:
+    async def list_streams(self, prefix: str, after: str, limit: int, timeout_s: float) -> Listing:
         """Return up to ``limit`` streams whose paths start with ``prefix`` and sort after ``after``."""
         ...
 

@@ -13,7 +13,7 @@ import msgspec
 from msgspec.structs import replace
 
 from durable_streams_cluster.api.future import WriteFuture
-from durable_streams_cluster.streams.commands import Append, Create, Delete
+from durable_streams_cluster.streams.commands import Append, Create, Delete, ReplaceMetadata
 from durable_streams_cluster.streams.metadata import DEFAULT_CONTENT_TYPE, is_json, media_type
 from durable_streams_cluster.streams.offsets import Offset
 from durable_streams_cluster.streams.outcomes import NotFound, SoftDeleted
@@ -180,11 +180,34 @@ class StreamInfo(msgspec.Struct, frozen=True):
     closed: bool
     ttl_s: int | None
     expires_at_ms: int | None
+    user_metadata: str
+    """The application's JSON object, as compact ASCII text."""
+    metadata_version: str
+    """The version of ``user_metadata``, for the precondition of a replacement."""
 
     @property
     def is_json(self) -> bool:
         """Whether the stream is in JSON mode (PROTOCOL 9.1)."""
         return is_json(self.content_type)
+
+
+class ListedStream(StreamInfo, frozen=True):
+    """A stream in a listing."""
+
+    created_at_ms: int
+    """Unix milliseconds."""
+    last_append_at_ms: int | None
+    """Unix milliseconds, or None if the stream has no append of its own."""
+    size_bytes: int
+    """The retained data, including what a fork inherits."""
+
+
+class Listing(msgspec.Struct, frozen=True):
+    """One page of a stream listing."""
+
+    streams: list[ListedStream]
+    next: str | None
+    """The value of ``after`` for the next page, which may be empty. None if there are no more streams."""
 
 
 class Watch(Protocol):
@@ -292,15 +315,19 @@ class StreamService(ReadSource, Protocol):
         """Delete a stream (PROTOCOL 5.4)."""
         ...
 
+    def replace_metadata(self, command: ReplaceMetadata) -> WriteFuture:
+        """Replace a stream's user metadata."""
+        ...
+
     async def head(self, path: str) -> StreamInfo | NotFound | SoftDeleted:
         """Return a stream's metadata without renewing its TTL (PROTOCOL 5.5)."""
         ...
 
-    async def list_streams(self, prefix: str, after: str, limit: int) -> list[StreamInfo]:
+    async def list_streams(self, prefix: str, after: str, limit: int) -> Listing:
         """Return up to ``limit`` streams whose paths start with ``prefix`` and sort after ``after``.
 
         Paths are in UTF-8 byte order. Deleted streams are omitted. So are internal streams, unless ``prefix`` starts
-        with ``RESERVED_PREFIX``. A result shorter than ``limit`` means that there are no more streams.
+        with ``RESERVED_PREFIX``. The page ends early if it would exceed ``MAX_LISTING_BYTES``.
         """
         ...
 

@@ -5,11 +5,19 @@ The functions are pure. Each takes a value as the client sent it, and most retur
 before anything is stored.
 """
 
+import json
 import re
 from functools import lru_cache
+from itertools import accumulate
 
 from durable_streams_cluster.api.interface import OffsetSentinel, ReadStart, Since, Tail
-from durable_streams_cluster.common.limits import MAX_SAFE_INTEGER, MAX_TTL_S, Limits
+from durable_streams_cluster.common.limits import (
+    MAX_METADATA_BYTES,
+    MAX_METADATA_DEPTH,
+    MAX_SAFE_INTEGER,
+    MAX_TTL_S,
+    Limits,
+)
 from durable_streams_cluster.common.text import truncate
 from durable_streams_cluster.streams import json_mode, offsets
 from durable_streams_cluster.streams.commands import Append
@@ -28,6 +36,9 @@ MAX_READ_COUNT = 10_000
 
 _CONTENT_TYPE = re.compile(r"[!#$%&'*+.^_`|~0-9A-Za-z-]+/[!#$%&'*+.^_`|~0-9A-Za-z-]+[ \t]*(;[\x20-\x7e\t]*)?")
 _CONTROL = re.compile("[\x00-\x1f\x7f]")
+_JSON_STRING = re.compile(r'("[^"\\]*+(?:\\.[^"\\]*+)*+")')
+_NOT_PRINTABLE_ASCII = re.compile("[^ -~]+")
+_METADATA_VERSION = re.compile("[0-9a-f-]{1,64}")
 
 
 class BadRequest(Exception):
@@ -186,6 +197,44 @@ def validate_read_limit(limit: int) -> int:
     if not 1 <= limit <= MAX_READ_COUNT:
         raise BadRequest("limit", f"must be an integer from 1 to {MAX_READ_COUNT}, without sign or leading zeros")
     return limit
+
+
+# ------------------------------------------------------------------------------------------------------- user metadata
+
+
+def encode_metadata(value: bytes, field: str) -> str:
+    """Convert user metadata from UTF-8 JSON text to its stored form, which is valid in an HTTP header.
+
+    The stored form has no whitespace between tokens, and escapes all characters other than printable ASCII. Numbers and
+    the order of keys are preserved.
+    """
+    if len(value) > MAX_METADATA_BYTES:
+        raise BadRequest(field, f"is longer than {MAX_METADATA_BYTES} bytes")
+    if not value.lstrip().startswith(b"{"):
+        raise BadRequest(field, 'must be a JSON object, such as {"title":"Hello"}')
+    try:
+        json_mode.to_record(value)
+    except json_mode.InvalidJson as error:
+        advice = "" if value.isascii() else r"; send non-ASCII characters as UTF-8 or as \uXXXX escapes"
+        raise BadRequest(field, f"is not JSON: {error}{advice}") from None
+    parts = _JSON_STRING.split(value.decode())  # The strings are at the odd indexes.
+    parts[::2] = ["".join(part.split()) for part in parts[::2]]
+    brackets = re.findall(r"[][{}]", "".join(parts[::2]))
+    if max(accumulate(1 if bracket in "[{" else -1 for bracket in brackets)) > MAX_METADATA_DEPTH:
+        raise BadRequest(field, f"is nested more than {MAX_METADATA_DEPTH} levels deep")
+    stored = _NOT_PRINTABLE_ASCII.sub(lambda match: json.dumps(match[0])[1:-1], "".join(parts))
+    if len(stored) > MAX_METADATA_BYTES:
+        raise BadRequest(field, rf"is longer than {MAX_METADATA_BYTES} bytes with non-ASCII characters as \uXXXX")
+    return stored
+
+
+def parse_metadata_precondition(text: str | None, field: str) -> str | None:
+    """Return the metadata version that a replacement requires, or None if ``text`` is absent or ``*``."""
+    if text is None or text == "*":
+        return None
+    if _METADATA_VERSION.fullmatch(text) is None:
+        raise BadRequest(field, "must be a metadata version, as returned by a HEAD request or a listing")
+    return text
 
 
 # ------------------------------------------------------------------------------------------------------------- appends

@@ -15,6 +15,15 @@ MAX_TTL_S = 10 * 365 * 24 * 3600
 MAX_FORK_DEPTH = 64
 """Maximum length of a chain of forks. It bounds the cascade that one deletion can cause."""
 
+MAX_METADATA_BYTES = 4 * KIB
+"""Maximum size of a stream's user metadata, both as sent and as compact ASCII JSON."""
+
+MAX_METADATA_DEPTH = 32
+"""Maximum nesting of user metadata. Deeper nesting could make a whole listing unreadable for some JSON parsers."""
+
+MAX_LISTING_BYTES = MIB
+"""Approximate maximum size of one page of a stream listing."""
+
 PRODUCER_WINDOW = 64
 """Number of recent batches per producer whose end offsets are stored, so that a duplicate gets its original offset."""
 

@@ -26,7 +26,7 @@ from durable_streams_cluster.replica.effects import Abandoned, Effects
 from durable_streams_cluster.replica.messages import RejectReason
 from durable_streams_cluster.replica.proposals import estimate_size
 from durable_streams_cluster.replica.replica import Replica
-from durable_streams_cluster.streams.commands import Command, Compact, consumes_disk_space
+from durable_streams_cluster.streams.commands import Command, Compact, ReplaceMetadata, consumes_disk_space
 from durable_streams_cluster.streams.outcomes import QuotaExceeded, RetryableRejection, WouldStoreData
 
 PendingWrite: TypeAlias = tuple[WriteFuture, int]
@@ -150,7 +150,9 @@ class Admission:
             return command
         if not self._replica.is_leader or not consumes_disk_space(command):
             return command
-        if isinstance(command, Compact) or (command.body and not self._space.can_fit(incoming, persistent=False)):
+        if isinstance(command, Compact | ReplaceMetadata):
+            return None
+        if command.body and not self._space.can_fit(incoming, persistent=False):
             return None
         return (
             replace(command, reject_unless_noop=True) if is_noop_write(self._replica.store.committed, command) else None

@@ -10,6 +10,8 @@ from itertools import accumulate
 from durable_streams_client import errors, types
 from durable_streams_cluster.api.interface import (
     BadOffset,
+    ListedStream,
+    Listing,
     OffsetGone,
     OffsetSentinel,
     Page,
@@ -29,7 +31,7 @@ from durable_streams_cluster.common.errors import (
     Unavailable,
 )
 from durable_streams_cluster.streams import offsets
-from durable_streams_cluster.streams.commands import Append, Create
+from durable_streams_cluster.streams.commands import Append, Create, ReplaceMetadata
 from durable_streams_cluster.streams.metadata import is_json
 from durable_streams_cluster.streams.outcomes import (
     Appended,
@@ -38,6 +40,8 @@ from durable_streams_cluster.streams.outcomes import (
     Deleted,
     ForkSourceDeleted,
     ForkSourceMissing,
+    MetadataReplaced,
+    MetadataVersionMismatch,
     NotFound,
     OffsetMismatch,
     Outcome,
@@ -52,8 +56,8 @@ from durable_streams_cluster.streams.outcomes import (
 )
 from durable_streams_cluster.streams.view import Record
 
-Result = types.AppendResult | types.CreateResult | bool
-"""The SDK's result of an append, a create or a delete."""
+Result = types.AppendResult | types.CreateResult | bool | str
+"""The SDK's result of an append, a create, a delete or a metadata replacement."""
 
 
 def to_append_request(command: Append) -> types.AppendRequest:
@@ -87,7 +91,13 @@ def to_create_request(command: Create) -> types.CreateRequest:
         _to_request_body(command.body, command.content_type),
         types.Fork(fork.source, fork_offset, fork.sub_offset) if fork is not None else None,
         command.owner or "",
+        command.user_metadata,
     )
+
+
+def to_replace_metadata_request(command: ReplaceMetadata) -> types.ReplaceMetadataRequest:
+    """Convert a metadata replacement to an SDK request."""
+    return types.ReplaceMetadataRequest(command.path, command.user_metadata, command.if_match)
 
 
 def _to_request_body(body: bytes, content_type: str | None) -> bytes:
@@ -127,6 +137,8 @@ def to_outcome(result: Result) -> Outcome | OutcomeUnknown:
             )
         case bool():
             return Deleted(result)
+        case str():
+            return MetadataReplaced(result)
 
 
 def to_write_failure(error: errors.DurableStreamError) -> Outcome | BadRequest | ClusterError:
@@ -149,6 +161,8 @@ def to_write_failure(error: errors.DurableStreamError) -> Outcome | BadRequest |
             return SeqRegression(error.last)
         case errors.OffsetMismatchError():
             return OffsetMismatch(offsets.parse(error.offset))
+        case errors.MetadataVersionMismatchError():
+            return MetadataVersionMismatch()
         case errors.StreamFullError():
             return StreamFull(error.max_bytes)
         case errors.ProducerFencedError():
@@ -262,15 +276,38 @@ def _to_records(page: types.Page, end: int) -> list[Record]:
     return [Record(end, b"".join(page.bodies), tuple(accumulate(map(len, page.bodies[:-1]))))]
 
 
-def to_stream_info(path: str, metadata: types.HeadResult | types.ListedStream) -> StreamInfo:
-    """Convert the SDK's stream metadata to the server's."""
-    next_offset = metadata.offset if isinstance(metadata, types.HeadResult) else metadata.next_offset
+def to_stream_info(path: str, head: types.HeadResult) -> StreamInfo:
+    """Convert the SDK's result of a head request to the server's."""
     return StreamInfo(
         path,
-        metadata.content_type,
-        offsets.parse(metadata.first_offset),
-        offsets.parse(next_offset),
-        metadata.closed,
-        metadata.ttl_s,
-        metadata.expires_at_ms,
+        head.content_type,
+        offsets.parse(head.first_offset),
+        offsets.parse(head.offset),
+        head.closed,
+        head.ttl_s,
+        head.expires_at_ms,
+        head.metadata_json,
+        head.metadata_version,
     )
+
+
+def to_listing(listing: types.Listing) -> Listing:
+    """Convert the SDK's page of a listing to the server's."""
+    streams = [
+        ListedStream(
+            stream.path,
+            stream.content_type,
+            offsets.parse(stream.first_offset),
+            offsets.parse(stream.next_offset),
+            stream.closed,
+            stream.ttl_s,
+            stream.expires_at_ms,
+            stream.metadata_json,
+            stream.metadata_version,
+            stream.created_at_ms,
+            stream.last_append_at_ms,
+            stream.size_bytes,
+        )
+        for stream in listing.streams
+    ]
+    return Listing(streams, listing.next)

@@ -14,13 +14,13 @@ from typing import Any, TypeVar
 from durable_streams_client import errors
 from durable_streams_client.transport.grpc.transport import GrpcTransport
 from durable_streams_cluster.api.future import WriteFuture, WriteResult
-from durable_streams_cluster.api.interface import OffsetSentinel, Page, ReadRejected, ReadStart, StreamInfo
+from durable_streams_cluster.api.interface import Listing, OffsetSentinel, Page, ReadRejected, ReadStart, StreamInfo
 from durable_streams_cluster.api.watch import PathWatch
 from durable_streams_cluster.common.errors import OutcomeUnknown, Overloaded
 from durable_streams_cluster.common.limits import Limits, transfer_time_s
 from durable_streams_cluster.gateway import convert
 from durable_streams_cluster.gateway.tailer import TailerPool
-from durable_streams_cluster.streams.commands import Append, Create, Delete
+from durable_streams_cluster.streams.commands import Append, Create, Delete, ReplaceMetadata
 from durable_streams_cluster.streams.offsets import Offset
 from durable_streams_cluster.streams.outcomes import NotFound, SoftDeleted
 from durable_streams_cluster.telemetry.metrics import Metric, counter, gauge, write_path_gauges
@@ -89,7 +89,8 @@ class RemoteStreamService:
 
     def create(self, command: Create) -> WriteFuture:
         """Submit a create command to the cluster."""
-        return self._submit(self._transport.create, convert.to_create_request(command), len(command.body))
+        size = len(command.body) + len(command.user_metadata or "")
+        return self._submit(self._transport.create, convert.to_create_request(command), size)
 
     def append(self, command: Append) -> WriteFuture:
         """Submit an append command to the cluster."""
@@ -98,6 +99,11 @@ class RemoteStreamService:
     def delete(self, command: Delete) -> WriteFuture:
         """Submit a delete command to the cluster."""
         return self._submit(self._transport.delete, command.path, 0)
+
+    def replace_metadata(self, command: ReplaceMetadata) -> WriteFuture:
+        """Submit a metadata replacement to the cluster."""
+        request = convert.to_replace_metadata_request(command)
+        return self._submit(self._transport.replace_metadata, request, len(command.user_metadata))
 
     def _submit(
         self, send: Callable[[T, float], Awaitable[convert.Result]], request: T, body_bytes: int
@@ -139,13 +145,13 @@ class RemoteStreamService:
         except errors.DurableStreamError as error:
             return convert.to_head_rejection(error)
 
-    async def list_streams(self, prefix: str, after: str, limit: int) -> list[StreamInfo]:
+    async def list_streams(self, prefix: str, after: str, limit: int) -> Listing:
         """Fetch up to ``limit`` streams whose paths start with ``prefix`` and sort after ``after``."""
         try:
             listed = await self._transport.list_streams(prefix, after, limit, self._timeout_s)
         except errors.DurableStreamError as error:
             raise convert.to_exception(error) from error
-        return [convert.to_stream_info(stream.path, stream) for stream in listed]
+        return convert.to_listing(listed)
 
     async def read(
         self,

@@ -7,14 +7,14 @@ from collections.abc import Iterable, Mapping
 from typing import Any
 
 from durable_streams_cluster.api import validation
-from durable_streams_cluster.api.interface import OffsetSentinel, Page, ReadStart, StreamInfo
+from durable_streams_cluster.api.interface import Listing, OffsetSentinel, Page, ReadStart, StreamInfo
 from durable_streams_cluster.api.validation import BadRequest
 from durable_streams_cluster.common.limits import Limits
 from durable_streams_cluster.grpc_api.errors import encode_write_rejection
 from durable_streams_cluster.streams import offsets
-from durable_streams_cluster.streams.commands import Append, Create, Fork, Producer
+from durable_streams_cluster.streams.commands import Append, Create, Fork, Producer, ReplaceMetadata
 from durable_streams_cluster.streams.offsets import Offset
-from durable_streams_cluster.streams.outcomes import Appended, Created, Deleted, Outcome, Updated
+from durable_streams_cluster.streams.outcomes import Appended, Created, Deleted, MetadataReplaced, Outcome, Updated
 from durable_streams_proto.v1 import streams_pb2 as pb
 
 MAX_OWNER_CHARS = 2000
@@ -63,7 +63,29 @@ def decode_create(
     if request.body and content_type is None and fork is not None:
         content_type = source_type
     body = validation.encode_body(request.body, content_type) if request.body else b""
-    return Create(request.path, content_type, ttl_s, expires_at_ms, request.closed, body, fork, owner=owner)
+    metadata = (
+        validation.encode_metadata(request.metadata.encode(), "metadata") if request.HasField("metadata") else None
+    )
+    return Create(
+        request.path,
+        content_type,
+        ttl_s,
+        expires_at_ms,
+        request.closed,
+        body,
+        fork,
+        owner=owner,
+        user_metadata=metadata,
+    )
+
+
+def decode_replace_metadata(request: pb.ReplaceMetadataRequest) -> ReplaceMetadata:
+    """Validate a request to replace user metadata and convert it to a command."""
+    return ReplaceMetadata(
+        request.path,
+        validation.encode_metadata(request.metadata.encode(), "metadata"),
+        validation.parse_metadata_precondition(request.if_match if request.HasField("if_match") else None, "if_match"),
+    )
 
 
 def decode_append(request: pb.AppendRequest, limits: Limits) -> Append:
@@ -156,8 +178,13 @@ def _decode_offset(text: str, field: str) -> Offset:
 
 # ----------------------------------------------------------------------------------------------------------- responses
 
-EncodedOutcome = pb.AppendResponse | pb.CreateResponse | pb.DeleteResponse | pb.Error
-_RESULT_FIELDS: Mapping[type, str] = {pb.CreateResponse: "create", pb.DeleteResponse: "delete", pb.Error: "error"}
+EncodedOutcome = pb.AppendResponse | pb.CreateResponse | pb.DeleteResponse | pb.ReplaceMetadataResponse | pb.Error
+_RESULT_FIELDS: Mapping[type, str] = {
+    pb.CreateResponse: "create",
+    pb.DeleteResponse: "delete",
+    pb.ReplaceMetadataResponse: "replace_metadata",
+    pb.Error: "error",
+}
 
 
 def encode_outcome(outcome: Outcome) -> EncodedOutcome:
@@ -176,6 +203,8 @@ def encode_outcome(outcome: Outcome) -> EncodedOutcome:
             )
         case Deleted(soft):
             return pb.DeleteResponse(soft=soft)
+        case MetadataReplaced(version):
+            return pb.ReplaceMetadataResponse(metadata_version=version)
         case Updated():
             raise AssertionError("unexpected outcome: no RPC only renews a TTL")
         case _:
@@ -220,11 +249,13 @@ def encode_head(info: StreamInfo) -> pb.HeadResponse:
         closed=info.closed,
         ttl_s=info.ttl_s,
         expires_at_ms=info.expires_at_ms,
+        metadata=info.user_metadata,
+        metadata_version=info.metadata_version,
     )
 
 
-def encode_list(infos: list[StreamInfo], limit: int) -> pb.ListResponse:
-    """Convert streams, sorted by path, to a ``List`` response. A full page includes the cursor for the next one."""
+def encode_list(listing: Listing) -> pb.ListResponse:
+    """Convert a page of a listing to a ``List`` response."""
     rows = [
         pb.ListedStream(
             path=info.path,
@@ -234,10 +265,15 @@ def encode_list(infos: list[StreamInfo], limit: int) -> pb.ListResponse:
             closed=info.closed,
             ttl_s=info.ttl_s,
             expires_at_ms=info.expires_at_ms,
+            metadata=info.user_metadata,
+            metadata_version=info.metadata_version,
+            created_at_ms=info.created_at_ms,
+            last_append_at_ms=info.last_append_at_ms,
+            size_bytes=info.size_bytes,
         )
-        for info in infos
+        for info in listing.streams
     ]
-    return pb.ListResponse(streams=rows, next=infos[-1].path if len(infos) == limit else "")
+    return pb.ListResponse(streams=rows, next=listing.next or "")
 
 
 def encode_page(page: Page) -> pb.Page:

@@ -23,6 +23,7 @@ from durable_streams_cluster.streams.outcomes import (
     ForkRejected,
     ForkSourceDeleted,
     ForkSourceMissing,
+    MetadataVersionMismatch,
     NotFound,
     OffsetMismatch,
     ProducerBadStart,
@@ -51,6 +52,7 @@ GRPC_STATUS_NAMES: Final[Mapping["Error.Code.ValueType", str]] = {
     Error.CONTENT_TYPE_MISMATCH: "FAILED_PRECONDITION",
     Error.SEQUENCE_REGRESSION: "FAILED_PRECONDITION",
     Error.OFFSET_MISMATCH: "FAILED_PRECONDITION",
+    Error.METADATA_VERSION_MISMATCH: "FAILED_PRECONDITION",
     Error.STREAM_FULL: "FAILED_PRECONDITION",
     Error.PRODUCER_FENCED: "FAILED_PRECONDITION",
     Error.SEQUENCE_GAP: "FAILED_PRECONDITION",
@@ -133,6 +135,9 @@ def encode_write_rejection(outcome: Rejected) -> Error:
         case OffsetMismatch(offset):
             message = f"if_match does not match the tail offset {offset}"
             return Error(code=Error.OFFSET_MISMATCH, message=message, offset=str(offset))
+        case MetadataVersionMismatch():
+            message = "if_match is not the current metadata version; fetch the metadata and try again"
+            return Error(code=Error.METADATA_VERSION_MISMATCH, message=message)
         case StreamFull(max_bytes):
             message = f"append would exceed the stream's size limit of {max_bytes} bytes; nothing was stored"
             return Error(code=Error.STREAM_FULL, message=message, max_bytes=max_bytes)

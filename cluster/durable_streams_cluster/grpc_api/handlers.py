@@ -28,7 +28,7 @@ from durable_streams_cluster.grpc_api.errors import (
 from durable_streams_cluster.grpc_api.follow import FollowCall, FollowRegistry
 from durable_streams_cluster.grpc_api.write import WriteCall, WriteOperation
 from durable_streams_cluster.membership.topology import TopologyPublisher
-from durable_streams_cluster.streams.commands import Append, Command, Create, Delete
+from durable_streams_cluster.streams.commands import Append, Command, Create, Delete, ReplaceMetadata
 from durable_streams_cluster.streams.outcomes import Appended, StreamClosed, TypeMismatch
 from durable_streams_cluster.telemetry.metrics import Metrics
 from durable_streams_cluster.transport.broadcast import Broadcaster
@@ -136,7 +136,7 @@ class StreamsHandlers:
     def authorize(self, request: StreamRequest, principal: Principal) -> None:
         """Validate the paths of a request, and check the principal's scopes for them."""
         match request:
-            case pb.AppendRequest():
+            case pb.AppendRequest() | pb.ReplaceMetadataRequest():
                 principal.check("append", self._validate_path(request.path))
             case pb.CreateRequest():
                 principal.check("create", self._validate_path(request.path))
@@ -155,7 +155,7 @@ class StreamsHandlers:
     async def execute(
         self, principal: Principal, request: WriteOperation, traceparent: str = ""
     ) -> codec.EncodedOutcome:
-        """Execute a create, append or delete. A rejection is raised as ``RpcFailure``, never returned."""
+        """Execute a write. A rejection is raised as ``RpcFailure``, never returned."""
         response = codec.encode_outcome(await self.submit(await self.decode(principal, request), traceparent))
         if isinstance(response, pb.Error):
             raise RpcFailure(response)
@@ -186,7 +186,7 @@ class StreamsHandlers:
     async def list_streams(self, request: pb.ListRequest) -> pb.ListResponse:
         """Return one page of the stream listing."""
         limit = codec.decode_list_limit(request)
-        return codec.encode_list(await self._joined.streams.list_streams(request.prefix, request.after, limit), limit)
+        return codec.encode_list(await self._joined.streams.list_streams(request.prefix, request.after, limit))
 
     async def read(self, request: pb.ReadRequest) -> pb.Page:
         """Return one page of a stream."""
@@ -269,6 +269,8 @@ class StreamsHandlers:
                 )
             case pb.DeleteRequest():
                 return Delete(path)
+            case pb.ReplaceMetadataRequest():
+                return codec.decode_replace_metadata(request)
 
     async def _check_json_appendable(self, path: str) -> None:
         """Raise any error that has priority over invalid JSON: missing, closed or non-JSON stream (PROTOCOL 5.2)."""
@@ -292,6 +294,8 @@ class StreamsHandlers:
             return future
         if isinstance(command, Create):
             return streams.create(command)
+        if isinstance(command, ReplaceMetadata):
+            return streams.replace_metadata(command)
         assert isinstance(command, Delete)
         return streams.delete(command)
 

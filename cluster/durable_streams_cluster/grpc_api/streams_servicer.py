@@ -25,7 +25,7 @@ LAST_STREAM_ID_KEY = "ds-last-stream-id"
 MAX_READS_KEY = "ds-max-reads"
 """Key of the initial metadata of ``Follow`` that advertises the maximum number of reads on the call."""
 TRACEPARENT_KEY = "traceparent"
-"""Key of the request metadata that carries the trace context of ``Create``, ``Append`` and ``Delete``."""
+"""Key of the request metadata that carries the trace context of a unary write."""
 
 LARGE_RESPONSE_METHODS = frozenset(
     f"/{pb.DESCRIPTOR.services_by_name['Streams'].full_name}/{name}" for name in ("Read", "List")
@@ -53,6 +53,9 @@ class _StreamsServicer(StreamsServicer):
 
     async def Delete(self, request: pb.DeleteRequest, context: Context) -> pb.DeleteResponse:  # noqa: N802
         return cast("pb.DeleteResponse", await self._execute("Delete", request, context))
+
+    async def ReplaceMetadata(self, request: pb.ReplaceMetadataRequest, context: Context) -> pb.ReplaceMetadataResponse:  # noqa: N802
+        return cast("pb.ReplaceMetadataResponse", await self._execute("ReplaceMetadata", request, context))
 
     async def Head(self, request: pb.HeadRequest, context: Context) -> pb.HeadResponse:  # noqa: N802
         return await self._run("Head", request, context, lambda _: self._handlers.head(request))

@@ -32,7 +32,7 @@ MAX_BATCH_RESPONSES = 1000
 YIELD_INTERVAL = 100
 """Number of requests that are submitted before yielding to the event loop."""
 
-WriteOperation = pb.CreateRequest | pb.AppendRequest | pb.DeleteRequest
+WriteOperation = pb.CreateRequest | pb.AppendRequest | pb.DeleteRequest | pb.ReplaceMetadataRequest
 
 
 class CommandHandler(Protocol):
@@ -200,7 +200,11 @@ class WriteCall:
 
 def body_size(operation: WriteOperation) -> int:
     """Return the bytes that a write counts against the append rate limit."""
-    return 0 if isinstance(operation, pb.DeleteRequest) else len(operation.body)
+    if isinstance(operation, pb.AppendRequest):
+        return len(operation.body)
+    if isinstance(operation, pb.DeleteRequest):
+        return 0
+    return len(operation.metadata.encode()) + (len(operation.body) if isinstance(operation, pb.CreateRequest) else 0)
 
 
 def _encode_exception(error: Exception) -> pb.Error:

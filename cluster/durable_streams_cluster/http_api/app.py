@@ -38,6 +38,7 @@ from durable_streams_cluster.http_api.headers import COMMON, Headers
 from durable_streams_cluster.http_api.live import LiveReads
 from durable_streams_cluster.http_api.requests import ReadMode, ReadRequest
 from durable_streams_cluster.http_api.responses import Response
+from durable_streams_cluster.streams import user_metadata
 from durable_streams_cluster.streams.commands import Fork
 from durable_streams_cluster.telemetry.metrics import Metrics
 
@@ -48,14 +49,14 @@ Send = Callable[[Message], Awaitable[None]]
 
 log = logging.getLogger(__name__)
 
-METHODS = b"GET, HEAD, POST, PUT, DELETE, OPTIONS"
-CORS_METHODS = b"GET, HEAD, POST, PUT, PATCH, DELETE, OPTIONS"
-"""Includes the methods of the extension APIs, so that one preflight response covers all routes."""
+METHODS = b"GET, HEAD, POST, PUT, PATCH, DELETE, OPTIONS"
+"""The methods of streams. They include those of the extension APIs, so one preflight response covers all routes."""
 _STREAM_ROUTES: Mapping[str, str] = {
     "POST": "stream.append",
     "GET": "stream.read",
     "PUT": "stream.create",
     "HEAD": "stream.head",
+    "PATCH": "stream.replace_metadata",
     "DELETE": "stream.delete",
 }
 """Route names by method."""
@@ -139,7 +140,8 @@ class HttpApp:
                 "stream.append": Route(_require("append"), self._append),
                 "stream.read": Route(_require("read"), self._read),
                 "stream.create": Route(self._authorize_create, self._create),
-                "stream.head": Route(_require("read"), lambda _request, path, _principal: self.head(path)),
+                "stream.head": Route(_require("read"), self._head),
+                "stream.replace_metadata": Route(_require("append"), self._replace_metadata),
                 "stream.delete": Route(_require("delete"), self._delete),
                 "stream.list": Route(_authorize_list, self._list),
             },
@@ -272,7 +274,13 @@ class HttpApp:
         )
         args = path, headers, body, fork, source_type, principal.owner(), self._limits
         command = await self._decode(requests.decode_create, principal, body, *args)
+        self.auth.charge(principal, append_bytes=len(command.user_metadata or ""))
         return responses.from_outcome(await self._streams.create(command), request.origin + request.path)
+
+    async def _replace_metadata(self, request: Request, path: str, principal: Principal) -> Response:
+        command = requests.decode_replace_metadata(path, request.headers)
+        self.auth.charge(principal, append_bytes=len(command.user_metadata))
+        return responses.from_outcome(await self._streams.replace_metadata(command))
 
     async def _delete(self, request: Request, path: str, _principal: Principal) -> Response:
         return responses.from_outcome(await self._streams.delete(requests.decode_delete(path, request.headers)))
@@ -362,14 +370,17 @@ class HttpApp:
 
     async def _list(self, request: Request, _path: str, _principal: Principal) -> Response:
         query = requests.decode_list(request.query)
-        return pages.listing(await self._streams.list_streams(query.prefix, query.after, query.limit), query)
+        return pages.listing(await self._streams.list_streams(query.prefix, query.after, query.limit))
 
     async def _read(self, request: Request, path: str, principal: Principal) -> Response | None:
         read = requests.decode_read(request.query, request.headers, principal)
         return await self.read(path, read, request.scope, request.receive, request.send)
 
-    async def head(self, path: str) -> Response:
-        """Return the response to a HEAD request for a stream."""
+    async def _head(self, _request: Request, path: str, _principal: Principal) -> Response:
+        return await self.head(path, with_user_metadata=True)
+
+    async def head(self, path: str, *, with_user_metadata: bool = False) -> Response:
+        """Return the response to a HEAD request for a stream. The streams of extensions have no user metadata."""
         info = await self._streams.head(path)
         if not isinstance(info, StreamInfo):
             return responses.from_read_rejection(info)
@@ -384,6 +395,10 @@ class HttpApp:
             headers.append(responses.first_offset(info.first_offset))
         if info.closed:
             headers.append(responses.CLOSED)
+        if with_user_metadata:
+            headers.append(responses.metadata_version(info.metadata_version))
+            if info.user_metadata != user_metadata.EMPTY:
+                headers.append((b"stream-metadata", info.user_metadata.encode()))
         return Response(200, headers)
 
     async def read(
@@ -481,7 +496,7 @@ def _preflight(headers: dict[bytes, bytes]) -> Response:
         204,
         [
             *COMMON,
-            (b"access-control-allow-methods", CORS_METHODS),
+            (b"access-control-allow-methods", METHODS),
             (b"access-control-allow-headers", h.ALLOWED + (b", " + requested_headers if requested_headers else b"")),
             (b"access-control-max-age", b"86400"),
             (b"allow", METHODS),

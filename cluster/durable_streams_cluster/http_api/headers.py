@@ -20,6 +20,7 @@ SINGLE_VALUED = frozenset(
         b"content-type",
         b"stream-ttl",
         b"stream-expires-at",
+        b"stream-metadata",
         b"stream-seq",
         b"if-match",
         b"last-event-id",
@@ -44,12 +45,12 @@ EXPOSED = (
     b"Stream-Expires-At, Producer-Epoch, Producer-Seq, Producer-Expected-Seq, Producer-Received-Seq, ETag, Location, "
     b"Stream-Start-Offset, Stream-At-Start, "
     b"Stream-First-Offset, Content-Type, Content-Encoding, Vary, Upstream-Content-Type, Upstream-Status, "
-    b"Upstream-Outcome, Retry-After"
+    b"Upstream-Outcome, Retry-After, Stream-Metadata, Stream-Metadata-Version"
 )
 ALLOWED = (
     b"Content-Type, Authorization, If-None-Match, If-Match, Stream-Seq, Stream-TTL, Stream-Expires-At, Stream-Closed, "
     b"Producer-Id, Producer-Epoch, Producer-Seq, Stream-Forked-From, Stream-Fork-Offset, Stream-Fork-Sub-Offset, "
-    b"Upstream-URL, Upstream-Method, Upstream-Authorization, Last-Event-ID"
+    b"Upstream-URL, Upstream-Method, Upstream-Authorization, Last-Event-ID, Stream-Metadata"
 )
 
 ALLOW_ANY_ORIGIN = (b"access-control-allow-origin", b"*")
@@ -175,9 +176,24 @@ def if_match(headers: Headers) -> Offset | None:
     value = headers.get(b"if-match")
     if value is None or value == b"*":
         return None  # "*" only requires that the stream exists (RFC 9110 13.1.1), as every append does.
-    if len(value) > 1 and value[:1] == value[-1:] == b'"':
-        value = value[1:-1]
-    return validation.parse_offset(value.decode("latin-1"), "If-Match", "must be an offset from Stream-Next-Offset")
+    return validation.parse_offset(_unquote(value), "If-Match", "must be an offset from Stream-Next-Offset")
+
+
+def metadata_if_match(headers: Headers) -> str | None:
+    """Return the metadata version that If-Match expects, or None if it is absent or ``*``. Quotes are optional."""
+    value = headers.get(b"if-match")
+    return validation.parse_metadata_precondition(_unquote(value) if value is not None else None, "If-Match")
+
+
+def _unquote(value: bytes) -> str:
+    is_quoted = len(value) > 1 and value[:1] == value[-1:] == b'"'
+    return (value[1:-1] if is_quoted else value).decode("latin-1")
+
+
+def user_metadata(headers: Headers) -> str | None:
+    """Return Stream-Metadata in its stored form, or None if it is absent."""
+    value = headers.get(b"stream-metadata")
+    return validation.encode_metadata(value, "Stream-Metadata") if value is not None else None
 
 
 def reject_if_match(headers: Headers, method: str) -> None:
@@ -191,7 +207,7 @@ def reject_if_match(headers: Headers, method: str) -> None:
     """
     value = headers.get(b"if-match")
     if value is not None and not (value == b"*" and method == "DELETE"):
-        raise BadRequest("If-Match", f"is not supported on {method}, only on POST; nothing was changed")
+        raise BadRequest("If-Match", f"is not supported on {method}, only on POST and PATCH; nothing was changed")
 
 
 def check_body_coding(headers: Headers, *, is_forwarded: bool = False) -> None:

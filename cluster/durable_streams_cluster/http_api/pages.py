@@ -5,15 +5,16 @@ before :func:`response` is called.
 """
 
 import asyncio
-import json
 from collections.abc import Callable, Iterator
 
-from durable_streams_cluster.api.interface import OffsetSentinel, Page, StreamInfo
+import msgspec
+
+from durable_streams_cluster.api.interface import ListedStream, Listing, OffsetSentinel, Page
 from durable_streams_cluster.common.work_queue import WorkQueue
 from durable_streams_cluster.http_api import caching, responses
 from durable_streams_cluster.http_api.event_offsets import inject_offsets
 from durable_streams_cluster.http_api.headers import COMMON, format_time
-from durable_streams_cluster.http_api.requests import ListRequest, ReadRequest
+from durable_streams_cluster.http_api.requests import ReadRequest
 from durable_streams_cluster.http_api.responses import Response
 
 INLINE_RENDER_BYTES = 192 * 1024
@@ -82,23 +83,29 @@ def response(
     return Response(200, headers, page.content)
 
 
-def listing(streams: list[StreamInfo], request: ListRequest) -> Response:
+def listing(page: Listing) -> Response:
     """Build a stream listing. ``next`` is the ``after`` value for the next request; the last page omits it."""
-    body: dict[str, object] = {"streams": [_listing_entry(info) for info in streams]}
-    if len(streams) == request.limit:
-        body["next"] = streams[-1].path
+    body: dict[str, object] = {"streams": [_listing_entry(info) for info in page.streams]}
+    if page.next is not None:
+        body["next"] = page.next
     headers = [*COMMON, (b"content-type", b"application/json"), (b"cache-control", caching.NO_STORE)]
-    return Response(200, headers, json.dumps(body, ensure_ascii=False, separators=(",", ":")).encode())
+    return Response(200, headers, msgspec.json.encode(body))
 
 
-def _listing_entry(info: StreamInfo) -> dict[str, object]:
+def _listing_entry(info: ListedStream) -> dict[str, object]:
     entry: dict[str, object] = {
         "path": info.path,
         "contentType": info.content_type,
         "firstOffset": str(info.first_offset),
         "nextOffset": str(info.next_offset),
         "closed": info.closed,
+        "sizeBytes": info.size_bytes,
+        "metadata": msgspec.Raw(info.user_metadata),
+        "metadataVersion": info.metadata_version,
+        "createdAt": format_time(info.created_at_ms),
     }
+    if info.last_append_at_ms is not None:
+        entry["lastAppendAt"] = format_time(info.last_append_at_ms)
     if info.ttl_s is not None:
         entry["ttlSeconds"] = info.ttl_s
     if info.expires_at_ms is not None:

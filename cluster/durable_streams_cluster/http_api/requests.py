@@ -19,7 +19,7 @@ from durable_streams_cluster.http_api import event_source, paths
 from durable_streams_cluster.http_api import headers as h
 from durable_streams_cluster.http_api.headers import Headers
 from durable_streams_cluster.streams import offsets
-from durable_streams_cluster.streams.commands import Append, Create, Delete, Fork
+from durable_streams_cluster.streams.commands import Append, Create, Delete, Fork, ReplaceMetadata
 from durable_streams_cluster.streams.offsets import Offset
 
 DEFAULT_LIST_LIMIT = 100
@@ -139,6 +139,7 @@ def decode_create(
         body=validation.encode_body(body, content_type) if body else b"",
         fork=fork,
         owner=owner,
+        user_metadata=h.user_metadata(headers),
     )
 
 
@@ -146,6 +147,16 @@ def decode_delete(path: str, headers: Headers) -> Delete:
     """Decode a DELETE request (PROTOCOL 5.4)."""
     h.reject_if_match(headers, "DELETE")
     return Delete(path)
+
+
+def decode_replace_metadata(path: str, headers: Headers) -> ReplaceMetadata:
+    """Decode a PATCH request (a protocol extension)."""
+    if b"transfer-encoding" in headers or headers.get(b"content-length", b"0") != b"0":
+        raise BadRequest("body", "must be empty on PATCH; send the JSON object in the Stream-Metadata header")
+    user_metadata = h.user_metadata(headers)
+    if user_metadata is None:
+        raise BadRequest("Stream-Metadata", "is required on PATCH; send {} to clear the metadata")
+    return ReplaceMetadata(path, user_metadata, h.metadata_if_match(headers))
 
 
 def decode_append(path: str, headers: Headers, body: bytes, limits: Limits) -> Append:

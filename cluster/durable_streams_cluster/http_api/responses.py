@@ -29,6 +29,8 @@ from durable_streams_cluster.streams.outcomes import (
     ForkRejected,
     ForkSourceDeleted,
     ForkSourceMissing,
+    MetadataReplaced,
+    MetadataVersionMismatch,
     NotFound,
     OffsetMismatch,
     Outcome,
@@ -80,6 +82,11 @@ def start_headers(page: Page) -> list[Header]:
     """Return Stream-Start-Offset and, if nothing precedes the page, Stream-At-Start (protocol extensions)."""
     start = (b"stream-start-offset", bytes(page.start))
     return [start, (b"stream-at-start", b"true")] if page.at_start else [start]
+
+
+def metadata_version(version: str) -> Header:
+    """Return the Stream-Metadata-Version header (a protocol extension)."""
+    return (b"stream-metadata-version", version.encode())
 
 
 def offset_etag(offset: Offset) -> Header:
@@ -222,6 +229,8 @@ def from_outcome(outcome: Outcome, location: bytes = b"", append: Append | None 
             return created(outcome, location)
         case Deleted():
             return Response(204, [*COMMON])
+        case MetadataReplaced(version):
+            return Response(204, [*COMMON, metadata_version(version)])
         case Updated():
             return Response(204, [*COMMON])
         case NotFound() | SoftDeleted():
@@ -239,6 +248,9 @@ def from_outcome(outcome: Outcome, location: bytes = b"", append: Append | None 
         case OffsetMismatch(tail):
             headers = (next_offset(tail), offset_etag(tail))
             return problem(412, "offset_mismatch", f"If-Match does not match the tail offset {tail}", headers)
+        case MetadataVersionMismatch():
+            message = "If-Match is not the current Stream-Metadata-Version; get it with HEAD and try again"
+            return problem(412, "metadata_version_mismatch", message, field="If-Match")
         case StreamFull(max_bytes):
             message = f"append would exceed the stream's size limit of {max_bytes} bytes; nothing was stored"
             return problem(413, "stream_full", message)

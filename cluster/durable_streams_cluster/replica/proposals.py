@@ -9,7 +9,7 @@ import msgspec
 from durable_streams_cluster.common.limits import MIB
 from durable_streams_cluster.replica.sessions import Sessions
 from durable_streams_cluster.storage.codecs import Origin, Proposal
-from durable_streams_cluster.streams.commands import Append, Command, Compact, Create
+from durable_streams_cluster.streams.commands import Append, Command, Compact, Create, ReplaceMetadata
 
 WINDOW_BYTES = 4 * MIB
 """Maximum bytes in flight to the leader: half of a peer connection's send buffer.
@@ -192,15 +192,17 @@ COMPACTED_RECORD_OVERHEAD_BYTES = 100
 def estimate_size(command: Command) -> int:
     """Return an upper bound on a command's encoded size: 4 bytes per character, plus 1 KiB for other fields.
 
-    The 1 KiB covers the numbers, an ASCII content type and a Stream-Seq. Every other variable-length field must be
-    counted here, because batches are sized by this estimate.
+    The 1 KiB covers the numbers, an ASCII content type, a Stream-Seq and a metadata version. Every other
+    variable-length field must be counted here, because batches are sized by this estimate.
     """
     size = 1024 + 4 * len(command.path)
     if isinstance(command, Append):
         size += len(command.body) + (4 * len(command.producer.id) if command.producer is not None else 0)
     elif isinstance(command, Create):
-        size += 4 * len(command.owner or "")
+        size += 4 * len(command.owner or "") + len(command.user_metadata or "")
         size += len(command.body) + (4 * len(command.fork.source) if command.fork is not None else 0)
+    elif isinstance(command, ReplaceMetadata):
+        size += len(command.user_metadata)
     elif isinstance(command, Compact):
         size += sum(len(record.body) + COMPACTED_RECORD_OVERHEAD_BYTES for record in command.records)
     return size

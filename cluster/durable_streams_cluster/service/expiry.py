@@ -25,7 +25,7 @@ from durable_streams_cluster.driver.handle import GroupHandle
 from durable_streams_cluster.service.retention import COMMAND_OVERHEAD_BYTES
 from durable_streams_cluster.service.scan import STREAMS_PER_ROUND
 from durable_streams_cluster.streams import expiry
-from durable_streams_cluster.streams.commands import Append, Command, Create, Delete, Expire, Touch
+from durable_streams_cluster.streams.commands import Append, Command, Create, Delete, Expire, ReplaceMetadata, Touch
 from durable_streams_cluster.streams.metadata import StreamMeta, StreamRef
 from durable_streams_cluster.streams.outcomes import NotFound, SoftDeleted
 
@@ -88,7 +88,7 @@ class ExpiryManager:
                     policy = self._policies.for_path(path)
                     command = replace(command, default_ttl_s=policy.ttl_s, max_bytes=policy.max_bytes)
                 return (*expirations, command)
-            case Delete(path=path):
+            case Delete(path=path) | ReplaceMetadata(path=path):
                 return (*self._expire_commands(path, cluster_ms), command)
             case Expire(path=path):
                 # The command may come from a former leader that did not know of later reads. Check the stream

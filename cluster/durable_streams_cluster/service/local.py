@@ -17,6 +17,8 @@ from functools import partial
 from durable_streams_cluster.api.future import WriteFuture
 from durable_streams_cluster.api.interface import (
     BadOffset,
+    ListedStream,
+    Listing,
     OffsetGone,
     OffsetSentinel,
     Page,
@@ -30,21 +32,22 @@ from durable_streams_cluster.api.validation import BadRequest
 from durable_streams_cluster.api.watch import PathWatch
 from durable_streams_cluster.auth.authenticator import Authenticator
 from durable_streams_cluster.common.errors import StorageError, Unavailable
-from durable_streams_cluster.common.limits import MIB, RESERVED_PREFIX, Limits
+from durable_streams_cluster.common.limits import MAX_LISTING_BYTES, MIB, RESERVED_PREFIX, Limits
 from durable_streams_cluster.common.work_queue import WorkQueue
 from durable_streams_cluster.config.prefix_policies import Policies, Policy
 from durable_streams_cluster.driver.handle import GroupHandle
 from durable_streams_cluster.replica.notifier import AppendedRecords
 from durable_streams_cluster.service.expiry import ExpiryManager, LookupResult
-from durable_streams_cluster.service.forks import ForkResolver
+from durable_streams_cluster.service.forks import ForkResolver, WriteCommand
 from durable_streams_cluster.service.held_writes import HeldWrites
 from durable_streams_cluster.service.page_cache import PageBounds, PageCache, PageKey
 from durable_streams_cluster.service.quotas import QuotaGate, attach_quota
 from durable_streams_cluster.service.retention import COMMAND_OVERHEAD_BYTES, RetentionManager
 from durable_streams_cluster.service.seeker import Seeker, SeekResult
+from durable_streams_cluster.service.stream_info import describe_listed_stream, describe_stream, estimate_row_bytes
 from durable_streams_cluster.service.watches import LocalWatches
 from durable_streams_cluster.streams import read
-from durable_streams_cluster.streams.commands import Append, Create, Delete
+from durable_streams_cluster.streams.commands import Append, Create, Delete, ReplaceMetadata
 from durable_streams_cluster.streams.metadata import StreamMeta, StreamRef, is_json, media_type
 from durable_streams_cluster.streams.offsets import MAX_OFFSET_PART, Offset
 from durable_streams_cluster.streams.outcomes import Deleted, NotFound, SoftDeleted
@@ -81,7 +84,7 @@ A validator yields after every few milliseconds of work. Validators run only for
 node has prefix policies.
 """
 
-_Stage = Callable[[Create | Append | Delete, int], WriteFuture]
+_Stage = Callable[[WriteCommand, int], WriteFuture]
 """A stage of the write path. It takes a command and the memory that the command holds, in bytes."""
 
 
@@ -129,7 +132,7 @@ class LocalStreamService:
 
     def create(self, command: Create) -> WriteFuture:
         """Create a stream, or confirm that it exists with the same configuration."""
-        return self._submit(command, COMMAND_OVERHEAD_BYTES + len(command.body))
+        return self._submit(command, COMMAND_OVERHEAD_BYTES + len(command.body) + len(command.user_metadata or ""))
 
     def append(self, command: Append) -> WriteFuture:
         """Append to a stream, close it, or both."""
@@ -138,7 +141,7 @@ class LocalStreamService:
             future.add_done_callback(lambda _: self.retention.on_append(command.path))
         return future
 
-    def _validate(self, command: Create | Append | Delete, size: int) -> WriteFuture:
+    def _validate(self, command: WriteCommand, size: int) -> WriteFuture:
         """Check a write against its prefix policy. Raises BadRequest if the policy rejects it."""
         steps = self._check_policy(command)
         for _ in steps:  # The check of a small write finishes without yielding.
@@ -153,7 +156,7 @@ class LocalStreamService:
             for _ in steps:
                 await asyncio.sleep(0)
 
-    def _apply_quota(self, command: Create | Append | Delete, size: int) -> WriteFuture:
+    def _apply_quota(self, command: WriteCommand, size: int) -> WriteFuture:
         authenticator = self._authenticator
         try:
             # Writes may still be held after a reload of the auth file has removed the last quota.
@@ -165,7 +168,7 @@ class LocalStreamService:
         except StorageError as error:
             raise self._fail_node(error) from error
 
-    def _propose(self, command: Create | Append | Delete, size: int) -> WriteFuture:
+    def _propose(self, command: WriteCommand, size: int) -> WriteFuture:
         if type(command) is Create or self._fork_resolver.queues:
             try:
                 queued = self._fork_resolver.enqueue_if_needed(command, size)
@@ -175,8 +178,8 @@ class LocalStreamService:
                 return queued
         return self._group.propose(command, size)
 
-    def _check_policy(self, command: Create | Append | Delete) -> Iterator[None]:
-        if isinstance(command, Delete):
+    def _check_policy(self, command: WriteCommand) -> Iterator[None]:
+        if isinstance(command, (Delete, ReplaceMetadata)):
             return
         policy = self._policies.for_path(command.path)
         if command.body:
@@ -185,6 +188,10 @@ class LocalStreamService:
         fork = command.fork if isinstance(command, Create) and policy.validate_state_events else None
         if fork is not None and not self._policies.for_path(fork.source).validate_state_events:
             raise BadRequest("fork", "must have a source with the validate-state-events policy, as this path has it")
+
+    def replace_metadata(self, command: ReplaceMetadata) -> WriteFuture:
+        """Replace a stream's user metadata."""
+        return self._submit(command, COMMAND_OVERHEAD_BYTES + len(command.user_metadata))
 
     def delete(self, command: Delete) -> WriteFuture:
         """Delete a stream."""
@@ -200,11 +207,11 @@ class LocalStreamService:
         """Return a stream's metadata without renewing its TTL."""
         try:
             lookup = await self.expiry.lookup(path)
+            return describe_stream(self._view, *lookup) if isinstance(lookup, tuple) else lookup
         except StorageError as error:
             raise self._fail_node(error) from error
-        return _stream_info(lookup[1]) if isinstance(lookup, tuple) else lookup
 
-    async def list_streams(self, prefix: str, after: str, limit: int) -> list[StreamInfo]:
+    async def list_streams(self, prefix: str, after: str, limit: int) -> Listing:
         """Return up to ``limit`` streams whose paths start with ``prefix`` and sort after ``after``."""
         try:
             return await self._list(prefix, after, limit)
@@ -217,9 +224,10 @@ class LocalStreamService:
         else:
             await self._group.read_barrier()
 
-    async def _list(self, prefix: str, after: str, limit: int) -> list[StreamInfo]:
+    async def _list(self, prefix: str, after: str, limit: int) -> Listing:
         await self._read_barrier()
-        infos: list[StreamInfo] = []
+        infos: list[ListedStream] = []
+        page_bytes = 0
         while len(infos) < limit:
             paths = self._view.paths(prefix, after, min(limit - len(infos), LIST_SLICE))
             for path in paths:
@@ -236,13 +244,18 @@ class LocalStreamService:
                 is_known_expired = self._group.is_leader and self.expiry.is_due(
                     ref, meta, self._group.cluster_time_ms()
                 )
-                if not is_known_expired:
-                    infos.append(_stream_info(meta))
+                if is_known_expired:
+                    continue
+                info = describe_listed_stream(self._view, ref, meta)
+                page_bytes += estimate_row_bytes(info)
+                if page_bytes > MAX_LISTING_BYTES:
+                    return Listing(infos, infos[-1].path)
+                infos.append(info)
             if not paths:
-                break
+                return Listing(infos, None)
             after = paths[-1]
             await asyncio.sleep(0)
-        return infos
+        return Listing(infos, infos[-1].path)
 
     async def read(
         self,
@@ -439,15 +452,3 @@ def _retrieve_exception(build: asyncio.Future[Page]) -> None:
     """Mark the build's exception as retrieved, because a build started by ``read_nowait`` may never be awaited."""
     if not build.cancelled():
         build.exception()
-
-
-def _stream_info(meta: StreamMeta) -> StreamInfo:
-    return StreamInfo(
-        path=meta.path,
-        content_type=meta.content_type,
-        first_offset=meta.head_offset,
-        next_offset=meta.tail_offset,
-        closed=meta.closed,
-        ttl_s=meta.ttl_s,
-        expires_at_ms=meta.expires_at_ms,
-    )

@@ -20,12 +20,14 @@ from durable_streams_cluster.service.expiry import ExpiryManager
 from durable_streams_cluster.service.forks import WriteCommand
 from durable_streams_cluster.service.held_writes import HeldWrites
 from durable_streams_cluster.streams import producers, state_machine, usage
-from durable_streams_cluster.streams.commands import Append, AppendQuota, Create, Delete, Quota, Stamp
+from durable_streams_cluster.streams.commands import Append, AppendQuota, Create, Delete, Quota, ReplaceMetadata, Stamp
 from durable_streams_cluster.streams.outcomes import QuotaExceeded
 from durable_streams_cluster.streams.view import StreamView
 
 
-def attach_quota(command: Create | Append, view: StreamView, authenticator: Authenticator) -> Create | Append:
+def attach_quota(
+    command: Create | Append | ReplaceMetadata, view: StreamView, authenticator: Authenticator
+) -> WriteCommand:
     """Return the command with the quota that the state machine must enforce for it.
 
     The append that closes an internal stream is exempt. It records how the stream ended, for example that a proxied
@@ -41,7 +43,9 @@ def attach_quota(command: Create | Append, view: StreamView, authenticator: Auth
             return command
         limits = authenticator.limits_for(command.owner)
         return replace(command, quota=Quota(limits.streams, limits.stored_bytes))
-    if command.is_quota_exempt or (command.close and command.path.startswith(RESERVED_PREFIX)):
+    if type(command) is Append and (
+        command.is_quota_exempt or (command.close and command.path.startswith(RESERVED_PREFIX))
+    ):
         return command
     ref = view.find(command.path)
     meta = view.meta(ref) if ref is not None else None
@@ -108,11 +112,14 @@ class QuotaGate:
         """Return the refusal if the state machine would refuse the write for its quota in the local state."""
         if isinstance(command, Delete) or command.quota is None or owner is None or owner in self._deletes_in_flight:
             return None
-        used, size = self._group.view.usage(owner), len(command.body)
+        used = self._group.view.usage(owner)
         if isinstance(command, Create):
-            fits = usage.check_create(command.quota, used, size) is None
+            fits = usage.check_create(command.quota, used, len(command.body) + len(command.user_metadata or "")) is None
         else:
-            size += producers.state_size(command.producer.id) if command.producer is not None else 0
+            if isinstance(command, Append):
+                size = len(command.body) + (producers.state_size(command.producer.id) if command.producer else 0)
+            else:
+                size = len(command.user_metadata)
             fits = command.quota.max_bytes is None or used.stored_bytes + size <= command.quota.max_bytes
         if fits:
             return None

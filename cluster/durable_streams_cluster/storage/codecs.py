@@ -19,6 +19,7 @@ from durable_streams_cluster.streams.commands import Command
 from durable_streams_cluster.streams.metadata import StreamMeta
 from durable_streams_cluster.streams.producers import ProducerState
 from durable_streams_cluster.streams.usage import OwnerUsage
+from durable_streams_cluster.streams.user_metadata import UserMetadata
 from durable_streams_cluster.streams.view import GroupState, Record
 
 FORMAT = 1
@@ -104,6 +105,8 @@ def _make_decoder(value_type: type[T], description: str) -> Callable[[bytes], T]
 
 encode_meta: Callable[[StreamMeta], bytes] = _encode
 decode_meta = _make_decoder(StreamMeta, "stream metadata")
+encode_user_metadata: Callable[[UserMetadata], bytes] = _encode
+decode_user_metadata = _make_decoder(UserMetadata, "user metadata")
 encode_usage: Callable[[OwnerUsage], bytes] = _encode
 decode_usage = _make_decoder(OwnerUsage, "owner usage")
 encode_producer: Callable[[ProducerState], bytes] = _encode

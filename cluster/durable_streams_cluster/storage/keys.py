@@ -23,6 +23,7 @@ Column family DATA:
 ``L`` path 00 epoch:u32               slot:u16 id:u64; the listing index, ordered by path
 ``S`` slot:u16 epoch:u32 0:u64 path   id:u64 of the stream at the path
 ``S`` slot epoch id:u64 ``M``         stream metadata (``codecs.encode_meta``)
+``S`` slot epoch id ``N``             user metadata (``codecs.encode_user_metadata``)
 ``S`` slot epoch id ``P`` producer    producer state (``codecs.encode_producer``)
 ``S`` slot epoch id ``R`` end:u64     record: consecutive appends up to position ``end`` (``codecs.encode_record``)
 ``A`` epoch:u32 owner                 storage usage of an owner (``codecs.encode_usage``)
@@ -163,6 +164,11 @@ def meta_ref(key: bytes) -> StreamRef | None:
         return None
     _, slot, _, stream_id = _STREAM.unpack(key[:-1])
     return StreamRef(slot, stream_id) if stream_id else None
+
+
+def user_metadata(slot: int, epoch: int, stream_id: int) -> bytes:
+    """Return the key of a stream's user metadata. It sorts after ``meta``, which must be a stream's first key."""
+    return _META.pack(b"S", slot, epoch, stream_id, b"N")
 
 
 def slot_end(key: bytes) -> bytes:

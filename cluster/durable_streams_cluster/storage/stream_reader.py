@@ -13,6 +13,7 @@ from durable_streams_cluster.storage.kv import ColumnFamily, KvView
 from durable_streams_cluster.streams.metadata import StreamMeta, StreamRef
 from durable_streams_cluster.streams.producers import ProducerState
 from durable_streams_cluster.streams.usage import ZERO_USAGE, OwnerUsage
+from durable_streams_cluster.streams.user_metadata import UserMetadata
 from durable_streams_cluster.streams.view import GroupState, Record, RecordTime
 
 MAX_CACHE_ENTRIES = 20_000
@@ -127,6 +128,11 @@ class StreamReader:
                 return None
             meta = _cache_put(self._metas, ref, codecs.decode_meta(value))
         return meta
+
+    def user_metadata(self, ref: StreamRef) -> UserMetadata | None:
+        """Return the stored user metadata of a stream, if any. It is not cached."""
+        value = self._kv.get(_DATA, keys.user_metadata(ref.slot, self.epoch, ref.id))
+        return codecs.decode_user_metadata(value) if value is not None else None
 
     def producer(self, ref: StreamRef, producer_id: str) -> ProducerState | None:
         """Return the state of a producer in a stream, or None if the producer is unknown."""

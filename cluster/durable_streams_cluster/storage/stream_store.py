@@ -22,6 +22,7 @@ from durable_streams_cluster.storage.stream_reader import StreamReader
 from durable_streams_cluster.streams.metadata import Gap, StreamMeta, StreamRef
 from durable_streams_cluster.streams.producers import ProducerState
 from durable_streams_cluster.streams.usage import OwnerUsage, stream_usage
+from durable_streams_cluster.streams.user_metadata import UserMetadata
 from durable_streams_cluster.streams.view import (
     DropPrefix,
     DropRecords,
@@ -33,6 +34,7 @@ from durable_streams_cluster.streams.view import (
     PutPath,
     PutProducer,
     PutRecord,
+    PutUserMetadata,
     Record,
     Write,
 )
@@ -67,6 +69,7 @@ class StreamStore:
         self._applied = self.committed.applied
         self._paths: dict[str, StreamRef | None] = {}
         self._metas: dict[StreamRef, StreamMeta | None] = {}
+        self._user_metadata: dict[StreamRef, UserMetadata | None] = {}
         self._producers: dict[StreamRef, dict[str, ProducerState]] = {}
         self._records: dict[StreamRef, list[Record]] = {}
         self._usages: dict[str, OwnerUsage] = {}
@@ -88,6 +91,10 @@ class StreamStore:
     def meta(self, ref: StreamRef) -> StreamMeta | None:
         """Return the metadata of a stream, or None if the stream does not exist."""
         return self._metas[ref] if ref in self._metas else self.committed.meta(ref)
+
+    def user_metadata(self, ref: StreamRef) -> UserMetadata | None:
+        """Return the stored user metadata of a stream, if any."""
+        return self._user_metadata[ref] if ref in self._user_metadata else self.committed.user_metadata(ref)
 
     def producer(self, ref: StreamRef, producer_id: str) -> ProducerState | None:
         """Return the state of a producer in a stream, or None if the producer is unknown."""
@@ -163,6 +170,13 @@ class StreamStore:
                 self._paths[path] = ref
                 batch.put(_DATA, keys.path(ref.slot, self._epoch, path), keys.encode_stream_id(ref.id))
                 batch.put(_DATA, keys.listing(path, self._epoch), keys.listing_value(ref.slot, ref.id))
+            case PutUserMetadata(ref, value):
+                self._user_metadata[ref] = value
+                key = keys.user_metadata(ref.slot, self._epoch, ref.id)
+                if value is None:
+                    batch.delete(_DATA, key)
+                else:
+                    batch.put(_DATA, key, codecs.encode_user_metadata(value))
             case PutGroup(state):
                 self._applied = replace(self._applied, group=state)
             case MoveExpiry(ref, path, wall, old_due, new_due):
@@ -233,7 +247,7 @@ class StreamStore:
         committed.applied = self._applied
         if self._metas or self._paths or self._producers or self._records:
             committed.update_caches(self._paths, self._metas, self._producers, self._usages)
-            for staged in (self._paths, self._metas, self._producers, self._usages):
+            for staged in (self._paths, self._metas, self._user_metadata, self._producers, self._usages):
                 staged.clear()
             self._records = {}
 
@@ -247,6 +261,8 @@ class StreamStore:
         self._usages[owner] = self.usage(owner) + stream_usage(meta) - stream_usage(self.meta(ref))
 
     def _drop(self, batch: WriteBatch, ref: StreamRef, meta: StreamMeta) -> None:
+        if meta.user_metadata_bytes:  # The key may be in this batch, where the scan of drop_stream would miss it.
+            self._stage(batch, PutUserMetadata(ref, None))
         drop_stream(self._kv, batch, self._epoch, ref, meta, has_staged_records=ref in self._records)
         if meta.owner is not None:
             self._update_usage(meta.owner, ref, None)

@@ -90,6 +90,8 @@ class Create(msgspec.Struct, frozen=True, array_like=True, tag=1):
     """The quota of ``owner``, or None if quotas are not enforced."""
     reject_unless_noop: bool = False
     """Whether the leader, which is low on disk space, admitted the command only because it would store nothing."""
+    user_metadata: str | None = None
+    """A JSON object in stored form (see ``user_metadata``). If None, that of an existing stream is not compared."""
 
 
 class Append(msgspec.Struct, frozen=True, array_like=True, tag=2, gc=False):
@@ -123,6 +125,18 @@ class ConditionalDelete(Delete, frozen=True, array_like=True, tag=25):
     """Delete a stream only if it has this ID. A stream that was recreated at the path counts as missing."""
 
     stream_id: int
+
+
+class ReplaceMetadata(msgspec.Struct, frozen=True, array_like=True, tag=26):
+    """Replace a stream's user metadata, even if the stream is closed."""
+
+    path: str
+    user_metadata: str
+    """A JSON object in stored form (see ``user_metadata``)."""
+    if_match: str | None = None
+    """Replace only if this is the current ``UserMetadata.version``."""
+    quota: AppendQuota | None = None
+    """Same meaning as ``Append.quota``."""
 
 
 class Touch(msgspec.Struct, frozen=True, array_like=True, tag=4):
@@ -189,17 +203,19 @@ class Compact(msgspec.Struct, frozen=True, array_like=True, tag=24):
     """ID of the compacted prefix that the draft was built from, or 0. The command is ignored if the ID is stale."""
 
 
-Command = Create | Append | Delete | ConditionalDelete | Touch | Expire | RescheduleExpiry | Trim | Compact
+Command = (
+    Create | Append | Delete | ConditionalDelete | ReplaceMetadata | Touch | Expire | RescheduleExpiry | Trim | Compact
+)
 
 
-def consumes_disk_space(command: Command) -> TypeGuard[Create | Append | Compact]:
+def consumes_disk_space(command: Command) -> TypeGuard[Create | Append | ReplaceMetadata | Compact]:
     """Return whether a command consumes disk space without freeing any.
 
     All other commands free space or need almost none, and must proceed on a full disk.
     """
     if isinstance(command, Append):
         return bool(command.body)
-    return bool(command.records) if isinstance(command, Compact) else isinstance(command, Create)
+    return bool(command.records) if isinstance(command, Compact) else isinstance(command, Create | ReplaceMetadata)
 
 
 def is_expensive_to_apply(command: Command) -> bool:

@@ -14,7 +14,7 @@ from durable_streams_cluster.streams import compaction, json_mode, read, retenti
 from durable_streams_cluster.streams.commands import Fork, ResolvedFork
 from durable_streams_cluster.streams.metadata import ForkParent, Generation, StreamMeta, StreamRef
 from durable_streams_cluster.streams.outcomes import ForkRejected, ForkUnresolved
-from durable_streams_cluster.streams.view import DropStream, MoveExpiry, PutMeta, StreamView, Write
+from durable_streams_cluster.streams.view import DropStream, MoveExpiry, PutMeta, PutUserMetadata, StreamView, Write
 
 OFFSET_FIELD = "Stream-Fork-Offset"
 SUB_OFFSET_FIELD = "Stream-Fork-Sub-Offset"
@@ -142,8 +142,13 @@ def delete_stream(view: StreamView, ref: StreamRef, meta: StreamMeta) -> tuple[b
         Whether the stream was only soft-deleted, and the writes.
     """
     if meta.forks > 0:
-        soft_deleted = replace(meta, deleted=True, expiry_due=None)
-        return True, [*_unschedule_expiry(ref, meta), *retention.put_meta_and_free(ref, soft_deleted)]
+        soft_deleted = replace(meta, deleted=True, expiry_due=None, user_metadata_bytes=0)
+        drop_user_metadata = [PutUserMetadata(ref, None)] if meta.user_metadata_bytes else []
+        return True, [
+            *_unschedule_expiry(ref, meta),
+            *drop_user_metadata,
+            *retention.put_meta_and_free(ref, soft_deleted),
+        ]
     writes: list[Write] = []
     while True:
         writes += [*_unschedule_expiry(ref, meta), *compaction.drop_prefixes(ref, meta), DropStream(ref, meta)]

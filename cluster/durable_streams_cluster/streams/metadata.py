@@ -154,6 +154,10 @@ class StreamMeta(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
     A fork starts with its source's value, so that its own appends are never older than the inherited ones.
     """
+    created_wall_ms: int = 0
+    """The creation time, Unix ms."""
+    user_metadata_bytes: int = 0
+    """The size of the stream's user metadata, or 0 if none is stored (see ``user_metadata``)."""
 
     @property
     def tail_offset(self) -> Offset:
@@ -192,6 +196,14 @@ class StreamMeta(msgspec.Struct, frozen=True, array_like=True, gc=False):
         """Bytes that the stream's records occupy in the store, excluding inherited data."""
         dropped_bytes = max(self.freed, self.own_start) + sum(gap.upto - gap.after for gap in self.gaps)
         return self.tail - dropped_bytes + (self.compacted_prefix.size if self.compacted_prefix is not None else 0)
+
+    @property
+    def readable_bytes(self) -> int:
+        """Bytes that a read from the head returns, including inherited data."""
+        prefix = self.compacted_prefix
+        if prefix is None or prefix.upto <= self.head:
+            return self.tail - self.head
+        return prefix.size + self.tail - prefix.upto
 
     @property
     def is_json(self) -> bool:

@@ -37,6 +37,12 @@ class Deleted(msgspec.Struct, frozen=True):
     soft: bool
 
 
+class MetadataReplaced(msgspec.Struct, frozen=True):
+    """The user metadata was replaced, and now has this version."""
+
+    version: str
+
+
 class Updated(msgspec.Struct, frozen=True):
     """The stream still exists after a touch, expiry check, reschedule, trim or compaction."""
 
@@ -77,6 +83,10 @@ class OffsetMismatch(msgspec.Struct, frozen=True):
     """The If-Match offset is not the stream's tail."""
 
     next_offset: Offset
+
+
+class MetadataVersionMismatch(msgspec.Struct, frozen=True):
+    """The precondition of a replacement is not the current version of the user metadata."""
 
 
 class StreamFull(msgspec.Struct, frozen=True):
@@ -151,6 +161,7 @@ Rejected = (
     | TypeMismatch
     | SeqRegression
     | OffsetMismatch
+    | MetadataVersionMismatch
     | StreamFull
     | ProducerFenced
     | ProducerBadStart
@@ -159,4 +170,4 @@ Rejected = (
     | ForkSourceDeleted
     | ForkRejected
 )
-Outcome = Created | Appended | Deleted | Updated | Rejected
+Outcome = Created | Appended | Deleted | MetadataReplaced | Updated | Rejected

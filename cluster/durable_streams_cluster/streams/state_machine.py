@@ -24,6 +24,7 @@ from durable_streams_cluster.streams.commands import (
     Create,
     Delete,
     Expire,
+    ReplaceMetadata,
     RescheduleExpiry,
     ResolvedFork,
     Stamp,
@@ -45,8 +46,11 @@ from durable_streams_cluster.streams.outcomes import (
     ForkRejected,
     ForkSourceDeleted,
     ForkSourceMissing,
+    MetadataReplaced,
+    MetadataVersionMismatch,
     NotFound,
     Outcome,
+    QuotaExceeded,
     RetryableRejection,
     SoftDeleted,
     StreamFull,
@@ -54,15 +58,18 @@ from durable_streams_cluster.streams.outcomes import (
     Updated,
     WouldStoreData,
 )
+from durable_streams_cluster.streams.user_metadata import UserMetadata
 from durable_streams_cluster.streams.view import (
     MoveExpiry,
     PutGroup,
     PutMeta,
     PutPath,
     PutRecord,
+    PutUserMetadata,
     Record,
     StreamView,
     Write,
+    current_user_metadata,
 )
 
 
@@ -84,6 +91,8 @@ def apply(view: StreamView, command: Command, stamp: Stamp) -> Applied:
             return _create(view, command, stamp)
         case Delete():
             return _delete(view, command)
+        case ReplaceMetadata():
+            return _replace_metadata(view, command, stamp)
         case Touch():
             return _touch(view, command, stamp)
         case Expire():
@@ -102,8 +111,8 @@ def apply(view: StreamView, command: Command, stamp: Stamp) -> Applied:
 def _create(view: StreamView, command: Create, stamp: Stamp) -> Applied:
     ref = view.find(command.path)
     existing = view.meta(ref) if ref is not None else None
-    if existing is not None:
-        return Applied(_compare_existing(existing, command))
+    if ref is not None and existing is not None:
+        return Applied(_compare_existing(view, ref, existing, command))
     source = source_ref = None
     if command.fork is not None:
         source_ref = view.find(command.fork.source)
@@ -146,6 +155,8 @@ def _create(view: StreamView, command: Create, stamp: Stamp) -> Applied:
         max_bytes=command.max_bytes,
         owner=command.owner,
         owner_quota_at_creation_bytes=command.quota.max_bytes if command.quota is not None else None,
+        created_wall_ms=stamp.wall_ms,
+        user_metadata_bytes=len(command.user_metadata or ""),
     )
     if (rejection := _check_limits(view, command, meta)) is not None:
         return Applied(rejection)
@@ -153,6 +164,8 @@ def _create(view: StreamView, command: Create, stamp: Stamp) -> Applied:
         meta, state = start_generation(state, meta)
         meta = replace(meta, tail=meta.tail + len(command.body), appended_at_ms=max(meta.appended_at_ms, stamp.wall_ms))
         writes.append(PutRecord(ref, Record(meta.tail, command.body), stamp.cluster_ms, meta.appended_at_ms))
+    if command.user_metadata is not None:
+        writes.append(PutUserMetadata(ref, UserMetadata.initial(command.user_metadata, stamp.wall_ms)))
     due = expiry.deadline(meta)
     meta = replace(meta, closed=command.closed, expiry_due=due)
     if due is not None:
@@ -173,10 +186,10 @@ def _check_limits(view: StreamView, command: Create, meta: StreamMeta) -> Stream
         return WouldStoreData()
     if command.quota is None or command.owner is None:
         return None
-    return usage.check_create(command.quota, view.usage(command.owner), len(command.body))
+    return usage.check_create(command.quota, view.usage(command.owner), len(command.body) + meta.user_metadata_bytes)
 
 
-def _compare_existing(existing: StreamMeta, command: Create) -> Outcome:
+def _compare_existing(view: StreamView, ref: StreamRef, existing: StreamMeta, command: Create) -> Outcome:
     """Compare a repeated PUT with the existing stream, and report the first mismatch, if any (PROTOCOL 5.1)."""
     if existing.deleted:
         return SoftDeleted()
@@ -187,6 +200,8 @@ def _compare_existing(existing: StreamMeta, command: Create) -> Outcome:
         "Stream-Expires-At": command.expires_at_ms != requested.expires_at_ms,
         "Stream-Closed": command.closed != existing.closed,
         "Stream-Forked-From": command.fork != requested.fork,
+        "Stream-Metadata": command.user_metadata is not None
+        and not current_user_metadata(view, ref, existing).confirms(command.user_metadata),
     }
     for field, differs in differences.items():
         if differs:
@@ -209,6 +224,32 @@ def _created(meta: StreamMeta, *, existed: bool) -> Created:
         ttl_s=meta.ttl_s,
         expires_at_ms=meta.expires_at_ms,
     )
+
+
+# ---------------------------------------------------------------------------------------------------- user metadata
+
+
+def _replace_metadata(view: StreamView, command: ReplaceMetadata, stamp: Stamp) -> Applied:
+    """Replace the user metadata. This neither renews the TTL nor wakes readers."""
+    ref = view.find(command.path)
+    meta = view.meta(ref) if ref is not None else None
+    if ref is None or meta is None:
+        return Applied(NotFound())
+    if meta.deleted:
+        return Applied(SoftDeleted())
+    current = current_user_metadata(view, ref, meta)
+    if command.if_match is not None and command.if_match != current.version(ref):
+        return Applied(MetadataVersionMismatch())
+    size = len(command.user_metadata)
+    added_bytes = size - meta.user_metadata_bytes
+    limit = usage.append_limit(command.quota, ref, meta) if command.quota is not None else None
+    if added_bytes > 0 and limit is not None and meta.owner is not None:
+        used = view.usage(meta.owner).stored_bytes
+        if used + added_bytes > limit:
+            return Applied(QuotaExceeded("bytes", used, limit))
+    value = current.replaced_by(command.user_metadata, stamp.wall_ms)
+    writes = PutUserMetadata(ref, value), PutMeta(ref, replace(meta, user_metadata_bytes=size))
+    return Applied(MetadataReplaced(value.version(ref)), writes)
 
 
 # ---------------------------------------------------------------------------------------------- delete, maintenance

@@ -18,7 +18,7 @@ class OwnerUsage(msgspec.Struct, frozen=True, array_like=True, gc=False):
     streams: int = 0
     """Number of streams, including soft-deleted ones."""
     stored_bytes: int = 0
-    """Retained data and producer state. Data that a fork inherits is charged to the owner of its source."""
+    """Retained data, producer state and user metadata. Inherited data is charged to the owner of the fork's source."""
 
     def __add__(self, other: "OwnerUsage") -> "OwnerUsage":
         return OwnerUsage(self.streams + other.streams, self.stored_bytes + other.stored_bytes)
@@ -32,17 +32,19 @@ ZERO_USAGE = OwnerUsage()
 
 def stream_usage(meta: StreamMeta | None) -> OwnerUsage:
     """Return one stream's contribution to its owner's usage, which is zero if ``meta`` is None."""
-    return OwnerUsage(1, meta.own_data_bytes + meta.producer_bytes) if meta is not None else ZERO_USAGE
+    if meta is None:
+        return ZERO_USAGE
+    return OwnerUsage(1, meta.own_data_bytes + meta.producer_bytes + meta.user_metadata_bytes)
 
 
-def check_create(quota: Quota, usage: OwnerUsage, body_bytes: int) -> QuotaExceeded | None:
+def check_create(quota: Quota, usage: OwnerUsage, size_bytes: int) -> QuotaExceeded | None:
     """Return the rejection if a new stream would exceed the quota.
 
     Every stream counts as at least one byte here, so an owner at the storage quota cannot create even an empty one.
     """
     if quota.max_streams is not None and usage.streams >= quota.max_streams:
         return QuotaExceeded("streams", usage.streams, quota.max_streams)
-    if quota.max_bytes is not None and usage.stored_bytes + max(1, body_bytes) > quota.max_bytes:
+    if quota.max_bytes is not None and usage.stored_bytes + max(1, size_bytes) > quota.max_bytes:
         return QuotaExceeded("bytes", usage.stored_bytes, quota.max_bytes)
     return None
 

@@ -14,6 +14,7 @@ import msgspec
 from durable_streams_cluster.streams.metadata import StreamMeta, StreamRef
 from durable_streams_cluster.streams.producers import ProducerState
 from durable_streams_cluster.streams.usage import OwnerUsage
+from durable_streams_cluster.streams.user_metadata import EMPTY, UserMetadata
 
 
 class GroupState(msgspec.Struct, frozen=True, array_like=True):
@@ -114,6 +115,10 @@ class StreamView(Protocol):
         """Return a stream's metadata."""
         ...
 
+    def user_metadata(self, ref: StreamRef) -> UserMetadata | None:
+        """Return a stream's stored user metadata. See also ``current_user_metadata``."""
+        ...
+
     def producer(self, ref: StreamRef, producer_id: str) -> ProducerState | None:
         """Return a producer's state in a stream."""
         ...
@@ -132,6 +137,12 @@ class StreamView(Protocol):
     def record_ends_at(self, ref: StreamRef, position: int) -> bool:
         """Return whether one of the stream's own appends ends exactly at byte ``position``."""
         ...
+
+
+def current_user_metadata(view: StreamView, ref: StreamRef, meta: StreamMeta) -> UserMetadata:
+    """Return a stream's user metadata, which is the empty object if none is stored."""
+    stored = view.user_metadata(ref) if meta.user_metadata_bytes else None
+    return stored or UserMetadata.initial(EMPTY, meta.created_wall_ms)
 
 
 class RetentionView(StreamView, Protocol):
@@ -191,6 +202,13 @@ class PutMeta(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """The growth of an existing stream's usage, if known. Otherwise the store computes it from the metadata."""
 
 
+class PutUserMetadata(msgspec.Struct, frozen=True):
+    """Set a stream's user metadata, or delete it if ``value`` is None."""
+
+    ref: StreamRef
+    value: UserMetadata | None
+
+
 class PutRecord(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """Store a record. ``at`` is its cluster time in milliseconds."""
 
@@ -239,10 +257,21 @@ class MoveExpiry(msgspec.Struct, frozen=True):
 
 
 class DropStream(msgspec.Struct, frozen=True):
-    """Delete a stream's path, metadata, producers and records."""
+    """Delete a stream's path, metadata, user metadata, producers and records."""
 
     ref: StreamRef
     meta: StreamMeta
 
 
-Write = PutGroup | PutPath | PutMeta | PutRecord | DropRecords | DropPrefix | PutProducer | MoveExpiry | DropStream
+Write = (
+    PutGroup
+    | PutPath
+    | PutMeta
+    | PutUserMetadata
+    | PutRecord
+    | DropRecords
+    | DropPrefix
+    | PutProducer
+    | MoveExpiry
+    | DropStream
+)

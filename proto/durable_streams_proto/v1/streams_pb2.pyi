@@ -193,6 +193,7 @@ class CreateRequest(_message.Message):
     BODY_FIELD_NUMBER: _builtins.int
     FORK_FIELD_NUMBER: _builtins.int
     OWNER_FIELD_NUMBER: _builtins.int
+    METADATA_FIELD_NUMBER: _builtins.int
     path: _builtins.str
     """The stream path: the part of its URL after /v1/stream/, percent-decoded."""
     content_type: _builtins.str
@@ -209,6 +210,10 @@ class CreateRequest(_message.Message):
     """The initial content, which may be empty. It has the format of AppendRequest.body."""
     owner: _builtins.str
     """Gateways only: the principal that will own the stream. Other callers that set it get PERMISSION_DENIED."""
+    metadata: _builtins.str
+    """The user metadata: a JSON object of at most 4,096 bytes, where a non-ASCII character counts as its JSON escape. A fork
+    does not inherit it. If set for an existing stream, it must equal the stream's initial or current metadata.
+    """
     @_builtins.property
     def fork(self) -> Global___Fork:
         """Set to create a fork."""
@@ -224,21 +229,26 @@ class CreateRequest(_message.Message):
         body: _builtins.bytes = ...,
         fork: Global___Fork | None = ...,
         owner: _builtins.str = ...,
+        metadata: _builtins.str | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["_content_type", b"_content_type", "_expires_at_ms", b"_expires_at_ms", "_ttl_s", b"_ttl_s", "content_type", b"content_type", "expires_at_ms", b"expires_at_ms", "fork", b"fork", "ttl_s", b"ttl_s"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_content_type", b"_content_type", "_expires_at_ms", b"_expires_at_ms", "_metadata", b"_metadata", "_ttl_s", b"_ttl_s", "content_type", b"content_type", "expires_at_ms", b"expires_at_ms", "fork", b"fork", "metadata", b"metadata", "ttl_s", b"ttl_s"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_content_type", b"_content_type", "_expires_at_ms", b"_expires_at_ms", "_ttl_s", b"_ttl_s", "body", b"body", "closed", b"closed", "content_type", b"content_type", "expires_at_ms", b"expires_at_ms", "fork", b"fork", "owner", b"owner", "path", b"path", "ttl_s", b"ttl_s"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_content_type", b"_content_type", "_expires_at_ms", b"_expires_at_ms", "_metadata", b"_metadata", "_ttl_s", b"_ttl_s", "body", b"body", "closed", b"closed", "content_type", b"content_type", "expires_at_ms", b"expires_at_ms", "fork", b"fork", "metadata", b"metadata", "owner", b"owner", "path", b"path", "ttl_s", b"ttl_s"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__content_type: _TypeAlias = _typing.Literal["content_type"]  # noqa: Y015
     _WhichOneofArgType__content_type: _TypeAlias = _typing.Literal["_content_type", b"_content_type"]  # noqa: Y015
     _WhichOneofReturnType__expires_at_ms: _TypeAlias = _typing.Literal["expires_at_ms"]  # noqa: Y015
     _WhichOneofArgType__expires_at_ms: _TypeAlias = _typing.Literal["_expires_at_ms", b"_expires_at_ms"]  # noqa: Y015
+    _WhichOneofReturnType__metadata: _TypeAlias = _typing.Literal["metadata"]  # noqa: Y015
+    _WhichOneofArgType__metadata: _TypeAlias = _typing.Literal["_metadata", b"_metadata"]  # noqa: Y015
     _WhichOneofReturnType__ttl_s: _TypeAlias = _typing.Literal["ttl_s"]  # noqa: Y015
     _WhichOneofArgType__ttl_s: _TypeAlias = _typing.Literal["_ttl_s", b"_ttl_s"]  # noqa: Y015
     @_typing.overload
     def WhichOneof(self, oneof_group: _WhichOneofArgType__content_type) -> _WhichOneofReturnType__content_type | None: ...
     @_typing.overload
     def WhichOneof(self, oneof_group: _WhichOneofArgType__expires_at_ms) -> _WhichOneofReturnType__expires_at_ms | None: ...
+    @_typing.overload
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__metadata) -> _WhichOneofReturnType__metadata | None: ...
     @_typing.overload
     def WhichOneof(self, oneof_group: _WhichOneofArgType__ttl_s) -> _WhichOneofReturnType__ttl_s | None: ...
 
@@ -466,6 +476,55 @@ class DeleteResponse(_message.Message):
 Global___DeleteResponse: _TypeAlias = DeleteResponse  # noqa: Y015
 
 @_typing.final
+class ReplaceMetadataRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    PATH_FIELD_NUMBER: _builtins.int
+    METADATA_FIELD_NUMBER: _builtins.int
+    IF_MATCH_FIELD_NUMBER: _builtins.int
+    path: _builtins.str
+    metadata: _builtins.str
+    """As in CreateRequest. "{}" clears the metadata."""
+    if_match: _builtins.str
+    """Replaces only if this is the current `metadata_version`. A recreated stream never has a version of its predecessor."""
+    def __init__(
+        self,
+        *,
+        path: _builtins.str = ...,
+        metadata: _builtins.str = ...,
+        if_match: _builtins.str | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_if_match", b"_if_match", "if_match", b"if_match"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_if_match", b"_if_match", "if_match", b"if_match", "metadata", b"metadata", "path", b"path"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    _WhichOneofReturnType__if_match: _TypeAlias = _typing.Literal["if_match"]  # noqa: Y015
+    _WhichOneofArgType__if_match: _TypeAlias = _typing.Literal["_if_match", b"_if_match"]  # noqa: Y015
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__if_match) -> _WhichOneofReturnType__if_match | None: ...
+
+Global___ReplaceMetadataRequest: _TypeAlias = ReplaceMetadataRequest  # noqa: Y015
+
+@_typing.final
+class ReplaceMetadataResponse(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    METADATA_VERSION_FIELD_NUMBER: _builtins.int
+    metadata_version: _builtins.str
+    """The new version."""
+    def __init__(
+        self,
+        *,
+        metadata_version: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["metadata_version", b"metadata_version"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ReplaceMetadataResponse: _TypeAlias = ReplaceMetadataResponse  # noqa: Y015
+
+@_typing.final
 class HeadRequest(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -494,6 +553,8 @@ class HeadResponse(_message.Message):
     CLOSED_FIELD_NUMBER: _builtins.int
     TTL_S_FIELD_NUMBER: _builtins.int
     EXPIRES_AT_MS_FIELD_NUMBER: _builtins.int
+    METADATA_FIELD_NUMBER: _builtins.int
+    METADATA_VERSION_FIELD_NUMBER: _builtins.int
     content_type: _builtins.str
     first_offset: _builtins.str
     """The earliest retained offset."""
@@ -502,6 +563,10 @@ class HeadResponse(_message.Message):
     closed: _builtins.bool
     ttl_s: _builtins.int
     expires_at_ms: _builtins.int
+    metadata: _builtins.str
+    """The user metadata, as compact ASCII JSON. "{}" if the stream has none."""
+    metadata_version: _builtins.str
+    """An opaque value that changes with every replacement of the metadata."""
     def __init__(
         self,
         *,
@@ -511,10 +576,12 @@ class HeadResponse(_message.Message):
         closed: _builtins.bool = ...,
         ttl_s: _builtins.int | None = ...,
         expires_at_ms: _builtins.int | None = ...,
+        metadata: _builtins.str = ...,
+        metadata_version: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_expires_at_ms", b"_expires_at_ms", "_ttl_s", b"_ttl_s", "expires_at_ms", b"expires_at_ms", "ttl_s", b"ttl_s"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_expires_at_ms", b"_expires_at_ms", "_ttl_s", b"_ttl_s", "closed", b"closed", "content_type", b"content_type", "expires_at_ms", b"expires_at_ms", "first_offset", b"first_offset", "next_offset", b"next_offset", "ttl_s", b"ttl_s"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_expires_at_ms", b"_expires_at_ms", "_ttl_s", b"_ttl_s", "closed", b"closed", "content_type", b"content_type", "expires_at_ms", b"expires_at_ms", "first_offset", b"first_offset", "metadata", b"metadata", "metadata_version", b"metadata_version", "next_offset", b"next_offset", "ttl_s", b"ttl_s"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__expires_at_ms: _TypeAlias = _typing.Literal["expires_at_ms"]  # noqa: Y015
     _WhichOneofArgType__expires_at_ms: _TypeAlias = _typing.Literal["_expires_at_ms", b"_expires_at_ms"]  # noqa: Y015
@@ -539,7 +606,7 @@ class ListRequest(_message.Message):
     after: _builtins.str
     """Lists only paths that sort after this one, in UTF-8 byte order."""
     limit: _builtins.int
-    """The page size: 1 to 1,000. Defaults to 100."""
+    """The page size: 1 to 1,000. Defaults to 100. A page ends early at about 1 MiB."""
     def __init__(
         self,
         *,
@@ -592,6 +659,11 @@ class ListedStream(_message.Message):
     CLOSED_FIELD_NUMBER: _builtins.int
     TTL_S_FIELD_NUMBER: _builtins.int
     EXPIRES_AT_MS_FIELD_NUMBER: _builtins.int
+    METADATA_FIELD_NUMBER: _builtins.int
+    METADATA_VERSION_FIELD_NUMBER: _builtins.int
+    CREATED_AT_MS_FIELD_NUMBER: _builtins.int
+    LAST_APPEND_AT_MS_FIELD_NUMBER: _builtins.int
+    SIZE_BYTES_FIELD_NUMBER: _builtins.int
     path: _builtins.str
     content_type: _builtins.str
     first_offset: _builtins.str
@@ -599,6 +671,14 @@ class ListedStream(_message.Message):
     closed: _builtins.bool
     ttl_s: _builtins.int
     expires_at_ms: _builtins.int
+    metadata: _builtins.str
+    metadata_version: _builtins.str
+    created_at_ms: _builtins.int
+    """The creation time, in Unix milliseconds."""
+    last_append_at_ms: _builtins.int
+    """The time of the last append, in Unix milliseconds. Unset if the stream has no append of its own."""
+    size_bytes: _builtins.int
+    """The size of the retained data, including what a fork inherits."""
     def __init__(
         self,
         *,
@@ -609,17 +689,26 @@ class ListedStream(_message.Message):
         closed: _builtins.bool = ...,
         ttl_s: _builtins.int | None = ...,
         expires_at_ms: _builtins.int | None = ...,
+        metadata: _builtins.str = ...,
+        metadata_version: _builtins.str = ...,
+        created_at_ms: _builtins.int = ...,
+        last_append_at_ms: _builtins.int | None = ...,
+        size_bytes: _builtins.int = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["_expires_at_ms", b"_expires_at_ms", "_ttl_s", b"_ttl_s", "expires_at_ms", b"expires_at_ms", "ttl_s", b"ttl_s"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_expires_at_ms", b"_expires_at_ms", "_last_append_at_ms", b"_last_append_at_ms", "_ttl_s", b"_ttl_s", "expires_at_ms", b"expires_at_ms", "last_append_at_ms", b"last_append_at_ms", "ttl_s", b"ttl_s"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_expires_at_ms", b"_expires_at_ms", "_ttl_s", b"_ttl_s", "closed", b"closed", "content_type", b"content_type", "expires_at_ms", b"expires_at_ms", "first_offset", b"first_offset", "next_offset", b"next_offset", "path", b"path", "ttl_s", b"ttl_s"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_expires_at_ms", b"_expires_at_ms", "_last_append_at_ms", b"_last_append_at_ms", "_ttl_s", b"_ttl_s", "closed", b"closed", "content_type", b"content_type", "created_at_ms", b"created_at_ms", "expires_at_ms", b"expires_at_ms", "first_offset", b"first_offset", "last_append_at_ms", b"last_append_at_ms", "metadata", b"metadata", "metadata_version", b"metadata_version", "next_offset", b"next_offset", "path", b"path", "size_bytes", b"size_bytes", "ttl_s", b"ttl_s"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__expires_at_ms: _TypeAlias = _typing.Literal["expires_at_ms"]  # noqa: Y015
     _WhichOneofArgType__expires_at_ms: _TypeAlias = _typing.Literal["_expires_at_ms", b"_expires_at_ms"]  # noqa: Y015
+    _WhichOneofReturnType__last_append_at_ms: _TypeAlias = _typing.Literal["last_append_at_ms"]  # noqa: Y015
+    _WhichOneofArgType__last_append_at_ms: _TypeAlias = _typing.Literal["_last_append_at_ms", b"_last_append_at_ms"]  # noqa: Y015
     _WhichOneofReturnType__ttl_s: _TypeAlias = _typing.Literal["ttl_s"]  # noqa: Y015
     _WhichOneofArgType__ttl_s: _TypeAlias = _typing.Literal["_ttl_s", b"_ttl_s"]  # noqa: Y015
     @_typing.overload
     def WhichOneof(self, oneof_group: _WhichOneofArgType__expires_at_ms) -> _WhichOneofReturnType__expires_at_ms | None: ...
+    @_typing.overload
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__last_append_at_ms) -> _WhichOneofReturnType__last_append_at_ms | None: ...
     @_typing.overload
     def WhichOneof(self, oneof_group: _WhichOneofArgType__ttl_s) -> _WhichOneofReturnType__ttl_s | None: ...
 
@@ -981,6 +1070,7 @@ class WriteRequest(_message.Message):
     APPEND_FIELD_NUMBER: _builtins.int
     CREATE_FIELD_NUMBER: _builtins.int
     DELETE_FIELD_NUMBER: _builtins.int
+    REPLACE_METADATA_FIELD_NUMBER: _builtins.int
     TRACEPARENT_FIELD_NUMBER: _builtins.int
     request_id: _builtins.int
     """Identifies the request within this call. Chosen by the client."""
@@ -992,6 +1082,8 @@ class WriteRequest(_message.Message):
     def create(self) -> Global___CreateRequest: ...
     @_builtins.property
     def delete(self) -> Global___DeleteRequest: ...
+    @_builtins.property
+    def replace_metadata(self) -> Global___ReplaceMetadataRequest: ...
     def __init__(
         self,
         *,
@@ -999,13 +1091,14 @@ class WriteRequest(_message.Message):
         append: Global___AppendRequest | None = ...,
         create: Global___CreateRequest | None = ...,
         delete: Global___DeleteRequest | None = ...,
+        replace_metadata: Global___ReplaceMetadataRequest | None = ...,
         traceparent: _builtins.str = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["append", b"append", "create", b"create", "delete", b"delete", "operation", b"operation"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["append", b"append", "create", b"create", "delete", b"delete", "operation", b"operation", "replace_metadata", b"replace_metadata"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["append", b"append", "create", b"create", "delete", b"delete", "operation", b"operation", "request_id", b"request_id", "traceparent", b"traceparent"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["append", b"append", "create", b"create", "delete", b"delete", "operation", b"operation", "replace_metadata", b"replace_metadata", "request_id", b"request_id", "traceparent", b"traceparent"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    _WhichOneofReturnType_operation: _TypeAlias = _typing.Literal["append", "create", "delete"]  # noqa: Y015
+    _WhichOneofReturnType_operation: _TypeAlias = _typing.Literal["append", "create", "delete", "replace_metadata"]  # noqa: Y015
     _WhichOneofArgType_operation: _TypeAlias = _typing.Literal["operation", b"operation"]  # noqa: Y015
     def WhichOneof(self, oneof_group: _WhichOneofArgType_operation) -> _WhichOneofReturnType_operation | None: ...
 
@@ -1050,6 +1143,7 @@ class WriteResponse(_message.Message):
     CREATE_FIELD_NUMBER: _builtins.int
     DELETE_FIELD_NUMBER: _builtins.int
     ERROR_FIELD_NUMBER: _builtins.int
+    REPLACE_METADATA_FIELD_NUMBER: _builtins.int
     request_id: _builtins.int
     @_builtins.property
     def append(self) -> Global___AppendResponse: ...
@@ -1059,6 +1153,8 @@ class WriteResponse(_message.Message):
     def delete(self) -> Global___DeleteResponse: ...
     @_builtins.property
     def error(self) -> Global___Error: ...
+    @_builtins.property
+    def replace_metadata(self) -> Global___ReplaceMetadataResponse: ...
     def __init__(
         self,
         *,
@@ -1067,12 +1163,13 @@ class WriteResponse(_message.Message):
         create: Global___CreateResponse | None = ...,
         delete: Global___DeleteResponse | None = ...,
         error: Global___Error | None = ...,
+        replace_metadata: Global___ReplaceMetadataResponse | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["append", b"append", "create", b"create", "delete", b"delete", "error", b"error", "result", b"result"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["append", b"append", "create", b"create", "delete", b"delete", "error", b"error", "replace_metadata", b"replace_metadata", "result", b"result"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["append", b"append", "create", b"create", "delete", b"delete", "error", b"error", "request_id", b"request_id", "result", b"result"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["append", b"append", "create", b"create", "delete", b"delete", "error", b"error", "replace_metadata", b"replace_metadata", "request_id", b"request_id", "result", b"result"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    _WhichOneofReturnType_result: _TypeAlias = _typing.Literal["append", "create", "delete", "error"]  # noqa: Y015
+    _WhichOneofReturnType_result: _TypeAlias = _typing.Literal["append", "create", "delete", "error", "replace_metadata"]  # noqa: Y015
     _WhichOneofArgType_result: _TypeAlias = _typing.Literal["result", b"result"]  # noqa: Y015
     def WhichOneof(self, oneof_group: _WhichOneofArgType_result) -> _WhichOneofReturnType_result | None: ...
 
@@ -1144,6 +1241,8 @@ class Error(_message.Message):
         """The caller lacks the required scope. This does not reveal whether the stream exists."""
         SUBSCRIPTION: Error._Code.ValueType  # 25
         """The request conflicts with a subscription's current state, as `detail` describes (subscriptions.proto)."""
+        METADATA_VERSION_MISMATCH: Error._Code.ValueType  # 26
+        """if_match differs from the current version of the user metadata."""
 
     class Code(_Code, metaclass=_CodeEnumTypeWrapper): ...
     CODE_UNSPECIFIED: Error.Code.ValueType  # 0
@@ -1198,6 +1297,8 @@ class Error(_message.Message):
     """The caller lacks the required scope. This does not reveal whether the stream exists."""
     SUBSCRIPTION: Error.Code.ValueType  # 25
     """The request conflicts with a subscription's current state, as `detail` describes (subscriptions.proto)."""
+    METADATA_VERSION_MISMATCH: Error.Code.ValueType  # 26
+    """if_match differs from the current version of the user metadata."""
 
     CODE_FIELD_NUMBER: _builtins.int
     MESSAGE_FIELD_NUMBER: _builtins.int

@@ -49,6 +49,11 @@ class StreamsStub(object):
                 request_serializer=durable__streams__proto_dot_v1_dot_streams__pb2.DeleteRequest.SerializeToString,
                 response_deserializer=durable__streams__proto_dot_v1_dot_streams__pb2.DeleteResponse.FromString,
                 _registered_method=True)
+        self.ReplaceMetadata = channel.unary_unary(
+                '/durable_streams.v1.Streams/ReplaceMetadata',
+                request_serializer=durable__streams__proto_dot_v1_dot_streams__pb2.ReplaceMetadataRequest.SerializeToString,
+                response_deserializer=durable__streams__proto_dot_v1_dot_streams__pb2.ReplaceMetadataResponse.FromString,
+                _registered_method=True)
         self.Head = channel.unary_unary(
                 '/durable_streams.v1.Streams/Head',
                 request_serializer=durable__streams__proto_dot_v1_dot_streams__pb2.HeadRequest.SerializeToString,
@@ -110,6 +115,13 @@ class StreamsServicer(object):
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
+    def ReplaceMetadata(self, request, context):
+        """Replaces a stream's user metadata, even if the stream is closed. Does not renew its TTL.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
     def Head(self, request, context):
         """Returns a stream's metadata. Does not renew its TTL (PROTOCOL 5.5).
         """
@@ -149,7 +161,7 @@ class StreamsServicer(object):
         raise NotImplementedError('Method not implemented!')
 
     def Write(self, request_iterator, context):
-        """Pipelines batches of creates, appends and deletes.
+        """Pipelines batches of creates, appends, deletes and metadata replacements.
 
         Requests for the same stream on the same call are applied in the order sent. A request that is rejected with
         OVERLOADED or STORAGE_FULL is skipped, and later requests still proceed. Responses arrive in any order and carry the
@@ -200,6 +212,11 @@ def add_StreamsServicer_to_server(servicer, server):
                     servicer.Delete,
                     request_deserializer=durable__streams__proto_dot_v1_dot_streams__pb2.DeleteRequest.FromString,
                     response_serializer=durable__streams__proto_dot_v1_dot_streams__pb2.DeleteResponse.SerializeToString,
+            ),
+            'ReplaceMetadata': grpc.unary_unary_rpc_method_handler(
+                    servicer.ReplaceMetadata,
+                    request_deserializer=durable__streams__proto_dot_v1_dot_streams__pb2.ReplaceMetadataRequest.FromString,
+                    response_serializer=durable__streams__proto_dot_v1_dot_streams__pb2.ReplaceMetadataResponse.SerializeToString,
             ),
             'Head': grpc.unary_unary_rpc_method_handler(
                     servicer.Head,
@@ -318,6 +335,33 @@ class Streams(object):
             '/durable_streams.v1.Streams/Delete',
             durable__streams__proto_dot_v1_dot_streams__pb2.DeleteRequest.SerializeToString,
             durable__streams__proto_dot_v1_dot_streams__pb2.DeleteResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def ReplaceMetadata(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/durable_streams.v1.Streams/ReplaceMetadata',
+            durable__streams__proto_dot_v1_dot_streams__pb2.ReplaceMetadataRequest.SerializeToString,
+            durable__streams__proto_dot_v1_dot_streams__pb2.ReplaceMetadataResponse.FromString,
             options,
             channel_credentials,
             insecure,

@@ -49,6 +49,8 @@ class StreamsStub:
     """Appends to a stream, closes it, or both (PROTOCOL 5.2, 5.3). Use Write for high request rates."""
     Delete: _grpc.UnaryUnaryMultiCallable[_streams_pb2.DeleteRequest, _streams_pb2.DeleteResponse]
     """Deletes a stream (PROTOCOL 5.4). Its data is retained for as long as forks need it."""
+    ReplaceMetadata: _grpc.UnaryUnaryMultiCallable[_streams_pb2.ReplaceMetadataRequest, _streams_pb2.ReplaceMetadataResponse]
+    """Replaces a stream's user metadata, even if the stream is closed. Does not renew its TTL."""
     Head: _grpc.UnaryUnaryMultiCallable[_streams_pb2.HeadRequest, _streams_pb2.HeadResponse]
     """Returns a stream's metadata. Does not renew its TTL (PROTOCOL 5.5)."""
     List: _grpc.UnaryUnaryMultiCallable[_streams_pb2.ListRequest, _streams_pb2.ListResponse]
@@ -70,7 +72,7 @@ class StreamsStub:
     The server sends its initial metadata immediately. "ds-max-reads" is the maximum number of open reads on the call.
     """
     Write: _grpc.StreamStreamMultiCallable[_streams_pb2.WriteRequestBatch, _streams_pb2.WriteResponseBatch]
-    """Pipelines batches of creates, appends and deletes.
+    """Pipelines batches of creates, appends, deletes and metadata replacements.
 
     Requests for the same stream on the same call are applied in the order sent. A request that is rejected with
     OVERLOADED or STORAGE_FULL is skipped, and later requests still proceed. Responses arrive in any order and carry the
@@ -102,6 +104,8 @@ class StreamsAsyncStub(StreamsStub):
     """Appends to a stream, closes it, or both (PROTOCOL 5.2, 5.3). Use Write for high request rates."""
     Delete: _aio.UnaryUnaryMultiCallable[_streams_pb2.DeleteRequest, _streams_pb2.DeleteResponse]  # type: ignore[assignment]
     """Deletes a stream (PROTOCOL 5.4). Its data is retained for as long as forks need it."""
+    ReplaceMetadata: _aio.UnaryUnaryMultiCallable[_streams_pb2.ReplaceMetadataRequest, _streams_pb2.ReplaceMetadataResponse]  # type: ignore[assignment]
+    """Replaces a stream's user metadata, even if the stream is closed. Does not renew its TTL."""
     Head: _aio.UnaryUnaryMultiCallable[_streams_pb2.HeadRequest, _streams_pb2.HeadResponse]  # type: ignore[assignment]
     """Returns a stream's metadata. Does not renew its TTL (PROTOCOL 5.5)."""
     List: _aio.UnaryUnaryMultiCallable[_streams_pb2.ListRequest, _streams_pb2.ListResponse]  # type: ignore[assignment]
@@ -123,7 +127,7 @@ class StreamsAsyncStub(StreamsStub):
     The server sends its initial metadata immediately. "ds-max-reads" is the maximum number of open reads on the call.
     """
     Write: _aio.StreamStreamMultiCallable[_streams_pb2.WriteRequestBatch, _streams_pb2.WriteResponseBatch]  # type: ignore[assignment]
-    """Pipelines batches of creates, appends and deletes.
+    """Pipelines batches of creates, appends, deletes and metadata replacements.
 
     Requests for the same stream on the same call are applied in the order sent. A request that is rejected with
     OVERLOADED or STORAGE_FULL is skipped, and later requests still proceed. Responses arrive in any order and carry the
@@ -170,6 +174,14 @@ class StreamsServicer(metaclass=_abc_1.ABCMeta):
         context: _ServicerContext,
     ) -> _typing.Union[_streams_pb2.DeleteResponse, _abc.Awaitable[_streams_pb2.DeleteResponse]]:
         """Deletes a stream (PROTOCOL 5.4). Its data is retained for as long as forks need it."""
+
+    @_abc_1.abstractmethod
+    def ReplaceMetadata(
+        self,
+        request: _streams_pb2.ReplaceMetadataRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_streams_pb2.ReplaceMetadataResponse, _abc.Awaitable[_streams_pb2.ReplaceMetadataResponse]]:
+        """Replaces a stream's user metadata, even if the stream is closed. Does not renew its TTL."""
 
     @_abc_1.abstractmethod
     def Head(
@@ -221,7 +233,7 @@ class StreamsServicer(metaclass=_abc_1.ABCMeta):
         request_iterator: _MaybeAsyncIterator[_streams_pb2.WriteRequestBatch],
         context: _ServicerContext,
     ) -> _typing.Union[_abc.Iterator[_streams_pb2.WriteResponseBatch], _abc.AsyncIterator[_streams_pb2.WriteResponseBatch]]:
-        """Pipelines batches of creates, appends and deletes.
+        """Pipelines batches of creates, appends, deletes and metadata replacements.
 
         Requests for the same stream on the same call are applied in the order sent. A request that is rejected with
         OVERLOADED or STORAGE_FULL is skipped, and later requests still proceed. Responses arrive in any order and carry the

@@ -102,6 +102,25 @@ def test_copies_stream_to_another_cluster_through_a_file(
     assert main.main(["import", path, str(file)]) == 2
 
 
+@pytest.mark.integration
+def test_metadata_survives_export_and_import(
+    server: Server, tmp_path: Path, capfd: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def run(*arguments: str, status: int = 0) -> tuple[str, str]:
+        assert main.main([*arguments, "--target", f"{LOOPBACK}:{server.ports['grpc']}"]) == status
+        return capfd.readouterr()
+
+    monkeypatch.chdir(tmp_path)
+    run("create", "meta/1", "--json", "--metadata", '{"title": "old"}')
+    run("metadata", "meta/1", '{"price": 1.10}')
+    run("metadata", "meta/1", "{}", "--if-match", "0-0-0", status=1)
+    assert "--metadata-file" in run("export", "meta/1", "-f", "records")[1]
+    run("export", "meta/1", "-f", "records", "--metadata-file", "metadata")
+    run("import", "meta/2", "records", "--json", "--metadata", "@metadata")
+    assert run("metadata", "meta/2")[0] == '{"price":1.10}\n'
+    assert run("list", "meta/2", "--long")[0].endswith('{"price": 1.1}\n')
+
+
 def test_multiline_message_keeps_number_precision_and_duplicate_keys() -> None:
     sent = b'{\n "price": 0.1234567890123456789, "a" :1,\r\n"a":2, "big": 1e400, "s": "a  \\" b" }'
     assert encode_page(make_page((sent,), "application/json"), "jsonl") == (

@@ -62,7 +62,7 @@ def test_stream_lifecycle(run: Run) -> None:
         row["nextOffset"],
         3600,
     )
-    assert run("head", path)[1].splitlines()[0] == "contentType  application/json"
+    assert run("head", path)[1].splitlines()[0] == "contentType      application/json"
     assert run("fork", path, f"{path}/f", "--offset", first.strip())[0] == 0
     assert run("read", f"{path}/f")[1] == '{"say": "hi"}\n'
     listed = [json.loads(line)["path"] for line in run("list", path, "-o", "json")[1].splitlines()]

@@ -14,7 +14,15 @@ from durable_streams_client import types
 from durable_streams_client.errors import DurableStreamError
 from durable_streams_client.transport.grpc import codec
 from durable_streams_client.transport.grpc.codec import decode_status
-from durable_streams_cluster.api.interface import BadOffset, OffsetGone, Page, ReadRejected, StreamInfo
+from durable_streams_cluster.api.interface import (
+    BadOffset,
+    ListedStream,
+    Listing,
+    OffsetGone,
+    Page,
+    ReadRejected,
+    StreamInfo,
+)
 from durable_streams_cluster.api.validation import INVALID_JSON, TOO_LARGE, BadRequest, encode_body
 from durable_streams_cluster.common import errors
 from durable_streams_cluster.common.errors import ClusterError
@@ -49,6 +57,7 @@ WRITE_REJECTIONS: Mapping[type, st.SearchStrategy[Any]] = {
     o.TypeMismatch: st.builds(o.TypeMismatch, TYPES),
     o.SeqRegression: st.builds(o.SeqRegression, SEQS),
     o.OffsetMismatch: st.builds(o.OffsetMismatch, OFFSETS),
+    o.MetadataVersionMismatch: st.builds(o.MetadataVersionMismatch),
     o.StreamFull: st.builds(o.StreamFull, NUMBERS),
     o.ProducerFenced: st.builds(o.ProducerFenced, NUMBERS),
     # A new epoch is higher than a previous one, so it is never 0 (see ``streams.producers``).
@@ -61,6 +70,7 @@ WRITE_REJECTIONS: Mapping[type, st.SearchStrategy[Any]] = {
 SUCCESSES: Mapping[type, st.SearchStrategy[Any]] = {
     o.Created: st.builds(o.Created, st.booleans(), TYPES, OFFSETS, st.booleans(), TTLS, EXPIRY_TIMES),
     o.Appended: st.builds(o.Appended, OFFSETS, st.booleans(), st.none() | NUMBERS, st.none() | NUMBERS, st.booleans()),
+    o.MetadataReplaced: st.builds(o.MetadataReplaced, TEXTS),
     o.Deleted: st.builds(o.Deleted, st.booleans()),
 }
 READ_REJECTIONS: Mapping[type, st.SearchStrategy[Any]] = {
@@ -119,6 +129,8 @@ def round_trip_to_sdk(outcome: streams_wire.EncodedOutcome) -> codec.WriteOutcom
             message = pb.WriteResponse(request_id=1, create=outcome)
         case pb.DeleteResponse():
             message = pb.WriteResponse(request_id=1, delete=outcome)
+        case pb.ReplaceMetadataResponse():
+            message = pb.WriteResponse(request_id=1, replace_metadata=outcome)
         case pb.Error():
             message = pb.WriteResponse(request_id=1, error=outcome)
     return codec.decode_write(pb.WriteResponse.FromString(message.SerializeToString()))
@@ -278,13 +290,20 @@ def test_page_round_trips(page: Page) -> None:
     assert replace(result, records=[]) == replace(page, records=[], encoded={})
 
 
-@given(st.lists(st.builds(StreamInfo, TEXTS, TYPES, OFFSETS, OFFSETS, st.booleans(), TTLS, EXPIRY_TIMES), max_size=3))
-def test_stream_info_round_trips(infos: list[StreamInfo]) -> None:
-    listed = pb.ListResponse.FromString(streams_wire.encode_list(infos, 3).SerializeToString())
-    assert [convert.to_stream_info(stream.path, stream) for stream in codec.decode_list(listed)] == infos
-    for info in infos:
-        head = pb.HeadResponse.FromString(streams_wire.encode_head(info).SerializeToString())
-        assert convert.to_stream_info(info.path, codec.decode_head(head)) == info
+INFO_FIELDS = TEXTS, TYPES, OFFSETS, OFFSETS, st.booleans(), TTLS, EXPIRY_TIMES, TEXTS, TEXTS
+LISTED_STREAMS = st.builds(ListedStream, *INFO_FIELDS, NUMBERS, EXPIRY_TIMES, NUMBERS)
+
+
+@given(st.builds(StreamInfo, *INFO_FIELDS))
+def test_stream_info_round_trips(info: StreamInfo) -> None:
+    head = pb.HeadResponse.FromString(streams_wire.encode_head(info).SerializeToString())
+    assert convert.to_stream_info(info.path, codec.decode_head(head)) == info
+
+
+@given(st.builds(Listing, st.lists(LISTED_STREAMS, max_size=3), st.none() | TEXTS))
+def test_listing_round_trips(listing: Listing) -> None:
+    listed = pb.ListResponse.FromString(streams_wire.encode_list(listing).SerializeToString())
+    assert convert.to_listing(codec.decode_list(listed)) == listing
 
 
 # --- Commands reach the node unchanged.

@@ -9,7 +9,7 @@ from durable_streams_cluster.api.interface import StreamInfo
 from durable_streams_cluster.common.errors import OutcomeUnknown
 from durable_streams_cluster.features.yjs.paths import BINARY, Document
 from durable_streams_cluster.features.yjs.writer import UpdateWriter
-from durable_streams_cluster.streams.commands import Append, Create, Delete, Fork, Producer
+from durable_streams_cluster.streams.commands import Append, Create, Delete, Fork, Producer, ReplaceMetadata
 from durable_streams_cluster.streams.outcomes import Appended, NotFound
 from tests.cluster.features.yjs.inline_merger import InlineMerger
 from tests.cluster.gateway.fake_channel import GatewayFixture
@@ -82,6 +82,18 @@ def test_create_neither_reports_existing_nor_revives_stream(fork: Fork | None, i
             await gateway.world.streams.delete(Delete("t"))
         await lose_reply(gateway, future)
         assert isinstance(await gateway.world.streams.head("t"), NotFound) == is_deleted
+
+    run_with_gateway(script)
+
+
+def test_metadata_replacement_does_not_overwrite_later_one() -> None:
+    async def script(gateway: GatewayFixture) -> None:
+        future = await withhold_reply(gateway, gateway.streams.replace_metadata(ReplaceMetadata("s", '{"n":1}')))
+        await gateway.world.streams.replace_metadata(ReplaceMetadata("s", '{"n":2}'))
+        await lose_reply(gateway, future)
+        info = await gateway.world.streams.head("s")
+        assert isinstance(info, StreamInfo)
+        assert info.user_metadata == '{"n":2}'
 
     run_with_gateway(script)
 

@@ -71,6 +71,7 @@ class Row:
 STREAM, DOCUMENT = "/v1/stream/{t}/s", "/v1/yjs/{t}/docs/d"
 AWARENESS, SUBSCRIPTION = f"{DOCUMENT}?awareness=a", "/v1/stream/__ds/subscriptions/{t}"
 SUBSCRIBE = "read subscribe"
+METADATA_HEADER = {"stream-metadata": '{"a":1}'}
 
 
 def http(line: str, **body: Any) -> Action:
@@ -145,6 +146,9 @@ HTTP: Mapping[str, Row] = {
     "stream.read long-poll": Row(http(f"GET {STREAM}?offset=-1&live=long-poll"), "read", [LIVE_READS]),
     "stream.read sse": Row(http(f"GET {STREAM}?offset=-1&live=sse"), "read", [LIVE_READS]),
     "stream.head": Row(http(f"HEAD {STREAM}"), "read"),
+    "stream.replace_metadata": Row(
+        lambda t: t.http(f"PATCH {STREAM}", METADATA_HEADER), "append", [BYTE_RATE, BYTE_QUOTA]
+    ),
     "stream.delete": Row(http(f"DELETE {STREAM}"), "delete"),
     "stream.list": Row(http("GET /v1/stream/?prefix={t}/"), "list"),
     "view.state": Row(http("GET /v1/stream/{t}/json?view=state"), "read", setup=json_stream),
@@ -200,6 +204,10 @@ def append_fields(t: Tenant) -> dict[str, Any]:
     return {"path": t.stream, "content_type": BINARY, "body": t.payload}
 
 
+def metadata_fields(t: Tenant) -> dict[str, Any]:
+    return {"path": t.stream, "metadata": '{"a":1}'}
+
+
 def write(operation: str, fields: Callable[[Tenant], dict[str, Any]]) -> Action:
     return lambda t: t.rpc("Streams.Write", requests=[{"request_id": 1, operation: fields(t)}])
 
@@ -237,6 +245,12 @@ RPCS: Mapping[str, Row] = {
     "Streams.Write create": Row(write("create", create_fields), "create", CREATES),
     "Streams.Write append": Row(write("append", append_fields), "append", APPENDS),
     "Streams.Write delete": Row(write("delete", lambda t: {"path": t.stream}), "delete"),
+    "Streams.Write replace_metadata": Row(
+        write("replace_metadata", metadata_fields), "append", [BYTE_RATE, BYTE_QUOTA]
+    ),
+    "Streams.ReplaceMetadata": Row(
+        lambda t: t.rpc("Streams.ReplaceMetadata", **metadata_fields(t)), "append", [BYTE_RATE, BYTE_QUOTA]
+    ),
     "Streams.Head": Row(on_stream("Head"), "read"),
     "Streams.Read": Row(on_stream("Read"), "read"),
     "Streams.Follow": Row(

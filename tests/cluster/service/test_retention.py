@@ -331,15 +331,19 @@ def test_list_is_sorted_and_omits_deleted_and_expired_streams() -> None:
         await world.streams.delete(Delete("gone"))
         await world.streams.append(append("a/2", b"xy"))
         await asyncio.sleep(6)
-        all_streams = await world.streams.list_streams("", "", 100)
+        all_streams = (await world.streams.list_streams("", "", 100)).streams
         assert [info.path for info in all_streams] == ["a", "a.b", "a/10", "a/2", "b", "z/x", "ä"]
-        assert [info.path for info in await world.streams.list_streams("a/", "", 100)] == ["a/10", "a/2"]
-        assert [info.path for info in await world.streams.list_streams("a", "a", 100)] == ["a.b", "a/10", "a/2"]
-        assert [info.path for info in await world.streams.list_streams("a", "a.b", 1)] == ["a/10"]
-        assert await world.streams.list_streams("a", "b", 5) == []
-        assert await world.streams.list_streams("nothing", "", 5) == []
+        assert [info.path for info in (await world.streams.list_streams("a/", "", 100)).streams] == ["a/10", "a/2"]
+        assert [info.path for info in (await world.streams.list_streams("a", "a", 100)).streams] == [
+            "a.b",
+            "a/10",
+            "a/2",
+        ]
+        assert [info.path for info in (await world.streams.list_streams("a", "a.b", 1)).streams] == ["a/10"]
+        assert (await world.streams.list_streams("a", "b", 5)).streams == []
+        assert (await world.streams.list_streams("nothing", "", 5)).streams == []
         paged, after = [], ""
-        while page := await world.streams.list_streams("", after, 2):
+        while page := (await world.streams.list_streams("", after, 2)).streams:
             paged += page
             after = page[-1].path
         assert paged == all_streams
@@ -356,7 +360,7 @@ def test_list_continues_past_many_expired_streams() -> None:
         for number in range(350):
             await world.streams.create(create(f"s/{number:04d}", ttl_s=5 if number < 330 else None))
         await asyncio.sleep(6)
-        assert [info.path for info in await world.streams.list_streams("s/", "", 10)] == [
+        assert [info.path for info in (await world.streams.list_streams("s/", "", 10)).streams] == [
             f"s/{number:04d}" for number in range(330, 340)
         ]
 

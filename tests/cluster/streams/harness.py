@@ -138,7 +138,9 @@ class Machine:
                 if meta.compacted_prefix is not None:
                     records += self.store.records_after(compaction.prefix_ref(ref, meta.compacted_prefix), 0)
                 producer_bytes = sum(state_size(name) for stream, name in self.producers if stream == ref)
-                stream_usage = OwnerUsage(1, sum(len(record.body) for record in records) + producer_bytes)
+                metadata = self.store.user_metadata(ref)
+                other_bytes = producer_bytes + (len(metadata.json) if metadata is not None else 0)
+                stream_usage = OwnerUsage(1, sum(len(record.body) for record in records) + other_bytes)
                 totals[meta.owner] = totals.get(meta.owner, OwnerUsage()) + stream_usage
         return totals
 
@@ -149,6 +151,7 @@ class Machine:
             "group": view.group_state(),
             "paths": {path: view.find(path) for path in self.paths},
             "metas": metas,
+            "user metadata": {ref: view.user_metadata(ref) for ref in self.refs},
             # The staged view may still show the producers of a dropped stream, whose ID is never reused.
             "producers": {key: view.producer(*key) for key in self.producers if metas[key[0]] is not None},
             "content": {

@@ -16,8 +16,9 @@ ERROR_TRAILER = "ds-error-bin"
 _NOT_CONNECTED = ("failed to connect to all addresses", "DNS resolution failed", "errors resolving")
 """Prefixes of gRPC's status details for a call that failed before it was sent."""
 
-WriteOutcome = types.AppendResult | types.CreateResult | bool | DurableStreamError
-"""The outcome of a write. For a delete, it is whether the data is retained for forks."""
+WriteOutcome = types.AppendResult | types.CreateResult | bool | str | DurableStreamError
+"""The outcome of a write: for a delete, whether the data is retained for forks; for metadata, the new version."""
+WriteRequest = types.AppendRequest | types.CreateRequest | types.DeleteRequest | types.ReplaceMetadataRequest
 
 
 def encode_create(request: types.CreateRequest) -> pb.CreateRequest:
@@ -32,6 +33,7 @@ def encode_create(request: types.CreateRequest) -> pb.CreateRequest:
         body=request.body,
         fork=pb.Fork(source=fork.source, offset=fork.offset, sub_offset=fork.sub_offset) if fork is not None else None,
         owner=request.owner,
+        metadata=request.metadata_json,
     )
 
 
@@ -54,9 +56,7 @@ def _fill_append(message: pb.AppendRequest, request: types.AppendRequest) -> Non
         message.max_stream_id = request.max_stream_id
 
 
-def encode_write(
-    request_id: int, request: types.AppendRequest | types.CreateRequest | types.DeleteRequest, traceparent: str = ""
-) -> pb.WriteRequest:
+def encode_write(request_id: int, request: WriteRequest, traceparent: str = "") -> pb.WriteRequest:
     """Encode a request for the ``Write`` RPC."""
     message = pb.WriteRequest()
     message.request_id = request_id
@@ -66,6 +66,10 @@ def encode_write(
         _fill_append(message.append, request)
     elif isinstance(request, types.CreateRequest):
         message.create.CopyFrom(encode_create(request))
+    elif isinstance(request, types.ReplaceMetadataRequest):
+        message.replace_metadata.CopyFrom(
+            pb.ReplaceMetadataRequest(path=request.path, metadata=request.metadata_json, if_match=request.if_match)
+        )
     else:
         message.delete.path = request.path
     return message
@@ -87,6 +91,8 @@ def decode_write(response: pb.WriteResponse) -> WriteOutcome:
             return decode_create(response.create)
         case "delete":
             return response.delete.soft
+        case "replace_metadata":
+            return response.replace_metadata.metadata_version
         case "error":
             return decode_error(response.error)
         case _:
@@ -114,12 +120,14 @@ def decode_head(response: pb.HeadResponse) -> types.HeadResult:
         response.closed,
         response.ttl_s if response.HasField("ttl_s") else None,
         response.expires_at_ms if response.HasField("expires_at_ms") else None,
+        response.metadata,
+        response.metadata_version,
     )
 
 
-def decode_list(response: pb.ListResponse) -> list[types.ListedStream]:
+def decode_list(response: pb.ListResponse) -> types.Listing:
     """Decode a stream listing."""
-    return [
+    streams = [
         types.ListedStream(
             stream.path,
             stream.content_type,
@@ -128,9 +136,15 @@ def decode_list(response: pb.ListResponse) -> list[types.ListedStream]:
             stream.closed,
             stream.ttl_s if stream.HasField("ttl_s") else None,
             stream.expires_at_ms if stream.HasField("expires_at_ms") else None,
+            stream.metadata,
+            stream.metadata_version,
+            stream.created_at_ms,
+            stream.last_append_at_ms if stream.HasField("last_append_at_ms") else None,
+            stream.size_bytes,
         )
         for stream in response.streams
     ]
+    return types.Listing(streams, response.next or None)
 
 
 def decode_page(message: pb.Page) -> types.Page:
@@ -170,6 +184,7 @@ _ERRORS: Mapping["pb.Error.Code.ValueType", _ErrorFactory] = {
     pb.Error.CONTENT_TYPE_MISMATCH: lambda e: errors.ContentTypeMismatchError(e.message, e.content_type),
     pb.Error.SEQUENCE_REGRESSION: lambda e: errors.SeqConflictError(e.message, e.stream_seq),
     pb.Error.OFFSET_MISMATCH: lambda e: errors.OffsetMismatchError(e.message, e.offset),
+    pb.Error.METADATA_VERSION_MISMATCH: lambda e: errors.MetadataVersionMismatchError(e.message),
     pb.Error.STREAM_FULL: lambda e: errors.StreamFullError(e.message, e.max_bytes),
     pb.Error.PRODUCER_FENCED: lambda e: errors.ProducerFencedError(e.message, e.epoch),
     pb.Error.SEQUENCE_GAP: lambda e: errors.SequenceGapError(e.message, e.expected_seq, e.received_seq, e.epoch),

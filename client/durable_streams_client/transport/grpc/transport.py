@@ -29,10 +29,11 @@ from durable_streams_client.types import (
     CreateResult,
     DeleteRequest,
     HeadResult,
-    ListedStream,
+    Listing,
     Offset,
     Page,
     ReadBounds,
+    ReplaceMetadataRequest,
     Token,
 )
 from durable_streams_proto.v1 import streams_pb2 as pb
@@ -138,6 +139,10 @@ class GrpcTransport:
         """Queue a delete on the ``Write`` RPC, in order with all other writes."""
         return self._writer.send(DeleteRequest(path), timeout_s)
 
+    def replace_metadata(self, request: ReplaceMetadataRequest, timeout_s: float) -> "asyncio.Future[str]":
+        """Queue a metadata replacement on the ``Write`` RPC, in order with all other writes."""
+        return self._writer.send(request, timeout_s)
+
     # ----------------------------------------------------------------------------------------------------------- reads
 
     async def head(self, path: str, timeout_s: float) -> HeadResult:
@@ -146,7 +151,7 @@ class GrpcTransport:
             await self._invoke(lambda target: self._stub(target).Head, pb.HeadRequest(path=path), timeout_s)
         )
 
-    async def list_streams(self, prefix: str, after: str, limit: int, timeout_s: float) -> list[ListedStream]:
+    async def list_streams(self, prefix: str, after: str, limit: int, timeout_s: float) -> Listing:
         """Call ``List``."""
         request = pb.ListRequest(prefix=prefix, after=after, limit=limit)
         return codec.decode_list(await self._invoke(lambda target: self._stub(target).List, request, timeout_s))

@@ -25,10 +25,8 @@ from durable_streams_client.transport.advice import with_advice
 from durable_streams_client.transport.grpc import codec
 from durable_streams_client.transport.grpc.codec import decode_status
 from durable_streams_client.transport.grpc.routing import MetadataProvider, Routes, StubFactory
-from durable_streams_client.types import AppendRequest, AppendResult, CreateRequest, DeleteRequest
+from durable_streams_client.types import AppendRequest, AppendResult, CreateRequest
 from durable_streams_proto.v1 import streams_pb2 as pb
-
-Request = AppendRequest | CreateRequest | DeleteRequest
 
 MAX_APPEND_BYTES_KEY = "ds-max-append-bytes"
 """The metadata key under which the server reports its append size limit."""
@@ -37,7 +35,7 @@ LAST_STREAM_ID_KEY = "ds-last-stream-id"
 MAX_PATH_LENGTH = 16 * 1024
 """A path length that exceeds every server's limit."""
 OVERHEAD_BYTES = 128
-"""The estimated size of a request without its body."""
+"""The estimated size of a request without its body and user metadata."""
 CONNECT_TIMEOUT_S = 2.5
 MAX_PAUSE_S = 2.0
 """The longest retry delay during which the writer sends nothing else, so that requests stay in order.
@@ -60,6 +58,7 @@ class _Operation:
     """A write that has no outcome yet."""
 
     __slots__ = (
+        "body_bytes",
         "deadline_s",
         "future",
         "has_waited_for_first_batch",
@@ -78,7 +77,9 @@ class _Operation:
         "was_retried_after_not_found",
     )
 
-    def __init__(self, request_id: int, request: Request, timeout_s: float, loop: asyncio.AbstractEventLoop) -> None:
+    def __init__(
+        self, request_id: int, request: codec.WriteRequest, timeout_s: float, loop: asyncio.AbstractEventLoop
+    ) -> None:
         """Encode the request.
 
         Raises:
@@ -94,7 +95,8 @@ class _Operation:
         self.timer: asyncio.Handle | None = None
         self.future: asyncio.Future[Any] = loop.create_future()
         self.message = codec.encode_write(request_id, request, current_traceparent())
-        self.size = OVERHEAD_BYTES + (len(request.body) if not isinstance(request, DeleteRequest) else 0)
+        self.body_bytes = len(request.body) if isinstance(request, (AppendRequest, CreateRequest)) else 0
+        self.size = OVERHEAD_BYTES + self.body_bytes + len(getattr(request, "metadata_json", None) or "")
         self.is_deduplicated = isinstance(request, AppendRequest) and request.producer is not None
         """Whether the server recognizes a second attempt."""
         self.is_first_batch = isinstance(request, AppendRequest) and request.is_first_batch
@@ -163,7 +165,7 @@ class Writer:
         """The current node's append size limit, or None until it is known."""
         self._closed = False
 
-    def send(self, request: Request, timeout_s: float) -> "asyncio.Future[Any]":
+    def send(self, request: codec.WriteRequest, timeout_s: float) -> "asyncio.Future[Any]":
         """Queue a request. The returned future resolves within ``timeout_s`` seconds.
 
         Raises:
@@ -452,7 +454,7 @@ class Writer:
                 self._unsent.popleft()
                 self._complete(operation, False)
                 continue
-            if self._max_append_bytes is not None and operation.size > self._max_append_bytes + OVERHEAD_BYTES:
+            if self._max_append_bytes is not None and operation.body_bytes > self._max_append_bytes:
                 # Reject it locally: an oversized message would fail the RPC, and every request on it.
                 self._unsent.popleft()
                 self._complete(

@@ -16,7 +16,7 @@ from durable_streams_client.types import Token
 DEFAULT_BASE_PATH = "/v1/stream"
 RESERVED_PREFIX = "__ds/"
 """The path prefix of the subscription API, relative to the base URL."""
-WRITE_METHODS = ("POST", "PUT", "DELETE")
+WRITE_METHODS = ("POST", "PUT", "PATCH", "DELETE")
 """The methods that change state."""
 
 _HEADER_NAME = re.compile(r"[!#$%&'*+.^_`|~0-9a-z-]+")
@@ -135,6 +135,8 @@ def create_headers(request: types.CreateRequest, base: str) -> Headers:
         headers.append(_encode_header("stream-expires-at", _rfc3339(request.expires_at_ms, "expires_at_ms")))
     if request.closed:
         headers.append((b"stream-closed", b"true"))
+    if request.metadata_json is not None:
+        headers.append(_encode_header("stream-metadata", request.metadata_json))
     if request.fork is not None:
         headers.append(_encode_header("stream-forked-from", f"{urlsplit(base).path}/{quote(request.fork.source)}"))
         if request.fork.offset is not None:
@@ -149,6 +151,14 @@ def read_params(offset: types.Offset, bounds: types.ReadBounds) -> dict[str, str
     since = _rfc3339(bounds.since_ms, "since") if bounds.since_ms is not None else None
     params = {"offset": offset, "tail": bounds.tail, "since": since, "before": bounds.before, "limit": bounds.limit}
     return {name: str(value) for name, value in params.items() if value is not None}
+
+
+def replace_metadata_headers(request: types.ReplaceMetadataRequest) -> Headers:
+    """Return the headers of a metadata replacement. Raise ``BadRequestError`` if a value is invalid."""
+    headers = [_encode_header("stream-metadata", request.metadata_json)]
+    if request.if_match is not None:
+        headers.append(_encode_header("if-match", f'"{request.if_match}"'))
+    return headers
 
 
 def _encode_header(name: str, value: str | bytes) -> tuple[bytes, bytes]:
@@ -206,31 +216,35 @@ def decode_head(response: Response) -> types.HeadResult:
         response.closed,
         _parse_int(response.headers.get("stream-ttl")),
         parse_unix_ms(response.headers.get("stream-expires-at")),
+        response.headers.get("stream-metadata", "{}"),
+        response.headers.get("stream-metadata-version", ""),
     )
 
 
-def decode_list(response: Response) -> list[types.ListedStream]:
+def decode_list(response: Response) -> types.Listing:
     """Decode a stream listing."""
-    return [
-        types.ListedStream(
-            row["path"],
-            row["contentType"],
-            row["firstOffset"],
-            row["nextOffset"],
-            row["closed"],
-            row.get("ttlSeconds"),
-            parse_unix_ms(row.get("expiresAt")),
-        )
-        for row in _decode_rows(response)
-    ]
-
-
-def _decode_rows(response: Response) -> list[Any]:
     try:
-        rows: list[Any] = json.loads(response.body)["streams"]
+        body = json.loads(response.body)
+        return types.Listing([_decode_listed_stream(row) for row in body["streams"]], body.get("next"))
     except (ValueError, LookupError, TypeError):
         raise DurableStreamError("the response is not a stream listing; is this the URL of a node?") from None
-    return rows
+
+
+def _decode_listed_stream(row: Any) -> types.ListedStream:
+    return types.ListedStream(
+        row["path"],
+        row["contentType"],
+        row["firstOffset"],
+        row["nextOffset"],
+        row["closed"],
+        row.get("ttlSeconds"),
+        parse_unix_ms(row.get("expiresAt")),
+        json.dumps(row["metadata"], separators=(",", ":")),
+        row["metadataVersion"],
+        parse_unix_ms(row["createdAt"]) or 0,
+        parse_unix_ms(row.get("lastAppendAt")),
+        row["sizeBytes"],
+    )
 
 
 def decode_page(params: Mapping[str, str], response: Response) -> types.Page:
@@ -341,6 +355,7 @@ _ERRORS: Mapping[str, Callable[[_ErrorResponse], DurableStreamError]] = {
     ),
     "sequence_regression": lambda e: errors.SeqConflictError(e.message),
     "offset_mismatch": lambda e: errors.OffsetMismatchError(e.message, e.text("stream-next-offset")),
+    "metadata_version_mismatch": lambda e: errors.MetadataVersionMismatchError(e.message),
     "stream_full": lambda e: errors.StreamFullError(e.message),
     "producer_fenced": lambda e: errors.ProducerFencedError(e.message, e.number("producer-epoch")),
     "sequence_gap": lambda e: errors.SequenceGapError(

@@ -26,10 +26,11 @@ from durable_streams_client.types import (
     CreateRequest,
     CreateResult,
     HeadResult,
-    ListedStream,
+    Listing,
     Offset,
     Page,
     ReadBounds,
+    ReplaceMetadataRequest,
     Token,
 )
 
@@ -177,13 +178,19 @@ class HttpTransport:
         await self._request("DELETE", path, _now() + timeout_s)
         return False
 
+    async def replace_metadata(self, request: ReplaceMetadataRequest, timeout_s: float) -> str:
+        """Send a PATCH."""
+        headers = codec.replace_metadata_headers(request)
+        response = await self._request("PATCH", request.path, _now() + timeout_s, headers)
+        return response.require_header("stream-metadata-version")
+
     # ----------------------------------------------------------------------------------------------------------- reads
 
     async def head(self, path: str, timeout_s: float) -> HeadResult:
         """Send a HEAD."""
         return codec.decode_head(await self._request("HEAD", path, _now() + timeout_s))
 
-    async def list_streams(self, prefix: str, after: str, limit: int, timeout_s: float) -> list[ListedStream]:
+    async def list_streams(self, prefix: str, after: str, limit: int, timeout_s: float) -> Listing:
         """Send a GET to the base URL."""
         params = {"prefix": prefix, "after": after, "limit": str(limit)}
         return codec.decode_list(await self._request("GET", "", _now() + timeout_s, params=params))

@@ -65,7 +65,9 @@ class AwarenessHandler:
     async def delete_orphaned_markers(self, document: Document) -> None:
         """Delete the markers of all deleted documents at a path."""
         after = ""
-        while markers := await self._streams.list_streams(document.awareness_prefix, after, DELETE_BATCH_SIZE):
+        while markers := (
+            await self._streams.list_streams(document.awareness_prefix, after, DELETE_BATCH_SIZE)
+        ).streams:
             await self._delete_if_orphaned(document, [marker.path for marker in markers])
             after = markers[-1].path
 

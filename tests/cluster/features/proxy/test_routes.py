@@ -153,7 +153,7 @@ def test_reports_upstream_failure_without_recording(
         assert (created.status, created.body[: len(body)]) == (code, body)
         assert dict(created.response_headers).items() >= headers.items()
         assert len(created.body) <= 65536
-        assert await world.streams.list_streams("__ds/proxy/", "", 10) == []
+        assert (await world.streams.list_streams("__ds/proxy/", "", 10)).streams == []
         assert getattr(upstream, "closed", True)
 
     simulate(main)
@@ -234,9 +234,9 @@ def test_listing_hides_proxy_streams() -> None:
         for _ in range(3):
             await proxy.create_response()
         for limit in (1, 2, 10):
-            streams = await world.streams.list_streams("", "", limit)
+            streams = (await world.streams.list_streams("", "", limit)).streams
             assert [stream.path for stream in streams] == ["__a", "__ds0", "b"][:limit]
-        assert len(await world.streams.list_streams("__ds/proxy/", "", 10)) == 6
+        assert len((await world.streams.list_streams("__ds/proxy/", "", 10)).streams) == 6
         assert (await proxy.request("GET /v1/stream/?prefix=__ds/")).status == 404
 
     simulate(main)

@@ -19,7 +19,11 @@ class RacingApp(AuthenticatedYjsApp):
         return (await self.request(request, "all:yjs/")).status
 
     async def markers(self) -> list[str]:
-        return [info.path for info in await self.world.streams.list_streams(LOG_PREFIX, "", 10) if "/." in info.path]
+        return [
+            info.path
+            for info in (await self.world.streams.list_streams(LOG_PREFIX, "", 10)).streams
+            if "/." in info.path
+        ]
 
     def interleave(self, method: str, *, before: tuple[str, ...] = (), after: tuple[str, ...] = ()) -> None:
         """Send requests before and after the next call of a stream service method."""

@@ -1,0 +1,38 @@
+"""The descriptions of a stream that HEAD requests and listings return."""
+
+from msgspec.structs import astuple
+
+from durable_streams_cluster.api.interface import ListedStream, StreamInfo
+from durable_streams_cluster.streams.metadata import StreamMeta, StreamRef
+from durable_streams_cluster.streams.view import StreamView, current_user_metadata
+
+ROW_OVERHEAD_BYTES = 400
+"""The encoded size of a listed stream's field names, offsets, times and numbers."""
+
+
+def describe_stream(view: StreamView, ref: StreamRef, meta: StreamMeta) -> StreamInfo:
+    """Return the result of a HEAD request. May raise ``StorageError``."""
+    user_metadata = current_user_metadata(view, ref, meta)
+    return StreamInfo(
+        path=meta.path,
+        content_type=meta.content_type,
+        first_offset=meta.head_offset,
+        next_offset=meta.tail_offset,
+        closed=meta.closed,
+        ttl_s=meta.ttl_s,
+        expires_at_ms=meta.expires_at_ms,
+        user_metadata=user_metadata.json,
+        metadata_version=user_metadata.version(ref),
+    )
+
+
+def describe_listed_stream(view: StreamView, ref: StreamRef, meta: StreamMeta) -> ListedStream:
+    """Return a stream's row in a listing. May raise ``StorageError``."""
+    last_append_at_ms = None if meta.awaits_first_append else meta.appended_at_ms
+    fields = *astuple(describe_stream(view, ref, meta)), meta.created_wall_ms, last_append_at_ms, meta.readable_bytes
+    return ListedStream(*fields)
+
+
+def estimate_row_bytes(stream: ListedStream) -> int:
+    """Return the approximate encoded size of a stream in a listing."""
+    return ROW_OVERHEAD_BYTES + len(stream.path.encode()) + len(stream.content_type) + len(stream.user_metadata)

@@ -1,0 +1,54 @@
+"""User metadata: a small JSON object that an application attaches to a stream, such as a title.
+
+It is stored under its own key, because ``StreamMeta`` is rewritten on every append. ``StreamMeta`` holds only its size,
+which counts against the owner's quota. A stream that never had user metadata has no such key. A fork inherits none.
+"""
+
+from hashlib import blake2b
+
+import msgspec
+
+from durable_streams_cluster.streams.metadata import StreamRef
+
+EMPTY = "{}"
+
+
+class UserMetadata(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    """A stream's user metadata. Field order is the stored format: add fields only at the end and with a default."""
+
+    json: str
+    """The object as compact ASCII text."""
+    revision: int
+    """The number of replacements so far."""
+    set_wall_ms: int
+    """The Unix time (ms) of the last replacement, or of the stream's creation."""
+    initial_digest: bytes
+    """The digest of the object that the stream was created with."""
+
+    @classmethod
+    def initial(cls, json: str, created_wall_ms: int) -> "UserMetadata":
+        """Return the user metadata of a new stream."""
+        return cls(json, 0, created_wall_ms, _digest(json))
+
+    def replaced_by(self, json: str, wall_ms: int) -> "UserMetadata":
+        """Return the next revision."""
+        return UserMetadata(json, self.revision + 1, wall_ms, self.initial_digest)
+
+    def version(self, ref: StreamRef) -> str:
+        """Return the opaque value that the precondition of a replacement is compared with.
+
+        It contains the stream ID, so a recreated stream never has a version of its predecessor. A restored backup or a
+        new cluster can reuse IDs and revisions; the time keeps their versions distinct.
+        """
+        return f"{ref.id:x}-{self.revision:x}-{self.set_wall_ms:x}"
+
+    def confirms(self, json: str) -> bool:
+        """Return whether a repeated PUT with this object matches the stream.
+
+        The initial object keeps matching, so that a client can repeat its original request after a replacement.
+        """
+        return json == self.json or _digest(json) == self.initial_digest
+
+
+def _digest(json: str) -> bytes:
+    return blake2b(json.encode(), digest_size=16).digest()

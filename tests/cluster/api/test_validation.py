@@ -1,0 +1,30 @@
+"""Validation of user metadata."""
+
+import json
+
+import pytest
+from hypothesis import given
+from hypothesis import strategies as st
+
+from durable_streams_cluster.api.validation import BadRequest, encode_metadata
+
+
+@given(st.dictionaries(st.text(max_size=10), st.text(max_size=10) | st.lists(st.integers(), max_size=3), max_size=5))
+def test_metadata_is_stored_as_compact_ascii(value: dict[str, object]) -> None:
+    sent = json.dumps(value, indent=1, ensure_ascii=False).encode()
+    assert encode_metadata(sent, "metadata") == json.dumps(value, separators=(",", ":"))
+
+
+@pytest.mark.parametrize(
+    ("largest", "too_large", "rule"),
+    [
+        ('"' + "x" * 4088 + '"', '"' + "x" * 4089 + '"', "is longer than 4096 bytes$"),
+        ('"' + "\u00e9" * 681 + '"', '"' + "\u00e9" * 682 + '"', "is longer than 4096 bytes with non-ASCII"),
+        ("[" * 31 + '"[{"' + "]" * 31, "[" * 32 + "]" * 32, "is nested more than 32 levels"),
+    ],
+    ids=["ASCII", "escapes", "depth"],
+)
+def test_metadata_limits_are_exact(largest: str, too_large: str, rule: str) -> None:
+    encode_metadata(b'{"a":%b}' % largest.encode(), "metadata")
+    with pytest.raises(BadRequest, match=rule):
+        encode_metadata(b'{"a":%b}' % too_large.encode(), "metadata")
