@@ -10,6 +10,7 @@ from functools import cache
 from typing import Any
 
 from durable_streams_cluster.common.limits import Limits
+from durable_streams_cluster.http_api.fast_path import FastRequest
 from durable_streams_cluster.http_server.connection import Connection
 from durable_streams_cluster.streams.commands import Append, Create, Fork
 from tests.support.virtual_time_node import StallingKv, VirtualTimeLoop, _VirtualTimeSelector, start_node
@@ -194,11 +195,19 @@ def get_harness() -> Harness:
 
 
 class RequestRecorder:
-    """ASGI middleware that records each request as [method, path, query, body, whether the body is complete]."""
+    """Middleware that records each request as [method, path, query, body, whether the body is complete]."""
 
-    def __init__(self, app: Any) -> None:
+    def __init__(self, app: Any, *, has_fast_path: bool) -> None:
         self.app = app
         self.requests: list[list[Any]] = []
+        if has_fast_path:
+            self.begin = self._begin  # The server detects a fast path by this attribute.
+
+    def _begin(self, request: FastRequest) -> bool:
+        if not self.app.begin(request):
+            return False
+        self.requests.append([request.method, request.raw_path, request.query, bytes(request.body), True])
+        return True
 
     async def __call__(self, scope: Any, receive: Any, send: Any) -> None:
         request: list[Any] = [scope["method"], scope["raw_path"], scope["query_string"], b"", False]

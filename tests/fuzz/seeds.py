@@ -159,6 +159,7 @@ PIPELINED_REQUESTS = (
 """Sequences of requests that are pipelined on one connection."""
 OPTION_PREFIXES = (
     *(b"\0\0", b"\0\1", b"\1\2", b"\x11\3", b"\2\4", b"\4\5", b"\x0c\6", b"\x13\7", b"\x20\1", b"\x40\0", b"\x42\1"),
+    *(b"\x80\0", b"\x81\1"),
 )
 """Two-byte prefixes of a ``wire`` input: the ``wire.Behavior`` flags, and the seed for splitting it into reads."""
 HTTP_SESSIONS = (

@@ -18,7 +18,7 @@ from durable_streams_cluster.api import validation
 from durable_streams_cluster.auth import jwt_verifier, policy
 from durable_streams_cluster.config import node, prefix_policies, sources
 from durable_streams_cluster.features.yjs import merge
-from durable_streams_cluster.http_api import caching, headers, paths, sse
+from durable_streams_cluster.http_api import caching, headers, paths, responses, sse
 from durable_streams_cluster.http_api.app import _BodyBudget
 from durable_streams_cluster.http_server import connection
 from durable_streams_cluster.http_server.connection import Connection
@@ -112,6 +112,7 @@ PLANTED_BUGS: list[tuple[str, object, str, object]] = [
         property(lambda self: self.active_exchange is not None and not self.active_exchange.more_body),
     ),
     ("wire", _BodyBudget, "reserve", leaky(_BodyBudget.reserve)),
+    ("splits", responses, "serialize_stored", lambda outcome: (204, b"")),
     ("ops", Connection, "_check_host", lambda self, version: self.transport.write(b"\r\n")),
 ]
 

@@ -55,6 +55,8 @@ class Behavior(IntFlag):
     """The server is at its connection limit."""
     STORE_BUSY = 64
     """The store rejects the first three writes."""
+    ASGI_ONLY = 128
+    """The application has no fast path."""
 
 
 class Session:
@@ -62,10 +64,11 @@ class Session:
 
     def __init__(self, data: bytes, app: Any, clock: Any) -> None:
         flags, seed = [*data[:2], 0, 0][:2]
-        self.behavior = Behavior(flags & 127)
+        self.behavior = Behavior(flags)
         self.rng = Random(seed)
         self.chunks = list(self.split(data[2:])) if seed else [data[2:]]
-        self.recorder = RequestRecorder(app)
+        has_fast_path = isinstance(app, HttpApp) and Behavior.ASGI_ONLY not in self.behavior
+        self.recorder = RequestRecorder(app, has_fast_path=has_fast_path)
         self.state = SharedState(LIMITS, clock, budget=ResponseBudget(LIMITS), origins=None, unauthenticated=None)
         self.connection = Connection(self.recorder, self.state)
         self.transport = FakeTransport(self.connection, stalls=Behavior.STALLS in self.behavior)
@@ -194,14 +197,15 @@ def check_wire(data: bytes) -> None:
 
 
 def check_splits(data: bytes) -> None:
-    """Check that the responses do not depend on how the network splits the input.
+    """Check that the responses depend neither on how the network splits the input, nor on the use of the fast path.
 
     The comparison stops at the first rejection. If the input arrives in one read, the server sees a malformed request
     before it has answered the earlier ones. It then sends the rejection instead of their responses, or not at all.
     """
     sent = data[2 : 2 + LIMITS.max_header_bytes // 2]
-    unsplit, split = (run_session(bytes((0, seed)) + sent)[1] for seed in (0, data[1] | 1 if data[1:] else 1))
-    for first, second in zip(unsplit, split, strict=False):
+    _, unsplit_asgi = run_session(bytes((Behavior.ASGI_ONLY, 0)) + sent)
+    _, split = run_session(bytes((0, data[1] | 1 if data[1:] else 1)) + sent)
+    for first, second in zip(unsplit_asgi, split, strict=False):
         if is_server_rejection(first) or is_server_rejection(second):
             return
         assert first.status == second.status
