@@ -26,10 +26,7 @@ from durable_streams_proto.v1.admin_pb2 import CheckpointFile, CheckpointManifes
 CHUNK_BYTES = 256 * KIB
 """Size of one file chunk. The node takes 5 ms per MiB sent with this size, and 9 ms per MiB with 1 MiB chunks."""
 CONTENT_ID_BYTES = 4096
-"""Size of the tail of an immutable file that is hashed for its content ID.
-
-An SST file has its unique ID there. A blob file has none; it ends with its last value and the number of values.
-"""
+"""Size of the tail of an immutable file that is hashed for its content ID. An SST file has its unique ID there."""
 IDLE_TIMEOUT_S = 600.0
 """Time after which an idle client is considered gone. It is long because the client may be uploading a file."""
 FLUSH_POLL_S = 0.05
@@ -168,6 +165,14 @@ def _list_files(directory: Path) -> Iterator[CheckpointFile]:
 
 
 def _content_id(path: Path) -> str:
+    """Return an ID that tells files with the same name and size apart.
+
+    RocksDB reuses file names if the data directory is rolled back. A blob file has no unique ID, and two of them can
+    end with the same value. Its modification time, which the checkpoint's hard link shares, is therefore hashed too.
+    """
+    stat = path.stat()
+    digest = sha256(b"%d" % stat.st_mtime_ns if path.suffix == ".blob" else b"")
     with path.open("rb") as file:
-        file.seek(max(0, path.stat().st_size - CONTENT_ID_BYTES), os.SEEK_SET)
-        return sha256(file.read()).hexdigest()[:32]
+        file.seek(max(0, stat.st_size - CONTENT_ID_BYTES), os.SEEK_SET)
+        digest.update(file.read())
+    return digest.hexdigest()[:32]

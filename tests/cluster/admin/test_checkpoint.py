@@ -1,6 +1,7 @@
 """Checkpoints for backups: one at a time, always cleaned up, and never fatal to the node."""
 
 import asyncio
+import os
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from pathlib import Path
@@ -112,3 +113,15 @@ async def test_cleans_up_after_cancellation_at_any_point(tmp_path: Path) -> None
         client = FakeClient()
         client.can_request.set()
         await checkpoints.serve(client.read, client.send)
+
+
+def test_content_id_distinguishes_blob_files_with_same_name_size_and_last_value(tmp_path: Path) -> None:
+    for second, name in enumerate(("old", "new")):
+        file = tmp_path / name / "000009.blob"
+        file.parent.mkdir()
+        file.write_bytes(name.encode() + bytes(module.CONTENT_ID_BYTES))
+        os.utime(file, (second, second))
+    (tmp_path / "checkpoint").mkdir()
+    os.link(tmp_path / "new" / "000009.blob", tmp_path / "checkpoint" / "000009.blob")
+    (old,), (new,), (linked,) = (module._list_files(tmp_path / name) for name in ("old", "new", "checkpoint"))
+    assert old.content_id != new.content_id == linked.content_id
