@@ -31,7 +31,7 @@ class WriteFuture(msgspec.Struct, eq=False):
         if self._result is None:
             self._callbacks += (callback,)
         else:
-            WriteFuture(None, (callback,)).set_result(self._result)
+            WriteFuture(_callbacks=(callback,)).set_result(self._result)  # Runs it and logs its exception.
 
     def set_result(self, result: WriteResult) -> None:
         """Set the result and run the callbacks. Do nothing if the result is already set."""

@@ -21,10 +21,10 @@ MAX_PAGE_BYTES = 64 * KIB
 """Maximum size of a page in a notification. Readers encode it without yielding to the event loop."""
 MAX_QUEUED_BYTES = 8 * MIB
 """Maximum total size of the pages in queued notifications. Further notifications carry no page."""
-SLICE_CALLS = 256
+WATCHES_PER_SLICE = 256
 """Number of watches that are notified before yielding to the event loop, which takes about 5 ms."""
-BYTES_PER_CALL = 4 * KIB
-"""Each multiple of this size in a notification's page counts as one more call."""
+PAGE_BYTES_PER_WATCH = 4 * KIB
+"""Large pages shorten a slice: a watch's weight is 1, plus 1 for every this many bytes in its page."""
 
 Notify = Callable[[Page | None], None]
 """Reports a change to a stream. The argument is the page that was appended, or None if readers must read."""
@@ -122,7 +122,7 @@ class NotificationQueue:
         """For each path: its watches, the page, and the size of the page in bytes."""
         self._queued_bytes = 0
         self._current: tuple[Iterator[Notify], Page | None, int] | None = None
-        """The rest of a notification that the last slice interrupted: the watches, the page, and the cost per call."""
+        """The notification that the last slice interrupted: the remaining watches, the page, and their weight."""
         self._is_scheduled = False
 
     def put(self, path: str, watches: Mapping[object, Notify], page: Page | None) -> None:
@@ -155,17 +155,17 @@ class NotificationQueue:
             asyncio.get_running_loop().call_soon(self._deliver_slice)
 
     def _deliver_slice(self) -> None:
-        remaining_calls = SLICE_CALLS
+        remaining_watches = WATCHES_PER_SLICE
         while self._current is not None or self._queued:
             if self._current is None:
                 watches, page, size = self._queued.popitem(last=False)[1]
                 self._queued_bytes -= size
-                self._current = iter(tuple(watches.values())), page, 1 + size // BYTES_PER_CALL
-            callbacks, page, cost = self._current
+                self._current = iter(tuple(watches.values())), page, 1 + size // PAGE_BYTES_PER_WATCH
+            callbacks, page, weight = self._current
             for notify in callbacks:
                 notify(page)
-                remaining_calls -= cost
-                if remaining_calls <= 0:
+                remaining_watches -= weight
+                if remaining_watches <= 0:
                     self._is_scheduled = True
                     asyncio.get_running_loop().call_soon(self._deliver_slice)
                     return

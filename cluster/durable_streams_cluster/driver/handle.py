@@ -67,7 +67,7 @@ class GroupHandle:
         """
         ready_loop = self._ready_loop
         if ready_loop.failure is not None or ready_loop.is_draining or self._removal.is_removed:
-            self._check_available()
+            self._check_available()  # Raises unless the node is only draining.
             raise ShuttingDown("this node is shutting down")
         try:
             command = self._admission.admit(command, size)

@@ -302,7 +302,8 @@ class ReadyLoop:
         self._sync_if_due()
         self._dispatch(effects, hooks)
         if effects.completions and effects.must_sync:
-            self._loop.call_soon(self._complete, effects.completions)  # Polling releases the GIL to the disk thread.
+            # Let the event loop poll first. That releases the GIL, so the disk thread can start the fsync.
+            self._loop.call_soon(self._complete, effects.completions)
         elif effects.completions:
             self._complete(effects.completions)
         if effects.has_more:

@@ -32,7 +32,7 @@ from durable_streams_proto.v1 import streams_pb2 as pb
 MAX_READS_PER_CALL = 10_000
 MAX_READS_PER_NODE = 20_000
 MAX_ANONYMOUS_READS = 500
-"""Maximum number of reads of all callers without credentials. A call's only read is admitted beyond this limit."""
+"""Maximum number of reads of all callers without credentials. Beyond it, each of their calls can still have one."""
 DEFAULT_WINDOW_BYTES = MIB
 MAX_LANE_BYTES = MIB
 """A lane adds no page while this many of its bytes are unsent."""
@@ -155,7 +155,7 @@ class _Read:
         self.lane = lane
         self.was_up_to_date: bool | None = None
         """Whether the last page reached the tail. None before the first page."""
-        self.needs_read = True
+        self.needs_store_read = True
         """Whether the stream may have changed in a way that only a read from the store reveals."""
         self.is_scheduled = False
         """Whether the read is waiting in its lane, or its lane is reading for it."""
@@ -173,6 +173,7 @@ class _Lane:
         self.unsent_bytes = 0
         """The cost of the lane's responses that are queued or being sent."""
         self.sent_bytes = 0
+        """The total cost of the lane's responses that have been sent."""
 
 
 class _Message:
@@ -198,7 +199,7 @@ class FollowCall:
         self._reads: dict[int, _Read] = {}
         self._live_lane, self._catch_up_lane = _Lane(), _Lane()
         self._messages: deque[_Message] = deque()
-        """One queue for both lanes, which keeps the responses of each read in order."""
+        """The unsent messages. Both lanes share them, so a read's responses stay in order when it changes lanes."""
         self._tasks = asyncio.TaskGroup()
         self._state_changed = asyncio.Event()
         """Set when there is something to send or the call may be complete."""
@@ -276,7 +277,7 @@ class FollowCall:
                 await self._start(request.read_id, request.start)
             case "credit_bytes" if read is not None:
                 read.credit_bytes = min(read.window_bytes, read.credit_bytes + request.credit_bytes)
-                if read.needs_read:
+                if read.needs_store_read:
                     self._schedule(read)
             case "cancel" if read is not None:
                 self._close(read)
@@ -336,7 +337,7 @@ class FollowCall:
         return True
 
     def _try_push(self, read: _Read, page: Page) -> bool:
-        if read.needs_read or read.is_scheduled or read.credit_bytes <= 0 or page.stream_id != read.stream_id:
+        if read.needs_store_read or read.is_scheduled or read.credit_bytes <= 0 or page.stream_id != read.stream_id:
             return False
         size, unsent_bytes = page.next.position - page.start.position, self._live_lane.unsent_bytes
         if page.start != read.offset or 0 < read.max_bytes < size or read.limit:
@@ -348,7 +349,7 @@ class FollowCall:
 
     def _schedule(self, read: _Read) -> None:
         """Arrange a read from the store, now or as soon as the read has credit and its stream has been looked up."""
-        read.needs_read = True
+        read.needs_store_read = True
         if read.is_scheduled or not read.stream_id:
             return
         if read.credit_bytes <= 0:
@@ -378,7 +379,7 @@ class FollowCall:
                 await self._wait_for_send()
 
     async def _read_next_page(self, read: _Read, lane: _Lane) -> None:
-        read.needs_read = False
+        read.needs_store_read = False
         page = await self._read_page(read, read.offset, linearizable=False)
         if page is None:
             return
@@ -388,7 +389,7 @@ class FollowCall:
         read.lane = self._live_lane if page.up_to_date else self._catch_up_lane
         if self._registry.is_draining:
             self._fail(read, encode_cluster_error(_resume_elsewhere()))
-        elif read.is_open and (read.needs_read or not page.up_to_date):
+        elif read.is_open and (read.needs_store_read or not page.up_to_date):
             self._schedule(read)
 
     async def _read_page(self, read: _Read, at: ReadStart, *, linearizable: bool) -> Page | None:

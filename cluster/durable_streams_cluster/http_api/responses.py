@@ -174,7 +174,9 @@ def created(outcome: Created, location: bytes) -> Response:
 
 
 def serialize_stored(outcome: Appended) -> tuple[int, bytes]:
-    """Return :func:`appended` for the most common outcome, new data in an open stream, ready to send.
+    """Serialize the response to an append that stored new data and left the stream open.
+
+    This is the most common outcome. The result must match :func:`appended`, which handles all of them.
 
     Returns:
         The status, and the serialized headers other than ``COMMON``.

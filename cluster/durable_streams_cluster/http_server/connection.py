@@ -42,8 +42,11 @@ MAX_PIPELINED = 32
 MAX_PIPELINED_HEADERS = 160
 """Limits on the queued requests of one connection and on their headers. One 256 KiB read could hold 14,000 requests."""
 MAX_AWAITED_BODY_BYTES = 8 * KIB
-"""A POST with a body up to this size waits for it until the next sweep, so that it can take the fast path. Many clients
-write the head and the body separately. The size is small, because no budget counts these bytes."""
+"""Maximum size of a POST body that the connection waits for, so that the request can take the fast path.
+
+Many clients write the head and the body separately. If the body is still incomplete at the next sweep, the request
+takes the ASGI path. The size is small, because no budget counts these bytes.
+"""
 BYTES_PER_PERMIT = 8 * KIB
 """Input of an unauthenticated connection that is parsed per permit. As one-byte chunks, it takes about 0.4 ms."""
 
@@ -668,7 +671,8 @@ class Connection(asyncio.Protocol):
     def _should_await_body(self, exchange: Exchange) -> bool:
         if self.fast_path is None or self.is_unauthenticated or exchange.waiting_for_100_continue:
             return False
-        length = exchange.headers.get(b"content-length", b"")  # The parser allows any number of leading zeros.
+        # Limit the digits: the parser allows any number of leading zeros, and ``int`` rejects very long input.
+        length = exchange.headers.get(b"content-length", b"")
         return exchange.method == "POST" and 0 < len(length) < 10 and int(length) <= MAX_AWAITED_BODY_BYTES
 
     def _feed_in_pieces(self, data: bytes) -> None:

@@ -12,7 +12,7 @@ RETAINED_LOG_BYTES = 16 * MIB
 MAX_PINNED_LOG_BYTES = 16 * RETAINED_LOG_BYTES
 """Limit on the log size retained for a follower that is catching up, since it might never finish."""
 SOLE_MEMBER_DIVISOR = 16
-"""A node without peers divides ``RETAINED_LOG_BYTES`` by this, so that it deletes most entries before a flush."""
+"""A node without peers retains this many times less log, so that it deletes most entries before they are flushed."""
 MIN_ENTRY_BYTES = 250
 """Minimum accounted size of an entry. An idle cluster appends an empty entry every ten seconds to record time."""
 

@@ -8,7 +8,7 @@ from durable_streams_cluster.replica.messages import RejectReason
 from durable_streams_cluster.streams.commands import Command
 
 Prepare: TypeAlias = Callable[[Command, int], tuple[Command, ...]]
-"""Returns what the leader logs for a command at a cluster time (ms): any expiry that is due, then the command."""
+"""Takes a command and the cluster time (ms). Returns the commands to log: any expiry that is due, then the command."""
 
 
 class AdmissionPolicy(Protocol):

@@ -27,6 +27,7 @@ from durable_streams_cluster.api.interface import (
     Since,
     StreamInfo,
     Tail,
+    format_stream_id,
 )
 from durable_streams_cluster.api.validation import BadRequest
 from durable_streams_cluster.api.watch import PathWatch
@@ -336,7 +337,7 @@ class LocalStreamService:
         return PathWatch(self.watches, path)
 
     def _appended_page(self, path: str, appended: AppendedRecords) -> Page | None:
-        """Return the page that a read would return for the stream's new records, or None if there is no such page."""
+        """Return the stream's new records as a page, or None if they are absent, trimmed or too large for one."""
         ref = self._view.find(path)
         records = appended.get(ref) if ref is not None else None
         meta = self._view.meta(ref) if ref is not None and records else None
@@ -422,8 +423,7 @@ class LocalStreamService:
         if end is None:
             end = records[-1].end if records else meta.tail
         page = Page(
-            # A new cluster at the same URL allocates the same IDs and offsets. The creation time keeps ETags distinct.
-            stream_id=f"{ref.slot:x}-{ref.id:x}-{meta.created_at:x}",
+            stream_id=format_stream_id(ref.slot, ref.id, meta.created_at),
             content_type=meta.content_type,
             is_json=is_json(meta.content_type),
             start=start,

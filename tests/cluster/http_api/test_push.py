@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 
 from durable_streams_cluster.api.interface import OffsetSentinel
-from durable_streams_cluster.api.watch import MAX_PAGE_BYTES, SLICE_CALLS, NotificationQueue
+from durable_streams_cluster.api.watch import MAX_PAGE_BYTES, WATCHES_PER_SLICE, NotificationQueue
 from durable_streams_cluster.common.limits import Limits
 from durable_streams_cluster.http_api import sse
 from durable_streams_cluster.streams.commands import Create, Delete
@@ -49,7 +49,7 @@ def test_append_is_pushed_to_all_readers_without_a_read() -> None:
     async def main() -> None:
         world = await start_node()
         await put(world, "s", "one")
-        readers = [await open_sse(world, "s") for _ in range(SLICE_CALLS + 2)]
+        readers = [await open_sse(world, "s") for _ in range(WATCHES_PER_SLICE + 2)]
         reads = record_reads(world)
         for text in ("two", "three"):
             await post(world, "s", text)
@@ -67,7 +67,7 @@ def test_delivery_yields_between_slices() -> None:
     async def main() -> None:
         world = await start_node()
         await put(world, "s", "one")
-        readers = [await open_sse(world, "s") for _ in range(2 * SLICE_CALLS)]
+        readers = [await open_sse(world, "s") for _ in range(2 * WATCHES_PER_SLICE)]
         push_counts: list[int] = []
 
         async def sample() -> None:
@@ -78,7 +78,7 @@ def test_delivery_yields_between_slices() -> None:
         sampler = asyncio.ensure_future(sample())
         await post(world, "s", "two")
         await sampler
-        assert SLICE_CALLS in push_counts
+        assert WATCHES_PER_SLICE in push_counts
         await disconnect_all(world, *readers)
 
     simulate(main)

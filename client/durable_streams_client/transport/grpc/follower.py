@@ -21,9 +21,9 @@ from durable_streams_proto.v1 import streams_pb2 as pb
 
 WINDOW_BYTES = 1024 * 1024
 BATCH_BYTES = 32 * 1024
-"""A batch of requests is complete at this size. With its last request, it stays below every node's message limit."""
+"""A batch of requests is full at this size. The last request may exceed it, but not any node's message limit."""
 MAX_REQUEST_BYTES = 16 * 1024
-"""A larger request is invalid. It is not sent, because an oversized batch would fail all reads of the call."""
+"""Maximum size of a request. The client rejects a larger one, because an oversized batch would fail the whole call."""
 YIELD_INTERVAL = 256
 """The number of responses that are handled before yielding to the event loop."""
 MAX_READS_KEY = "ds-max-reads"

@@ -51,7 +51,7 @@ MAX_BATCH_BYTES = 256 * 1024
 MAX_BATCH_REQUESTS = 512
 """The limits of one gRPC message. A larger append is sent in a message of its own."""
 TIMER_DELAY_S = 0.25
-"""The longest time that an operation is pending without a timeout timer. Most finish sooner and never need one."""
+"""An operation's timeout timer is created up to this long after its submission. Most finish sooner and need none."""
 
 
 class _Operation:

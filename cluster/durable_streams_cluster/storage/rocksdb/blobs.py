@@ -27,7 +27,7 @@ Each blob is a separate, uncached read. With 16 KiB blobs, a full scan took twic
 GC_WINDOW_FILES: Final = 4
 """The maximum number of blob files that are rewritten at a time, which bounds the extra disk space."""
 _GC_STOP_DIVISOR: Final = 4
-"""Garbage collection stops once the garbage is this many times smaller than the amount that starts it."""
+"""Garbage collection stops at the threshold that starts it, divided by this number."""
 
 _FRAMING_BYTES: Final = 30 + 32
 """The size of the header and the footer of a blob file."""
@@ -42,7 +42,7 @@ def enable_blob_files(options: Options, file_bytes: int) -> None:
     options.set_blob_compression_type(DBCompressionType.zstd())  # No later compaction would compress them further.
     options.set_enable_blob_gc(True)
     options.set_blob_gc_age_cutoff(0.0)
-    # RocksDB collects only the oldest files. It must rewrite even those without garbage to reach the ones with it.
+    # RocksDB collects files oldest first. With a higher threshold, an old file without garbage would block the rest.
     options.set_blob_gc_force_threshold(0.0)
 
 
