@@ -83,6 +83,7 @@ nav:
       - guides/browsers.md
       - guides/embedding.md
       - guides/metadata.md
+      - guides/compression.md
       - guides/retention.md
       - guides/subscriptions.md
       - guides/state.md

@@ -13,7 +13,7 @@ from urllib.parse import quote, unquote_to_bytes
 from durable_streams_cluster.api.interface import OffsetSentinel, Page, Since, Tail
 from durable_streams_cluster.api.validation import MAX_READ_COUNT, BadRequest
 from durable_streams_cluster.common.limits import MAX_METADATA_BYTES, MAX_SAFE_INTEGER, MAX_TTL_S, Limits
-from durable_streams_cluster.http_api import caching, paths, requests, responses
+from durable_streams_cluster.http_api import caching, codings, paths, requests, responses
 from durable_streams_cluster.http_api import headers as h
 from durable_streams_cluster.http_api.headers import Headers, RawHeaders
 from durable_streams_cluster.http_api.requests import ReadMode
@@ -61,7 +61,7 @@ def assert_client_error(error: BadRequest) -> None:
     """Assert that the error becomes a valid 4xx response with a code, a field and a message."""
     response = responses.bad_request(error)
     assert_valid_headers(response)
-    assert response.status in (400, 404, 414), response.status
+    assert response.status in (400, 404, 406, 414), response.status
     details = json.loads(response.body)["error"]
     assert details["code"]
     assert details["field"]
@@ -171,6 +171,7 @@ def check_read(data: bytes) -> None:
     query, raw, _ = split_input(data)
     try:
         request = requests.decode_read(query, index_headers(raw))
+        codings.negotiate(request.accept_encoding, len(data))
     except BadRequest as error:
         assert_client_error(error)
         return

@@ -28,6 +28,9 @@ const batched = await DurableStream.create({ url: url(`batched`), contentType: `
 await Promise.all(Array.from({ length: 500 }, (_, n) => batched.append(JSON.stringify(n))))
 assert.deepEqual(await (await batched.stream({ offset: start, live: false })).json(), Array.from({ length: 500 }, (_, n) => n))
 
+// That page is large enough to be compressed.
+assert.match((await batched.stream({ offset: start, live: false })).headers.get(`content-encoding`), /^(gzip|zstd)$/)
+
 // Text and bytes.
 const text = await DurableStream.create({ url: url(`text`), contentType: `text/plain`, body: `first, ` })
 await text.append(`zwölf ☂`)

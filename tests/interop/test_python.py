@@ -207,3 +207,11 @@ def _has_same_content(received: list[Any], sent: list[Any]) -> bool:
     if sent and isinstance(sent[0], str | bytes):
         return sent[0][:0].join(received) == sent[0][:0].join(sent)
     return received == sent
+
+
+def test_reads_compressed_page(url: str, create: Callable[..., official.DurableStream]) -> None:
+    text = "token " * 1000
+    create(TEXT).append(text)
+    with official.stream(url, live=False) as response:
+        assert response.headers["content-encoding"] in ("gzip", "zstd")
+        assert response.read_text() == text

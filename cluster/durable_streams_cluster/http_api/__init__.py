@@ -9,6 +9,7 @@ Modules:
     auth: Authentication of requests.
     paths, headers, requests: Decoding of requests into commands and reads (pure).
     responses, caching, sse, event_offsets, pages: Encoding of outcomes and pages (pure, except ``PageRenderer``).
+    codings, compressor, bodies: Content negotiation, compression of responses, and decompression of request bodies.
     extensions: The interface through which features add routes.
     mount: The application that a host program mounts for an embedded node.
     tracing: A wrapper that records a span per request.

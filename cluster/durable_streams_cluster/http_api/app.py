@@ -18,13 +18,15 @@ from durable_streams_cluster.auth.principal import Principal
 from durable_streams_cluster.auth.revocation import AccessRevoked
 from durable_streams_cluster.auth.scopes import Operation
 from durable_streams_cluster.common.clock import Clock
-from durable_streams_cluster.common.errors import ClusterError, Overloaded
+from durable_streams_cluster.common.errors import ClusterError
 from durable_streams_cluster.common.limits import Limits, transfer_time_s
 from durable_streams_cluster.common.version import __version__
 from durable_streams_cluster.common.work_queue import WorkQueue
 from durable_streams_cluster.http_api import caching, event_source, pages, paths, requests, responses
 from durable_streams_cluster.http_api import headers as h
 from durable_streams_cluster.http_api.auth import HttpAuthenticator, mark_authenticated
+from durable_streams_cluster.http_api.bodies import BodyBudget, BodyDecompressor
+from durable_streams_cluster.http_api.compressor import ResponseCompressor
 from durable_streams_cluster.http_api.extensions import (
     HttpApi,
     HttpExtension,
@@ -108,16 +110,17 @@ class HttpApp:
         """
         self._streams = streams
         self._limits = limits
-        self._clock = clock
         self._metrics = metrics
         self._path_cache = paths.PathCache(limits.max_path_bytes)
         self._decode_queue = WorkQueue()
         """Keeps large bodies from occupying the default thread pool and competing with the event loop for the GIL."""
-        self._bodies = _BodyBudget(limits.max_inflight_bytes)
-        self._unauthenticated_bodies = _BodyBudget(limits.max_append_bytes)
+        self._bodies = BodyBudget(limits.max_inflight_bytes)
+        self._unauthenticated_bodies = BodyBudget(limits.max_append_bytes)
+        self._compressor = ResponseCompressor(budget)
         self._public_url = None if public_url is None else public_url.encode()
         self.budget = budget
         auth = self.auth = HttpAuthenticator(authenticator, clock)
+        self._decompressor = BodyDecompressor(limits.max_append_bytes, auth)
         self._fast_path = FastPath(
             streams=streams,
             budget=budget,
@@ -126,6 +129,7 @@ class HttpApp:
             metrics=metrics,
             paths=self._path_cache,
             auth=auth,
+            compressor=self._compressor,
             cache_all_pages=cache_all_pages,
         )
         self.begin = self._fast_path.begin
@@ -298,7 +302,7 @@ class HttpApp:
         finally:
             budget.release(len(body))
 
-    def _body_budget(self, principal: Principal) -> "_BodyBudget":
+    def _body_budget(self, principal: Principal) -> BodyBudget:
         return self._unauthenticated_bodies if principal.is_anonymous and self.auth.is_enabled else self._bodies
 
     async def _check_stream_state(self, path: str, headers: Headers) -> Response | None:
@@ -315,18 +319,19 @@ class HttpApp:
         return None if info.is_json else responses.type_mismatch(info.content_type, producer)
 
     async def read_body(self, request: Request, principal: Principal, *, is_forwarded: bool = False) -> bytes:
-        """Read the whole body, within the size limit, the timeout and the limit on all buffered bodies."""
+        """Read and decompress the whole body, within the size limit, the timeout and the limit on buffered bodies."""
         headers = request.headers
-        h.check_body_coding(headers, is_forwarded=is_forwarded)
-        if principal.rate_limiter is not None and (
-            b"transfer-encoding" in headers or headers.get(b"content-length", b"0") != b"0"
-        ):
-            principal.rate_limiter.check_append_bytes(self._clock.monotonic_ms())
-        body = await self._receive_body(headers, request.receive, self._body_budget(principal))
+        is_gzipped = h.is_body_gzipped(headers, is_forwarded=is_forwarded)
+        if b"transfer-encoding" in headers or headers.get(b"content-length", b"0") != b"0":
+            self.auth.check_append_bytes(principal)
+        budget = self._body_budget(principal)
+        body = await self._receive_body(headers, request.receive, budget)
+        if is_gzipped and body:
+            return await self._decompressor.decompress(body, principal, budget)
         self.auth.charge(principal, append_bytes=len(body))
         return body
 
-    async def _receive_body(self, headers: Headers, receive: Receive, budget: "_BodyBudget") -> bytes:
+    async def _receive_body(self, headers: Headers, receive: Receive, budget: BodyBudget) -> bytes:
         content_length = headers.get(b"content-length")
         if content_length is not None:
             validation.check_body_size(int(content_length), self._limits)
@@ -370,7 +375,8 @@ class HttpApp:
 
     async def _list(self, request: Request, _path: str, _principal: Principal) -> Response:
         query = requests.decode_list(request.query)
-        return pages.listing(await self._streams.list_streams(query.prefix, query.after, query.limit))
+        response = pages.listing(await self._streams.list_streams(query.prefix, query.after, query.limit))
+        return await self._compressor.negotiate(response, request.headers.get(b"accept-encoding"))
 
     async def _read(self, request: Request, path: str, principal: Principal) -> Response | None:
         read = requests.decode_read(request.query, request.headers, principal)
@@ -412,26 +418,9 @@ class HttpApp:
         if request.view is not None:
             if request.view not in self._views:
                 raise BadRequest("view", f"is unknown; available views: {', '.join(self._views) or 'none'}")
-            return await self._views[request.view](path, request)
+            response = await self._views[request.view](path, request)
+            return await self._compressor.negotiate(response, request.accept_encoding)
         return await self._fast_path.read(path, request)
-
-
-class _BodyBudget:
-    """A limit on the total size of the request bodies that are being received or decoded."""
-
-    def __init__(self, max_bytes: int) -> None:
-        self._max_bytes = max_bytes
-        self._used_bytes = 0
-
-    def reserve(self, size: int) -> None:
-        """Reserve ``size`` bytes, or raise Overloaded. The caller must release them."""
-        if self._used_bytes and self._used_bytes + size > self._max_bytes:
-            raise Overloaded("too many request bytes in flight; nothing was stored")
-        self._used_bytes += size
-
-    def release(self, size: int) -> None:
-        """Return reserved bytes."""
-        self._used_bytes -= size
 
 
 def _extend_timeout(timeout: asyncio.Timeout, received_bytes: int, max_left_s: float) -> None:

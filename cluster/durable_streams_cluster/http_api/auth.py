@@ -82,6 +82,11 @@ class HttpAuthenticator:
             return False
         return self._authenticator.limits_for(owner).has_owner_quota
 
+    def check_append_bytes(self, principal: Principal) -> None:
+        """Raise Overloaded if the principal's appends exceed its rate limit now. Charge nothing."""
+        if principal.rate_limiter is not None:
+            principal.rate_limiter.check_append_bytes(self._clock.monotonic_ms())
+
     def charge(self, principal: Principal, *, requests: int = 0, append_bytes: int = 0) -> None:
         """Charge the principal's rate limits. Raises Overloaded if one is exceeded."""
         if self._authenticator is not None:

@@ -18,17 +18,31 @@ VARY_BY_USER = (b"vary", b"authorization, cookie")
 _CURSOR = re.compile(r"[0-9]{1,100}")
 
 
-def etag(page: Page) -> bytes:
+def etag(page: Page, coding: str | None = None) -> bytes:
     """Return the page's ETag, which covers the stream, the range, and the closed and up-to-date flags.
 
     A 304 must never hide new data or a close, so the range alone is not enough. For example, a page reaches the tail,
     and then an append arrives that does not fit into it. The range is unchanged, but a cache that received a 304 would
     keep reporting the page as up to date.
+
+    Each negotiated content ``coding`` has its own tag, so that a cache cannot confuse its variants. That tag is weak,
+    because the bytes depend on the compression library, and an incompressible page is sent as it is. A 304 therefore
+    needs no compression.
     """
     suffix = ":c" if page.closed else ":u" if page.up_to_date else ""
     if page.at_start:  # Trimming can make a page the first one without changing its range.
         suffix += ":s"
-    return f'"{page.stream_id}:{page.start}:{page.next}{suffix}"'.encode()
+    tag = f"{page.stream_id}:{page.start}:{page.next}{suffix}"
+    return (f'"{tag}"' if coding is None else f'W/"{tag}:{coding}"').encode()
+
+
+def add_vary(headers: list[tuple[bytes, bytes]], request_header: bytes) -> None:
+    """Add the name of a request header to Vary. It joins an existing line, because some caches read only one."""
+    for index, (name, value) in enumerate(headers):
+        if name == b"vary":
+            headers[index] = (name, value + b", " + request_header)
+            return
+    headers.append((b"vary", request_header))
 
 
 def matches(if_none_match: bytes | None, tag: bytes) -> bool:
@@ -37,7 +51,8 @@ def matches(if_none_match: bytes | None, tag: bytes) -> bool:
         return False
     if if_none_match.strip() == b"*":
         return True
-    return any(candidate.strip().removeprefix(b"W/") == tag for candidate in if_none_match.split(b","))
+    opaque_tag = tag.removeprefix(b"W/")
+    return any(candidate.strip().removeprefix(b"W/") == opaque_tag for candidate in if_none_match.split(b","))
 
 
 def cache_control(page: Page, request: ReadRequest, wall_ms: int, *, cache_all_pages: bool) -> bytes:

@@ -95,12 +95,12 @@ class ExtensionHost(Protocol):
     auth: HttpAuthenticator
 
     async def read_body(self, request: Request, principal: Principal, *, is_forwarded: bool = False) -> bytes:
-        """Read the whole request body, and charge it to the principal's append rate limit.
+        """Read the whole request body, decompress it, and charge it to the principal's append rate limit.
 
-        Set ``is_forwarded`` if the body goes upstream with its headers, so that it may have a ``Content-Encoding``.
+        Set ``is_forwarded`` if the body goes upstream with its headers, so that it keeps its ``Content-Encoding``.
 
         Raises:
-            BadRequest: The body is compressed, is too large, is incomplete or timed out.
+            BadRequest: The body cannot be decompressed, is too large, is incomplete or timed out.
             Overloaded: Too many request bytes are in flight, or the rate limit is exceeded.
         """
         ...

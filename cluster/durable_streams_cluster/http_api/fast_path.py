@@ -10,7 +10,7 @@ The ASGI path calls :meth:`FastPath.complete_append` and :meth:`FastPath.read` t
 import asyncio
 from collections.abc import Mapping, Sequence
 from functools import partial
-from typing import Any, Protocol, TypeGuard
+from typing import Any, Protocol
 
 from durable_streams_cluster.api.backpressure import ResponseBudget
 from durable_streams_cluster.api.future import WriteResult, unwrap_result
@@ -21,9 +21,10 @@ from durable_streams_cluster.auth.scopes import Operation
 from durable_streams_cluster.common.clock import Clock
 from durable_streams_cluster.common.errors import ClusterError
 from durable_streams_cluster.common.limits import Limits
+from durable_streams_cluster.http_api import caching, codings, pages, requests, responses
 from durable_streams_cluster.http_api import headers as h
-from durable_streams_cluster.http_api import pages, requests, responses
 from durable_streams_cluster.http_api.auth import HttpAuthenticator, extract_credentials, mark_authenticated
+from durable_streams_cluster.http_api.compressor import ResponseCompressor
 from durable_streams_cluster.http_api.event_offsets import inject_offsets, needs_offsets
 from durable_streams_cluster.http_api.headers import Headers
 from durable_streams_cluster.http_api.pages import INLINE_RENDER_BYTES, PageRenderer
@@ -106,6 +107,7 @@ class FastPath:
         metrics: Metrics,
         paths: PathCache,
         auth: HttpAuthenticator,
+        compressor: ResponseCompressor,
         cache_all_pages: bool,
     ) -> None:
         self._streams = streams
@@ -115,6 +117,7 @@ class FastPath:
         self._metrics = metrics
         self._paths = paths
         self._auth = auth
+        self._compressor = compressor
         self._cache_all_pages = cache_all_pages
         self._max_body_bytes = min(INLINE_DECODE_BYTES, limits.max_append_bytes)
         self._renderer = PageRenderer()
@@ -149,9 +152,8 @@ class FastPath:
             if not path:
                 return False
             principal = self._authorize(request, "append", path) if self._auth.is_enabled else UNRESTRICTED_PRINCIPAL
-            if principal is None:
+            if principal is None or h.is_body_gzipped(headers):
                 return False
-            h.check_body_coding(headers)
             command = requests.decode_append(path, headers, bytes(body), self._limits)
             if self._auth.is_enabled:
                 self._auth.charge(principal, requests=1, append_bytes=len(body))
@@ -212,21 +214,24 @@ class FastPath:
             result = None
             if read.limit is None and isinstance(read.at, (Offset, OffsetSentinel)):
                 result = self._streams.read_nowait(path, read.at, self._budget.page_bytes())
-            response = None if result is None or _is_large(result) else self._page_response(result, read)
+            response = None if result is None else self._response_nowait(result, read)
         except Exception as error:
             self._fail_read(request, error)
             return True
         if response is not None:
             self._respond(request, "GET", response)
             return True
-        task = asyncio.ensure_future(self._read_and_respond(request, path, read))
+        task = asyncio.ensure_future(self._read_and_respond(request, path, read, result))
         self._read_tasks.add(task)
         task.add_done_callback(self._read_tasks.discard)
         return True
 
-    async def _read_and_respond(self, request: FastRequest, path: str, read: ReadRequest) -> None:
+    async def _read_and_respond(
+        self, request: FastRequest, path: str, read: ReadRequest, result: Page | ReadRejected | None
+    ) -> None:
         try:
-            self._respond(request, "GET", await self.read(path, read))
+            response = await (self._render(result, read) if isinstance(result, Page) else self.read(path, read))
+            self._respond(request, "GET", response)
         except Exception as error:
             self._fail_read(request, error)
 
@@ -234,29 +239,45 @@ class FastPath:
         match error:
             case ClusterError():
                 self._respond(request, "GET", responses.from_error(error))
-            case BadRequest():  # A remote cluster applies its own validation.
+            case BadRequest():  # From content negotiation, or from a remote cluster's own validation.
                 self._respond(request, "GET", responses.bad_request(error))
             case _:
                 request.fail(error)
 
     async def read(self, path: str, read: ReadRequest) -> Response:
         """Return the response to a catch-up read. Raises ClusterError or BadRequest."""
-        page = await self._streams.read(path, read.at, self._budget.page_bytes(), limit=read.limit)
-        if _is_large(page):
-            await self._renderer.render(page, inject_offsets)
-        return self._page_response(page, read)
+        result = await self._streams.read(path, read.at, self._budget.page_bytes(), limit=read.limit)
+        return await self._render(result, read) if isinstance(result, Page) else responses.from_read_rejection(result)
 
-    def _page_response(self, result: Page | ReadRejected, read: ReadRequest) -> Response:
+    def _response_nowait(self, result: Page | ReadRejected, read: ReadRequest) -> Response | None:
+        """Return the response, or None if the page needs :meth:`_render`."""
         if not isinstance(result, Page):
             return responses.from_read_rejection(result)
-        page = self._budget.admit(result)
-        return pages.response(page, read, self._clock.wall_ms(), cache_all_pages=self._cache_all_pages)
+        if _is_large(result) or codings.negotiate(read.accept_encoding, result.size) is not None:
+            return None
+        return self._page_response(self._budget.admit(result), read)
+
+    async def _render(self, page: Page, read: ReadRequest) -> Response:
+        """Return the response for a page, with the expensive steps outside the event loop or in slices."""
+        selection = codings.negotiate(read.accept_encoding, page.size)
+        if _is_large(page):
+            await self._renderer.render(page, inject_offsets)
+        if selection is None:
+            return self._page_response(self._budget.admit(page), read)
+        response = self._page_response(page, read, selection.coding)
+        return response if response.status == 304 else await self._compressor.compress(response, selection, page)
+
+    def _page_response(self, page: Page, read: ReadRequest, coding: str | None = None) -> Response:
+        wall_ms = self._clock.wall_ms()
+        response = pages.response(page, read, wall_ms, cache_all_pages=self._cache_all_pages, coding=coding)
+        caching.add_vary(response.headers, b"accept-encoding")
+        return response
 
     def _respond(self, request: FastRequest, method: str, response: Response) -> None:
         self._metrics.count_request(method, response.status)
         request.respond(response.status, responses.frame_headers(response), response.body)
 
 
-def _is_large(result: Page | ReadRejected) -> TypeGuard[Page]:
+def _is_large(page: Page) -> bool:
     """Return whether rendering the page could block the event loop for too long."""
-    return isinstance(result, Page) and needs_offsets(result) and result.size > INLINE_RENDER_BYTES
+    return needs_offsets(page) and page.size > INLINE_RENDER_BYTES

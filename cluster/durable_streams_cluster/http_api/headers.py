@@ -37,7 +37,7 @@ SINGLE_VALUED = frozenset(
     }
 )
 """Headers that would be ambiguous if they were repeated."""
-_LIST_VALUED = (b"content-encoding", b"if-none-match", b"transfer-encoding")
+_LIST_VALUED = (b"accept-encoding", b"content-encoding", b"if-none-match", b"transfer-encoding")
 """Headers whose repeated lines form one comma-separated list (RFC 9110 5.3)."""
 
 EXPOSED = (
@@ -45,12 +45,12 @@ EXPOSED = (
     b"Stream-Expires-At, Producer-Epoch, Producer-Seq, Producer-Expected-Seq, Producer-Received-Seq, ETag, Location, "
     b"Stream-Start-Offset, Stream-At-Start, "
     b"Stream-First-Offset, Content-Type, Content-Encoding, Vary, Upstream-Content-Type, Upstream-Status, "
-    b"Upstream-Outcome, Retry-After, Stream-Metadata, Stream-Metadata-Version"
+    b"Upstream-Outcome, Retry-After, Stream-Metadata, Stream-Metadata-Version, Accept-Encoding"
 )
 ALLOWED = (
     b"Content-Type, Authorization, If-None-Match, If-Match, Stream-Seq, Stream-TTL, Stream-Expires-At, Stream-Closed, "
     b"Producer-Id, Producer-Epoch, Producer-Seq, Stream-Forked-From, Stream-Fork-Offset, Stream-Fork-Sub-Offset, "
-    b"Upstream-URL, Upstream-Method, Upstream-Authorization, Last-Event-ID, Stream-Metadata"
+    b"Upstream-URL, Upstream-Method, Upstream-Authorization, Last-Event-ID, Stream-Metadata, Content-Encoding"
 )
 
 ALLOW_ANY_ORIGIN = (b"access-control-allow-origin", b"*")
@@ -63,7 +63,9 @@ COMMON: tuple[tuple[bytes, bytes], ...] = (
 """The CORS and security headers of every response (PROTOCOL 12.7)."""
 
 ENCODED = "encoded"
-"""The error code for a compressed request body."""
+"""The error code for a request body with an unsupported coding."""
+NOT_ACCEPTABLE = "not_acceptable"
+"""The error code for a request that refuses every coding of the response."""
 
 _INTEGER = re.compile(rb"0|[1-9][0-9]{0,15}")
 _RFC3339 = re.compile(r"(\d{4}-\d{2}-\d{2})[Tt](\d{2}:\d{2}:\d{2})(\.\d{1,9})?([Zz]|[+-]\d{2}:\d{2})", re.ASCII)
@@ -210,26 +212,30 @@ def reject_if_match(headers: Headers, method: str) -> None:
         raise BadRequest("If-Match", f"is not supported on {method}, only on POST and PATCH; nothing was changed")
 
 
-def check_body_coding(headers: Headers, *, is_forwarded: bool = False) -> None:
-    """Reject a body whose bytes are not the content itself. Readers could not know that they must decode it.
+def is_body_gzipped(headers: Headers, *, is_forwarded: bool = False) -> bool:
+    """Return whether the server must decompress the body. Reject a body whose content it cannot recover.
 
     Args:
         headers: The request headers.
-        is_forwarded: Whether the body goes to an upstream server, together with its end-to-end headers.
+        is_forwarded: Whether the body goes to an upstream server unchanged, together with its end-to-end headers.
 
     Raises:
         BadRequest: The body has a transfer coding other than ``chunked`` (RFC 9112 6.1). Unless it is forwarded, it
-            also must not have a content coding (RFC 9110 8.4) or be a range (RFC 9110 14.5).
+            also must not have a content coding other than ``gzip`` (RFC 9110 8.4) or be a range (RFC 9110 14.5).
     """
     # RFC 9112 suggests 501, but clients retry after a 5xx, or treat it as an unknown outcome.
     if b"transfer-encoding" in headers and headers[b"transfer-encoding"].strip().lower() != b"chunked":
-        raise BadRequest("Transfer-Encoding", "must be chunked; send the body uncompressed", ENCODED)
+        raise BadRequest("Transfer-Encoding", "must be chunked; to compress, use Content-Encoding: gzip", ENCODED)
     if is_forwarded:
-        return
-    if b"content-encoding" in headers and headers[b"content-encoding"].strip().lower() not in (b"", b"identity"):
-        raise BadRequest("Content-Encoding", "is not supported; send the body uncompressed", ENCODED)
+        return False
     if b"content-range" in headers:
         raise BadRequest("Content-Range", "is not supported; send the whole body in one request")
+    if b"content-encoding" not in headers:
+        return False
+    coding = headers[b"content-encoding"].strip().lower()
+    if coding not in (b"", b"identity", b"gzip", b"x-gzip"):
+        raise BadRequest("Content-Encoding", "must be gzip or identity", ENCODED)
+    return coding.endswith(b"gzip")
 
 
 def producer(headers: Headers, limits: Limits) -> Producer | None:

@@ -54,9 +54,18 @@ class PageRenderer:
 
 
 def response(
-    page: Page, request: ReadRequest, wall_ms: int, cursor: str | None = None, *, cache_all_pages: bool = False
+    page: Page,
+    request: ReadRequest,
+    wall_ms: int,
+    cursor: str | None = None,
+    *,
+    cache_all_pages: bool = False,
+    coding: str | None = None,
 ) -> Response:
-    """Build the response for a page (PROTOCOL 5.6). ``cursor`` is given for long-polls."""
+    """Build the response for a page (PROTOCOL 5.6).
+
+    ``cursor`` is given for long-polls. ``coding`` selects the ETag; the caller compresses the body.
+    """
     from_now = request.at is OffsetSentinel.NOW
     headers = [*COMMON, responses.next_offset(page.next)]
     if page.up_to_date:
@@ -70,7 +79,7 @@ def response(
     if from_now:
         headers.append((b"cache-control", caching.NO_STORE))
     else:
-        tag = caching.etag(page)
+        tag = caching.etag(page, coding)
         cache_control = caching.cache_control(page, request, wall_ms, cache_all_pages=cache_all_pages)
         headers += [(b"etag", tag), (b"cache-control", cache_control)]
         if request.is_private:

@@ -64,6 +64,7 @@ class ReadRequest(msgspec.Struct, frozen=True):
     """The name of the read view to return instead of the stream's messages (see ``extensions``)."""
     has_credentials: bool = False
     """Whether the request has credentials, possibly for a reverse proxy."""
+    accept_encoding: bytes | None = None
     is_event_source: bool = False
     """Whether the client reconnects by itself, as a browser's ``EventSource`` does."""
     has_seen_close: bool = False
@@ -199,7 +200,14 @@ def decode_read(query: bytes, headers: Headers, principal: Principal = UNRESTRIC
     offset = _parse_offset(params.get("offset"))
     has_credentials = b"authorization" in headers or b"cookie" in headers
     request = ReadRequest(
-        offset, live, params.get("cursor"), headers.get(b"if-none-match"), principal, view, has_credentials
+        offset,
+        live,
+        params.get("cursor"),
+        headers.get(b"if-none-match"),
+        principal,
+        view,
+        has_credentials,
+        headers.get(b"accept-encoding"),
     )
     if not params.keys().isdisjoint(RANGE_PARAMETERS):
         request = _apply_range(request, offset, params)

@@ -18,7 +18,7 @@ from durable_streams_cluster.common.errors import (
     StorageFull,
     Unauthenticated,
 )
-from durable_streams_cluster.http_api.headers import COMMON, ENCODED, format_time
+from durable_streams_cluster.http_api.headers import COMMON, ENCODED, NOT_ACCEPTABLE, format_time
 from durable_streams_cluster.streams.commands import Append, Producer
 from durable_streams_cluster.streams.offsets import Offset
 from durable_streams_cluster.streams.outcomes import (
@@ -50,6 +50,7 @@ CLOSED: Header = (b"stream-closed", b"true")
 UP_TO_DATE: Header = (b"stream-up-to-date", b"true")
 _STATUS_BY_CODE: Mapping[str, int] = {
     "not_found": 404,
+    NOT_ACCEPTABLE: 406,
     "body_timeout": 408,
     TOO_LARGE: 413,
     "path_too_long": 414,
@@ -118,7 +119,8 @@ def problem(status: int, code: str, message: str, headers: tuple[Header, ...] = 
 def bad_request(error: BadRequest) -> Response:
     """Build the response to an invalid request."""
     status = _STATUS_BY_CODE.get(error.code, 400)
-    return problem(status, error.code, f"{error.field} {error.rule}", field=error.field)
+    headers = ((b"accept-encoding", b"gzip"),) if error.field == "Content-Encoding" else ()  # RFC 9110 12.5.3
+    return problem(status, error.code, f"{error.field} {error.rule}", headers, field=error.field)
 
 
 def from_append_error(error: ClusterError, append: Append) -> Response:

@@ -40,6 +40,7 @@ _REQUEST_ID = re.compile(rb"[!-~]{1,128}")
 _random = SystemRandom()
 
 _COMMON_FIRST, _COMMON_COUNT = COMMON[0], len(COMMON)
+_VARY_BY_ORIGIN = b"vary: origin\r\n"
 
 _log = logging.getLogger(__name__)
 
@@ -291,6 +292,10 @@ class Exchange(msgspec.Struct, eq=False):
         closing = False
         header_lines = b""
         for name, value in headers:
+            if name == b"vary" and _VARY_BY_ORIGIN in common:  # Send one line, as ``caching.add_vary`` does.
+                common = common.replace(_VARY_BY_ORIGIN, b"")
+                header_lines += b"vary: %s, origin\r\n" % value
+                continue
             header_lines += b"%s: %s\r\n" % (name, value)
             if name in _FRAMING:
                 closing |= self._apply_framing_header(name, value)

@@ -58,7 +58,7 @@ from durable_streams_cluster.streams.view import Record, limit_records
 AFTER_RESERVED = f"{RESERVED_PREFIX}\U0010ffff"
 """A path that sorts after all internal streams. A listing skips those streams by resuming after this path."""
 
-PAGE_CACHE_BYTES = 16 * MIB
+PAGE_CACHE_BYTES = 22 * MIB
 
 LIST_SLICE = 100
 """Number of streams that a listing examines before it yields to the event loop."""

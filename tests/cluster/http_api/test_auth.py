@@ -128,7 +128,7 @@ def test_accepts_query_token_only_for_reads() -> None:
         assert (read.status, read.body) == (200, b"x")
         assert dict(read.response_headers)[b"cache-control"].startswith(b"private, ")
         # The next user of the same browser must not get this response from its cache.
-        assert dict(read.response_headers)[b"vary"] == b"authorization, cookie"
+        assert dict(read.response_headers)[b"vary"] == b"authorization, cookie, accept-encoding"
         assert (await server.request(f"POST {url}" + TEXT)).status == 401
         assert (await server.request(f"GET {url}&access_token=x\n\n")).status == 400
         assert (await server.request(f"GET /v1/stream/?access_token={token('list:*')}\n\n")).status == 200

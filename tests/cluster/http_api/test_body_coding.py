@@ -1,4 +1,4 @@
-"""Request bodies that are compressed or partial, and conditions that a route would ignore."""
+"""Request bodies that are partial or cannot be decoded, and conditions that a route would ignore."""
 
 import pytest
 
@@ -8,7 +8,9 @@ from tests.support.virtual_time_node import simulate, start_node
 CODINGS = [
     ("transfer-encoding: gzip, chunked", 415),
     ("transfer-encoding: gzip\ntransfer-encoding: chunked", 415),
-    ("content-encoding: gzip", 415),
+    ("content-encoding: gzip", 400),
+    ("content-encoding: zstd", 415),
+    ("content-encoding: gzip, gzip", 415),
     ("content-encoding: gzip\ncontent-encoding: identity", 415),
     ("content-range: bytes 0-2/9", 400),
 ]

@@ -30,6 +30,8 @@ def test_allows_credentials_only_for_listed_origin(
             responses = [await client.get("/v1/stream/s")]
             async with node:
                 responses += [await client.request(method, "/v1/stream/s") for method in ("OPTIONS", "GET", "PUT")]
+                read = await client.get("/v1/stream/s")
+        assert read.headers.get_list("vary") == ["accept-encoding, origin" if expected[2] else "accept-encoding"]
         assert [response.status_code for response in responses] == [503, 204, 404, 201]
         for response in responses:
             names = ("access-control-allow-origin", "access-control-allow-credentials", "vary")

@@ -2,6 +2,7 @@
 
 import asyncio
 import contextlib
+import functools
 from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine
 from dataclasses import replace
 from typing import Any
@@ -119,14 +120,14 @@ async def serving(
                 await client.writer.wait_closed()
 
 
-def async_test(test: Callable[[], Coroutine[Any, Any, None]]) -> Callable[[], None]:
+def async_test(test: Callable[..., Coroutine[Any, Any, None]]) -> Callable[..., None]:
     """Run an async test on uvloop, as the node does, with a timeout of 10 seconds."""
 
-    def wrapper() -> None:
+    @functools.wraps(test)
+    def wrapper(**fixtures: object) -> None:
         with asyncio.Runner(loop_factory=uvloop.new_event_loop) as runner:
-            runner.run(asyncio.wait_for(test(), 10))
+            runner.run(asyncio.wait_for(test(**fixtures), 10))
 
-    wrapper.__name__, wrapper.__doc__ = test.__name__, test.__doc__
     return wrapper
 
 

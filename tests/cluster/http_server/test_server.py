@@ -224,6 +224,19 @@ async def test_cors_allows_only_configured_origins() -> None:
 
 
 @async_test
+async def test_origin_joins_the_vary_line_of_the_application() -> None:
+    async def app(_: Any, __: Any, send: Any) -> None:
+        await send({"type": "http.response.start", "status": 304, "headers": [*COMMON, (b"vary", b"accept-encoding")]})
+        await send({"type": "http.response.body", "body": b""})
+
+    async with serving(app, origins=frozenset([b"https://mine.test"])) as world:
+        client = await world.connect()
+        client.send(b"GET / HTTP/1.1\r\nhost: a\r\nconnection: close\r\n\r\n")
+        lines = (await client.read_until_closed()).split(b"\r\n")
+        assert [line for line in lines if line.startswith(b"vary:")] == [b"vary: accept-encoding, origin"]
+
+
+@async_test
 async def test_malformed_or_truncated_body_is_reported_as_disconnect() -> None:
     bodies: list[bytes | None] = []
 

@@ -29,7 +29,7 @@ def test_cache_respects_size_limit_without_double_counting(puts: list[tuple[int,
     for number, size in puts:
         cache.put(keys[number], make_page(size))
         cached_pages = [entry for key in keys if (entry := cache.get(key)) is not None]
-        assert sum(3 * len(cached.bodies[0]) + 512 for cached in cached_pages) <= MAX_BYTES
+        assert sum(4 * len(cached.bodies[0]) + 512 for cached in cached_pages) <= MAX_BYTES
     cache.put(keys[0], make_page(100))
     assert cache.get(keys[0]) is not None, "a small page must always fit"
 

@@ -19,7 +19,7 @@ from durable_streams_proto.v1 import streams_pb2 as pb
 MAX_BODY_BYTES = Limits().max_append_bytes
 HEADERS = (
     *ALLOWED.decode().lower().split(", "),
-    *("host", "origin", "cookie", "content-encoding", "proxy-authorization", "traceparent", "x-request-id"),
+    *("host", "origin", "cookie", "accept-encoding", "proxy-authorization", "traceparent", "x-request-id"),
 )
 PARAMETERS = ("offset", "live", "cursor", "view", "access_token", "awareness", "prefix", "after", "limit", "secret")
 NESTED_TOKEN = ".".join([base64url_encode(b"[" * 2900).decode()] * 2) + ".x"

@@ -285,7 +285,7 @@ class HttpTransport:
             raise errors.UnavailableError(
                 with_advice(f"cannot connect to {self._base}: {self._describe(error)}")
             ) from None
-        except httpx.TransportError as error:
+        except httpx.RequestError as error:  # Includes a response that cannot be decompressed.
             message = f"no response from {self._base}: {self._describe(error)}"
             if method not in WRITE_METHODS:
                 raise errors.UnavailableError(with_advice(message)) from None
@@ -298,7 +298,7 @@ class HttpTransport:
             raise decode_error(result, RequestInfo(method, raw_path, headers))
         return result
 
-    def _describe(self, error: httpx.TransportError) -> str:
+    def _describe(self, error: httpx.RequestError) -> str:
         """Return the cause of a failed attempt."""
         cause = str(error) or type(error).__name__
         if self._has_response:

@@ -1,6 +1,7 @@
 """HTTP-specific behaviour: proxies, other servers, headers and request ordering."""
 
 import asyncio
+import gzip
 from collections.abc import Awaitable, Callable
 from typing import Any
 
@@ -49,6 +50,21 @@ def test_proxy_error_leaves_write_outcome_unknown(status: int) -> None:
             assert requests == ["POST"]
             with pytest.raises(e.UnavailableError):
                 await stream.read(timeout_s=0.2)
+
+    run_script(script)
+
+
+def test_reads_compressed_page_and_retries_a_corrupt_one() -> None:
+    async def script() -> None:
+        bodies = [b"corrupt", gzip.compress(b"hello")]
+
+        async def server(request: httpx.Request) -> httpx.Response:
+            assert "gzip" in request.headers["accept-encoding"]
+            headers = {"stream-next-offset": "5", "content-type": "text/plain", "content-encoding": "gzip"}
+            return httpx.Response(200, headers=headers, stream=httpx.ByteStream(bodies.pop(0)))
+
+        async with mock_client(server) as client:
+            assert (await client.stream("s").read()).data == b"hello"
 
     run_script(script)
 

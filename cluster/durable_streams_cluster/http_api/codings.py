@@ -1,0 +1,121 @@
+"""Content codings (RFC 9110 8.4): negotiation by Accept-Encoding, and the gzip and zstd formats. No I/O."""
+
+import re
+import sys
+import zlib
+from functools import lru_cache
+from typing import Literal, NamedTuple
+
+from durable_streams_cluster.api.validation import BadRequest
+from durable_streams_cluster.common.limits import KIB
+from durable_streams_cluster.http_api.headers import NOT_ACCEPTABLE
+
+if sys.version_info >= (3, 14):
+    from compression import zstd
+else:
+    from backports import zstd
+
+Coding = Literal["gzip", "zstd"]
+CODINGS: tuple[Coding, ...] = ("gzip", "zstd")
+
+MIN_COMPRESS_BYTES = KIB
+"""A smaller body fits into one packet anyway."""
+MAX_COMPRESSED_FRACTION = 0.9
+"""A body that does not shrink to this fraction of its size counts as incompressible."""
+MAX_ACCEPT_ENCODING_BYTES = KIB
+"""A longer Accept-Encoding header is ignored."""
+MAX_GZIP_MEMBERS = 1024
+"""Bounds the work for a body that consists of empty members, which take only 20 bytes each."""
+
+_GZIP_LEVEL = 5
+_ZSTD_LEVEL = 3
+"""Its window of 2 MiB is within the 8 MB that HTTP clients must support (RFC 9659)."""
+_GZIP_WBITS = 16 + zlib.MAX_WBITS
+_GZIP_MAGIC = b"\x1f\x8b"
+_INPUT_SLICE_BYTES = 16 * KIB
+"""zlib copies the input that follows a member, so it receives the input in slices."""
+_WEIGHTED_CODING = re.compile(rb"([a-z*-]+)(?:[ \t]*;[ \t]*q=(0(?:\.[0-9]{0,3})?|1(?:\.0{0,3})?))?")
+
+
+class Selection(NamedTuple):
+    """The coding that was negotiated for a response.
+
+    Attributes:
+        is_required: Whether the client refuses an uncompressed body.
+    """
+
+    coding: Coding
+    is_required: bool
+
+
+def negotiate(accept_encoding: bytes | None, size: int) -> Selection | None:
+    """Select the coding for a body of ``size`` bytes, or None to send it uncompressed (RFC 9110 12.5.3).
+
+    Raises:
+        BadRequest: The client refuses every coding, including ``identity``.
+    """
+    if not accept_encoding or len(accept_encoding) > MAX_ACCEPT_ENCODING_BYTES:
+        return None
+    selection = _select(accept_encoding)
+    return selection if selection is not None and (size >= MIN_COMPRESS_BYTES or selection.is_required) else None
+
+
+@lru_cache(maxsize=64)
+def _select(accept_encoding: bytes) -> Selection | None:
+    """Select the coding with the highest weight. Malformed list elements are ignored."""
+    weights: dict[str, float] = {}
+    for element in accept_encoding.lower().split(b","):
+        if match := _WEIGHTED_CODING.fullmatch(element.strip()):
+            weights["gzip" if match[1] == b"x-gzip" else match[1].decode()] = float(match[2] or 1)
+    wildcard = weights.get("*")
+    gzip_weight, zstd_weight = (weights.get(coding, wildcard or 0) for coding in CODINGS)
+    identity_weight = weights.get("identity", wildcard)
+    weight = max(gzip_weight, zstd_weight)
+    if weight == 0 and identity_weight == 0:
+        raise BadRequest("Accept-Encoding", "must allow gzip, zstd or identity", NOT_ACCEPTABLE)
+    if weight == 0 or weight < (identity_weight or 0):
+        return None
+    # zstd is faster, but it wins a tie only if it is named: a client that sends "*" may predate it.
+    prefers_zstd = zstd_weight > gzip_weight or (zstd_weight == gzip_weight and "zstd" in weights)
+    return Selection("zstd" if prefers_zstd else "gzip", is_required=identity_weight == 0)
+
+
+def compress(body: bytes, selection: Selection) -> bytes | None:
+    """Compress a body, releasing the GIL. Return None if it is incompressible and may be sent as it is."""
+    max_bytes = sys.maxsize if selection.is_required else len(body) * MAX_COMPRESSED_FRACTION
+    # zstd also serves as a probe for gzip, which is many times slower on incompressible data.
+    compressed = zstd.compress(body, _ZSTD_LEVEL)
+    if selection.coding == "gzip" and len(compressed) <= max_bytes:
+        compressed = zlib.compress(body, _GZIP_LEVEL, _GZIP_WBITS)
+    return compressed if len(compressed) <= max_bytes else None
+
+
+def gunzip(body: bytes, max_bytes: int) -> bytes | None:
+    """Decompress a series of gzip members (RFC 1952). Stop and return None if the content exceeds ``max_bytes``.
+
+    Raises:
+        BadRequest: The body is not gzip, is corrupt or truncated, has trailing bytes, or has too many members.
+    """
+    if not body.startswith(_GZIP_MAGIC):
+        raise BadRequest("body", "is not gzip data; compress it, or remove Content-Encoding")
+    parts: list[bytes] = []
+    position = size = 0
+    for _ in range(MAX_GZIP_MEMBERS):
+        member = zlib.decompressobj(_GZIP_WBITS)
+        while not member.eof:
+            data = body[position : position + _INPUT_SLICE_BYTES]
+            if not data:
+                raise BadRequest("body", "is truncated: the gzip data ends before its trailer")
+            try:
+                parts.append(member.decompress(data, max_bytes - size + 1))
+            except zlib.error as error:
+                raise BadRequest("body", f"is corrupt gzip data: {str(error).rpartition(': ')[2]}") from None
+            size += len(parts[-1])
+            if size > max_bytes:
+                return None
+            position += len(data) - len(member.unused_data)
+        if position == len(body):
+            return b"".join(parts)
+        if not body.startswith(_GZIP_MAGIC, position):
+            raise BadRequest("body", f"has {len(body) - position} trailing bytes after the end of the gzip data")
+    raise BadRequest("body", f"has more than {MAX_GZIP_MEMBERS} gzip members; compress it in one piece")

@@ -1,0 +1,93 @@
+"""Request bodies with ``Content-Encoding: gzip``: every limit applies to the decompressed content."""
+
+import asyncio
+import gzip
+import json
+
+import pytest
+
+from durable_streams_cluster.common.limits import KIB, MIB, Limits
+from durable_streams_cluster.http_api import bodies, codings
+from tests.cluster.auth.factories import POLICY
+from tests.cluster.http_api.test_auth import AuthenticatedApp, token
+from tests.cluster.http_server.harness import async_test
+from tests.support.asgi import Exchange
+from tests.support.virtual_time_node import content, start_node
+
+LIMITS = Limits(max_append_bytes=3 * MIB, max_inflight_bytes=3 * MIB)
+BOMB = gzip.compress(bytes(4 * MIB))
+
+
+async def start(policy: str = "") -> AuthenticatedApp:
+    server = AuthenticatedApp(await start_node(limits=LIMITS), POLICY + policy)
+    assert (await send(server, gzip.compress(b"first"), "PUT")).status == 201
+    return server
+
+
+async def send(server: AuthenticatedApp, body: bytes, method: str = "POST", *extra: tuple[bytes, bytes]) -> Exchange:
+    headers = [(b"content-type", b"text/plain"), (b"content-encoding", b"gzip"), *extra]
+    bearer = token("all:*", sub="ann", exp=server.world.clock.wall_ms() // 1000 + 3600)
+    exchange = Exchange(method, b"/v1/stream/s", [*headers, (b"authorization", b"Bearer " + bearer.encode())], [body])
+    exchange.start(server.app)
+    await exchange.finish()
+    return exchange
+
+
+@pytest.mark.parametrize("size", [1, 100 * KIB, 3 * MIB])
+@async_test
+async def test_stores_decompressed_content(size: int) -> None:
+    server = await start()
+    response = await send(server, gzip.compress(b"x" * size))
+    assert response.status == 204
+    assert (response.header(b"stream-next-offset") or b"").endswith(b"_%016d" % (len(b"first") + size))
+    assert (await content(server.world, "s")).startswith(b"first")
+
+
+@async_test
+async def test_rejects_oversized_or_truncated_content_and_stores_nothing() -> None:
+    server = await start()
+    for body, status, message in [
+        (gzip.compress(bytes(3 * MIB + 1)), 413, "body is larger than 3145728 bytes after decompression"),
+        (gzip.compress(bytes(MIB))[:-1], 400, "body is truncated: the gzip data ends before its trailer"),
+    ]:
+        response = await send(server, body)
+        assert (response.status, json.loads(response.body)["error"]["message"]) == (status, message)
+    assert await content(server.world, "s") == b"first"
+    assert server.app._bodies._used_bytes == 0
+
+
+@async_test
+async def test_close_needs_no_gzip_body() -> None:
+    assert (await send(await start(), b"", "POST", (b"stream-closed", b"true"))).status == 204
+
+
+@async_test
+async def test_content_counts_against_the_body_budget() -> None:
+    server = await start()
+    server.app._bodies.reserve(2 * MIB)
+    assert (await send(server, gzip.compress(bytes(2 * MIB)))).status == 429
+    assert (await send(server, gzip.compress(bytes(KIB)))).status == 204
+
+
+@pytest.mark.parametrize(("body", "status"), [(gzip.compress(bytes(3 * MIB)), 204), (BOMB, 413)], ids=["valid", "bomb"])
+@async_test
+async def test_content_counts_against_the_rate_limit(body: bytes, status: int) -> None:
+    server = await start('[limits]\nappend-bytes-per-second = "20KiB"')
+    assert [(await send(server, body)).status for _ in range(2)] == [status, 429]
+
+
+@async_test
+async def test_queued_bombs_are_not_decompressed_after_the_rate_limit_is_exceeded(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    server = AuthenticatedApp(await start_node(), POLICY + '[limits]\nappend-bytes-per-second = "20KiB"')
+    max_bytes, attempts = Limits().max_append_bytes, []
+
+    def gunzip(body: bytes, limit: int) -> bytes | None:
+        attempts.append(limit)
+        return codings.gunzip(body, limit)
+
+    monkeypatch.setattr(bodies, "gunzip", gunzip)
+    responses = await asyncio.gather(*(send(server, BOMB * 5) for _ in range(5)))
+    assert [response.status for response in responses] == [413, 429, 429, 429, 429]
+    assert attempts.count(max_bytes) == 1
