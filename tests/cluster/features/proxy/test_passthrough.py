@@ -43,6 +43,15 @@ def test_forwards_response_and_adds_location() -> None:
     simulate(main)
 
 
+def test_forwards_gzip_body_without_decoding_it() -> None:
+    async def main() -> None:
+        proxy = ProxyProcess(await start_node(), FakeResponse().end())
+        await proxy.request(f"POST /x/model/chat\n{AUTHORIZATION}\nContent-Encoding: gzip\n\nopaque")
+        assert proxy.upstream.requests == [("POST", "http://model/api/chat", {b"content-encoding": b"gzip"}, b"opaque")]
+
+    simulate(main)
+
+
 def test_recording_continues_after_client_disconnects() -> None:
     async def main() -> None:
         upstream = FakeResponse().emit(b"one")
