@@ -2,14 +2,11 @@
 
 import argparse
 import contextlib
-import os
 import re
 from collections.abc import Callable
 from datetime import UTC, datetime, timedelta
-from pathlib import Path
 from urllib.parse import unquote
 
-from durable_streams_client._internal.encoding import encode_metadata
 from durable_streams_client._internal.parsing import parse_seconds, parse_size, split_address
 
 
@@ -113,19 +110,6 @@ def non_negative_int(text: str) -> int:
     if not re.fullmatch(r"[0-9]{1,9}", text):
         raise argparse.ArgumentTypeError(f"{text!r} is not zero or a positive integer")
     return int(text)
-
-
-def metadata(text: str) -> bytes:
-    """Parse user metadata: a JSON object, or ``@FILE`` for a file that contains one."""
-    try:
-        encoded = encode_metadata(Path(text[1:]).read_bytes() if text.startswith("@") else os.fsencode(text))
-    except OSError as error:
-        raise argparse.ArgumentTypeError(f"cannot read {text[1:]!r}: {error.strerror}") from None
-    except ValueError as error:
-        raise argparse.ArgumentTypeError(str(error)) from None
-    if not encoded.startswith("{"):
-        raise argparse.ArgumentTypeError("""metadata must be a JSON object (example: '{"title": "Hello"}')""")
-    return encoded.encode()
 
 
 def positive_int(text: str) -> int:

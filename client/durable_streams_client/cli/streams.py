@@ -9,8 +9,9 @@ import re
 import sys
 from collections.abc import AsyncIterator
 from datetime import UTC, datetime
+from pathlib import Path
 
-from durable_streams_client._internal.encoding import check_json, dump_json, split_messages
+from durable_streams_client._internal.encoding import check_json, dump_json, encode_metadata, split_messages
 from durable_streams_client.cli import argtypes, common
 from durable_streams_client.cli.common import read_blocks
 from durable_streams_client.cli.output import format_table_lines, printable
@@ -76,7 +77,20 @@ def add_type_options(parser: argparse.ArgumentParser, *, batch: bool = False) ->
 def add_metadata_option(parser: argparse.ArgumentParser) -> None:
     """Add the option that sets the user metadata of a new stream."""
     text = "the new stream's user metadata: a JSON object of up to 4 KiB, or @FILE to read it from a file"
-    parser.add_argument("--metadata", metavar="JSON", type=argtypes.metadata, help=text)
+    parser.add_argument("--metadata", metavar="JSON", type=_load_metadata, help=text)
+
+
+def _load_metadata(text: str) -> bytes:
+    """Parse user metadata: a JSON object, or ``@FILE`` for a file that contains one."""
+    try:
+        encoded = encode_metadata(Path(text[1:]).read_bytes() if text.startswith("@") else os.fsencode(text))
+    except OSError as error:
+        raise argparse.ArgumentTypeError(f"cannot read {text[1:]!r}: {error.strerror}") from None
+    except ValueError as error:
+        raise argparse.ArgumentTypeError(str(error)) from None
+    if not encoded.startswith("{"):
+        raise argparse.ArgumentTypeError("""metadata must be a JSON object (example: '{"title": "Hello"}')""")
+    return encoded.encode()
 
 
 def _add_expiry_options(parser: argparse.ArgumentParser) -> None:
@@ -201,7 +215,7 @@ def _configure_head(parser: CommandParser) -> None:
 def _configure_metadata(parser: CommandParser) -> None:
     add_path_argument(parser)
     parser.add_argument(
-        "metadata", metavar="JSON", nargs="?", type=argtypes.metadata, help="the new metadata: a JSON object, or @FILE"
+        "metadata", metavar="JSON", nargs="?", type=_load_metadata, help="the new metadata: a JSON object, or @FILE"
     )
     parser.add_argument("--if-match", metavar="VERSION", help="replace only if this is the current metadata version")
     _define(

@@ -29,6 +29,7 @@ from durable_streams_cluster.streams.metadata import (
 from durable_streams_cluster.streams.offsets import Offset
 from durable_streams_cluster.streams.producers import ProducerState
 from durable_streams_cluster.streams.usage import OwnerUsage
+from durable_streams_cluster.streams.user_metadata import UserMetadata
 from durable_streams_cluster.streams.view import GroupState, Record
 
 FORK = c.Fork("src/é", Offset(2, 5), 3)
@@ -60,6 +61,8 @@ META = StreamMeta(
     pinned_upto=9,
     gaps=(Gap(9, 10),),
     owner_quota_at_creation_bytes=2_000,
+    created_wall_ms=5,
+    user_metadata_bytes=2,
 )
 COMMANDS = [
     c.Create("a/b", "text/plain", 60, None, True, b"\x00body", FORK),
@@ -76,6 +79,7 @@ COMMANDS = [
         "token é",
         c.ResolvedFork(9, 8, 12),
         c.Quota(2, 10),
+        user_metadata="{}",
     ),
     c.Append("a/b", "text/plain", b"body", True, b"\xff1", c.Producer("p\xe9", 2**53 - 1, 0)),
     c.Delete("a/b"),
@@ -86,6 +90,7 @@ COMMANDS = [
     c.Append("a", "text/plain", b"body", False, None, None, Offset(3, 12), quota=c.AppendQuota(9, 10)),
     c.Compact("a/b", 9, 12, (c.CompactedRecord(4, b"a"), c.CompactedRecord(8, b"bc")), 8, 900, 3, 11),
     c.ConditionalDelete("a/b", 9),
+    c.ReplaceMetadata("a/b", "{}", "9-0-5", c.AppendQuota(9, 10)),
 ]
 
 
@@ -99,8 +104,10 @@ Decode = Callable[[bytes], Any]
 MEMBERSHIP = Membership(
     (Member(NodeId("n1"), 7, "host:1"), Member(NodeId("n2"), 8, "", is_voter=False, auto_promote=True)), (9,)
 )
+USER_METADATA = UserMetadata.initial("{}", 5).replaced_by('{"a":1}', 6)
 STORED: dict[str, tuple[object, bytes, Decode]] = {
     "meta": (META, codecs.encode_meta(META), codecs.decode_meta),
+    "user metadata": (USER_METADATA, codecs.encode_user_metadata(USER_METADATA), codecs.decode_user_metadata),
     "producer": (
         ProducerState(4, 5, 12, b"4 "),
         codecs.encode_producer(ProducerState(4, 5, 12, b"4 ")),
@@ -143,10 +150,11 @@ STORED: dict[str, tuple[object, bytes, Decode]] = {
 }
 GOLDEN = {
     "meta": (
-        "01dc001ca3612f62aa746578742f706c61696e94c03cc093a67372632fc3a992020503cd03e8cd07d00c92920100920308c2c393"
+        "01dc001ea3612f62aa746578742f706c61696e94c03cc093a67372632fc3a992020503cd03e8cd07d00c92920100920308c2c393"
         "a1700405c402ff313cc094920709a67372632fc3a9080102c201cdf2300908cd03e8a8746f6b656e20c3a9960b0805cd038404cd"
-        "03b6920c06099192090acd07d000"
+        "03b6920c06099192090acd07d0000502"
     ),
+    "user metadata": "0194a77b2261223a317d0106c4102afb9b83f9314e5d029766197f539792",
     "producer": "019404050cc4023420",
     "applied": "01950703cd04d2930a030006",
     "hard state": "0100000000000000050f0de39e9203a26e31",
@@ -156,10 +164,10 @@ GOLDEN = {
     "usage": "019203cd04d2",
     "membership": "01929295a26e3107a6686f73743a31c3c295a26e3208a0c2c39109",
     "command 0 Create": (
-        "0191929202039e01a3612f62aa746578742f706c61696e3cc0c3c40500626f647993a67372632fc3a992020503c0c0c0c0c0c2"
+        "0191929202039f01a3612f62aa746578742f706c61696e3cc0c3c40500626f647993a67372632fc3a992020503c0c0c0c0c0c2c0"
     ),
     "command 1 Create": (
-        "0191929202039e01a161c0c0cf000001b8dac5b400c2c400c03ccd03e8a8746f6b656e20c3a99309080c92020ac2"
+        "0191929202039f01a161c0c0cf000001b8dac5b400c2c400c03ccd03e8a8746f6b656e20c3a99309080c92020ac2a27b7d"
     ),
     "command 2 Append": (
         "0191929202039c02a3612f62aa746578742f706c61696ec404626f6479c3c402ff3193a370c3a9cf001fffffffffffff00c0c2c0c2c0"
@@ -172,6 +180,7 @@ GOLDEN = {
     "command 8 Append": "0191929202039c02a161aa746578742f706c61696ec404626f6479c2c0c092030cc292090ac2c0",
     "command 9 Compact": "0191929202039918a3612f62090c929304c40161009308c40262630008cd0384030b",
     "command 10 ConditionalDelete": "0191929202039319a3612f6209",
+    "command 11 ReplaceMetadata": "019192920203951aa3612f62a27b7da5392d302d3592090a",
 }
 
 

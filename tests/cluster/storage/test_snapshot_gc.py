@@ -23,7 +23,10 @@ def fill_streams(kv: MemoryKv, random: Random) -> None:
     batch = WriteBatch()
     for number in range(20):
         path = f"s{number}"
-        commands = [create(path, ttl_s=60), *(append(path, b"x" * 10) for _ in range(random.randint(0, 9)))]
+        commands = [
+            replace(create(path, ttl_s=60), user_metadata="{}" if number % 2 else None),
+            *(append(path, b"x" * 10) for _ in range(random.randint(0, 9))),
+        ]
         for command in commands:
             store.stage(batch, state_machine.apply(store, command, Stamp(1, 1)).writes)
     store.finish(batch, 1, 1, 1)
