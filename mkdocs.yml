@@ -84,6 +84,7 @@ nav:
       - guides/embedding.md
       - guides/metadata.md
       - guides/compression.md
+      - guides/reading.md
       - guides/retention.md
       - guides/subscriptions.md
       - guides/state.md

@@ -32,6 +32,7 @@ PAGES = [
     "docs/guides/embedding.md",
     "docs/guides/metadata.md",
     "docs/guides/proxy.md",
+    "docs/guides/reading.md",
     "docs/guides/retention.md",
     "docs/guides/subscriptions.md",
     "docs/guides/testing.md",
