@@ -24,6 +24,7 @@ TITLES = {
     "redis": "Redis Streams",
     "etcd": "etcd",
     "nats": "NATS JetStream",
+    "short": "This server, 100 appends",
     "one worker": "One worker",
     "healthy": "Healthy cluster",
 }

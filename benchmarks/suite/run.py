@@ -20,7 +20,7 @@ from pathlib import Path
 
 from benchmarks.loadgen import tokens, workloads
 from benchmarks.loadgen.wrk import LoadError
-from benchmarks.suite import append_rows, machine, memory_rows, read_rows, report, token_rows
+from benchmarks.suite import append_rows, machine, memory_rows, read_rows, report, seek_rows, token_rows
 from benchmarks.suite.cases import Measurement, Row
 from benchmarks.suite.testbed import PEERS, Settings, Testbed, open_testbed
 
@@ -40,6 +40,7 @@ GROUPS: dict[str, Callable[[Testbed], Iterator[Row]]] = {
     "forwarding": append_rows.forwarding,
     "batches": append_rows.batches,
     "reads": read_rows.reads,
+    "seek": seek_rows.seek,
     "fan-out": read_rows.fan_out,
     "overload": append_rows.overload,
 }
