@@ -16,6 +16,7 @@ SLICE_COST = 2_048 * KIB
 _APPEND_COST = 8 * KIB
 _LOOKUP_COST = 32 * KIB
 _JSON_BYTE_COST = SLICE_COST // json_mode.BATCH_BYTES
+_MAX_INTERPOLATIONS = 8
 _NEVER_MS = 2**64
 
 
@@ -100,22 +101,32 @@ def _appends_before(view: SeekView, ref: StreamRef, meta: StreamMeta, end: int) 
 def find_by_time(view: SeekView, ref: StreamRef, meta: StreamMeta, unix_ms: int) -> Generator[None, None, int]:
     """Return the byte position of the first retained append whose wall time is at least ``unix_ms``, or the tail.
 
-    Wall times never decrease within a stream, so this is a binary search over byte positions.
+    Wall times never decrease within a stream, so the search narrows a range of byte positions. It reads the first
+    record, then interpolates, which needs few lookups if the appends came at a steady rate, and then bisects.
     """
     if unix_ms > meta.appended_at_ms:
         return meta.tail
     segments = read.segments(view, ref, meta)
-    low, high, cost = meta.head, meta.tail, 0
+    low, high = meta.head, meta.tail
+    low_ms, high_ms = 0, meta.appended_at_ms  # After the first lookup, low_ms < unix_ms <= high_ms.
+    lookups = cost = 0
     while low < high:
         if cost >= SLICE_COST:
             cost = 0
             yield
-        middle = (low + high) // 2
+        if not lookups:
+            middle = low
+        elif lookups <= _MAX_INTERPOLATIONS:
+            # Aim half a millisecond early: the goal is the first of the records that share a time.
+            middle = low + (high - low) * (2 * (unix_ms - low_ms) - 1) // (2 * (high_ms - low_ms))
+        else:
+            middle = (low + high) // 2
         start, record = record_after(view, segments, middle)
         if record.wall_ms < unix_ms:
-            low = record.end
+            low, low_ms = record.end, record.wall_ms
         else:
-            high = start
+            high, high_ms = start, record.wall_ms
+        lookups += 1
         cost += _LOOKUP_COST + record.size
     return low
 

@@ -21,7 +21,10 @@ HEADERS = (
     *ALLOWED.decode().lower().split(", "),
     *("host", "origin", "cookie", "accept-encoding", "proxy-authorization", "traceparent", "x-request-id"),
 )
-PARAMETERS = ("offset", "live", "cursor", "view", "access_token", "awareness", "prefix", "after", "limit", "secret")
+PARAMETERS = (
+    *("offset", "live", "cursor", "view", "access_token", "awareness", "prefix", "after", "limit", "secret"),
+    *("tail", "before", "since"),
+)
 NESTED_TOKEN = ".".join([base64url_encode(b"[" * 2900).decode()] * 2) + ".x"
 
 
