@@ -116,6 +116,11 @@ def test_rejects_invalid_document_path(client: DocumentClient, path: str) -> Non
         assert_error(client(method, path), 400, "INVALID_REQUEST")
 
 
+def test_rejects_bounded_reads(client: DocumentClient, doc: str) -> None:
+    for query in ("?tail=1", "?offset=-1&limit=1", "?awareness=default&offset=-1&tail=1"):
+        assert_error(client("GET", doc + query), 400, "INVALID_REQUEST")
+
+
 def test_rejects_unsupported_method(client: DocumentClient, doc: str) -> None:
     for query in ("", "?awareness=default"):
         response = client("PATCH", doc + query)
