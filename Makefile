@@ -140,6 +140,9 @@ nightly-docs: node $(VENV)/.nightly ## Commands in README.md and docs/, example 
 	@$(REQUIRE) curl=curl jq=jq ip=iproute2 zsh=zsh fish=fish
 	$(NIGHTLY) -n 2
 
+nightly-openapi: dev $(VENV)/.nightly ## Check /openapi.json against a live node with Schemathesis
+	$(NIGHTLY) -n 2
+
 nightly-monitoring: dev ## Alert rules and the dashboard, against Prometheus
 	@$(REQUIRE) promtool=prometheus
 	$(NIGHTLY) -n 2

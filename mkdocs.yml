@@ -106,6 +106,7 @@ nav:
       - reference/settings.md
       - reference/cli.md
       - reference/http.md
+      - reference/http-operations.md
       - reference/errors.md
       - reference/limits.md
       - reference/metrics.md

@@ -11,6 +11,7 @@ Modules:
     responses, caching, sse, event_offsets, pages: Encoding of outcomes and pages (pure, except ``PageRenderer``).
     codings, compressor, bodies: Content negotiation, compression of responses, and decompression of request bodies.
     extensions: The interface through which features add routes.
+    openapi: The description of all routes, which is served at ``/openapi.json``.
     mount: The application that a host program mounts for an embedded node.
     tracing: A wrapper that records a span per request.
 

@@ -18,7 +18,7 @@ from durable_streams_cluster.auth.principal import Principal
 from durable_streams_cluster.auth.revocation import AccessRevoked
 from durable_streams_cluster.auth.scopes import Operation
 from durable_streams_cluster.common.clock import Clock
-from durable_streams_cluster.common.errors import ClusterError
+from durable_streams_cluster.common.errors import ClusterError, Overloaded
 from durable_streams_cluster.common.limits import Limits, transfer_time_s
 from durable_streams_cluster.common.version import __version__
 from durable_streams_cluster.common.work_queue import WorkQueue
@@ -38,6 +38,7 @@ from durable_streams_cluster.http_api.extensions import (
 from durable_streams_cluster.http_api.fast_path import INLINE_DECODE_BYTES, FastPath
 from durable_streams_cluster.http_api.headers import COMMON, Headers
 from durable_streams_cluster.http_api.live import LiveReads
+from durable_streams_cluster.http_api.openapi.document import OpenApiDocument
 from durable_streams_cluster.http_api.requests import ReadMode, ReadRequest
 from durable_streams_cluster.http_api.responses import Response
 from durable_streams_cluster.streams import user_metadata
@@ -73,6 +74,7 @@ Each stream is a URL under /v1/stream/. Try it:
   curl -i -X POST http://HOST/v1/stream/hello -H 'Content-Type: text/plain' -d 'hello world'
   curl -N 'http://HOST/v1/stream/hello?offset=-1&live=sse'
 
+OpenAPI description: http://HOST/openapi.json
 Protocol: PROTOCOL.md in durable-streams/durable-streams. Server documentation: README.md in durable-streams-cluster.
 """
 
@@ -139,6 +141,8 @@ class HttpApp:
         all_routes = [extension(self) for extension in extensions]
         self._apis = {prefix: api for routes in all_routes for prefix, api in routes.apis.items()}
         self._views = {name: view for routes in all_routes for name, view in routes.views.items()}
+        descriptions = [routes.description for routes in all_routes]
+        self._openapi = OpenApiDocument(descriptions, has_authentication=auth.is_enabled)
         self._stream_api = HttpApi(
             routes={
                 "stream.append": Route(_require("append"), self._append),
@@ -181,11 +185,14 @@ class HttpApp:
         mount = root = scope.get("root_path", "").encode()
         method: str = scope["method"]
         if root:
-            mount, raw_path = paths.split_mount(raw_path, root, (paths.PREFIX, *self._apis))
-        if method == "OPTIONS":
-            return _preflight(dict(scope["headers"]))
+            mount, raw_path = paths.split_mount(raw_path, root, (paths.PREFIX, paths.OPENAPI + b"/", *self._apis))
         api = self._find_api(raw_path, method)
+        if method == "OPTIONS":
+            is_stream = api is self._stream_api and raw_path != paths.PREFIX
+            return _preflight(dict(scope["headers"]), is_stream=is_stream)
         if api is None:
+            if raw_path == paths.OPENAPI:
+                return self._serve_openapi(scope, mount)
             return _serve_static(raw_path, method, scope, mount)
         try:
             headers = h.index(scope["headers"])
@@ -220,6 +227,15 @@ class HttpApp:
         except AccessRevoked:
             # The response may have started, and an error status would claim that a write in flight was not applied.
             raise ResponseAborted from None
+
+    def _serve_openapi(self, scope: Scope, mount: bytes) -> Response:
+        """Return the description of the API. It reveals no data, so it needs no credentials."""
+        if scope["method"] not in ("GET", "HEAD"):
+            return responses.problem(405, "method_not_allowed", "use GET or HEAD", ((b"allow", b"GET, HEAD, OPTIONS"),))
+        if self.budget.is_under_pressure:  # Leave the rest of the budget to the readers of streams.
+            return responses.from_error(Overloaded("too many response bytes are buffered for slow readers"))
+        headers = dict(scope["headers"])
+        return self._openapi.response(self._origin(scope, headers, mount), headers.get(b"if-none-match"))
 
     def _find_api(self, raw_path: bytes, method: str) -> HttpApi[Any] | None:
         is_stream = raw_path.startswith(paths.PREFIX) and not raw_path.startswith(paths.CONTROL_PREFIX)
@@ -479,7 +495,7 @@ async def respond(scope: Scope, send: Send, response: Response) -> None:
     await send({"type": "http.response.body", "body": b"" if head else response.body})
 
 
-def _preflight(headers: dict[bytes, bytes]) -> Response:
+def _preflight(headers: dict[bytes, bytes], *, is_stream: bool) -> Response:
     requested_headers = headers.get(b"access-control-request-headers")
     return Response(
         204,
@@ -488,7 +504,7 @@ def _preflight(headers: dict[bytes, bytes]) -> Response:
             (b"access-control-allow-methods", METHODS),
             (b"access-control-allow-headers", h.ALLOWED + (b", " + requested_headers if requested_headers else b"")),
             (b"access-control-max-age", b"86400"),
-            (b"allow", METHODS),
+            *([(b"allow", METHODS)] if is_stream else []),
         ],
     )
 

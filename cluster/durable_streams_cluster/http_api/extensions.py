@@ -12,6 +12,7 @@ from durable_streams_cluster.api.backpressure import ResponseBudget
 from durable_streams_cluster.auth.principal import Principal
 from durable_streams_cluster.http_api.auth import HttpAuthenticator
 from durable_streams_cluster.http_api.headers import Headers
+from durable_streams_cluster.http_api.openapi.model import Section
 from durable_streams_cluster.http_api.requests import ReadRequest
 from durable_streams_cluster.http_api.responses import Response
 
@@ -127,10 +128,12 @@ class HttpRoutes:
     Attributes:
         apis: Sub-APIs, by path prefix.
         views: Read views, by the value of the ``view`` query parameter.
+        description: The part of ``/openapi.json`` that describes these routes and views.
     """
 
     apis: Mapping[bytes, HttpApi[Any]] = field(default_factory=dict)
     views: Mapping[str, ReadView] = field(default_factory=dict)
+    description: Section = field(default_factory=Section)
 
 
 HttpExtension = Callable[[ExtensionHost], HttpRoutes]

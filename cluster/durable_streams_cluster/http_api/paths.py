@@ -18,6 +18,7 @@ LIST_PATHS = (PREFIX, PREFIX[:-1])
 """The URL paths of the stream listing."""
 CONTROL_PREFIX = b"/v1/stream/__ds/"
 """The prefix of the subscription API. Clients cannot create streams under it (PROTOCOL 6)."""
+OPENAPI = b"/openapi.json"
 MAX_CACHED_PATHS = 10_000
 MAX_CACHED_PATH_BYTES = 256
 """Longer paths are decoded for every request."""

@@ -310,6 +310,7 @@ class _Run:
             broadcaster=self._broadcaster,
             grpc_handlers=self._grpc.streams,
             client_address=self.target or "",
+            http_extensions=[],
             create_frontend=lambda app: MountedFrontend(mount=self._mount, app=app, budget=app.budget),
             streams_url=lambda _: "",  # Only the embedding program knows where the application is mounted.
             readiness=self._readiness,

@@ -30,6 +30,8 @@ from durable_streams_cluster.features.interface import GatewayContext
 from durable_streams_cluster.gateway.broadcast import BroadcastClient
 from durable_streams_cluster.gateway.remote import RemoteStreamService
 from durable_streams_cluster.http_api.app import HttpApp
+from durable_streams_cluster.http_api.extensions import HttpRoutes
+from durable_streams_cluster.http_api.openapi.general import describe_ops
 from durable_streams_cluster.http_api.tracing import TracedApp
 from durable_streams_cluster.http_server.server import HttpServer, connection_collector
 from durable_streams_cluster.server.features import build_gateway_features
@@ -190,7 +192,7 @@ class Gateway:
             metrics=self.metrics,
             public_url=config.public_url,
             cache_all_pages=config.cache_all_pages,
-            extensions=features.http,
+            extensions=[*features.http, lambda _: HttpRoutes(description=describe_ops(config.ops.port))],
         )
         span_factory = create_span_factory(enabled=config.traces)
         asgi_app = app if span_factory is None else TracedApp(app, span_factory)

@@ -16,6 +16,8 @@ from durable_streams_cluster.config.schema import Address
 from durable_streams_cluster.grpc_api.server import SHUTDOWN_GRACE_S
 from durable_streams_cluster.http_api import paths
 from durable_streams_cluster.http_api.app import HttpApp
+from durable_streams_cluster.http_api.extensions import HttpRoutes
+from durable_streams_cluster.http_api.openapi.general import describe_ops
 from durable_streams_cluster.http_api.tracing import TracedApp
 from durable_streams_cluster.http_server.server import HttpServer, connection_collector
 from durable_streams_cluster.membership.endpoint import PeerEndpoint
@@ -207,6 +209,7 @@ class Node:
             broadcaster=self._broadcaster,
             grpc_handlers=self._grpc.streams,
             client_address=str(Address(self._config.advertise, self._grpc.port)),
+            http_extensions=[lambda _: HttpRoutes(description=describe_ops(self._ops.port))],
             create_frontend=self._create_http_server,
             streams_url=self._streams_url,
             readiness=self._readiness,

@@ -3,7 +3,7 @@
 import asyncio
 import contextlib
 import logging
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Sequence
 from functools import partial
 from pathlib import Path
 from random import SystemRandom
@@ -26,6 +26,7 @@ from durable_streams_cluster.features.interface import NodeContext
 from durable_streams_cluster.grpc_api.handlers import StreamsBackend, StreamsHandlers
 from durable_streams_cluster.grpc_api.server import GrpcServer
 from durable_streams_cluster.http_api.app import HttpApp
+from durable_streams_cluster.http_api.extensions import HttpExtension
 from durable_streams_cluster.membership.endpoint import PeerEndpoint
 from durable_streams_cluster.membership.join import JoinResult
 from durable_streams_cluster.membership.manager import MembershipManager
@@ -99,6 +100,7 @@ class NodeServices(Generic[F]):
         broadcaster: Carries the features' broadcast messages.
         grpc_handlers: The handlers of the gRPC listener. They are drained together with HTTP.
         client_address: The advertised gRPC address.
+        http_extensions: Additions to the HTTP application, besides those of the features.
         create_frontend: Builds the HTTP frontend around the application.
         streams_url: Returns the URL prefix of streams at a frontend. Called only after the frontend is built.
         readiness: Receives the replica's checks.
@@ -118,6 +120,7 @@ class NodeServices(Generic[F]):
         broadcaster: Broadcaster,
         grpc_handlers: StreamsHandlers,
         client_address: str,
+        http_extensions: Sequence[HttpExtension],
         create_frontend: Callable[[HttpApp], F],
         streams_url: Callable[[F], str],
         readiness: Readiness,
@@ -196,7 +199,7 @@ class NodeServices(Generic[F]):
             metrics=metrics,
             public_url=config.public_url,
             cache_all_pages=config.cache_all_pages,
-            extensions=features.http,
+            extensions=[*features.http, *http_extensions],
         )
         self.frontend: F = create_frontend(app)
         self.grpc_backend = StreamsBackend(

@@ -24,6 +24,12 @@ PROBES = {
     "subscriptions": ("GET", "/v1/stream/__ds/subscriptions", 200, 404),
     "yjs": ("PUT", "/v1/yjs/notes/docs/{name}", 201, 404),
 }
+ROUTES = {
+    "proxy": "proxy.create",
+    "state": "view.state",
+    "subscriptions": "subscription.list",
+    "yjs": "yjs.document.put",
+}
 
 
 def copy_without(feature: str, root: Path) -> None:
@@ -60,6 +66,8 @@ def check_routes(client: httpx.Client, *, removed: str, name: str) -> None:
     for feature, (method, path, present, absent) in PROBES.items():
         response = client.request(method, path.format(name=name))
         assert response.status_code == (absent if feature == removed else present), (feature, response.text)
+    description = client.get("/openapi.json").text
+    assert {feature for feature, route in ROUTES.items() if f'"{route}"' not in description} == {removed}
 
 
 def test_every_feature_package_is_registered_and_probed() -> None:

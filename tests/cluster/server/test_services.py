@@ -78,6 +78,7 @@ def build(
         broadcaster=Broadcaster(None),
         grpc_handlers=unjoined_handlers(),
         client_address="",
+        http_extensions=[],
         create_frontend=create_frontend,
         streams_url=str,
         readiness=readiness or Readiness({}),

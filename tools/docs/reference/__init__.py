@@ -8,7 +8,7 @@ Generation fails if the code has an item without a description, or if it cannot 
 import re
 from collections.abc import Callable, Mapping
 
-from tools.docs.reference import cli, errors, grpc, metrics, settings
+from tools.docs.reference import cli, errors, grpc, http_operations, metrics, settings
 from tools.docs.reference.source import ROOT, GenerationError
 
 DIRECTORY = ROOT / "docs" / "reference"
@@ -16,6 +16,7 @@ PAGES: Mapping[str, Callable[[], Mapping[str, str]]] = {
     "cli.md": cli.blocks,
     "errors.md": errors.blocks,
     "grpc.md": grpc.blocks,
+    "http-operations.md": http_operations.blocks,
     "metrics.md": metrics.blocks,
     "settings.md": settings.blocks,
 }

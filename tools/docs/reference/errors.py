@@ -5,7 +5,6 @@ fails the generation, unless ``_COMPUTED_CODES`` accounts for it. The SDK's own 
 """
 
 import ast
-import json
 from collections import defaultdict
 from collections.abc import Collection, Iterator, Mapping
 from typing import NamedTuple
@@ -15,7 +14,7 @@ from durable_streams_client.transport.http import subscriptions as sdk_subscript
 from durable_streams_cluster.api.validation import BadRequest
 from durable_streams_cluster.features.proxy.signed_urls import SignatureStatus
 from durable_streams_cluster.features.subscriptions import routes as subscription_routes
-from durable_streams_cluster.features.yjs.responses import translate_error
+from durable_streams_cluster.features.yjs.responses import translate_code
 from durable_streams_cluster.http_api import responses
 from tools.docs.reference.markdown import code, table
 from tools.docs.reference.source import Module, describe, server_modules
@@ -38,8 +37,8 @@ _COMPUTED_CODES: Mapping[tuple[str, str], Collection[str]] = {
 }
 """The codes that an expression adds to the reference, by module and expression."""
 
-_BODY_ENCODERS = ("http_api.responses", "features.subscriptions.schemas")
-"""The only modules that may build the JSON body of an error."""
+_BODY_ENCODERS = ("http_api.responses", "features.subscriptions.schemas", "http_api.openapi.document")
+"""The only modules that may build the JSON body of an error, or its schema."""
 
 
 class Error(NamedTuple):
@@ -100,8 +99,7 @@ def _api(module: Module) -> str:
 
 
 def _to_yjs(error: Error) -> Error:
-    response = translate_error(responses.problem(error.status, error.code, ""))
-    return Error("yjs", json.loads(response.body)["error"]["code"], response.status)
+    return Error("yjs", translate_code(error.status, error.code), error.status)
 
 
 def _table(api: str, statuses: Mapping[str, list[int]]) -> str:

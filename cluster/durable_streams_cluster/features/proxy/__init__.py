@@ -7,6 +7,7 @@ any node, or when a reader finds that the recording process is gone.
 
 - ``wiring``, ``service``: the feature's entry point, and the components of an enabled proxy.
 - ``routes``, ``passthrough``, ``paths``: the ``/v1/proxy`` API and the ``/x/NAME`` routes.
+- ``openapi``: the description of both.
 - ``manager``: the responses in flight.
 - ``recorder``: appends one body, exactly once.
 - ``metadata``: the stream that holds the content type and the outcome.

@@ -108,7 +108,9 @@ class PassthroughApi:
         if base is None:
             raise proxy_error(404, "NOT_FOUND", "no such route; routes are defined by the proxy.routes setting")
         if request.method not in METHODS:
-            raise proxy_error(405, "METHOD_NOT_ALLOWED", f"method must be one of {', '.join(METHODS)}")
+            allowed = ", ".join(METHODS)
+            headers = ((b"allow", allowed.encode()),)
+            raise proxy_error(405, "METHOD_NOT_ALLOWED", f"method must be one of {allowed}", headers)
         query = request.query.decode("latin-1")
         url = allowlist.parse_url(f"{base}{slash}{rest}{'?' if query else ''}{query}")
         if url is None or allowlist.has_path_traversal(rest) or not f"{url.href}/".startswith((f"{base}/", f"{base}?")):

@@ -7,7 +7,7 @@ from durable_streams_cluster.common.clock import Clock
 from durable_streams_cluster.common.limits import Limits
 from durable_streams_cluster.config.proxy import ProxyConfig
 from durable_streams_cluster.egress.client import UpstreamClient
-from durable_streams_cluster.features.proxy import paths
+from durable_streams_cluster.features.proxy import openapi, paths
 from durable_streams_cluster.features.proxy.manager import ResponseManager
 from durable_streams_cluster.features.proxy.passthrough import PassthroughApi
 from durable_streams_cluster.features.proxy.routes import ProxyApi
@@ -41,7 +41,9 @@ class ProxyService:
         api = ProxyApi(self._config, host, responses, upstream_client, self._clock)
         base_urls = dict(self._config.routes)
         routes = PassthroughApi(base_urls, api, host, responses, self._streams, upstream_client, host.budget.page_bytes)
-        return HttpRoutes(apis={paths.PROXY: api.build_api(), paths.PASSTHROUGH: routes.build_api()})
+        return HttpRoutes(
+            apis={paths.PROXY: api.build_api(), paths.PASSTHROUGH: routes.build_api()}, description=openapi.SECTION
+        )
 
     async def finish(self, timeout_s: float) -> None:
         """Wait for responses that are being recorded, and abort the rest before ``timeout_s`` has passed."""

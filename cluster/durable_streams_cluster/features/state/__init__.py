@@ -2,7 +2,7 @@
 
 - ``wiring``: the feature's entry point, and the append validator of the ``validate-state-events`` policy.
 - ``materialize``: event validation, and the rows that a sequence of events produces.
-- ``routes``: the ``?view=state`` read view.
+- ``routes``, ``openapi``: the ``?view=state`` read view, and its description.
 - ``superseded``: detection of events that later events make redundant.
 - ``compactor``: the leader task that removes those events (the ``compact-state`` policy).
 

@@ -7,7 +7,7 @@ from durable_streams_cluster.api.interface import StreamService
 from durable_streams_cluster.api.validation import BadRequest
 from durable_streams_cluster.config.prefix_policies import Policy
 from durable_streams_cluster.features.interface import Contribution, Feature, GatewayContext, NodeContext
-from durable_streams_cluster.features.state import materialize
+from durable_streams_cluster.features.state import materialize, openapi
 from durable_streams_cluster.features.state.compactor import StateCompactor
 from durable_streams_cluster.features.state.routes import StateView
 from durable_streams_cluster.http_api.extensions import ExtensionHost, HttpRoutes
@@ -17,7 +17,7 @@ from durable_streams_cluster.streams.metadata import is_json
 
 def http_routes(streams: StreamService, host: ExtensionHost) -> HttpRoutes:
     """Build the handler of ``?view=state``."""
-    return HttpRoutes(views={"state": StateView(streams, host.budget).read})
+    return HttpRoutes(views={"state": StateView(streams, host.budget).read}, description=openapi.SECTION)
 
 
 def validate_events(command: Create | Append, policy: Policy) -> Iterator[None]:

@@ -8,7 +8,7 @@ Each subscription is stored as a log of changes in a reserved stream.
 - ``dispatcher``, ``limiter``, ``webhooks``, ``signing``: the leader's delivery of wakes.
 - ``authorization``: the scopes that callers need, and suspension after revocation.
 - ``interface``: the typed API. ``handlers`` implements it on a node, and ``remote`` on a gateway.
-- ``routes`` and ``schemas`` expose that API over HTTP, and ``servicer`` over gRPC.
+- ``routes`` and ``schemas`` expose that API over HTTP, and ``servicer`` over gRPC. ``openapi`` describes the former.
 - ``wiring``: the feature's entry point.
 
 May depend on the SDK and on every server package except ``server``, ``cli`` and the other features.

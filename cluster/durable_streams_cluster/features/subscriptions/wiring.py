@@ -9,7 +9,7 @@ from durable_streams_cluster.common.clock import Clock
 from durable_streams_cluster.common.limits import Limits
 from durable_streams_cluster.driver.handle import GroupHandle
 from durable_streams_cluster.features.interface import Contribution, Feature, GatewayContext, NodeContext
-from durable_streams_cluster.features.subscriptions import dispatcher
+from durable_streams_cluster.features.subscriptions import dispatcher, openapi
 from durable_streams_cluster.features.subscriptions.authorization import SubscriptionAuthorizer
 from durable_streams_cluster.features.subscriptions.compactor import SubscriptionLogCompactor
 from durable_streams_cluster.features.subscriptions.handlers import LocalSubscriptions
@@ -97,7 +97,8 @@ class SubscriptionComponents:
 
 def http_routes(handler: JsonHandler, rng: Random, host: ExtensionHost) -> HttpRoutes:
     """Build the HTTP API of subscriptions."""
-    return HttpRoutes(apis={paths.CONTROL_PREFIX: SubscriptionRoutes(host, handler=handler, rng=rng).build_api()})
+    api = SubscriptionRoutes(host, handler=handler, rng=rng).build_api()
+    return HttpRoutes(apis={paths.CONTROL_PREFIX: api}, description=openapi.SECTION)
 
 
 def _on_node(context: NodeContext) -> Contribution:

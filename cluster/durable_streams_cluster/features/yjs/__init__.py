@@ -2,6 +2,7 @@
 
 - ``wiring``: the feature's entry point.
 - ``routes``, ``paths``, ``requests``, ``responses``: the HTTP API, and the mapping from URLs to streams.
+- ``openapi``: the description of that API.
 - ``writer``: validates updates and appends them.
 - ``awareness``, ``rooms``: presence and cursors, which are kept in memory and broadcast to other processes.
 - ``compactor``: the leader task that replaces the prefix of a document's stream with merged updates.

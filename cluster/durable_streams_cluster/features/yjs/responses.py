@@ -41,13 +41,16 @@ def method_not_allowed() -> Response:
     return responses.problem(405, "INVALID_REQUEST", message, ((b"allow", methods.encode()),))
 
 
+def translate_code(status: int, code: str) -> str:
+    """Return the code of the Yjs protocol for an error. Codes in upper case already belong to it."""
+    if code == "outcome_unknown" or code.isupper():
+        return code.upper()
+    return _ERROR_CODES.get(status, "INTERNAL_ERROR" if status >= 500 else "INVALID_REQUEST")
+
+
 def translate_error(response: Response) -> Response:
     """Translate the code of an error response to the Yjs protocol."""
     error = json.loads(response.body)["error"]
-    code, message = error.pop("code"), error.pop("message")
-    if code == "outcome_unknown":
-        code = "OUTCOME_UNKNOWN"
-    elif not code.isupper():
-        code = _ERROR_CODES.get(response.status, "INTERNAL_ERROR" if response.status >= 500 else "INVALID_REQUEST")
+    code, message = translate_code(response.status, error.pop("code")), error.pop("message")
     headers = tuple(header for header in response.headers if header[0] not in _REGENERATED_HEADERS)
     return responses.problem(response.status, code, message, headers, **error)

@@ -3,6 +3,7 @@
 from dataclasses import replace
 
 from durable_streams_cluster.features.interface import Contribution, Feature, GatewayContext, NodeContext
+from durable_streams_cluster.features.yjs import openapi
 from durable_streams_cluster.features.yjs.awareness import AwarenessHandler
 from durable_streams_cluster.features.yjs.compactor import DocumentCompactor
 from durable_streams_cluster.features.yjs.merge_process import MergePool
@@ -25,7 +26,7 @@ def _serve_documents(context: NodeContext | GatewayContext) -> Contribution:
         awareness = AwarenessHandler(host, streams, rooms, live, clock)
         writer = UpdateWriter(streams, validator, limits, clock)
         documents = YjsApi(host, streams, writer, awareness, host.budget, limits, clock)
-        return HttpRoutes(apis={PREFIX: documents.build_api()})
+        return HttpRoutes(apis={PREFIX: documents.build_api()}, description=openapi.SECTION)
 
     # A room's name starts with the path of its document's log.
     return Contribution(

@@ -1,0 +1,217 @@
+"""The description of the subscription API."""
+
+from durable_streams_client.types import DEFAULT_LEASE_MS
+from durable_streams_cluster.features.subscriptions import validation
+from durable_streams_cluster.features.subscriptions.routes import error_status
+from durable_streams_cluster.http_api.openapi import streams
+from durable_streams_cluster.http_api.openapi.model import (
+    BOOLEAN,
+    STRING,
+    TIME,
+    Content,
+    Credential,
+    Error,
+    Operation,
+    Schema,
+    Section,
+    Segment,
+    Success,
+    array,
+    explain,
+    integer,
+    nullable,
+    one_of,
+    record,
+)
+
+_URL = "/v1/stream/__ds/subscriptions"
+_NAME: Schema = {**STRING, "minLength": 1, "maxLength": validation.MAX_NAME_LENGTH}
+_ID = Segment("id", "The subscription's ID.", {**_NAME, **streams.PATH})
+_SCOPES = "`read` and `subscribe` on the streams"
+_WORKER_TOKEN = Credential("workerToken", "The token of a claim or a webhook request, as the bearer token.")
+
+_TYPE = one_of("pull-wake", "webhook")
+_PATHS: Schema = {**array(STRING), "maxItems": validation.MAX_STREAMS_PER_REQUEST}
+_SPEC: Schema = {
+    **record(
+        {"type": _TYPE},
+        pattern=explain(nullable(STRING), "A glob of stream paths. Required unless `streams` is given."),
+        streams=explain(_PATHS, "Paths to link explicitly."),
+        webhook=explain(nullable(record({"url": STRING})), "Required for `webhook`: where to send wakes."),
+        wake_stream=explain(nullable(STRING), "Required for `pull-wake`: the stream that receives wake events."),
+        lease_ttl_ms={**integer(validation.MIN_LEASE_MS, validation.MAX_LEASE_MS), "default": DEFAULT_LEASE_MS},
+        description={**nullable(STRING), "maxLength": validation.MAX_DESCRIPTION_CHARS},
+    ),
+    "examples": [{"type": "pull-wake", "pattern": "chats/*", "wake_stream": "wakes/agents"}],
+}
+_LEASE = {"wake_id": STRING, "generation": {"type": "integer"}}
+_ACK = record(
+    _LEASE,
+    acks={**_PATHS, "items": record({"offset": STRING}, stream=STRING, path=explain(STRING, "An alias of `stream`."))},
+    done=explain(BOOLEAN, "Whether to end the lease instead of renewing it."),
+)
+_SUMMARY = {
+    "id": STRING,
+    "subscription_id": STRING,
+    "type": _TYPE,
+    "pattern": nullable(STRING),
+    "webhook": nullable(
+        record({"url": nullable(STRING)}, signing=record({"alg": STRING, "kid": STRING, "jwks_url": STRING}))
+    ),
+    "wake_stream": nullable(STRING),
+    "lease_ttl_ms": integer(),
+    "pending": BOOLEAN,
+    "status": one_of("active", "failed", "suspended"),
+    "generation": integer(),
+    "holder": nullable(STRING),
+    "created_at": TIME,
+    "description": nullable(STRING),
+}
+_LINK = {"path": STRING, "link_type": one_of("explicit", "glob"), "acked_offset": STRING}
+_SUBSCRIPTION = record({**_SUMMARY, "streams": array(record(_LINK))})
+_WORK = array(record({**_LINK, "tail_offset": streams.OFFSET, "has_pending": BOOLEAN}))
+_GRANT = record({**_LEASE, "token": STRING, "streams": _WORK, "lease_ttl_ms": integer()})
+_JWKS = record({"keys": array(record(dict.fromkeys(("kty", "crv", "x", "kid", "use", "alg"), STRING)))})
+
+
+def _json(schema: Schema) -> Content:
+    return {"application/json": schema}
+
+
+def _errors(*codes: str) -> list[Error]:
+    """Return the errors with these codes, and those of every operation."""
+    return [
+        *streams.API_ERRORS,
+        *streams.BODY_ERRORS,
+        Error(404, "NOT_FOUND"),
+        Error(405, "METHOD_NOT_ALLOWED", [streams.ALLOW]),
+        *(Error(error_status(code), code) for code in ("INVALID_REQUEST", "FORBIDDEN", *codes)),
+    ]
+
+
+def _change_errors(*codes: str) -> list[Error]:
+    return [*_errors("SUBSCRIPTION_NOT_FOUND", "CONFLICT", *codes), *streams.WRITE_ERRORS]
+
+
+def _describe_ack(name: str, action: str, summary: str) -> Operation:
+    result = record({"ok": BOOLEAN, "next_wake": explain(BOOLEAN, "Whether another wake follows.")})
+    return Operation(
+        name=name,
+        request=f"POST {_URL}/{{id}}/{action}",
+        routes=["subscription.ack"],
+        summary=summary,
+        credentials=[_WORKER_TOKEN],
+        parameters=[_ID, streams.BODY_CODING],
+        body=_json(_ACK),
+        is_body_required=True,
+        responses={200: Success("The offsets were stored, and the lease was renewed or ended.", (), _json(result))},
+        errors=_change_errors("TOKEN_INVALID", "FENCED", "INVALID_OFFSET"),
+    )
+
+
+SECTION = Section(
+    title="Subscriptions",
+    description="Durable cursors over many streams, which wake workers when there is new data.",
+    operations=[
+        Operation(
+            name="createSubscription",
+            request=f"PUT {_URL}/{{id}}",
+            routes=["subscription.create"],
+            summary="Create a subscription",
+            scopes=f"{_SCOPES}; `create` and `append` on the wake stream",
+            parameters=[_ID, streams.BODY_CODING],
+            body=_json(_SPEC),
+            is_body_required=True,
+            responses={
+                200: Success("An identical subscription exists.", (), _json(_SUBSCRIPTION)),
+                201: Success("The subscription was created.", (), _json(_SUBSCRIPTION)),
+            },
+            errors=_change_errors("WEBHOOK_URL_REJECTED", "SUBSCRIPTION_ALREADY_EXISTS", "TOO_MANY_SUBSCRIPTIONS"),
+        ),
+        Operation(
+            name="getSubscription",
+            request=f"GET {_URL}/{{id}}",
+            routes=["subscription.read"],
+            summary="Get a subscription",
+            scopes=_SCOPES,
+            parameters=[_ID],
+            responses={200: Success("The subscription and its streams.", (), _json(_SUBSCRIPTION))},
+            errors=_errors("SUBSCRIPTION_NOT_FOUND"),
+        ),
+        Operation(
+            name="deleteSubscription",
+            request=f"DELETE {_URL}/{{id}}",
+            routes=["subscription.delete"],
+            summary="Delete a subscription",
+            scopes=_SCOPES,
+            parameters=[_ID],
+            responses={204: Success("The subscription was deleted.")},
+            errors=_change_errors(),
+        ),
+        Operation(
+            name="listSubscriptions",
+            request=f"GET {_URL}",
+            routes=["subscription.list"],
+            summary="List subscriptions",
+            scopes="`subscribe`",
+            responses={200: Success("The list.", (), _json(record({"subscriptions": array(record(_SUMMARY))})))},
+            errors=_errors(),
+        ),
+        Operation(
+            name="linkStreams",
+            request=f"POST {_URL}/{{id}}/streams",
+            routes=["subscription.link"],
+            summary="Link streams",
+            scopes=_SCOPES,
+            parameters=[_ID, streams.BODY_CODING],
+            body=_json(record({"streams": _PATHS})),
+            is_body_required=True,
+            responses={204: Success("The streams are linked.")},
+            errors=_change_errors(),
+        ),
+        Operation(
+            name="unlinkStream",
+            request=f"DELETE {_URL}/{{id}}/streams/{{path}}",
+            routes=["subscription.unlink"],
+            summary="Unlink a stream",
+            scopes=_SCOPES,
+            parameters=[_ID, Segment("path", "The stream's path.", streams.PATH)],
+            responses={204: Success("The stream is no longer linked explicitly.")},
+            errors=_change_errors(),
+        ),
+        Operation(
+            name="claimSubscription",
+            request=f"POST {_URL}/{{id}}/claim",
+            routes=["subscription.claim"],
+            summary="Acquire the lease",
+            scopes=_SCOPES,
+            parameters=[_ID, streams.BODY_CODING],
+            body=_json(record({"worker": explain(_NAME, "The worker's name.")})),
+            is_body_required=True,
+            responses={200: Success("The lease, its worker token and the pending streams.", (), _json(_GRANT))},
+            errors=_change_errors("ALREADY_CLAIMED", "NO_PENDING_WORK", "SUBSCRIPTION_SUSPENDED"),
+        ),
+        _describe_ack("acknowledgeWork", "ack", "Acknowledge offsets as a worker"),
+        _describe_ack("acknowledgeWebhook", "callback", "Acknowledge offsets as a webhook"),
+        Operation(
+            name="releaseLease",
+            request=f"POST {_URL}/{{id}}/release",
+            routes=["subscription.release"],
+            summary="End the lease without acknowledging",
+            credentials=[_WORKER_TOKEN],
+            parameters=[_ID, streams.BODY_CODING],
+            body=_json(record(_LEASE)),
+            is_body_required=True,
+            responses={204: Success("The lease has ended.")},
+            errors=_change_errors("TOKEN_INVALID", "FENCED"),
+        ),
+        Operation(
+            name="getSigningKeys",
+            request="GET /v1/stream/__ds/jwks.json",
+            routes=["subscription.keys"],
+            summary="Get the keys that sign webhook requests",
+            responses={200: Success("A JWK set.", [streams.CACHE_CONTROL], {"application/jwk-set+json": _JWKS})},
+            errors=[streams.OVERLOADED, *streams.BODY_ERRORS, *streams.WRITE_ERRORS],
+        ),
+    ],
+)

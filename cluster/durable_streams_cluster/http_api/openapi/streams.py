@@ -1,0 +1,376 @@
+"""The description of the operations on streams, and the parameters and errors that features reuse."""
+
+from collections.abc import Mapping, Sequence
+
+from durable_streams_cluster.api.validation import MAX_READ_COUNT
+from durable_streams_cluster.common.limits import MAX_METADATA_BYTES, MAX_SAFE_INTEGER, MAX_TTL_S
+from durable_streams_cluster.http_api.codings import CODINGS
+from durable_streams_cluster.http_api.openapi.model import (
+    BOOLEAN,
+    BYTES,
+    STRING,
+    TIME,
+    Content,
+    Error,
+    Header,
+    Operation,
+    Query,
+    Section,
+    Segment,
+    Success,
+    array,
+    explain,
+    integer,
+    matching,
+    one_of,
+    record,
+)
+from durable_streams_cluster.http_api.requests import DEFAULT_LIST_LIMIT, MAX_LIST_LIMIT
+
+OFFSET_PATTERN = "[0-9]{16}_[0-9]{16}"
+OFFSET = matching(OFFSET_PATTERN)
+POSITION = matching(f"-1|now|{OFFSET_PATTERN}")
+_CHARACTER = r"[^/\x00-\x1f\x7f]"
+PATH = matching(f"{_CHARACTER}+(/{_CHARACTER}+)*")
+COUNTER = integer(0, MAX_SAFE_INTEGER)
+_NOT_EMPTY = {**STRING, "minLength": 1}
+TRUE = one_of("true")
+
+# ----------------------------------------------------------------------------------------------------- response headers
+
+NEXT_OFFSET = Header("Stream-Next-Offset", "The offset just after the data that was written or read.", OFFSET)
+TAIL_OFFSET = Header("Stream-Next-Offset", "The offset of the tail.", OFFSET)
+FIRST_OFFSET = Header("Stream-First-Offset", "The earliest retained offset, if the stream was trimmed.", OFFSET)
+CLOSED = Header("Stream-Closed", "The stream is closed. In a read, the page also reaches its end.", TRUE)
+LOCATION = Header("Location", "The URL of the stream.")
+CACHE_CONTROL = Header("Cache-Control", "Whether and for how long a cache may reuse the response.")
+_VARY = Header("Vary", "The request headers that the response depends on.")
+EXPIRY = (
+    Header("Stream-TTL", "The stream expires after this many seconds without use.", integer(0, MAX_TTL_S)),
+    Header("Stream-Expires-At", "The stream expires at this time.", TIME),
+)
+INFO_HEADERS = (TAIL_OFFSET, FIRST_OFFSET, CLOSED, *EXPIRY)
+_PAGE_HEADERS = (
+    NEXT_OFFSET,
+    Header("Stream-Up-To-Date", "The read reached the tail.", TRUE),
+    CLOSED,
+    Header("Stream-Cursor", "The `cursor` parameter for the next long-poll read."),
+    Header("Stream-SSE-Data-Encoding", "The SSE data is base64: the stream is not text or JSON.", one_of("base64")),
+    Header("ETag", "The validator of the page, for `If-None-Match`."),
+    CACHE_CONTROL,
+    _VARY,
+)
+_METADATA_VERSION = Header("Stream-Metadata-Version", "The opaque version of the user metadata, for `If-Match`.")
+_CODING = Header("Content-Encoding", "The compression of the body.", one_of(*CODINGS))
+EXTENDED_READ_HEADERS = (
+    _CODING,
+    Header("Stream-Start-Offset", "Where the page begins. Only reads with `tail`, `since` or `limit` have it.", OFFSET),
+    Header("Stream-At-Start", "A `tail` or `since` read begins at the earliest retained data.", TRUE),
+)
+_EPOCH = Header("Producer-Epoch", "The producer's current epoch.", COUNTER)
+_TAIL_ETAG = Header("ETag", "After `If-Match`, the tail offset in quotes, for the next conditional append.")
+_APPEND_HEADERS = (
+    NEXT_OFFSET,
+    CLOSED,
+    _EPOCH,
+    Header("Producer-Seq", "The producer's highest accepted sequence number.", COUNTER),
+    _TAIL_ETAG,
+)
+_SEQS = (
+    Header("Producer-Expected-Seq", "The sequence number that the producer must send next.", COUNTER),
+    Header("Producer-Received-Seq", "The sequence number of the rejected request.", COUNTER),
+)
+_RETRY_AFTER = Header("Retry-After", "The number of seconds to wait before a retry.", integer())
+_CHALLENGE = Header("WWW-Authenticate", "The bearer challenge. After a 403, it names the missing scope.")
+
+# --------------------------------------------------------------------------------------------------------------- errors
+
+OVERLOADED = Error(429, "overloaded", [_RETRY_AFTER])
+UNAVAILABLE = Error(503, "unavailable", [_RETRY_AFTER])
+API_ERRORS = (
+    Error(400, "bad_request"),
+    Error(401, "unauthenticated", [_CHALLENGE]),
+    Error(403, "forbidden", [_CHALLENGE]),
+    OVERLOADED,
+    UNAVAILABLE,
+)
+"""The errors of every authenticated operation."""
+BODY_ERRORS = (
+    Error(408, "body_timeout"),
+    Error(413, "too_large"),
+    Error(415, "encoded", [Header("Accept-Encoding", "The supported codings of a request body.")]),
+)
+"""The errors of every operation that reads a request body."""
+WRITE_ERRORS = (Error(504, "outcome_unknown"), Error(507, "storage_full", [_RETRY_AFTER]))
+"""The errors of every operation that changes stored data."""
+ALLOW = Header("Allow", "The supported methods.")
+_PATH_ERRORS = (
+    *API_ERRORS,
+    Error(404, "not_found"),
+    Error(405, "method_not_allowed", [ALLOW]),
+    Error(414, "path_too_long"),
+)
+LOOKUP_ERRORS = (*_PATH_ERRORS, Error(410, "deleted"))
+"""The errors of every operation on an existing stream."""
+NOT_ACCEPTABLE = Error(406, "not_acceptable")
+OFFSET_GONE = Error(410, "offset_gone", [FIRST_OFFSET])
+
+# ------------------------------------------------------------------------------------------------------------- requests
+
+_PATH = Segment(
+    "path",
+    "The stream's path, such as `chats/1`. A slash may be sent as it is or as `%2F`.",
+    {**PATH, "examples": ["hello"]},
+)
+_CLOSE = Header("Stream-Closed", "`true` closes the stream, atomically with the write. Other values are ignored.")
+_METADATA_RULE = f"a JSON object of up to {MAX_METADATA_BYTES:,} bytes."
+_BODY: Content = {"application/json": {}, "text/plain": STRING, "*/*": BYTES}
+SET_EXPIRY = (
+    Header("Stream-TTL", "Expire the stream after this many seconds without a read or an append.", EXPIRY[0].schema),
+    Header("Stream-Expires-At", "Expire the stream at this RFC 3339 time. It excludes `Stream-TTL`.", TIME),
+)
+READ_FROM = Query(
+    "offset",
+    "Where to start: `-1` for the earliest retained data, `now` for the tail, or a value of `Stream-Next-Offset`. "
+    "The default is `-1`. A live read needs this parameter, `tail` or `since`.",
+    POSITION,
+)
+LIVE = Query(
+    "live",
+    "`long-poll` waits for data and then returns one page. `sse` follows the stream as server-sent events.",
+    one_of("long-poll", "sse"),
+)
+BODY_CODING = Header("Content-Encoding", "`gzip` if the body is compressed. The server decompresses it.")
+_ACCEPT_ENCODING = Header("Accept-Encoding", "Allow `gzip` or `zstd` for the response. Live reads are not compressed.")
+EXTENDED_READ_OPTIONS = (
+    Query(
+        "tail",
+        "Start this many JSON messages before the end, or appends in other streams. An append is never split. "
+        "An `offset` other than `-1` overrides it.",
+        integer(0, MAX_READ_COUNT),
+    ),
+    Query("before", "With `tail`, end the page at this offset, to page backwards. It excludes `live`.", OFFSET),
+    Query(
+        "since",
+        "Start at the first append that was committed at or after this RFC 3339 time. It excludes `tail`. "
+        "An `offset` other than `-1` overrides it.",
+        TIME,
+    ),
+    Query("limit", "End each page after this many messages, counted like `tail`.", integer(1, MAX_READ_COUNT)),
+    _ACCEPT_ENCODING,
+)
+"""The parameters that select a part of a stream or compress it. Yjs documents do not support them."""
+READ_OPTIONS = (
+    Query("cursor", "The last `Stream-Cursor`. It keeps a cache from answering a live read with an old response."),
+    Header("If-None-Match", "The `ETag` of a cached page."),
+    Header("Last-Event-ID", "With `live=sse`, the `id` of the last event received. It overrides the start position."),
+)
+"""The parameters of every read, except for ``offset`` and ``live``."""
+_EVENTS: Content = {
+    "text/event-stream": explain(
+        STRING,
+        "Each page is a `data` event and a `control` event, both with an `id`. The latter is a JSON object with "
+        "`streamNextOffset` and, where they apply, `streamCursor`, `upToDate`, `streamClosed`, `streamStartOffset` and "
+        "`atStart`.",
+    )
+}
+
+
+def describe_page(description: str, extra_headers: Sequence[Header], content: Content) -> dict[int, Success]:
+    """Return the successful responses of a read, given the description and the content of a page."""
+    headers = [*_PAGE_HEADERS, *extra_headers]
+    return {
+        200: Success(description, headers, {**content, **_EVENTS}),
+        204: Success("A long-poll read ended without data, or `Last-Event-ID` is that of the closing event.", headers),
+        304: Success("The page matches `If-None-Match`.", headers),
+    }
+
+
+# ----------------------------------------------------------------------------------------------------------- operations
+
+_CREATE = Operation(
+    name="createStream",
+    request="PUT /v1/stream/{path}",
+    routes=["stream.create"],
+    summary="Create or fork a stream",
+    description="`Content-Type` becomes the stream's content type; `application/json` makes it a stream of JSON "
+    "messages. The body is the initial content.",
+    scopes="`create`; for a fork, also `read` on the source",
+    parameters=[
+        _PATH,
+        *SET_EXPIRY,
+        _CLOSE,
+        Header("Stream-Metadata", f"The user metadata: {_METADATA_RULE}"),
+        Header("Stream-Forked-From", "Fork the stream at this URL path, such as `/v1/stream/source`."),
+        Header("Stream-Fork-Offset", "The fork point. The default is the source's tail.", POSITION),
+        Header(
+            "Stream-Fork-Sub-Offset",
+            "Move the fork point forward by this many JSON messages, or bytes in other streams.",
+            COUNTER,
+        ),
+        BODY_CODING,
+    ],
+    body=_BODY,
+    responses={
+        200: Success("An identical stream exists.", [LOCATION, TAIL_OFFSET, CLOSED, *EXPIRY]),
+        201: Success("The stream was created.", [LOCATION, TAIL_OFFSET, CLOSED, *EXPIRY]),
+    },
+    errors=[
+        *_PATH_ERRORS,
+        *BODY_ERRORS,
+        *WRITE_ERRORS,
+        Error(400, "invalid_json"),
+        Error(404, "source_not_found"),
+        Error(409, "config_mismatch"),
+        Error(409, "content_type_mismatch"),
+        Error(409, "deleted"),
+        Error(409, "source_deleted"),
+        Error(413, "stream_full"),
+    ],
+)
+_APPEND = Operation(
+    name="appendToStream",
+    request="POST /v1/stream/{path}",
+    routes=["stream.append"],
+    summary="Append to a stream, close it, or both",
+    description="`Content-Type` must be that of the stream. In a JSON stream, each element of a top-level array "
+    "becomes one message. The body may be empty only if the request closes the stream.",
+    scopes="`append`",
+    parameters=[
+        _PATH,
+        _CLOSE,
+        Header("Stream-Seq", "A writer sequence. It must be bytewise greater than the last one.", _NOT_EMPTY),
+        Header("Producer-Id", "Makes the append idempotent. Send all three producer headers.", _NOT_EMPTY),
+        Header("Producer-Epoch", "The producer's epoch. A higher one fences all lower ones.", COUNTER),
+        Header("Producer-Seq", "The number of this request in its epoch, starting at 0.", COUNTER),
+        Header(
+            "If-Match",
+            "Append only if this offset is still the tail. It excludes the producer headers.",
+            matching(f'\\*|{OFFSET_PATTERN}|"{OFFSET_PATTERN}"'),
+        ),
+        BODY_CODING,
+    ],
+    body=_BODY,
+    responses={
+        200: Success("A producer stored new data.", _APPEND_HEADERS),
+        204: Success("The write was committed, or it is a producer's duplicate.", _APPEND_HEADERS),
+    },
+    errors=[
+        *LOOKUP_ERRORS,
+        *BODY_ERRORS,
+        *WRITE_ERRORS,
+        Error(400, "invalid_json"),
+        Error(403, "producer_fenced", [_EPOCH]),
+        Error(409, "content_type_mismatch", _SEQS),
+        Error(409, "outcome_unknown"),
+        Error(409, "sequence_gap", _SEQS),
+        Error(409, "sequence_regression", _SEQS),
+        Error(409, "stream_closed", [CLOSED, TAIL_OFFSET, *_SEQS]),
+        Error(412, "offset_mismatch", [TAIL_OFFSET, _TAIL_ETAG]),
+        Error(413, "stream_full"),
+        Error(504, "outcome_unknown", _SEQS[:1]),
+    ],
+)
+
+
+def _describe_read(views: Mapping[str, str]) -> Operation:
+    choices = " ".join(f"`{name}`: {description}" for name, description in views.items())
+    rule = "It excludes `live`, `tail`, `before`, `since` and `limit`."
+    view = Query("view", f"Return a view instead of the messages. {rule} {choices}", one_of(*views))
+    content = {"application/json": explain(array({}), "The messages of a JSON stream."), "*/*": BYTES}
+    return Operation(
+        name="readStream",
+        request="GET /v1/stream/{path}",
+        routes=["stream.read", *(f"view.{name}" for name in views)],
+        summary="Read a stream",
+        description="A response holds one page. Continue from `Stream-Next-Offset` until `Stream-Up-To-Date` is set.",
+        scopes="`read`",
+        parameters=[_PATH, READ_FROM, LIVE, *EXTENDED_READ_OPTIONS, *([view] if views else []), *READ_OPTIONS],
+        responses=describe_page("A page in the stream's content type, or events.", EXTENDED_READ_HEADERS, content),
+        errors=[*LOOKUP_ERRORS, NOT_ACCEPTABLE, OFFSET_GONE, Error(413, "too_large")],
+    )
+
+
+_HEAD = Operation(
+    name="headStream",
+    request="HEAD /v1/stream/{path}",
+    routes=["stream.head"],
+    summary="Get the state of a stream",
+    scopes="`read`",
+    parameters=[_PATH],
+    responses={
+        200: Success(
+            "The stream exists. `Content-Type` is its content type.",
+            [*INFO_HEADERS, Header("Stream-Metadata", "The user metadata, unless it is empty."), _METADATA_VERSION],
+        )
+    },
+    errors=LOOKUP_ERRORS,
+)
+_REPLACE_METADATA = Operation(
+    name="replaceMetadata",
+    request="PATCH /v1/stream/{path}",
+    routes=["stream.replace_metadata"],
+    summary="Replace the user metadata of a stream",
+    scopes="`append`",
+    parameters=[
+        _PATH,
+        Header("Stream-Metadata", f"The new metadata: {_METADATA_RULE}", {**STRING, "examples": ["{}"]}, True),
+        Header("If-Match", "Replace it only if this is the current `Stream-Metadata-Version`."),
+    ],
+    responses={204: Success("The metadata was replaced.", [_METADATA_VERSION])},
+    errors=[*LOOKUP_ERRORS, *WRITE_ERRORS, Error(412, "metadata_version_mismatch")],
+)
+_DELETE = Operation(
+    name="deleteStream",
+    request="DELETE /v1/stream/{path}",
+    routes=["stream.delete"],
+    summary="Delete a stream",
+    scopes="`delete`",
+    parameters=[_PATH],
+    responses={204: Success("The stream was deleted.")},
+    errors=[*LOOKUP_ERRORS, *WRITE_ERRORS],
+)
+_LISTED_STREAM = record(
+    {
+        "path": STRING,
+        "contentType": STRING,
+        "firstOffset": OFFSET,
+        "nextOffset": OFFSET,
+        "closed": BOOLEAN,
+        "sizeBytes": explain(integer(), "The size of the retained data."),
+        "metadata": {"type": "object"},
+        "metadataVersion": STRING,
+        "createdAt": TIME,
+    },
+    lastAppendAt=TIME,
+    ttlSeconds=integer(),
+    expiresAt=TIME,
+)
+_LISTING = record(
+    {"streams": array(_LISTED_STREAM)},
+    next=explain(STRING, "The `after` of the next page. Only the last page lacks it."),
+)
+_LIST = Operation(
+    name="listStreams",
+    request="GET /v1/stream/",
+    routes=["stream.list"],
+    summary="List streams",
+    scopes="`list`",
+    parameters=[
+        Query("prefix", "List only paths that start with this prefix."),
+        Query("after", "List only paths that sort after this one."),
+        Query("limit", "The maximum number of streams.", {**integer(1, MAX_LIST_LIMIT), "default": DEFAULT_LIST_LIMIT}),
+        _ACCEPT_ENCODING,
+    ],
+    responses={200: Success("Streams in the order of their paths.", [_CODING, _VARY], {"application/json": _LISTING})},
+    errors=[*API_ERRORS, Error(404, "not_found"), NOT_ACCEPTABLE],
+)
+
+
+def describe(views: Mapping[str, str]) -> Section:
+    """Return the section on streams, given the descriptions of the read views by name."""
+    return Section(
+        title="Streams",
+        description="The Durable Streams protocol, with the extensions of this server.",
+        operations=[_CREATE, _APPEND, _describe_read(views), _HEAD, _REPLACE_METADATA, _DELETE, _LIST],
+    )
