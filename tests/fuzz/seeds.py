@@ -235,6 +235,7 @@ MSGPACK_TOKENS = (
     *(b"\x90", b"\x91", b"\x9f", b"\xc0", b"\xc2", b"\xc3", b"\xa0", b"\xa1a", b"\xc4\x01a", b"\xcf" + b"\xff" * 8),
     *(b"\xd3" + b"\x80" + b"\0" * 7, b"\xdc\xff\xff", b"\xdd\xff\xff\xff\xff", b"\xc6\xff\xff\xff\xff", b"\x91" * 300),
     *(b"\xcb" + b"\0" * 8, b"\x80", b"\xc7\x01\x01a", b"\xa2\xff\xfe", b"\x01", b"\xd9\xff", b"\xce\xff\xff\xff\xff"),
+    *(b"\x03" + bytes(16), b"\x04" + bytes(16)),  # Record headers.
 )
 GENERIC_SEEDS = (bytes(range(256)), b"\xff" * 120, b"\0" * 40, bytes(range(0, 256, 7)) * 4, b"\x41\x05abcde" * 20)
 """Generic seeds for targets that draw their values from a ``DataProvider``."""

@@ -50,10 +50,10 @@ _SCAN_BYTES_PER_KEY = KIB
 MIN_RECLAIM_HINT_BYTES = 16 * KIB
 """Minimum size of a key-by-key deletion that gets a ``kv.ReclaimHint``. Smaller ones are left to normal compaction."""
 
-SST_RECORD_OVERHEAD_BYTES = 17
+SST_RECORD_OVERHEAD_BYTES = 21
 """The measured SST overhead of a record in addition to its body. It dominates in token-by-token LLM responses."""
 _RECORD_HEADER_BYTES = 17
-"""The part of that overhead that is the record header in the value."""
+"""The size of the record header in the value, before compression."""
 
 _DATA = ColumnFamily.DATA
 _NO_SESSIONS: Mapping[int, Session | None] = {}
