@@ -19,7 +19,7 @@ from durable_streams_cluster.auth import jwt_verifier, policy
 from durable_streams_cluster.config import node, prefix_policies, sources
 from durable_streams_cluster.features.yjs import merge
 from durable_streams_cluster.http_api import caching, headers, paths, responses, sse
-from durable_streams_cluster.http_api.app import _BodyBudget
+from durable_streams_cluster.http_api.bodies import BodyBudget
 from durable_streams_cluster.http_server import connection
 from durable_streams_cluster.http_server.connection import Connection
 from durable_streams_cluster.storage import codecs, data_dir, identity, keys
@@ -111,7 +111,7 @@ PLANTED_BUGS: list[tuple[str, object, str, object]] = [
         "is_busy",
         property(lambda self: self.active_exchange is not None and not self.active_exchange.more_body),
     ),
-    ("wire", _BodyBudget, "reserve", leaky(_BodyBudget.reserve)),
+    ("wire", BodyBudget, "reserve", leaky(BodyBudget.reserve)),
     ("splits", responses, "serialize_stored", lambda outcome: (204, b"")),
     ("ops", Connection, "_check_host", lambda self, version: self.transport.write(b"\r\n")),
 ]

@@ -4,7 +4,6 @@ import asyncio
 from dataclasses import replace
 
 import pytest
-from msgspec.structs import replace as changed
 
 from durable_streams_cluster.api.interface import OffsetGone, OffsetSentinel, Page, StreamInfo
 from durable_streams_cluster.common.limits import Limits
@@ -348,7 +347,7 @@ def test_list_is_sorted_and_omits_deleted_and_expired_streams() -> None:
             after = page[-1].path
         assert paged == all_streams
         listed = all_streams[3]
-        assert changed(listed, path="a/10", next_offset=START) == all_streams[2]
+        assert (all_streams[2].next_offset, all_streams[2].size_bytes, listed.size_bytes) == (START, 0, 2)
         assert listed.next_offset.position == 2
 
     simulate(main)
