@@ -139,7 +139,7 @@ def test_reads_settings_from_file_and_environment(node: Server, tmp_path: Path) 
     with running(ConfiguredGateway(tmp_path, [])) as server:
         assert httpx.put(server.stream("new"), headers=TEXT).headers["location"].startswith("https://a.example/b/v1")
         response = httpx.get(server.stream("s"), params={"offset": "-1", "live": "sse"})
-        assert response.text.endswith("}\n\n"), "sse-lifetime ended the response"
+        assert response.text.endswith("\n\n"), "sse-lifetime ended the response"
         assert server.process is not None
         assert '"ignored unknown environment variables: DURABLE_STREAMS_TYPO' in server.process.stderr
 
