@@ -33,7 +33,7 @@ _SIGNATURE = Credential(
     {"type": "apiKey", "in": "query", "name": "signature"},
 )
 _ID = Segment("id", "The ID of the recording, from `Location`.")
-_EXPIRES = Query("expires", "The expiry of a signed URL, in Unix seconds.", integer())
+_EXPIRES = Query("expires", "The expiry of a signed URL, in Unix seconds. It is ignored without `signature`.")
 _BODY = {"*/*": BYTES}
 _UPSTREAM_BODY: Content = {"*/*": {}}
 

@@ -29,6 +29,7 @@ _TARGET = (
 )
 _UPDATES = {BINARY: explain(BYTES, "Updates, each with a lib0 length prefix.")}
 _CREATED = (streams.LOCATION, streams.TAIL_OFFSET, *streams.EXPIRY)
+_ECHOED = [Header(name, "Echoed if the request has `Producer-Id`.") for name in ("Producer-Epoch", "Producer-Seq")]
 _NO_AWARENESS = Error(404, "STREAM_NOT_FOUND")
 _STORE_ERRORS = (*streams.BODY_ERRORS, *streams.WRITE_ERRORS, Error(413, "stream_full"))
 
@@ -66,12 +67,18 @@ SECTION = Section(
             scopes="`append`, or `read` for an awareness stream",
             parameters=[
                 *_TARGET,
-                Header("Max-Stream-Id", "Respond with 404 if the document's `Stream-Id` is higher.", streams.COUNTER),
+                Header(
+                    "Max-Stream-Id",
+                    "Respond with 404 if the document's `Stream-Id` is higher. Awareness streams ignore it.",
+                    streams.COUNTER,
+                ),
+                Header("Producer-Id", "Accepted for compatibility. A repeated update is harmless without it."),
+                *_ECHOED,
                 streams.BODY_CODING,
             ],
             body=_UPDATES,
             responses={
-                200: Success("The updates were stored, and the request has `Producer-Id`.", [streams.NEXT_OFFSET]),
+                200: Success("A producer's updates were stored.", [streams.NEXT_OFFSET, *_ECHOED]),
                 204: Success("The updates were stored or published.", [streams.NEXT_OFFSET]),
             },
             errors=_errors(_STORE_ERRORS),

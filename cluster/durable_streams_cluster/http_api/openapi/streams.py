@@ -168,8 +168,8 @@ READ_OPTIONS = (
 """The parameters of every read, except for ``offset`` and ``live``."""
 _EVENTS: Content = {
     "text/event-stream": explain(
-        STRING,
-        "Each page is a `data` event and a `control` event, both with an `id`. The latter is a JSON object with "
+        record({}, event=one_of("data", "control"), data=STRING, id=STRING),
+        "One event. Each page is a `data` event and a `control` event, whose data is a JSON object with "
         "`streamNextOffset` and, where they apply, `streamCursor`, `upToDate`, `streamClosed`, `streamStartOffset` and "
         "`atStart`.",
     )
