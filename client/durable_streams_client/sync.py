@@ -537,8 +537,8 @@ class Stream:
             tail: Start this many messages before the end, from 0 to 10,000. In a stream that is not JSON, each append
                 counts as one message. An append is never split, so the result may start earlier. The server counts back
                 over 16 MiB at most; ``read_backward`` has no such limit.
-            since: Start at the first append that was committed at or after this time, which needs a time zone.
-                Excludes ``tail``.
+            since: Start at the first append that was committed at or after this time, which must have a time zone.
+                It cannot be combined with ``tail``.
             before: Count ``tail`` back from this offset, and end the page there. See also ``read_backward``.
             limit: End the page with the append that brings it to this many messages, from 1 to 10,000.
             max_bytes: The maximum page size, unless a single append is larger. 0 selects the server's limit, about 1
@@ -551,7 +551,7 @@ class Stream:
         Raises:
             StreamNotFoundError: The stream does not exist.
             RetentionGoneError: The data at ``offset`` is no longer retained.
-            TypeError: ``offset`` is not a string.
+            TypeError: ``offset`` or ``before`` is not a string.
             ValueError: ``since`` has no time zone.
             UnavailableError: The cluster was unreachable or had no leader until the timeout expired.
         """
@@ -612,7 +612,7 @@ class Stream:
         Raises:
             StreamNotFoundError: The stream does not exist.
             RetentionGoneError: The data at ``before``, or at the start of the previous page, is no longer retained.
-            ValueError: ``count`` is less than 1.
+            ValueError: ``count`` is not from 1 to 10,000.
             UnavailableError: The cluster was unreachable or had no leader until the timeout expired.
         """
         pages = self.inner.read_backward(count, before=before, timeout_s=timeout_s)

@@ -132,6 +132,17 @@ def test_numeric_offset_raises_type_error_that_names_the_alternatives() -> None:
     run_script("nowhere:1", script)
 
 
+def test_invalid_backward_read_names_the_argument() -> None:
+    async def script(client: Client, path: str) -> None:
+        stream: Any = client.stream(path)
+        with pytest.raises(TypeError, match="before must be a str"):
+            await stream.read(tail=1, before=5)
+        with pytest.raises(ValueError, match="count must be from 1 to 10000"):
+            await anext(stream.read_backward(10_001))
+
+    run_script("nowhere:1", script)
+
+
 def test_json_messages_round_trip(target: str) -> None:
     async def script(client: Client, path: str) -> None:
         stream = client.stream(path)

@@ -27,6 +27,8 @@ from durable_streams_client.types import (
 )
 
 DEFAULT_MAX_TOTAL_BYTES = 64 * 1024 * 1024
+MAX_READ_COUNT = 10_000
+"""The server's maximum for ``tail``."""
 
 
 class Stream:
@@ -264,8 +266,8 @@ class Stream:
             tail: Start this many messages before the end, from 0 to 10,000. In a stream that is not JSON, each append
                 counts as one message. An append is never split, so the result may start earlier. The server counts back
                 over 16 MiB at most; ``read_backward`` has no such limit.
-            since: Start at the first append that was committed at or after this time, which needs a time zone.
-                Excludes ``tail``.
+            since: Start at the first append that was committed at or after this time, which must have a time zone.
+                It cannot be combined with ``tail``.
             before: Count ``tail`` back from this offset, and end the page there. See also ``read_backward``.
             limit: End the page with the append that brings it to this many messages, from 1 to 10,000.
             max_bytes: The maximum page size, unless a single append is larger. 0 selects the server's limit, about 1
@@ -278,11 +280,13 @@ class Stream:
         Raises:
             StreamNotFoundError: The stream does not exist.
             RetentionGoneError: The data at ``offset`` is no longer retained.
-            TypeError: ``offset`` is not a string.
+            TypeError: ``offset`` or ``before`` is not a string.
             ValueError: ``since`` has no time zone.
             UnavailableError: The cluster was unreachable or had no leader until the timeout expired.
         """
         _check_offset(offset)
+        if not isinstance(before, str | None):
+            raise TypeError(f"before must be a str, such as a page's offset, not {before!r}")
         bounds = ReadBounds(tail, _to_unix_ms(since), before, limit)
         page = await self._session.transport.read(
             self.path, offset, max_bytes, self._session.timeout(timeout_s), bounds
@@ -350,11 +354,11 @@ class Stream:
         Raises:
             StreamNotFoundError: The stream does not exist.
             RetentionGoneError: The data at ``before``, or at the start of the previous page, is no longer retained.
-            ValueError: ``count`` is less than 1.
+            ValueError: ``count`` is not from 1 to 10,000.
             UnavailableError: The cluster was unreachable or had no leader until the timeout expired.
         """
-        if count < 1:
-            raise ValueError(f"count must be at least 1, not {count}")
+        if not 1 <= count <= MAX_READ_COUNT:
+            raise ValueError(f"count must be from 1 to {MAX_READ_COUNT}, not {count}")
         if before is None:  # Without `before`, a page that exceeds the size limit would omit the newest messages.
             before = (await self.head(timeout_s=timeout_s)).offset
         while True:
