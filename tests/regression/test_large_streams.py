@@ -44,7 +44,7 @@ def extend_with_gap(kv: Kv, path: str, tail: int) -> None:
     batch.put(
         ColumnFamily.DATA,
         keys.record(ref.slot, 0, ref.id, tail),
-        codecs.encode_record(meta.touched_at, meta.appended_at_ms, Record(tail, b"end")),
+        codecs.encode_record(meta.touched_at, meta.appended_wall_ms, Record(tail, b"end")),
     )
     batch.put(ColumnFamily.DATA, keys.meta(ref.slot, 0, ref.id), codecs.encode_meta(replace(meta, tail=tail)))
     kv.write(batch)

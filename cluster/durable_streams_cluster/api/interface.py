@@ -207,7 +207,7 @@ class Listing(msgspec.Struct, frozen=True):
 
     streams: list[ListedStream]
     next: str | None
-    """The value of ``after`` for the next page, which may be empty. None if there are no more streams."""
+    """The value of ``after`` for the next page, or None if this is the last one. The next page may have no streams."""
 
 
 class Watch(Protocol):

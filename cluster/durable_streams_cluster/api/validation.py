@@ -6,6 +6,7 @@ before anything is stored.
 """
 
 import json
+import math
 import re
 from functools import lru_cache
 from itertools import accumulate
@@ -37,6 +38,7 @@ MAX_READ_COUNT = 10_000
 _CONTENT_TYPE = re.compile(r"[!#$%&'*+.^_`|~0-9A-Za-z-]+/[!#$%&'*+.^_`|~0-9A-Za-z-]+[ \t]*(;[\x20-\x7e\t]*)?")
 _CONTROL = re.compile("[\x00-\x1f\x7f]")
 _JSON_STRING = re.compile(r'("[^"\\]*+(?:\\.[^"\\]*+)*+")')
+_JSON_NUMBER = re.compile("[0-9][0-9.eE+-]*")
 _NOT_PRINTABLE_ASCII = re.compile("[^ -~]+")
 _METADATA_VERSION = re.compile("[0-9a-f-]{1,64}")
 
@@ -192,6 +194,14 @@ def resolve_read_start(
     return offset if since_ms is None else Since(since_ms)
 
 
+def describe_gone_offset(at: ReadStart | None) -> tuple[str, str]:
+    """Return the field and the message for a read from ``at`` that was rejected with ``OffsetGone``."""
+    cause = "belongs to a deleted stream or to data that is no longer retained"
+    if isinstance(at, Tail):
+        return "before", f"before {cause}; there is nothing older to read"
+    return "offset", f"offset {cause}; read from -1"
+
+
 def validate_read_limit(limit: int) -> int:
     """Validate the ``limit`` of a read, which is a number of messages."""
     if not 1 <= limit <= MAX_READ_COUNT:
@@ -219,7 +229,11 @@ def encode_metadata(value: bytes, field: str) -> str:
         raise BadRequest(field, f"is not JSON: {error}{advice}") from None
     parts = _JSON_STRING.split(value.decode())  # The strings are at the odd indexes.
     parts[::2] = ["".join(part.split()) for part in parts[::2]]
-    brackets = re.findall(r"[][{}]", "".join(parts[::2]))
+    outside_strings = "".join(parts[::2])
+    # Parsers reject such a number or read it as infinity, which they cannot write as JSON again.
+    if any(math.isinf(float(number)) for number in _JSON_NUMBER.findall(outside_strings)):
+        raise BadRequest(field, "has a number that is too large for a 64-bit float; send it as a string")
+    brackets = re.findall(r"[][{}]", outside_strings)
     if max(accumulate(1 if bracket in "[{" else -1 for bracket in brackets)) > MAX_METADATA_DEPTH:
         raise BadRequest(field, f"is nested more than {MAX_METADATA_DEPTH} levels deep")
     stored = _NOT_PRINTABLE_ASCII.sub(lambda match: json.dumps(match[0])[1:-1], "".join(parts))

@@ -7,8 +7,8 @@ Each conversion is an exhaustive match, as in ``http_api``. The codes have the s
 from collections.abc import Mapping
 from typing import Final
 
-from durable_streams_cluster.api.interface import BadOffset, OffsetGone, ReadRejected
-from durable_streams_cluster.api.validation import BadRequest
+from durable_streams_cluster.api.interface import BadOffset, OffsetGone, ReadRejected, ReadStart
+from durable_streams_cluster.api.validation import BadRequest, describe_gone_offset
 from durable_streams_cluster.common.errors import (
     ClusterError,
     Forbidden,
@@ -158,7 +158,7 @@ def encode_write_rejection(outcome: Rejected) -> Error:
             return Error(code=Error.BAD_REQUEST, message=f"{field} {rule}", field=field)
 
 
-def encode_read_rejection(outcome: ReadRejected) -> Error:
+def encode_read_rejection(outcome: ReadRejected, at: ReadStart | None = None) -> Error:
     """Convert a rejected read to an ``Error`` (PROTOCOL 5.6, 8)."""
     match outcome:
         case NotFound() | SoftDeleted():
@@ -167,8 +167,8 @@ def encode_read_rejection(outcome: ReadRejected) -> Error:
             message = "offset was not issued by this stream"
             return Error(code=Error.BAD_REQUEST, message=message, field="offset")
         case OffsetGone(first_offset):
-            message = "offset belongs to a deleted stream or to data that is no longer retained; read from -1"
-            return Error(code=Error.OFFSET_GONE, message=message, field="offset", offset=str(first_offset))
+            field, message = describe_gone_offset(at)
+            return Error(code=Error.OFFSET_GONE, message=message, field=field, offset=str(first_offset))
 
 
 def _encode_missing_stream(outcome: NotFound | SoftDeleted) -> Error:

@@ -194,7 +194,7 @@ class StreamsHandlers:
         at, limit = codec.decode_read_start(request), codec.decode_read_limit(request)
         result = await self._joined.streams.read(request.path, at, max_bytes, limit=limit)
         if not isinstance(result, Page):
-            raise RpcFailure(encode_read_rejection(result))
+            raise RpcFailure(encode_read_rejection(result, at))
         return codec.encode_page(self.budget.admit(result))
 
     # -------------------------------------------------------------------------------------------------- streaming RPCs

@@ -247,7 +247,9 @@ class FastPath:
     async def read(self, path: str, read: ReadRequest) -> Response:
         """Return the response to a catch-up read. Raises ClusterError or BadRequest."""
         result = await self._streams.read(path, read.at, self._budget.page_bytes(), limit=read.limit)
-        return await self._render(result, read) if isinstance(result, Page) else responses.from_read_rejection(result)
+        if not isinstance(result, Page):
+            return responses.from_read_rejection(result, read.at)
+        return await self._render(result, read)
 
     def _response_nowait(self, result: Page | ReadRejected, read: ReadRequest) -> Response | None:
         """Return the response, or None if the page needs :meth:`_render`."""

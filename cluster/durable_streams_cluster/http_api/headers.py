@@ -158,9 +158,12 @@ def parse_time(text: str, field: str) -> int:
 
 def format_time(unix_ms: int) -> str:
     """Format a time as RFC 3339 in UTC. Milliseconds are included only if they are not zero."""
-    moment = datetime.fromtimestamp(unix_ms // 1000, UTC)
-    milliseconds = f".{unix_ms % 1000:03d}" if unix_ms % 1000 else ""
-    return f"{moment:%Y-%m-%dT%H:%M:%S}{milliseconds}Z"
+    return format_sortable_time(unix_ms).replace(".000Z", "Z")
+
+
+def format_sortable_time(unix_ms: int) -> str:
+    """Format a time as RFC 3339 in UTC, always with milliseconds, so that the strings sort in time order."""
+    return f"{datetime.fromtimestamp(unix_ms // 1000, UTC):%Y-%m-%dT%H:%M:%S}.{unix_ms % 1000:03d}Z"
 
 
 def stream_seq(headers: Headers, limits: Limits) -> bytes | None:

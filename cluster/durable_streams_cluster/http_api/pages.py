@@ -13,7 +13,7 @@ from durable_streams_cluster.api.interface import ListedStream, Listing, OffsetS
 from durable_streams_cluster.common.work_queue import WorkQueue
 from durable_streams_cluster.http_api import caching, responses
 from durable_streams_cluster.http_api.event_offsets import inject_offsets
-from durable_streams_cluster.http_api.headers import COMMON, format_time
+from durable_streams_cluster.http_api.headers import COMMON, format_sortable_time, format_time
 from durable_streams_cluster.http_api.requests import ReadRequest
 from durable_streams_cluster.http_api.responses import Response
 
@@ -111,10 +111,10 @@ def _listing_entry(info: ListedStream) -> dict[str, object]:
         "sizeBytes": info.size_bytes,
         "metadata": msgspec.Raw(info.user_metadata),
         "metadataVersion": info.metadata_version,
-        "createdAt": format_time(info.created_at_ms),
+        "createdAt": format_sortable_time(info.created_at_ms),
     }
     if info.last_append_at_ms is not None:
-        entry["lastAppendAt"] = format_time(info.last_append_at_ms)
+        entry["lastAppendAt"] = format_sortable_time(info.last_append_at_ms)
     if info.ttl_s is not None:
         entry["ttlSeconds"] = info.ttl_s
     if info.expires_at_ms is not None:

@@ -28,6 +28,9 @@ MAX_LIST_LIMIT = 1000
 _RARE_APPEND_HEADERS = frozenset({b"if-match", b"stream-closed", b"stream-seq"})
 """Headers of ``decode_append`` that most appends lack. One check for all is cheaper than parsing each."""
 
+_UNSUPPORTED_PATCH_HEADERS = ("Stream-TTL", "Stream-Expires-At", "Stream-Closed", "If-None-Match")
+"""Headers that a client could expect a PATCH to honour. Ignoring them would report a success that did not happen."""
+
 RANGE_PARAMETERS = ("tail", "before", "since", "limit")
 """The query parameters that select a part of a stream (a protocol extension)."""
 _READ_PARAMETERS = frozenset({"offset", "live", "cursor", "view", *RANGE_PARAMETERS})
@@ -154,6 +157,9 @@ def decode_replace_metadata(path: str, headers: Headers) -> ReplaceMetadata:
     """Decode a PATCH request (a protocol extension)."""
     if b"transfer-encoding" in headers or headers.get(b"content-length", b"0") != b"0":
         raise BadRequest("body", "must be empty on PATCH; send the JSON object in the Stream-Metadata header")
+    for name in _UNSUPPORTED_PATCH_HEADERS:
+        if name.lower().encode() in headers:
+            raise BadRequest(name, "is not supported on PATCH, which replaces only the metadata")
     user_metadata = h.user_metadata(headers)
     if user_metadata is None:
         raise BadRequest("Stream-Metadata", "is required on PATCH; send {} to clear the metadata")

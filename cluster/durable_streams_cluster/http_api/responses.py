@@ -8,8 +8,8 @@ from collections.abc import Mapping
 
 import msgspec
 
-from durable_streams_cluster.api.interface import BadOffset, OffsetGone, Page, ReadRejected
-from durable_streams_cluster.api.validation import TOO_LARGE, BadRequest
+from durable_streams_cluster.api.interface import BadOffset, OffsetGone, Page, ReadRejected, ReadStart
+from durable_streams_cluster.api.validation import TOO_LARGE, BadRequest, describe_gone_offset
 from durable_streams_cluster.common.errors import (
     ClusterError,
     Forbidden,
@@ -280,16 +280,16 @@ def from_outcome(outcome: Outcome, location: bytes = b"", append: Append | None 
             return problem(400, "bad_request", f"{field} {rule}", field=field)
 
 
-def from_read_rejection(rejection: ReadRejected) -> Response:
-    """Build the response to a rejected read (PROTOCOL 5.6, 8)."""
+def from_read_rejection(rejection: ReadRejected, at: ReadStart | None = None) -> Response:
+    """Build the response to a rejected read (PROTOCOL 5.6, 8). Pass ``at`` if the read may have ``before``."""
     match rejection:
         case NotFound() | SoftDeleted():
             return _missing_stream(rejection, creating=False)
         case BadOffset():
             return problem(400, "bad_request", "offset was not issued by this stream", field="offset")
         case OffsetGone(first):
-            message = "offset belongs to a deleted stream or to data that is no longer retained; read from -1"
-            return problem(410, "offset_gone", message, (first_offset(first),), field="offset")
+            field, message = describe_gone_offset(at)
+            return problem(410, "offset_gone", message, (first_offset(first),), field=field)
 
 
 def _missing_stream(outcome: NotFound | SoftDeleted, *, creating: bool) -> Response:

@@ -9,7 +9,7 @@ from durable_streams_cluster.streams.metadata import StreamRef
 
 
 class PageBounds(msgspec.Struct, frozen=True, gc=False):
-    """What a reader asks of a page, apart from its start offset."""
+    """The parameters that determine a page, other than its start offset."""
 
     max_bytes: int
     limit: int | None = None

@@ -33,7 +33,10 @@ class SeekResult(NamedTuple):
 
 
 class Seeker:
-    """The runner of searches. A short one completes at once, and long ones take turns, one per size class."""
+    """The scheduler of searches for the start of a read.
+
+    A short search completes without yielding. Longer ones queue, and one of each size class runs at a time.
+    """
 
     def __init__(self, view: StreamReader, lookup_local: Callable[[str], LookupResult]) -> None:
         self._view = view

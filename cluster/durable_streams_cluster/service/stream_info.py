@@ -1,9 +1,10 @@
 """The descriptions of a stream that HEAD requests and listings return."""
 
-from msgspec.structs import astuple
+from msgspec.structs import asdict
 
 from durable_streams_cluster.api.interface import ListedStream, StreamInfo
 from durable_streams_cluster.streams.metadata import StreamMeta, StreamRef
+from durable_streams_cluster.streams.read import readable_bytes
 from durable_streams_cluster.streams.view import StreamView, current_user_metadata
 
 ROW_OVERHEAD_BYTES = 400
@@ -28,9 +29,12 @@ def describe_stream(view: StreamView, ref: StreamRef, meta: StreamMeta) -> Strea
 
 def describe_listed_stream(view: StreamView, ref: StreamRef, meta: StreamMeta) -> ListedStream:
     """Return a stream's row in a listing. May raise ``StorageError``."""
-    last_append_at_ms = None if meta.awaits_first_append else meta.appended_at_ms
-    fields = *astuple(describe_stream(view, ref, meta)), meta.created_wall_ms, last_append_at_ms, meta.readable_bytes
-    return ListedStream(*fields)
+    return ListedStream(
+        **asdict(describe_stream(view, ref, meta)),
+        created_at_ms=meta.created_wall_ms,
+        last_append_at_ms=None if meta.awaits_first_append else meta.appended_wall_ms,
+        size_bytes=readable_bytes(view, ref, meta),
+    )
 
 
 def estimate_row_bytes(stream: ListedStream) -> int:

@@ -188,7 +188,7 @@ class StreamReader:
         pairs = self._kv.scan(_DATA, start, end, reverse=True)
         return (codecs.decode_record(keys.record_end(key), value) for key, value in pairs)
 
-    def time_after(self, ref: StreamRef, position: int) -> RecordTime | None:
+    def record_time_after(self, ref: StreamRef, position: int) -> RecordTime | None:
         """Return the extent and wall time of the stream's first own record that ends after byte ``position``."""
         for key, value in self._scan_from(ref, position):
             end = keys.record_end(key)

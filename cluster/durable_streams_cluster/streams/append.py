@@ -55,7 +55,7 @@ def apply_appends(
     states: dict[str, ProducerState] = {}
     added_bytes = 0
     has_accepted = False
-    wall_ms = stamp.wall_ms if stamp.wall_ms > meta.appended_at_ms else meta.appended_at_ms  # noqa: FURB136  # No call.
+    wall_ms = stamp.wall_ms if stamp.wall_ms > meta.appended_wall_ms else meta.appended_wall_ms  # noqa: FURB136  # No call.
     for command in commands:
         body, producer = command.body, command.producer
         state = (states.get(producer.id) or view.producer(ref, producer.id)) if producer is not None else None
@@ -69,7 +69,7 @@ def apply_appends(
                 writes.append(PutGroup(group))
             bodies.append(body)
             added_bytes += len(body)
-            meta = replace(meta, touched_at=stamp.cluster_ms, tail=meta.tail + len(body), appended_at_ms=wall_ms)
+            meta = replace(meta, touched_at=stamp.cluster_ms, tail=meta.tail + len(body), appended_wall_ms=wall_ms)
         else:
             meta = replace(meta, touched_at=stamp.cluster_ms)
         if command.stream_seq is not None:

@@ -149,7 +149,7 @@ class StreamMeta(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """Ranges that were freed although forks still need earlier data."""
     owner_quota_at_creation_bytes: int | None = None
     """The owner's storage quota when the stream was created (see ``usage.append_limit``)."""
-    appended_at_ms: int = 0
+    appended_wall_ms: int = 0
     """Wall time of the newest append with data in Unix ms, or 0 if there is none. It never decreases.
 
     A fork starts with its source's value, so that its own appends are never older than the inherited ones.
@@ -196,14 +196,6 @@ class StreamMeta(msgspec.Struct, frozen=True, array_like=True, gc=False):
         """Bytes that the stream's records occupy in the store, excluding inherited data."""
         dropped_bytes = max(self.freed, self.own_start) + sum(gap.upto - gap.after for gap in self.gaps)
         return self.tail - dropped_bytes + (self.compacted_prefix.size if self.compacted_prefix is not None else 0)
-
-    @property
-    def readable_bytes(self) -> int:
-        """Bytes that a read from the head returns, including inherited data."""
-        prefix = self.compacted_prefix
-        if prefix is None or prefix.upto <= self.head:
-            return self.tail - self.head
-        return prefix.size + self.tail - prefix.upto
 
     @property
     def is_json(self) -> bool:

@@ -111,9 +111,22 @@ def compacted_upto(view: StreamView, ref: StreamRef, meta: StreamMeta) -> int:
     A reader that stops before this position has incomplete state: compaction removed changes that it would have seen,
     and it has not yet read the changes that supersede them.
     """
-    if meta.compacted_prefix is None and meta.parent is None:
-        return 0
-    return next((segment.hi for segment in segments(view, ref, meta) if segment.compacted_prefix is not None), 0)
+    return _compacted_extent(view, ref, meta)[0]
+
+
+def readable_bytes(view: StreamView, ref: StreamRef, meta: StreamMeta) -> int:
+    """Return the size of the data that a read from the head returns, including inherited data."""
+    upto, size = _compacted_extent(view, ref, meta)
+    return meta.tail - meta.head if upto <= meta.head else size + meta.tail - upto
+
+
+def _compacted_extent(view: StreamView, ref: StreamRef, meta: StreamMeta) -> tuple[int, int]:
+    """Return the end position and the stored size of the stream's own or inherited compacted prefix, or zeros."""
+    if meta.compacted_prefix is not None or meta.parent is not None:
+        for segment in segments(view, ref, meta):
+            if segment.compacted_prefix is not None:
+                return segment.hi, segment.compacted_prefix.size
+    return 0, 0
 
 
 def records(view: StreamView, ref: StreamRef, meta: StreamMeta, start: int, end: int | None = None) -> Iterator[Record]:

@@ -21,7 +21,7 @@ _NEVER_MS = 2**64
 
 
 class MessageCounter:
-    """A countdown of messages. In a stream that is not in JSON mode, each append counts as one message."""
+    """A counter of the messages that a read still needs. Outside JSON mode, each append counts as one message."""
 
     def __init__(self, count: int, *, is_json: bool) -> None:
         self.remaining = count
@@ -71,7 +71,10 @@ def find_by_count(
         if size and (counter.remaining <= 0 or size + len(append) > max_bytes):
             return append_end
         size += len(append)
-        yield from counter.count(append)
+        if size < max_bytes:
+            yield from counter.count(append)
+        else:  # No other append fits, and counting the messages of a huge one takes seconds.
+            counter.remaining = 0
         # A compacted append is shorter than its range, so only the end of the previous one tells where it starts.
         if counter.remaining <= 0 and not is_compacted:
             return append_end - len(append)
@@ -104,11 +107,11 @@ def find_by_time(view: SeekView, ref: StreamRef, meta: StreamMeta, unix_ms: int)
     Wall times never decrease within a stream, so the search narrows a range of byte positions. It reads the first
     record, then interpolates, which needs few lookups if the appends came at a steady rate, and then bisects.
     """
-    if unix_ms > meta.appended_at_ms:
+    if unix_ms > meta.appended_wall_ms:
         return meta.tail
     segments = read.segments(view, ref, meta)
     low, high = meta.head, meta.tail
-    low_ms, high_ms = 0, meta.appended_at_ms  # After the first lookup, low_ms < unix_ms <= high_ms.
+    low_ms, high_ms = 0, meta.appended_wall_ms  # After the first lookup, low_ms < unix_ms <= high_ms.
     lookups = cost = 0
     while low < high:
         if cost >= SLICE_COST:
@@ -121,7 +124,7 @@ def find_by_time(view: SeekView, ref: StreamRef, meta: StreamMeta, unix_ms: int)
             middle = low + (high - low) * (2 * (unix_ms - low_ms) - 1) // (2 * (high_ms - low_ms))
         else:
             middle = (low + high) // 2
-        start, record = record_after(view, segments, middle)
+        start, record = find_record_after(view, segments, middle)
         if record.wall_ms < unix_ms:
             low, low_ms = record.end, record.wall_ms
         else:
@@ -131,12 +134,15 @@ def find_by_time(view: SeekView, ref: StreamRef, meta: StreamMeta, unix_ms: int)
     return low
 
 
-def record_after(view: SeekView, segments: Sequence[read.Segment], position: int) -> tuple[int, RecordTime]:
-    """Return the first record that ends after ``position``, and the lowest position known to lead to that record."""
+def find_record_after(view: SeekView, segments: Sequence[read.Segment], position: int) -> tuple[int, RecordTime]:
+    """Return ``(start, record)`` for the first record that ends after byte ``position``.
+
+    A read from any position between ``start`` and ``position`` begins with that record.
+    """
     for segment in segments:
         if position >= segment.hi:
             continue
-        record = view.time_after(segment.ref, max(position, segment.lo))
+        record = view.record_time_after(segment.ref, max(position, segment.lo))
         if record is None:  # Compaction has removed all records from here to the end of the prefix.
             continue
         start = position if segment.compacted_prefix is not None else min(position, record.end - record.size)

@@ -151,7 +151,7 @@ def _create(view: StreamView, command: Create, stamp: Stamp) -> Applied:
         expires_at_ms=expires_at_ms,
         parent=parent,
         head=source.head if source is not None else 0,
-        appended_at_ms=source.appended_at_ms if source is not None else 0,
+        appended_wall_ms=source.appended_wall_ms if source is not None else 0,
         max_bytes=command.max_bytes,
         owner=command.owner,
         owner_quota_at_creation_bytes=command.quota.max_bytes if command.quota is not None else None,
@@ -162,8 +162,10 @@ def _create(view: StreamView, command: Create, stamp: Stamp) -> Applied:
         return Applied(rejection)
     if command.body:
         meta, state = start_generation(state, meta)
-        meta = replace(meta, tail=meta.tail + len(command.body), appended_at_ms=max(meta.appended_at_ms, stamp.wall_ms))
-        writes.append(PutRecord(ref, Record(meta.tail, command.body), stamp.cluster_ms, meta.appended_at_ms))
+        meta = replace(
+            meta, tail=meta.tail + len(command.body), appended_wall_ms=max(meta.appended_wall_ms, stamp.wall_ms)
+        )
+        writes.append(PutRecord(ref, Record(meta.tail, command.body), stamp.cluster_ms, meta.appended_wall_ms))
     if command.user_metadata is not None:
         writes.append(PutUserMetadata(ref, UserMetadata.initial(command.user_metadata, stamp.wall_ms)))
     due = expiry.deadline(meta)
@@ -201,7 +203,7 @@ def _compare_existing(view: StreamView, ref: StreamRef, existing: StreamMeta, co
         "Stream-Closed": command.closed != existing.closed,
         "Stream-Forked-From": command.fork != requested.fork,
         "Stream-Metadata": command.user_metadata is not None
-        and not current_user_metadata(view, ref, existing).confirms(command.user_metadata),
+        and not current_user_metadata(view, ref, existing).matches_repeated_put(command.user_metadata),
     }
     for field, differs in differences.items():
         if differs:

@@ -42,7 +42,7 @@ class UserMetadata(msgspec.Struct, frozen=True, array_like=True, gc=False):
         """
         return f"{ref.id:x}-{self.revision:x}-{self.set_wall_ms:x}"
 
-    def confirms(self, json: str) -> bool:
+    def matches_repeated_put(self, json: str) -> bool:
         """Return whether a repeated PUT with this object matches the stream.
 
         The initial object keeps matching, so that a client can repeat its original request after a replacement.

@@ -175,7 +175,7 @@ class SeekView(StreamView, Protocol):
         """
         ...
 
-    def time_after(self, ref: StreamRef, position: int) -> RecordTime | None:
+    def record_time_after(self, ref: StreamRef, position: int) -> RecordTime | None:
         """Return the extent and wall time of the stream's first own record that ends after byte ``position``."""
         ...
 

@@ -28,3 +28,10 @@ def test_metadata_limits_are_exact(largest: str, too_large: str, rule: str) -> N
     encode_metadata(b'{"a":%b}' % largest.encode(), "metadata")
     with pytest.raises(BadRequest, match=rule):
         encode_metadata(b'{"a":%b}' % too_large.encode(), "metadata")
+
+
+@pytest.mark.parametrize("number", [b"1e999", b"-1.5E+309", b"9" * 400], ids=["exponent", "negative", "digits"])
+def test_rejects_metadata_number_that_overflows_a_float(number: bytes) -> None:
+    encode_metadata(b'{"a":["%b",1.7e308,1e-999,true,false]}' % number, "metadata")
+    with pytest.raises(BadRequest, match="too large for a 64-bit float"):
+        encode_metadata(b'{"a":[%b]}' % number, "metadata")

@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 
-from durable_streams_client import NOW, BadRequestError, Client, Page, Stream
+from durable_streams_client import NOW, BadRequestError, Client, Page, RetentionGoneError, Stream
 from durable_streams_cluster.common.limits import Limits
 from tests.client.fake_transport import make_client
 from tests.cluster.gateway.fake_channel import GatewayFixture, make_stub, make_transport
@@ -77,6 +77,12 @@ async def read_large(chat: Chat) -> tuple[list[int], list[int]]:
     return [number for number, _ in whole.json()], [number for number, _ in backward[:5]]
 
 
+async def read_before_gone_offset(chat: Chat) -> str:
+    with pytest.raises(RetentionGoneError) as raised:
+        await chat.stream.read(tail=1, before=f"{9:016d}_{9:016d}")
+    return str(raised.value).split()[0]
+
+
 CASES: dict[str, tuple[Callable[[Chat], Awaitable[object]], object]] = {
     "tail": (lambda c: c.read(tail=2), ([5, 6], 3, "up_to_date")),
     "tail of zero": (lambda c: c.read(tail=0), ([], 5, "up_to_date")),
@@ -106,6 +112,7 @@ CASES: dict[str, tuple[Callable[[Chat], Awaitable[object]], object]] = {
     "limit of zero": (lambda c: c.read(limit=0), "invalid limit"),
     "tail and since": (lambda c: c.read(tail=1, since=c.times[0]), "invalid tail"),
     "before without tail": (lambda c: c.read(before=c.offsets[1]), "invalid before"),
+    "gone before is named in the error": (read_before_gone_offset, "before"),
     "malformed before": (lambda c: c.read(tail=1, before="7"), "invalid before"),
     "before inside an append": (lambda c: c.read(tail=1, before=c.offsets[1][:-1] + "2"), "invalid before"),
 }

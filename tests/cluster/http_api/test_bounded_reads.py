@@ -152,3 +152,15 @@ def test_sse_reports_its_start_once_and_limits_every_event() -> None:
         assert describe(reader)[1] == at(2)
 
     run(main)
+
+
+def test_listed_times_sort_as_strings() -> None:
+    async def main(world: World) -> None:
+        await asyncio.sleep(0.5)
+        await put(world, "t")
+        await post(world, "t", "a")
+        earlier, later = json.loads((await get(world, "", "prefix=")).body)["streams"]
+        assert earlier["lastAppendAt"].endswith(".000Z")
+        assert earlier["lastAppendAt"] < later["lastAppendAt"]
+
+    run(main)

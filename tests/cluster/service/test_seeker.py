@@ -53,7 +53,7 @@ class History:
         """Append a batch, which is stored as one record, at a time that may be before the previous one."""
         await asyncio.sleep(self.rng.choice([0, 0.01, 1]))
         self.world.clock.wall_offset_ms -= self.rng.choice([0, 0, 0, 1_500])
-        wall_ms = max(self.world.clock.wall_ms(), lookup(self.world, path)[1].appended_at_ms)
+        wall_ms = max(self.world.clock.wall_ms(), lookup(self.world, path)[1].appended_wall_ms)
         futures = []
         for _ in range(self.rng.randint(1, 4)):
             messages = [wall_ms, *self.rng.choices(["a,b", {"c": [1, 2]}, 3], k=self.rng.randint(0, 3))]
@@ -215,6 +215,31 @@ def test_counting_yields_within_a_large_json_append() -> None:
     counter = seek.MessageCounter(10, is_json=True)
     assert len(list(counter.count(b"[%b0],1" % (b"0," * 500_000)))) >= 10
     assert counter.remaining == 8
+
+
+def test_backward_page_does_not_count_an_append_that_fills_it(monkeypatch: pytest.MonkeyPatch) -> None:
+    async def main() -> None:
+        world = await start_node()
+        await world.streams.create(replace(create("s"), content_type=JSON))
+        for body in (b"1", b"[2,3,4,5]"):
+            await world.streams.append(Append("s", JSON, body, False, None, None))
+        monkeypatch.delattr(seek.MessageCounter, "count")
+        page = await read_page(world, "s", Tail(50, lookup(world, "s")[1].tail_offset), max_bytes=5)
+        assert (page.bodies, page.at_start) == ([b"[2,3,4,5]"], False)
+
+    simulate(main)
+
+
+def test_listed_size_of_a_fork_counts_the_inherited_prefix_as_compacted() -> None:
+    async def main() -> None:
+        world = await start_with_appends(10)
+        command = Compact("s", lookup(world, "s")[0].id, 0, (CompactedRecord(8, b"7", 0),), 8, base_prefix_id=0)
+        await world.driver.group.propose(command, 0)
+        await world.streams.create(create("t", fork=Fork("s", None, 0)))
+        assert (await read_page(world, "t", OffsetSentinel.START)).content == b"789"
+        assert [row.size_bytes for row in (await world.streams.list_streams("", "", 10)).streams] == [3, 3]
+
+    simulate(main)
 
 
 def test_tail_reads_only_the_records_that_it_returns(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -121,7 +121,7 @@ class _PrefixBuilder:
         """Return the record that holds the append which ends at byte position ``end``."""
         if not is_stored_data_unchanged(self._view, self._ref, self._meta):
             raise OperationAborted("stream was deleted, trimmed or compacted")
-        return seek.record_after(self._view, read.segments(self._view, self._ref, self._meta), end - 1)[1]
+        return seek.find_record_after(self._view, read.segments(self._view, self._ref, self._meta), end - 1)[1]
 
 
 class StateCompactor:
