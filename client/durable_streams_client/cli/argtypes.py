@@ -4,7 +4,7 @@ import argparse
 import contextlib
 import re
 from collections.abc import Callable
-from datetime import UTC, datetime, timedelta
+from datetime import datetime
 from urllib.parse import unquote
 
 from durable_streams_client._internal.parsing import parse_seconds, parse_size, split_address
@@ -91,18 +91,6 @@ def unix_ms(text: str) -> int:
     if not 0 <= timestamp_ms < 253_402_300_800_000:
         raise argparse.ArgumentTypeError(f"{text!r} is out of range: the year must be from 1970 to 9999")
     return timestamp_ms
-
-
-def start_time(text: str) -> datetime:
-    """Parse an ISO 8601 timestamp, or a duration that counts back from now."""
-    with contextlib.suppress(ValueError, OverflowError):
-        return datetime.now(UTC) - timedelta(seconds=parse_seconds(text))
-    with contextlib.suppress(ValueError):
-        if (timestamp := datetime.fromisoformat(text)).tzinfo is not None:
-            return timestamp
-    raise argparse.ArgumentTypeError(
-        f"{text!r} is not a timestamp with a time zone or a duration (examples: 2030-01-01T14:00:00Z, 10m)"
-    )
 
 
 def non_negative_int(text: str) -> int:

@@ -3,15 +3,17 @@
 import argparse
 import asyncio
 import base64
+import contextlib
 import json
 import os
 import re
 import sys
 from collections.abc import AsyncIterator
-from datetime import UTC, datetime
+from datetime import UTC, datetime, timedelta
 from pathlib import Path
 
 from durable_streams_client._internal.encoding import check_json, dump_json, encode_metadata, split_messages
+from durable_streams_client._internal.parsing import parse_seconds
 from durable_streams_client.cli import argtypes, common
 from durable_streams_client.cli.common import read_blocks
 from durable_streams_client.cli.output import format_table_lines, printable
@@ -115,7 +117,7 @@ def _add_start_options(parser: argparse.ArgumentParser, default: str) -> None:
     start.add_argument(
         "--since",
         metavar="TIME",
-        type=argtypes.start_time,
+        type=_parse_start_time,
         help="start at this time, such as 2030-01-01T14:00:00Z, or this long ago, such as 10m",
     )
 
@@ -598,3 +600,15 @@ def _format_value(value: object) -> str:
     if isinstance(value, dict):
         return dump_json(value).decode()
     return str(value).lower() if isinstance(value, bool) else str(value)
+
+
+def _parse_start_time(text: str) -> datetime:
+    """Parse an ISO 8601 timestamp, or a duration that counts back from now."""
+    with contextlib.suppress(ValueError, OverflowError):
+        return datetime.now(UTC) - timedelta(seconds=parse_seconds(text))
+    with contextlib.suppress(ValueError):
+        if (timestamp := datetime.fromisoformat(text)).tzinfo is not None:
+            return timestamp
+    raise argparse.ArgumentTypeError(
+        f"{text!r} is not a timestamp with a time zone or a duration (examples: 2030-01-01T14:00:00Z, 10m)"
+    )
