@@ -55,7 +55,8 @@ def apply_appends(
     states: dict[str, ProducerState] = {}
     added_bytes = 0
     has_accepted = False
-    wall_ms = stamp.wall_ms if stamp.wall_ms > meta.appended_wall_ms else meta.appended_wall_ms  # noqa: FURB136  # No call.
+    # Append times never decrease. This is the hot path, so it avoids the cost of calling max().
+    wall_ms = stamp.wall_ms if stamp.wall_ms > meta.appended_wall_ms else meta.appended_wall_ms  # noqa: FURB136
     for command in commands:
         body, producer = command.body, command.producer
         state = (states.get(producer.id) or view.producer(ref, producer.id)) if producer is not None else None
