@@ -229,6 +229,8 @@ class Writer:
             self._requeue(held)
 
     def _abort(self, operation: _Operation, reason: str, error_type: type[DurableStreamError]) -> None:
+        # The reason may quote the rejection of an earlier attempt, which says nothing about the outcome of this one.
+        reason = reason.removesuffix("; nothing was stored")
         if operation.in_flight or operation.maybe_applied:
             self._complete(
                 operation, errors.OutcomeUnknownError(f"{reason}; the request may or may not have taken effect")
