@@ -14,8 +14,9 @@ import grpc
 from grpc.aio import AioRpcError, Metadata
 
 from durable_streams_client.errors import DurableStreamError
+from durable_streams_client.transport.grpc.codec import WriteRequest
 from durable_streams_client.transport.grpc.routing import Routes
-from durable_streams_client.transport.grpc.writer import LAST_STREAM_ID_KEY, MAX_APPEND_BYTES_KEY, Request, Writer
+from durable_streams_client.transport.grpc.writer import LAST_STREAM_ID_KEY, MAX_APPEND_BYTES_KEY, Writer
 from durable_streams_client.types import AppendRequest, CreateRequest, DeleteRequest, ProducerBatch
 from durable_streams_cluster.api.interface import StreamInfo
 from durable_streams_cluster.common.errors import ClusterError
@@ -37,7 +38,7 @@ LATENCY_S = 0.0005
 class Scenario(NamedTuple):
     """A write to a path, and a predicate that detects its effect in the result of ``head``."""
 
-    request: Callable[[str], Request]
+    request: Callable[[str], WriteRequest]
     has_effect: Callable[[object], bool]
 
 
