@@ -194,12 +194,12 @@ def resolve_read_start(
     return offset if since_ms is None else Since(since_ms)
 
 
-def describe_gone_offset(at: ReadStart | None) -> tuple[str, str]:
+def describe_gone_offset(at: ReadStart | None, field: str = "offset") -> tuple[str, str]:
     """Return the field and the message for a read from ``at`` that was rejected with ``OffsetGone``."""
     cause = "belongs to a deleted stream or to data that is no longer retained"
     if isinstance(at, Tail):
         return "before", f"before {cause}; there is nothing older to read"
-    return "offset", f"offset {cause}; read from -1"
+    return field, f"{field} {cause}; read from -1"
 
 
 def validate_read_limit(limit: int) -> int:

@@ -15,11 +15,14 @@ RETRY = b"retry:1000\n\n"
 """Sets the reconnection delay in milliseconds. The default of browsers is 3 to 5 seconds."""
 VARY = (b"vary", b"last-event-id")
 
+_SSE_PARAMETERS = frozenset({b"live=sse", b"live=true"})
+"""The query parameters that request SSE. Yjs awareness streams use the second one."""
+
 
 def is_event_source(headers: Headers) -> bool:
     """Return whether an SSE request comes from an ``EventSource``.
 
-    Accept alone does not tell: the protocol's own clients send it too, and they rely on error statuses.
+    The Accept header alone is not enough: the protocol's own clients send it too, and they rely on error statuses.
     """
     if b"last-event-id" in headers:
         return True
@@ -29,14 +32,15 @@ def is_event_source(headers: Headers) -> bool:
 def parse_event_id(event_id: bytes) -> tuple[Offset, bool]:
     """Return the offset in a Last-Event-ID, and whether the event reported the close. Raises BadRequest."""
     text = event_id.removesuffix(CLOSED_ID_SUFFIX).decode("latin-1")
-    offset = validation.parse_offset(text, "Last-Event-ID", "must be the id of an event of this stream")
+    offset = validation.parse_offset(text, "Last-Event-ID", "must be the ID of an event of this stream")
     return offset, event_id.endswith(CLOSED_ID_SUFFIX)
 
 
 def keep_reconnecting(response: Response, method: str, query: bytes, headers: Headers) -> Response:
     """Replace a transient error for an ``EventSource`` with an empty event stream. Return other responses unchanged."""
     is_transient = response.status == 429 or response.status >= 500
-    if not (is_transient and method == "GET" and b"live=sse" in query.split(b"&") and is_event_source(headers)):
+    is_sse = method == "GET" and not _SSE_PARAMETERS.isdisjoint(query.split(b"&"))
+    if not (is_transient and is_sse and is_event_source(headers)):
         return response
     retry_after = dict(response.headers).get(b"retry-after", b"")
     delay_s = int(retry_after) if retry_after.isdigit() else 1

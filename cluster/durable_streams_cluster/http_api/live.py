@@ -198,7 +198,7 @@ class LiveReads:
         with request.principal.live_read(), self._open_reader(path, scope, receive, "sse") as reader:
             result = await self._streams.read(path, request.at, self._budget.page_bytes(), limit=request.limit)
             if not isinstance(result, Page):
-                return responses.from_read_rejection(result)
+                return responses.from_read_rejection(result, field=request.start_field)
             page = self._budget.admit(result)
             del result
             if request.has_seen_close and page.closed and not page.records:

@@ -70,6 +70,8 @@ class ReadRequest(msgspec.Struct, frozen=True):
     accept_encoding: bytes | None = None
     is_event_source: bool = False
     """Whether the client reconnects by itself, as a browser's ``EventSource`` does."""
+    start_field: str = "offset"
+    """The parameter or header that error responses name as the source of ``at``."""
     has_seen_close: bool = False
     """Whether Last-Event-ID is the ID of a closing event."""
     limit: int | None = None
@@ -224,8 +226,12 @@ def decode_read(query: bytes, headers: Headers, principal: Principal = UNRESTRIC
 
 def _resume_event_source(request: ReadRequest, last_event_id: bytes | None) -> ReadRequest:
     """Let Last-Event-ID override the start position, because an ``EventSource`` reconnects with its original URL."""
-    at, has_seen_close = event_source.parse_event_id(last_event_id) if last_event_id else (request.at, False)
-    return msgspec.structs.replace(request, at=at, is_event_source=True, has_seen_close=has_seen_close)
+    if not last_event_id:
+        return msgspec.structs.replace(request, is_event_source=True)
+    at, has_seen_close = event_source.parse_event_id(last_event_id)
+    return msgspec.structs.replace(
+        request, at=at, is_event_source=True, start_field="Last-Event-ID", has_seen_close=has_seen_close
+    )
 
 
 def _apply_range(request: ReadRequest, offset: Offset | OffsetSentinel, params: Mapping[str, str]) -> ReadRequest:

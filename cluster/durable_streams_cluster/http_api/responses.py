@@ -280,15 +280,18 @@ def from_outcome(outcome: Outcome, location: bytes = b"", append: Append | None 
             return problem(400, "bad_request", f"{field} {rule}", field=field)
 
 
-def from_read_rejection(rejection: ReadRejected, at: ReadStart | None = None) -> Response:
-    """Build the response to a rejected read (PROTOCOL 5.6, 8). Pass ``at`` if the read may have ``before``."""
+def from_read_rejection(rejection: ReadRejected, at: ReadStart | None = None, *, field: str = "offset") -> Response:
+    """Build the response to a rejected read (PROTOCOL 5.6, 8).
+
+    Pass ``at`` if the read may have ``before``. ``field`` is the parameter or header that held the start offset.
+    """
     match rejection:
         case NotFound() | SoftDeleted():
             return _missing_stream(rejection, creating=False)
         case BadOffset():
-            return problem(400, "bad_request", "offset was not issued by this stream", field="offset")
+            return problem(400, "bad_request", f"{field} was not issued by this stream", field=field)
         case OffsetGone(first):
-            field, message = describe_gone_offset(at)
+            field, message = describe_gone_offset(at, field)
             return problem(410, "offset_gone", message, (first_offset(first),), field=field)
 
 

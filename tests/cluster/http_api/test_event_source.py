@@ -171,6 +171,17 @@ def test_rejects_malformed_id(event_id: str) -> None:
     simulate(main)
 
 
+@pytest.mark.parametrize(("generation_delta", "position", "status"), [(0, 1, 400), (1, 3, 410)])
+def test_error_names_id_instead_of_offset_parameter(generation_delta: int, position: int, status: int) -> None:
+    async def main() -> None:
+        world = await start_node()
+        generation = int(str(response_offset(await put(world, "s", "one")))[:16]) + generation_delta
+        response = await get(world, "s", SSE, f"last-event-id: {generation:016}_{position:016}")
+        assert (response.status, json.loads(response.body)["error"]["field"]) == (status, "Last-Event-ID")
+
+    simulate(main)
+
+
 @pytest.mark.parametrize("query", ["offset=-1", "offset=-1&live=long-poll"])
 def test_cacheable_reads_ignore_id(query: str) -> None:
     async def main() -> None:
@@ -207,9 +218,10 @@ def test_only_event_source_gets_200_for_transient_error(
     simulate(main)
 
 
-def test_keeps_reconnecting_while_embedded_node_is_stopped() -> None:
+@pytest.mark.parametrize("target", [f"/v1/stream/s?{SSE}", "/v1/yjs/s/docs/d?awareness=default&offset=now&live=true"])
+def test_keeps_reconnecting_while_embedded_node_is_stopped(target: str) -> None:
     async def main() -> None:
-        exchange = asgi.parse("\n".join([f"GET /v1/stream/s?{SSE}", *BROWSER]))
+        exchange = asgi.parse("\n".join([f"GET {target}", *BROWSER]))
         exchange.start(MountedApp(Limits(), None))
         await settle()
         assert (exchange.status, exchange.body) == (200, b": status 503\nretry:1000\n")
