@@ -37,9 +37,10 @@ class BodyBudget:
 class BodyDecompressor:
     """Decompresses gzip request bodies.
 
-    The size of the content is unknown in advance, because the gzip trailer can lie. A body is therefore tried in each
-    size class in turn, from its start. A decompression bomb thus holds no decoded bytes while it waits for a thread,
-    and it delays small bodies only by its attempt in their class.
+    The decompressed size is unknown in advance, because the client can forge the gzip trailer. Decompression therefore
+    starts in the smallest ``WorkQueue`` size class. If the content exceeds that class, it is discarded and
+    decompression restarts in the next one. A decompression bomb thus holds no decoded bytes while it waits for a
+    thread, and it occupies the thread of a small class only briefly.
     """
 
     def __init__(self, max_bytes: int, auth: HttpAuthenticator) -> None:

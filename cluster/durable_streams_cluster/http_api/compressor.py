@@ -76,6 +76,9 @@ class ResponseCompressor:
 
 
 def _cache(page: Page, coding: str, compressed: bytes) -> None:
-    """Cache a compressed body, unless all of them together would exceed the page's size, as ``PageCache`` assumes."""
+    """Cache a compressed body on its page, if it fits.
+
+    ``PageCache`` assumes that the compressed bodies of a page together are no larger than the page.
+    """
     if len(compressed) + sum(len(page.encoded.get(other, b"")) for other in CODINGS if other != coding) <= page.size:
         page.encoded[coding] = compressed
