@@ -42,8 +42,11 @@ def test_only_listed_origin_may_send_credentials(origins: str, tmp_path: Path) -
     with (
         serve_pages(reports) as origin,
         running_server(folder=tmp_path / "server", cors_origins=origins.format(page=origin)) as server,
-        launch_browser(f"{origin}/credentials.html?url={server.stream('s')}", tmp_path),
+        httpx.Client(headers={"content-type": "text/plain"}, trust_env=False) as client,
     ):
-        results = reports.get(timeout=TIMEOUT_S)
+        client.put(server.stream("s-text")).raise_for_status()
+        with launch_browser(f"{origin}/credentials.html?url={server.stream('s')}", tmp_path):
+            results = reports.get(timeout=TIMEOUT_S)
+        assert client.get(server.stream("s-text")).text == ("" if origins == "https://other.example" else "x")
     allowed = {"create": 201, "append": True, "read": "private, no-cache", "listen": "[1]"}
     assert results == (allowed if origins == "{page}" else dict.fromkeys(allowed, "blocked"))

@@ -219,7 +219,8 @@ def parse_origins(text: str) -> frozenset[bytes] | None:
             raise ValueError(
                 f"{origin!r} is not an origin; use the form https://app.example.com (no path), or * for all"
             )
-    return frozenset(origin.encode() for origin in origins)
+    # Browsers omit the default port from the Origin header.
+    return frozenset(re.sub(r"^(http://.+):80$|^(https://.+):443$", r"\1\2", origin).encode() for origin in origins)
 
 
 def cors_warnings(values: Values) -> tuple[str, ...]:

@@ -495,6 +495,12 @@ async def respond(scope: Scope, send: Send, response: Response) -> None:
     await send({"type": "http.response.body", "body": b"" if head else response.body})
 
 
+async def reject_origin(scope: Scope, _receive: Receive, send: Send) -> None:
+    """Serve a request that ``cors.is_forbidden_write`` has identified (ASGI 3)."""
+    message = "the page's origin may not write; add it to the cors-origins setting"
+    await respond(scope, send, responses.problem(403, "forbidden", message, field="Origin"))
+
+
 def _preflight(headers: dict[bytes, bytes], *, is_stream: bool) -> Response:
     requested_headers = headers.get(b"access-control-request-headers")
     return Response(

@@ -1,13 +1,14 @@
 """CORS for a list of allowed origins. Pure.
 
 The application allows every origin, without credentials (``headers.COMMON``). If origins are listed, the frontend
-replaces that wildcard in each response. Only a listed origin is ever allowed to use credentials.
+replaces that wildcard in each response, and rejects a POST from any other origin. Only a listed origin is ever allowed
+to use credentials.
 """
 
 from collections.abc import Iterable
 
 from durable_streams_cluster.http_api.caching import add_vary
-from durable_streams_cluster.http_api.headers import ALLOW_ANY_ORIGIN
+from durable_streams_cluster.http_api.headers import ALLOW_ANY_ORIGIN, Headers
 from durable_streams_cluster.http_api.responses import Header
 
 
@@ -19,3 +20,18 @@ def restrict_origin(headers: Iterable[Header], origins: frozenset[bytes], origin
     if origin is not None and origin in origins:
         restricted += [(b"access-control-allow-origin", origin), (b"access-control-allow-credentials", b"true")]
     return restricted
+
+
+def is_forbidden_write(method: str, headers: Headers, origins: frozenset[bytes]) -> bool:
+    """Return whether a request is a POST from a page that is neither in ``origins`` nor of the server's own origin.
+
+    A browser sends a ``text/plain`` POST without a preflight request, but with the user's cookies and client
+    certificate. Hiding the response does not undo the append. Every other kind of write needs a preflight request.
+    """
+    origin = headers.get(b"origin")
+    if method != "POST" or origin is None or origin in origins:
+        return False
+    if b"sec-fetch-site" in headers:  # Unlike Host, a reverse proxy does not rewrite it.
+        return headers[b"sec-fetch-site"] != b"same-origin"
+    # Browsers send Sec-Fetch-Site only to HTTPS and loopback URLs.
+    return origin.partition(b"://")[2] != headers.get(b"host")

@@ -18,7 +18,7 @@ from durable_streams_cluster.common.errors import ClusterError, OutcomeUnknown, 
 from durable_streams_cluster.common.limits import MIB, Limits
 from durable_streams_cluster.http_api import cors, responses
 from durable_streams_cluster.http_api import headers as h
-from durable_streams_cluster.http_api.app import handle_lifespan, respond
+from durable_streams_cluster.http_api.app import handle_lifespan, reject_origin, respond
 from durable_streams_cluster.http_api.extensions import ResponseAborted
 from durable_streams_cluster.http_api.responses import Response
 
@@ -110,6 +110,10 @@ class MountedApp:
             await self(scope, receive, send)
 
     async def _serve(self, scope: Scope, receive: Receive, send: Send) -> None:
+        origins = self._origins
+        if origins is not None and cors.is_forbidden_write(scope["method"], dict(scope["headers"]), origins):
+            await reject_origin(scope, receive, send)
+            return
         target = self._target
         if isinstance(target, _Target) and asyncio.get_running_loop() is not target.loop:
             target = Unavailable("the embedded node runs in another event loop; nothing was stored")

@@ -23,7 +23,9 @@ from uvicorn.protocols.utils import get_local_addr, get_remote_addr, is_ssl
 from durable_streams_cluster.api.backpressure import ResponseBudget
 from durable_streams_cluster.common.clock import Clock
 from durable_streams_cluster.common.limits import KIB, MIB, Limits, UnauthenticatedLimits, max_lingering
+from durable_streams_cluster.http_api.app import reject_origin
 from durable_streams_cluster.http_api.auth import CERT_NAMES_KEY, ON_AUTHENTICATED_KEY, certificate_names
+from durable_streams_cluster.http_api.cors import is_forbidden_write
 from durable_streams_cluster.http_api.fast_path import FastPathHandler
 from durable_streams_cluster.http_api.responses import problem
 from durable_streams_cluster.http_server.exchange import App, Exchange, ResponseState
@@ -84,6 +86,8 @@ class SharedState(ResponseState):
         unauthenticated: UnauthenticatedLimits | None,
     ) -> None:
         super().__init__(origins)
+        self.origins = origins
+        """The origins that CORS allows. None allows all."""
         self.connections: set[Connection] = set()
         self.tasks: set[asyncio.Task[None]] = set()
         """The running ASGI requests."""
@@ -629,8 +633,15 @@ class Connection(asyncio.Protocol):
             return  # Its body was rejected, or the previous response closed the connection.
         # A client that is not reading takes the ASGI path, whose ``send`` applies backpressure.
         needs_asgi = exchange.more_body or exchange.repeated_headers or self.flow.write_paused
+        app, origins = self.app, self.server_state.origins
+        if (
+            origins is not None
+            and b"origin" in exchange.headers  # Saves a call for clients other than browsers.
+            and is_forbidden_write(exchange.method, exchange.headers, origins)
+        ):
+            app, needs_asgi = reject_origin, True
         if needs_asgi or self.fast_path is None or not self.fast_path.begin(exchange):
-            task = self.loop.create_task(exchange.run_asgi(self.app))
+            task = self.loop.create_task(exchange.run_asgi(app))
             self.server_state.tasks.add(task)
             task.add_done_callback(self.server_state.tasks.discard)
 

@@ -7,6 +7,7 @@ import pytest
 
 from durable_streams_cluster import EmbeddedNode
 from durable_streams_cluster.common.errors import ConfigError
+from durable_streams_cluster.config.node import parse_origins
 
 MINE, OTHER = "https://mine.test", "https://other.test"
 
@@ -44,3 +45,40 @@ def test_allows_credentials_only_for_listed_origin(
 def test_rejects_wildcard_in_origin_list(origins: list[str]) -> None:
     with pytest.raises(ConfigError, match="is not an origin"):
         EmbeddedNode(None, cors_origins=origins)
+
+
+@pytest.mark.parametrize(
+    ("origin", "fetch_site", "is_stored"),
+    [
+        (None, None, True),
+        (MINE, "cross-site", True),
+        ("http://h", None, True),
+        ("https://behind-proxy.test", "same-origin", True),
+        (OTHER, "cross-site", False),
+        ("https://sub.mine.test", "same-site", False),
+        ("https://h", "cross-site", False),
+        (f"{MINE}.other.test", None, False),
+        ("null", None, False),
+    ],
+)
+def test_stores_append_only_from_listed_or_own_origin(
+    origin: str | None, fetch_site: str | None, is_stored: bool
+) -> None:
+    async def main() -> None:
+        headers = {name: value for name, value in (("origin", origin), ("sec-fetch-site", fetch_site)) if value}
+        async with (
+            EmbeddedNode(None, cors_origins=[MINE]) as node,
+            httpx.AsyncClient(transport=httpx.ASGITransport(node.asgi), base_url="http://h") as client,
+        ):
+            client.headers["content-type"] = "text/plain"
+            await client.put("/v1/stream/s")
+            append = await client.post("/v1/stream/s", content="x", headers=headers)
+            read = await client.get("/v1/stream/s")
+        assert (append.status_code, read.text) == ((204, "x") if is_stored else (403, ""))
+
+    asyncio.run(main())
+
+
+def test_ignores_default_port_of_listed_origin() -> None:
+    origins = parse_origins("https://a.test:443,http://b.test:80,http://c.test:443")
+    assert origins == {b"https://a.test", b"http://b.test", b"http://c.test:443"}

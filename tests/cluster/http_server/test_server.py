@@ -224,6 +224,15 @@ async def test_cors_allows_only_configured_origins() -> None:
 
 
 @async_test
+async def test_post_from_unlisted_origin_never_reaches_app() -> None:
+    async with serving(echo, origins=frozenset([b"https://mine.test"])) as world:
+        client = await world.connect()
+        for origin, status in ((b"https://other.test", 403), (b"https://mine.test", 200)):
+            client.send(b"POST / HTTP/1.1\r\nhost: a\r\norigin: %b\r\ncontent-length: 1\r\n\r\nx" % origin)
+            assert await client.status() == status
+
+
+@async_test
 async def test_origin_joins_the_vary_line_of_the_application() -> None:
     async def app(_: Any, __: Any, send: Any) -> None:
         await send({"type": "http.response.start", "status": 304, "headers": [*COMMON, (b"vary", b"accept-encoding")]})

@@ -34,9 +34,9 @@ NOT_DESCRIBED = {
     # Constant instructions to browsers and reverse proxies, and the ID in the log line of a 500.
     *("cross-origin-resource-policy", "x-accel-buffering", "x-content-type-options", "x-request-id"),
     # The server only rejects these, or notes their presence.
-    *("content-range", "cookie"),
+    *("content-range", "cookie", "sec-fetch-site"),
     # Header values and SSE fields that look like header names.
-    *("100-continue", "cross-origin", "no-cache", "no-store", "x-gzip", "event", "data", "id"),
+    *("100-continue", "cross-origin", "no-cache", "no-store", "same-origin", "x-gzip", "event", "data", "id"),
     # The parts of a request that an error can name.
     *("body", "query"),
 }

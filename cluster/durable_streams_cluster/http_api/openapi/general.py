@@ -1,4 +1,4 @@
-"""The description of what belongs to no API: public pages, credentials, listener errors and the ops listener."""
+"""The description of the parts outside the APIs: public pages, credentials, listener errors and the ops listener."""
 
 from durable_streams_cluster.http_api.openapi import streams
 from durable_streams_cluster.http_api.openapi.model import (
@@ -36,6 +36,8 @@ LISTENER_ERRORS = (
     streams.UNAVAILABLE,
 )
 """The errors that the listener sends for any route."""
+FORBIDDEN_ORIGIN = Error(403, "forbidden")
+"""The error that the listener sends for a POST from an origin that is not listed."""
 
 _TEXT: Content = {"text/plain": STRING}
 _PREFLIGHT_HEADERS = (
