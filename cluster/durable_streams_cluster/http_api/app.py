@@ -118,7 +118,7 @@ class HttpApp:
         """Keeps large bodies from occupying the default thread pool and competing with the event loop for the GIL."""
         self._bodies = BodyBudget(limits.max_inflight_bytes)
         self._unauthenticated_bodies = BodyBudget(limits.max_append_bytes)
-        self._compressor = ResponseCompressor(budget)
+        self.compressor = ResponseCompressor(budget)
         self._public_url = None if public_url is None else public_url.encode()
         self.budget = budget
         auth = self.auth = HttpAuthenticator(authenticator, clock)
@@ -131,7 +131,7 @@ class HttpApp:
             metrics=metrics,
             paths=self._path_cache,
             auth=auth,
-            compressor=self._compressor,
+            compressor=self.compressor,
             cache_all_pages=cache_all_pages,
         )
         self.begin = self._fast_path.begin
@@ -142,7 +142,7 @@ class HttpApp:
         self._apis = {prefix: api for routes in all_routes for prefix, api in routes.apis.items()}
         self._views = {name: view for routes in all_routes for name, view in routes.views.items()}
         descriptions = [routes.description for routes in all_routes]
-        self._openapi = OpenApiDocument(descriptions, has_authentication=auth.is_enabled)
+        self._openapi = OpenApiDocument(descriptions, self.compressor, has_authentication=auth.is_enabled)
         self._stream_api = HttpApi(
             routes={
                 "stream.append": Route(_require("append"), self._append),
@@ -192,7 +192,7 @@ class HttpApp:
             return _preflight(dict(scope["headers"]), is_stream=is_stream)
         if api is None:
             if raw_path == paths.OPENAPI:
-                return self._serve_openapi(scope, mount)
+                return await self._serve_openapi(scope, mount)
             return _serve_static(raw_path, method, scope, mount)
         try:
             headers = h.index(scope["headers"])
@@ -228,14 +228,19 @@ class HttpApp:
             # The response may have started, and an error status would claim that a write in flight was not applied.
             raise ResponseAborted from None
 
-    def _serve_openapi(self, scope: Scope, mount: bytes) -> Response:
+    async def _serve_openapi(self, scope: Scope, mount: bytes) -> Response:
         """Return the description of the API. It reveals no data, so it needs no credentials."""
         if scope["method"] not in ("GET", "HEAD"):
             return responses.problem(405, "method_not_allowed", "use GET or HEAD", ((b"allow", b"GET, HEAD, OPTIONS"),))
         if self.budget.is_under_pressure:  # Leave the rest of the budget to the readers of streams.
             return responses.from_error(Overloaded("too many response bytes are buffered for slow readers"))
-        headers = dict(scope["headers"])
-        return self._openapi.response(self._origin(scope, headers, mount), headers.get(b"if-none-match"))
+        try:
+            headers = h.index(scope["headers"])
+            return await self._openapi.response(self._origin(scope, headers, mount), headers)
+        except BadRequest as error:
+            return responses.bad_request(error)
+        except Overloaded as error:
+            return responses.from_error(error)
 
     def _find_api(self, raw_path: bytes, method: str) -> HttpApi[Any] | None:
         is_stream = raw_path.startswith(paths.PREFIX) and not raw_path.startswith(paths.CONTROL_PREFIX)
@@ -392,7 +397,7 @@ class HttpApp:
     async def _list(self, request: Request, _path: str, _principal: Principal) -> Response:
         query = requests.decode_list(request.query)
         response = pages.listing(await self._streams.list_streams(query.prefix, query.after, query.limit))
-        return await self._compressor.negotiate(response, request.headers.get(b"accept-encoding"))
+        return await self.compressor.negotiate(response, request.headers.get(b"accept-encoding"))
 
     async def _read(self, request: Request, path: str, principal: Principal) -> Response | None:
         read = requests.decode_read(request.query, request.headers, principal)
@@ -435,7 +440,7 @@ class HttpApp:
             if request.view not in self._views:
                 raise BadRequest("view", f"is unknown; available views: {', '.join(self._views) or 'none'}")
             response = await self._views[request.view](path, request)
-            return await self._compressor.negotiate(response, request.accept_encoding)
+            return await self.compressor.negotiate(response, request.accept_encoding)
         return await self._fast_path.read(path, request)
 
 

@@ -32,7 +32,11 @@ def etag(page: Page, coding: str | None = None) -> bytes:
     suffix = ":c" if page.closed else ":u" if page.up_to_date else ""
     if page.at_start:  # Trimming can make a page the first one without changing its range.
         suffix += ":s"
-    tag = f"{page.stream_id}:{page.start}:{page.next}{suffix}"
+    return format_etag(f"{page.stream_id}:{page.start}:{page.next}{suffix}", coding)
+
+
+def format_etag(tag: str, coding: str | None) -> bytes:
+    """Return the ETag for the content that ``tag`` identifies, in a negotiated ``coding``; see :func:`etag`."""
     return (f'"{tag}"' if coding is None else f'W/"{tag}:{coding}"').encode()
 
 

@@ -1,9 +1,9 @@
 """Compression of complete responses, in threads and once for all readers of a page."""
 
 import asyncio
+from typing import Protocol
 
 from durable_streams_cluster.api.backpressure import ResponseBudget
-from durable_streams_cluster.api.interface import Page
 from durable_streams_cluster.common.work_queue import WorkQueue
 from durable_streams_cluster.http_api import caching, codings
 from durable_streams_cluster.http_api.codings import CODINGS, Selection
@@ -16,6 +16,17 @@ _Result = tuple[bytes, bool]
 """The body to send, and whether it is compressed."""
 
 
+class BodySource(Protocol):
+    """A page or another shared object that a body is made from. It caches the compressed bodies."""
+
+    encoded: dict[str, bytes]
+
+    @property
+    def size(self) -> int:
+        """The uncompressed size in bytes."""
+        ...
+
+
 class ResponseCompressor:
     """Compresses response bodies, in at most one thread per size class.
 
@@ -26,8 +37,8 @@ class ResponseCompressor:
     def __init__(self, budget: ResponseBudget) -> None:
         self._budget = budget
         self._queue = WorkQueue()
-        self._in_flight: dict[tuple[int, Selection], asyncio.Future[_Result]] = {}
-        """Keyed by the ``id`` of the page or, without one, of the body."""
+        self._in_flight: dict[tuple[int, str, Selection], asyncio.Future[_Result]] = {}
+        """Keyed by the ``id`` of the source (without one, of the body), the variant and the selection."""
 
     async def negotiate(self, response: Response, accept_encoding: bytes | None) -> Response:
         """Compress a response that has no ETag, if it is successful and the client accepts a coding.
@@ -41,20 +52,25 @@ class ResponseCompressor:
         selection = codings.negotiate(accept_encoding, len(response.body))
         return response if selection is None else await self.compress(response, selection)
 
-    async def compress(self, response: Response, selection: Selection, page: Page | None = None) -> Response:
-        """Compress the response's body in place, unless it is incompressible. Cache the result on its ``page``."""
-        cached = None if page is None else page.encoded.get(selection.coding)
+    async def compress(
+        self, response: Response, selection: Selection, source: BodySource | None = None, *, variant: str = ""
+    ) -> Response:
+        """Compress the response's body in place, unless it is incompressible. Cache the result on its ``source``.
+
+        ``variant`` names a body that differs from the usual content of the source, so that it is cached separately.
+        """
+        cached = None if source is None else source.encoded.get(variant + selection.coding)
         if cached:
             response.body, is_compressed = cached, True
         elif cached == _INCOMPRESSIBLE and not selection.is_required:
             is_compressed = False
         else:
-            key = (id(response.body if page is None else page), selection)
+            key = (id(response.body if source is None else source), variant, selection)
             task = self._in_flight.get(key)
             if task is None:
                 self._budget.check(len(response.body))
                 self._budget.unsent_bytes += len(response.body)
-                task = self._in_flight[key] = asyncio.ensure_future(self._run(key, response.body, page))
+                task = self._in_flight[key] = asyncio.ensure_future(self._run(key, response.body, source))
             response.body = b""  # Otherwise each waiting reader could hold a copy that the budget does not count.
             response.body, is_compressed = await asyncio.shield(task)
         self._budget.check(len(response.body))
@@ -62,23 +78,24 @@ class ResponseCompressor:
             response.headers.append((b"content-encoding", selection.coding.encode()))
         return response
 
-    async def _run(self, key: tuple[int, Selection], body: bytes, page: Page | None) -> _Result:
-        _, selection = key
+    async def _run(self, key: tuple[int, str, Selection], body: bytes, source: BodySource | None) -> _Result:
+        _, variant, selection = key
         try:
             async with self._queue.slot(len(body)):
                 compressed = await asyncio.to_thread(codings.compress, body, selection)
         finally:
             self._budget.unsent_bytes -= len(body)
             del self._in_flight[key]
-        if page is not None:
-            _cache(page, selection.coding, compressed or _INCOMPRESSIBLE)
+        if source is not None:
+            _cache(source, variant + selection.coding, compressed or _INCOMPRESSIBLE)
         return (body, False) if compressed is None else (compressed, True)
 
 
-def _cache(page: Page, coding: str, compressed: bytes) -> None:
-    """Cache a compressed body on its page, if it fits.
+def _cache(source: BodySource, key: str, compressed: bytes) -> None:
+    """Cache a compressed body on its source, if it fits.
 
     ``PageCache`` assumes that the compressed bodies of a page together are no larger than the page.
     """
-    if len(compressed) + sum(len(page.encoded.get(other, b"")) for other in CODINGS if other != coding) <= page.size:
-        page.encoded[coding] = compressed
+    other_bytes = sum(len(body) for other, body in source.encoded.items() if other != key and other.endswith(CODINGS))
+    if len(compressed) + other_bytes <= source.size:
+        source.encoded[key] = compressed

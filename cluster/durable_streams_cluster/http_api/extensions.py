@@ -11,6 +11,7 @@ from typing import Any, Generic, NamedTuple, Protocol, TypeVar
 from durable_streams_cluster.api.backpressure import ResponseBudget
 from durable_streams_cluster.auth.principal import Principal
 from durable_streams_cluster.http_api.auth import HttpAuthenticator
+from durable_streams_cluster.http_api.compressor import ResponseCompressor
 from durable_streams_cluster.http_api.headers import Headers
 from durable_streams_cluster.http_api.openapi.model import Section
 from durable_streams_cluster.http_api.requests import ReadRequest
@@ -94,6 +95,7 @@ class ExtensionHost(Protocol):
 
     budget: ResponseBudget
     auth: HttpAuthenticator
+    compressor: ResponseCompressor
 
     async def read_body(self, request: Request, principal: Principal, *, is_forwarded: bool = False) -> bytes:
         """Read the whole request body, decompress it, and charge it to the principal's append rate limit.

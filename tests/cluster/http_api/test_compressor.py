@@ -136,3 +136,30 @@ async def test_compresses_pages_listings_and_views_but_not_live_reads() -> None:
         for mode in ("long-poll", "sse"):
             live = await client.get(f"{path}?offset=-1&live={mode}", headers={"accept-encoding": "gzip"})
             assert (live.status_code, live.headers.get("content-encoding")) == (200, None)
+
+
+@async_test
+async def test_variants_of_a_page_are_cached_separately(compressions: list[str]) -> None:
+    compressor, shared = ResponseCompressor(ResponseBudget(Limits())), page(TEXT)
+    for variant, body in 2 * [("", TEXT), ("snapshot", TEXT[2:])]:
+        response = await compressor.compress(Response(200, [], body), GZIP, shared, variant=variant)
+        assert gzip.decompress(response.body) == body
+    assert compressions == ["gzip", "gzip"]
+
+
+@async_test
+async def test_openapi_description_is_compressed_once_per_coding(compressions: list[str]) -> None:
+    app = build_app(await start_node())
+    async with httpx.AsyncClient(transport=httpx.ASGITransport(app), base_url="http://h") as client:
+        tags = set()
+        for coding in 2 * ("identity", "gzip", "zstd"):
+            accept = {"accept-encoding": coding}
+            async with client.stream("GET", "/openapi.json", headers=accept) as response:
+                body = b"".join([chunk async for chunk in response.aiter_raw()])
+            assert response.headers.get("content-encoding", "identity") == coding
+            assert json.loads(DECOMPRESS.get(coding, bytes)(body))["servers"] == [{"url": "http://h"}]
+            tags.add(response.headers["etag"])
+            cached = await client.get("/openapi.json", headers={**accept, "if-none-match": response.headers["etag"]})
+            assert (cached.status_code, cached.headers["vary"]) == (304, "accept-encoding")
+        assert (len(tags), compressions) == (3, ["gzip", "zstd"])
+        assert (await client.get("/openapi.json", headers={"accept-encoding": "*;q=0"})).status_code == 406

@@ -43,8 +43,7 @@ NOT_DESCRIBED = {
 TAGS = {"streams": "Streams", "listener": "General", "subscriptions": "Subscriptions", "yjs": "Yjs", "proxy": "Proxy"}
 NEVER_SENT = {
     ("proxy", "not_found", 404),  # A disabled proxy sends it, and has no operations.
-    ("yjs", "INVALID_REQUEST", 406),  # The translations of errors that no Yjs route causes.
-    ("yjs", "INVALID_REQUEST", 412),
+    ("yjs", "INVALID_REQUEST", 412),  # The translations of errors that no Yjs route causes.
     ("yjs", "OUTCOME_UNKNOWN", 409),
 }
 

@@ -88,6 +88,7 @@ SECTION = Section(
             request=f"GET {_URL}",
             routes=_routes("get"),
             summary="Read updates or a snapshot",
+            description="Awareness streams and catch-up reads that span several pages are not compressed.",
             scopes="`read`",
             parameters=[
                 *_TARGET,
@@ -111,7 +112,7 @@ SECTION = Section(
                 ),
                 307: Success("The response to `offset=snapshot`.", [Header("Location", "Where to start reading.")]),
             },
-            errors=_errors([streams.OFFSET_GONE, Error(404, "SNAPSHOT_NOT_FOUND")]),
+            errors=_errors([streams.NOT_ACCEPTABLE, streams.OFFSET_GONE, Error(404, "SNAPSHOT_NOT_FOUND")]),
         ),
         Operation(
             name="headDocument",

@@ -29,7 +29,8 @@ from durable_streams_cluster.features.yjs.responses import (
     translate_error,
 )
 from durable_streams_cluster.features.yjs.writer import UpdateWriter
-from durable_streams_cluster.http_api import caching, pages, requests, responses
+from durable_streams_cluster.http_api import caching, codings, pages, requests, responses
+from durable_streams_cluster.http_api.codings import Selection
 from durable_streams_cluster.http_api.extensions import (
     ExtensionHost,
     HttpApi,
@@ -134,7 +135,8 @@ class YjsApi:
     ) -> Response | None:
         """Serve a catch-up read that spans several pages in one response.
 
-        The browser client reports the document as synced after the first response.
+        The browser client reports the document as synced after the first response. Only a single page is compressed:
+        several pages would need one compression per reader, because some clients decode only the first gzip member.
         """
         first_page = await self._streams.read(document.log_path, read_request.at)
         if not isinstance(first_page, Page):
@@ -146,19 +148,38 @@ class YjsApi:
                 return responses.from_read_rejection(next_page)
             page = next_page
             size += page.size
+        selection = codings.negotiate(read_request.accept_encoding, size) if page is first_page else None
         response = pages.response(
-            replace(page, start=first_page.start, records=[], encoded={}), read_request, self._clock.wall_ms()
+            replace(page, start=first_page.start, records=[], encoded={}),
+            read_request,
+            self._clock.wall_ms(),
+            coding=None if selection is None else selection.coding,
         )
+        caching.add_vary(response.headers, b"accept-encoding")
         response.headers.append(responses.integer_header(b"stream-id", parse_numeric_id(first_page.stream_id)))
         if response.status == 304:
             return response
         if page is first_page:
-            return await self._send(request, response, [record.body for record in first_page.records])
+            bodies = [record.body for record in page.records]
+            return await self._send(request, response, await self._compress(response, bodies, selection, page))
         start, end, stream_id = first_page.start, page.next, first_page.stream_id
         del first_page, page
         await self._start_response(request, response)
         await self._send_log(request, document.log_path, stream_id, start, end)
         return None
+
+    async def _compress(
+        self, response: Response, bodies: Sequence[bytes], selection: Selection | None, page: Page, variant: str = ""
+    ) -> Sequence[bytes]:
+        """Return the parts of the body to send. If they are compressed, add Content-Encoding to the response."""
+        if selection is None:
+            return bodies
+        result = await self._host.compressor.compress(
+            Response(200, [], b"".join(bodies)), selection, page, variant=variant
+        )
+        response.headers += result.headers
+        # If the body is incompressible, drop the joined copy, so that a slow client does not keep it in memory.
+        return [result.body] if result.headers else bodies
 
     async def _send_log(self, request: Request, log_path: str, stream_id: str, offset: Offset, end: Offset) -> None:
         """Stream the data between two offsets, reading each page only when the client is ready for it.
@@ -223,7 +244,9 @@ class YjsApi:
             return responses.problem(404, "SNAPSHOT_NOT_FOUND", message)
         content_type = (b"content-type", BINARY.encode())
         headers = [*COMMON, content_type, responses.next_offset(page.next), (b"cache-control", caching.NO_STORE)]
-        return await self._send(request, Response(200, headers), [update])
+        response = Response(200, [*headers, (b"vary", b"accept-encoding")])
+        selection = codings.negotiate(request.headers.get(b"accept-encoding"), len(update))
+        return await self._send(request, response, await self._compress(response, [update], selection, page, SNAPSHOT))
 
 
 def _resolve(request: Request) -> tuple[str, Document]:

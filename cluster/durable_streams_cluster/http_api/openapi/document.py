@@ -3,15 +3,17 @@
 import zlib
 from collections import defaultdict
 from collections.abc import Iterable, Sequence
-from functools import cached_property
+from dataclasses import dataclass, field
+from functools import cached_property, lru_cache
 from http import HTTPStatus
 from typing import Any
 
 import msgspec
 
 from durable_streams_cluster.common.version import __version__
-from durable_streams_cluster.http_api import caching
-from durable_streams_cluster.http_api.headers import COMMON
+from durable_streams_cluster.http_api import caching, codings
+from durable_streams_cluster.http_api.compressor import ResponseCompressor
+from durable_streams_cluster.http_api.headers import COMMON, Headers
 from durable_streams_cluster.http_api.openapi import general, streams
 from durable_streams_cluster.http_api.openapi.model import (
     ANY_STATUS,
@@ -33,6 +35,8 @@ from durable_streams_cluster.http_api.responses import Response
 
 Json = dict[str, Any]
 
+_MAX_CACHED_ORIGINS = 8
+"""Clients choose the base URL through the Host header, so the cache must be bounded."""
 _LOCATIONS = {Header: "header", Query: "query", Segment: "path"}
 _INFO = {
     "title": "durable-streams-cluster",
@@ -51,23 +55,51 @@ _ERROR = record(
 )
 
 
+@dataclass
+class _Rendition:
+    """The description for one base URL, with its compressed forms."""
+
+    body: bytes
+    tag: str
+    encoded: dict[str, bytes] = field(default_factory=dict)
+
+    @property
+    def size(self) -> int:
+        return len(self.body)
+
+
 class OpenApiDocument:
-    """The description of one application. The first request encodes it; later ones only insert the server's URL."""
+    """The description of one application. It is encoded once, and compressed once per base URL and coding."""
 
-    def __init__(self, extensions: Sequence[Section], *, has_authentication: bool) -> None:
+    def __init__(
+        self, extensions: Sequence[Section], compressor: ResponseCompressor, *, has_authentication: bool
+    ) -> None:
         self._extensions = extensions
+        self._compressor = compressor
         self._has_authentication = has_authentication
+        self._render_cached = lru_cache(_MAX_CACHED_ORIGINS)(self._render)
 
-    def response(self, origin: bytes, if_none_match: bytes | None) -> Response:
-        """Return the description for a client that reaches the application at the base URL ``origin``."""
+    async def response(self, origin: bytes, request_headers: Headers) -> Response:
+        """Return the description for a client that reaches the application at the base URL ``origin``.
+
+        Raises:
+            BadRequest: The client refuses every coding.
+            Overloaded: The response budget is exhausted.
+        """
+        rendition = self._render_cached(origin)
+        selection = codings.negotiate(request_headers.get(b"accept-encoding"), rendition.size)
+        etag = caching.format_etag(rendition.tag, None if selection is None else selection.coding)
+        headers = [*COMMON, (b"etag", etag), (b"cache-control", b"no-cache"), (b"vary", b"accept-encoding")]
+        if caching.matches(request_headers.get(b"if-none-match"), etag):
+            return Response(304, headers)
+        response = Response(200, [*headers, (b"content-type", b"application/json")], rendition.body)
+        return response if selection is None else await self._compressor.compress(response, selection, rendition)
+
+    def _render(self, origin: bytes) -> _Rendition:
         members, checksum = self._encoded
         servers = msgspec.json.encode([{"url": origin.decode("latin-1") or "/"}])
-        etag = b'"%08x"' % zlib.crc32(servers, checksum)
-        headers = [*COMMON, (b"etag", etag), (b"cache-control", b"no-cache")]
-        if caching.matches(if_none_match, etag):
-            return Response(304, headers)
         body = b'{"openapi":"3.1.0","servers":%b,%b' % (servers, members)
-        return Response(200, [*headers, (b"content-type", b"application/json")], body)
+        return _Rendition(body, f"{zlib.crc32(servers, checksum):08x}")
 
     @cached_property
     def _encoded(self) -> tuple[bytes, int]:

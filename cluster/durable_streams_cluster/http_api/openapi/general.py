@@ -64,16 +64,16 @@ SECTION = Section(
             name="getOpenApi",
             request="GET /openapi.json",
             summary="Get the OpenAPI description",
-            parameters=[Header("If-None-Match", "The `ETag` of a cached description.")],
+            parameters=[Header("If-None-Match", "The `ETag` of a cached description."), streams.ACCEPT_ENCODING],
             responses={
                 200: Success(
                     "The description of this server, with the features that it has enabled.",
-                    [Header("ETag", "The validator of the description.")],
+                    [Header("ETag", "The validator of the description."), streams.VARY, streams.RESPONSE_CODING],
                     {"application/json": {"type": "object"}},
                 ),
                 304: Success("The description matches `If-None-Match`."),
             },
-            errors=[streams.OVERLOADED],
+            errors=[streams.NOT_ACCEPTABLE, streams.OVERLOADED],
         ),
         Operation(
             name="preflight",

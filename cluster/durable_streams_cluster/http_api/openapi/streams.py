@@ -44,12 +44,13 @@ FIRST_OFFSET = Header("Stream-First-Offset", "The earliest retained offset, if t
 CLOSED = Header("Stream-Closed", "The stream is closed. In a read, the page also reaches its end.", TRUE)
 LOCATION = Header("Location", "The URL of the stream.")
 CACHE_CONTROL = Header("Cache-Control", "Whether and for how long a cache may reuse the response.")
-_VARY = Header("Vary", "The request headers that the response depends on.")
+VARY = Header("Vary", "The request headers that the response depends on.")
 EXPIRY = (
     Header("Stream-TTL", "The stream expires after this many seconds without use.", integer(0, MAX_TTL_S)),
     Header("Stream-Expires-At", "The stream expires at this time.", TIME),
 )
 INFO_HEADERS = (TAIL_OFFSET, FIRST_OFFSET, CLOSED, *EXPIRY)
+RESPONSE_CODING = Header("Content-Encoding", "The compression of the body.", one_of(*CODINGS))
 _PAGE_HEADERS = (
     NEXT_OFFSET,
     Header("Stream-Up-To-Date", "The read reached the tail.", TRUE),
@@ -58,12 +59,11 @@ _PAGE_HEADERS = (
     Header("Stream-SSE-Data-Encoding", "The SSE data is base64: the stream is not text or JSON.", one_of("base64")),
     Header("ETag", "The validator of the page, for `If-None-Match`."),
     CACHE_CONTROL,
-    _VARY,
+    VARY,
+    RESPONSE_CODING,
 )
 _METADATA_VERSION = Header("Stream-Metadata-Version", "The opaque version of the user metadata, for `If-Match`.")
-_CODING = Header("Content-Encoding", "The compression of the body.", one_of(*CODINGS))
 EXTENDED_READ_HEADERS = (
-    _CODING,
     Header("Stream-Start-Offset", "Where the page begins. Only reads with `tail`, `since` or `limit` have it.", OFFSET),
     Header("Stream-At-Start", "A `tail` or `since` read begins at the earliest retained data.", TRUE),
 )
@@ -141,7 +141,7 @@ LIVE = Query(
     one_of("long-poll", "sse"),
 )
 BODY_CODING = Header("Content-Encoding", "`gzip` if the body is compressed. The server decompresses it.")
-_ACCEPT_ENCODING = Header("Accept-Encoding", "Allow `gzip` or `zstd` for the response. Live reads are not compressed.")
+ACCEPT_ENCODING = Header("Accept-Encoding", "Allow `gzip` or `zstd` for the response. Live reads are not compressed.")
 EXTENDED_READ_OPTIONS = (
     Query(
         "tail",
@@ -157,10 +157,10 @@ EXTENDED_READ_OPTIONS = (
         TIME,
     ),
     Query("limit", "End each page after this many messages, counted like `tail`.", integer(1, MAX_READ_COUNT)),
-    _ACCEPT_ENCODING,
 )
-"""The parameters that select a part of a stream or compress it. Yjs documents do not support them."""
+"""The parameters that select a part of a stream. Yjs documents do not support them."""
 READ_OPTIONS = (
+    ACCEPT_ENCODING,
     Query("cursor", "The last `Stream-Cursor`. It keeps a cache from answering a live read with an old response."),
     Header("If-None-Match", "The `ETag` of a cached page."),
     Header("Last-Event-ID", "With `live=sse`, the `id` of the last event received. It overrides the start position."),
@@ -360,9 +360,11 @@ _LIST = Operation(
         Query("prefix", "List only paths that start with this prefix."),
         Query("after", "List only paths that sort after this one."),
         Query("limit", "The maximum number of streams.", {**integer(1, MAX_LIST_LIMIT), "default": DEFAULT_LIST_LIMIT}),
-        _ACCEPT_ENCODING,
+        ACCEPT_ENCODING,
     ],
-    responses={200: Success("Streams in the order of their paths.", [_CODING, _VARY], {"application/json": _LISTING})},
+    responses={
+        200: Success("Streams in the order of their paths.", [RESPONSE_CODING, VARY], {"application/json": _LISTING})
+    },
     errors=[*API_ERRORS, Error(404, "not_found"), NOT_ACCEPTABLE],
 )
 

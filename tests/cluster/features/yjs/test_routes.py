@@ -1,5 +1,6 @@
 """Tests of all document and awareness operations and their errors, over plain HTTP (YJS-PROTOCOL 4 to 10)."""
 
+import gzip
 import itertools
 from collections.abc import Iterator
 from pathlib import Path
@@ -205,6 +206,27 @@ def test_snapshot_redirect_read_and_replacement(client: DocumentClient, doc: str
     assert_error(client("GET", f"{doc}?offset={first}"), 404, "SNAPSHOT_NOT_FOUND")
     other.apply([writer.doc.get_update()])
     assert contents(read(client, doc).doc) == contents(other.doc)
+
+
+def test_compresses_catch_up_read_with_its_own_etag(client: DocumentClient, doc: str) -> None:
+    updates = list[bytes]()
+    Writer(1, updates).text.insert(0, "a" * 1200)  # Large enough for compression, and too small for compaction.
+    client("POST", doc, frames.frame(updates[-1]))
+    plain = client("GET", doc)
+    compressed = client("GET", doc, Accept_Encoding="gzip", If_None_Match=plain.headers["etag"])
+    assert (compressed.headers["content-encoding"], gzip.decompress(compressed.body)) == ("gzip", plain.body)
+    cached = client("GET", doc, Accept_Encoding="gzip", If_None_Match=compressed.headers["etag"])
+    assert (cached.status, cached.headers.get("content-encoding")) == (304, None)
+    assert {response.headers["vary"] for response in (plain, compressed, cached)} == {"accept-encoding"}
+    assert_error(client("GET", doc, Accept_Encoding="*;q=0"), 406, "INVALID_REQUEST")
+
+
+def test_compresses_snapshot(client: DocumentClient, doc: str) -> None:
+    write(client, doc, COMPACTION_THRESHOLD_BYTES + 100)
+    url = f"{doc}?offset={wait_for_snapshot(client, doc)}"
+    plain, compressed = client("GET", url), client("GET", url, Accept_Encoding="gzip, identity;q=0")
+    assert (compressed.headers["content-encoding"], gzip.decompress(compressed.body)) == ("gzip", plain.body)
+    assert plain.headers["vary"] == compressed.headers["vary"] == "accept-encoding"
 
 
 def test_reader_inside_compacted_prefix_misses_no_update(client: DocumentClient, doc: str) -> None:
