@@ -19,6 +19,7 @@
     ├── SequenceGapError                              an earlier batch is missing
     ├── ForkSourceError                               the fork's source does not exist or was deleted
     ├── RetentionGoneError                            the offset is no longer retained
+    ├── ResultTooLargeError                           ``read_all`` reached its size limit
     ├── SubscriptionError                             a subscription rejected the request
     │   ├── SubscriptionNotFoundError                 the subscription does not exist
     │   ├── SubscriptionExistsError                   the subscription exists with a different configuration

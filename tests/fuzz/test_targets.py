@@ -88,7 +88,7 @@ PLANTED_BUGS: list[tuple[str, object, str, object]] = [
     ("caching", caching, "matches", lambda sent, tag: sent is not None and (b"*" in sent or tag in sent)),
     ("sse", sse, "is_binary", lambda content_type: False),
     ("sse", sse, "control_event", lambda page, offset, cursor: b'event: control\ndata: {"a":1}\n\n'),
-    ("values", codecs, "record_time", lambda value: 0),
+    ("values", codecs, "record_times", lambda value: (0, 0)),
     ("checksums", codecs, "crc32", lambda data: 0),
     ("checksums", codecs, "entry_crc", lambda entry: entry.crc),
     ("keys", keys, "_RECORD", Struct("<cHIQcQ")),

@@ -7,7 +7,7 @@ from typing import Any, NoReturn
 import pytest
 
 from durable_streams_client import Claim, Client
-from durable_streams_client.types import LeaseGrant, LeaseRef
+from durable_streams_client.types import LeaseGrant, LeaseRef, ReadBounds
 from tests.client.fake_transport import make_client
 
 Call = Callable[[Client, float | None], Awaitable[object]]
@@ -24,7 +24,8 @@ class Interceptor:
         return self
 
     def __call__(self, *arguments: Any, **_: Any) -> NoReturn:
-        raise Called(getattr(arguments[-1], "timeout_s", arguments[-1]))
+        last = arguments[-2] if isinstance(arguments[-1], ReadBounds) else arguments[-1]
+        raise Called(getattr(last, "timeout_s", last))
 
 
 def claim(client: Client) -> Claim:
