@@ -146,7 +146,7 @@ class _Read:
         self.id = read_id
         self.path = start.path
         self.offset = decode_read_start(start)
-        """Where the next page starts. After the first page, it is always an offset."""
+        """The start of the next page. After the first page, it is always an offset."""
         self.limit = decode_read_limit(start)
         self.max_bytes = start.max_bytes
         self.window_bytes = self.credit_bytes = start.window_bytes or DEFAULT_WINDOW_BYTES
@@ -206,7 +206,7 @@ class FollowCall:
         self._message_sent = asyncio.Event()
         self._is_input_closed = False
         self._error: BadRequest | ClusterError | None = None
-        """Why the call has ended. None while it is open."""
+        """The error that ended the call. None while it is open."""
         self._flush_deadline_s = float("inf")
 
     def end(self, error: BadRequest | ClusterError | None = None) -> None:

@@ -1,4 +1,4 @@
-"""How the response writer ends a response after a failure."""
+"""Termination of a response after a failure of its writer."""
 
 import asyncio
 from collections.abc import AsyncIterator, Sequence
