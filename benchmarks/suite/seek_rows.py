@@ -105,7 +105,7 @@ def _commands(append_counts: Mapping[str, int], times_ms: list[int]) -> Iterator
 
 
 def _time_reads(system: SystemUnderTest, targets: list[str], messages: int) -> Measurement:
-    """Send the reads one after the other on one connection."""
+    """Send the reads sequentially on one connection."""
     connection = system.connect()
     latencies_ms = []
     cpu_before_s = _cpu_s(system.pid)
