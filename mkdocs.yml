@@ -118,6 +118,7 @@ nav:
           - reference/sdk/errors.md
           - reference/sdk/admin.md
           - reference/sdk/ai.md
+          - reference/sdk/integrations.md
           - reference/sdk/state.md
           - reference/sdk/yjs.md
           - reference/sdk/webhooks.md

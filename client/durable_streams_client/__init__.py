@@ -2,7 +2,8 @@
 
 The base install needs only grpcio, protobuf and shtab. The server is in the ``[cluster]`` extra, and the SDK never
 imports it. The public API is the names exported here, which include every exception, the modules ``sync``, ``tokens``
-and ``subscriptions.webhooks``, and the packages ``admin``, ``ai``, ``state``, ``testing`` and ``yjs``.
+and ``subscriptions.webhooks``, and the packages ``admin``, ``ai``, ``integrations``, ``state``, ``testing`` and
+``yjs``.
 
 The modules and packages are layers, listed here from lowest to highest. Each imports only lower layers; import-linter
 enforces this.
@@ -15,7 +16,7 @@ enforces this.
 - ``subscriptions``: subscription handles, workers and webhook verification.
 - ``client``: the asyncio ``Client``.
 - ``sync``: the blocking API.
-- ``admin``, ``ai``, ``state``, ``testing``, ``yjs``: optional APIs, independent of each other.
+- ``admin``, ``ai``, ``integrations``, ``state``, ``testing``, ``yjs``: optional APIs, independent of each other.
 - ``cli``: the command line.
 """
 
