@@ -21,7 +21,10 @@ from durable_streams_cluster.streams.commands import (
     Create,
     Delete,
     Fork,
+    LeaseHolder,
+    LeaseTerms,
     Producer,
+    RenewLease,
     ReplaceMetadata,
     Trim,
 )
@@ -51,6 +54,7 @@ PATHS = (
     "compacted",
     "gapped",
     "gapped-fork",
+    "leased",
 )
 
 
@@ -134,12 +138,17 @@ async def build(directory: Path) -> None:
         await driver.group.propose(Trim("gapped", ref[0].id, len(b"inherited, freed, ")), 0)
         await streams.create(create("owned", body=b"counted", owner="ann", user_metadata='{"n":1}'))
         await streams.replace_metadata(ReplaceMetadata("owned", '{"title":"replaced"}'))
+        await streams.create(create("leased", owner="ann", lease=LeaseTerms(60_000, b"stream ended")))
+        for producer_id in ("holding", "released"):
+            await streams.renew_lease(RenewLease("leased", LeaseHolder(producer_id, 1), 30_000, b"run ended", TEXT))
+        await streams.append(Append("leased", TEXT, b"x", False, None, Producer("released", 1, 0), release_lease=True))
 
 
 async def describe(directory: Path, paths: Iterable[str] = PATHS) -> str:
     """Return everything that a client can observe of these streams, as JSON lines."""
     lines = []
     async with serve_directory(directory) as (streams, driver):
+        view = driver.group.view
         for path in paths:
             meta = await streams.head(path)
             if not isinstance(meta, StreamInfo):
@@ -159,6 +168,10 @@ async def describe(directory: Path, paths: Iterable[str] = PATHS) -> str:
                     "expires_at_ms": meta.expires_at_ms,
                     "forks": local[1].forks,
                     "metadata": meta.user_metadata,
+                    "leases": [
+                        [lease.producer_id, lease.duration_ms, view.final_message(local[0], lease.producer_id).decode()]
+                        for lease in local[1].leases
+                    ],
                     "stream": page.stream_id.rpartition("-")[0],  # The slot and the stream ID.
                     "bodies": [body.decode() for body in page.bodies],
                 }
@@ -168,7 +181,7 @@ async def describe(directory: Path, paths: Iterable[str] = PATHS) -> str:
         repeated_create = await streams.create(create("fork", None, fork=Fork("json", None, 0)))
         assert isinstance(repeated_create, Created)
         lines.append({"existed": repeated_create.existed})
-        if usages := driver.group.view.list_usage("", 10):
+        if usages := view.list_usage("", 10):
             lines.append({"usage": [[owner, usage.streams, usage.stored_bytes] for owner, usage in usages]})
     return "".join(json.dumps(line) + "\n" for line in lines)
 

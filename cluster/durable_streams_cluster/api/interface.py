@@ -13,7 +13,7 @@ import msgspec
 from msgspec.structs import replace
 
 from durable_streams_cluster.api.future import WriteFuture
-from durable_streams_cluster.streams.commands import Append, Create, Delete, ReplaceMetadata
+from durable_streams_cluster.streams.commands import Append, Create, Delete, RenewLease, ReplaceMetadata
 from durable_streams_cluster.streams.metadata import DEFAULT_CONTENT_TYPE, is_json, media_type
 from durable_streams_cluster.streams.offsets import Offset
 from durable_streams_cluster.streams.outcomes import NotFound, SoftDeleted
@@ -184,6 +184,10 @@ class StreamInfo(msgspec.Struct, frozen=True):
     """The application's JSON object, as compact ASCII text."""
     metadata_version: str
     """The version of ``user_metadata``, for the precondition of a replacement."""
+    lease_duration_ms: int | None = None
+    """The duration of the stream lease, while the stream has one."""
+    lease_expired: bool = False
+    """Whether the stream was closed by the expiry of its stream lease."""
 
     @property
     def is_json(self) -> bool:
@@ -191,7 +195,7 @@ class StreamInfo(msgspec.Struct, frozen=True):
         return is_json(self.content_type)
 
 
-class ListedStream(StreamInfo, frozen=True):
+class ListedStream(StreamInfo, frozen=True, kw_only=True):
     """A stream in a listing."""
 
     created_at_ms: int
@@ -309,6 +313,13 @@ class StreamService(ReadSource, Protocol):
 
     def append(self, command: Append) -> WriteFuture:
         """Append to a stream, close it, or both (PROTOCOL 5.2, 5.3)."""
+        ...
+
+    def renew_lease(self, command: RenewLease) -> WriteFuture:
+        """Renew a writer lease, change its terms, or acquire a producer lease.
+
+        A heartbeat may overtake the caller's earlier writes.
+        """
         ...
 
     def delete(self, command: Delete) -> WriteFuture:

@@ -24,6 +24,19 @@ MAX_METADATA_DEPTH = 32
 MAX_LISTING_BYTES = MIB
 """Approximate maximum size of one page of a stream listing."""
 
+MIN_LEASE_MS = 1_000
+MAX_LEASE_MS = 3_600_000
+"""The range of a writer lease's duration."""
+
+MAX_FINAL_MESSAGE_BYTES = 64 * KIB
+"""Maximum size of the message that the expiry of a writer lease appends."""
+
+MAX_PRODUCER_LEASES = 64
+"""Maximum number of producer leases per stream. Every append to the stream rewrites them."""
+
+URGENT_HEADROOM = 2
+"""The factor by which lease heartbeats and expiries may exceed the limits on writes in flight."""
+
 PRODUCER_WINDOW = 64
 """Number of recent batches per producer whose end offsets are stored, so that a duplicate gets its original offset."""
 

@@ -19,14 +19,21 @@ from durable_streams_cluster.common.errors import (
     StorageFull,
     Unavailable,
 )
-from durable_streams_cluster.common.limits import MAX_COMMAND_BYTES, Limits
+from durable_streams_cluster.common.limits import MAX_COMMAND_BYTES, URGENT_HEADROOM, Limits
 from durable_streams_cluster.driver.disk_space import DISK_FULL_MESSAGE, DiskSpace, is_noop_write
 from durable_streams_cluster.raft import DiskPressure
 from durable_streams_cluster.replica.effects import Abandoned, Effects
 from durable_streams_cluster.replica.messages import RejectReason
 from durable_streams_cluster.replica.proposals import estimate_size
 from durable_streams_cluster.replica.replica import Replica
-from durable_streams_cluster.streams.commands import Command, Compact, ReplaceMetadata, consumes_disk_space
+from durable_streams_cluster.streams.commands import (
+    Command,
+    Compact,
+    RenewLease,
+    ReplaceMetadata,
+    consumes_disk_space,
+    is_urgent,
+)
 from durable_streams_cluster.streams.outcomes import QuotaExceeded, RetryableRejection, WouldStoreData
 
 PendingWrite: TypeAlias = tuple[WriteFuture, int]
@@ -86,11 +93,18 @@ class Admission:
         if (encoded_bytes := estimate_size(command)) > MAX_COMMAND_BYTES:
             rule = f"needs a log entry of {encoded_bytes} bytes, but the limit is {MAX_COMMAND_BYTES} bytes"
             raise BadRequest("body", rule, TOO_LARGE)
-        if self.is_stalled:
+        if self.is_stalled and not is_urgent(command):
             raise Overloaded("the store is in a write stall; nothing was stored")
-        if self.inflight_bytes and self.inflight_bytes + size > self._limits.max_inflight_bytes:
+        if (
+            self.inflight_bytes
+            and self.inflight_bytes + size > self._limits.max_inflight_bytes
+            and not is_urgent(command)  # Such commands are small, so the limit on their number is enough.
+        ):
             raise Overloaded("too many bytes are in flight; nothing was stored")
-        if self.pending_writes >= self._limits.max_pending_proposals:
+        max_pending = self._limits.max_pending_proposals
+        if self.pending_writes >= max_pending and not (
+            is_urgent(command) and self.pending_writes < URGENT_HEADROOM * max_pending
+        ):
             raise Overloaded("too many proposals are pending; nothing was stored")
         admitted = self._admit_to_disk(command, size)
         if admitted is None:
@@ -101,7 +115,7 @@ class Admission:
 
     def admit_forwarded(self, command: Command, size: int) -> Command | RejectReason:
         """Return the command to log for a follower's command, or why it is rejected. Raises ``StorageError``."""
-        if self.is_stalled:
+        if self.is_stalled and not is_urgent(command):
             return RejectReason.OVERLOADED
         return self._admit_to_disk(command, size) or RejectReason.FULL
 
@@ -150,7 +164,7 @@ class Admission:
             return command
         if not self._replica.is_leader or not consumes_disk_space(command):
             return command
-        if isinstance(command, Compact | ReplaceMetadata):
+        if isinstance(command, Compact | RenewLease | ReplaceMetadata):
             return None
         if command.body and not self._space.can_fit(incoming, persistent=False):
             return None

@@ -4,7 +4,7 @@ import asyncio
 
 from durable_streams_cluster.api.future import WriteFuture
 from durable_streams_cluster.common.errors import ShuttingDown, StorageError, Unavailable
-from durable_streams_cluster.common.ids import NodeId, Term
+from durable_streams_cluster.common.ids import Index, NodeId, Term
 from durable_streams_cluster.driver.admission import Admission, NodeReplica
 from durable_streams_cluster.driver.ready_loop import ReadyLoop
 from durable_streams_cluster.driver.removal import Removal
@@ -137,6 +137,16 @@ class GroupHandle:
     def leader(self) -> NodeId | None:
         """The leader of the current term, if known."""
         return self._replica.core.leader
+
+    @property
+    def last_index(self) -> Index:
+        """The index of the last entry in this node's log, which may be neither durable nor committed."""
+        return self._replica.core.log.last
+
+    @property
+    def is_stalled(self) -> bool:
+        """Whether the store is in a write stall."""
+        return self._admission.is_stalled
 
     @property
     def leader_since_ms(self) -> int:

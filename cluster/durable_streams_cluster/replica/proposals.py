@@ -9,7 +9,15 @@ import msgspec
 from durable_streams_cluster.common.limits import MIB
 from durable_streams_cluster.replica.sessions import Sessions
 from durable_streams_cluster.storage.codecs import Origin, Proposal
-from durable_streams_cluster.streams.commands import Append, Command, Compact, Create, ReplaceMetadata
+from durable_streams_cluster.streams.commands import (
+    Append,
+    Command,
+    Compact,
+    Create,
+    ExpireLease,
+    RenewLease,
+    ReplaceMetadata,
+)
 
 WINDOW_BYTES = 4 * MIB
 """Maximum bytes in flight to the leader: half of a peer connection's send buffer.
@@ -201,6 +209,10 @@ def estimate_size(command: Command) -> int:
     elif isinstance(command, Create):
         size += 4 * len(command.owner or "") + len(command.user_metadata or "")
         size += len(command.body) + (4 * len(command.fork.source) if command.fork is not None else 0)
+        size += len(command.lease.final_message) if command.lease is not None else 0
+    elif isinstance(command, RenewLease | ExpireLease):
+        size += 4 * len(command.holder.producer_id) if command.holder is not None else 0
+        size += len(command.final_message or b"") if isinstance(command, RenewLease) else 0
     elif isinstance(command, ReplaceMetadata):
         size += len(command.user_metadata)
     elif isinstance(command, Compact):

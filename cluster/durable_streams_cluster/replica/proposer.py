@@ -5,7 +5,7 @@ from functools import partial
 from typing import Generic
 
 from durable_streams_cluster.common.ids import Index, Term
-from durable_streams_cluster.common.limits import MAX_ENTRY_BYTES, MAX_INFLIGHT_BYTES
+from durable_streams_cluster.common.limits import MAX_ENTRY_BYTES, MAX_INFLIGHT_BYTES, URGENT_HEADROOM
 from durable_streams_cluster.raft import EntryKind, RaftCore, Role
 from durable_streams_cluster.replica.cluster_time import ClusterTime, Now
 from durable_streams_cluster.replica.feature_level import MIN_FEATURE_LEVEL, FeatureLevels
@@ -15,7 +15,7 @@ from durable_streams_cluster.replica.policy import AdmissionPolicy, Prepare
 from durable_streams_cluster.replica.proposals import ProposalQueue, W, estimate_size
 from durable_streams_cluster.storage.codecs import Origin, Proposal, encode_proposals
 from durable_streams_cluster.storage.raft_log import RaftLogStore
-from durable_streams_cluster.streams.commands import Append, is_expensive_to_apply
+from durable_streams_cluster.streams.commands import Append, is_expensive_to_apply, is_urgent
 
 HOLD_MS = 20
 """Maximum time that writes wait for the entry in flight; several times the commit latency of a nearby quorum."""
@@ -74,7 +74,9 @@ class Proposer(Generic[W]):
     def _admit(self, policy: AdmissionPolicy, proposal: Proposal) -> RejectReason | None:
         size = estimate_size(proposal.command)
         if self._unapplied_bytes and self._unapplied_bytes + size > MAX_INFLIGHT_BYTES:
-            return RejectReason.OVERLOADED
+            has_headroom = self._unapplied_bytes + size <= URGENT_HEADROOM * MAX_INFLIGHT_BYTES
+            if not (has_headroom and is_urgent(proposal.command)):
+                return RejectReason.OVERLOADED
         command = policy.admit_forwarded(proposal.command, size)
         if isinstance(command, RejectReason):
             return command

@@ -2,6 +2,7 @@
 
 - ``local``: the service. Reads use the committed state, and writes are proposed to the Raft group.
 - ``expiry``: TTLs and Expires-At times, which only the leader evaluates.
+- ``leases``: the expiry of writer leases, which also only the leader evaluates.
 - ``forks``: the search for the byte position at which a fork (a stream that branches off another) leaves its source.
 - ``quotas``: the lookup and early check of per-owner limits, which the state machine enforces.
 - ``held_writes``: writes that wait for a quota check or for validation, in arrival order.

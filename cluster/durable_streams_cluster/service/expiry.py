@@ -22,10 +22,21 @@ from durable_streams_cluster.common.errors import ClusterError, Overloaded, Stor
 from durable_streams_cluster.common.ids import NodeId, Term
 from durable_streams_cluster.config.prefix_policies import Policies
 from durable_streams_cluster.driver.handle import GroupHandle
+from durable_streams_cluster.service.leases import LeaseManager
 from durable_streams_cluster.service.retention import COMMAND_OVERHEAD_BYTES
 from durable_streams_cluster.service.scan import STREAMS_PER_ROUND
 from durable_streams_cluster.streams import expiry
-from durable_streams_cluster.streams.commands import Append, Command, Create, Delete, Expire, ReplaceMetadata, Touch
+from durable_streams_cluster.streams.commands import (
+    Append,
+    Command,
+    Create,
+    Delete,
+    Expire,
+    ExpireLease,
+    RenewLease,
+    ReplaceMetadata,
+    Touch,
+)
 from durable_streams_cluster.streams.metadata import StreamMeta, StreamRef
 from durable_streams_cluster.streams.outcomes import NotFound, SoftDeleted
 
@@ -55,7 +66,8 @@ See docs/design/time.md#ttl-renewal.
 class ExpiryManager:
     """The manager that deletes expired streams on access and renews TTLs on reads. Implements ``LeaderHooks``."""
 
-    def __init__(self, group: GroupHandle, policies: Policies) -> None:
+    def __init__(self, group: GroupHandle, policies: Policies, leases: LeaseManager) -> None:
+        self._leases = leases
         self._group = group
         self._policies = policies
         self._view = self._group.view
@@ -88,12 +100,14 @@ class ExpiryManager:
                     policy = self._policies.for_path(path)
                     command = replace(command, default_ttl_s=policy.ttl_s, max_bytes=policy.max_bytes)
                 return (*expirations, command)
-            case Delete(path=path) | ReplaceMetadata(path=path):
+            case Delete(path=path) | ReplaceMetadata(path=path) | RenewLease(path=path):
                 return (*self._expire_commands(path, cluster_ms), command)
             case Expire(path=path):
                 # The command may come from a former leader that did not know of later reads. Check the stream
                 # again, and cancel the command if the stream is no longer due.
                 return self._expire_commands(path, cluster_ms) or (replace(command, touched_at=NEVER_TOUCHED),)
+            case ExpireLease():
+                return (self._leases.prepare(command),)
             case _:
                 return (command,)
 

@@ -27,7 +27,7 @@ from durable_streams_cluster.common.errors import Overloaded, StorageError, Unav
 from durable_streams_cluster.driver.admission import StaleForkPoint
 from durable_streams_cluster.driver.handle import GroupHandle
 from durable_streams_cluster.streams import forks
-from durable_streams_cluster.streams.commands import Append, Create, Delete, ReplaceMetadata
+from durable_streams_cluster.streams.commands import Append, Create, Delete, RenewLease, ReplaceMetadata
 
 MAX_PENDING_FORKS = 1_000
 """Maximum number of forks of one owner that wait to be resolved or applied."""
@@ -36,7 +36,7 @@ MAX_QUEUED_WRITES = 1_000
 MAX_SEARCHES = 4
 """Maximum number of concurrent probes, and of concurrent full searches. Each holds one append in memory."""
 
-WriteCommand = Create | Append | Delete | ReplaceMetadata
+WriteCommand = Create | Append | Delete | RenewLease | ReplaceMetadata
 
 
 class QueuedWrite(NamedTuple):

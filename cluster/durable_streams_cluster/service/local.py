@@ -14,6 +14,8 @@ import asyncio
 from collections.abc import Callable, Generator, Iterator, Sequence
 from functools import partial
 
+from msgspec.structs import replace
+
 from durable_streams_cluster.api.future import WriteFuture
 from durable_streams_cluster.api.interface import (
     BadOffset,
@@ -41,6 +43,7 @@ from durable_streams_cluster.replica.notifier import AppendedRecords
 from durable_streams_cluster.service.expiry import ExpiryManager, LookupResult
 from durable_streams_cluster.service.forks import ForkResolver, WriteCommand
 from durable_streams_cluster.service.held_writes import HeldWrites
+from durable_streams_cluster.service.leases import LeaseManager
 from durable_streams_cluster.service.page_cache import PageBounds, PageCache, PageKey
 from durable_streams_cluster.service.quotas import QuotaGate, attach_quota
 from durable_streams_cluster.service.retention import COMMAND_OVERHEAD_BYTES, RetentionManager
@@ -48,7 +51,7 @@ from durable_streams_cluster.service.seeker import Seeker, SeekResult
 from durable_streams_cluster.service.stream_info import describe_listed_stream, describe_stream, estimate_row_bytes
 from durable_streams_cluster.service.watches import LocalWatches
 from durable_streams_cluster.streams import read
-from durable_streams_cluster.streams.commands import Append, Create, Delete, ReplaceMetadata
+from durable_streams_cluster.streams.commands import Append, Create, Delete, RenewLease, ReplaceMetadata
 from durable_streams_cluster.streams.metadata import StreamMeta, StreamRef, is_json, media_type
 from durable_streams_cluster.streams.offsets import MAX_OFFSET_PART, Offset
 from durable_streams_cluster.streams.outcomes import Deleted, NotFound, SoftDeleted
@@ -106,7 +109,8 @@ class LocalStreamService:
         self._limits = limits
         self._policies = policies
         self.retention = RetentionManager(group, policies)
-        self.expiry = ExpiryManager(group, policies)
+        self.leases = LeaseManager(group)
+        self.expiry = ExpiryManager(group, policies, self.leases)
         self._validators = validators
         self._validating = HeldWrites(group)
         self._validation_slots = WorkQueue()
@@ -133,7 +137,8 @@ class LocalStreamService:
 
     def create(self, command: Create) -> WriteFuture:
         """Create a stream, or confirm that it exists with the same configuration."""
-        return self._submit(command, COMMAND_OVERHEAD_BYTES + len(command.body) + len(command.user_metadata or ""))
+        size = COMMAND_OVERHEAD_BYTES + len(command.body) + len(command.user_metadata or "")
+        return self._submit(command, size + (len(command.lease.final_message) if command.lease is not None else 0))
 
     def append(self, command: Append) -> WriteFuture:
         """Append to a stream, close it, or both."""
@@ -141,6 +146,12 @@ class LocalStreamService:
         if self.retention.is_enabled:
             future.add_done_callback(lambda _: self.retention.on_append(command.path))
         return future
+
+    def renew_lease(self, command: RenewLease) -> WriteFuture:
+        """Renew a writer lease, change its terms, or acquire a producer lease."""
+        if command.is_heartbeat:  # It must not wait for the checks of earlier writes.
+            return self._group.propose(command, COMMAND_OVERHEAD_BYTES)
+        return self._submit(command, COMMAND_OVERHEAD_BYTES + len(command.final_message or b""))
 
     def _validate(self, command: WriteCommand, size: int) -> WriteFuture:
         """Check a write against its prefix policy. Raises BadRequest if the policy rejects it."""
@@ -183,9 +194,14 @@ class LocalStreamService:
         if isinstance(command, (Delete, ReplaceMetadata)):
             return
         policy = self._policies.for_path(command.path)
+        if isinstance(command, RenewLease):
+            command = Append(command.path, command.content_type, command.final_message or b"", False, None, None)
         if command.body:
             for validate in self._validators:
                 yield from validate(command, policy)
+        if isinstance(command, Create) and command.lease is not None and command.lease.final_message:
+            for validate in self._validators:
+                yield from validate(replace(command, body=command.lease.final_message), policy)
         fork = command.fork if isinstance(command, Create) and policy.validate_state_events else None
         if fork is not None and not self._policies.for_path(fork.source).validate_state_events:
             raise BadRequest("fork", "must have a source with the validate-state-events policy, as this path has it")

@@ -20,13 +20,22 @@ from durable_streams_cluster.service.expiry import ExpiryManager
 from durable_streams_cluster.service.forks import WriteCommand
 from durable_streams_cluster.service.held_writes import HeldWrites
 from durable_streams_cluster.streams import producers, state_machine, usage
-from durable_streams_cluster.streams.commands import Append, AppendQuota, Create, Delete, Quota, ReplaceMetadata, Stamp
+from durable_streams_cluster.streams.commands import (
+    Append,
+    AppendQuota,
+    Create,
+    Delete,
+    Quota,
+    RenewLease,
+    ReplaceMetadata,
+    Stamp,
+)
 from durable_streams_cluster.streams.outcomes import QuotaExceeded
 from durable_streams_cluster.streams.view import StreamView
 
 
 def attach_quota(
-    command: Create | Append | ReplaceMetadata, view: StreamView, authenticator: Authenticator
+    command: Create | Append | RenewLease | ReplaceMetadata, view: StreamView, authenticator: Authenticator
 ) -> WriteCommand:
     """Return the command with the quota that the state machine must enforce for it.
 
@@ -113,7 +122,9 @@ class QuotaGate:
         if isinstance(command, Delete) or command.quota is None or owner is None or owner in self._deletes_in_flight:
             return None
         used = self._group.view.usage(owner)
-        if isinstance(command, Create):
+        if isinstance(command, RenewLease) or (isinstance(command, Create) and command.lease is not None):
+            fits = False  # These are rare enough to leave the calculation to the dry run.
+        elif isinstance(command, Create):
             fits = usage.check_create(command.quota, used, len(command.body) + len(command.user_metadata or "")) is None
         else:
             if isinstance(command, Append):

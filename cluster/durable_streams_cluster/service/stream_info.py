@@ -3,6 +3,7 @@
 from msgspec.structs import asdict
 
 from durable_streams_cluster.api.interface import ListedStream, StreamInfo
+from durable_streams_cluster.streams.leases import find_lease
 from durable_streams_cluster.streams.metadata import StreamMeta, StreamRef
 from durable_streams_cluster.streams.read import readable_bytes
 from durable_streams_cluster.streams.view import StreamView, current_user_metadata
@@ -14,6 +15,7 @@ ROW_OVERHEAD_BYTES = 400
 def describe_stream(view: StreamView, ref: StreamRef, meta: StreamMeta) -> StreamInfo:
     """Return the result of a HEAD request. May raise ``StorageError``."""
     user_metadata = current_user_metadata(view, ref, meta)
+    lease = find_lease(meta, None)
     return StreamInfo(
         path=meta.path,
         content_type=meta.content_type,
@@ -24,6 +26,8 @@ def describe_stream(view: StreamView, ref: StreamRef, meta: StreamMeta) -> Strea
         expires_at_ms=meta.expires_at_ms,
         user_metadata=user_metadata.json,
         metadata_version=user_metadata.version(ref),
+        lease_duration_ms=lease.duration_ms if lease is not None else None,
+        lease_expired=meta.lease_expired,
     )
 
 

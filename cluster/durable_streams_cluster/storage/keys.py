@@ -24,9 +24,11 @@ Column family DATA:
 ``S`` slot:u16 epoch:u32 0:u64 path   id:u64 of the stream at the path
 ``S`` slot epoch id:u64 ``M``         stream metadata (``codecs.encode_meta``)
 ``S`` slot epoch id ``N``             user metadata (``codecs.encode_user_metadata``)
+``S`` slot epoch id ``O`` producer    final message of a writer lease; the stream lease has no producer
 ``S`` slot epoch id ``P`` producer    producer state (``codecs.encode_producer``)
 ``S`` slot epoch id ``R`` end:u64     record: consecutive appends up to position ``end`` (``codecs.encode_record``)
 ``A`` epoch:u32 owner                 storage usage of an owner (``codecs.encode_usage``)
+``T`` epoch:u32 slot id producer      empty; index of writer leases
 ``W`` due:u64 slot epoch id           path; expiry index of streams with Expires-At (Unix ms)
 ``X`` due:u64 slot epoch id           path; next expiry check of streams with a TTL (cluster ms)
 ====================================  =====================================================================
@@ -59,6 +61,7 @@ _STREAM = Struct(">cHIQ")
 _META = Struct(">cHIQc")
 _RECORD = Struct(">cHIQcQ")
 _EXPIRY = Struct(">cQHIQ")
+_LEASE = Struct(">cIHQ")
 _LISTING_VALUE = Struct(">HQ")
 _U64 = Struct(">Q")
 _U32 = Struct(">I")
@@ -115,7 +118,7 @@ def _epoch_offset(key: bytes) -> int | None:
             return 3
         case b"W" | b"X":
             return 11
-        case b"A":
+        case b"A" | b"T":
             return 1
         case b"L":
             return len(key) - 4
@@ -180,6 +183,27 @@ def slot_end(key: bytes) -> bytes:
 def producer(slot: int, epoch: int, stream_id: int, producer_id: str) -> bytes:
     """Return the key of a producer's state in a stream."""
     return _STREAM.pack(b"S", slot, epoch, stream_id) + b"P" + producer_id.encode()
+
+
+def final_message(slot: int, epoch: int, stream_id: int, producer_id: str) -> bytes:
+    """Return the key of a lease's final message."""
+    return _STREAM.pack(b"S", slot, epoch, stream_id) + b"O" + producer_id.encode()
+
+
+def lease(slot: int, epoch: int, stream_id: int, producer_id: str) -> bytes:
+    """Return the key of a lease in the lease index."""
+    return _LEASE.pack(b"T", epoch, slot, stream_id) + producer_id.encode()
+
+
+def lease_range(epoch: int, after: StreamRef | None) -> tuple[bytes, bytes]:
+    """Return the half-open range of the lease index keys of all streams that sort after ``after``."""
+    start = lease(after.slot, epoch, after.id + 1, "") if after is not None else lease(0, epoch, 0, "")
+    return start, lease(SLOTS, epoch, 0, "")
+
+
+def lease_ref(key: bytes) -> StreamRef:
+    """Return the stream in a lease index key, or raise ``CorruptData``."""
+    return StreamRef(*_unpack(_LEASE, key[: _LEASE.size], "lease index key")[2:])
 
 
 def record(slot: int, epoch: int, stream_id: int, end: int) -> bytes:

@@ -2,7 +2,7 @@
 
 from bisect import bisect_right
 from collections import OrderedDict
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from itertools import islice, starmap
 from typing import NamedTuple, TypeVar
 
@@ -96,6 +96,8 @@ class StreamReader:
         self._usages: OrderedDict[str, OwnerUsage] = OrderedDict()
         value = kv.get(_DATA, keys.APPLIED_STATE)
         self.applied = codecs.decode_applied(value) if value is not None else AppliedState()
+        self.on_lease_stored: Callable[[StreamRef], None] | None = None
+        """Called after a commit for each stream that has a new lease, or one with new terms."""
 
     def slot_of(self, path: str) -> int:
         """Return the hash slot of ``path``."""
@@ -144,6 +146,15 @@ class StreamReader:
             state = codecs.decode_producer(value)
             self._producers.put(ref, producer_id, state)
         return state
+
+    def final_message(self, ref: StreamRef, producer_id: str) -> bytes:
+        """Return the final message of a lease, which is empty if there is none. It is not cached."""
+        return self._kv.get(_DATA, keys.final_message(ref.slot, self.epoch, ref.id, producer_id)) or b""
+
+    def leased_streams(self, after: StreamRef | None, limit: int) -> list[StreamRef]:
+        """Return the stream of each of up to ``limit`` leases, sorted and starting after the stream ``after``."""
+        start, end = keys.lease_range(self.epoch, after)
+        return [keys.lease_ref(key) for key, _ in islice(self._kv.scan(_DATA, start, end), limit)]
 
     def usage(self, owner: str) -> OwnerUsage:
         """Return the storage usage of an owner."""

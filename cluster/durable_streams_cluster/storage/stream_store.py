@@ -24,12 +24,14 @@ from durable_streams_cluster.streams.producers import ProducerState
 from durable_streams_cluster.streams.usage import OwnerUsage, stream_usage
 from durable_streams_cluster.streams.user_metadata import UserMetadata
 from durable_streams_cluster.streams.view import (
+    DropLease,
     DropPrefix,
     DropRecords,
     DropStream,
     GroupState,
     MoveExpiry,
     PutGroup,
+    PutLease,
     PutMeta,
     PutPath,
     PutProducer,
@@ -71,6 +73,8 @@ class StreamStore:
         self._metas: dict[StreamRef, StreamMeta | None] = {}
         self._user_metadata: dict[StreamRef, UserMetadata | None] = {}
         self._producers: dict[StreamRef, dict[str, ProducerState]] = {}
+        self._final_messages: dict[tuple[StreamRef, str], bytes] = {}
+        """The staged leases by stream and producer ID. Dropped ones are absent, because nothing reads them."""
         self._records: dict[StreamRef, list[Record]] = {}
         self._usages: dict[str, OwnerUsage] = {}
 
@@ -100,6 +104,11 @@ class StreamStore:
         """Return the state of a producer in a stream, or None if the producer is unknown."""
         staged = self._producers.get(ref)
         return (staged and staged.get(producer_id)) or self.committed.producer(ref, producer_id)
+
+    def final_message(self, ref: StreamRef, producer_id: str) -> bytes:
+        """Return the final message of an existing lease, which is empty if there is none."""
+        staged = self._final_messages.get((ref, producer_id))
+        return staged if staged is not None else self.committed.final_message(ref, producer_id)
 
     def usage(self, owner: str) -> OwnerUsage:
         """Return the storage usage of an owner."""
@@ -177,6 +186,14 @@ class StreamStore:
                     batch.delete(_DATA, key)
                 else:
                     batch.put(_DATA, key, codecs.encode_user_metadata(value))
+            case PutLease(ref, producer_id, message):
+                self._final_messages[ref, producer_id] = message
+                batch.put(_DATA, keys.final_message(ref.slot, self._epoch, ref.id, producer_id), message)
+                batch.put(_DATA, keys.lease(ref.slot, self._epoch, ref.id, producer_id), b"")
+            case DropLease(ref, producer_id):
+                self._final_messages.pop((ref, producer_id), None)
+                batch.delete(_DATA, keys.final_message(ref.slot, self._epoch, ref.id, producer_id))
+                batch.delete(_DATA, keys.lease(ref.slot, self._epoch, ref.id, producer_id))
             case PutGroup(state):
                 self._applied = replace(self._applied, group=state)
             case MoveExpiry(ref, path, wall, old_due, new_due):
@@ -250,6 +267,11 @@ class StreamStore:
             for staged in (self._paths, self._metas, self._user_metadata, self._producers, self._usages):
                 staged.clear()
             self._records = {}
+            if self._final_messages:
+                if committed.on_lease_stored is not None:
+                    for ref, _ in self._final_messages:
+                        committed.on_lease_stored(ref)
+                self._final_messages.clear()
 
     def switch_epoch(self, applied: AppliedState, epoch: int) -> None:
         """Switch to the snapshot installed under ``epoch``. Readers see it after the next ``commit``."""
@@ -282,7 +304,7 @@ class StreamStore:
 def drop_stream(
     kv: KvView, batch: WriteBatch, epoch: int, ref: StreamRef, meta: StreamMeta, *, has_staged_records: bool = False
 ) -> None:
-    """Delete all keys of a stream except its expiry index entries.
+    """Delete all keys of a stream except its entries in the expiry and lease indexes.
 
     Set ``has_staged_records`` if ``batch`` holds records of the stream, which a scan of ``kv`` would miss.
     """

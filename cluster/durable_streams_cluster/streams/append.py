@@ -10,12 +10,14 @@ from itertools import accumulate
 
 from msgspec.structs import replace
 
-from durable_streams_cluster.streams import producers, retention, usage
+from durable_streams_cluster.streams import leases, producers, retention, usage
 from durable_streams_cluster.streams.commands import Append, Producer, Stamp
 from durable_streams_cluster.streams.generations import needs_new_generation, start_generation
-from durable_streams_cluster.streams.metadata import ClosingBatch, StreamMeta, StreamRef, media_type
+from durable_streams_cluster.streams.metadata import ClosingBatch, StreamMeta, StreamRef, content_types_match
 from durable_streams_cluster.streams.outcomes import (
     Appended,
+    LeaseExpired,
+    LeaseNotHeld,
     NotFound,
     OffsetMismatch,
     Outcome,
@@ -28,8 +30,10 @@ from durable_streams_cluster.streams.outcomes import (
     TypeMismatch,
     WouldStoreData,
 )
-from durable_streams_cluster.streams.producers import ProducerState
+from durable_streams_cluster.streams.producers import LeaseEnd, ProducerState
 from durable_streams_cluster.streams.view import PutGroup, PutMeta, PutProducer, PutRecord, Record, StreamView, Write
+
+_EXPIRED = LeaseEnd.EXPIRED  # Looking up an enum member is slow, and every append needs this one.
 
 
 def apply_appends(
@@ -75,6 +79,10 @@ def apply_appends(
             meta = replace(meta, touched_at=stamp.cluster_ms)
         if command.stream_seq is not None:
             meta = replace(meta, stream_seq=command.stream_seq)
+        if meta.leases:
+            meta, lease_writes, freed_bytes = leases.update_on_append(ref, meta, command, stamp)
+            writes += lease_writes
+            added_bytes -= freed_bytes
         if command.close:
             closing_batch = ClosingBatch(producer.id, producer.epoch, producer.seq) if producer is not None else None
             meta = replace(meta, closed=True, closing_batch=closing_batch)
@@ -82,6 +90,8 @@ def apply_appends(
             outcomes.append(Appended(meta.tail_offset, command.close))
             continue
         states[producer.id] = producers.advance_state(state, producer, meta.tail)
+        if command.release_lease:
+            states[producer.id] = replace(states[producer.id], lease_end=LeaseEnd.RELEASED)
         if state is None:
             state_bytes = producers.state_size(producer.id)
             added_bytes += state_bytes
@@ -97,11 +107,6 @@ def apply_appends(
     return outcomes, writes
 
 
-def content_types_match(requested: str | None, stored: str) -> bool:
-    """Return whether a requested content type matches the stream's, ignoring parameters and case (PROTOCOL 9)."""
-    return requested == stored or (requested is not None and media_type(requested) == media_type(stored))
-
-
 def _check_append(
     view: StreamView, ref: StreamRef, meta: StreamMeta, command: Append, state: ProducerState | None, added_bytes: int
 ) -> Outcome | RetryableRejection | None:
@@ -115,11 +120,16 @@ def _check_append(
     """
     size, producer = len(command.body), command.producer
     if meta.closed:
-        return _append_to_closed(meta, command)
+        return _append_to_closed(meta, command, state)
     if size and not content_types_match(command.content_type, meta.content_type):
         return TypeMismatch(expected=meta.content_type)
     if producer is not None:
         verdict = producers.check_batch(state, producer)
+        if state is None:
+            if command.release_lease and not size and not command.close:
+                return LeaseNotHeld()  # Accepting it would store a producer state without a quota check.
+        elif state.lease_end is _EXPIRED and producer.epoch == state.epoch and producer.seq > state.seq:
+            return LeaseExpired(meta.tail_offset, closed=False)
         if not isinstance(verdict, producers.Accepted):
             if isinstance(verdict, producers.Duplicate):
                 return _duplicate_outcome(meta, state, verdict, producer)
@@ -145,13 +155,22 @@ def _check_append(
     return QuotaExceeded("bytes", used, limit) if used + size > limit else None
 
 
-def _append_to_closed(meta: StreamMeta, command: Append) -> Outcome:
+def _append_to_closed(meta: StreamMeta, command: Append, state: ProducerState | None) -> Outcome:
     if command.producer is None:
         if command.close and not command.body:
             return Appended(meta.tail_offset, closed=True)
     elif meta.closing_batch == ClosingBatch(command.producer.id, command.producer.epoch, command.producer.seq):
         return Appended(meta.tail_offset, True, command.producer.epoch, command.producer.seq, duplicate=True)
-    return StreamClosed(next_offset=meta.tail_offset)
+    elif meta.lease_expired and isinstance(
+        verdict := producers.check_batch(state, command.producer), producers.Duplicate
+    ):
+        # The writer did not close the stream, so it may still be retrying any of its batches.
+        return _duplicate_outcome(meta, state, verdict, command.producer)
+    return (
+        LeaseExpired(meta.tail_offset, closed=True)
+        if meta.lease_expired
+        else StreamClosed(next_offset=meta.tail_offset)
+    )
 
 
 def _duplicate_outcome(

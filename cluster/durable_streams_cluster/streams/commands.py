@@ -66,6 +66,21 @@ class AppendQuota(msgspec.Struct, frozen=True, array_like=True, gc=False):
     max_bytes: int | None
 
 
+class LeaseTerms(msgspec.Struct, frozen=True, array_like=True):
+    """The terms of a stream lease (see ``leases``)."""
+
+    duration_ms: int
+    final_message: bytes = b""
+    """The record that expiry appends, in stored form. Empty if there is none."""
+
+
+class LeaseHolder(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    """The producer that holds a producer lease (see ``leases``)."""
+
+    producer_id: str
+    epoch: int
+
+
 class Create(msgspec.Struct, frozen=True, array_like=True, tag=1):
     """Create a stream or a fork, or confirm that it exists with the same configuration."""
 
@@ -92,6 +107,8 @@ class Create(msgspec.Struct, frozen=True, array_like=True, tag=1):
     """Whether the leader, which is low on disk space, admitted the command only because it would store nothing."""
     user_metadata: str | None = None
     """A JSON object in stored form (see ``user_metadata``). If None, that of an existing stream is not compared."""
+    lease: LeaseTerms | None = None
+    """The stream lease, which a stream that is created closed does not get. If None, it is not compared either."""
 
 
 class Append(msgspec.Struct, frozen=True, array_like=True, tag=2, gc=False):
@@ -113,6 +130,40 @@ class Append(msgspec.Struct, frozen=True, array_like=True, tag=2, gc=False):
     """Same meaning as ``Create.reject_unless_noop``."""
     max_stream_id: int | None = None
     """Treat a stream with a higher ID as missing. This keeps a resent append out of a recreated stream."""
+    release_lease: bool = False
+    """Whether to release the lease of ``producer``, if it has one, with this append. ``body`` may then be empty."""
+
+
+class RenewLease(msgspec.Struct, frozen=True, array_like=True, tag=27):
+    """Renew a writer lease, or acquire a producer lease (see ``leases``). The command is idempotent."""
+
+    path: str
+    holder: LeaseHolder | None = None
+    """None means the stream lease."""
+    duration_ms: int | None = None
+    """The new duration. If it is set, a ``holder`` that has no lease yet acquires one."""
+    final_message: bytes | None = None
+    """The new final message in stored form. Empty removes the message, and None keeps it."""
+    content_type: str | None = None
+    """The type of a non-empty ``final_message``, which must match the stream's."""
+    quota: AppendQuota | None = None
+    """Same meaning as ``Append.quota``."""
+    max_stream_id: int | None = None
+    """Same meaning as ``Append.max_stream_id``."""
+
+    @property
+    def is_heartbeat(self) -> bool:
+        """Whether the command only renews a lease, so that it needs no space."""
+        return self.duration_ms is None and self.final_message is None
+
+
+class ExpireLease(msgspec.Struct, frozen=True, array_like=True, tag=28):
+    """Expire a writer lease, unless it was renewed after the leader observed ``renewed_at``."""
+
+    path: str
+    stream_id: int
+    holder: LeaseHolder | None
+    renewed_at: int
 
 
 class Delete(msgspec.Struct, frozen=True, array_like=True, tag=3):
@@ -204,18 +255,36 @@ class Compact(msgspec.Struct, frozen=True, array_like=True, tag=24):
 
 
 Command = (
-    Create | Append | Delete | ConditionalDelete | ReplaceMetadata | Touch | Expire | RescheduleExpiry | Trim | Compact
+    Create
+    | Append
+    | RenewLease
+    | ExpireLease
+    | Delete
+    | ConditionalDelete
+    | ReplaceMetadata
+    | Touch
+    | Expire
+    | RescheduleExpiry
+    | Trim
+    | Compact
 )
 
 
-def consumes_disk_space(command: Command) -> TypeGuard[Create | Append | ReplaceMetadata | Compact]:
+def consumes_disk_space(command: Command) -> TypeGuard[Create | Append | RenewLease | ReplaceMetadata | Compact]:
     """Return whether a command consumes disk space without freeing any.
 
     All other commands free space or need almost none, and must proceed on a full disk.
     """
     if isinstance(command, Append):
         return bool(command.body)
+    if isinstance(command, RenewLease):
+        return not command.is_heartbeat
     return bool(command.records) if isinstance(command, Compact) else isinstance(command, Create | ReplaceMetadata)
+
+
+def is_urgent(command: Command) -> bool:
+    """Return whether a command is a heartbeat or a lease expiry, which are admitted despite overload."""
+    return command.is_heartbeat if isinstance(command, RenewLease) else isinstance(command, ExpireLease)
 
 
 def is_expensive_to_apply(command: Command) -> bool:

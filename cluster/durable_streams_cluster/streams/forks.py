@@ -10,7 +10,7 @@ from collections.abc import Generator, Mapping
 from msgspec.structs import replace
 
 from durable_streams_cluster.common.limits import MAX_FORK_DEPTH
-from durable_streams_cluster.streams import compaction, json_mode, read, retention
+from durable_streams_cluster.streams import compaction, json_mode, leases, read, retention
 from durable_streams_cluster.streams.commands import Fork, ResolvedFork
 from durable_streams_cluster.streams.metadata import ForkParent, Generation, StreamMeta, StreamRef
 from durable_streams_cluster.streams.outcomes import ForkRejected, ForkUnresolved
@@ -142,14 +142,15 @@ def delete_stream(view: StreamView, ref: StreamRef, meta: StreamMeta) -> tuple[b
         Whether the stream was only soft-deleted, and the writes.
     """
     if meta.forks > 0:
-        soft_deleted = replace(meta, deleted=True, expiry_due=None, user_metadata_bytes=0)
+        soft_deleted = replace(meta, deleted=True, expiry_due=None, user_metadata_bytes=0, leases=())
         drop_user_metadata = [PutUserMetadata(ref, None)] if meta.user_metadata_bytes else []
         return True, [
             *_unschedule_expiry(ref, meta),
             *drop_user_metadata,
+            *leases.drop_all(ref, meta),
             *retention.put_meta_and_free(ref, soft_deleted),
         ]
-    writes: list[Write] = []
+    writes = leases.drop_all(ref, meta)
     while True:
         writes += [*_unschedule_expiry(ref, meta), *compaction.drop_prefixes(ref, meta), DropStream(ref, meta)]
         if meta.parent is None:

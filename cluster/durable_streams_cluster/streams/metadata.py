@@ -7,7 +7,7 @@ from functools import lru_cache
 
 import msgspec
 
-from durable_streams_cluster.streams.commands import Fork
+from durable_streams_cluster.streams.commands import Fork, LeaseHolder
 from durable_streams_cluster.streams.offsets import START, Offset
 
 DEFAULT_CONTENT_TYPE = "application/octet-stream"
@@ -90,6 +90,22 @@ class Gap(msgspec.Struct, frozen=True, array_like=True):
     upto: int
 
 
+class Lease(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    """A writer lease (see ``leases``)."""
+
+    holder: LeaseHolder | None
+    """None for the stream lease."""
+    duration_ms: int
+    renewed_at: int
+    """Cluster time of the newest renewal, ms."""
+    final_message_bytes: int
+
+    @property
+    def producer_id(self) -> str:
+        """The holder's producer ID, which is unique among the stream's leases. It is empty for the stream lease."""
+        return self.holder.producer_id if self.holder is not None else ""
+
+
 class StreamMeta(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """The metadata of one stream.
 
@@ -104,6 +120,7 @@ class StreamMeta(msgspec.Struct, frozen=True, array_like=True, gc=False):
     5. ``freed <= head <= tail``. Trimmed data stays on disk only while forks need it.
     6. A fork has no compacted prefix. A compacted prefix ends after ``freed`` and before the tail.
     7. Only a stream with forks has gaps. They are sorted, disjoint and after ``freed``.
+    8. Only an open stream that is not deleted has leases.
     """
 
     path: str
@@ -158,6 +175,9 @@ class StreamMeta(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """The creation time, Unix ms."""
     user_metadata_bytes: int = 0
     """The size of the stream's user metadata, or 0 if none is stored (see ``user_metadata``)."""
+    leases: tuple[Lease, ...] = ()
+    lease_expired: bool = False
+    """Whether the expiry of the stream lease closed the stream."""
 
     @property
     def tail_offset(self) -> Offset:
@@ -236,12 +256,18 @@ class StreamMeta(msgspec.Struct, frozen=True, array_like=True, gc=False):
         assert not self.gaps or self.forks
         edges = [max(self.freed, self.own_start) - 1, *(edge for gap in self.gaps for edge in (gap.after, gap.upto))]
         assert edges == sorted(set(edges)), self.gaps
+        assert not self.leases or not (self.closed or self.deleted)
 
 
 @lru_cache(maxsize=256)  # Most streams use one of a few types.
 def media_type(content_type: str) -> str:
     """Return the lower-case type without parameters, by which content types are compared (PROTOCOL 9)."""
     return content_type.partition(";")[0].strip().lower()
+
+
+def content_types_match(requested: str | None, stored: str) -> bool:
+    """Return whether a requested content type matches the stream's, ignoring parameters and case (PROTOCOL 9)."""
+    return requested == stored or (requested is not None and media_type(requested) == media_type(stored))
 
 
 def is_json(content_type: str) -> bool:

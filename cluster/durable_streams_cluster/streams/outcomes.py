@@ -43,6 +43,12 @@ class MetadataReplaced(msgspec.Struct, frozen=True):
     version: str
 
 
+class LeaseRenewed(msgspec.Struct, frozen=True):
+    """The writer lease was acquired or renewed, and lasts for at least ``duration_ms`` from now."""
+
+    duration_ms: int
+
+
 class Updated(msgspec.Struct, frozen=True):
     """The stream still exists after a touch, expiry check, reschedule, trim or compaction."""
 
@@ -115,6 +121,23 @@ class ProducerGap(msgspec.Struct, frozen=True):
     received: int
 
 
+class LeaseExpired(msgspec.Struct, frozen=True):
+    """The writer lease has expired, and its holder is fenced for good. ``closed`` is true for a stream lease."""
+
+    next_offset: Offset
+    closed: bool
+
+
+class LeaseNotHeld(msgspec.Struct, frozen=True):
+    """There is no such writer lease: it was never acquired, or its holder has released it."""
+
+
+class TooManyLeases(msgspec.Struct, frozen=True):
+    """The stream already has ``limit`` producer leases."""
+
+    limit: int
+
+
 class ForkSourceMissing(msgspec.Struct, frozen=True):
     """No stream exists at the source's path."""
 
@@ -166,8 +189,11 @@ Rejected = (
     | ProducerFenced
     | ProducerBadStart
     | ProducerGap
+    | LeaseExpired
+    | LeaseNotHeld
+    | TooManyLeases
     | ForkSourceMissing
     | ForkSourceDeleted
     | ForkRejected
 )
-Outcome = Created | Appended | Deleted | MetadataReplaced | Updated | Rejected
+Outcome = Created | Appended | Deleted | MetadataReplaced | LeaseRenewed | Updated | Rejected

@@ -3,6 +3,8 @@
 Field order is the stored format: add fields only at the end and with a default.
 """
 
+from enum import IntEnum
+
 import msgspec
 
 from durable_streams_cluster.common.limits import PRODUCER_WINDOW
@@ -13,11 +15,19 @@ STATE_OVERHEAD_BYTES = 64
 """Nominal size of a stored producer state, excluding the producer ID."""
 
 
+class LeaseEnd(IntEnum):
+    """The way in which a producer lease ended. Its epoch cannot acquire another one."""
+
+    RELEASED = 1
+    EXPIRED = 2
+
+
 class ProducerState(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """A stream's record of one producer: its epoch, its last sequence number and its recent batches."""
 
     epoch: int
     seq: int
+    """-1 if the epoch has acquired a lease but has no batch yet."""
     end: int
     """End position in bytes of the batch ``seq``."""
     distances: bytes = b""
@@ -26,6 +36,7 @@ class ProducerState(msgspec.Struct, frozen=True, array_like=True, gc=False):
     Each is a decimal number followed by a space. Every append copies, hashes and stores this field, and only a retry
     parses it. A tuple of positions made an append about a fifth more expensive.
     """
+    lease_end: LeaseEnd | None = None
 
 
 class Accepted(msgspec.Struct, frozen=True):
@@ -66,8 +77,8 @@ def check_batch(
 
 def advance_state(state: ProducerState | None, producer: Producer, end: int) -> ProducerState:
     """Return the producer's state after an accepted batch that ends at byte position ``end``."""
-    if state is None or producer.epoch > state.epoch:
+    if state is None or producer.epoch > state.epoch or state.seq < 0:
         return ProducerState(producer.epoch, producer.seq, end)
     # Sequence numbers count the batches of an epoch from 0, so they tell when the window is full.
     kept = state.distances if producer.seq < PRODUCER_WINDOW else state.distances.partition(b" ")[2]
-    return ProducerState(state.epoch, producer.seq, end, b"%b%d " % (kept, end - state.end))
+    return ProducerState(state.epoch, producer.seq, end, b"%b%d " % (kept, end - state.end), state.lease_end)

@@ -14,8 +14,7 @@ from collections.abc import Sequence
 import msgspec
 from msgspec.structs import replace
 
-from durable_streams_cluster.streams import append, compaction, expiry, forks, retention, usage
-from durable_streams_cluster.streams.append import content_types_match
+from durable_streams_cluster.streams import append, compaction, expiry, forks, leases, retention, usage
 from durable_streams_cluster.streams.commands import (
     Append,
     Command,
@@ -24,6 +23,8 @@ from durable_streams_cluster.streams.commands import (
     Create,
     Delete,
     Expire,
+    ExpireLease,
+    RenewLease,
     ReplaceMetadata,
     RescheduleExpiry,
     ResolvedFork,
@@ -38,6 +39,7 @@ from durable_streams_cluster.streams.metadata import (
     RequestedConfig,
     StreamMeta,
     StreamRef,
+    content_types_match,
 )
 from durable_streams_cluster.streams.outcomes import (
     ConfigMismatch,
@@ -46,11 +48,11 @@ from durable_streams_cluster.streams.outcomes import (
     ForkRejected,
     ForkSourceDeleted,
     ForkSourceMissing,
+    LeaseExpired,
     MetadataReplaced,
     MetadataVersionMismatch,
     NotFound,
     Outcome,
-    QuotaExceeded,
     RetryableRejection,
     SoftDeleted,
     StreamFull,
@@ -62,6 +64,7 @@ from durable_streams_cluster.streams.user_metadata import UserMetadata
 from durable_streams_cluster.streams.view import (
     MoveExpiry,
     PutGroup,
+    PutLease,
     PutMeta,
     PutPath,
     PutRecord,
@@ -89,6 +92,10 @@ def apply(view: StreamView, command: Command, stamp: Stamp) -> Applied:
             return Applied(outcomes[0], writes, (command.path,) if writes else ())
         case Create():
             return _create(view, command, stamp)
+        case RenewLease():
+            return _renew_lease(view, command, stamp)
+        case ExpireLease():
+            return _expire_lease(view, command, stamp)
         case Delete():
             return _delete(view, command)
         case ReplaceMetadata():
@@ -158,6 +165,9 @@ def _create(view: StreamView, command: Create, stamp: Stamp) -> Applied:
         created_wall_ms=stamp.wall_ms,
         user_metadata_bytes=len(command.user_metadata or ""),
     )
+    if command.lease is not None and not command.closed:
+        meta = replace(meta, leases=(leases.build_stream_lease(command.lease, stamp),))
+        writes.append(PutLease(ref, "", command.lease.final_message))
     if (rejection := _check_limits(view, command, meta)) is not None:
         return Applied(rejection)
     if command.body:
@@ -188,14 +198,15 @@ def _check_limits(view: StreamView, command: Create, meta: StreamMeta) -> Stream
         return WouldStoreData()
     if command.quota is None or command.owner is None:
         return None
-    return usage.check_create(command.quota, view.usage(command.owner), len(command.body) + meta.user_metadata_bytes)
+    size_bytes = len(command.body) + meta.user_metadata_bytes + usage.lease_bytes(meta.leases)
+    return usage.check_create(command.quota, view.usage(command.owner), size_bytes)
 
 
 def _compare_existing(view: StreamView, ref: StreamRef, existing: StreamMeta, command: Create) -> Outcome:
     """Compare a repeated PUT with the existing stream, and report the first mismatch, if any (PROTOCOL 5.1)."""
     if existing.deleted:
         return SoftDeleted()
-    requested = existing.requested
+    requested, lease = existing.requested, leases.find_lease(existing, None)
     differences = {
         "Content-Type": not _matches_existing_type(existing, command),
         "Stream-TTL": command.ttl_s != requested.ttl_s,
@@ -204,6 +215,7 @@ def _compare_existing(view: StreamView, ref: StreamRef, existing: StreamMeta, co
         "Stream-Forked-From": command.fork != requested.fork,
         "Stream-Metadata": command.user_metadata is not None
         and not current_user_metadata(view, ref, existing).matches_repeated_put(command.user_metadata),
+        "Stream-Lease": command.lease is not None and (lease is None or lease.duration_ms != command.lease.duration_ms),
     }
     for field, differs in differences.items():
         if differs:
@@ -244,14 +256,36 @@ def _replace_metadata(view: StreamView, command: ReplaceMetadata, stamp: Stamp) 
         return Applied(MetadataVersionMismatch())
     size = len(command.user_metadata)
     added_bytes = size - meta.user_metadata_bytes
-    limit = usage.append_limit(command.quota, ref, meta) if command.quota is not None else None
-    if added_bytes > 0 and limit is not None and meta.owner is not None:
-        used = view.usage(meta.owner).stored_bytes
-        if used + added_bytes > limit:
-            return Applied(QuotaExceeded("bytes", used, limit))
+    if (violation := usage.check_growth(command.quota, ref, meta, added_bytes, view.usage)) is not None:
+        return Applied(violation)
     value = current.replaced_by(command.user_metadata, stamp.wall_ms)
     writes = PutUserMetadata(ref, value), PutMeta(ref, replace(meta, user_metadata_bytes=size))
     return Applied(MetadataReplaced(value.version(ref)), writes)
+
+
+# ---------------------------------------------------------------------------------------------------- writer leases
+
+
+def _renew_lease(view: StreamView, command: RenewLease, stamp: Stamp) -> Applied:
+    ref = view.find(command.path)
+    meta = view.meta(ref) if ref is not None else None
+    if ref is None or meta is None or (command.max_stream_id is not None and ref.id > command.max_stream_id):
+        return Applied(NotFound())
+    if meta.deleted:
+        return Applied(SoftDeleted())
+    return Applied(*leases.renew(view, ref, meta, command, stamp))
+
+
+def _expire_lease(view: StreamView, command: ExpireLease, stamp: Stamp) -> Applied:
+    """Expire the lease, unless it has ended or was renewed after the leader's check."""
+    ref, meta = _find_target(view, command.path, command.stream_id)
+    if ref is None or meta is None:
+        return Applied(NotFound())
+    lease = leases.find_lease(meta, command.holder)
+    if lease is None or lease.renewed_at != command.renewed_at:
+        return Applied(Updated())
+    meta, writes = leases.expire(view, ref, meta, lease, stamp)
+    return Applied(LeaseExpired(meta.tail_offset, meta.closed), [*writes, PutMeta(ref, meta)], (meta.path,))
 
 
 # ---------------------------------------------------------------------------------------------- delete, maintenance

@@ -5,11 +5,16 @@ never recomputed. Commands carry the quota, and the state machine compares it wi
 exactly, whichever writes are in flight on whichever nodes.
 """
 
+from collections.abc import Callable
+
 import msgspec
 
 from durable_streams_cluster.streams.commands import AppendQuota, Quota
-from durable_streams_cluster.streams.metadata import StreamMeta, StreamRef
+from durable_streams_cluster.streams.metadata import Lease, StreamMeta, StreamRef
 from durable_streams_cluster.streams.outcomes import QuotaExceeded
+
+LEASE_OVERHEAD_BYTES = 64
+"""Nominal size of a stored writer lease, excluding its final message."""
 
 
 class OwnerUsage(msgspec.Struct, frozen=True, array_like=True, gc=False):
@@ -18,7 +23,10 @@ class OwnerUsage(msgspec.Struct, frozen=True, array_like=True, gc=False):
     streams: int = 0
     """Number of streams, including soft-deleted ones."""
     stored_bytes: int = 0
-    """Retained data, producer state and user metadata. Inherited data is charged to the owner of the fork's source."""
+    """Retained data, producer state, leases and user metadata.
+
+    Inherited data is charged to the owner of the fork's source.
+    """
 
     def __add__(self, other: "OwnerUsage") -> "OwnerUsage":
         return OwnerUsage(self.streams + other.streams, self.stored_bytes + other.stored_bytes)
@@ -34,7 +42,14 @@ def stream_usage(meta: StreamMeta | None) -> OwnerUsage:
     """Return one stream's contribution to its owner's usage, which is zero if ``meta`` is None."""
     if meta is None:
         return ZERO_USAGE
-    return OwnerUsage(1, meta.own_data_bytes + meta.producer_bytes + meta.user_metadata_bytes)
+    return OwnerUsage(
+        1, meta.own_data_bytes + meta.producer_bytes + meta.user_metadata_bytes + lease_bytes(meta.leases)
+    )
+
+
+def lease_bytes(leases: tuple[Lease, ...]) -> int:
+    """Return the bytes that leases count against the owner's quota. This reserves space for their final messages."""
+    return sum(LEASE_OVERHEAD_BYTES + lease.final_message_bytes for lease in leases)
 
 
 def check_create(quota: Quota, usage: OwnerUsage, size_bytes: int) -> QuotaExceeded | None:
@@ -47,6 +62,17 @@ def check_create(quota: Quota, usage: OwnerUsage, size_bytes: int) -> QuotaExcee
     if quota.max_bytes is not None and usage.stored_bytes + max(1, size_bytes) > quota.max_bytes:
         return QuotaExceeded("bytes", usage.stored_bytes, quota.max_bytes)
     return None
+
+
+def check_growth(
+    quota: AppendQuota | None, ref: StreamRef, meta: StreamMeta, added_bytes: int, usage_of: Callable[[str], OwnerUsage]
+) -> QuotaExceeded | None:
+    """Return the rejection if the growth of a stream by ``added_bytes`` would exceed its owner's quota."""
+    limit = append_limit(quota, ref, meta) if quota is not None else None
+    if added_bytes <= 0 or limit is None or meta.owner is None:
+        return None
+    used = usage_of(meta.owner).stored_bytes
+    return QuotaExceeded("bytes", used, limit) if used + added_bytes > limit else None
 
 
 def append_limit(quota: AppendQuota, ref: StreamRef, meta: StreamMeta) -> int | None:

@@ -123,6 +123,10 @@ class StreamView(Protocol):
         """Return a producer's state in a stream."""
         ...
 
+    def final_message(self, ref: StreamRef, producer_id: str) -> bytes:
+        """Return the final message of the lease with this ``Lease.producer_id``. It is empty if there is none."""
+        ...
+
     def usage(self, owner: str) -> OwnerUsage:
         """Return the storage usage of an owner."""
         ...
@@ -246,6 +250,22 @@ class PutProducer(msgspec.Struct, frozen=True, array_like=True, gc=False):
     state: ProducerState
 
 
+class PutLease(msgspec.Struct, frozen=True):
+    """Store a lease's final message and index entry, because the lease is new or its terms have changed."""
+
+    ref: StreamRef
+    producer_id: str
+    """See ``Lease.producer_id``."""
+    final_message: bytes
+
+
+class DropLease(msgspec.Struct, frozen=True):
+    """Delete a lease's final message and index entry."""
+
+    ref: StreamRef
+    producer_id: str
+
+
 class MoveExpiry(msgspec.Struct, frozen=True):
     """Move a stream's entry in the wall-time or cluster-time expiry index. A deadline of None means no entry."""
 
@@ -272,6 +292,8 @@ Write = (
     | DropRecords
     | DropPrefix
     | PutProducer
+    | PutLease
+    | DropLease
     | MoveExpiry
     | DropStream
 )
