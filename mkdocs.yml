@@ -91,6 +91,8 @@ nav:
       - guides/yjs.md
       - guides/proxy.md
       - guides/ai.md
+      - Agent frameworks:
+          - guides/langgraph.md
       - guides/testing.md
   - Operations:
       - operations/deployment.md

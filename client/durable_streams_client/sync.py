@@ -187,8 +187,8 @@ class Client:
             ValueError: The target, the token or a header is invalid, or a URL is used without the ``[http]`` extra.
             OSError: A TLS file cannot be read.
         """
-        self._inner = client.Client(target, token=token, headers=headers, tls=tls, timeout_s=timeout_s)
-        self._loop = LoopThread()
+        self.inner = client.Client(target, token=token, headers=headers, tls=tls, timeout_s=timeout_s)
+        self.loop = LoopThread()
 
     def stream(self, path: str, *, content_type: str | None = None) -> "Stream":
         """Create a handle to a stream. This sends no request, and the stream need not exist.
@@ -200,7 +200,7 @@ class Client:
         Returns:
             The handle.
         """
-        return Stream(self._loop, self._inner.stream(path, content_type=content_type))
+        return Stream(self.loop, self.inner.stream(path, content_type=content_type))
 
     def subscription(self, name: str) -> "Subscription":
         """Create a handle to a subscription. This sends no request, and the subscription need not exist.
@@ -211,7 +211,7 @@ class Client:
         Returns:
             The handle.
         """
-        return Subscription(self._loop, self._inner.subscription(name))
+        return Subscription(self.loop, self.inner.subscription(name))
 
     def subscriptions(self, *, timeout_s: float | None = None) -> Sequence[SubscriptionInfo]:
         """List the subscriptions that the caller may read. Other Durable Streams servers do not support this.
@@ -226,7 +226,7 @@ class Client:
             SubscriptionError: The server cannot list subscriptions.
             UnavailableError: The cluster was unreachable or had no leader until the timeout expired.
         """
-        return self._loop.run(self._inner.subscriptions(timeout_s=timeout_s))
+        return self.loop.run(self.inner.subscriptions(timeout_s=timeout_s))
 
     def worker(
         self,
@@ -254,8 +254,8 @@ class Client:
             ValueError: Both ``wake_stream`` and ``subscription`` are empty.
         """
         return Worker(
-            self._loop,
-            self._inner.worker(wake_stream, subscription=subscription, name=name, max_bytes=max_bytes, idle_s=idle_s),
+            self.loop,
+            self.inner.worker(wake_stream, subscription=subscription, name=name, max_bytes=max_bytes, idle_s=idle_s),
         )
 
     def list(self, prefix: str = "", *, after: str = "", timeout_s: float | None = None) -> Iterator[ListedStream]:
@@ -272,17 +272,17 @@ class Client:
         Raises:
             UnavailableError: The cluster was unreachable or had no leader until the timeout expired.
         """
-        streams = self._inner.list(prefix, after=after, timeout_s=timeout_s)
-        while (entry := self._loop.run(_next_or_none(streams))) is not None:
+        streams = self.inner.list(prefix, after=after, timeout_s=timeout_s)
+        while (entry := self.loop.run(_next_or_none(streams))) is not None:
             yield entry
 
     def close(self) -> None:
         """Close all connections. Calls in flight fail with ``ClientClosedError`` or ``OutcomeUnknownError``."""
         try:
-            self._loop.run(self._inner.aclose())
+            self.loop.run(self.inner.aclose())
         except ClientClosedError:
             return
-        self._loop.close()
+        self.loop.close()
 
     def __enter__(self) -> Self:
         return self

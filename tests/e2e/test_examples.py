@@ -21,6 +21,7 @@ EXPECTED_OUTPUT = {
     "agent": "what is up? -> WHAT IS UP?\nreally? -> REALLY?\n",
     "chat": "ada: hello\nbob: hi!\nada: bye\n",
     "exactly_once": "100000 records, each once and in order\n",
+    "langgraph_approval": "drafting\nwaiting: Send 'Refund of 20 EUR'?\nsent: Refund of 20 EUR\n",
     "pool": "all 120 jobs are done\n",
     "worker": "first run: [0, 1]\nsecond run: [2, 3, 4]\n",
     "workflow": "plan, research, draft, review, publish by 5 workers\n",

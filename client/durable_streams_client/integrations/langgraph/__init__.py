@@ -1,0 +1,16 @@
+"""A LangGraph checkpointer that stores each thread in one stream.
+
+Modules:
+    saver: LangGraph's interface, blocking and asynchronous, and the serialization of values.
+    threads: The checkpoints and pending writes of a thread, as entries of an ordered map.
+    stream_map: The ordered map, stored in a stream.
+"""
+
+try:
+    from durable_streams_client.integrations.langgraph.saver import DurableStreamsSaver
+except ModuleNotFoundError as error:
+    raise ImportError(
+        f"the LangGraph checkpointer requires {error.name}: pip install 'durable-streams-cluster[langgraph]'"
+    ) from error
+
+__all__ = ["DurableStreamsSaver"]

@@ -1,0 +1,355 @@
+"""The checkpointer: LangGraph's interface, and the serialization of its values."""
+
+import asyncio
+from collections.abc import AsyncIterator, Coroutine, Iterator, Mapping, Sequence
+from typing import Any, TypeVar
+
+from langchain_core.runnables import RunnableConfig
+from langgraph.checkpoint.base import (
+    WRITES_IDX_MAP,
+    BaseCheckpointSaver,
+    ChannelVersions,
+    Checkpoint,
+    CheckpointMetadata,
+    CheckpointTuple,
+    DeltaChannelHistory,
+    get_checkpoint_id,
+    get_checkpoint_metadata,
+)
+from langgraph.checkpoint.serde.base import SerializerProtocol
+
+from durable_streams_client import sync
+from durable_streams_client.errors import StreamNotFoundError
+from durable_streams_client.integrations.langgraph.threads import StoredCheckpoint, Thread, ThreadStore, Write
+
+T = TypeVar("T")
+
+
+class DurableStreamsSaver(BaseCheckpointSaver[int]):
+    """A LangGraph checkpointer that stores each thread in one stream.
+
+    ::
+
+        with sync.Client("n1:4438,n2:4438,n3:4438") as client:
+            graph = builder.compile(checkpointer=DurableStreamsSaver(client))
+
+    One instance serves ``invoke`` and ``ainvoke``, from any thread and event loop. The asynchronous methods do not
+    block the caller's loop, because all requests run on the client's background loop.
+    """
+
+    def __init__(
+        self,
+        client: sync.Client,
+        *,
+        prefix: str = "langgraph/",
+        ttl_s: int | None = None,
+        serde: SerializerProtocol | None = None,
+    ) -> None:
+        """Configure the checkpointer. This sends no request.
+
+        Args:
+            client: A blocking client, also for ``ainvoke``. The caller closes it.
+            prefix: The start of the path of each thread's stream.
+            ttl_s: Delete a whole thread this many seconds after it was last read or written. It applies to new threads.
+            serde: The serializer. Defaults to LangGraph's.
+
+        Raises:
+            TypeError: ``client`` is not a ``durable_streams_client.sync.Client``.
+            ValueError: ``ttl_s`` is less than 1.
+        """
+        if not isinstance(client, sync.Client):
+            raise TypeError(
+                f"client must be a durable_streams_client.sync.Client, which also serves ainvoke, not {client!r}"
+            )
+        if ttl_s is not None and ttl_s < 1:
+            raise ValueError(f"ttl_s must be at least 1, or None to keep threads until they are deleted, not {ttl_s}")
+        super().__init__(serde=serde)
+        self._loop = client.loop
+        self._threads = ThreadStore(client.inner, prefix, ttl_s)
+
+    def get_tuple(self, config: RunnableConfig) -> CheckpointTuple | None:
+        """Return the checkpoint that ``config`` names, or else the latest one of its namespace."""
+        return self._loop.run(self._get_tuple(config))
+
+    async def aget_tuple(self, config: RunnableConfig) -> CheckpointTuple | None:
+        """Run ``get_tuple`` without blocking."""
+        return await self._run(self._get_tuple(config))
+
+    def list(
+        self,
+        config: RunnableConfig | None,
+        *,
+        filter: dict[str, Any] | None = None,  # noqa: A002
+        before: RunnableConfig | None = None,
+        limit: int | None = None,
+    ) -> Iterator[CheckpointTuple]:
+        """Yield the matching checkpoints of each thread, newest first. Without a thread ID, read every thread."""
+        items = self._list(config, filter, before, limit)
+        while item := self._loop.run(_next_or_none(items)):
+            yield item
+
+    async def alist(
+        self,
+        config: RunnableConfig | None,
+        *,
+        filter: dict[str, Any] | None = None,  # noqa: A002
+        before: RunnableConfig | None = None,
+        limit: int | None = None,
+    ) -> AsyncIterator[CheckpointTuple]:
+        """Run ``list`` without blocking."""
+        items = self._list(config, filter, before, limit)
+        while item := await self._run(_next_or_none(items)):
+            yield item
+
+    def put(
+        self,
+        config: RunnableConfig,
+        checkpoint: Checkpoint,
+        metadata: CheckpointMetadata,
+        new_versions: ChannelVersions,
+    ) -> RunnableConfig:
+        """Store a checkpoint atomically. It shares the values of unchanged channels with its parent."""
+        return self._loop.run(self._prepare_put(config, checkpoint, metadata, new_versions))
+
+    async def aput(
+        self,
+        config: RunnableConfig,
+        checkpoint: Checkpoint,
+        metadata: CheckpointMetadata,
+        new_versions: ChannelVersions,
+    ) -> RunnableConfig:
+        """Run ``put`` without blocking."""
+        return await self._run(self._prepare_put(config, checkpoint, metadata, new_versions))
+
+    def put_writes(
+        self, config: RunnableConfig, writes: Sequence[tuple[str, Any]], task_id: str, task_path: str = ""
+    ) -> None:
+        """Store the writes of one task atomically."""
+        self._loop.run(self._prepare_put_writes(config, writes, task_id, task_path))
+
+    async def aput_writes(
+        self, config: RunnableConfig, writes: Sequence[tuple[str, Any]], task_id: str, task_path: str = ""
+    ) -> None:
+        """Run ``put_writes`` without blocking."""
+        await self._run(self._prepare_put_writes(config, writes, task_id, task_path))
+
+    def delete_thread(self, thread_id: str) -> None:
+        """Delete a thread atomically, and free its disk space."""
+        self._loop.run(self._threads.delete(str(thread_id)))
+
+    async def adelete_thread(self, thread_id: str) -> None:
+        """Run ``delete_thread`` without blocking."""
+        await self._run(self._threads.delete(str(thread_id)))
+
+    def delete_for_runs(self, run_ids: Sequence[str]) -> None:
+        """Remove the checkpoints of these runs from the history. This reads every thread, and frees no disk space."""
+        self._loop.run(self._delete_for_runs(run_ids))
+
+    async def adelete_for_runs(self, run_ids: Sequence[str]) -> None:
+        """Run ``delete_for_runs`` without blocking."""
+        await self._run(self._delete_for_runs(run_ids))
+
+    def copy_thread(self, source_thread_id: str, target_thread_id: str) -> None:
+        """Copy all checkpoints and writes to another thread. If the call fails, repeat it to complete the copy."""
+        self._loop.run(self._copy_thread(source_thread_id, target_thread_id))
+
+    async def acopy_thread(self, source_thread_id: str, target_thread_id: str) -> None:
+        """Run ``copy_thread`` without blocking."""
+        await self._run(self._copy_thread(source_thread_id, target_thread_id))
+
+    def prune(self, thread_ids: Sequence[str], *, strategy: str = "keep_latest") -> None:
+        """Remove old checkpoints from the history (``keep_latest``), or delete the threads (``delete``).
+
+        ``keep_latest`` keeps the ancestors that a ``DeltaChannel`` needs. It frees no disk space.
+        """
+        self._loop.run(self._prune(thread_ids, strategy))
+
+    async def aprune(self, thread_ids: Sequence[str], *, strategy: str = "keep_latest") -> None:
+        """Run ``prune`` without blocking."""
+        await self._run(self._prune(thread_ids, strategy))
+
+    def get_delta_channel_history(
+        self, *, config: RunnableConfig, channels: Sequence[str]
+    ) -> Mapping[str, DeltaChannelHistory]:
+        """Return each channel's last snapshot and the writes since then, without loading other channels."""
+        return self._loop.run(self._get_delta_history(config, channels))
+
+    async def aget_delta_channel_history(
+        self, *, config: RunnableConfig, channels: Sequence[str]
+    ) -> Mapping[str, DeltaChannelHistory]:
+        """Run ``get_delta_channel_history`` without blocking."""
+        return await self._run(self._get_delta_history(config, channels))
+
+    async def _run(self, coroutine: Coroutine[Any, Any, T]) -> T:
+        return await asyncio.wrap_future(self._loop.submit(coroutine))
+
+    async def _get_tuple(self, config: RunnableConfig) -> CheckpointTuple | None:
+        found = await self._find(config)
+        return await self._load(*found) if found else None
+
+    async def _find(self, config: RunnableConfig) -> tuple[Thread, StoredCheckpoint, Sequence[Write]] | None:
+        thread_id, namespace = _locate(config)
+        thread = await self._threads.open(thread_id)
+        if thread and (item := await anext(thread.scan(namespace, get_checkpoint_id(config)), None)):
+            return thread, *item
+        return None
+
+    async def _list(
+        self,
+        config: RunnableConfig | None,
+        required: dict[str, Any] | None,
+        before: RunnableConfig | None,
+        limit: int | None,
+    ) -> AsyncIterator[CheckpointTuple]:
+        if limit is not None and limit <= 0:
+            return
+        scope = (config or {}).get("configurable", {})
+        before_id = get_checkpoint_id(before) if before else None
+        thread_ids = [str(scope["thread_id"])] if "thread_id" in scope else [i async for i in self._threads.list_ids()]
+        count = 0
+        for thread_id in thread_ids:
+            if (thread := await self._threads.open(thread_id)) is None:
+                continue
+            async for stored, writes in thread.scan(scope.get("checkpoint_ns"), scope.get("checkpoint_id"), before_id):
+                metadata = self.serde.loads_typed(stored.metadata)
+                if all(metadata.get(key) == value for key, value in (required or {}).items()):
+                    yield await self._load(thread, stored, writes)
+                    count += 1
+                    if count == limit:
+                        return
+
+    async def _load(self, thread: Thread, stored: StoredCheckpoint, writes: Sequence[Write]) -> CheckpointTuple:
+        loads = self.serde.loads_typed
+        checkpoint = loads(stored.checkpoint)
+        checkpoint["channel_values"] = {name: loads(await thread.load_value(stored, name)) for name in stored.values}
+        return CheckpointTuple(
+            config=_to_config(thread.id, stored.namespace, stored.id),
+            checkpoint=checkpoint,
+            metadata=loads(stored.metadata),
+            parent_config=_to_config(thread.id, stored.namespace, stored.parent_id) if stored.parent_id else None,
+            pending_writes=[self._load_write(write) for write in writes],
+        )
+
+    def _load_write(self, write: Write) -> tuple[str, str, Any]:
+        return write.task_id, write.channel, self.serde.loads_typed((write.encoding, write.data))
+
+    def _prepare_put(
+        self,
+        config: RunnableConfig,
+        checkpoint: Checkpoint,
+        metadata: CheckpointMetadata,
+        new_versions: ChannelVersions,
+    ) -> Coroutine[Any, Any, RunnableConfig]:
+        """Serialize a checkpoint now, before a later node can mutate it, and return the coroutine that stores it."""
+        dumps = self.serde.dumps_typed
+        thread_id, namespace = _locate(config)
+        parent_id = get_checkpoint_id(config)
+        values, versions = checkpoint["channel_values"], dict(checkpoint["channel_versions"])
+        changed = {name: dumps(value) for name, value in values.items() if name in new_versions}
+        body = dumps({**checkpoint, "channel_values": {}})
+        stored_metadata = dumps(get_checkpoint_metadata(config, metadata))
+        delta_channels = [*(metadata.get("counters_since_delta_snapshot") or ())]
+
+        async def put() -> RunnableConfig:
+            async with self._threads.write(thread_id) as thread:
+                parent = await thread.get(namespace, parent_id) if parent_id else None
+                if parent_id and parent is None and delta_channels and metadata.get("source") == "loop":
+                    raise StreamNotFoundError(
+                        f"cannot save thread {thread_id!r}: the delta channels {delta_channels} depend on checkpoint "
+                        f"{parent_id}, which expired or was deleted during the run; ttl_s must exceed the longest step"
+                    )
+                references = {}
+                if parent is not None:
+                    for name in parent.values:
+                        if (
+                            name in versions
+                            and name not in new_versions
+                            and versions[name] == parent.versions.get(name)
+                        ):
+                            references[name] = parent.values[name]
+                for name, value in values.items():
+                    if name not in references:
+                        references[name] = await thread.store_value(changed.get(name) or dumps(value))
+                await thread.put(
+                    StoredCheckpoint(
+                        namespace=namespace,
+                        id=checkpoint["id"],
+                        parent_id=parent_id,
+                        checkpoint=body,
+                        metadata=stored_metadata,
+                        versions=versions,
+                        values=references,
+                        delta_channels=delta_channels,
+                    )
+                )
+            return _to_config(thread_id, namespace, checkpoint["id"])
+
+        return put()
+
+    def _prepare_put_writes(
+        self, config: RunnableConfig, writes: Sequence[tuple[str, Any]], task_id: str, task_path: str
+    ) -> Coroutine[Any, Any, None]:
+        """Serialize writes now, and return the coroutine that stores them."""
+        thread_id, namespace = _locate(config)
+        serialized = [
+            Write(task_path, task_id, WRITES_IDX_MAP.get(channel, position), channel, *self.serde.dumps_typed(value))
+            for position, (channel, value) in enumerate(writes)
+        ]
+
+        async def put_writes() -> None:
+            async with self._threads.write(thread_id) as thread:
+                await thread.put_writes(namespace, config["configurable"]["checkpoint_id"], task_id, serialized)
+
+        return put_writes()
+
+    async def _delete_for_runs(self, run_ids: Sequence[str]) -> None:
+        if not (wanted := {str(run_id) for run_id in run_ids}):
+            return
+        async for thread_id in self._threads.list_ids():
+            if thread := await self._threads.open(thread_id):
+                async for stored, writes in thread.scan():
+                    if str(self.serde.loads_typed(stored.metadata).get("run_id")) in wanted:
+                        await thread.delete(stored, writes)
+
+    async def _copy_thread(self, source_id: str, target_id: str) -> None:
+        # A fork would be cheaper, but the source's path could not be reused after a delete or an expiry, and its data
+        # would stay on disk for as long as the copy exists.
+        if source := await self._threads.open(str(source_id)):
+            async with self._threads.write(str(target_id)) as target:
+                await target.copy_from(source)
+
+    async def _prune(self, thread_ids: Sequence[str], strategy: str) -> None:
+        if strategy not in ("keep_latest", "delete"):
+            raise ValueError(f"strategy must be 'keep_latest' or 'delete', not {strategy!r}")
+        for thread_id in map(str, thread_ids):
+            if strategy == "delete":
+                await self._threads.delete(thread_id)
+            elif thread := await self._threads.open(thread_id):
+                await thread.prune()
+
+    async def _get_delta_history(
+        self, config: RunnableConfig, channels: Sequence[str]
+    ) -> Mapping[str, DeltaChannelHistory]:
+        histories = {channel: DeltaChannelHistory(writes=[]) for channel in channels}
+        if found := await self._find(config):
+            thread, stored, _ = found
+            async for ancestor, writes, remaining in thread.scan_ancestors(stored, channels):
+                for channel in remaining:
+                    history = histories[channel]
+                    history["writes"][:0] = [self._load_write(write) for write in writes if write.channel == channel]
+                    if channel in ancestor.values:
+                        history["seed"] = self.serde.loads_typed(await thread.load_value(ancestor, channel))
+        return histories
+
+
+def _locate(config: RunnableConfig) -> tuple[str, str]:
+    """Return the thread ID and the namespace."""
+    return str(config["configurable"]["thread_id"]), config["configurable"].get("checkpoint_ns") or ""
+
+
+def _to_config(thread_id: str, namespace: str, checkpoint_id: str) -> RunnableConfig:
+    return {"configurable": {"thread_id": thread_id, "checkpoint_ns": namespace, "checkpoint_id": checkpoint_id}}
+
+
+async def _next_or_none(items: AsyncIterator[T]) -> T | None:
+    return await anext(items, None)

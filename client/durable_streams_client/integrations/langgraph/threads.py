@@ -1,0 +1,227 @@
+"""The checkpoints and pending writes of LangGraph threads, in serialized form.
+
+A thread is one ``StreamMap`` with all its namespaces, so it is deleted or expires as a whole. A key consists of the
+hash of the namespace, the checkpoint ID, and the hash of a task ID, which is all zeros for the checkpoint itself. A
+descending scan therefore yields the newest checkpoint of a namespace first, directly after its pending writes.
+"""
+
+import asyncio
+import contextlib
+import hashlib
+import re
+from collections.abc import AsyncIterator, Callable, Collection, Mapping
+from dataclasses import dataclass, replace
+from typing import Any, NamedTuple
+from weakref import WeakValueDictionary
+
+import ormsgpack
+
+from durable_streams_client.client import Client
+from durable_streams_client.errors import StreamNotFoundError
+from durable_streams_client.integrations.langgraph.stream_map import CONTENT_TYPE, Blob, StreamMap
+
+MAX_INLINE_VALUE_BYTES = 256
+"""A channel value up to this size is repeated in each checkpoint, which is cheaper than a request to load it."""
+_HASH_BYTES = 16
+_CHECKPOINT_SUFFIX = bytes(_HASH_BYTES)
+_PLAIN_THREAD_ID = re.compile(r"[\w-][\w.:@-]{0,127}", re.ASCII)
+
+Serialized = tuple[str, bytes]
+"""The result of a LangGraph serializer: a format name and the data."""
+
+
+class Write(NamedTuple):
+    """A pending write. The field order is the order in which LangGraph applies writes."""
+
+    task_path: str
+    task_id: str
+    position: int
+    """The position among the task's writes. Negative for errors and interrupts, which replace earlier ones."""
+    channel: str
+    encoding: str
+    data: bytes
+
+
+@dataclass(frozen=True)
+class StoredCheckpoint:
+    """A checkpoint whose large channel values have not been loaded."""
+
+    namespace: str
+    id: str
+    parent_id: str | None
+    checkpoint: Serialized
+    """The checkpoint without its channel values."""
+    metadata: Serialized
+    versions: Mapping[str, Any]
+    values: Mapping[str, tuple[str, Blob]]
+    delta_channels: list[str]
+    """The channels that LangGraph rebuilds from the writes of this checkpoint's ancestors."""
+
+
+class Thread:
+    """A handle to one thread for one operation."""
+
+    def __init__(self, thread_id: str, entries: StreamMap) -> None:
+        self.id = thread_id
+        self._entries = entries
+
+    async def scan(
+        self, namespace: str | None = None, checkpoint_id: str | None = None, before_id: str | None = None
+    ) -> AsyncIterator[tuple[StoredCheckpoint, list[Write]]]:
+        """Yield checkpoints with their pending writes, newest first. None selects every namespace or ID."""
+        if namespace is not None:
+            prefix = _key_prefix(namespace, checkpoint_id) if checkpoint_id else _hash(namespace)
+            async for item in self._scan(prefix, _key_prefix(namespace, before_id) if before_id else None):
+                yield item
+            return
+        for stored, writes in sorted([item async for item in self._scan(b"")], key=lambda i: i[0].id, reverse=True):
+            if (not checkpoint_id or stored.id == checkpoint_id) and (not before_id or stored.id < before_id):
+                yield stored, writes
+
+    async def scan_ancestors(
+        self, stored: StoredCheckpoint, channels: Collection[str]
+    ) -> AsyncIterator[tuple[StoredCheckpoint, list[Write], set[str]]]:
+        """Yield the ancestors that rebuild delta channels, newest first, each with the channels that need it."""
+        remaining, visited = set(channels), {stored.id}
+        while remaining and stored.parent_id and stored.parent_id not in visited:
+            visited.add(stored.parent_id)
+            parent = await anext(self.scan(stored.namespace, stored.parent_id), None)
+            if parent is None:
+                return
+            stored, writes = parent
+            yield stored, writes, remaining
+            remaining = remaining - stored.values.keys()
+
+    async def get(self, namespace: str, checkpoint_id: str) -> StoredCheckpoint | None:
+        """Return a checkpoint without reading its pending writes."""
+        item = await anext(self._scan(_key_prefix(namespace, checkpoint_id) + _CHECKPOINT_SUFFIX), None)
+        return item[0] if item else None
+
+    async def load_value(self, stored: StoredCheckpoint, channel: str) -> Serialized:
+        """Return a checkpoint's value of one channel."""
+        encoding, blob = stored.values[channel]
+        return encoding, await self._entries.load(blob)
+
+    async def store_value(self, value: Serialized) -> tuple[str, Blob]:
+        """Store a channel value, and return the reference to put into ``StoredCheckpoint.values``."""
+        return value[0], await self._entries.store(value[1], MAX_INLINE_VALUE_BYTES)
+
+    async def put(self, stored: StoredCheckpoint) -> None:
+        """Add or replace a checkpoint."""
+        await self._update(stored.namespace, stored.id, None, lambda _: ormsgpack.packb(stored))
+
+    async def put_writes(self, namespace: str, checkpoint_id: str, task_id: str, writes: list[Write]) -> None:
+        """Add the writes of one task. The checkpoint need not exist yet, because LangGraph saves both concurrently."""
+
+        def merge(current: bytes) -> bytes:
+            merged = {write.position: write for write in _decode_writes(current)}
+            merged |= {write.position: write for write in writes if write.position < 0 or write.position not in merged}
+            return ormsgpack.packb([tuple(write) for write in merged.values()])
+
+        await self._update(namespace, checkpoint_id, task_id, merge)
+
+    async def delete(self, stored: StoredCheckpoint, writes: list[Write]) -> None:
+        """Delete a checkpoint, and then its writes, so that it never appears without them."""
+        for task_id in (None, *{write.task_id for write in writes}):
+            await self._update(stored.namespace, stored.id, task_id, lambda _: b"")
+
+    async def prune(self) -> None:
+        """Delete all but the latest checkpoint of each namespace and the ancestors that its delta channels need."""
+        kept: dict[str, set[str]] = {}
+        async for stored, writes in self._scan(b""):
+            if stored.namespace not in kept:
+                ancestors = self.scan_ancestors(stored, stored.delta_channels)
+                kept[stored.namespace] = {ancestor.id async for ancestor, _, _ in ancestors}
+            elif stored.id not in kept[stored.namespace]:
+                await self.delete(stored, writes)
+
+    async def copy_from(self, source: "Thread") -> None:
+        """Copy all checkpoints, oldest first, so that an interrupted copy is an earlier state of the source."""
+        copies: dict[str, tuple[str, Blob]] = {}
+        for stored, writes in reversed([item async for item in source.scan()]):
+            values = dict(stored.values)
+            for channel, (_, blob) in stored.values.items():
+                if isinstance(blob, list):
+                    if blob[0] not in copies:
+                        copies[blob[0]] = await self.store_value(await source.load_value(stored, channel))
+                    values[channel] = copies[blob[0]]
+            for task_id in {write.task_id for write in writes}:
+                await self.put_writes(stored.namespace, stored.id, task_id, [w for w in writes if w.task_id == task_id])
+            await self.put(replace(stored, values=values))
+
+    async def _scan(
+        self, prefix: bytes, below: bytes | None = None
+    ) -> AsyncIterator[tuple[StoredCheckpoint, list[Write]]]:
+        writes: dict[bytes, list[Write]] = {}
+        async for key, value in self._entries.scan(prefix, below):
+            checkpoint_key = key[:-_HASH_BYTES]
+            if key.endswith(_CHECKPOINT_SUFFIX):
+                yield StoredCheckpoint(**ormsgpack.unpackb(value)), sorted(writes.pop(checkpoint_key, []))
+            else:
+                writes.setdefault(checkpoint_key, []).extend(_decode_writes(value))
+
+    async def _update(
+        self, namespace: str, checkpoint_id: str, task_id: str | None, change: Callable[[bytes], bytes]
+    ) -> None:
+        suffix = _CHECKPOINT_SUFFIX if task_id is None else _hash(task_id)
+        await self._entries.update(_key_prefix(namespace, checkpoint_id) + suffix, change)
+
+
+class ThreadStore:
+    """The threads under one path prefix. It must be used on the client's event loop."""
+
+    def __init__(self, client: Client, prefix: str, ttl_s: int | None) -> None:
+        self._client = client
+        self._prefix = prefix
+        self._ttl_s = ttl_s
+        self._locks: WeakValueDictionary[str, asyncio.Lock] = WeakValueDictionary()
+
+    async def open(self, thread_id: str) -> Thread | None:
+        """Return the current state of a thread, or None if it does not exist."""
+        entries = StreamMap(self._client, self._to_path(thread_id))
+        return Thread(thread_id, entries) if await entries.refresh() else None
+
+    @contextlib.asynccontextmanager
+    async def write(self, thread_id: str) -> AsyncIterator[Thread]:
+        """Open or create a thread. Writers in this process take turns, because their appends would conflict."""
+        async with self._locks.setdefault(thread_id, asyncio.Lock()):
+            entries = StreamMap(self._client, self._to_path(thread_id))
+            await entries.create(_encode(thread_id), self._ttl_s)
+            yield Thread(thread_id, entries)
+
+    async def delete(self, thread_id: str) -> None:
+        """Delete a thread if it exists."""
+        with contextlib.suppress(StreamNotFoundError):
+            await self._client.stream(self._to_path(thread_id)).delete()
+
+    async def list_ids(self) -> AsyncIterator[str]:
+        """Yield the ID of every thread."""
+        async for listed in self._client.list(self._prefix):
+            if listed.content_type == CONTENT_TYPE:
+                try:
+                    name = await StreamMap(self._client, listed.path).read_name()
+                except StreamNotFoundError:
+                    continue
+                thread_id = name.decode(errors="surrogatepass")
+                if self._to_path(thread_id) == listed.path:  # Otherwise it belongs to a store with a longer prefix.
+                    yield thread_id
+
+    def _to_path(self, thread_id: str) -> str:
+        return self._prefix + (thread_id if _PLAIN_THREAD_ID.fullmatch(thread_id) else f"~{_hash(thread_id).hex()}")
+
+
+def _key_prefix(namespace: str, checkpoint_id: str) -> bytes:
+    # The escape and the terminator preserve the order of IDs, and keep one ID from being a prefix of another.
+    return _hash(namespace) + _encode(checkpoint_id).replace(b"\0", b"\0\xff") + b"\0\0"
+
+
+def _hash(text: str) -> bytes:
+    return hashlib.sha256(_encode(text)).digest()[:_HASH_BYTES]
+
+
+def _encode(text: str) -> bytes:
+    return text.encode(errors="surrogatepass")
+
+
+def _decode_writes(value: bytes) -> list[Write]:
+    return [Write(*fields) for fields in ormsgpack.unpackb(value)] if value else []

@@ -1,0 +1,57 @@
+"""The ordered map in a stream."""
+
+import asyncio
+import random
+
+import pytest
+
+from durable_streams_client import RetentionGoneError, sync
+from durable_streams_client.integrations.langgraph.stream_map import MAX_NODE_VALUE_BYTES, StreamMap
+
+
+async def open_map(client: sync.Client) -> StreamMap:
+    entries = StreamMap(client.inner, "map")
+    await entries.create(b"name", None)
+    return entries
+
+
+def test_scans_match_sorted_dictionary(client: sync.Client) -> None:
+    async def scenario() -> None:
+        rng, model = random.Random(1), {}
+        writers = [await open_map(client), await open_map(client)]
+
+        def random_key(length: int) -> bytes:
+            return bytes(rng.choices(b"\x00\x01\x7f\xff", k=length))
+
+        for step in range(100):
+            key, value = random_key(3), b"%d" % step * rng.choice([1, 1, MAX_NODE_VALUE_BYTES + 1])
+            model[key] = value
+            await rng.choice(writers).update(key, lambda _, value=value: value)
+        reader = await open_map(client)
+        for _ in range(50):
+            prefix, below = random_key(rng.randrange(4)), rng.choice([None, random_key(rng.randrange(1, 4))])
+            expected = [(k, v) for k, v in model.items() if k.startswith(prefix) and (below is None or k < below)]
+            assert [entry async for entry in reader.scan(prefix, below)] == sorted(expected, reverse=True)
+
+    client.loop.run(scenario())
+
+
+@pytest.mark.parametrize("size", [1, MAX_NODE_VALUE_BYTES + 1])
+def test_concurrent_updates_are_all_applied(client: sync.Client, size: int) -> None:
+    async def add(byte: int) -> None:
+        await (await open_map(client)).update(b"key", lambda value: value + bytes([byte]) * size)
+
+    async def scenario() -> list[int]:
+        await asyncio.gather(*map(add, range(5)))
+        _, value = await anext((await open_map(client)).scan(b""))
+        return sorted(value[::size])
+
+    assert client.loop.run(scenario()) == [0, 1, 2, 3, 4]
+
+
+def test_update_fails_if_stream_was_recreated(client: sync.Client) -> None:
+    stale = client.loop.run(open_map(client))
+    client.stream("map").delete()
+    client.loop.run(open_map(client))
+    with pytest.raises(RetentionGoneError):
+        client.loop.run(stale.update(b"key", lambda _: b"value"))
