@@ -2,8 +2,10 @@
 
 import asyncio
 import contextlib
+import importlib
 import sys
 from collections.abc import AsyncIterator
+from functools import partial
 from pathlib import Path
 from typing import TypeVar
 
@@ -14,7 +16,7 @@ import yarl
 
 from durable_streams_client.ai import DurableTransport
 from tests.e2e.three_nodes import three_node_cluster
-from tests.support.fake_llm import FakeLlm, expected_body, running_llm
+from tests.support.fake_llm import FakeLlm, expected_body, raw_response, running_llm
 from tests.support.gateway_process import GatewayServer
 from tests.support.server_process import LOOPBACK, Server, running
 
@@ -177,8 +179,47 @@ async def _use_openai_client(directory: Path) -> None:
 
 
 def test_openai_client_works_unmodified(tmp_path: Path) -> None:
-
     asyncio.run(_use_openai_client(tmp_path))
+
+
+async def _retry_with_model_client(directory: Path, provider: str, route: str) -> None:
+    sdk = importlib.import_module(provider)  # Installed only for the nightly tier.
+    id_header = "x-request-id" if provider == "openai" else "request-id"
+
+    def reply(status: int, request_id: str, *headers: tuple[str, str]) -> bytes:
+        return raw_response(status, [("content-type", "application/json"), (id_header, request_id), *headers], b"{}")
+
+    async with running_llm() as upstream:
+        node = ProxyNode(directory, ["--in-memory"])
+        node.routes = upstream.url
+        async with enter_in_thread(running(node)):
+            transport = DurableTransport(f"{node.url}/v1/proxy", SECRET) if route == "transport" else None
+            async with (sdk.AsyncOpenAI if provider == "openai" else sdk.AsyncAnthropic)(
+                api_key="sk-none",
+                base_url=upstream.url if transport else f"{node.url}/x/model",
+                http_client=httpx2.AsyncClient(transport=transport),
+            ) as model:
+                api = model.chat.completions if provider == "openai" else model.messages
+                create = partial(api.create, model="scripted", messages=[], max_tokens=1)
+                # Without X-Should-Retry, the clients would not retry the 400, and would retry the 429.
+                upstream.raw_responses = [
+                    reply(400, "req_1", ("x-should-retry", "true"), ("retry-after-ms", "1")),
+                    reply(200, "req_2"),
+                    reply(429, "req_3", ("x-should-retry", "false"), ("retry-after", "7")),
+                ]
+                for _ in range(2 if transport else 1):  # The transport replays the recording.
+                    assert (await create(extra_headers={"Durable-Request": "1"}))._request_id == "req_2"
+                assert upstream.headers[b"x-stainless-retry-count"] == b"1"
+                with pytest.raises(sdk.RateLimitError) as raised:
+                    await create()
+                assert (raised.value.request_id, raised.value.response.headers["retry-after"]) == ("req_3", "7")
+                assert upstream.request_count == 3
+
+
+@pytest.mark.parametrize("route", ["transport", "passthrough"])
+@pytest.mark.parametrize("provider", ["openai", "anthropic"])
+def test_model_client_gets_retry_headers_and_request_ids(tmp_path: Path, provider: str, route: str) -> None:
+    asyncio.run(_retry_with_model_client(tmp_path, provider, route))
 
 
 async def _run_concurrent_responses(directory: Path) -> None:

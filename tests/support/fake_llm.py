@@ -3,7 +3,7 @@
 import asyncio
 import contextlib
 import json
-from collections.abc import AsyncIterator, Mapping
+from collections.abc import AsyncIterator, Mapping, Sequence
 
 from tests.support.server_process import LOOPBACK
 
@@ -27,6 +27,12 @@ def expected_body(tokens: int) -> bytes:
     return b"".join(event(number) for number in range(tokens)) + END
 
 
+def raw_response(status: int, headers: Sequence[tuple[str, str]], body: bytes = b"") -> bytes:
+    """Serialize a response for ``FakeLlm.raw_responses``."""
+    lines = "".join(f"{name}: {value}\r\n" for name, value in (*headers, ("content-length", len(body))))
+    return f"HTTP/1.1 {status} Status\r\n{lines}\r\n".encode("latin-1") + body
+
+
 class FakeLlm:
     """A server that responds to ``POST /TOKENS/...`` with that many tokens, ``pause_s`` apart.
 
@@ -37,6 +43,8 @@ class FakeLlm:
         self.url = ""
         self.pause_s = 0.02
         self.request_count = 0
+        self.raw_responses: list[bytes] = []
+        """Complete HTTP responses for the next requests, whatever their paths."""
         self.headers: Mapping[bytes, bytes] = {}
         """Headers of the last request."""
         self.tasks: set[asyncio.Task[None]] = set()
@@ -62,6 +70,9 @@ class FakeLlm:
                 self.headers = {name.lower(): value.strip() for name, _, value in fields}
                 await reader.readexactly(int(self.headers.get(b"content-length", b"0")))
                 self.request_count += 1
+                if self.raw_responses:
+                    writer.write(self.raw_responses.pop(0))
+                    continue
                 _, tokens, *rest = first.split(b" ")[1].split(b"/")
                 if not tokens.isdigit():
                     writer.write(b"HTTP/1.1 404 Not Found\r\ncontent-length: 13\r\n\r\nno such model")

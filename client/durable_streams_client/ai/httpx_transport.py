@@ -7,6 +7,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, Protocol, Self
 
 from durable_streams_client._fsync import replace_file
+from durable_streams_client._internal.proxy_headers import restore_headers
 
 if TYPE_CHECKING:
     import httpx
@@ -30,6 +31,8 @@ GONE_STATUSES = (401, 403, 404, 410)
 """Statuses that mean that a response's signed URL is no longer valid, or that the response was deleted."""
 MAX_READ_FAILURES = 60
 """The number of consecutive failed reads after which the response is abandoned."""
+
+_UNSENT_HEADERS = (b"host", b"content-length", b"transfer-encoding", REQUEST_NAME_HEADER.encode())
 
 
 class ResumeStore(Protocol):
@@ -167,10 +170,11 @@ class DurableTransport(_Transport):
             request: The ``httpx.Request`` or ``httpx2.Request`` for the upstream server.
 
         Returns:
-            A response of the same library. On success, its status is 200, its body streams from the recording, and its
-            ``Durable-Location`` header is the recording's signed URL. Reading the body raises ``ReadError`` if it
-            cannot be resumed, or ``RemoteProtocolError`` if the upstream response ended prematurely. On failure, it has
-            the status and body of the upstream server or the proxy.
+            A response of the same library, with the status, headers and body of the upstream server, or of the proxy
+            if there is no upstream response. Cookies, credentials and hop-by-hop headers are removed. On success, the
+            body streams from the recording, and the ``Durable-Location`` header is the recording's signed URL. Reading
+            the body raises ``ReadError`` if it cannot be resumed, or ``RemoteProtocolError`` if the upstream response
+            ended prematurely.
 
         Raises:
             httpx.TransportError: The proxy is unreachable, or it could not report whether a named request already has a
@@ -183,46 +187,48 @@ class DurableTransport(_Transport):
                 timeout=http.Timeout(10.0, read=READ_TIMEOUT_S),
                 limits=http.Limits(max_connections=None, max_keepalive_connections=100),
             )
-        name = request.headers.pop(REQUEST_NAME_HEADER, "")
+        name = request.headers.get(REQUEST_NAME_HEADER)
         url = await self._store.load(name) if name else None
-        if url is not None and (content_type := await self._find_recording(http, url)) is not None:
-            return self._build_response(http, url, content_type, request)
-        headers = [(key, value) for key, value in request.headers.raw if key.lower() not in (b"host", b"authorization")]
-        if (authorization := request.headers.get("authorization")) is not None:
-            headers.append((b"upstream-authorization", authorization.encode()))
-        headers += [
-            (b"authorization", f"Bearer {self._secret}".encode()),
-            (b"upstream-url", str(request.url).encode()),
-            (b"upstream-method", request.method.encode()),
-        ]
-        read_timeout_s = request.extensions.get("timeout", {}).get("read", RESPONSE_TIMEOUT_S)
-        response = await self._client.post(
-            self._proxy_url,
-            headers=headers,
-            content=await request.aread(),
-            timeout=http.Timeout(10.0, read=read_timeout_s),
-        )
+        if url is not None and (head := await self._find_recording(http, url)) is not None:
+            return self._build_response(http, url, head, request)
+        response = await self._client.send(await self._build_proxy_request(http, request))
         if response.status_code != 201:
             # Return the upstream server's error, or the proxy's own if there was no upstream response.
             status = int(response.headers.get("upstream-status", response.status_code))
-            content_type = response.headers.get(
-                "upstream-content-type", response.headers.get("content-type", "text/plain")
-            )
-            return http.Response(
-                status, headers={"content-type": content_type}, content=response.content, request=request
-            )
+            headers = http.Headers(restore_headers(response.headers.raw))
+            headers.setdefault("content-type", response.headers.get("content-type", "text/plain"))
+            return http.Response(status, headers=headers, stream=http.ByteStream(response.content), request=request)
         url = str(response.url.join(response.headers["location"]))
         if name:
             await self._store.save(name, url)
-        return self._build_response(http, url, response.headers["upstream-content-type"], request)
+        return self._build_response(http, url, response, request)
 
     async def aclose(self) -> None:
         """Close all connections to the proxy."""
         if self._client is not None:
             await self._client.aclose()
 
-    async def _find_recording(self, http: Any, url: str) -> str | None:
-        """Return the content type of a recorded response, or None if it is gone or ended prematurely.
+    async def _build_proxy_request(self, http: Any, request: Any) -> Any:
+        """Wrap a request for the proxy. Unlike ``AsyncClient.post``, this adds no default headers."""
+        headers = [
+            (b"upstream-authorization" if name.lower() == b"authorization" else name, value)
+            for name, value in request.headers.raw
+            if name.lower() not in _UNSENT_HEADERS
+        ]
+        headers += [
+            (b"authorization", f"Bearer {self._secret}".encode()),
+            # The client has already turned the URL's user name and password into an Authorization header.
+            (b"upstream-url", str(request.url.copy_with(userinfo=b"", fragment=None)).encode()),
+            (b"upstream-method", request.method.encode()),
+        ]
+        timeout = http.Timeout(10.0, read=request.extensions.get("timeout", {}).get("read", RESPONSE_TIMEOUT_S))
+        content = await request.aread()
+        return http.Request(
+            "POST", self._proxy_url, headers=headers, content=content, extensions={"timeout": timeout.as_dict()}
+        )
+
+    async def _find_recording(self, http: Any, url: str) -> Any:
+        """Return the proxy's response to an empty read of a recording, or None if it is gone or ended prematurely.
 
         Raises:
             httpx.TransportError: The state of the response is unknown. The request must not be repeated in this case,
@@ -232,14 +238,19 @@ class DurableTransport(_Transport):
         if head.status_code == 200:
             outcome = head.headers.get("upstream-outcome")
             is_usable = "stream-closed" not in head.headers or outcome in (None, "complete")
-            return head.headers["upstream-content-type"] if is_usable else None
+            return head if is_usable else None
         if head.status_code in GONE_STATUSES:
             return None
         raise http.ReadError(f"cannot check for a recorded response: the proxy returned HTTP {head.status_code}")
 
-    def _build_response(self, http: Any, url: str, content_type: str, request: Any) -> Any:
-        headers = {"content-type": content_type, "durable-location": url}
-        return http.Response(200, headers=headers, content=self._stream_body(http, url), request=request)
+    def _build_response(self, http: Any, url: str, head: Any, request: Any) -> Any:
+        """Rebuild the upstream response from ``head``, a response of the proxy that describes the recording."""
+        status = int(head.headers["upstream-status"])
+        response = http.Response(status, content=self._stream_body(http, url), request=request)
+        # Passing the headers to the constructor would add Transfer-Encoding to them.
+        response.headers = http.Headers(restore_headers(head.headers.raw))
+        response.headers["durable-location"] = url
+        return response
 
     async def _stream_body(self, http: Any, url: str) -> AsyncIterator[bytes]:
         """Yield a recorded response body from its start, resuming after failed reads."""

@@ -30,6 +30,13 @@ MAX_CONCURRENT_LOOKUPS = 100
 """The maximum number of concurrent DNS lookups. Each one occupies a thread, even after its caller is cancelled."""
 READ_BUFFER_BYTES = 32 * 1024
 """The read buffer size for a response body. aiohttp buffers up to twice this amount."""
+MAX_HEADER_BYTES = 32 * 1024
+"""The maximum total size of the names and values of a response's headers."""
+
+_DECODED_CODINGS = ("gzip", "deflate", "br", "zstd")
+"""The content codings that aiohttp removes. It passes unknown and stacked ones through unchanged."""
+_ENCODED_BODY_HEADERS = (b"content-encoding", b"content-length", b"content-md5", b"content-digest", b"repr-digest")
+"""Headers that no longer apply once the body is decompressed."""
 
 
 class UpstreamError(Exception):
@@ -49,10 +56,10 @@ class UpstreamResponse(Protocol):
 
     status: int
     headers: RawHeaders
-    """The response headers, with lower-case names."""
+    """The response headers, with lower-case names. ``Content-Encoding`` remains only if the body is still encoded."""
 
     def iter_chunks(self) -> AsyncIterator[bytes]:
-        """Yield the decompressed body as it arrives. Raises UpstreamError."""
+        """Yield the body as it arrives. Raises UpstreamError."""
         ...
 
     def close(self) -> None:
@@ -105,9 +112,9 @@ class HttpUpstreamClient:
         except (aiohttp.ClientError, OSError, ValueError) as error:
             error_type = UpstreamUnreachable if isinstance(error, aiohttp.ClientConnectorError) else UpstreamError
             raise error_type(f"request to {target.host} failed: {_describe_error(error)}") from error
-        if not _is_decoded(response):
+        if (defect := _find_defect(response)) is not None:
             response.close()
-            raise UpstreamError(f"request to {target.host} failed: the response has an unsupported coding")
+            raise UpstreamError(f"request to {target.host} failed: the response has {defect}")
         return _AiohttpResponse(response)
 
     async def aclose(self) -> None:
@@ -129,12 +136,16 @@ class HttpUpstreamClient:
         )
 
 
-def _is_decoded(response: aiohttp.ClientResponse) -> bool:
-    """Return whether aiohttp removes all codings of the body. It passes unknown and stacked ones through unchanged."""
-    content, transfer = (
-        ",".join(response.headers.getall(name, ())).lower() for name in ("Content-Encoding", "Transfer-Encoding")
-    )
-    return content in ("", "identity", "gzip", "deflate", "br", "zstd") and transfer in ("", "chunked")
+def _find_defect(response: aiohttp.ClientResponse) -> str | None:
+    """Return the reason why a response cannot be relayed, or None if it can."""
+    if not 200 <= response.status < 600:
+        return f"the unsupported status {response.status}"
+    if sum(len(name) + len(value) for name, value in response.raw_headers) > MAX_HEADER_BYTES:
+        return f"more than {MAX_HEADER_BYTES} bytes of headers"
+    # With several Content-Encoding lines, aiohttp would remove the coding of only one of them.
+    content_codings = sum(name.lower() == b"content-encoding" for name, _ in response.raw_headers)
+    transfer_coding = ",".join(response.headers.getall("Transfer-Encoding", ())).lower()
+    return "an unsupported coding" if content_codings > 1 or transfer_coding not in ("", "chunked") else None
 
 
 class _AiohttpResponse:
@@ -144,9 +155,11 @@ class _AiohttpResponse:
         self._response = response
         self.status = response.status
         self.headers: RawHeaders = [(name.lower(), value) for name, value in response.raw_headers]
+        if response.headers.get("Content-Encoding", "").lower() in _DECODED_CODINGS:
+            self.headers = [header for header in self.headers if header[0] not in _ENCODED_BODY_HEADERS]
 
     async def iter_chunks(self) -> AsyncIterator[bytes]:
-        """Yield the decompressed body as it arrives. Raises UpstreamError."""
+        """Yield the body as it arrives. Raises UpstreamError."""
         try:
             while True:
                 # Do not rely on aiohttp's timeout: after a malformed chunk, it closes the connection without waking the

@@ -1,7 +1,8 @@
 """``DurableTransport`` with httpx and httpx2, against the proxy of a real node."""
 
 import asyncio
-from collections.abc import Awaitable, Callable, Iterator
+import gzip
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
 from pathlib import Path
 from types import ModuleType
 from typing import Any
@@ -11,7 +12,7 @@ import httpx2
 import pytest
 
 from durable_streams_client.ai import DurableTransport, FileResumeStore, httpx_transport
-from tests.support.fake_llm import FakeLlm, expected_body, running_llm
+from tests.support.fake_llm import FakeLlm, expected_body, raw_response, running_llm
 from tests.support.server_process import LOOPBACK, Server, running
 
 pytestmark = pytest.mark.integration
@@ -65,6 +66,69 @@ def test_forwards_response_transparently(server: Server, http: ModuleType) -> No
             assert (rejected.status_code, rejected.text) == (404, "no such model")
 
     run_script(script)
+
+
+UPSTREAM_HEADERS = [
+    *(("retry-after", "3"), ("x-request-id", "req_1"), ("x-a", "1"), ("x-b", "\xe4"), ("x-a", "2")),
+    *(("content-type", "a/b"), ("location", "/files/1"), ("etag", '"1"'), ("date", "Thu, 01 Jan 2026 00:00:00 GMT")),
+    *(("stream-closed", "true"), ("upstream-status", "200"), ("upstream-header-x-a", "3"), ("alt-svc", "clear")),
+]
+REMOVED_HEADERS = [("set-cookie", "a=b"), ("connection", "x-hop"), ("x-hop", "1")]
+
+
+@pytest.mark.parametrize(
+    ("status", "body"), [(202, b"ok"), (204, b""), (304, b""), (429, b"x" * 100_000)], ids=["202", "204", "304", "429"]
+)
+def test_returns_upstream_response_also_after_restart(
+    server: Server, http: ModuleType, tmp_path: Path, status: int, body: bytes
+) -> None:
+    async def script(upstream: FakeLlm) -> None:
+        upstream.raw_responses = [raw_response(status, UPSTREAM_HEADERS + REMOVED_HEADERS, body)] * 2
+        for _ in range(2):
+            async with make_client(http, server, FileResumeStore(tmp_path)) as client:
+                response = await client.post(upstream.url, headers={"durable-request": "1"})
+            assert (response.status_code, response.content) == (status, body)
+            headers = [header for header in response.headers.multi_items() if header[0] != "durable-location"]
+            assert headers == [*UPSTREAM_HEADERS, ("content-length", str(len(body)))]
+        assert upstream.request_count == (1 if status < 300 else 2)
+
+    run_script(script)
+
+
+@pytest.mark.parametrize("status", [200, 500])
+def test_decodes_compressed_response(server: Server, http: ModuleType, status: int) -> None:
+    async def script(upstream: FakeLlm) -> None:
+        async with make_client(http, server) as client:
+            # The proxy decodes the first, and the client the second.
+            for coding, body in (("gzip", gzip.compress(b"ok")), ("gzip, gzip", gzip.compress(gzip.compress(b"ok")))):
+                upstream.raw_responses = [raw_response(status, [("content-encoding", coding)], body)]
+                assert (await client.get(upstream.url)).content == b"ok"
+
+    run_script(script)
+
+
+def test_sends_only_end_to_end_headers_of_request(server: Server, http: ModuleType) -> None:
+    async def body() -> AsyncIterator[bytes]:
+        yield b"{}"
+
+    async def script(upstream: FakeLlm) -> None:
+        headers = {"x-api-key": "sk", "cookie": "a=b", "connection": "x-hop", "x-hop": "1", "durable-request": "1"}
+        async with make_client(http, server) as client:
+            response = await client.send(http.Request("POST", f"{upstream.url}/1", headers=headers, content=body()))
+        assert response.content == expected_body(1)
+        assert set(upstream.headers) == {b"host", b"x-api-key", b"accept-encoding", b"content-length", b""}
+
+    run_script(script)
+
+
+def test_returns_retry_after_of_proxy(http: ModuleType) -> None:
+    async def main() -> None:
+        proxy = http.MockTransport(lambda _: http.Response(429, headers={"retry-after": "2"}, json={"error": {}}))
+        async with http.AsyncClient(transport=DurableTransport("http://a/v1/proxy", SECRET, transport=proxy)) as client:
+            response = await client.post("http://model/")
+        assert (response.status_code, response.headers["retry-after"], response.json()) == (429, "2", {"error": {}})
+
+    asyncio.run(main())
 
 
 def test_uses_read_timeout_of_request(http: ModuleType) -> None:

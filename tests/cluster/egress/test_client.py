@@ -120,10 +120,30 @@ async def test_raises_for_truncated_or_malformed_body() -> None:
 
 
 @async_test
-async def test_rejects_body_that_would_stay_compressed() -> None:
-    for header in (b"content-encoding: compress", b"content-encoding: gzip, gzip", b"transfer-encoding: gzip, chunked"):
-        async with serving(respond_with(OK + header + b"\r\n\r\n1\r\nx\r\n0\r\n\r\n")) as send_request:
-            with pytest.raises(UpstreamError, match="unsupported coding"):
+async def test_reports_content_encoding_only_if_body_is_still_encoded() -> None:
+    for coding, sent, body in (
+        (b"gzip", gzip.compress(b"x"), b"x"),
+        (b"br", b"\x0b\x00\x80x\x03", b"x"),
+        (b"compress", b"opaque", b"opaque"),
+        (b"gzip, gzip", b"opaque", b"opaque"),
+    ):
+        headers = [(b"content-encoding", coding), (b"content-length", b"%d" % len(sent))]
+        head = OK + b"".join(b"%b: %b\r\n" % header for header in headers)
+        async with serving(respond_with(head + b"\r\n" + sent)) as send_request:
+            response = await send_request()
+            assert (response.headers, await read_body(response)) == (headers if body == sent else [], body)
+
+
+@async_test
+async def test_rejects_response_that_cannot_be_relayed() -> None:
+    for head, reason in (
+        (OK + b"transfer-encoding: gzip, chunked\r\n", "unsupported coding"),
+        (OK + b"content-encoding: a\r\ncontent-encoding: b\r\n", "unsupported coding"),
+        (OK + b"x-a: %b\r\n" % (b"x" * 7000) * 5, "bytes of headers"),
+        (b"HTTP/1.1 999 Denied\r\n", "unsupported status 999"),
+    ):
+        async with serving(respond_with(head + b"\r\n1\r\nx\r\n0\r\n\r\n")) as send_request:
+            with pytest.raises(UpstreamError, match=reason):
                 await send_request()
 
 

@@ -8,7 +8,7 @@ REQUEST_HEADERS = [
     *((b"upstream-authorization", b"Bearer theirs"), (b"content-length", b"3"), (b"accept-encoding", b"gzip")),
     *((b"content-type", b"a/b"), (b"x-a", b"1"), (b"x-a", b"2"), (b"cookie", b"c=d")),
 ]
-FORWARDED = [(b"content-type", b"a/b"), (b"x-a", b"1"), (b"x-a", b"2"), (b"cookie", b"c=d")]
+FORWARDED = [(b"content-type", b"a/b"), (b"x-a", b"1"), (b"x-a", b"2")]
 
 
 def test_does_not_forward_proxy_secret() -> None:
@@ -25,14 +25,11 @@ def test_passthrough_keeps_authorization() -> None:
     ]
 
 
-def test_response_drops_hop_by_hop_and_cors_headers() -> None:
-    length = (b"content-length", b"3")
-    upstream_headers = [
-        length,
-        (b"transfer-encoding", b"chunked"),
-        (b"access-control-allow-origin", b"x"),
-        (b"x-a", b"1"),
+def test_response_drops_hop_by_hop_headers_cookies_credentials_and_malformed_headers() -> None:
+    kept = [(b"content-length", b"3"), (b"x-a", b"1"), (b"x-a", b"\xe4")]
+    dropped = [
+        *((b"transfer-encoding", b"chunked"), (b"connection", b"X-Hop"), (b"connection", b"a, x-b")),
+        *((b"x-hop", b"1"), (b"x-b", b"1"), (b"set-cookie", b"a=b"), (b"x-api-key", b"sk")),
+        *((b"x-c", b"a\r\nb: c"), (b"x d", b"1")),
     ]
-    assert response_headers(upstream_headers) == [length, (b"x-a", b"1")]
-    # The client decompresses the body, so its length and encoding no longer apply.
-    assert response_headers([*upstream_headers, (b"content-encoding", b"gzip")]) == [(b"x-a", b"1")]
+    assert response_headers([*dropped, *kept]) == kept

@@ -33,6 +33,7 @@ NOT_DESCRIBED = {
     *("connection", "content-length", "date", "expect", "host", "keep-alive", "transfer-encoding", "upgrade"),
     # Constant instructions to browsers and reverse proxies, and the ID in the log line of a 500.
     *("cross-origin-resource-policy", "x-accel-buffering", "x-content-type-options", "x-request-id"),
+    "content-security-policy",
     # The server only rejects these, or notes their presence.
     *("content-range", "cookie", "sec-fetch-site"),
     # Header values and SSE fields that look like header names.

@@ -15,6 +15,7 @@ from durable_streams_cluster.common.errors import ClusterError, Overloaded, Over
 from durable_streams_cluster.common.limits import Limits
 from durable_streams_cluster.config.proxy import ProxyConfig
 from durable_streams_cluster.egress.client import UpstreamResponse
+from durable_streams_cluster.egress.headers import RawHeaders
 from durable_streams_cluster.features.proxy.leases import LIVENESS_CHECK_INTERVAL_S, LeaseManager
 from durable_streams_cluster.features.proxy.metadata import (
     CreateRejectedError,
@@ -33,8 +34,8 @@ FINAL_FLUSH_S = 1.0
 """The time reserved at the end of shutdown for storing data that was already received."""
 QUOTA_PROBE_TTL_MS = 60_000
 """The lifetime of a quota probe whose deletion fails."""
-QUOTA_PROBE_CONTENT_TYPE = "x" * 128
-"""A placeholder that is at least as long as a typical upstream content type."""
+QUOTA_PROBE_HEADERS = [("x", "x" * 2048)]
+"""A placeholder that is at least as large as the headers of a typical upstream response."""
 
 
 class ResponseManager:
@@ -115,7 +116,7 @@ class ResponseManager:
         if not auth.has_quota(principal):
             return
         probe_id = self._new_id()
-        start = StartRecord(QUOTA_PROBE_CONTENT_TYPE, self._leases.process_id, principal.credential)
+        start = StartRecord(200, QUOTA_PROBE_HEADERS, self._leases.process_id, principal.credential)
         try:
             await self.metadata.create(probe_id, start, self._clock.wall_ms() + QUOTA_PROBE_TTL_MS, principal.owner())
         except OverQuota:
@@ -127,13 +128,13 @@ class ResponseManager:
                 await self.metadata.delete(probe_id)
 
     async def start_recording(
-        self, upstream: UpstreamResponse, content_type: str, principal: Principal, auth: HttpAuthenticator
+        self, upstream: UpstreamResponse, headers: RawHeaders, principal: Principal, auth: HttpAuthenticator
     ) -> tuple[str, int]:
         """Start recording a response body in the background. Call this inside ``reserve_slot``.
 
         Args:
             upstream: The upstream response.
-            content_type: The content type of the upstream response.
+            headers: The upstream headers to store.
             principal: Owns the streams and pays for the recorded bytes.
             auth: Charges the principal, and aborts the recording if the principal is revoked.
 
@@ -146,7 +147,8 @@ class ResponseManager:
         """
         response_id, expires_s = self._new_id(), self._clock.wall_ms() // 1000 + self._config.ttl_s
         await self._leases.acquire()
-        start = StartRecord(content_type, self._leases.process_id, principal.credential)
+        text_headers = [(name.decode("latin-1"), value.decode("latin-1")) for name, value in headers]
+        start = StartRecord(upstream.status, text_headers, self._leases.process_id, principal.credential)
         await self.metadata.create(response_id, start, expires_s * 1000, principal.owner())
         size_limits = self._config.max_bytes, self._limits.max_append_bytes
         recorder = ResponseRecorder(self._streams, self.metadata, response_id, upstream, principal, auth, *size_limits)

@@ -25,8 +25,8 @@ BINARY_TYPE = "application/octet-stream"
 
 The server would split a JSON body into messages, and clients would mistake an event stream for the protocol's own SSE.
 """
-MAX_CACHED_RESPONSES = 10_000
-"""The maximum number of responses in the metadata cache."""
+MAX_CACHED_RESPONSES = 2000
+"""The maximum number of responses in the metadata cache. Each has up to 32 KiB of headers."""
 
 
 class ResponseOutcome(Enum):
@@ -36,7 +36,7 @@ class ResponseOutcome(Enum):
     ABORTED = "aborted"
     """A client aborted the response, or the credential that requested it was revoked."""
     ERROR = "error"
-    """The upstream connection failed, or the recording process stopped."""
+    """The upstream connection failed, the cluster rejected the data, or the recording process stopped."""
     TIMEOUT = "timeout"
     TOO_LARGE = "too-large"
     """The response exceeded ``proxy.max-bytes``, a prefix policy or its owner's quota."""
@@ -45,12 +45,19 @@ class ResponseOutcome(Enum):
 class StartRecord(msgspec.Struct, frozen=True, omit_defaults=True):
     """The first message of the metadata stream."""
 
-    content_type: str
-    """The content type of the upstream response."""
+    status: int
+    """The status of the upstream response."""
+    headers: list[tuple[str, str]]
+    """The upstream headers that may be forwarded, decoded as Latin-1."""
     process_id: str = msgspec.field(name="owner")  # The stored JSON key.
     """The ID of the recording process; see ``leases``."""
     credential: CredentialRef = ANONYMOUS_CREDENTIAL
     """The credential of the client that sent the request. The signed URL acts on its authority."""
+
+    @property
+    def raw_headers(self) -> list[tuple[bytes, bytes]]:
+        """The headers as the upstream server sent them."""
+        return [(name.encode("latin-1"), value.encode("latin-1")) for name, value in self.headers]
 
 
 class EndRecord(msgspec.Struct, frozen=True):

@@ -39,8 +39,8 @@ _UPSTREAM_BODY: Content = {"*/*": {}}
 
 _CONTENT_TYPE = Header("Upstream-Content-Type", "The content type of the upstream response.")
 _OUTCOMES = one_of(*(outcome.value for outcome in ResponseOutcome))
-_RECORDING = (_CONTENT_TYPE, Header("Upstream-Outcome", "How the recording ended, once it has.", _OUTCOMES))
-_FAILURE = (Header("Upstream-Status", "The upstream status, or 502 if there is none.", integer()), _CONTENT_TYPE)
+_UPSTREAM = (Header("Upstream-Status", "The upstream status, or 502 if there is none.", integer()), _CONTENT_TYPE)
+_RECORDING = (*_UPSTREAM, Header("Upstream-Outcome", "How the recording ended, once it has.", _OUTCOMES))
 
 _SECRET_ERRORS = (*streams.API_ERRORS, Error(401, "MISSING_SECRET"), Error(401, "INVALID_SECRET"))
 _SIGNATURE_ERRORS = (Error(401, "SIGNATURE_EXPIRED"), Error(401, "SIGNATURE_INVALID"))
@@ -48,16 +48,18 @@ _NO_ROUTE = Error(404, "NOT_FOUND")
 _LOOKUP_ERRORS = (*_SECRET_ERRORS, _NO_ROUTE, Error(404, "STREAM_NOT_FOUND"))
 _UPSTREAM_ERRORS = (
     *streams.BODY_ERRORS,
+    Error(400, "REDIRECT_NOT_ALLOWED"),
     Error(403, "UPSTREAM_NOT_ALLOWED"),
-    Error(502, "UPSTREAM_ERROR", _FAILURE),
+    Error(502, "UPSTREAM_ERROR", _UPSTREAM),
     Error(504, "UPSTREAM_TIMEOUT"),
 )
 
 
 def _describe_passthrough(method: str) -> Operation:
     recorded = [
-        Header("Location", "The signed URL of the recording, unless the upstream response has this header."),
-        Header("Content-Location", "The signed URL of the recording, if the upstream response has `Location`."),
+        Header("Durable-Location", "The signed URL of the recording."),
+        Header("Location", "The same URL, unless the upstream response has this header."),
+        Header("Content-Location", "The same URL, if the upstream response has `Location` but not this header."),
     ]
     return Operation(
         name=f"forward{method.title()}",
@@ -85,14 +87,16 @@ def _describe_passthrough(method: str) -> Operation:
 
 SECTION = Section(
     title="Proxy",
-    description="Upstream responses that are recorded as streams. The `proxy.secret` setting enables these operations.",
+    description="Upstream responses that are recorded as streams. The `proxy.secret` setting enables these "
+    "operations. Responses also carry the upstream headers. Those that would apply to this server have the prefix "
+    "`Upstream-Header-`.",
     operations=[
         Operation(
             name="createRecording",
             request="POST /v1/proxy",
             routes=["proxy.create"],
             summary="Send a request upstream and record its response",
-            description="The body and all other headers go to the upstream server.",
+            description="The body and all other headers, except cookies, go to the upstream server.",
             scopes="`proxy`",
             credentials=_SECRET,
             parameters=[
@@ -102,8 +106,8 @@ SECTION = Section(
             ],
             body=_BODY,
             responses={
-                201: Success("The recording has started.", [Header("Location", "Its signed URL."), _CONTENT_TYPE]),
-                502: Success("The upstream server's 4xx or 5xx response.", _FAILURE, _UPSTREAM_BODY),
+                201: Success("The recording has started.", [Header("Location", "Its signed URL."), *_UPSTREAM]),
+                502: Success("The upstream server's 304, 4xx or 5xx response.", _UPSTREAM, _UPSTREAM_BODY),
             },
             errors=[
                 *_SECRET_ERRORS,
@@ -111,8 +115,7 @@ SECTION = Section(
                 Error(400, "MISSING_UPSTREAM_URL"),
                 Error(400, "MISSING_UPSTREAM_METHOD"),
                 Error(400, "INVALID_UPSTREAM_METHOD"),
-                Error(400, "REDIRECT_NOT_ALLOWED"),
-                Error(502, "STORAGE_ERROR", _FAILURE),
+                Error(502, "STORAGE_ERROR", _UPSTREAM),
             ],
         ),
         Operation(

@@ -5,19 +5,21 @@ A successful response is recorded to completion even if the client disconnects. 
 """
 
 import asyncio
-from collections.abc import Callable, Mapping
+from collections.abc import Callable
 from contextlib import closing
 
 from durable_streams_cluster.api.interface import OffsetSentinel, Page, StreamService
 from durable_streams_cluster.auth.principal import Principal
 from durable_streams_cluster.common.errors import ClusterError
+from durable_streams_cluster.config.proxy import ProxyConfig
 from durable_streams_cluster.egress import allowlist
 from durable_streams_cluster.egress import headers as forwarding
 from durable_streams_cluster.egress.allowlist import Target
-from durable_streams_cluster.egress.client import UpstreamClient, UpstreamError, UpstreamResponse
-from durable_streams_cluster.features.proxy import paths
+from durable_streams_cluster.egress.client import UpstreamClient, UpstreamResponse
+from durable_streams_cluster.egress.headers import RawHeaders
+from durable_streams_cluster.features.proxy import paths, relay
 from durable_streams_cluster.features.proxy.manager import ResponseManager
-from durable_streams_cluster.features.proxy.metadata import BINARY_TYPE, CreateRejectedError, ResponseOutcome, body_path
+from durable_streams_cluster.features.proxy.metadata import CreateRejectedError, ResponseOutcome, body_path
 from durable_streams_cluster.features.proxy.routes import (
     METHODS,
     ProxyApi,
@@ -47,7 +49,7 @@ class PassthroughApi:
 
     def __init__(
         self,
-        routes: Mapping[str, str],
+        config: ProxyConfig,
         proxy: ProxyApi,
         host: ExtensionHost,
         responses: ResponseManager,
@@ -55,12 +57,9 @@ class PassthroughApi:
         upstream_client: UpstreamClient,
         page_bytes: Callable[[], int | None],
     ) -> None:
-        """Create the API.
-
-        ``routes`` maps each route name to its base URL, without a trailing slash. ``page_bytes`` returns the current
-        size limit of one read.
-        """
-        self._routes = routes
+        """Create the API. ``page_bytes`` returns the current size limit of one read."""
+        self._routes = dict(config.routes)
+        self._max_bytes = config.max_bytes
         self._proxy = proxy
         self._host = host
         self._responses = responses
@@ -86,20 +85,20 @@ class PassthroughApi:
             upstream = await self._upstream.request(
                 request.method, target, forwarding.passthrough_request_headers(request.scope["headers"]), body
             )
+            upstream_headers = forwarding.response_headers(upstream.headers)
             try:
-                response_id, headers = await self._try_recording(request, upstream, principal)
+                response_id, locations = await self._try_recording(request, upstream, upstream_headers, principal)
             except BaseException:
                 upstream.close()
                 raise
-            headers = [*COMMON, *headers, *forwarding.response_headers(upstream.headers)]
-            start = {"type": "http.response.start", "status": upstream.status, "headers": headers}
+            relayed = relay.rename_reserved(upstream_headers, is_passthrough=True)
+            headers = [*COMMON, relay.SANDBOX, *relay.expose([*locations, *relayed])]
             if response_id is None:  # No recorder takes over the slot, and the upstream connection stays in use.
                 with closing(upstream):
-                    await request.send(start)
-                    await _forward_body(upstream, request.send)
-        if response_id is not None:
-            await request.send(start)
-            await self._send_recorded_body(response_id, request.receive, request.send)
+                    await relay.send_unrecorded(upstream, upstream.status, headers, request.send, self._max_bytes)
+                return
+        await request.send({"type": "http.response.start", "status": upstream.status, "headers": headers})
+        await self._send_recorded_body(response_id, request.receive, request.send)
         await request.send({"type": "http.response.body", "body": b""})
 
     def _resolve_target(self, request: Request) -> Target:
@@ -118,25 +117,24 @@ class PassthroughApi:
         return Target(url.href, url.hostname.strip("[]"), allow_private=True)
 
     async def _try_recording(
-        self, request: Request, upstream: UpstreamResponse, principal: Principal
+        self, request: Request, upstream: UpstreamResponse, headers: RawHeaders, principal: Principal
     ) -> tuple[str | None, list[tuple[bytes, bytes]]]:
         """Start recording a successful response. Return its ID (None if it is not recorded) and the extra headers.
 
         A response that cannot be recorded is still forwarded, because the client may already have paid for it.
         """
-        upstream_headers = dict(upstream.headers)
         if not 200 <= upstream.status < 300 or upstream.status == 204:
             return None, []
-        content_type = upstream_headers.get(b"content-type", BINARY_TYPE.encode()).decode("latin-1")
         try:
             response_id, expires_s = await self._responses.start_recording(
-                upstream, content_type, principal, self._host.auth
+                upstream, headers, principal, self._host.auth
             )
         except (ClusterError, CreateRejectedError):
             return None, []
+        url = self._proxy.signed_url(request, response_id, expires_s)
         # Keep the upstream's own Location (of a 201, for example), because the client relies on it.
-        name = b"content-location" if b"location" in upstream_headers else b"location"
-        return response_id, [(name, self._proxy.signed_url(request, response_id, expires_s))]
+        unused = [name for name in (b"location", b"content-location") if name not in dict(headers)]
+        return response_id, [(name, url) for name in (b"durable-location", *unused[:1])]
 
     async def _authenticate(self, request: Request, _target: None) -> Principal:
         """Authenticate the request by its ``Proxy-Authorization`` header (RFC 9110 11.7.2).
@@ -183,14 +181,6 @@ class PassthroughApi:
         metadata = await self._responses.metadata.find(response_id, refresh=True)
         if metadata is None or metadata.outcome is not ResponseOutcome.COMPLETE:
             raise ResponseAborted
-
-
-async def _forward_body(upstream: UpstreamResponse, send: Send) -> None:
-    try:
-        async for chunk in upstream.iter_chunks():
-            await send({"type": "http.response.body", "body": chunk, "more_body": True})
-    except UpstreamError:
-        raise ResponseAborted from None
 
 
 async def _wait_for_disconnect(receive: Receive) -> None:

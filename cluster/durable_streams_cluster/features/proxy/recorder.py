@@ -35,6 +35,10 @@ T = TypeVar("T")
 class _StreamEndedError(Exception):
     """The response's stream accepts no more data: it is full, or another process closed or deleted it."""
 
+    def __init__(self, outcome: ResponseOutcome = ResponseOutcome.ERROR) -> None:
+        super().__init__(outcome.value)
+        self.outcome = outcome
+
 
 class ResponseRecorder:
     """The recorder of one response, from the arrival of its headers until its stream is closed."""
@@ -77,13 +81,13 @@ class ResponseRecorder:
             receive_task = asyncio.ensure_future(self._receive())
             try:
                 await self._flush_loop(receive_task)
-            except _StreamEndedError:
-                pass
+                outcome = self._outcome or ResponseOutcome.ERROR
+            except _StreamEndedError as error:
+                outcome = error.outcome  # Even if the upstream response is complete, its end was not stored.
             finally:
                 receive_task.cancel()
                 await asyncio.wait({receive_task})
                 self._upstream.close()
-        outcome = self._outcome or ResponseOutcome.ABORTED
         await _retry(lambda: self._metadata.finalize(self._response_id, outcome))
 
     def stop(self, outcome: ResponseOutcome) -> None:
@@ -159,10 +163,10 @@ class ResponseRecorder:
         try:
             result = await _retry(lambda: self._streams.append(append))
         except OverQuota:
-            result = None
+            raise _StreamEndedError(ResponseOutcome.TOO_LARGE) from None
+        if isinstance(result, StreamFull):
+            raise _StreamEndedError(ResponseOutcome.TOO_LARGE)
         if not isinstance(result, Appended):
-            if result is None or isinstance(result, StreamFull):
-                self._outcome = ResponseOutcome.TOO_LARGE  # Overrides COMPLETE, because the end was not stored.
             raise _StreamEndedError
         self._seq += 1
         del self._buffer[: len(body)]

@@ -1,7 +1,7 @@
 """The ``/v1/proxy`` API: create, read, abort and delete proxied responses (PROXY_PROTOCOL 4 to 7)."""
 
 from collections.abc import Mapping, Sequence
-from contextlib import AsyncExitStack
+from contextlib import AsyncExitStack, closing
 from urllib.parse import parse_qsl
 from uuid import UUID
 
@@ -15,7 +15,7 @@ from durable_streams_cluster.egress import headers as forwarding
 from durable_streams_cluster.egress.allowlist import Allowlist, Target
 from durable_streams_cluster.egress.client import UpstreamClient, UpstreamError, UpstreamResponse, UpstreamTimeout
 from durable_streams_cluster.egress.headers import RawHeaders
-from durable_streams_cluster.features.proxy import paths, signed_urls
+from durable_streams_cluster.features.proxy import paths, relay, signed_urls
 from durable_streams_cluster.features.proxy.manager import ResponseManager
 from durable_streams_cluster.features.proxy.metadata import (
     BINARY_TYPE,
@@ -33,8 +33,6 @@ from durable_streams_cluster.http_api.requests import ReadMode
 from durable_streams_cluster.http_api.responses import CLOSED, Header, Response
 
 METHODS = ("GET", "POST", "PUT", "PATCH", "DELETE")
-MAX_ERROR_BODY_BYTES = 64 * 1024
-"""The maximum size of an upstream error body that is forwarded to the client."""
 _RESPONSE_ROUTES: Mapping[str, str] = {
     "GET": "proxy.read",
     "HEAD": "proxy.head",
@@ -42,6 +40,9 @@ _RESPONSE_ROUTES: Mapping[str, str] = {
     "DELETE": "proxy.delete",
 }
 """Names of the routes of one response, by method."""
+_NO_STORE = (b"cache-control", b"no-store")
+_NO_UPSTREAM_RESPONSE = ((b"upstream-status", b"502"), (b"upstream-content-type", b"application/json"))
+"""The headers of the proxy's own 502. The official client throws an exception if they are missing."""
 _DELETED_RESPONSE_PRINCIPAL = Principal(Scopes([PROXY]), PolicyEpoch(), UsageCounters())
 """The principal of a valid signed URL whose response no longer exists. A read gets 404, and an abort has no effect."""
 
@@ -66,6 +67,7 @@ class ProxyApi:
         clock: Clock,
     ) -> None:
         self._secrets = config.secrets
+        self._max_bytes = config.max_bytes
         self._allowlist = Allowlist(config.allow)
         self._host = host
         self._responses = responses
@@ -128,29 +130,37 @@ class ProxyApi:
 
     # ------------------------------------------------------------------------------------------------------- responses
 
-    async def _create(self, request: Request, _response_id: str, principal: Principal) -> Response:
+    async def _create(self, request: Request, _response_id: str, principal: Principal) -> Response | None:
         raw_headers = request.scope["headers"]
         method, target = self._parse_upstream_request(raw_headers)
         body = await self._host.read_body(request, principal, is_forwarded=True)
         with self._responses.reserve_slot(principal):
             await self._responses.check_quota(principal, self._host.auth)
             upstream = await self._upstream.request(method, target, forwarding.proxy_request_headers(raw_headers), body)
+            headers = forwarding.response_headers(upstream.headers)
+            if upstream.status >= 300:
+                with closing(upstream):
+                    await self._send_upstream_error(request, upstream, headers)
+                return None
             try:
-                content_type = await _require_success(upstream)
                 response_id, expires_s = await self._responses.start_recording(
-                    upstream, content_type, principal, self._host.auth
+                    upstream, headers, principal, self._host.auth
                 )
             except (ClusterError, CreateRejectedError) as error:
                 upstream.close()
-                raise proxy_error(
-                    502, "STORAGE_ERROR", f"failed to store the response: {error}", _upstream_error_headers(502)
-                ) from None
+                message = f"failed to store the response: {error}"
+                raise proxy_error(502, "STORAGE_ERROR", message, _NO_UPSTREAM_RESPONSE) from None
             except BaseException:
                 upstream.close()
                 raise
         location = (b"location", self.signed_url(request, response_id, expires_s))
-        type_header = (b"upstream-content-type", content_type.encode())
-        return Response(201, [*COMMON, location, type_header, (b"cache-control", b"no-store")])
+        return Response(201, [*COMMON, location, _NO_STORE, *_describe_upstream(upstream.status, headers)])
+
+    async def _send_upstream_error(self, request: Request, upstream: UpstreamResponse, headers: RawHeaders) -> None:
+        """Relay an unsuccessful response as a 502 (PROXY_PROTOCOL 4.1)."""
+        own_headers = [*COMMON, (b"content-type", _content_type(headers)), _NO_STORE, relay.SANDBOX]
+        all_headers = [*own_headers, *_describe_upstream(upstream.status, headers)]
+        await relay.send_unrecorded(upstream, 502, all_headers, request.send, self._max_bytes)
 
     def _parse_upstream_request(self, headers: RawHeaders) -> tuple[str, Target]:
         """Validate the ``Upstream-*`` headers, and return the method and target (PROXY_PROTOCOL 4.1)."""
@@ -171,11 +181,10 @@ class ProxyApi:
     async def _read(self, request: Request, response_id: str, principal: Principal) -> Response | None:
         metadata = await self._find(response_id, principal)
         read_request = requests.decode_read(request.query, request.headers, principal)
-        extra_headers = _metadata_headers(metadata)
 
         async def send(message: Message) -> None:
             if message["type"] == "http.response.start":
-                message = {**message, "headers": [*message["headers"], *extra_headers]}
+                message = {**message, "headers": [*message["headers"], *_metadata_headers(metadata)]}
             await request.send(message)
 
         async with AsyncExitStack() as stack:
@@ -194,6 +203,8 @@ class ProxyApi:
         """Add the ``Upstream-*`` headers to the result of reading a body. Raises RequestRejected if it is gone."""
         if response.status in (404, 410):
             raise _not_found_error()
+        if response.status >= 400:  # The proxy's own error must not carry an upstream Retry-After.
+            return response
         if CLOSED in response.headers and metadata.outcome is None:
             metadata = await self._responses.metadata.find(response_id, refresh=True) or metadata
         response.headers += _metadata_headers(metadata)
@@ -222,7 +233,7 @@ class ProxyApi:
 
 
 class UpstreamCaller:
-    """A wrapper for the upstream client that converts its failures to ``RequestRejected``."""
+    """A wrapper for the upstream client that converts its failures and redirects to ``RequestRejected``."""
 
     def __init__(self, upstream_client: UpstreamClient) -> None:
         self._client = upstream_client
@@ -230,11 +241,17 @@ class UpstreamCaller:
     async def request(self, method: str, target: Target, headers: RawHeaders, body: bytes) -> UpstreamResponse:
         """Send a request and return as soon as the response headers arrive."""
         try:
-            return await self._client.request(method, target, headers, body)
+            upstream = await self._client.request(method, target, headers, body)
         except UpstreamTimeout as error:
             raise proxy_error(504, "UPSTREAM_TIMEOUT", str(error)) from None
         except UpstreamError as error:
-            raise proxy_error(502, "UPSTREAM_ERROR", str(error), _upstream_error_headers(502)) from None
+            raise proxy_error(502, "UPSTREAM_ERROR", str(error), _NO_UPSTREAM_RESPONSE) from None
+        # Following a redirect would bypass the allowlist (PROXY_PROTOCOL 6.1). Relaying it would let the upstream
+        # server direct the client's request, with its credentials, at this server's other routes.
+        if 300 <= upstream.status < 400 and upstream.status != 304:
+            upstream.close()
+            raise proxy_error(400, "REDIRECT_NOT_ALLOWED", "redirects are not followed", field="Upstream-URL")
+        return upstream
 
 
 def require_proxy_scope(_request: Request, _target: object, principal: Principal) -> None:
@@ -271,34 +288,21 @@ def _is_signed(query: Mapping[str, str]) -> bool:
     return "expires" in query and "signature" in query
 
 
-async def _require_success(upstream: UpstreamResponse) -> str:
-    """Return the content type of a 2xx response. Otherwise raise RequestRejected (PROXY_PROTOCOL 4.1, 6.1)."""
-    content_type = dict(upstream.headers).get(b"content-type", BINARY_TYPE.encode())
-    if 200 <= upstream.status < 300:
-        return content_type.decode("latin-1")
-    if 300 <= upstream.status < 400:
-        raise proxy_error(400, "REDIRECT_NOT_ALLOWED", "redirects are not followed", field="Upstream-URL")
-    body = b""
-    try:
-        async for chunk in upstream.iter_chunks():
-            body += chunk
-            if len(body) >= MAX_ERROR_BODY_BYTES:
-                break
-    except UpstreamError:
-        pass  # A partial error body is more useful to the client than the read failure.
-    headers = [*COMMON, (b"content-type", content_type), (b"cache-control", b"no-store")]
-    raise RequestRejected(
-        Response(502, [*headers, *_upstream_error_headers(upstream.status, content_type)], body[:MAX_ERROR_BODY_BYTES])
-    )
+def _content_type(headers: RawHeaders) -> bytes:
+    return dict(headers).get(b"content-type", BINARY_TYPE.encode())
 
 
-def _upstream_error_headers(status_code: int, content_type: bytes = b"application/json") -> tuple[Header, ...]:
-    """Return the headers that every 502 needs. The official client throws an exception if they are missing."""
-    return status.integer_header(b"upstream-status", status_code), (b"upstream-content-type", content_type)
+def _describe_upstream(status_code: int, headers: RawHeaders) -> list[Header]:
+    """Return the headers that carry the status and the headers of an upstream response."""
+    return [
+        status.integer_header(b"upstream-status", status_code),
+        (b"upstream-content-type", _content_type(headers)),
+        *relay.expose(relay.rename_reserved(headers)),
+    ]
 
 
 def _metadata_headers(metadata: ResponseMetadata) -> Sequence[Header]:
-    headers = [(b"upstream-content-type", metadata.start.content_type.encode("latin-1"))]
+    headers = _describe_upstream(metadata.start.status, metadata.start.raw_headers)
     if metadata.outcome is not None:
         headers.append((b"upstream-outcome", metadata.outcome.value.encode()))
     return headers

@@ -39,8 +39,9 @@ class ProxyService:
         """Build the proxy API and the pass-through routes."""
         responses, upstream_client = self._responses, self._upstream_client
         api = ProxyApi(self._config, host, responses, upstream_client, self._clock)
-        base_urls = dict(self._config.routes)
-        routes = PassthroughApi(base_urls, api, host, responses, self._streams, upstream_client, host.budget.page_bytes)
+        routes = PassthroughApi(
+            self._config, api, host, responses, self._streams, upstream_client, host.budget.page_bytes
+        )
         return HttpRoutes(
             apis={paths.PROXY: api.build_api(), paths.PASSTHROUGH: routes.build_api()}, description=openapi.SECTION
         )

@@ -73,7 +73,7 @@ def test_token_cannot_access_response_of_another_principal(method: str, status: 
     simulate(main)
 
 
-@pytest.mark.parametrize("limits", ["streams = 2", "streams = 3", "stored-bytes = 1000"])
+@pytest.mark.parametrize("limits", ["streams = 2", "streams = 3", "stored-bytes = 4000"])
 @pytest.mark.parametrize(
     "request_", [CREATE_REQUEST, f"POST /x/model/a\nproxy-authorization: Bearer {SECRET}"], ids=["api", "passthrough"]
 )
@@ -86,7 +86,7 @@ def test_exhausted_quota_rejects_request_before_it_is_sent(limits: str, request_
                 world.driver.group, world.limits, policies=Policies({}), authenticator=authenticator, validators=()
             )
         )
-        responses = FakeResponse().emit(bytes(750)).end(), FakeResponse().end()
+        responses = FakeResponse().emit(bytes(3000)).end(), FakeResponse().end()
         proxy = ProxyProcess(world, *responses, authenticator=authenticator)
         url = await proxy.create_response()
         await asyncio.sleep(1)

@@ -5,6 +5,7 @@ import asyncio
 from durable_streams_cluster.common.errors import OutcomeUnknown, Unavailable
 from durable_streams_cluster.egress.client import UpstreamError, UpstreamTimeout
 from durable_streams_cluster.streams.commands import Append
+from durable_streams_cluster.streams.outcomes import ProducerFenced
 from tests.cluster.features.proxy.servers import FakeResponse, ProxyProcess
 from tests.support.asgi import Exchange
 from tests.support.virtual_time_node import settle, simulate, start_node
@@ -39,6 +40,24 @@ def test_reports_each_outcome() -> None:
             (b"", b"complete", b"true"),
         ]
         assert large.closed
+
+    simulate(main)
+
+
+def test_rejected_append_ends_response_with_error() -> None:
+    async def main() -> None:
+        world = await start_node()
+        proxy = ProxyProcess(world, FakeResponse().emit(b"some"), FakeResponse().emit(b"all").end())
+        append = world.streams.append
+
+        async def reject_data(command: Append) -> object:
+            return ProducerFenced(1) if command.producer else await append(command)
+
+        world.streams.append = reject_data  # type: ignore[method-assign, assignment]
+        for _ in range(2):
+            url = await proxy.create_response()
+            await asyncio.sleep(1)
+            assert outcome(await proxy.request(f"GET {url}")) == (b"", b"error", b"true")
 
     simulate(main)
 

@@ -85,15 +85,15 @@ def test_upstream_failure_aborts_response() -> None:
 def test_forwards_responses_that_are_not_recorded() -> None:
     async def main() -> None:
         world = await start_node()
-        failed, redirect, successful = (
+        failed, unchanged, successful = (
             FakeResponse(429).emit(b"slow"),
-            FakeResponse(302, {"location": "/b"}),
+            FakeResponse(304, {"etag": "1"}),
             FakeResponse().emit(b"paid"),
         )
-        proxy = ProxyProcess(world, failed.end(), redirect.end(), successful.end())
+        proxy = ProxyProcess(world, failed.end(), unchanged.end(), successful.end())
         responses = [await proxy.request(f"GET /x/model/a\n{AUTHORIZATION}") for _ in range(2)]
-        assert [(response.status, response.body) for response in responses] == [(429, b"slow"), (302, b"")]
-        assert responses[1].header(b"location") == b"/b"
+        assert [(response.status, response.body) for response in responses] == [(429, b"slow"), (304, b"")]
+        assert responses[1].header(b"etag") == b"1"
 
         def reject(_: object) -> None:
             raise Unavailable("no leader")
@@ -112,6 +112,7 @@ def test_keeps_upstream_location_header() -> None:
         assert response.header(b"location") == b"/files/1"
         url = response.header(b"content-location")
         assert url is not None
+        assert response.header(b"durable-location") == url
         assert (await proxy.request(f"GET {url.decode().removeprefix('http://h')}")).body == b"{}"
 
     simulate(main)
