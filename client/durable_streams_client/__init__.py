@@ -12,7 +12,7 @@ enforces this.
 - ``_internal``, ``_fsync``: encoding, parsing and retry helpers, and a portable fsync.
 - ``tokens``: token minting.
 - ``transport``: gRPC, HTTP, and the ``Session`` that a client shares with its handles.
-- ``streams``: stream handles, producers and consumers.
+- ``streams``: stream handles, producers, writer leases and consumers.
 - ``subscriptions``: subscription handles, workers and webhook verification.
 - ``client``: the asyncio ``Client``.
 - ``sync``: the blocking API.
@@ -32,6 +32,8 @@ from durable_streams_client.errors import (
     ForkSourceError,
     InvalidJsonError,
     InvalidRowError,
+    LeaseExpiredError,
+    LeaseNotHeldError,
     MetadataVersionMismatchError,
     ModelError,
     NodeNotReadyError,
@@ -57,6 +59,7 @@ from durable_streams_client.errors import (
     SubscriptionNotFoundError,
     SubscriptionSuspendedError,
     TooLargeError,
+    TooManyLeasesError,
     TxidNotObservedError,
     UnavailableError,
     WebhookVerificationError,
@@ -79,6 +82,7 @@ from durable_streams_client.types import (
     Offset,
     Page,
     SubscriptionInfo,
+    WriterLease,
 )
 
 __all__ = [
@@ -101,6 +105,8 @@ __all__ = [
     "HeadResult",
     "InvalidJsonError",
     "InvalidRowError",
+    "LeaseExpiredError",
+    "LeaseNotHeldError",
     "ListedStream",
     "MetadataVersionMismatchError",
     "ModelError",
@@ -136,10 +142,12 @@ __all__ = [
     "SubscriptionSuspendedError",
     "Tls",
     "TooLargeError",
+    "TooManyLeasesError",
     "TxidNotObservedError",
     "UnavailableError",
     "WebhookVerificationError",
     "WorkItem",
     "WorkLostError",
     "Worker",
+    "WriterLease",
 ]

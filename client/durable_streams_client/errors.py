@@ -16,6 +16,9 @@
     ├── MetadataVersionMismatchError                  ``if_match`` is not the current metadata version
     ├── StreamFullError                               the stream reached its size limit
     ├── ProducerFencedError                           a newer epoch of this producer has written
+    ├── LeaseExpiredError                             the writer lease has expired
+    ├── LeaseNotHeldError                             the writer lease was never acquired, or was released
+    ├── TooManyLeasesError                            the stream reached its limit of producer leases
     ├── SequenceGapError                              an earlier batch is missing
     ├── ForkSourceError                               the fork's source does not exist or was deleted
     ├── RetentionGoneError                            the offset is no longer retained
@@ -180,6 +183,38 @@ class ProducerFencedError(DurableStreamError):
     def __init__(self, message: str, epoch: int = 0) -> None:
         super().__init__(message)
         self.epoch = epoch
+
+
+class LeaseExpiredError(_OffsetError):
+    """The writer lease has expired: the cluster has appended its final message and fenced the writer.
+
+    ``offset`` is the stream's tail. ``closed`` is set if it was the stream lease, whose expiry closes the stream.
+    """
+
+    code = "lease_expired"
+
+    def __init__(self, message: str, offset: str = "", *, closed: bool = False) -> None:
+        super().__init__(message, offset)
+        self.closed = closed
+
+
+class LeaseNotHeldError(DurableStreamError):
+    """The writer lease was never acquired, or was released."""
+
+    code = "lease_not_held"
+
+
+class TooManyLeasesError(DurableStreamError):
+    """The stream has reached its limit of producer leases.
+
+    ``max_leases`` is the limit, or 0 over HTTP, which does not report it.
+    """
+
+    code = "too_many_leases"
+
+    def __init__(self, message: str, max_leases: int = 0) -> None:
+        super().__init__(message)
+        self.max_leases = max_leases
 
 
 class SequenceGapError(DurableStreamError):

@@ -23,6 +23,7 @@ import threading
 from collections.abc import Callable, Coroutine, Iterator, Mapping, Sequence
 from concurrent.futures import CancelledError, Future
 from datetime import datetime
+from functools import partial
 from types import TracebackType
 from typing import Any, Self, TypeVar
 
@@ -51,6 +52,7 @@ from durable_streams_client.types import (
     Page,
     SubscriptionInfo,
     Token,
+    WriterLease,
 )
 
 __all__ = ["Claim", "Client", "Consumer", "DurableStreamError", "Producer", "Stream", "Subscription", "Worker"]
@@ -318,6 +320,7 @@ class Stream:
         body: Any = b"",
         closed: bool = False,
         metadata: Metadata | None = None,
+        lease: WriterLease | None = None,
         timeout_s: float | None = None,
     ) -> CreateResult:
         """Create the stream, or confirm that it exists with the same configuration (PROTOCOL 5.1).
@@ -331,6 +334,8 @@ class Stream:
             closed: Create the stream already closed.
             metadata: The user metadata, a JSON object of up to 4 KiB. If the stream exists, this must be None or equal
                 its initial or current metadata.
+            lease: A stream lease. Unless appends or heartbeats renew it, the cluster appends its final message and
+                closes the stream. The producers of this handle send heartbeats. It cannot be combined with ``closed``.
             timeout_s: How long to retry, in seconds. Defaults to the client's timeout.
 
         Returns:
@@ -351,6 +356,7 @@ class Stream:
                 body=body,
                 closed=closed,
                 metadata=metadata,
+                lease=lease,
                 timeout_s=timeout_s,
             )
         )
@@ -364,6 +370,7 @@ class Stream:
         ttl_s: int | None = None,
         expires_at_ms: int | None = None,
         metadata: Metadata | None = None,
+        lease: WriterLease | None = None,
         timeout_s: float | None = None,
     ) -> "Stream":
         """Create a new stream that starts with this stream's data (PROTOCOL 4.2).
@@ -375,6 +382,7 @@ class Stream:
             ttl_s: Expire the fork this many seconds after its last append or read.
             expires_at_ms: Expire the fork at this Unix time, in milliseconds.
             metadata: The fork's user metadata, as for ``create``. It is not inherited from this stream.
+            lease: The fork's stream lease, as for ``create``. It is not inherited from this stream.
             timeout_s: How long to retry, in seconds. Defaults to the client's timeout.
 
         Returns:
@@ -396,6 +404,7 @@ class Stream:
                     ttl_s=ttl_s,
                     expires_at_ms=expires_at_ms,
                     metadata=metadata,
+                    lease=lease,
                     timeout_s=timeout_s,
                 )
             ),
@@ -430,6 +439,7 @@ class Stream:
         Raises:
             StreamNotFoundError: The stream does not exist.
             StreamClosedError: The stream is closed.
+            LeaseExpiredError: The expiry of its stream lease has closed the stream.
             ContentTypeMismatchError: The handle's content type is not the stream's.
             SeqConflictError: ``stream_seq`` did not increase.
             OffsetMismatchError: ``if_match`` is not the tail offset.
@@ -500,6 +510,23 @@ class Stream:
             OutcomeUnknownError: The request may or may not have taken effect. Call ``head`` to find out.
         """
         return self.loop.run(self.inner.replace_metadata(metadata, if_match=if_match, timeout_s=timeout_s))
+
+    def renew_lease(self, *, timeout_s: float | None = None) -> float:
+        """Send one heartbeat for the stream lease. An append also renews it, and a producer does so in the background.
+
+        Args:
+            timeout_s: How long to retry, in seconds. Defaults to the client's timeout.
+
+        Returns:
+            The duration of the lease, in seconds.
+
+        Raises:
+            LeaseExpiredError: The lease has expired.
+            LeaseNotHeldError: The stream has no stream lease.
+            StreamClosedError, StreamNotFoundError: The stream is closed or does not exist.
+            UnavailableError, OutcomeUnknownError: No node confirmed the renewal until the timeout expired.
+        """
+        return self.loop.run(self.inner.renew_lease(timeout_s=timeout_s))
 
     def head(self, *, timeout_s: float | None = None) -> HeadResult:
         """Fetch the stream's metadata (PROTOCOL 5.5).
@@ -673,6 +700,8 @@ class Stream:
         epoch: int = 0,
         auto_claim: bool = False,
         config: ProducerConfig | None = None,
+        lease: WriterLease | None = None,
+        renew_stream_lease: bool | None = None,
     ) -> "Producer":
         """Create an idempotent producer, which appends records exactly once and in order (PROTOCOL 5.2.1).
 
@@ -681,14 +710,28 @@ class Stream:
             epoch: The producer epoch. Each run that reuses an ID needs a higher epoch, which fences earlier runs.
             auto_claim: Move to the next unused epoch if the first batch finds that ``epoch`` is taken.
             config: The batching and buffering settings. Defaults to ``ProducerConfig()``.
+            lease: A producer lease, which the producer acquires and renews in the background. If it expires, the
+                cluster appends its final message and fences the producer, even one with ``auto_claim``.
+            renew_stream_lease: Send heartbeats for the stream lease. By default, a producer without ``lease`` does so
+                if this handle has created the stream with a lease.
 
         Returns:
             The producer. Use it as a context manager, so that it is flushed.
 
         Raises:
-            ValueError: ``epoch`` is not in the range 0 to 2**53 - 1.
+            ValueError: ``epoch`` is not in the range 0 to 2**53 - 1, or ``lease`` is combined with
+                ``renew_stream_lease``.
         """
-        return Producer(self.loop, self.inner.producer(id, epoch=epoch, auto_claim=auto_claim, config=config))
+        create = partial(
+            self.inner.producer,
+            id,
+            epoch=epoch,
+            auto_claim=auto_claim,
+            config=config,
+            lease=lease,
+            renew_stream_lease=renew_stream_lease,
+        )
+        return Producer(self.loop, self.loop.call(create))  # A lease starts a task on the loop.
 
 
 class Consumer(ConsumerProgress):
@@ -804,6 +847,9 @@ class Producer:
     Records of a non-JSON stream are concatenated, so include a delimiter such as a newline. After a permanent failure,
     every unacknowledged record and every later call fails.
 
+    A producer with a writer lease renews it in the background until the producer is closed, aborted or fails. Always
+    end it in one of these ways, or the lease lasts as long as the client.
+
     Callbacks on the futures from ``append`` run on the client's background thread and must not call blocking methods.
     """
 
@@ -855,16 +901,21 @@ class Producer:
 
         Raises:
             ProducerFencedError: Another instance with this ID has a higher epoch, or has already used this epoch.
+            LeaseExpiredError: The writer lease has expired.
             OutcomeUnknownError: Some records may or may not have been committed.
             UnavailableError: A batch could not be delivered within ``delivery_timeout_s`` seconds.
             DurableStreamError: A batch was rejected, for example because the stream is closed or deleted.
         """
         self._loop.run(self._inner.flush())
 
-    def close_stream(self) -> AppendResult:
+    def close_stream(self, *last_records: Any) -> AppendResult:
         """Flush, then permanently close the stream and this producer (PROTOCOL 5.3).
 
         Unlike ``Stream.close``, this is sent as a producer batch, so a fenced producer cannot close the stream.
+
+        Args:
+            last_records: Records to append atomically with the close, so that the final message of a writer lease
+                cannot follow them.
 
         Returns:
             The result; ``next_offset`` is the stream's final offset.
@@ -874,10 +925,71 @@ class Producer:
             ProducerFencedError: Another instance with this ID has taken over.
             DurableStreamError: Any other failure, as for ``flush``.
         """
-        return self._loop.run(self._inner.close_stream())
+        return self._loop.run(self._inner.close_stream(*last_records))
+
+    def acquire_lease(self) -> None:
+        """Wait until the producer holds its writer lease. Entering the producer's context also does this.
+
+        The acquisition starts when the producer is created, and no batch is sent before it succeeds. Without a producer
+        lease, this returns at once.
+
+        Raises:
+            TooManyLeasesError: The stream has reached its limit of producer leases.
+            LeaseExpiredError, LeaseNotHeldError, ProducerFencedError: This ID and epoch have been used before.
+            DurableStreamError: Any other failure, as for ``flush``.
+        """
+        self._loop.run(self._inner.acquire_lease())
+
+    def set_final_message(self, message: Any, *, timeout_s: float | None = None) -> None:
+        """Replace the final message of the writer lease, and wait until that is committed. This does not flush.
+
+        Args:
+            message: The new message, as in ``WriterLease``. None removes it.
+            timeout_s: How long to retry, in seconds. Defaults to the client's timeout.
+
+        Raises:
+            TypeError, ValueError: The producer has no lease, or ``message`` does not suit the stream's content type.
+            LeaseExpiredError: The lease has expired.
+            DurableStreamError: The producer has stopped, or the request failed.
+        """
+        self._loop.run(self._inner.set_final_message(message, timeout_s=timeout_s))
+
+    def release_lease(self, *last_records: Any) -> AppendResult:
+        """Flush, then release the producer lease and close this producer. The stream stays open.
+
+        Args:
+            last_records: Records to append atomically with the release, so that the final message cannot follow them.
+
+        Returns:
+            The result; ``next_offset`` is the offset just after the producer's last record, or a later one.
+
+        Raises:
+            ValueError: The producer has no producer lease.
+            LeaseExpiredError: The lease has expired, so ``last_records`` were not stored.
+            DurableStreamError: Any other failure, as for ``flush``.
+        """
+        return self._loop.run(self._inner.release_lease(*last_records))
+
+    def wait_stopped(self) -> DurableStreamError:
+        """Wait until the producer fails or is closed.
+
+        With a writer lease, even an idle producer learns within a third of the duration that the lease has expired, or
+        that the stream was closed or deleted.
+
+        Returns:
+            The reason, such as ``LeaseExpiredError`` or ``StreamClosedError``. It is a ``ClientClosedError`` if the
+            caller has closed or aborted the producer.
+        """
+        return self._loop.run(self._inner.wait_stopped())
+
+    def abort(self) -> None:
+        """Stop the producer and drop the records not yet sent. Its writer lease is left to expire."""
+        self._loop.call(self._inner.abort)
 
     def close(self) -> None:
         """Flush and reject further records. The stream stays open.
+
+        A producer lease is released. A stream lease is no longer renewed.
 
         Raises:
             DurableStreamError: A batch failed, as for ``flush``.
@@ -885,6 +997,7 @@ class Producer:
         self._loop.run(self._inner.aclose())
 
     def __enter__(self) -> Self:
+        self._loop.run(self._inner.__aenter__())
         return self
 
     def __exit__(

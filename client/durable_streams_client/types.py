@@ -23,6 +23,36 @@ Token = str | Callable[[], str]
 AsgiApp = Callable[[Any, Any, Any], Awaitable[None]]
 """An ASGI 3 application."""
 
+MIN_WRITER_LEASE_S, MAX_WRITER_LEASE_S = 1, 3600
+"""The server's limits for the duration of a writer lease."""
+
+
+@dataclass(frozen=True, slots=True)
+class WriterLease:
+    """The terms of a writer lease, with which the cluster ends a writer's output if the writer dies.
+
+    Pass it to ``Stream.create`` for a stream lease, whose expiry closes the stream. Pass it to ``Stream.producer`` for
+    a producer lease, whose expiry fences that producer and leaves the stream open.
+    """
+
+    duration_s: float
+    """The time in seconds, from 1 to 3,600, after which the lease expires without an append or a heartbeat."""
+    final_message: Any = None
+    """The data that expiry appends, encoded as for ``Stream.append``, or None. It may have up to 64 KiB."""
+
+    def __post_init__(self) -> None:
+        """Raise ValueError if the duration is out of range."""
+        if not MIN_WRITER_LEASE_S <= self.duration_s <= MAX_WRITER_LEASE_S:
+            raise ValueError(
+                f"a writer lease must last from {MIN_WRITER_LEASE_S} to {MAX_WRITER_LEASE_S} seconds, "
+                f"got {self.duration_s}"
+            )
+
+    @property
+    def duration_ms(self) -> int:
+        """The duration in milliseconds."""
+        return round(self.duration_s * 1000)
+
 
 @dataclass(frozen=True, slots=True)
 class CreateResult:
@@ -77,6 +107,10 @@ class HeadResult:
     """The user metadata as JSON text."""
     metadata_version: str = ""
     """The value to pass as ``if_match`` to ``Stream.replace_metadata``. Empty if the server has no user metadata."""
+    lease_duration_s: float | None = None
+    """The duration of the stream lease in seconds, while the stream has one."""
+    lease_expired: bool = False
+    """Whether the expiry of its stream lease closed the stream."""
 
     @property
     def metadata(self) -> dict[str, Any]:
@@ -104,6 +138,7 @@ class ListedStream:
     """The time of the last append, in Unix milliseconds. None if the stream has no append of its own."""
     size_bytes: int
     """The size of the retained data, including what a fork inherits."""
+    lease_expired: bool = False
 
     @property
     def metadata(self) -> dict[str, Any]:
@@ -226,6 +261,22 @@ class ProducerBatch:
 
 
 @dataclass(frozen=True, slots=True)
+class LeaseTerms:
+    """A ``WriterLease`` in its wire form. An empty ``final_message`` means that there is none."""
+
+    duration_ms: int
+    final_message: bytes = b""
+
+
+@dataclass(frozen=True, slots=True)
+class LeaseHolder:
+    """The producer that holds a producer lease."""
+
+    producer_id: str
+    epoch: int
+
+
+@dataclass(frozen=True, slots=True)
 class CreateRequest:
     """A request to create a stream."""
 
@@ -240,6 +291,7 @@ class CreateRequest:
     """The principal on whose behalf a gateway creates the stream."""
     metadata_json: str | None = None
     """The user metadata as ASCII JSON text."""
+    lease: LeaseTerms | None = None
 
 
 @dataclass(frozen=True, slots=True)
@@ -255,6 +307,8 @@ class AppendRequest:
     if_match: Offset | None = None
     max_stream_id: int | None = None
     """Treat a stream with a higher ID as missing. See ``Transport.last_stream_id``. Over HTTP, only Yjs honors it."""
+    release_lease: bool = False
+    """Whether to release the lease of ``producer`` atomically with this append."""
 
     @property
     def is_first_batch(self) -> bool:
@@ -270,6 +324,34 @@ class ReplaceMetadataRequest:
     metadata_json: str
     """The new metadata as ASCII JSON text."""
     if_match: str | None = None
+
+
+@dataclass(frozen=True, slots=True)
+class RenewLeaseRequest:
+    """An idempotent request to renew a writer lease, replace its final message, or acquire a producer lease."""
+
+    path: str
+    holder: LeaseHolder | None = None
+    """None selects the stream lease."""
+    duration_ms: int | None = None
+    """Set to acquire a producer lease."""
+    final_message: bytes | None = None
+    """The new final message. Empty removes the message, and None keeps it."""
+    content_type: str | None = None
+    max_stream_id: int | None = None
+    """As in ``AppendRequest``. gRPC only."""
+
+    @property
+    def is_heartbeat(self) -> bool:
+        """Whether the request only renews the lease."""
+        return self.duration_ms is None and self.final_message is None
+
+
+@dataclass(frozen=True, slots=True)
+class RenewLeaseResult:
+    """The result of renewing or acquiring a writer lease."""
+
+    duration_ms: int
 
 
 @dataclass(frozen=True, slots=True)

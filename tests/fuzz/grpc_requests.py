@@ -10,6 +10,7 @@ from contextlib import suppress
 from google.protobuf.message import DecodeError
 
 from durable_streams_cluster.api.validation import BadRequest
+from durable_streams_cluster.common.limits import MAX_FINAL_MESSAGE_BYTES, MAX_LEASE_MS, MIN_LEASE_MS
 from durable_streams_cluster.grpc_api import codec as wire
 from durable_streams_cluster.grpc_api.errors import encode_bad_request
 from durable_streams_cluster.grpc_api.fields import decode_request
@@ -40,7 +41,7 @@ def _check_request(request: pb.WriteRequest) -> None:
         case "append":
             command: Append | Create | ReplaceMetadata = wire.decode_append(request.append, LIMITS)
             assert isinstance(command, Append)
-            assert command.body or command.close
+            assert command.body or command.close or (command.release_lease and command.producer)
             assert not (command.producer and command.if_match)
         case "create":
             fork = wire.decode_fork(request.create, LIMITS)
@@ -50,6 +51,11 @@ def _check_request(request: pb.WriteRequest) -> None:
         case "replace_metadata":
             command = wire.decode_replace_metadata(request.replace_metadata)
             check_user_metadata(command.user_metadata, request.replace_metadata.metadata.encode())
+        case "renew_lease":
+            renewal = wire.decode_renew_lease(request.renew_lease, LIMITS)
+            assert renewal.duration_ms is None or MIN_LEASE_MS <= renewal.duration_ms <= MAX_LEASE_MS
+            assert len(renewal.final_message or b"") <= MAX_FINAL_MESSAGE_BYTES
+            return
         case _:
             return
     assert_storable(command)

@@ -100,7 +100,7 @@ def check_append(data: bytes) -> None:
         assert_client_error(error)
         return
     assert_storable(command)
-    assert command.body or command.close, "accepted an empty append"
+    assert command.body or command.close or command.release_lease, "accepted an empty append"
     assert bool(command.body) == bool(body)
     check_content_type(command.content_type, command.body, body)
     assert command.stream_seq is None or 0 < len(command.stream_seq) <= LIMITS.max_stream_seq_bytes

@@ -16,6 +16,8 @@ HEADERS = (
     *(b"last-event-id:0000000000000001_0000000000000004", b"last-event-id:0000000000000001_0000000000000004:closed"),
     *(b"if-match:0000000000000001_0000000000000004", b"if-match:*"),
     *(b'stream-metadata:{"a": [1, "\xc3\xa9 \\""]}', b"if-match:1-0-f"),
+    *(b"stream-lease:acquire", b"stream-lease:renew", b"stream-lease:release", b"stream-lease-duration:2.5"),
+    *(b"stream-lease-final-message:[1]", b"stream-lease-final-message::eA==:"),
 )
 HEADER_LINES = tuple(b"\n" + header for header in HEADERS)
 NUMBER_TOKENS = (

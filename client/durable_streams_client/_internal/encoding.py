@@ -41,6 +41,11 @@ def encode(data: Any, content_type: str) -> bytes:
     raise TypeError(f"a {content_type} stream accepts bytes or str, not {type(data).__name__}")
 
 
+def encode_final_message(message: Any, content_type: str) -> bytes:
+    """Encode the final message of a writer lease like an append. None becomes an empty body, which means no message."""
+    return b"" if message is None else encode(message, content_type)
+
+
 def _encode_text(text: str, content_type: str) -> bytes:
     """Encode text as UTF-8. Raise ValueError if readers would decode it differently, given the declared charset."""
     data = text.encode()

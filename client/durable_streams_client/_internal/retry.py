@@ -10,6 +10,7 @@ from enum import Enum, auto
 
 from durable_streams_client.errors import (
     DurableStreamError,
+    LeaseExpiredError,
     OutcomeUnknownError,
     OverloadedError,
     SequenceGapError,
@@ -39,8 +40,9 @@ def to_unknown_outcome(error: DurableStreamError) -> DurableStreamError:
 
     A rejection applies only to the last attempt. For example, a closed stream rejects even the batches that it holds.
     A sequence gap keeps its class if the stream knows the producer, because the producer can still fill the gap.
+    An expired lease is definitive, because the server still reports the batches that it holds as duplicates.
     """
-    if isinstance(error, OutcomeUnknownError):
+    if isinstance(error, OutcomeUnknownError | LeaseExpiredError):
         return error
     if isinstance(error, SequenceGapError) and error.expected_seq > 0:
         error.maybe_applied = True

@@ -260,7 +260,8 @@ async def _import(client: Client, options: argparse.Namespace) -> int:
             yield record
 
     with ProgressBar(sys.stderr.isatty()) as progress:
-        await append_records(stream, read_records(progress))
+        async with stream.producer() as producer:
+            await append_records(producer, read_records(progress))
     if options.close:
         await stream.close()
     return common.EXIT_OK

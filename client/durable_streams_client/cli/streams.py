@@ -1,4 +1,4 @@
-"""Stream commands: create, append, read, tail, head, metadata, close, delete, fork, list."""
+"""Stream commands: create, append, read, tail, head, metadata, renew, close, delete, fork, list."""
 
 import argparse
 import asyncio
@@ -19,9 +19,10 @@ from durable_streams_client.cli.common import read_blocks
 from durable_streams_client.cli.output import format_table_lines, printable
 from durable_streams_client.cli.parser import CommandParser
 from durable_streams_client.client import Client
-from durable_streams_client.errors import DurableStreamError
+from durable_streams_client.errors import DurableStreamError, PermissionDeniedError
+from durable_streams_client.streams.producer import Producer
 from durable_streams_client.streams.stream import Stream
-from durable_streams_client.types import NOW, START, AppendResult, ListedStream, Page, is_json
+from durable_streams_client.types import NOW, START, AppendResult, ListedStream, Page, WriterLease, is_json
 
 JSON, TEXT = "application/json", "text/plain"
 _LIST_COLUMNS: tuple[str, ...] = (
@@ -47,6 +48,7 @@ def register(root: CommandParser) -> None:
     root.add_command("tail", "print new appends as they arrive", _configure_tail)
     root.add_command("head", "show the state of a stream", _configure_head)
     root.add_command("metadata", "show or replace the user metadata of a stream", _configure_metadata)
+    root.add_command("renew", "renew the writer lease of a stream", _configure_renew)
     root.add_command("close", "close a stream to further appends", _configure_close)
     root.add_command("delete", "delete a stream", _configure_delete)
     root.add_command("fork", "fork a stream", _configure_fork)
@@ -103,6 +105,11 @@ def _add_expiry_options(parser: argparse.ArgumentParser) -> None:
     )
 
 
+def _add_lease_options(parser: argparse.ArgumentParser, text: str) -> None:
+    parser.add_argument("--lease", metavar="TIME", type=argtypes.seconds, help=text)
+    parser.add_argument("--final-message", metavar="DATA", help="append DATA, as one message, if --lease expires")
+
+
 def _add_start_options(parser: argparse.ArgumentParser, default: str) -> None:
     start = parser.add_mutually_exclusive_group()
     text = f"where to start: -1 (the beginning), now, or an offset printed earlier (default {default})"
@@ -135,12 +142,19 @@ def _configure_create(parser: CommandParser) -> None:
     add_type_options(parser)
     _add_expiry_options(parser)
     add_metadata_option(parser)
+    _add_lease_options(parser, "close the stream after this much time without an append or a renewal")
     parser.add_argument("--closed", action="store_true", help="create the stream closed")
     description = (
         "Create a stream, or confirm that it exists with the same settings.\n"
         "A JSON stream (--json) holds messages; any other stream holds bytes."
     )
-    _define(parser, _create, description, "durable-streams create chat/1 --json --ttl 1h")
+    _define(
+        parser,
+        _create,
+        description,
+        "durable-streams create chat/1 --json --ttl 1h",
+        'durable-streams create job/1 --json --lease 30s --final-message \'{"type": "error"}\'',
+    )
 
 
 def _configure_append(parser: CommandParser) -> None:
@@ -151,6 +165,11 @@ def _configure_append(parser: CommandParser) -> None:
     parser.add_argument("--lines", action="store_true", help="append each input line as one record, exactly once")
     parser.add_argument("--create", action="store_true", help="create the stream if it does not exist")
     parser.add_argument("--close", action="store_true", help="close the stream with this append")
+    _add_lease_options(
+        parser,
+        "with --lines, hold a writer lease that expires this long after the command dies; "
+        "with --create and --close, its expiry also closes the stream",
+    )
     parser.add_argument("--seq", metavar="TEXT", help="writer sequence (Stream-Seq); must increase with each append")
     parser.add_argument("--if-match", metavar="OFFSET", help="append only if this is the stream's tail offset")
     _define(
@@ -161,6 +180,7 @@ def _configure_append(parser: CommandParser) -> None:
         "durable-streams append notes -e 'first line\\n'",
         'durable-streams append chat/1 --json \'{"say": "hi"}\'',
         "seq 100000 | durable-streams append numbers --lines --create",
+        "make | durable-streams append build/1 --lines --create --close --lease 10s --final-message killed",
     )
 
 
@@ -209,7 +229,7 @@ def _configure_head(parser: CommandParser) -> None:
     _define(
         parser,
         _head,
-        "Show the content type, offsets, expiry and user metadata of a stream.",
+        "Show the content type, offsets, expiry, writer lease and user metadata of a stream.",
         "durable-streams head chat/1",
     )
 
@@ -229,6 +249,12 @@ def _configure_metadata(parser: CommandParser) -> None:
         'durable-streams metadata chat/1 \'{"title": "Trip to Oslo"}\'',
         "durable-streams metadata chat/1 @new.json --if-match 1-0-19b5b1f0c00",
     )
+
+
+def _configure_renew(parser: CommandParser) -> None:
+    add_path_argument(parser)
+    description = "Send one heartbeat for the writer lease of a stream that was created with --lease."
+    _define(parser, _renew, description, "durable-streams renew job/1")
 
 
 def _configure_close(parser: CommandParser) -> None:
@@ -296,7 +322,11 @@ def _configure_list(parser: CommandParser) -> None:
 async def _create(client: Client, options: argparse.Namespace) -> int:
     stream = client.stream(options.path, content_type=selected_content_type(options))
     result = await stream.create(
-        ttl_s=options.ttl, expires_at_ms=options.expires_at, closed=options.closed, metadata=options.metadata
+        ttl_s=options.ttl,
+        expires_at_ms=options.expires_at,
+        closed=options.closed,
+        metadata=options.metadata,
+        lease=_selected_lease(options, stream.content_type),
     )
     outcome = "already exists" if result.existed else "created"
     return _print_result(
@@ -317,12 +347,15 @@ async def _append(client: Client, options: argparse.Namespace) -> int:
         raise ValueError("--lines makes multiple appends and cannot be combined with --seq or --if-match")
     if options.lines and options.batch_json:
         raise ValueError("--lines stores each line as one message and cannot be combined with --batch-json; use --json")
+    if not options.lines and (options.lease is not None or options.final_message is not None):
+        raise ValueError("--lease and --final-message require --lines, which appends while the input is being written")
     stream = client.stream(options.path, content_type=selected_content_type(options))
     if options.create:
         stream.content_type = stream.content_type or TEXT
-        await stream.create()
     if options.lines:
         return await _append_lines(stream, options)
+    if options.create:
+        await stream.create()
     data = await _read_data(options)
     if not data and options.close:
         if options.seq is not None or options.if_match is not None:
@@ -340,14 +373,33 @@ async def _append(client: Client, options: argparse.Namespace) -> int:
 
 
 async def _append_lines(stream: Stream, options: argparse.Namespace) -> int:
-    json_lines = is_json(await stream.get_content_type())
+    content_type = await stream.get_content_type()
+    lease = _selected_lease(options, content_type)
+    if lease is not None and options.create and options.close:
+        await stream.create(lease=lease)
+        producer = stream.producer()
+    else:
+        if options.create:
+            await stream.create()
+        producer = stream.producer(lease=lease, renew_stream_lease=lease is None and await _has_stream_lease(stream))
     lines = split_lines(read_blocks(sys.stdin.buffer.fileno()))
-    await append_records(stream, (line.strip() async for line in lines if line.strip()) if json_lines else lines)
-    result = (await stream.close() if options.close else None) or AppendResult((await stream.head()).offset)
+    records = (line.strip() async for line in lines if line.strip()) if is_json(content_type) else lines
+    async with producer:
+        await append_records(producer, records)
+        if lease is not None and options.close:
+            return _print_append_result(options, await producer.close_stream())
+    result = await stream.close() if options.close else AppendResult((await stream.head()).offset)
     return _print_append_result(options, result)
 
 
-async def append_records(stream: Stream, records: AsyncIterator[bytes]) -> None:
+async def _has_stream_lease(stream: Stream) -> bool:
+    try:
+        return (await stream.head()).lease_duration_s is not None
+    except PermissionDeniedError:  # The append scope alone is enough to append.
+        return False
+
+
+async def append_records(producer: Producer, records: AsyncIterator[bytes]) -> None:
     """Append each record exactly once, up to the first invalid one.
 
     Raises:
@@ -355,13 +407,13 @@ async def append_records(stream: Stream, records: AsyncIterator[bytes]) -> None:
         DurableStreamError: An append failed, or a later record is invalid. The message says how many precede it.
     """
     stored, input_error = 0, None
-    async with stream.producer() as producer:
-        try:
-            async for record in records:
-                await producer.append(record)
-                stored += 1
-        except ValueError as error:
-            input_error = error  # Flush the preceding records before reporting it.
+    try:
+        async for record in records:
+            await producer.append(record)
+            stored += 1
+    except ValueError as error:
+        input_error = error  # Flush the preceding records before reporting it.
+    await producer.flush()
     if input_error is not None:
         if not stored:
             raise input_error
@@ -414,6 +466,8 @@ async def _head(client: Client, options: argparse.Namespace) -> int:
         "closed": info.closed,
         "ttlSeconds": info.ttl_s,
         "expiresAtMs": info.expires_at_ms,
+        "leaseSeconds": info.lease_duration_s,
+        "leaseExpired": info.lease_expired or None,
         "metadata": info.metadata,
         "metadataVersion": info.metadata_version or None,
     }
@@ -431,6 +485,11 @@ async def _metadata(client: Client, options: argparse.Namespace) -> int:
         raise ValueError("--if-match requires JSON, the new metadata")
     info = await stream.head()
     return _print_result(options, info.metadata_json, metadata=info.metadata, metadataVersion=info.metadata_version)
+
+
+async def _renew(client: Client, options: argparse.Namespace) -> int:
+    duration_s = await client.stream(options.path).renew_lease()
+    return _print_result(options, f"renewed: {options.path} ({duration_s:g} s)", leaseSeconds=duration_s)
 
 
 async def _close(client: Client, options: argparse.Namespace) -> int:
@@ -495,6 +554,18 @@ async def _list(client: Client, options: argparse.Namespace) -> int:
 def selected_content_type(options: argparse.Namespace) -> str | None:
     """Return the content type that the options select, if any."""
     return JSON if options.json or getattr(options, "batch_json", False) else options.content_type
+
+
+def _selected_lease(options: argparse.Namespace, content_type: str | None) -> WriterLease | None:
+    if options.final_message is None:
+        return WriterLease(options.lease) if options.lease is not None else None
+    if options.lease is None:
+        raise ValueError("--final-message requires --lease")
+    message = os.fsencode(options.final_message)
+    if content_type is not None and is_json(content_type):
+        _check_json(message)
+        message = b"[%b]" % message
+    return WriterLease(options.lease, message)
 
 
 async def _read_data(options: argparse.Namespace) -> bytes:

@@ -9,6 +9,7 @@ gets fewer, larger appends instead of a longer queue.
 
 import asyncio
 from collections import deque
+from collections.abc import Sequence
 from dataclasses import asdict, dataclass
 from functools import partial
 from types import TracebackType
@@ -23,8 +24,9 @@ from durable_streams_client.errors import (
     ProducerFencedError,
     SequenceGapError,
 )
+from durable_streams_client.streams.lease import LeaseKeeper, StreamLease
 from durable_streams_client.transport.session import Session
-from durable_streams_client.types import AppendRequest, AppendResult, ProducerBatch, is_json
+from durable_streams_client.types import AppendRequest, AppendResult, LeaseHolder, ProducerBatch, WriterLease, is_json
 
 if TYPE_CHECKING:
     from durable_streams_client.streams.stream import Stream
@@ -97,14 +99,25 @@ class Accumulator:
 class _Batch:
     """A batch of records that is sent as one append. It keeps its sequence number across retries."""
 
-    __slots__ = ("acks", "body", "buffered_bytes", "closes_stream", "is_sent", "maybe_applied", "needs_resend", "seq")
+    __slots__ = (
+        "acks",
+        "body",
+        "buffered_bytes",
+        "closes_stream",
+        "is_sent",
+        "maybe_applied",
+        "needs_resend",
+        "releases_lease",
+        "sent_at_s",
+        "seq",
+    )
 
-    def __init__(
-        self, seq: int, body: bytes, acks: list[Acknowledgement], buffered_bytes: int, *, closes_stream: bool = False
-    ) -> None:
+    def __init__(self, seq: int, body: bytes, acks: list[Acknowledgement], buffered_bytes: int) -> None:
         self.seq, self.body, self.acks, self.buffered_bytes = seq, body, acks, buffered_bytes
-        self.closes_stream = closes_stream
-        """Whether this is the empty batch that closes the stream."""
+        self.closes_stream = self.releases_lease = False
+        """The effects of the producer's last batch, which may be empty."""
+        self.sent_at_s = 0.0
+        """The event loop time at which the batch was last sent. Set only if the producer has a lease."""
         self.is_sent = False
         """Whether the batch has been sent in the current epoch."""
         self.needs_resend = False
@@ -127,6 +140,9 @@ class Producer:
     Records of a non-JSON stream are concatenated, so include a delimiter such as a newline. After a permanent failure,
     every unacknowledged record and every later call fails.
 
+    A producer with a writer lease renews it in the background until the producer is closed, aborted or fails. Always
+    end it in one of these ways, or the lease lasts as long as the client.
+
     Only one batch is in flight until the first is acknowledged, which proves that no earlier run used this ID and
     epoch. Otherwise, if an earlier run had stored batches 0 to 3, the server would discard the first four new batches
     as duplicates and accept the fifth.
@@ -142,8 +158,13 @@ class Producer:
         is_new_id: bool,
         auto_claim: bool,
         config: ProducerConfig,
+        lease: WriterLease | StreamLease | None,
     ) -> None:
-        """Initialize the producer. ``is_new_id`` means that the ID was just generated and has never been used."""
+        """Initialize the producer.
+
+        ``is_new_id`` means that the ID was just generated and has never been used. ``lease`` is the producer lease to
+        acquire, or the stream lease to renew.
+        """
         if not 0 <= epoch < 2**53:
             raise ValueError(f"epoch must be from 0 to 2**53 - 1, got {epoch}")
         self._session = session
@@ -172,8 +193,19 @@ class Producer:
         self._changed = asyncio.Event()
         self._failure: DurableStreamError | None = None
         self._closed = False
-        self._close_ack: Acknowledgement | None = None
-        """The future of the batch that closes the stream."""
+        self._closes_stream = False
+        self._last_ack: Acknowledgement | None = None
+        """The future of the batch that closes the stream or releases the lease."""
+        self._stopped = asyncio.Event()
+        """Set when the producer has failed, or is closed and has nothing left to send."""
+        self._lease: LeaseKeeper | None = None
+        if lease is not None:
+            self._lease = LeaseKeeper(session, stream, self._on_lease_acquired, self._on_lease_rejected)
+            if isinstance(lease, StreamLease):
+                self._lease.keep(lease)
+            else:
+                holder = LeaseHolder(producer_id, epoch)
+                self._lease.acquire(holder, lease, config.delivery_timeout_s, auto_claim=auto_claim)
 
     async def append(self, record: Any) -> Acknowledgement:
         """Add a record to the current batch. Waits for buffer space, but not for the commit.
@@ -221,6 +253,7 @@ class Producer:
 
         Raises:
             ProducerFencedError: Another instance with this ID has a higher epoch, or has already used this epoch.
+            LeaseExpiredError: The writer lease has expired.
             OutcomeUnknownError: Some records may or may not have been committed.
             UnavailableError: A batch could not be delivered within ``delivery_timeout_s`` seconds.
             DurableStreamError: A batch was rejected, for example because the stream is closed or deleted.
@@ -233,10 +266,14 @@ class Producer:
         if self._failure is not None:
             raise self._failure
 
-    async def close_stream(self) -> AppendResult:
+    async def close_stream(self, *last_records: Any) -> AppendResult:
         """Flush, then permanently close the stream and this producer (PROTOCOL 5.3).
 
         Unlike ``Stream.close``, this is sent as a producer batch, so a fenced producer cannot close the stream.
+
+        Args:
+            last_records: Records to append atomically with the close, so that the final message of a writer lease
+                cannot follow them.
 
         Returns:
             The result; ``next_offset`` is the stream's final offset.
@@ -246,33 +283,100 @@ class Producer:
             ProducerFencedError: Another instance with this ID has taken over.
             DurableStreamError: Any other failure, as for ``flush``.
         """
-        if self._close_ack is None:
-            self._check_open()
-            await self.flush()
-        if self._close_ack is None:  # Another task may have started to close during the flush.
-            self._seal_batch()  # Include records that other tasks appended during the flush.
+        return await self._finish(last_records, close_stream=True)
+
+    async def acquire_lease(self) -> None:
+        """Wait until the producer holds its writer lease. Entering the producer's context also does this.
+
+        The acquisition starts when the producer is created, and no batch is sent before it succeeds. Without a producer
+        lease, this returns at once.
+
+        Raises:
+            TooManyLeasesError: The stream has reached its limit of producer leases.
+            LeaseExpiredError, LeaseNotHeldError, ProducerFencedError: This ID and epoch have been used before.
+            DurableStreamError: Any other failure, as for ``flush``.
+        """
+        while self._lease is not None and not self._lease.is_held:
             if self._failure is not None:
                 raise self._failure
-            self._closed = True
-            self._close_ack = asyncio.get_running_loop().create_future()
-            self._buffered_bytes += BUFFERED_RECORD_OVERHEAD_BYTES
-            self._unacknowledged.append(
-                _Batch(self._seq, b"", [self._close_ack], BUFFERED_RECORD_OVERHEAD_BYTES, closes_stream=True)
-            )
-            self._seq += 1
-            self._send_queued()
-        return await asyncio.shield(self._close_ack)
+            self._changed.clear()
+            await self._changed.wait()
+
+    async def set_final_message(self, message: Any, *, timeout_s: float | None = None) -> None:
+        """Replace the final message of the writer lease, and wait until that is committed. This does not flush.
+
+        Args:
+            message: The new message, as in ``WriterLease``. None removes it.
+            timeout_s: How long to retry, in seconds. Defaults to the client's timeout.
+
+        Raises:
+            TypeError, ValueError: The producer has no lease, or ``message`` does not suit the stream's content type.
+            LeaseExpiredError: The lease has expired.
+            DurableStreamError: The producer has stopped, or the request failed.
+        """
+        if self._lease is None:
+            raise ValueError("this producer has no writer lease; pass lease to Stream.create or Stream.producer")
+        await self.acquire_lease()
+        self._check_open()
+        await self._lease.set_final_message(message, self._session.timeout(timeout_s))
+
+    async def release_lease(self, *last_records: Any) -> AppendResult:
+        """Flush, then release the producer lease and close this producer. The stream stays open.
+
+        Args:
+            last_records: Records to append atomically with the release, so that the final message cannot follow them.
+
+        Returns:
+            The result; ``next_offset`` is the offset just after the producer's last record, or a later one.
+
+        Raises:
+            ValueError: The producer has no producer lease.
+            LeaseExpiredError: The lease has expired, so ``last_records`` were not stored.
+            DurableStreamError: Any other failure, as for ``flush``.
+        """
+        if not self._has_producer_lease:
+            raise ValueError("this producer has no producer lease; a stream lease ends with close_stream()")
+        return await self._finish(last_records, close_stream=False)
+
+    async def wait_stopped(self) -> DurableStreamError:
+        """Wait until the producer fails or is closed.
+
+        With a writer lease, even an idle producer learns within a third of the duration that the lease has expired, or
+        that the stream was closed or deleted.
+
+        Returns:
+            The reason, such as ``LeaseExpiredError`` or ``StreamClosedError``. It is a ``ClientClosedError`` if the
+            caller has closed or aborted the producer.
+        """
+        await self._stopped.wait()
+        return self._failure or ClientClosedError("this producer was closed")
+
+    def abort(self) -> None:
+        """Stop the producer and drop the records not yet sent. Its writer lease is left to expire."""
+        self._fail(ClientClosedError("this producer was aborted; batches in flight may still be committed"))
 
     async def aclose(self) -> None:
         """Flush and reject further records. The stream stays open.
 
+        A producer lease is released. A stream lease is no longer renewed.
+
         Raises:
             DurableStreamError: A batch failed, as for ``flush``.
         """
+        if self._has_producer_lease and not self._closed:
+            await self.release_lease()
         self._closed = True
-        await self.flush()
+        try:
+            await self.flush()
+        finally:
+            self._stop()
 
     async def __aenter__(self) -> Self:
+        try:
+            await self.acquire_lease()
+        except asyncio.CancelledError:
+            self.abort()
+            raise
         return self
 
     async def __aexit__(
@@ -281,7 +385,31 @@ class Producer:
         if exc is None:
             await self.aclose()
         else:
-            self._fail(ClientClosedError("this producer was aborted; batches in flight may still be committed"))
+            self.abort()
+
+    async def _finish(self, records: Sequence[Any], *, close_stream: bool) -> AppendResult:
+        """Send the last batch, which closes the stream or releases the lease, unless that has already begun."""
+        encoded = [encode_record(record, await self._stream.get_content_type()) for record in records]
+        if self._last_ack is None:
+            self._check_open()
+            if self._lease is None:
+                await self.flush()
+        if self._last_ack is None:  # Another task may have started to close during the flush.
+            # With a lease, the unsent records join the last batch, so that the final message cannot follow them.
+            if self._lease is None or encoded:
+                self._seal_batch()
+            if self._failure is not None:
+                raise self._failure
+            self._closed, self._closes_stream = True, close_stream
+            self._last_ack = asyncio.get_running_loop().create_future()
+            self._buffered_bytes += sum(map(len, encoded)) + BUFFERED_RECORD_OVERHEAD_BYTES * len(encoded)
+            self._acks.append(self._last_ack)
+            batch = self._queue_batch([*self._accumulator.drain(), *encoded])
+            batch.closes_stream, batch.releases_lease = close_stream, self._has_producer_lease
+            self._send_queued()
+        elif encoded or (close_stream and not self._closes_stream):
+            self._check_open()
+        return await asyncio.shield(self._last_ack)
 
     # --------------------------------------------------------------------------------------------------------- sending
 
@@ -290,6 +418,10 @@ class Producer:
             raise self._failure
         if self._closed:
             raise ClientClosedError("this producer was closed")
+
+    @property
+    def _has_producer_lease(self) -> bool:
+        return self._lease is not None and self._lease.holder is not None
 
     @property
     def _is_partial_batch_due(self) -> bool:
@@ -322,29 +454,43 @@ class Producer:
         if self._linger is not None:
             self._linger.cancel()
             self._linger = None
-        if not self._acks:
-            return
-        records, acks, self._acks = self._accumulator.drain(), self._acks, []
-        assert self._stream.content_type is not None
-        body = b"[%b]" % b",".join(records) if is_json(self._stream.content_type) else b"".join(records)
+        if self._acks:
+            self._queue_batch(self._accumulator.drain())
+            self._send_queued()
+
+    def _queue_batch(self, records: list[bytes]) -> _Batch:
+        is_array = bool(records) and is_json(self._stream.content_type or "")
+        body = b"[%b]" % b",".join(records) if is_array else b"".join(records)
         cost = sum(map(len, records)) + BUFFERED_RECORD_OVERHEAD_BYTES * len(records)
-        self._unacknowledged.append(_Batch(self._seq, body, acks, cost))
+        batch, self._acks = _Batch(self._seq, body, self._acks, cost), []
+        self._unacknowledged.append(batch)
         self._seq += 1
-        self._send_queued()
+        return batch
 
     def _send_queued(self) -> None:
         """Send queued batches, up to the in-flight limit."""
+        if self._lease is not None and not self._lease.is_held:
+            return
         max_in_flight = self._config.max_in_flight if self._has_committed else 1
         for batch in list(self._unacknowledged):
             if self._failure is not None or self._has_gap or self._in_flight >= max_in_flight:
                 return
+            if (batch.closes_stream or batch.releases_lease) and batch is not self._unacknowledged[0]:
+                return  # A closed stream would reject the retries of earlier batches, even those that it holds.
             if batch.needs_resend or not batch.is_sent:
                 self._send(batch)
 
     def _send(self, batch: _Batch) -> None:
-        producer = ProducerBatch(self.id, self.epoch, batch.seq)
-        content_type = None if batch.closes_stream else self._stream.content_type
-        request = AppendRequest(self._stream.path, batch.body, content_type, batch.closes_stream, None, producer)
+        request = AppendRequest(
+            self._stream.path,
+            batch.body,
+            self._stream.content_type if batch.body else None,
+            batch.closes_stream,
+            producer=ProducerBatch(self.id, self.epoch, batch.seq),
+            release_lease=batch.releases_lease,
+        )
+        if self._lease is not None:
+            batch.sent_at_s = asyncio.get_running_loop().time()
         try:
             response = self._session.transport.begin_append(request, self._config.delivery_timeout_s)
         except Exception as error:
@@ -366,7 +512,7 @@ class Producer:
         elif isinstance(error, SequenceGapError) and self._is_gap_recoverable(batch, error.expected_seq):
             batch.needs_resend = self._has_gap = True
             batch.maybe_applied |= error.maybe_applied
-        elif isinstance(error, ProducerFencedError) and self._can_claim_epoch:
+        elif isinstance(error, ProducerFencedError) and self._can_claim_epoch and not self._has_producer_lease:
             self._claim_epoch(error.epoch + 1)
         else:
             failure = _as_stream_error(error)
@@ -389,6 +535,10 @@ class Producer:
         for ack in batch.acks:
             if not ack.done():
                 ack.set_result(result)
+        if batch.closes_stream or batch.releases_lease:
+            self._stop()
+        elif self._lease is not None and not result.duplicate:
+            self._lease.record_renewal(batch.sent_at_s)
         if self._unacknowledged:
             self._send_queued()
         else:
@@ -430,7 +580,24 @@ class Producer:
         self.epoch = epoch
         for batch in self._unacknowledged:
             batch.is_sent = False
+        if self._lease is not None and self._has_producer_lease:
+            self._lease.claim(LeaseHolder(self.id, epoch), self._config.delivery_timeout_s)
         self._send_queued()
+
+    def _on_lease_acquired(self, holder: LeaseHolder) -> None:
+        self.epoch = holder.epoch
+        self._send_queued()
+        self._changed.set()
+
+    def _on_lease_rejected(self, error: DurableStreamError) -> None:
+        # A batch in flight gets its own, exact outcome. It may also be the one that has just ended the lease.
+        if not (self._in_flight and self._lease is not None and self._lease.is_held):
+            self._fail(error)
+
+    def _stop(self) -> None:
+        self._stopped.set()
+        if self._lease is not None:
+            self._lease.stop()
 
     def _fail(self, error: DurableStreamError, rejected: _Batch | None = None) -> None:
         """Fail the producer permanently. Batches in flight, other than ``rejected``, get an unknown outcome."""
@@ -438,6 +605,7 @@ class Producer:
             return
         unknown = OutcomeUnknownError(f"this batch was in flight when another batch failed: {error}")
         self._failure = error
+        self._stop()
         if self._linger is not None:
             self._linger.cancel()
         failures = [

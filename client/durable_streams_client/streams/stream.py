@@ -1,14 +1,16 @@
 """A handle to one stream."""
 
+import asyncio
 from collections.abc import AsyncIterator
 from dataclasses import replace
 from datetime import UTC, datetime, timedelta
 from typing import Any
 from uuid import uuid4
 
-from durable_streams_client._internal.encoding import encode, encode_metadata
+from durable_streams_client._internal.encoding import encode, encode_final_message, encode_metadata
 from durable_streams_client.errors import ResultTooLargeError
 from durable_streams_client.streams.consumer import Consumer, OffsetStore
+from durable_streams_client.streams.lease import StreamLease, renew_lease
 from durable_streams_client.streams.producer import Producer, ProducerConfig
 from durable_streams_client.transport.session import Session
 from durable_streams_client.types import (
@@ -19,11 +21,14 @@ from durable_streams_client.types import (
     CreateResult,
     Fork,
     HeadResult,
+    LeaseTerms,
     Metadata,
     Offset,
     Page,
     ReadBounds,
+    RenewLeaseRequest,
     ReplaceMetadataRequest,
+    WriterLease,
 )
 
 DEFAULT_MAX_TOTAL_BYTES = 64 * 1024 * 1024
@@ -40,6 +45,8 @@ class Stream:
         """The stream's path."""
         self.content_type = content_type
         """The stream's content type, or None if it has not been specified or fetched yet."""
+        self._lease: StreamLease | None = None
+        """The stream lease, if this handle has created the stream with one."""
 
     def __repr__(self) -> str:
         return f"Stream({self.path!r})"
@@ -53,6 +60,7 @@ class Stream:
         body: Any = b"",
         closed: bool = False,
         metadata: Metadata | None = None,
+        lease: WriterLease | None = None,
         timeout_s: float | None = None,
     ) -> CreateResult:
         """Create the stream, or confirm that it exists with the same configuration (PROTOCOL 5.1).
@@ -66,6 +74,8 @@ class Stream:
             closed: Create the stream already closed.
             metadata: The user metadata, a JSON object of up to 4 KiB. If the stream exists, this must be None or equal
                 its initial or current metadata.
+            lease: A stream lease. Unless appends or heartbeats renew it, the cluster appends its final message and
+                closes the stream. The producers of this handle send heartbeats. It cannot be combined with ``closed``.
             timeout_s: How long to retry, in seconds. Defaults to the client's timeout.
 
         Returns:
@@ -84,7 +94,7 @@ class Stream:
         request = CreateRequest(
             self.path, effective_type, ttl_s, expires_at_ms, closed, initial_data, metadata_json=metadata_json
         )
-        return self._cache_content_type(await self._session.transport.create(request, self._session.timeout(timeout_s)))
+        return await self._create(request, lease, timeout_s)
 
     async def fork(
         self,
@@ -95,6 +105,7 @@ class Stream:
         ttl_s: int | None = None,
         expires_at_ms: int | None = None,
         metadata: Metadata | None = None,
+        lease: WriterLease | None = None,
         timeout_s: float | None = None,
     ) -> "Stream":
         """Create a new stream that starts with this stream's data (PROTOCOL 4.2).
@@ -106,6 +117,7 @@ class Stream:
             ttl_s: Expire the fork this many seconds after its last append or read.
             expires_at_ms: Expire the fork at this Unix time, in milliseconds.
             metadata: The fork's user metadata, as for ``create``. It is not inherited from this stream.
+            lease: The fork's stream lease, as for ``create``. It is not inherited from this stream.
             timeout_s: How long to retry, in seconds. Defaults to the client's timeout.
 
         Returns:
@@ -119,10 +131,17 @@ class Stream:
         """
         fork = Stream(self._session, path)
         metadata_json = encode_metadata(metadata) if metadata is not None else None
+        has_final_message = lease is not None and lease.final_message is not None
+        content_type = await self.get_content_type(timeout_s) if has_final_message else None
         request = CreateRequest(
-            path, None, ttl_s, expires_at_ms, fork=Fork(self.path, offset, sub_offset), metadata_json=metadata_json
+            path,
+            content_type,
+            ttl_s,
+            expires_at_ms,
+            fork=Fork(self.path, offset, sub_offset),
+            metadata_json=metadata_json,
         )
-        fork._cache_content_type(await self._session.transport.create(request, self._session.timeout(timeout_s)))
+        await fork._create(request, lease, timeout_s)
         return fork
 
     async def append(
@@ -154,6 +173,7 @@ class Stream:
         Raises:
             StreamNotFoundError: The stream does not exist.
             StreamClosedError: The stream is closed.
+            LeaseExpiredError: The expiry of its stream lease has closed the stream.
             ContentTypeMismatchError: The handle's content type is not the stream's.
             SeqConflictError: ``stream_seq`` did not increase.
             OffsetMismatchError: ``if_match`` is not the tail offset.
@@ -227,6 +247,23 @@ class Stream:
         """
         request = ReplaceMetadataRequest(self.path, encode_metadata(metadata), if_match)
         return await self._session.transport.replace_metadata(request, self._session.timeout(timeout_s))
+
+    async def renew_lease(self, *, timeout_s: float | None = None) -> float:
+        """Send one heartbeat for the stream lease. An append also renews it, and a producer does so in the background.
+
+        Args:
+            timeout_s: How long to retry, in seconds. Defaults to the client's timeout.
+
+        Returns:
+            The duration of the lease, in seconds.
+
+        Raises:
+            LeaseExpiredError: The lease has expired.
+            LeaseNotHeldError: The stream has no stream lease.
+            StreamClosedError, StreamNotFoundError: The stream is closed or does not exist.
+            UnavailableError, OutcomeUnknownError: No node confirmed the renewal until the timeout expired.
+        """
+        return await renew_lease(self._session, RenewLeaseRequest(self.path), self._session.timeout(timeout_s))
 
     async def head(self, *, timeout_s: float | None = None) -> HeadResult:
         """Fetch the stream's metadata (PROTOCOL 5.5).
@@ -414,6 +451,8 @@ class Stream:
         epoch: int = 0,
         auto_claim: bool = False,
         config: ProducerConfig | None = None,
+        lease: WriterLease | None = None,
+        renew_stream_lease: bool | None = None,
     ) -> "Producer":
         """Create an idempotent producer, which appends records exactly once and in order (PROTOCOL 5.2.1).
 
@@ -422,17 +461,34 @@ class Stream:
             epoch: The producer epoch. Each run that reuses an ID needs a higher epoch, which fences earlier runs.
             auto_claim: Move to the next unused epoch if the first batch finds that ``epoch`` is taken.
             config: The batching and buffering settings. Defaults to ``ProducerConfig()``.
+            lease: A producer lease, which the producer acquires and renews in the background. If it expires, the
+                cluster appends its final message and fences the producer, even one with ``auto_claim``.
+            renew_stream_lease: Send heartbeats for the stream lease. By default, a producer without ``lease`` does so
+                if this handle has created the stream with a lease.
 
         Returns:
             The producer. Use it as a context manager, so that it is flushed.
 
         Raises:
-            ValueError: ``epoch`` is not in the range 0 to 2**53 - 1.
+            ValueError: ``epoch`` is not in the range 0 to 2**53 - 1, or ``lease`` is combined with
+                ``renew_stream_lease``.
         """
         producer_id, is_new_id = (id, False) if id else (uuid4().hex, True)
         config = config or ProducerConfig()
+        if lease is not None and renew_stream_lease:
+            raise ValueError("a producer keeps one writer lease; pass either lease or renew_stream_lease")
+        stream_lease = self._lease if renew_stream_lease is not False else None
+        if renew_stream_lease and stream_lease is None:
+            stream_lease = StreamLease()
         return Producer(
-            self._session, self, producer_id, epoch, is_new_id=is_new_id, auto_claim=auto_claim, config=config
+            self._session,
+            self,
+            producer_id,
+            epoch,
+            is_new_id=is_new_id,
+            auto_claim=auto_claim,
+            config=config,
+            lease=lease or stream_lease,
         )
 
     async def get_content_type(self, timeout_s: float | None = None) -> str:
@@ -452,8 +508,19 @@ class Stream:
             return (await self.head(timeout_s=timeout_s)).content_type
         return self.content_type
 
-    def _cache_content_type(self, created: CreateResult) -> CreateResult:
+    async def _create(self, request: CreateRequest, lease: WriterLease | None, timeout_s: float | None) -> CreateResult:
+        if lease is not None:
+            final_message = encode_final_message(
+                lease.final_message, request.content_type or "application/octet-stream"
+            )
+            request = replace(request, lease=LeaseTerms(lease.duration_ms, final_message))
+        sent_at_s = asyncio.get_running_loop().time()
+        created = await self._session.transport.create(request, self._session.timeout(timeout_s))
         self.content_type = created.content_type
+        if lease is not None:
+            self._lease = StreamLease(lease.duration_s) if created.existed else StreamLease(lease.duration_s, sent_at_s)
+        elif not created.existed:
+            self._lease = None
         return created
 
 

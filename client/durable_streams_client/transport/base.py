@@ -18,6 +18,8 @@ from durable_streams_client.types import (
     Offset,
     Page,
     ReadBounds,
+    RenewLeaseRequest,
+    RenewLeaseResult,
     ReplaceMetadataRequest,
     SigningKey,
     StreamAck,
@@ -104,6 +106,10 @@ class Transport(Protocol):
 
     def replace_metadata(self, request: ReplaceMetadataRequest, timeout_s: float) -> Awaitable[str]:
         """Replace a stream's user metadata, and return its new version."""
+        ...
+
+    def renew_lease(self, request: RenewLeaseRequest, timeout_s: float) -> Awaitable[RenewLeaseResult]:
+        """Renew or acquire a writer lease. A heartbeat never waits for earlier writes."""
         ...
 
     async def head(self, path: str, timeout_s: float) -> HeadResult:

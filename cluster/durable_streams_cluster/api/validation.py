@@ -13,10 +13,13 @@ from itertools import accumulate
 
 from durable_streams_cluster.api.interface import OffsetSentinel, ReadStart, Since, Tail
 from durable_streams_cluster.common.limits import (
+    MAX_FINAL_MESSAGE_BYTES,
+    MAX_LEASE_MS,
     MAX_METADATA_BYTES,
     MAX_METADATA_DEPTH,
     MAX_SAFE_INTEGER,
     MAX_TTL_S,
+    MIN_LEASE_MS,
     Limits,
 )
 from durable_streams_cluster.common.text import truncate
@@ -249,6 +252,28 @@ def parse_metadata_precondition(text: str | None, field: str) -> str | None:
     if _METADATA_VERSION.fullmatch(text) is None:
         raise BadRequest(field, "must be a metadata version, as returned by a HEAD request or a listing")
     return text
+
+
+# ------------------------------------------------------------------------------------------------------- writer leases
+
+
+def validate_lease_duration(duration_ms: int, field: str) -> int:
+    """Validate the duration of a writer lease."""
+    if not MIN_LEASE_MS <= duration_ms <= MAX_LEASE_MS:
+        raise BadRequest(field, f"must be a duration from {MIN_LEASE_MS // 1000} to {MAX_LEASE_MS // 1000} seconds")
+    return duration_ms
+
+
+def encode_final_message(message: bytes, content_type: str | None, field: str) -> bytes:
+    """Convert the final message of a writer lease to its stored form, like an append. Empty means no message."""
+    if len(message) > MAX_FINAL_MESSAGE_BYTES:
+        raise BadRequest(field, f"is larger than {MAX_FINAL_MESSAGE_BYTES} bytes", TOO_LARGE)
+    if not message or content_type is None:
+        return message
+    try:
+        return encode_append_body(message, content_type)
+    except BadRequest as error:
+        raise BadRequest(field, error.rule, INVALID_JSON) from None
 
 
 # ------------------------------------------------------------------------------------------------------------- appends

@@ -31,7 +31,7 @@ from durable_streams_cluster.common.errors import (
     Unavailable,
 )
 from durable_streams_cluster.streams import offsets
-from durable_streams_cluster.streams.commands import Append, Create, ReplaceMetadata
+from durable_streams_cluster.streams.commands import Append, Create, RenewLease, ReplaceMetadata
 from durable_streams_cluster.streams.metadata import is_json
 from durable_streams_cluster.streams.outcomes import (
     Appended,
@@ -40,6 +40,9 @@ from durable_streams_cluster.streams.outcomes import (
     Deleted,
     ForkSourceDeleted,
     ForkSourceMissing,
+    LeaseExpired,
+    LeaseNotHeld,
+    LeaseRenewed,
     MetadataReplaced,
     MetadataVersionMismatch,
     NotFound,
@@ -52,12 +55,13 @@ from durable_streams_cluster.streams.outcomes import (
     SoftDeleted,
     StreamClosed,
     StreamFull,
+    TooManyLeases,
     TypeMismatch,
 )
 from durable_streams_cluster.streams.view import Record
 
-Result = types.AppendResult | types.CreateResult | bool | str
-"""The SDK's result of an append, a create, a delete or a metadata replacement."""
+Result = types.AppendResult | types.CreateResult | types.RenewLeaseResult | bool | str
+"""The SDK's result of an append, a create, a lease renewal, a delete or a metadata replacement."""
 
 
 def to_append_request(command: Append) -> types.AppendRequest:
@@ -75,6 +79,7 @@ def to_append_request(command: Append) -> types.AppendRequest:
         types.ProducerBatch(producer.id, producer.epoch, producer.seq) if producer is not None else None,
         str(command.if_match) if command.if_match is not None else None,
         command.max_stream_id,
+        command.release_lease,
     )
 
 
@@ -82,6 +87,9 @@ def to_create_request(command: Create) -> types.CreateRequest:
     """Convert a create command to an SDK request."""
     fork = command.fork
     fork_offset = str(fork.offset) if fork is not None and fork.offset is not None else None
+    lease = None
+    if (terms := command.lease) is not None:
+        lease = types.LeaseTerms(terms.duration_ms, _to_request_body(terms.final_message, command.content_type))
     return types.CreateRequest(
         command.path,
         command.content_type,
@@ -92,6 +100,20 @@ def to_create_request(command: Create) -> types.CreateRequest:
         types.Fork(fork.source, fork_offset, fork.sub_offset) if fork is not None else None,
         command.owner or "",
         command.user_metadata,
+        lease,
+    )
+
+
+def to_renew_lease_request(command: RenewLease) -> types.RenewLeaseRequest:
+    """Convert a lease renewal to an SDK request."""
+    holder, message = command.holder, command.final_message
+    return types.RenewLeaseRequest(
+        command.path,
+        types.LeaseHolder(holder.producer_id, holder.epoch) if holder is not None else None,
+        command.duration_ms,
+        _to_request_body(message, command.content_type) if message is not None else None,
+        command.content_type,
+        command.max_stream_id,
     )
 
 
@@ -135,6 +157,8 @@ def to_outcome(result: Result) -> Outcome | OutcomeUnknown:
             return Created(
                 result.existed, result.content_type, next_offset, result.closed, result.ttl_s, result.expires_at_ms
             )
+        case types.RenewLeaseResult():
+            return LeaseRenewed(result.duration_ms)
         case bool():
             return Deleted(result)
         case str():
@@ -167,6 +191,12 @@ def to_write_failure(error: errors.DurableStreamError) -> Outcome | BadRequest |
             return StreamFull(error.max_bytes)
         case errors.ProducerFencedError():
             return ProducerFenced(error.epoch)
+        case errors.LeaseExpiredError():
+            return LeaseExpired(offsets.parse(error.offset), error.closed)
+        case errors.LeaseNotHeldError():
+            return LeaseNotHeld()
+        case errors.TooManyLeasesError():
+            return TooManyLeases(error.max_leases)
         case errors.ForkSourceError():
             return ForkSourceDeleted() if error.code == "source_deleted" else ForkSourceMissing()
         case errors.BadRequestError():
@@ -288,6 +318,8 @@ def to_stream_info(path: str, head: types.HeadResult) -> StreamInfo:
         head.expires_at_ms,
         head.metadata_json,
         head.metadata_version,
+        round(head.lease_duration_s * 1000) if head.lease_duration_s is not None else None,
+        head.lease_expired,
     )
 
 
@@ -304,9 +336,10 @@ def to_listing(listing: types.Listing) -> Listing:
             stream.expires_at_ms,
             stream.metadata_json,
             stream.metadata_version,
-            stream.created_at_ms,
-            stream.last_append_at_ms,
-            stream.size_bytes,
+            lease_expired=stream.lease_expired,
+            created_at_ms=stream.created_at_ms,
+            last_append_at_ms=stream.last_append_at_ms,
+            size_bytes=stream.size_bytes,
         )
         for stream in listing.streams
     ]

@@ -20,7 +20,7 @@ from durable_streams_cluster.common.errors import OutcomeUnknown, Overloaded
 from durable_streams_cluster.common.limits import Limits, transfer_time_s
 from durable_streams_cluster.gateway import convert
 from durable_streams_cluster.gateway.tailer import TailerPool
-from durable_streams_cluster.streams.commands import Append, Create, Delete, ReplaceMetadata
+from durable_streams_cluster.streams.commands import Append, Create, Delete, RenewLease, ReplaceMetadata
 from durable_streams_cluster.streams.offsets import Offset
 from durable_streams_cluster.streams.outcomes import NotFound, SoftDeleted
 from durable_streams_cluster.telemetry.metrics import Metric, counter, gauge, write_path_gauges
@@ -35,6 +35,8 @@ TIMEOUT_MARGIN_S = 3.0
 The margin lets the node's own error arrive, which can state that nothing was stored. If the node is lagging or
 partitioned, it also leaves time to retry a read on another node.
 """
+HEARTBEAT_TIMEOUT_S = 1.5
+"""Time after which a heartbeat fails, so that the writer's next one goes to another node before its lease expires."""
 TAIL_CACHE_BUDGET_DIVISOR = 8
 """The tail caches together may use 1/N of the memory budget, where N is this number."""
 
@@ -90,6 +92,7 @@ class RemoteStreamService:
     def create(self, command: Create) -> WriteFuture:
         """Submit a create command to the cluster."""
         size = len(command.body) + len(command.user_metadata or "")
+        size += len(command.lease.final_message) if command.lease is not None else 0
         return self._submit(self._transport.create, convert.to_create_request(command), size)
 
     def append(self, command: Append) -> WriteFuture:
@@ -105,6 +108,15 @@ class RemoteStreamService:
         request = convert.to_replace_metadata_request(command)
         return self._submit(self._transport.replace_metadata, request, len(command.user_metadata))
 
+    def renew_lease(self, command: RenewLease) -> WriteFuture:
+        """Submit a lease renewal to the cluster. Other writes can neither delay a heartbeat nor crowd it out."""
+        request = convert.to_renew_lease_request(command)
+        if not command.is_heartbeat:
+            return self._submit(self._transport.renew_lease, request, len(command.final_message or b""))
+        if self.pending_writes >= 2 * self._limits.max_pending_proposals:
+            raise Overloaded("too many heartbeats are in flight from this gateway to the cluster")
+        return self._send(self._transport.renew_lease, request, WRITE_OVERHEAD_BYTES, HEARTBEAT_TIMEOUT_S)
+
     def _submit(
         self, send: Callable[[T, float], Awaitable[convert.Result]], request: T, body_bytes: int
     ) -> WriteFuture:
@@ -115,6 +127,11 @@ class RemoteStreamService:
         # gRPC reports no progress within a message, so allow for this body and those that are queued before it.
         queued_bytes = self.inflight_bytes - self.pending_writes * WRITE_OVERHEAD_BYTES + body_bytes
         timeout_s = self._timeout_s + min(transfer_time_s(queued_bytes), self._limits.max_proposal_wait_s)
+        return self._send(send, request, size, timeout_s)
+
+    def _send(
+        self, send: Callable[[T, float], Awaitable[convert.Result]], request: T, size: int, timeout_s: float
+    ) -> WriteFuture:
         write_future = WriteFuture()
         try:
             future = asyncio.ensure_future(send(request, timeout_s))

@@ -12,9 +12,26 @@ from durable_streams_cluster.api.validation import BadRequest
 from durable_streams_cluster.common.limits import Limits
 from durable_streams_cluster.grpc_api.errors import encode_write_rejection
 from durable_streams_cluster.streams import offsets
-from durable_streams_cluster.streams.commands import Append, Create, Fork, Producer, ReplaceMetadata
+from durable_streams_cluster.streams.commands import (
+    Append,
+    Create,
+    Fork,
+    LeaseHolder,
+    LeaseTerms,
+    Producer,
+    RenewLease,
+    ReplaceMetadata,
+)
 from durable_streams_cluster.streams.offsets import Offset
-from durable_streams_cluster.streams.outcomes import Appended, Created, Deleted, MetadataReplaced, Outcome, Updated
+from durable_streams_cluster.streams.outcomes import (
+    Appended,
+    Created,
+    Deleted,
+    LeaseRenewed,
+    MetadataReplaced,
+    Outcome,
+    Updated,
+)
 from durable_streams_proto.v1 import streams_pb2 as pb
 
 MAX_OWNER_CHARS = 2000
@@ -60,7 +77,7 @@ def decode_create(
     )
     validation.check_single_expiry(ttl_s, expires_at_ms, "ttl_s", "expires_at_ms")
     content_type = _decode_content_type(request, limits)
-    if request.body and content_type is None and fork is not None:
+    if (request.body or request.lease.final_message) and content_type is None and fork is not None:
         content_type = source_type
     body = validation.encode_body(request.body, content_type) if request.body else b""
     metadata = (
@@ -76,7 +93,37 @@ def decode_create(
         fork,
         owner=owner,
         user_metadata=metadata,
+        lease=_decode_stream_lease(request, content_type),
     )
+
+
+def _decode_stream_lease(request: pb.CreateRequest, content_type: str | None) -> LeaseTerms | None:
+    if not request.HasField("lease"):
+        return None
+    if request.closed:
+        raise BadRequest("lease", "and closed are mutually exclusive")
+    return LeaseTerms(
+        validation.validate_lease_duration(request.lease.duration_ms, "lease.duration_ms"),
+        validation.encode_final_message(request.lease.final_message, content_type, "lease.final_message"),
+    )
+
+
+def decode_renew_lease(request: pb.RenewLeaseRequest, limits: Limits) -> RenewLease:
+    """Validate a lease renewal and convert it to a command."""
+    holder = duration_ms = final_message = content_type = None
+    if request.HasField("holder"):
+        holder = LeaseHolder(
+            _decode_producer_id(request.holder.producer_id, "holder.producer_id", limits),
+            validation.validate_integer(request.holder.epoch, "holder.epoch"),
+        )
+    if request.HasField("duration_ms"):
+        duration_ms = validation.validate_lease_duration(request.duration_ms, "duration_ms")
+    if request.final_message and (content_type := _decode_content_type(request, limits)) is None:
+        raise BadRequest("content_type", "is required with a final message")
+    if request.HasField("final_message"):
+        final_message = validation.encode_final_message(request.final_message, content_type, "final_message")
+    max_stream_id = request.max_stream_id if request.HasField("max_stream_id") else None
+    return RenewLease(request.path, holder, duration_ms, final_message, content_type, max_stream_id=max_stream_id)
 
 
 def decode_replace_metadata(request: pb.ReplaceMetadataRequest) -> ReplaceMetadata:
@@ -97,10 +144,12 @@ def decode_append(request: pb.AppendRequest, limits: Limits) -> Append:
         if content_type is None:
             raise BadRequest("content_type", "is missing")
         body = validation.encode_append_body(body, content_type)
-    elif not request.close:
+    elif not (request.close or request.release_lease):
         raise BadRequest("body", "must not be empty unless close is set")
     if request.HasField("producer"):
         producer = _decode_producer(request.producer, limits)
+    elif request.release_lease:
+        raise BadRequest("release_lease", "requires producer; a stream lease ends when the stream is closed")
     stream_seq = (
         validation.validate_stream_seq(request.stream_seq, "stream_seq", limits)
         if request.HasField("stream_seq")
@@ -109,7 +158,15 @@ def decode_append(request: pb.AppendRequest, limits: Limits) -> Append:
     if_match = _decode_offset(request.if_match, "if_match") if request.HasField("if_match") else None
     max_stream_id = request.max_stream_id if request.HasField("max_stream_id") else None
     append = Append(
-        request.path, content_type, body, request.close, stream_seq, producer, if_match, max_stream_id=max_stream_id
+        request.path,
+        content_type,
+        body,
+        request.close,
+        stream_seq,
+        producer,
+        if_match,
+        max_stream_id=max_stream_id,
+        release_lease=request.release_lease,
     )
     return validation.check_single_precondition(append, "if_match", "producer")
 
@@ -154,19 +211,24 @@ def decode_list_limit(request: pb.ListRequest) -> int:
     return request.limit or DEFAULT_LIST_LIMIT
 
 
-def _decode_content_type(request: pb.CreateRequest | pb.AppendRequest, limits: Limits) -> str | None:
+def _decode_content_type(
+    request: pb.CreateRequest | pb.AppendRequest | pb.RenewLeaseRequest, limits: Limits
+) -> str | None:
     if not request.HasField("content_type"):
         return None
     return validation.validate_content_type(request.content_type, "content_type", limits)
 
 
-def _decode_producer(producer: pb.Producer, limits: Limits) -> Producer:
+def _decode_producer_id(text: str, field: str, limits: Limits) -> str:
     try:
-        producer_id = producer.id.encode("latin-1")
+        return validation.parse_producer_id(text.encode("latin-1"), field, limits)
     except UnicodeEncodeError:
-        raise BadRequest("producer.id", "must contain only Latin-1 characters") from None
+        raise BadRequest(field, "must contain only Latin-1 characters") from None
+
+
+def _decode_producer(producer: pb.Producer, limits: Limits) -> Producer:
     return Producer(
-        validation.parse_producer_id(producer_id, "producer.id", limits),
+        _decode_producer_id(producer.id, "producer.id", limits),
         validation.validate_integer(producer.epoch, "producer.epoch"),
         validation.validate_integer(producer.seq, "producer.seq"),
     )
@@ -178,11 +240,19 @@ def _decode_offset(text: str, field: str) -> Offset:
 
 # ----------------------------------------------------------------------------------------------------------- responses
 
-EncodedOutcome = pb.AppendResponse | pb.CreateResponse | pb.DeleteResponse | pb.ReplaceMetadataResponse | pb.Error
+EncodedOutcome = (
+    pb.AppendResponse
+    | pb.CreateResponse
+    | pb.DeleteResponse
+    | pb.ReplaceMetadataResponse
+    | pb.RenewLeaseResponse
+    | pb.Error
+)
 _RESULT_FIELDS: Mapping[type, str] = {
     pb.CreateResponse: "create",
     pb.DeleteResponse: "delete",
     pb.ReplaceMetadataResponse: "replace_metadata",
+    pb.RenewLeaseResponse: "renew_lease",
     pb.Error: "error",
 }
 
@@ -205,6 +275,8 @@ def encode_outcome(outcome: Outcome) -> EncodedOutcome:
             return pb.DeleteResponse(soft=soft)
         case MetadataReplaced(version):
             return pb.ReplaceMetadataResponse(metadata_version=version)
+        case LeaseRenewed(duration_ms):
+            return pb.RenewLeaseResponse(duration_ms=duration_ms)
         case Updated():
             raise AssertionError("unexpected outcome: no RPC only renews a TTL")
         case _:
@@ -251,6 +323,8 @@ def encode_head(info: StreamInfo) -> pb.HeadResponse:
         expires_at_ms=info.expires_at_ms,
         metadata=info.user_metadata,
         metadata_version=info.metadata_version,
+        lease_duration_ms=info.lease_duration_ms,
+        lease_expired=info.lease_expired,
     )
 
 
@@ -270,6 +344,7 @@ def encode_list(listing: Listing) -> pb.ListResponse:
             created_at_ms=info.created_at_ms,
             last_append_at_ms=info.last_append_at_ms,
             size_bytes=info.size_bytes,
+            lease_expired=info.lease_expired,
         )
         for info in listing.streams
     ]

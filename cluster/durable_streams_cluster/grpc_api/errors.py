@@ -23,6 +23,8 @@ from durable_streams_cluster.streams.outcomes import (
     ForkRejected,
     ForkSourceDeleted,
     ForkSourceMissing,
+    LeaseExpired,
+    LeaseNotHeld,
     MetadataVersionMismatch,
     NotFound,
     OffsetMismatch,
@@ -34,6 +36,7 @@ from durable_streams_cluster.streams.outcomes import (
     SoftDeleted,
     StreamClosed,
     StreamFull,
+    TooManyLeases,
     TypeMismatch,
 )
 from durable_streams_proto.v1.streams_pb2 import Error
@@ -56,6 +59,9 @@ GRPC_STATUS_NAMES: Final[Mapping["Error.Code.ValueType", str]] = {
     Error.STREAM_FULL: "FAILED_PRECONDITION",
     Error.PRODUCER_FENCED: "FAILED_PRECONDITION",
     Error.SEQUENCE_GAP: "FAILED_PRECONDITION",
+    Error.LEASE_EXPIRED: "FAILED_PRECONDITION",
+    Error.LEASE_NOT_HELD: "FAILED_PRECONDITION",
+    Error.TOO_MANY_LEASES: "FAILED_PRECONDITION",
     Error.SOURCE_NOT_FOUND: "NOT_FOUND",
     Error.SOURCE_DELETED: "FAILED_PRECONDITION",
     Error.OFFSET_GONE: "OUT_OF_RANGE",
@@ -150,6 +156,15 @@ def encode_write_rejection(outcome: Rejected) -> Error:
         case ProducerGap(expected, received):
             message = f"producer sequence gap: expected {expected}, received {received}"
             return Error(code=Error.SEQUENCE_GAP, message=message, expected_seq=expected, received_seq=received)
+        case LeaseExpired(offset, closed):
+            effect = "the stream is closed" if closed else "this producer epoch is fenced"
+            message = f"the writer lease has expired, and {effect}"
+            return Error(code=Error.LEASE_EXPIRED, message=message, offset=str(offset), closed=closed)
+        case LeaseNotHeld():
+            return Error(code=Error.LEASE_NOT_HELD, message="the writer lease was never acquired, or was released")
+        case TooManyLeases(limit):
+            message = f"the stream already has {limit} producer leases; wait until one ends"
+            return Error(code=Error.TOO_MANY_LEASES, message=message, max_leases=limit)
         case ForkSourceMissing():
             return Error(code=Error.SOURCE_NOT_FOUND, message="no stream at fork.source", field="fork.source")
         case ForkSourceDeleted():

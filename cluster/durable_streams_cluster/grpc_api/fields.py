@@ -18,7 +18,7 @@ MAX_FIELD_LENGTH = 8 * KIB
 """Maximum length of a string or bytes field. It equals the limit of an HTTP request target and of a token."""
 MAX_ITEMS = 16_384
 """Maximum number of strings or messages in a repeated field. Only the message size limits repeated numbers."""
-PAYLOAD_FIELDS = frozenset({"body", "payload"})
+PAYLOAD_FIELDS = frozenset({"body", "final_message", "payload"})
 """Names of the fields that carry data. Only the listener's message size and their handlers limit them."""
 MAX_CONTROL_MESSAGE_BYTES = 2 * MIB
 """Maximum size of a message type without a payload field. It fits a thousand paths with their offsets."""

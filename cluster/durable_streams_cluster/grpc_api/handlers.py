@@ -28,7 +28,7 @@ from durable_streams_cluster.grpc_api.errors import (
 from durable_streams_cluster.grpc_api.follow import FollowCall, FollowRegistry
 from durable_streams_cluster.grpc_api.write import WriteCall, WriteOperation
 from durable_streams_cluster.membership.topology import TopologyPublisher
-from durable_streams_cluster.streams.commands import Append, Command, Create, Delete, ReplaceMetadata
+from durable_streams_cluster.streams.commands import Append, Command, Create, Delete, RenewLease, ReplaceMetadata
 from durable_streams_cluster.streams.outcomes import Appended, StreamClosed, TypeMismatch
 from durable_streams_cluster.telemetry.metrics import Metrics
 from durable_streams_cluster.transport.broadcast import Broadcaster
@@ -136,7 +136,7 @@ class StreamsHandlers:
     def authorize(self, request: StreamRequest, principal: Principal) -> None:
         """Validate the paths of a request, and check the principal's scopes for them."""
         match request:
-            case pb.AppendRequest() | pb.ReplaceMetadataRequest():
+            case pb.AppendRequest() | pb.ReplaceMetadataRequest() | pb.RenewLeaseRequest():
                 principal.check("append", self._validate_path(request.path))
             case pb.CreateRequest():
                 principal.check("create", self._validate_path(request.path))
@@ -261,7 +261,7 @@ class StreamsHandlers:
             case pb.CreateRequest():
                 fork = codec.decode_fork(request, limits)
                 source_type = None
-                if fork is not None and request.body:
+                if fork is not None and (request.body or request.lease.final_message):
                     source_type = await resolve_fork_content_type(self._joined.streams, path, fork.source)
                 owner = principal.owner(codec.decode_owner(request))
                 return await self._run_decoder(
@@ -271,6 +271,8 @@ class StreamsHandlers:
                 return Delete(path)
             case pb.ReplaceMetadataRequest():
                 return codec.decode_replace_metadata(request)
+            case pb.RenewLeaseRequest():
+                return codec.decode_renew_lease(request, limits)
 
     async def _check_json_appendable(self, path: str) -> None:
         """Raise any error that has priority over invalid JSON: missing, closed or non-JSON stream (PROTOCOL 5.2)."""
@@ -296,6 +298,8 @@ class StreamsHandlers:
             return streams.create(command)
         if isinstance(command, ReplaceMetadata):
             return streams.replace_metadata(command)
+        if isinstance(command, RenewLease):
+            return streams.renew_lease(command)
         assert isinstance(command, Delete)
         return streams.delete(command)
 

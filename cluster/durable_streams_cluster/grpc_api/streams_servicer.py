@@ -57,6 +57,9 @@ class _StreamsServicer(StreamsServicer):
     async def ReplaceMetadata(self, request: pb.ReplaceMetadataRequest, context: Context) -> pb.ReplaceMetadataResponse:  # noqa: N802
         return cast("pb.ReplaceMetadataResponse", await self._execute("ReplaceMetadata", request, context))
 
+    async def RenewLease(self, request: pb.RenewLeaseRequest, context: Context) -> pb.RenewLeaseResponse:  # noqa: N802
+        return cast("pb.RenewLeaseResponse", await self._execute("RenewLease", request, context))
+
     async def Head(self, request: pb.HeadRequest, context: Context) -> pb.HeadResponse:  # noqa: N802
         return await self._run("Head", request, context, lambda _: self._handlers.head(request))
 

@@ -32,7 +32,9 @@ MAX_BATCH_RESPONSES = 1000
 YIELD_INTERVAL = 100
 """Number of requests that are submitted before yielding to the event loop."""
 
-WriteOperation = pb.CreateRequest | pb.AppendRequest | pb.DeleteRequest | pb.ReplaceMetadataRequest
+WriteOperation = (
+    pb.CreateRequest | pb.AppendRequest | pb.DeleteRequest | pb.ReplaceMetadataRequest | pb.RenewLeaseRequest
+)
 
 
 class CommandHandler(Protocol):
@@ -204,7 +206,12 @@ def body_size(operation: WriteOperation) -> int:
         return len(operation.body)
     if isinstance(operation, pb.DeleteRequest):
         return 0
-    return len(operation.metadata.encode()) + (len(operation.body) if isinstance(operation, pb.CreateRequest) else 0)
+    if isinstance(operation, pb.RenewLeaseRequest):
+        return len(operation.final_message)
+    size = len(operation.metadata.encode())
+    if isinstance(operation, pb.CreateRequest):
+        size += len(operation.body) + len(operation.lease.final_message)
+    return size
 
 
 def _encode_exception(error: Exception) -> pb.Error:

@@ -150,6 +150,7 @@ class HttpApp:
                 "stream.create": Route(self._authorize_create, self._create),
                 "stream.head": Route(_require("read"), self._head),
                 "stream.replace_metadata": Route(_require("append"), self._replace_metadata),
+                "stream.renew_lease": Route(_require("append"), self._renew_lease),
                 "stream.delete": Route(_require("delete"), self._delete),
                 "stream.list": Route(_authorize_list, self._list),
             },
@@ -254,6 +255,8 @@ class HttpApp:
         path = self._path_cache[request.path]
         if request.method not in _STREAM_ROUTES:
             raise RequestRejected(_not_allowed())
+        if request.method == "PATCH" and b"stream-lease" in request.headers:
+            return "stream.renew_lease", path
         return _STREAM_ROUTES[request.method], path
 
     def _origin(self, scope: Scope, headers: Headers, mount: bytes) -> bytes:
@@ -294,18 +297,26 @@ class HttpApp:
     async def _create(self, request: Request, path: str, principal: Principal) -> Response:
         headers, body = request.headers, await self.read_body(request, principal)
         fork = self._decode_fork(request)
-        source_type = (
-            await resolve_fork_content_type(self._streams, path, fork.source) if fork is not None and body else None
-        )
+        source_type = None
+        if fork is not None and requests.has_data(headers, body):
+            source_type = await resolve_fork_content_type(self._streams, path, fork.source)
         args = path, headers, body, fork, source_type, principal.owner(), self._limits
         command = await self._decode(requests.decode_create, principal, body, *args)
-        self.auth.charge(principal, append_bytes=len(command.user_metadata or ""))
+        final_message = command.lease.final_message if command.lease is not None else b""
+        self.auth.charge(principal, append_bytes=len(command.user_metadata or "") + len(final_message))
         return responses.from_outcome(await self._streams.create(command), request.origin + request.path)
 
     async def _replace_metadata(self, request: Request, path: str, principal: Principal) -> Response:
         command = requests.decode_replace_metadata(path, request.headers)
         self.auth.charge(principal, append_bytes=len(command.user_metadata))
         return responses.from_outcome(await self._streams.replace_metadata(command))
+
+    async def _renew_lease(self, request: Request, path: str, principal: Principal) -> Response:
+        body = await self.read_body(request, principal)
+        command = requests.decode_renew_lease(path, request.headers, body, self._limits)
+        if command.final_message and not body:
+            self.auth.charge(principal, append_bytes=len(command.final_message))
+        return responses.from_outcome(await self._streams.renew_lease(command))
 
     async def _delete(self, request: Request, path: str, _principal: Principal) -> Response:
         return responses.from_outcome(await self._streams.delete(requests.decode_delete(path, request.headers)))
@@ -407,7 +418,7 @@ class HttpApp:
         return await self.head(path, with_user_metadata=True)
 
     async def head(self, path: str, *, with_user_metadata: bool = False) -> Response:
-        """Return the response to a HEAD request for a stream. The streams of extensions have no user metadata."""
+        """Return the response to a HEAD request for a stream. Extensions omit the user metadata and the lease."""
         info = await self._streams.head(path)
         if not isinstance(info, StreamInfo):
             return responses.from_read_rejection(info)
@@ -426,6 +437,10 @@ class HttpApp:
             headers.append(responses.metadata_version(info.metadata_version))
             if info.user_metadata != user_metadata.EMPTY:
                 headers.append((b"stream-metadata", info.user_metadata.encode()))
+            if info.lease_duration_ms is not None:
+                headers.append(responses.lease_duration(info.lease_duration_ms))
+            if info.lease_expired:
+                headers.append(responses.LEASE_EXPIRED)
         return Response(200, headers)
 
     async def read(

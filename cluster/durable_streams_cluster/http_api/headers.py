@@ -1,5 +1,6 @@
 """Header names and strict parsers for their values (PROTOCOL 4.2, 5.1, 5.2)."""
 
+import base64
 import re
 from collections.abc import Mapping, Sequence
 from datetime import UTC, datetime
@@ -8,7 +9,7 @@ from durable_streams_cluster.api import validation
 from durable_streams_cluster.api.validation import BadRequest
 from durable_streams_cluster.common.limits import MAX_SAFE_INTEGER, MAX_TTL_S, Limits
 from durable_streams_cluster.streams import offsets
-from durable_streams_cluster.streams.commands import Producer
+from durable_streams_cluster.streams.commands import LeaseHolder, Producer
 from durable_streams_cluster.streams.offsets import Offset
 
 Headers = Mapping[bytes, bytes]
@@ -21,6 +22,9 @@ SINGLE_VALUED = frozenset(
         b"stream-ttl",
         b"stream-expires-at",
         b"stream-metadata",
+        b"stream-lease",
+        b"stream-lease-duration",
+        b"stream-lease-final-message",
         b"stream-seq",
         b"if-match",
         b"last-event-id",
@@ -45,12 +49,14 @@ EXPOSED = (
     b"Stream-Expires-At, Producer-Epoch, Producer-Seq, Producer-Expected-Seq, Producer-Received-Seq, ETag, Location, "
     b"Stream-Start-Offset, Stream-At-Start, "
     b"Stream-First-Offset, Content-Type, Content-Encoding, Vary, Upstream-Content-Type, Upstream-Status, "
-    b"Upstream-Outcome, Retry-After, Stream-Metadata, Stream-Metadata-Version, Accept-Encoding"
+    b"Upstream-Outcome, Retry-After, Stream-Metadata, Stream-Metadata-Version, Accept-Encoding, "
+    b"Stream-Lease-Duration, Stream-Lease-Expired"
 )
 ALLOWED = (
     b"Content-Type, Authorization, If-None-Match, If-Match, Stream-Seq, Stream-TTL, Stream-Expires-At, Stream-Closed, "
     b"Producer-Id, Producer-Epoch, Producer-Seq, Stream-Forked-From, Stream-Fork-Offset, Stream-Fork-Sub-Offset, "
-    b"Upstream-URL, Upstream-Method, Upstream-Authorization, Last-Event-ID, Stream-Metadata, Content-Encoding"
+    b"Upstream-URL, Upstream-Method, Upstream-Authorization, Last-Event-ID, Stream-Metadata, Content-Encoding, "
+    b"Stream-Lease, Stream-Lease-Duration, Stream-Lease-Final-Message"
 )
 
 ALLOW_ANY_ORIGIN = (b"access-control-allow-origin", b"*")
@@ -68,6 +74,7 @@ NOT_ACCEPTABLE = "not_acceptable"
 """The error code for a request that refuses every coding of the response."""
 
 _INTEGER = re.compile(rb"0|[1-9][0-9]{0,15}")
+_SECONDS = re.compile(rb"(0|[1-9][0-9]{0,8})(?:\.([0-9]{1,3}))?")
 _RFC3339 = re.compile(r"(\d{4}-\d{2}-\d{2})[Tt](\d{2}:\d{2}:\d{2})(\.\d{1,9})?([Zz]|[+-]\d{2}:\d{2})", re.ASCII)
 
 
@@ -199,6 +206,40 @@ def user_metadata(headers: Headers) -> str | None:
     """Return Stream-Metadata in its stored form, or None if it is absent."""
     value = headers.get(b"stream-metadata")
     return validation.encode_metadata(value, "Stream-Metadata") if value is not None else None
+
+
+def lease_duration(headers: Headers) -> int | None:
+    """Return Stream-Lease-Duration in milliseconds, or None if it is absent."""
+    value = headers.get(b"stream-lease-duration")
+    if value is None:
+        return None
+    match = _SECONDS.fullmatch(value)
+    if match is None:
+        raise BadRequest("Stream-Lease-Duration", "must be a number of seconds with up to 3 decimals, such as 5 or 2.5")
+    duration_ms = int(match[1]) * 1000 + int((match[2] or b"").ljust(3, b"0"))
+    return validation.validate_lease_duration(duration_ms, "Stream-Lease-Duration")
+
+
+def final_message(headers: Headers) -> bytes | None:
+    """Return Stream-Lease-Final-Message, or None if it is absent. Base64 is between colons, as in RFC 9651 3.3.5."""
+    value = headers.get(b"stream-lease-final-message")
+    if value is None or len(value) < 2 or not value[:1] == value[-1:] == b":":
+        return value
+    try:
+        return base64.b64decode(value[1:-1], validate=True)
+    except ValueError:
+        raise BadRequest("Stream-Lease-Final-Message", "is between colons, so it must be padded base64") from None
+
+
+def lease_holder(headers: Headers, limits: Limits) -> LeaseHolder | None:
+    """Parse Producer-Id and Producer-Epoch, which select a producer lease. Return None if both are absent."""
+    producer_id, epoch = headers.get(b"producer-id"), integer(headers, b"producer-epoch", "Producer-Epoch")
+    if producer_id is None and epoch is None:
+        return None
+    if producer_id is None or epoch is None:
+        missing = "Producer-Id" if producer_id is None else "Producer-Epoch"
+        raise BadRequest(missing, "is missing; a producer lease needs both Producer-Id and Producer-Epoch")
+    return LeaseHolder(validation.parse_producer_id(producer_id, "Producer-Id", limits), epoch)
 
 
 def reject_if_match(headers: Headers, method: str) -> None:

@@ -115,6 +115,8 @@ def _listing_entry(info: ListedStream) -> dict[str, object]:
     }
     if info.last_append_at_ms is not None:
         entry["lastAppendAt"] = format_sortable_time(info.last_append_at_ms)
+    if info.lease_expired:
+        entry["leaseExpired"] = True
     if info.ttl_s is not None:
         entry["ttlSeconds"] = info.ttl_s
     if info.expires_at_ms is not None:

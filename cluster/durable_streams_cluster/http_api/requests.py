@@ -19,15 +19,24 @@ from durable_streams_cluster.http_api import event_source, paths
 from durable_streams_cluster.http_api import headers as h
 from durable_streams_cluster.http_api.headers import Headers
 from durable_streams_cluster.streams import offsets
-from durable_streams_cluster.streams.commands import Append, Create, Delete, Fork, ReplaceMetadata
+from durable_streams_cluster.streams.commands import (
+    Append,
+    Create,
+    Delete,
+    Fork,
+    LeaseTerms,
+    RenewLease,
+    ReplaceMetadata,
+)
 from durable_streams_cluster.streams.offsets import Offset
 
 DEFAULT_LIST_LIMIT = 100
 MAX_LIST_LIMIT = 1000
 """The maximum number of streams in one listing response."""
-_RARE_APPEND_HEADERS = frozenset({b"if-match", b"stream-closed", b"stream-seq"})
+_RARE_APPEND_HEADERS = frozenset({b"if-match", b"stream-closed", b"stream-lease", b"stream-seq"})
 """Headers of ``decode_append`` that most appends lack. One check for all is cheaper than parsing each."""
 
+_LEASE_TERMS_HEADERS = ("Stream-Lease-Duration", "Stream-Lease-Final-Message")
 _UNSUPPORTED_PATCH_HEADERS = ("Stream-TTL", "Stream-Expires-At", "Stream-Closed", "If-None-Match")
 """Headers that a client could expect a PATCH to honour. Ignoring them would report a success that did not happen."""
 
@@ -124,7 +133,7 @@ def decode_create(
         headers: The request headers, by lower-case name.
         body: The initial content, possibly empty.
         fork: The result of ``decode_fork``.
-        source_type: The current content type of the fork's source. Needed if there is a body but no Content-Type.
+        source_type: The current content type of the fork's source. Needed for data without a Content-Type.
         owner: The owner of the new stream.
         limits: The request limits.
     """
@@ -132,7 +141,7 @@ def decode_create(
     ttl_s, expires_at_ms = h.ttl(headers), h.expires_at(headers)
     validation.check_single_expiry(ttl_s, expires_at_ms, "Stream-TTL", "Stream-Expires-At")
     content_type = h.content_type(headers, limits)
-    if body and content_type is None and fork is not None:
+    if has_data(headers, body) and content_type is None and fork is not None:
         # Pin the type in the command. If the source is replaced concurrently, the body then cannot end up in a stream
         # of a different type.
         content_type = source_type
@@ -146,7 +155,55 @@ def decode_create(
         fork=fork,
         owner=owner,
         user_metadata=h.user_metadata(headers),
+        lease=_decode_stream_lease(headers, content_type),
     )
+
+
+def has_data(headers: Headers, body: bytes) -> bool:
+    """Return whether a PUT carries initial content or a final message, whose format depends on the content type."""
+    return bool(body) or b"stream-lease-final-message" in headers
+
+
+def _decode_stream_lease(headers: Headers, content_type: str | None) -> LeaseTerms | None:
+    _reject_headers(headers, ["Stream-Lease"], "is not supported on PUT; send Stream-Lease-Duration for a stream lease")
+    duration_ms = h.lease_duration(headers)
+    if duration_ms is None:
+        _reject_headers(headers, _LEASE_TERMS_HEADERS, "requires Stream-Lease-Duration")
+        return None
+    if h.is_closed(headers):
+        raise BadRequest("Stream-Lease-Duration", "and Stream-Closed are mutually exclusive")
+    message = h.final_message(headers) or b""
+    return LeaseTerms(duration_ms, validation.encode_final_message(message, content_type, "Stream-Lease-Final-Message"))
+
+
+def decode_renew_lease(path: str, headers: Headers, body: bytes, limits: Limits) -> RenewLease:
+    """Decode a PATCH request with Stream-Lease (a protocol extension). The body is the new final message."""
+    unsupported = (*_UNSUPPORTED_PATCH_HEADERS, "Stream-Metadata", "If-Match")
+    _reject_headers(headers, unsupported, "cannot be combined with Stream-Lease on PATCH")
+    action, holder, duration_ms = headers[b"stream-lease"], h.lease_holder(headers, limits), h.lease_duration(headers)
+    if action not in (b"acquire", b"renew"):
+        raise BadRequest("Stream-Lease", "must be acquire or renew on PATCH; release a lease with POST")
+    if action == b"acquire" and holder is None:
+        raise BadRequest("Producer-Id", "is required to acquire a lease; a stream lease is given by the PUT")
+    if (action == b"acquire") != (duration_ms is not None):
+        raise BadRequest("Stream-Lease-Duration", "is required with Stream-Lease: acquire, and not allowed with renew")
+    message, field, content_type = h.final_message(headers), "Stream-Lease-Final-Message", None
+    if body:
+        if message is not None:
+            raise BadRequest(field, "and a body are mutually exclusive")
+        message, field = body, "body"
+    if message:
+        content_type = h.content_type(headers, limits)
+        if content_type is None:
+            raise BadRequest("Content-Type", "is required with a final message")
+        message = validation.encode_final_message(message, content_type, field)
+    return RenewLease(path, holder, duration_ms, message, content_type)
+
+
+def _reject_headers(headers: Headers, names: Iterable[str], rule: str) -> None:
+    for name in names:
+        if name.lower().encode() in headers:
+            raise BadRequest(name, rule)
 
 
 def decode_delete(path: str, headers: Headers) -> Delete:
@@ -156,12 +213,11 @@ def decode_delete(path: str, headers: Headers) -> Delete:
 
 
 def decode_replace_metadata(path: str, headers: Headers) -> ReplaceMetadata:
-    """Decode a PATCH request (a protocol extension)."""
+    """Decode a PATCH request without Stream-Lease (a protocol extension)."""
+    _reject_headers(headers, _LEASE_TERMS_HEADERS, "requires Stream-Lease on PATCH")
     if b"transfer-encoding" in headers or headers.get(b"content-length", b"0") != b"0":
         raise BadRequest("body", "must be empty on PATCH; send the JSON object in the Stream-Metadata header")
-    for name in _UNSUPPORTED_PATCH_HEADERS:
-        if name.lower().encode() in headers:
-            raise BadRequest(name, "is not supported on PATCH, which replaces only the metadata")
+    _reject_headers(headers, _UNSUPPORTED_PATCH_HEADERS, "is not supported on PATCH, which replaces only the metadata")
     user_metadata = h.user_metadata(headers)
     if user_metadata is None:
         raise BadRequest("Stream-Metadata", "is required on PATCH; send {} to clear the metadata")
@@ -169,20 +225,33 @@ def decode_replace_metadata(path: str, headers: Headers) -> ReplaceMetadata:
 
 
 def decode_append(path: str, headers: Headers, body: bytes, limits: Limits) -> Append:
-    """Decode a POST request (PROTOCOL 5.2, 5.3). Only a close may have no body; its content type is then ignored."""
+    """Decode a POST request (PROTOCOL 5.2, 5.3). Only a close or a lease release may have no body."""
     producer = h.producer(headers, limits)
     if body and _RARE_APPEND_HEADERS.isdisjoint(headers) and (content_type := h.content_type(headers, limits)):
         return Append(path, content_type, validation.encode_append_body(body, content_type), False, None, producer)
-    close = h.is_closed(headers)
+    close, release_lease = h.is_closed(headers), b"stream-lease" in headers
+    if release_lease and headers[b"stream-lease"] != b"release":
+        raise BadRequest("Stream-Lease", "must be release on POST; acquire or renew a lease with PATCH")
+    if release_lease and producer is None:
+        raise BadRequest("Stream-Lease", "requires the producer headers; a stream lease ends when the stream is closed")
     content_type = None
     if body:
         content_type = h.content_type(headers, limits)
         if content_type is None:
             raise BadRequest("Content-Type", "is missing")
         body = validation.encode_append_body(body, content_type)
-    elif not close:
+    elif not (close or release_lease):
         raise BadRequest("body", "must not be empty unless Stream-Closed is true")
-    append = Append(path, content_type, body, close, h.stream_seq(headers, limits), producer, h.if_match(headers))
+    append = Append(
+        path,
+        content_type,
+        body,
+        close,
+        h.stream_seq(headers, limits),
+        producer,
+        h.if_match(headers),
+        release_lease=release_lease,
+    )
     return validation.check_single_precondition(append, "If-Match", "the producer headers")
 
 

@@ -29,6 +29,9 @@ from durable_streams_cluster.streams.outcomes import (
     ForkRejected,
     ForkSourceDeleted,
     ForkSourceMissing,
+    LeaseExpired,
+    LeaseNotHeld,
+    LeaseRenewed,
     MetadataReplaced,
     MetadataVersionMismatch,
     NotFound,
@@ -41,12 +44,14 @@ from durable_streams_cluster.streams.outcomes import (
     SoftDeleted,
     StreamClosed,
     StreamFull,
+    TooManyLeases,
     TypeMismatch,
     Updated,
 )
 
 Header = tuple[bytes, bytes]
 CLOSED: Header = (b"stream-closed", b"true")
+LEASE_EXPIRED: Header = (b"stream-lease-expired", b"true")
 UP_TO_DATE: Header = (b"stream-up-to-date", b"true")
 _STATUS_BY_CODE: Mapping[str, int] = {
     "not_found": 404,
@@ -88,6 +93,11 @@ def start_headers(page: Page) -> list[Header]:
 def metadata_version(version: str) -> Header:
     """Return the Stream-Metadata-Version header (a protocol extension)."""
     return (b"stream-metadata-version", version.encode())
+
+
+def lease_duration(duration_ms: int) -> Header:
+    """Return the Stream-Lease-Duration header (a protocol extension), in seconds."""
+    return (b"stream-lease-duration", (b"%d.%03d" % divmod(duration_ms, 1000)).rstrip(b"0").rstrip(b"."))
 
 
 def offset_etag(offset: Offset) -> Header:
@@ -193,7 +203,8 @@ def serialize_stored(outcome: Appended) -> tuple[int, bytes]:
 def appended(outcome: Appended, *, stored: bool) -> Response:
     """Build the response to a successful append (PROTOCOL 5.2).
 
-    The status is 200 if a producer stored new data, and 204 for a plain append, a duplicate or a close without a body.
+    The status is 200 if a producer stored new data or released its lease. It is 204 for a plain append, a duplicate or
+    a close without a body.
     """
     headers = [*COMMON, next_offset(outcome.next_offset)]
     if outcome.closed:
@@ -225,7 +236,7 @@ def from_outcome(outcome: Outcome, location: bytes = b"", append: Append | None 
     """
     match outcome:
         case Appended():
-            response = appended(outcome, stored=append is None or bool(append.body))
+            response = appended(outcome, stored=append is None or bool(append.body) or append.release_lease)
             if append is not None and append.if_match is not None:
                 response.headers.append(offset_etag(outcome.next_offset))
             return response
@@ -235,6 +246,8 @@ def from_outcome(outcome: Outcome, location: bytes = b"", append: Append | None 
             return Response(204, [*COMMON])
         case MetadataReplaced(version):
             return Response(204, [*COMMON, metadata_version(version)])
+        case LeaseRenewed(duration_ms):
+            return Response(204, [*COMMON, lease_duration(duration_ms)])
         case Updated():
             return Response(204, [*COMMON])
         case NotFound() | SoftDeleted():
@@ -272,6 +285,14 @@ def from_outcome(outcome: Outcome, location: bytes = b"", append: Append | None 
             )
             message = f"producer sequence gap: expected {expected}, received {received}"
             return problem(409, "sequence_gap", message, seqs, expected=expected, received=received)
+        case LeaseExpired():
+            return _lease_expired(outcome, append.producer if append is not None else None)
+        case LeaseNotHeld():
+            return problem(409, "lease_not_held", "the writer lease was never acquired, or was released")
+        case TooManyLeases(limit):
+            return problem(
+                409, "too_many_leases", f"the stream already has {limit} producer leases; wait until one ends"
+            )
         case ForkSourceMissing():
             return problem(404, "source_not_found", "no stream at Stream-Forked-From", field="Stream-Forked-From")
         case ForkSourceDeleted():
@@ -307,6 +328,13 @@ def closed(tail: Offset, producer: Producer | None) -> Response:
     """Build the response to an append to a closed stream, given the stream's final offset."""
     headers = (CLOSED, next_offset(tail), *no_retry_headers(producer))
     return problem(409, "stream_closed", "this stream is closed", headers)
+
+
+def _lease_expired(outcome: LeaseExpired, producer: Producer | None) -> Response:
+    """Build a 409. After a 403, the official clients would claim a new epoch and continue the run that has ended."""
+    headers = (*([CLOSED] if outcome.closed else []), next_offset(outcome.next_offset), *no_retry_headers(producer))
+    effect = "the stream is closed" if outcome.closed else "this producer epoch is fenced"
+    return problem(409, "lease_expired", f"the writer lease has expired, and {effect}", headers)
 
 
 def type_mismatch(expected: str, producer: Producer | None) -> Response:

@@ -194,6 +194,7 @@ class CreateRequest(_message.Message):
     FORK_FIELD_NUMBER: _builtins.int
     OWNER_FIELD_NUMBER: _builtins.int
     METADATA_FIELD_NUMBER: _builtins.int
+    LEASE_FIELD_NUMBER: _builtins.int
     path: _builtins.str
     """The stream path: the part of its URL after /v1/stream/, percent-decoded."""
     content_type: _builtins.str
@@ -218,6 +219,12 @@ class CreateRequest(_message.Message):
     def fork(self) -> Global___Fork:
         """Set to create a fork."""
 
+    @_builtins.property
+    def lease(self) -> Global___WriterLease:
+        """The stream lease. Every append and every RenewLease renews it. If it expires, the cluster appends its final message and
+        closes the stream. Excludes `closed`. If set for an existing stream, it must have the duration of that stream's lease.
+        """
+
     def __init__(
         self,
         *,
@@ -230,10 +237,11 @@ class CreateRequest(_message.Message):
         fork: Global___Fork | None = ...,
         owner: _builtins.str = ...,
         metadata: _builtins.str | None = ...,
+        lease: Global___WriterLease | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["_content_type", b"_content_type", "_expires_at_ms", b"_expires_at_ms", "_metadata", b"_metadata", "_ttl_s", b"_ttl_s", "content_type", b"content_type", "expires_at_ms", b"expires_at_ms", "fork", b"fork", "metadata", b"metadata", "ttl_s", b"ttl_s"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_content_type", b"_content_type", "_expires_at_ms", b"_expires_at_ms", "_metadata", b"_metadata", "_ttl_s", b"_ttl_s", "content_type", b"content_type", "expires_at_ms", b"expires_at_ms", "fork", b"fork", "lease", b"lease", "metadata", b"metadata", "ttl_s", b"ttl_s"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_content_type", b"_content_type", "_expires_at_ms", b"_expires_at_ms", "_metadata", b"_metadata", "_ttl_s", b"_ttl_s", "body", b"body", "closed", b"closed", "content_type", b"content_type", "expires_at_ms", b"expires_at_ms", "fork", b"fork", "metadata", b"metadata", "owner", b"owner", "path", b"path", "ttl_s", b"ttl_s"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_content_type", b"_content_type", "_expires_at_ms", b"_expires_at_ms", "_metadata", b"_metadata", "_ttl_s", b"_ttl_s", "body", b"body", "closed", b"closed", "content_type", b"content_type", "expires_at_ms", b"expires_at_ms", "fork", b"fork", "lease", b"lease", "metadata", b"metadata", "owner", b"owner", "path", b"path", "ttl_s", b"ttl_s"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__content_type: _TypeAlias = _typing.Literal["content_type"]  # noqa: Y015
     _WhichOneofArgType__content_type: _TypeAlias = _typing.Literal["_content_type", b"_content_type"]  # noqa: Y015
@@ -253,6 +261,32 @@ class CreateRequest(_message.Message):
     def WhichOneof(self, oneof_group: _WhichOneofArgType__ttl_s) -> _WhichOneofReturnType__ttl_s | None: ...
 
 Global___CreateRequest: _TypeAlias = CreateRequest  # noqa: Y015
+
+@_typing.final
+class WriterLease(_message.Message):
+    """The terms of a writer lease."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    DURATION_MS_FIELD_NUMBER: _builtins.int
+    FINAL_MESSAGE_FIELD_NUMBER: _builtins.int
+    duration_ms: _builtins.int
+    """How long the lease lasts after each renewal: 1,000 to 3,600,000."""
+    final_message: _builtins.bytes
+    """The data that expiry appends: up to 64 KiB in the format of AppendRequest.body. Empty if there is none."""
+    def __init__(
+        self,
+        *,
+        duration_ms: _builtins.int = ...,
+        final_message: _builtins.bytes = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["duration_ms", b"duration_ms", "final_message", b"final_message"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___WriterLease: _TypeAlias = WriterLease  # noqa: Y015
 
 @_typing.final
 class CreateResponse(_message.Message):
@@ -339,12 +373,13 @@ class AppendRequest(_message.Message):
     PRODUCER_FIELD_NUMBER: _builtins.int
     IF_MATCH_FIELD_NUMBER: _builtins.int
     MAX_STREAM_ID_FIELD_NUMBER: _builtins.int
+    RELEASE_LEASE_FIELD_NUMBER: _builtins.int
     path: _builtins.str
     content_type: _builtins.str
     """Required with a body. Must match the stream's content type."""
     body: _builtins.bytes
-    """May be empty only with `close`. For a JSON stream it is JSON text, and each element of a top-level array becomes one
-    message (PROTOCOL 9.1).
+    """May be empty only with `close` or `release_lease`. For a JSON stream it is JSON text, and each element of a top-level
+    array becomes one message (PROTOCOL 9.1).
     """
     close: _builtins.bool
     """Closes the stream atomically with this append."""
@@ -356,6 +391,8 @@ class AppendRequest(_message.Message):
     """Fails with NOT_FOUND if the stream has a higher ID, unless the batch is a duplicate. If all attempts of an append
     carry the same WriteResponseBatch.last_stream_id, none reaches a stream that was created after the first attempt.
     """
+    release_lease: _builtins.bool
+    """Releases the lease of `producer` atomically with this append. The request takes a sequence number even without a body."""
     @_builtins.property
     def producer(self) -> Global___Producer:
         """Makes the append idempotent: a retried batch is stored only once (PROTOCOL 5.2.1). Excludes if_match."""
@@ -371,10 +408,11 @@ class AppendRequest(_message.Message):
         producer: Global___Producer | None = ...,
         if_match: _builtins.str | None = ...,
         max_stream_id: _builtins.int | None = ...,
+        release_lease: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_content_type", b"_content_type", "_if_match", b"_if_match", "_max_stream_id", b"_max_stream_id", "_stream_seq", b"_stream_seq", "content_type", b"content_type", "if_match", b"if_match", "max_stream_id", b"max_stream_id", "producer", b"producer", "stream_seq", b"stream_seq"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_content_type", b"_content_type", "_if_match", b"_if_match", "_max_stream_id", b"_max_stream_id", "_stream_seq", b"_stream_seq", "body", b"body", "close", b"close", "content_type", b"content_type", "if_match", b"if_match", "max_stream_id", b"max_stream_id", "path", b"path", "producer", b"producer", "stream_seq", b"stream_seq"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_content_type", b"_content_type", "_if_match", b"_if_match", "_max_stream_id", b"_max_stream_id", "_stream_seq", b"_stream_seq", "body", b"body", "close", b"close", "content_type", b"content_type", "if_match", b"if_match", "max_stream_id", b"max_stream_id", "path", b"path", "producer", b"producer", "release_lease", b"release_lease", "stream_seq", b"stream_seq"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__content_type: _TypeAlias = _typing.Literal["content_type"]  # noqa: Y015
     _WhichOneofArgType__content_type: _TypeAlias = _typing.Literal["_content_type", b"_content_type"]  # noqa: Y015
@@ -525,6 +563,112 @@ class ReplaceMetadataResponse(_message.Message):
 Global___ReplaceMetadataResponse: _TypeAlias = ReplaceMetadataResponse  # noqa: Y015
 
 @_typing.final
+class LeaseHolder(_message.Message):
+    """The producer that holds a producer lease. The fields are as in Producer."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    PRODUCER_ID_FIELD_NUMBER: _builtins.int
+    EPOCH_FIELD_NUMBER: _builtins.int
+    producer_id: _builtins.str
+    epoch: _builtins.int
+    def __init__(
+        self,
+        *,
+        producer_id: _builtins.str = ...,
+        epoch: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["epoch", b"epoch", "producer_id", b"producer_id"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___LeaseHolder: _TypeAlias = LeaseHolder  # noqa: Y015
+
+@_typing.final
+class RenewLeaseRequest(_message.Message):
+    """A request without `duration_ms` and `final_message` is a heartbeat, which the cluster accepts even if it rejects appends
+    for lack of space.
+    """
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    PATH_FIELD_NUMBER: _builtins.int
+    HOLDER_FIELD_NUMBER: _builtins.int
+    DURATION_MS_FIELD_NUMBER: _builtins.int
+    FINAL_MESSAGE_FIELD_NUMBER: _builtins.int
+    CONTENT_TYPE_FIELD_NUMBER: _builtins.int
+    MAX_STREAM_ID_FIELD_NUMBER: _builtins.int
+    path: _builtins.str
+    duration_ms: _builtins.int
+    """The new duration, as in WriterLease. With it, a `holder` that has no lease acquires one."""
+    final_message: _builtins.bytes
+    """The new final message, as in WriterLease. Empty removes the message, and unset keeps it."""
+    content_type: _builtins.str
+    """Required with a non-empty `final_message`. Must match the stream's content type."""
+    max_stream_id: _builtins.int
+    """As in AppendRequest."""
+    @_builtins.property
+    def holder(self) -> Global___LeaseHolder:
+        """Selects a producer lease. If it expires, the cluster appends its final message and fences this epoch of the producer.
+        The stream stays open. Unset selects the stream lease.
+        """
+
+    def __init__(
+        self,
+        *,
+        path: _builtins.str = ...,
+        holder: Global___LeaseHolder | None = ...,
+        duration_ms: _builtins.int | None = ...,
+        final_message: _builtins.bytes | None = ...,
+        content_type: _builtins.str | None = ...,
+        max_stream_id: _builtins.int | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_content_type", b"_content_type", "_duration_ms", b"_duration_ms", "_final_message", b"_final_message", "_max_stream_id", b"_max_stream_id", "content_type", b"content_type", "duration_ms", b"duration_ms", "final_message", b"final_message", "holder", b"holder", "max_stream_id", b"max_stream_id"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_content_type", b"_content_type", "_duration_ms", b"_duration_ms", "_final_message", b"_final_message", "_max_stream_id", b"_max_stream_id", "content_type", b"content_type", "duration_ms", b"duration_ms", "final_message", b"final_message", "holder", b"holder", "max_stream_id", b"max_stream_id", "path", b"path"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    _WhichOneofReturnType__content_type: _TypeAlias = _typing.Literal["content_type"]  # noqa: Y015
+    _WhichOneofArgType__content_type: _TypeAlias = _typing.Literal["_content_type", b"_content_type"]  # noqa: Y015
+    _WhichOneofReturnType__duration_ms: _TypeAlias = _typing.Literal["duration_ms"]  # noqa: Y015
+    _WhichOneofArgType__duration_ms: _TypeAlias = _typing.Literal["_duration_ms", b"_duration_ms"]  # noqa: Y015
+    _WhichOneofReturnType__final_message: _TypeAlias = _typing.Literal["final_message"]  # noqa: Y015
+    _WhichOneofArgType__final_message: _TypeAlias = _typing.Literal["_final_message", b"_final_message"]  # noqa: Y015
+    _WhichOneofReturnType__max_stream_id: _TypeAlias = _typing.Literal["max_stream_id"]  # noqa: Y015
+    _WhichOneofArgType__max_stream_id: _TypeAlias = _typing.Literal["_max_stream_id", b"_max_stream_id"]  # noqa: Y015
+    @_typing.overload
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__content_type) -> _WhichOneofReturnType__content_type | None: ...
+    @_typing.overload
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__duration_ms) -> _WhichOneofReturnType__duration_ms | None: ...
+    @_typing.overload
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__final_message) -> _WhichOneofReturnType__final_message | None: ...
+    @_typing.overload
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__max_stream_id) -> _WhichOneofReturnType__max_stream_id | None: ...
+
+Global___RenewLeaseRequest: _TypeAlias = RenewLeaseRequest  # noqa: Y015
+
+@_typing.final
+class RenewLeaseResponse(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    DURATION_MS_FIELD_NUMBER: _builtins.int
+    duration_ms: _builtins.int
+    """The lease lasts for at least this long after the request was sent."""
+    def __init__(
+        self,
+        *,
+        duration_ms: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["duration_ms", b"duration_ms"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___RenewLeaseResponse: _TypeAlias = RenewLeaseResponse  # noqa: Y015
+
+@_typing.final
 class HeadRequest(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -555,6 +699,8 @@ class HeadResponse(_message.Message):
     EXPIRES_AT_MS_FIELD_NUMBER: _builtins.int
     METADATA_FIELD_NUMBER: _builtins.int
     METADATA_VERSION_FIELD_NUMBER: _builtins.int
+    LEASE_DURATION_MS_FIELD_NUMBER: _builtins.int
+    LEASE_EXPIRED_FIELD_NUMBER: _builtins.int
     content_type: _builtins.str
     first_offset: _builtins.str
     """The earliest retained offset."""
@@ -567,6 +713,10 @@ class HeadResponse(_message.Message):
     """The user metadata, as compact ASCII JSON. "{}" if the stream has none."""
     metadata_version: _builtins.str
     """An opaque value that changes with every replacement of the metadata."""
+    lease_duration_ms: _builtins.int
+    """The duration of the stream lease, while the stream has one."""
+    lease_expired: _builtins.bool
+    """Whether the expiry of its stream lease closed the stream."""
     def __init__(
         self,
         *,
@@ -578,17 +728,23 @@ class HeadResponse(_message.Message):
         expires_at_ms: _builtins.int | None = ...,
         metadata: _builtins.str = ...,
         metadata_version: _builtins.str = ...,
+        lease_duration_ms: _builtins.int | None = ...,
+        lease_expired: _builtins.bool = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["_expires_at_ms", b"_expires_at_ms", "_ttl_s", b"_ttl_s", "expires_at_ms", b"expires_at_ms", "ttl_s", b"ttl_s"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_expires_at_ms", b"_expires_at_ms", "_lease_duration_ms", b"_lease_duration_ms", "_ttl_s", b"_ttl_s", "expires_at_ms", b"expires_at_ms", "lease_duration_ms", b"lease_duration_ms", "ttl_s", b"ttl_s"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_expires_at_ms", b"_expires_at_ms", "_ttl_s", b"_ttl_s", "closed", b"closed", "content_type", b"content_type", "expires_at_ms", b"expires_at_ms", "first_offset", b"first_offset", "metadata", b"metadata", "metadata_version", b"metadata_version", "next_offset", b"next_offset", "ttl_s", b"ttl_s"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_expires_at_ms", b"_expires_at_ms", "_lease_duration_ms", b"_lease_duration_ms", "_ttl_s", b"_ttl_s", "closed", b"closed", "content_type", b"content_type", "expires_at_ms", b"expires_at_ms", "first_offset", b"first_offset", "lease_duration_ms", b"lease_duration_ms", "lease_expired", b"lease_expired", "metadata", b"metadata", "metadata_version", b"metadata_version", "next_offset", b"next_offset", "ttl_s", b"ttl_s"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__expires_at_ms: _TypeAlias = _typing.Literal["expires_at_ms"]  # noqa: Y015
     _WhichOneofArgType__expires_at_ms: _TypeAlias = _typing.Literal["_expires_at_ms", b"_expires_at_ms"]  # noqa: Y015
+    _WhichOneofReturnType__lease_duration_ms: _TypeAlias = _typing.Literal["lease_duration_ms"]  # noqa: Y015
+    _WhichOneofArgType__lease_duration_ms: _TypeAlias = _typing.Literal["_lease_duration_ms", b"_lease_duration_ms"]  # noqa: Y015
     _WhichOneofReturnType__ttl_s: _TypeAlias = _typing.Literal["ttl_s"]  # noqa: Y015
     _WhichOneofArgType__ttl_s: _TypeAlias = _typing.Literal["_ttl_s", b"_ttl_s"]  # noqa: Y015
     @_typing.overload
     def WhichOneof(self, oneof_group: _WhichOneofArgType__expires_at_ms) -> _WhichOneofReturnType__expires_at_ms | None: ...
+    @_typing.overload
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__lease_duration_ms) -> _WhichOneofReturnType__lease_duration_ms | None: ...
     @_typing.overload
     def WhichOneof(self, oneof_group: _WhichOneofArgType__ttl_s) -> _WhichOneofReturnType__ttl_s | None: ...
 
@@ -664,6 +820,7 @@ class ListedStream(_message.Message):
     CREATED_AT_MS_FIELD_NUMBER: _builtins.int
     LAST_APPEND_AT_MS_FIELD_NUMBER: _builtins.int
     SIZE_BYTES_FIELD_NUMBER: _builtins.int
+    LEASE_EXPIRED_FIELD_NUMBER: _builtins.int
     path: _builtins.str
     content_type: _builtins.str
     first_offset: _builtins.str
@@ -679,6 +836,7 @@ class ListedStream(_message.Message):
     """The time of the last append, in Unix milliseconds. Unset if the stream has no append of its own."""
     size_bytes: _builtins.int
     """The size of the retained data, including what a fork inherits."""
+    lease_expired: _builtins.bool
     def __init__(
         self,
         *,
@@ -694,10 +852,11 @@ class ListedStream(_message.Message):
         created_at_ms: _builtins.int = ...,
         last_append_at_ms: _builtins.int | None = ...,
         size_bytes: _builtins.int = ...,
+        lease_expired: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_expires_at_ms", b"_expires_at_ms", "_last_append_at_ms", b"_last_append_at_ms", "_ttl_s", b"_ttl_s", "expires_at_ms", b"expires_at_ms", "last_append_at_ms", b"last_append_at_ms", "ttl_s", b"ttl_s"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_expires_at_ms", b"_expires_at_ms", "_last_append_at_ms", b"_last_append_at_ms", "_ttl_s", b"_ttl_s", "closed", b"closed", "content_type", b"content_type", "created_at_ms", b"created_at_ms", "expires_at_ms", b"expires_at_ms", "first_offset", b"first_offset", "last_append_at_ms", b"last_append_at_ms", "metadata", b"metadata", "metadata_version", b"metadata_version", "next_offset", b"next_offset", "path", b"path", "size_bytes", b"size_bytes", "ttl_s", b"ttl_s"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_expires_at_ms", b"_expires_at_ms", "_last_append_at_ms", b"_last_append_at_ms", "_ttl_s", b"_ttl_s", "closed", b"closed", "content_type", b"content_type", "created_at_ms", b"created_at_ms", "expires_at_ms", b"expires_at_ms", "first_offset", b"first_offset", "last_append_at_ms", b"last_append_at_ms", "lease_expired", b"lease_expired", "metadata", b"metadata", "metadata_version", b"metadata_version", "next_offset", b"next_offset", "path", b"path", "size_bytes", b"size_bytes", "ttl_s", b"ttl_s"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__expires_at_ms: _TypeAlias = _typing.Literal["expires_at_ms"]  # noqa: Y015
     _WhichOneofArgType__expires_at_ms: _TypeAlias = _typing.Literal["_expires_at_ms", b"_expires_at_ms"]  # noqa: Y015
@@ -1071,6 +1230,7 @@ class WriteRequest(_message.Message):
     CREATE_FIELD_NUMBER: _builtins.int
     DELETE_FIELD_NUMBER: _builtins.int
     REPLACE_METADATA_FIELD_NUMBER: _builtins.int
+    RENEW_LEASE_FIELD_NUMBER: _builtins.int
     TRACEPARENT_FIELD_NUMBER: _builtins.int
     request_id: _builtins.int
     """Identifies the request within this call. Chosen by the client."""
@@ -1084,6 +1244,8 @@ class WriteRequest(_message.Message):
     def delete(self) -> Global___DeleteRequest: ...
     @_builtins.property
     def replace_metadata(self) -> Global___ReplaceMetadataRequest: ...
+    @_builtins.property
+    def renew_lease(self) -> Global___RenewLeaseRequest: ...
     def __init__(
         self,
         *,
@@ -1092,13 +1254,14 @@ class WriteRequest(_message.Message):
         create: Global___CreateRequest | None = ...,
         delete: Global___DeleteRequest | None = ...,
         replace_metadata: Global___ReplaceMetadataRequest | None = ...,
+        renew_lease: Global___RenewLeaseRequest | None = ...,
         traceparent: _builtins.str = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["append", b"append", "create", b"create", "delete", b"delete", "operation", b"operation", "replace_metadata", b"replace_metadata"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["append", b"append", "create", b"create", "delete", b"delete", "operation", b"operation", "renew_lease", b"renew_lease", "replace_metadata", b"replace_metadata"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["append", b"append", "create", b"create", "delete", b"delete", "operation", b"operation", "replace_metadata", b"replace_metadata", "request_id", b"request_id", "traceparent", b"traceparent"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["append", b"append", "create", b"create", "delete", b"delete", "operation", b"operation", "renew_lease", b"renew_lease", "replace_metadata", b"replace_metadata", "request_id", b"request_id", "traceparent", b"traceparent"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    _WhichOneofReturnType_operation: _TypeAlias = _typing.Literal["append", "create", "delete", "replace_metadata"]  # noqa: Y015
+    _WhichOneofReturnType_operation: _TypeAlias = _typing.Literal["append", "create", "delete", "replace_metadata", "renew_lease"]  # noqa: Y015
     _WhichOneofArgType_operation: _TypeAlias = _typing.Literal["operation", b"operation"]  # noqa: Y015
     def WhichOneof(self, oneof_group: _WhichOneofArgType_operation) -> _WhichOneofReturnType_operation | None: ...
 
@@ -1144,6 +1307,7 @@ class WriteResponse(_message.Message):
     DELETE_FIELD_NUMBER: _builtins.int
     ERROR_FIELD_NUMBER: _builtins.int
     REPLACE_METADATA_FIELD_NUMBER: _builtins.int
+    RENEW_LEASE_FIELD_NUMBER: _builtins.int
     request_id: _builtins.int
     @_builtins.property
     def append(self) -> Global___AppendResponse: ...
@@ -1155,6 +1319,8 @@ class WriteResponse(_message.Message):
     def error(self) -> Global___Error: ...
     @_builtins.property
     def replace_metadata(self) -> Global___ReplaceMetadataResponse: ...
+    @_builtins.property
+    def renew_lease(self) -> Global___RenewLeaseResponse: ...
     def __init__(
         self,
         *,
@@ -1164,12 +1330,13 @@ class WriteResponse(_message.Message):
         delete: Global___DeleteResponse | None = ...,
         error: Global___Error | None = ...,
         replace_metadata: Global___ReplaceMetadataResponse | None = ...,
+        renew_lease: Global___RenewLeaseResponse | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["append", b"append", "create", b"create", "delete", b"delete", "error", b"error", "replace_metadata", b"replace_metadata", "result", b"result"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["append", b"append", "create", b"create", "delete", b"delete", "error", b"error", "renew_lease", b"renew_lease", "replace_metadata", b"replace_metadata", "result", b"result"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["append", b"append", "create", b"create", "delete", b"delete", "error", b"error", "replace_metadata", b"replace_metadata", "request_id", b"request_id", "result", b"result"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["append", b"append", "create", b"create", "delete", b"delete", "error", b"error", "renew_lease", b"renew_lease", "replace_metadata", b"replace_metadata", "request_id", b"request_id", "result", b"result"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    _WhichOneofReturnType_result: _TypeAlias = _typing.Literal["append", "create", "delete", "error", "replace_metadata"]  # noqa: Y015
+    _WhichOneofReturnType_result: _TypeAlias = _typing.Literal["append", "create", "delete", "error", "replace_metadata", "renew_lease"]  # noqa: Y015
     _WhichOneofArgType_result: _TypeAlias = _typing.Literal["result", b"result"]  # noqa: Y015
     def WhichOneof(self, oneof_group: _WhichOneofArgType_result) -> _WhichOneofReturnType_result | None: ...
 
@@ -1243,6 +1410,14 @@ class Error(_message.Message):
         """The request conflicts with a subscription's current state, as `detail` describes (subscriptions.proto)."""
         METADATA_VERSION_MISMATCH: Error._Code.ValueType  # 26
         """if_match differs from the current version of the user metadata."""
+        LEASE_EXPIRED: Error._Code.ValueType  # 27
+        """The writer lease has expired, and its holder is fenced. `offset` is the tail offset. `closed` is set if it was the
+        stream lease.
+        """
+        LEASE_NOT_HELD: Error._Code.ValueType  # 28
+        """The writer lease was never acquired, or was released."""
+        TOO_MANY_LEASES: Error._Code.ValueType  # 29
+        """The stream already has `max_leases` producer leases."""
 
     class Code(_Code, metaclass=_CodeEnumTypeWrapper): ...
     CODE_UNSPECIFIED: Error.Code.ValueType  # 0
@@ -1299,6 +1474,14 @@ class Error(_message.Message):
     """The request conflicts with a subscription's current state, as `detail` describes (subscriptions.proto)."""
     METADATA_VERSION_MISMATCH: Error.Code.ValueType  # 26
     """if_match differs from the current version of the user metadata."""
+    LEASE_EXPIRED: Error.Code.ValueType  # 27
+    """The writer lease has expired, and its holder is fenced. `offset` is the tail offset. `closed` is set if it was the
+    stream lease.
+    """
+    LEASE_NOT_HELD: Error.Code.ValueType  # 28
+    """The writer lease was never acquired, or was released."""
+    TOO_MANY_LEASES: Error.Code.ValueType  # 29
+    """The stream already has `max_leases` producer leases."""
 
     CODE_FIELD_NUMBER: _builtins.int
     MESSAGE_FIELD_NUMBER: _builtins.int
@@ -1315,6 +1498,8 @@ class Error(_message.Message):
     STREAM_SEQ_FIELD_NUMBER: _builtins.int
     DETAIL_FIELD_NUMBER: _builtins.int
     OVER_QUOTA_FIELD_NUMBER: _builtins.int
+    CLOSED_FIELD_NUMBER: _builtins.int
+    MAX_LEASES_FIELD_NUMBER: _builtins.int
     code: Global___Error.Code.ValueType
     message: _builtins.str
     """A human-readable explanation, with the remedy if it is not obvious."""
@@ -1333,6 +1518,8 @@ class Error(_message.Message):
     stream_seq: _builtins.bytes
     over_quota: _builtins.bool
     """With OVERLOADED: the write would exceed the quota of the stream's owner."""
+    closed: _builtins.bool
+    max_leases: _builtins.int
     @_builtins.property
     def detail(self) -> _any_pb2.Any:
         """The typed error of another service, such as a SubscriptionError."""
@@ -1355,10 +1542,12 @@ class Error(_message.Message):
         stream_seq: _builtins.bytes = ...,
         detail: _any_pb2.Any | None = ...,
         over_quota: _builtins.bool = ...,
+        closed: _builtins.bool = ...,
+        max_leases: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["detail", b"detail"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["code", b"code", "content_type", b"content_type", "detail", b"detail", "epoch", b"epoch", "expected_seq", b"expected_seq", "field", b"field", "max_bytes", b"max_bytes", "maybe_applied", b"maybe_applied", "message", b"message", "offset", b"offset", "over_quota", b"over_quota", "received_seq", b"received_seq", "retry_after_ms", b"retry_after_ms", "retryable", b"retryable", "stream_seq", b"stream_seq"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["closed", b"closed", "code", b"code", "content_type", b"content_type", "detail", b"detail", "epoch", b"epoch", "expected_seq", b"expected_seq", "field", b"field", "max_bytes", b"max_bytes", "max_leases", b"max_leases", "maybe_applied", b"maybe_applied", "message", b"message", "offset", b"offset", "over_quota", b"over_quota", "received_seq", b"received_seq", "retry_after_ms", b"retry_after_ms", "retryable", b"retryable", "stream_seq", b"stream_seq"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -54,6 +54,11 @@ class StreamsStub(object):
                 request_serializer=durable__streams__proto_dot_v1_dot_streams__pb2.ReplaceMetadataRequest.SerializeToString,
                 response_deserializer=durable__streams__proto_dot_v1_dot_streams__pb2.ReplaceMetadataResponse.FromString,
                 _registered_method=True)
+        self.RenewLease = channel.unary_unary(
+                '/durable_streams.v1.Streams/RenewLease',
+                request_serializer=durable__streams__proto_dot_v1_dot_streams__pb2.RenewLeaseRequest.SerializeToString,
+                response_deserializer=durable__streams__proto_dot_v1_dot_streams__pb2.RenewLeaseResponse.FromString,
+                _registered_method=True)
         self.Head = channel.unary_unary(
                 '/durable_streams.v1.Streams/Head',
                 request_serializer=durable__streams__proto_dot_v1_dot_streams__pb2.HeadRequest.SerializeToString,
@@ -122,6 +127,14 @@ class StreamsServicer(object):
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
+    def RenewLease(self, request, context):
+        """Renews a writer lease, replaces its final message, or acquires a producer lease. The request is idempotent. Send
+        heartbeats with this call rather than on Write, where they can wait for earlier appends.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
     def Head(self, request, context):
         """Returns a stream's metadata. Does not renew its TTL (PROTOCOL 5.5).
         """
@@ -161,7 +174,7 @@ class StreamsServicer(object):
         raise NotImplementedError('Method not implemented!')
 
     def Write(self, request_iterator, context):
-        """Pipelines batches of creates, appends, deletes and metadata replacements.
+        """Pipelines batches of creates, appends, deletes, metadata replacements and lease renewals.
 
         Requests for the same stream on the same call are applied in the order sent. A request that is rejected with
         OVERLOADED or STORAGE_FULL is skipped, and later requests still proceed. Responses arrive in any order and carry the
@@ -217,6 +230,11 @@ def add_StreamsServicer_to_server(servicer, server):
                     servicer.ReplaceMetadata,
                     request_deserializer=durable__streams__proto_dot_v1_dot_streams__pb2.ReplaceMetadataRequest.FromString,
                     response_serializer=durable__streams__proto_dot_v1_dot_streams__pb2.ReplaceMetadataResponse.SerializeToString,
+            ),
+            'RenewLease': grpc.unary_unary_rpc_method_handler(
+                    servicer.RenewLease,
+                    request_deserializer=durable__streams__proto_dot_v1_dot_streams__pb2.RenewLeaseRequest.FromString,
+                    response_serializer=durable__streams__proto_dot_v1_dot_streams__pb2.RenewLeaseResponse.SerializeToString,
             ),
             'Head': grpc.unary_unary_rpc_method_handler(
                     servicer.Head,
@@ -362,6 +380,33 @@ class Streams(object):
             '/durable_streams.v1.Streams/ReplaceMetadata',
             durable__streams__proto_dot_v1_dot_streams__pb2.ReplaceMetadataRequest.SerializeToString,
             durable__streams__proto_dot_v1_dot_streams__pb2.ReplaceMetadataResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def RenewLease(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/durable_streams.v1.Streams/RenewLease',
+            durable__streams__proto_dot_v1_dot_streams__pb2.RenewLeaseRequest.SerializeToString,
+            durable__streams__proto_dot_v1_dot_streams__pb2.RenewLeaseResponse.FromString,
             options,
             channel_credentials,
             insecure,

@@ -51,6 +51,10 @@ class StreamsStub:
     """Deletes a stream (PROTOCOL 5.4). Its data is retained for as long as forks need it."""
     ReplaceMetadata: _grpc.UnaryUnaryMultiCallable[_streams_pb2.ReplaceMetadataRequest, _streams_pb2.ReplaceMetadataResponse]
     """Replaces a stream's user metadata, even if the stream is closed. Does not renew its TTL."""
+    RenewLease: _grpc.UnaryUnaryMultiCallable[_streams_pb2.RenewLeaseRequest, _streams_pb2.RenewLeaseResponse]
+    """Renews a writer lease, replaces its final message, or acquires a producer lease. The request is idempotent. Send
+    heartbeats with this call rather than on Write, where they can wait for earlier appends.
+    """
     Head: _grpc.UnaryUnaryMultiCallable[_streams_pb2.HeadRequest, _streams_pb2.HeadResponse]
     """Returns a stream's metadata. Does not renew its TTL (PROTOCOL 5.5)."""
     List: _grpc.UnaryUnaryMultiCallable[_streams_pb2.ListRequest, _streams_pb2.ListResponse]
@@ -72,7 +76,7 @@ class StreamsStub:
     The server sends its initial metadata immediately. "ds-max-reads" is the maximum number of open reads on the call.
     """
     Write: _grpc.StreamStreamMultiCallable[_streams_pb2.WriteRequestBatch, _streams_pb2.WriteResponseBatch]
-    """Pipelines batches of creates, appends, deletes and metadata replacements.
+    """Pipelines batches of creates, appends, deletes, metadata replacements and lease renewals.
 
     Requests for the same stream on the same call are applied in the order sent. A request that is rejected with
     OVERLOADED or STORAGE_FULL is skipped, and later requests still proceed. Responses arrive in any order and carry the
@@ -106,6 +110,10 @@ class StreamsAsyncStub(StreamsStub):
     """Deletes a stream (PROTOCOL 5.4). Its data is retained for as long as forks need it."""
     ReplaceMetadata: _aio.UnaryUnaryMultiCallable[_streams_pb2.ReplaceMetadataRequest, _streams_pb2.ReplaceMetadataResponse]  # type: ignore[assignment]
     """Replaces a stream's user metadata, even if the stream is closed. Does not renew its TTL."""
+    RenewLease: _aio.UnaryUnaryMultiCallable[_streams_pb2.RenewLeaseRequest, _streams_pb2.RenewLeaseResponse]  # type: ignore[assignment]
+    """Renews a writer lease, replaces its final message, or acquires a producer lease. The request is idempotent. Send
+    heartbeats with this call rather than on Write, where they can wait for earlier appends.
+    """
     Head: _aio.UnaryUnaryMultiCallable[_streams_pb2.HeadRequest, _streams_pb2.HeadResponse]  # type: ignore[assignment]
     """Returns a stream's metadata. Does not renew its TTL (PROTOCOL 5.5)."""
     List: _aio.UnaryUnaryMultiCallable[_streams_pb2.ListRequest, _streams_pb2.ListResponse]  # type: ignore[assignment]
@@ -127,7 +135,7 @@ class StreamsAsyncStub(StreamsStub):
     The server sends its initial metadata immediately. "ds-max-reads" is the maximum number of open reads on the call.
     """
     Write: _aio.StreamStreamMultiCallable[_streams_pb2.WriteRequestBatch, _streams_pb2.WriteResponseBatch]  # type: ignore[assignment]
-    """Pipelines batches of creates, appends, deletes and metadata replacements.
+    """Pipelines batches of creates, appends, deletes, metadata replacements and lease renewals.
 
     Requests for the same stream on the same call are applied in the order sent. A request that is rejected with
     OVERLOADED or STORAGE_FULL is skipped, and later requests still proceed. Responses arrive in any order and carry the
@@ -184,6 +192,16 @@ class StreamsServicer(metaclass=_abc_1.ABCMeta):
         """Replaces a stream's user metadata, even if the stream is closed. Does not renew its TTL."""
 
     @_abc_1.abstractmethod
+    def RenewLease(
+        self,
+        request: _streams_pb2.RenewLeaseRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_streams_pb2.RenewLeaseResponse, _abc.Awaitable[_streams_pb2.RenewLeaseResponse]]:
+        """Renews a writer lease, replaces its final message, or acquires a producer lease. The request is idempotent. Send
+        heartbeats with this call rather than on Write, where they can wait for earlier appends.
+        """
+
+    @_abc_1.abstractmethod
     def Head(
         self,
         request: _streams_pb2.HeadRequest,
@@ -233,7 +251,7 @@ class StreamsServicer(metaclass=_abc_1.ABCMeta):
         request_iterator: _MaybeAsyncIterator[_streams_pb2.WriteRequestBatch],
         context: _ServicerContext,
     ) -> _typing.Union[_abc.Iterator[_streams_pb2.WriteResponseBatch], _abc.AsyncIterator[_streams_pb2.WriteResponseBatch]]:
-        """Pipelines batches of creates, appends, deletes and metadata replacements.
+        """Pipelines batches of creates, appends, deletes, metadata replacements and lease renewals.
 
         Requests for the same stream on the same call are applied in the order sent. A request that is rejected with
         OVERLOADED or STORAGE_FULL is skipped, and later requests still proceed. Responses arrive in any order and carry the

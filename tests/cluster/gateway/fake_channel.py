@@ -171,6 +171,9 @@ class FakeStub:
     async def Read(self, request: pb.ReadRequest, **_: Any) -> pb.Page:  # noqa: N802
         return await self._unary("Read", lambda: self.handlers.read(request))
 
+    async def RenewLease(self, request: pb.RenewLeaseRequest, **_: Any) -> Any:  # noqa: N802
+        return await self._unary("RenewLease", lambda: self.handlers.execute(ANONYMOUS.principal, request))
+
     def Follow(self, **_: Any) -> FakeCall:  # noqa: N802
         self.call_counts["Follow"] += 1
 

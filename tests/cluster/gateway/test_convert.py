@@ -63,6 +63,9 @@ WRITE_REJECTIONS: Mapping[type, st.SearchStrategy[Any]] = {
     # A new epoch is higher than a previous one, so it is never 0 (see ``streams.producers``).
     o.ProducerBadStart: st.builds(o.ProducerBadStart, st.integers(1, MAX_SAFE_INTEGER), NUMBERS),
     o.ProducerGap: st.builds(o.ProducerGap, NUMBERS, NUMBERS),
+    o.LeaseExpired: st.builds(o.LeaseExpired, OFFSETS, st.booleans()),
+    o.LeaseNotHeld: st.builds(o.LeaseNotHeld),
+    o.TooManyLeases: st.builds(o.TooManyLeases, st.integers(1, 1000)),
     o.ForkSourceMissing: st.builds(o.ForkSourceMissing),
     o.ForkSourceDeleted: st.builds(o.ForkSourceDeleted),
     o.ForkRejected: st.builds(o.ForkRejected, FIELDS, TEXTS),
@@ -71,6 +74,7 @@ SUCCESSES: Mapping[type, st.SearchStrategy[Any]] = {
     o.Created: st.builds(o.Created, st.booleans(), TYPES, OFFSETS, st.booleans(), TTLS, EXPIRY_TIMES),
     o.Appended: st.builds(o.Appended, OFFSETS, st.booleans(), st.none() | NUMBERS, st.none() | NUMBERS, st.booleans()),
     o.MetadataReplaced: st.builds(o.MetadataReplaced, TEXTS),
+    o.LeaseRenewed: st.builds(o.LeaseRenewed, NUMBERS),
     o.Deleted: st.builds(o.Deleted, st.booleans()),
 }
 READ_REJECTIONS: Mapping[type, st.SearchStrategy[Any]] = {
@@ -131,6 +135,8 @@ def round_trip_to_sdk(outcome: streams_wire.EncodedOutcome) -> codec.WriteOutcom
             message = pb.WriteResponse(request_id=1, delete=outcome)
         case pb.ReplaceMetadataResponse():
             message = pb.WriteResponse(request_id=1, replace_metadata=outcome)
+        case pb.RenewLeaseResponse():
+            message = pb.WriteResponse(request_id=1, renew_lease=outcome)
         case pb.Error():
             message = pb.WriteResponse(request_id=1, error=outcome)
     return codec.decode_write(pb.WriteResponse.FromString(message.SerializeToString()))
@@ -291,10 +297,17 @@ def test_page_round_trips(page: Page) -> None:
 
 
 INFO_FIELDS = TEXTS, TYPES, OFFSETS, OFFSETS, st.booleans(), TTLS, EXPIRY_TIMES, TEXTS, TEXTS
-LISTED_STREAMS = st.builds(ListedStream, *INFO_FIELDS, NUMBERS, EXPIRY_TIMES, NUMBERS)
+LISTED_STREAMS = st.builds(
+    ListedStream,
+    *INFO_FIELDS,
+    lease_expired=st.booleans(),
+    created_at_ms=NUMBERS,
+    last_append_at_ms=EXPIRY_TIMES,
+    size_bytes=NUMBERS,
+)
 
 
-@given(st.builds(StreamInfo, *INFO_FIELDS))
+@given(st.builds(StreamInfo, *INFO_FIELDS, st.none() | st.integers(1000, 3_600_000), st.booleans()))
 def test_stream_info_round_trips(info: StreamInfo) -> None:
     head = pb.HeadResponse.FromString(streams_wire.encode_head(info).SerializeToString())
     assert convert.to_stream_info(info.path, codec.decode_head(head)) == info

@@ -72,6 +72,8 @@ STREAM, DOCUMENT = "/v1/stream/{t}/s", "/v1/yjs/{t}/docs/d"
 AWARENESS, SUBSCRIPTION = f"{DOCUMENT}?awareness=a", "/v1/stream/__ds/subscriptions/{t}"
 SUBSCRIBE = "read subscribe"
 METADATA_HEADER = {"stream-metadata": '{"a":1}'}
+HOLDER_HEADERS = {"producer-id": "p", "producer-epoch": "0"}
+ACQUIRE_HEADERS = {"stream-lease": "acquire", "stream-lease-duration": "600", **HOLDER_HEADERS}
 
 
 def http(line: str, **body: Any) -> Action:
@@ -100,6 +102,10 @@ def worker(operation: str) -> Action:
 
 async def json_stream(t: Tenant) -> str:
     return await t.http("PUT /v1/stream/{t}/json", {"content-type": "application/json"})
+
+
+async def leased(t: Tenant) -> str:
+    return await t.http(f"PATCH {STREAM}", ACQUIRE_HEADERS, content=t.payload)
 
 
 async def document(t: Tenant) -> str:
@@ -148,6 +154,10 @@ HTTP: Mapping[str, Row] = {
     "stream.head": Row(http(f"HEAD {STREAM}"), "read"),
     "stream.replace_metadata": Row(
         lambda t: t.http(f"PATCH {STREAM}", METADATA_HEADER), "append", [BYTE_RATE, BYTE_QUOTA]
+    ),
+    "stream.renew_lease acquire": Row(leased, "append", APPENDS),
+    "stream.renew_lease heartbeat": Row(
+        lambda t: t.http(f"PATCH {STREAM}", {"stream-lease": "renew", **HOLDER_HEADERS}), "append", setup=leased
     ),
     "stream.delete": Row(http(f"DELETE {STREAM}"), "delete"),
     "stream.list": Row(http("GET /v1/stream/?prefix={t}/"), "list"),
@@ -208,6 +218,14 @@ def metadata_fields(t: Tenant) -> dict[str, Any]:
     return {"path": t.stream, "metadata": '{"a":1}'}
 
 
+def heartbeat_fields(t: Tenant) -> dict[str, Any]:
+    return {"path": t.stream, "holder": {"producer_id": "p"}}
+
+
+def acquire_fields(t: Tenant) -> dict[str, Any]:
+    return {**heartbeat_fields(t), "duration_ms": 600_000, "final_message": t.payload, "content_type": BINARY}
+
+
 def write(operation: str, fields: Callable[[Tenant], dict[str, Any]]) -> Action:
     return lambda t: t.rpc("Streams.Write", requests=[{"request_id": 1, operation: fields(t)}])
 
@@ -250,6 +268,11 @@ RPCS: Mapping[str, Row] = {
     ),
     "Streams.ReplaceMetadata": Row(
         lambda t: t.rpc("Streams.ReplaceMetadata", **metadata_fields(t)), "append", [BYTE_RATE, BYTE_QUOTA]
+    ),
+    "Streams.Write renew_lease": Row(write("renew_lease", acquire_fields), "append", APPENDS),
+    "Streams.RenewLease acquire": Row(lambda t: t.rpc("Streams.RenewLease", **acquire_fields(t)), "append", APPENDS),
+    "Streams.RenewLease heartbeat": Row(
+        lambda t: t.rpc("Streams.RenewLease", **heartbeat_fields(t)), "append", setup=leased
     ),
     "Streams.Head": Row(on_stream("Head"), "read"),
     "Streams.Read": Row(on_stream("Read"), "read"),

@@ -28,7 +28,7 @@ from google.protobuf.message_factory import GetMessageClass
 
 from durable_streams_cluster.common.limits import DEFAULT_MEMORY_BUDGET, KIB, MIB
 from tests.cluster.server.access_harness import BINARY, OK, Deployment, Tenant, auth_file
-from tests.cluster.server.test_access_table import HTTP, METADATA_HEADER, RPCS, STREAM, Row, json_stream
+from tests.cluster.server.test_access_table import HOLDER_HEADERS, HTTP, METADATA_HEADER, RPCS, STREAM, Row, json_stream
 from tests.robustness.security.pathological import HttpRequest, http_variants, rpc_variants
 from tests.support.cluster_process import PORT_STRIDE, LocalCluster, is_running, running_cluster
 from tests.support.server_process import LOOPBACK, free_ports, peak_resident_mb
@@ -49,6 +49,16 @@ ROWS: Mapping[str, Row] = {
     "stream.create metadata": Row(lambda t: t.http(f"PUT {STREAM}2", METADATA_HEADER), ""),
     "stream.replace_metadata If-Match": Row(
         lambda t: t.http(f"PATCH {STREAM}", {**METADATA_HEADER, "if-match": "1-0-0"}), ""
+    ),
+    "stream.create lease": Row(
+        lambda t: t.http(f"PUT {STREAM}2", {"stream-lease-duration": "600", "stream-lease-final-message": ":eA==:"}), ""
+    ),
+    "stream.append release": Row(
+        lambda t: t.http(f"POST {STREAM}", {"stream-lease": "release", "producer-seq": "0", **HOLDER_HEADERS}), ""
+    ),
+    "Streams.Create lease": Row(
+        lambda t: t.rpc("Streams.Create", path=f"{t.stream}2", lease={"duration_ms": 600_000, "final_message": b"x"}),
+        "",
     ),
     "stream.append JSON": Row(
         lambda t: t.http("POST /v1/stream/{t}/json", {"content-type": JSON}, content=b"1"), "", setup=json_stream

@@ -16,14 +16,20 @@ ERROR_TRAILER = "ds-error-bin"
 _NOT_CONNECTED = ("failed to connect to all addresses", "DNS resolution failed", "errors resolving")
 """Prefixes of gRPC's status details for a call that failed before it was sent."""
 
-WriteOutcome = types.AppendResult | types.CreateResult | bool | str | DurableStreamError
+WriteOutcome = types.AppendResult | types.CreateResult | types.RenewLeaseResult | bool | str | DurableStreamError
 """The outcome of a write: for a delete, whether the data is retained for forks; for metadata, the new version."""
-WriteRequest = types.AppendRequest | types.CreateRequest | types.DeleteRequest | types.ReplaceMetadataRequest
+WriteRequest = (
+    types.AppendRequest
+    | types.CreateRequest
+    | types.DeleteRequest
+    | types.ReplaceMetadataRequest
+    | types.RenewLeaseRequest
+)
 
 
 def encode_create(request: types.CreateRequest) -> pb.CreateRequest:
     """Encode a create request."""
-    fork = request.fork
+    fork, lease = request.fork, request.lease
     return pb.CreateRequest(
         path=request.path,
         content_type=request.content_type,
@@ -34,6 +40,20 @@ def encode_create(request: types.CreateRequest) -> pb.CreateRequest:
         fork=pb.Fork(source=fork.source, offset=fork.offset, sub_offset=fork.sub_offset) if fork is not None else None,
         owner=request.owner,
         metadata=request.metadata_json,
+        lease=pb.WriterLease(duration_ms=lease.duration_ms, final_message=lease.final_message) if lease else None,
+    )
+
+
+def encode_renew_lease(request: types.RenewLeaseRequest) -> pb.RenewLeaseRequest:
+    """Encode a lease renewal."""
+    holder = request.holder
+    return pb.RenewLeaseRequest(
+        path=request.path,
+        holder=pb.LeaseHolder(producer_id=holder.producer_id, epoch=holder.epoch) if holder else None,
+        duration_ms=request.duration_ms,
+        final_message=request.final_message,
+        content_type=request.content_type,
+        max_stream_id=request.max_stream_id,
     )
 
 
@@ -54,6 +74,8 @@ def _fill_append(message: pb.AppendRequest, request: types.AppendRequest) -> Non
         message.if_match = request.if_match
     if request.max_stream_id is not None:
         message.max_stream_id = request.max_stream_id
+    if request.release_lease:
+        message.release_lease = True
 
 
 def encode_write(request_id: int, request: WriteRequest, traceparent: str = "") -> pb.WriteRequest:
@@ -70,6 +92,8 @@ def encode_write(request_id: int, request: WriteRequest, traceparent: str = "") 
         message.replace_metadata.CopyFrom(
             pb.ReplaceMetadataRequest(path=request.path, metadata=request.metadata_json, if_match=request.if_match)
         )
+    elif isinstance(request, types.RenewLeaseRequest):
+        message.renew_lease.CopyFrom(encode_renew_lease(request))
     else:
         message.delete.path = request.path
     return message
@@ -93,6 +117,8 @@ def decode_write(response: pb.WriteResponse) -> WriteOutcome:
             return response.delete.soft
         case "replace_metadata":
             return response.replace_metadata.metadata_version
+        case "renew_lease":
+            return types.RenewLeaseResult(response.renew_lease.duration_ms)
         case "error":
             return decode_error(response.error)
         case _:
@@ -122,6 +148,8 @@ def decode_head(response: pb.HeadResponse) -> types.HeadResult:
         response.expires_at_ms if response.HasField("expires_at_ms") else None,
         response.metadata,
         response.metadata_version,
+        response.lease_duration_ms / 1000 if response.HasField("lease_duration_ms") else None,
+        response.lease_expired,
     )
 
 
@@ -141,6 +169,7 @@ def decode_list(response: pb.ListResponse) -> types.Listing:
             stream.created_at_ms,
             stream.last_append_at_ms if stream.HasField("last_append_at_ms") else None,
             stream.size_bytes,
+            stream.lease_expired,
         )
         for stream in response.streams
     ]
@@ -187,6 +216,9 @@ _ERRORS: Mapping["pb.Error.Code.ValueType", _ErrorFactory] = {
     pb.Error.METADATA_VERSION_MISMATCH: lambda e: errors.MetadataVersionMismatchError(e.message),
     pb.Error.STREAM_FULL: lambda e: errors.StreamFullError(e.message, e.max_bytes),
     pb.Error.PRODUCER_FENCED: lambda e: errors.ProducerFencedError(e.message, e.epoch),
+    pb.Error.LEASE_EXPIRED: lambda e: errors.LeaseExpiredError(e.message, e.offset, closed=e.closed),
+    pb.Error.LEASE_NOT_HELD: lambda e: errors.LeaseNotHeldError(e.message),
+    pb.Error.TOO_MANY_LEASES: lambda e: errors.TooManyLeasesError(e.message, e.max_leases),
     pb.Error.SEQUENCE_GAP: lambda e: errors.SequenceGapError(e.message, e.expected_seq, e.received_seq, e.epoch),
     pb.Error.SOURCE_NOT_FOUND: lambda e: errors.ForkSourceError(e.message, "source_not_found"),
     pb.Error.SOURCE_DELETED: lambda e: errors.ForkSourceError(e.message, "source_deleted"),

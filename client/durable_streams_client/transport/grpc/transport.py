@@ -1,7 +1,7 @@
 """The gRPC transport: one channel per node, reads from any node that responds, and writes through ``writer``."""
 
 import asyncio
-from collections.abc import AsyncGenerator, AsyncIterator, Callable, Sequence
+from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Sequence
 from contextlib import suppress
 from functools import partial
 from random import SystemRandom
@@ -33,6 +33,8 @@ from durable_streams_client.types import (
     Offset,
     Page,
     ReadBounds,
+    RenewLeaseRequest,
+    RenewLeaseResult,
     ReplaceMetadataRequest,
     Token,
 )
@@ -142,6 +144,18 @@ class GrpcTransport:
     def replace_metadata(self, request: ReplaceMetadataRequest, timeout_s: float) -> "asyncio.Future[str]":
         """Queue a metadata replacement on the ``Write`` RPC, in order with all other writes."""
         return self._writer.send(request, timeout_s)
+
+    def renew_lease(self, request: RenewLeaseRequest, timeout_s: float) -> Awaitable[RenewLeaseResult]:
+        """Call ``RenewLease`` for a heartbeat. Queue any other renewal on the ``Write`` RPC, in order."""
+        if request.is_heartbeat:
+            return self._send_heartbeat(request, timeout_s)
+        return self._writer.send(request, timeout_s)
+
+    async def _send_heartbeat(self, request: RenewLeaseRequest, timeout_s: float) -> RenewLeaseResult:
+        # A heartbeat stores nothing, so the retry rules of a read apply.
+        message = codec.encode_renew_lease(request)
+        response = await self._invoke(lambda target: self._stub(target).RenewLease, message, timeout_s)
+        return RenewLeaseResult(response.duration_ms)
 
     # ----------------------------------------------------------------------------------------------------------- reads
 

@@ -25,7 +25,7 @@ from durable_streams_client.transport.advice import with_advice
 from durable_streams_client.transport.grpc import codec
 from durable_streams_client.transport.grpc.codec import decode_status
 from durable_streams_client.transport.grpc.routing import MetadataProvider, Routes, StubFactory
-from durable_streams_client.types import AppendRequest, AppendResult, CreateRequest
+from durable_streams_client.types import AppendRequest, AppendResult, CreateRequest, RenewLeaseRequest
 from durable_streams_proto.v1 import streams_pb2 as pb
 
 MAX_APPEND_BYTES_KEY = "ds-max-append-bytes"
@@ -95,10 +95,14 @@ class _Operation:
         self.timer: asyncio.Handle | None = None
         self.future: asyncio.Future[Any] = loop.create_future()
         self.message = codec.encode_write(request_id, request, current_traceparent())
-        self.body_bytes = len(request.body) if isinstance(request, (AppendRequest, CreateRequest)) else 0
+        self.body_bytes = len(request.body) if isinstance(request, AppendRequest) else _payload_size(request)
         self.size = OVERHEAD_BYTES + self.body_bytes + len(getattr(request, "metadata_json", None) or "")
-        self.is_deduplicated = isinstance(request, AppendRequest) and request.producer is not None
-        """Whether the server recognizes a second attempt."""
+        self.is_deduplicated = (
+            request.producer is not None
+            if isinstance(request, AppendRequest)
+            else isinstance(request, RenewLeaseRequest)
+        )
+        """Whether a second attempt has no further effect."""
         self.is_first_batch = isinstance(request, AppendRequest) and request.is_first_batch
         self.was_retried_after_not_found = False
         """Whether this first batch was already retried with a higher ``max_stream_id``."""
@@ -112,6 +116,13 @@ class _Operation:
         """Whether an earlier attempt has an unknown outcome."""
         self.is_backing_off = False
         """Whether the request is waiting for a retry delay to pass."""
+
+
+def _payload_size(request: codec.WriteRequest) -> int:
+    """Return the size of the initial data and the final message of a request other than an append."""
+    if isinstance(request, CreateRequest):
+        return len(request.body) + (len(request.lease.final_message) if request.lease is not None else 0)
+    return len(request.final_message or b"") if isinstance(request, RenewLeaseRequest) else 0
 
 
 class Writer:

@@ -1,5 +1,6 @@
 """HTTP request building, and decoding of responses into SDK values and exceptions. Performs no I/O."""
 
+import base64
 import json
 import re
 from collections.abc import Callable, Mapping
@@ -18,6 +19,9 @@ RESERVED_PREFIX = "__ds/"
 """The path prefix of the subscription API, relative to the base URL."""
 WRITE_METHODS = ("POST", "PUT", "PATCH", "DELETE")
 """The methods that change state."""
+
+MAX_HEADER_MESSAGE_BYTES = 16 * 1024
+"""The largest final message that fits, as base64, into the headers of a PUT."""
 
 _HEADER_NAME = re.compile(r"[!#$%&'*+.^_`|~0-9a-z-]+")
 _HEADER_VALUE = re.compile(r"[\t\x20-\x7e\x80-\xff]*")
@@ -113,6 +117,8 @@ def append_headers(request: types.AppendRequest) -> Headers:
     headers = [_encode_header("content-type", request.content_type)] if request.content_type is not None else []
     if request.close:
         headers.append((b"stream-closed", b"true"))
+    if request.release_lease:
+        headers.append((b"stream-lease", b"release"))
     if request.stream_seq is not None:
         headers.append(_encode_header("stream-seq", request.stream_seq))
     if request.if_match is not None:
@@ -137,6 +143,10 @@ def create_headers(request: types.CreateRequest, base: str) -> Headers:
         headers.append((b"stream-closed", b"true"))
     if request.metadata_json is not None:
         headers.append(_encode_header("stream-metadata", request.metadata_json))
+    if request.lease is not None:
+        headers.append(_lease_duration_header(request.lease.duration_ms))
+        if request.lease.final_message:
+            headers.append(_final_message_header(request.lease.final_message))
     if request.fork is not None:
         headers.append(_encode_header("stream-forked-from", f"{urlsplit(base).path}/{quote(request.fork.source)}"))
         if request.fork.offset is not None:
@@ -159,6 +169,36 @@ def replace_metadata_headers(request: types.ReplaceMetadataRequest) -> Headers:
     if request.if_match is not None:
         headers.append(_encode_header("if-match", f'"{request.if_match}"'))
     return headers
+
+
+def renew_lease_headers(request: types.RenewLeaseRequest) -> Headers:
+    """Return the headers of a lease renewal, whose body is the final message."""
+    if request.duration_ms is None:
+        headers = [(b"stream-lease", b"renew")]
+    else:
+        headers = [(b"stream-lease", b"acquire"), _lease_duration_header(request.duration_ms)]
+    if (holder := request.holder) is not None:
+        headers.append(_encode_header("producer-id", holder.producer_id))
+        headers.append(_encode_header("producer-epoch", str(holder.epoch)))
+    if request.content_type is not None:
+        headers.append(_encode_header("content-type", request.content_type))
+    if request.final_message == b"":  # An empty body alone would keep the current message.
+        headers.append(_final_message_header(b""))
+    return headers
+
+
+def _lease_duration_header(duration_ms: int) -> tuple[bytes, bytes]:
+    return b"stream-lease-duration", b"%d.%03d" % divmod(duration_ms, 1000)
+
+
+def _final_message_header(message: bytes) -> tuple[bytes, bytes]:
+    if len(message) > MAX_HEADER_MESSAGE_BYTES:
+        raise errors.TooLargeError(
+            f"the final message has {len(message)} bytes, but an HTTP create carries at most "
+            f"{MAX_HEADER_MESSAGE_BYTES}; set it afterwards with Producer.set_final_message",
+            "final_message",
+        )
+    return b"stream-lease-final-message", b":%b:" % base64.b64encode(message)
 
 
 def _encode_header(name: str, value: str | bytes) -> tuple[bytes, bytes]:
@@ -218,7 +258,14 @@ def decode_head(response: Response) -> types.HeadResult:
         parse_unix_ms(response.headers.get("stream-expires-at")),
         response.headers.get("stream-metadata", "{}"),
         response.headers.get("stream-metadata-version", ""),
+        float(duration) if (duration := response.headers.get("stream-lease-duration")) else None,
+        response.headers.get("stream-lease-expired") == "true",
     )
+
+
+def decode_renew_lease(response: Response) -> types.RenewLeaseResult:
+    """Decode the response to a lease renewal."""
+    return types.RenewLeaseResult(round(float(response.require_header("stream-lease-duration")) * 1000))
 
 
 def decode_list(response: Response) -> types.Listing:
@@ -244,6 +291,7 @@ def _decode_listed_stream(row: Any) -> types.ListedStream:
         parse_unix_ms(row["createdAt"]) or 0,
         parse_unix_ms(row.get("lastAppendAt")),
         row["sizeBytes"],
+        row.get("leaseExpired", False),
     )
 
 
@@ -358,6 +406,11 @@ _ERRORS: Mapping[str, Callable[[_ErrorResponse], DurableStreamError]] = {
     "metadata_version_mismatch": lambda e: errors.MetadataVersionMismatchError(e.message),
     "stream_full": lambda e: errors.StreamFullError(e.message),
     "producer_fenced": lambda e: errors.ProducerFencedError(e.message, e.number("producer-epoch")),
+    "lease_expired": lambda e: errors.LeaseExpiredError(
+        e.message, e.text("stream-next-offset"), closed=e.text("stream-closed") == "true"
+    ),
+    "lease_not_held": lambda e: errors.LeaseNotHeldError(e.message),
+    "too_many_leases": lambda e: errors.TooManyLeasesError(e.message),
     "sequence_gap": lambda e: errors.SequenceGapError(
         e.message, e.number("producer-expected-seq"), e.number("producer-received-seq")
     ),

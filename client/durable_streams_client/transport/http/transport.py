@@ -30,6 +30,8 @@ from durable_streams_client.types import (
     Offset,
     Page,
     ReadBounds,
+    RenewLeaseRequest,
+    RenewLeaseResult,
     ReplaceMetadataRequest,
     Token,
 )
@@ -47,6 +49,14 @@ RANDOM = SystemRandom()
 def _default_ssl_context() -> ssl.SSLContext:
     """Return the default SSL context. Loading the CAs takes about 100 ms, so all clients share it."""
     return httpx.create_ssl_context()
+
+
+def _create_client(ssl_context: ssl.SSLContext) -> httpx.AsyncClient:
+    return httpx.AsyncClient(
+        verify=ssl_context,
+        timeout=httpx.Timeout(ATTEMPT_TIMEOUT_S, connect=CONNECT_TIMEOUT_S),
+        limits=httpx.Limits(max_connections=MAX_CONNECTIONS),
+    )
 
 
 class HttpTransport:
@@ -84,11 +94,13 @@ class HttpTransport:
         self._build_headers = partial(codec.common_headers, token, headers or {})
         self._static_headers = None if callable(token) or callable(headers) else self._build_headers()
         """The common headers, or None if a function provides them for each request."""
-        self._client = client or httpx.AsyncClient(
-            verify=tls.for_http() if tls is not None else _default_ssl_context(),
-            timeout=httpx.Timeout(ATTEMPT_TIMEOUT_S, connect=CONNECT_TIMEOUT_S),
-            limits=httpx.Limits(max_connections=MAX_CONNECTIONS),
-        )
+        if client is None:
+            ssl_context = tls.for_http() if tls is not None else _default_ssl_context()
+            self._client, lease_client = _create_client(ssl_context), _create_client(ssl_context)
+        else:
+            self._client = lease_client = client
+        self._lease_client = lease_client
+        """A separate pool, because appends and long polls can occupy every connection of the main one."""
         self._append_locks: WeakValueDictionary[str, asyncio.Lock] = WeakValueDictionary()
         """One lock per path, which keeps a single append in flight."""
         self._appends: set[asyncio.Task[AppendResult]] = set()
@@ -184,6 +196,14 @@ class HttpTransport:
         response = await self._request("PATCH", request.path, _now() + timeout_s, headers)
         return response.require_header("stream-metadata-version")
 
+    async def renew_lease(self, request: RenewLeaseRequest, timeout_s: float) -> RenewLeaseResult:
+        """Send a PATCH with ``Stream-Lease``."""
+        headers, body = codec.renew_lease_headers(request), request.final_message or b""
+        response = await self._request(
+            "PATCH", request.path, _now() + timeout_s, headers, body, is_deduplicated=True, client=self._lease_client
+        )
+        return codec.decode_renew_lease(response)
+
     # ----------------------------------------------------------------------------------------------------------- reads
 
     async def head(self, path: str, timeout_s: float) -> HeadResult:
@@ -227,6 +247,7 @@ class HttpTransport:
         *,
         params: Mapping[str, str] | None = None,
         is_deduplicated: bool = False,
+        client: httpx.AsyncClient | None = None,
     ) -> codec.Response:
         """Send a request, and retry it until the deadline if the retry rules allow it."""
         if method not in WRITE_METHODS:
@@ -237,7 +258,7 @@ class HttpTransport:
         while True:
             started_s = _now()
             try:
-                response = await self._attempt(method, path, headers or [], body, params, deadline_s)
+                response = await self._attempt(method, path, headers or [], body, params, deadline_s, client)
             except DurableStreamError as error:
                 delay_s = retries.on_failure(error, started_s, _now())
             else:
@@ -252,6 +273,7 @@ class HttpTransport:
         body: bytes,
         params: Mapping[str, str] | None,
         deadline_s: float,
+        client: httpx.AsyncClient | None = None,
     ) -> codec.Response:
         self._check_open()
         common = self._build_headers() if self._static_headers is None else self._static_headers
@@ -260,7 +282,7 @@ class HttpTransport:
         url = f"{self._base}/{codec.quote_path(path)}" if path else self._base
         remaining_s = max(min(ATTEMPT_TIMEOUT_S, deadline_s - _now()), 0.001)
         request = asyncio.ensure_future(
-            self._client.request(
+            (client or self._client).request(
                 method,
                 url,
                 headers=[*common, *headers],
@@ -324,7 +346,7 @@ class HttpTransport:
             raise errors.ClientClosedError("this client was closed")
 
     async def aclose(self) -> None:
-        """Cancel all requests and close the connection pool."""
+        """Cancel all requests and close the connection pools."""
         self._closed = True
         tasks = [*self._appends, *self._requests]
         for task in tasks:
@@ -332,6 +354,7 @@ class HttpTransport:
         if tasks:
             await asyncio.wait(tasks)
         await self._client.aclose()
+        await self._lease_client.aclose()
 
 
 def _now() -> float:

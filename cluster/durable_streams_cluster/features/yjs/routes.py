@@ -100,7 +100,11 @@ class YjsApi:
             raise BadRequest("Content-Type", f"must be {BINARY}")
         body = await self._host.read_body(request, principal)
         await self._writer.validate_initial_body(body)
-        create_headers = {name: value for name, value in request.headers.items() if name != b"stream-closed"}
+        create_headers = {
+            name: value
+            for name, value in request.headers.items()
+            if not name.startswith((b"stream-closed", b"stream-lease"))
+        }
         create_headers[b"content-type"] = BINARY.encode()
         command = requests.decode_create(
             document.log_path, create_headers, body, None, None, principal.owner(), self._limits

@@ -3,7 +3,14 @@
 from collections.abc import Mapping, Sequence
 
 from durable_streams_cluster.api.validation import MAX_READ_COUNT
-from durable_streams_cluster.common.limits import MAX_METADATA_BYTES, MAX_SAFE_INTEGER, MAX_TTL_S
+from durable_streams_cluster.common.limits import (
+    MAX_FINAL_MESSAGE_BYTES,
+    MAX_LEASE_MS,
+    MAX_METADATA_BYTES,
+    MAX_SAFE_INTEGER,
+    MAX_TTL_S,
+    MIN_LEASE_MS,
+)
 from durable_streams_cluster.http_api.codings import CODINGS
 from durable_streams_cluster.http_api.openapi.model import (
     BOOLEAN,
@@ -63,6 +70,8 @@ _PAGE_HEADERS = (
     RESPONSE_CODING,
 )
 _METADATA_VERSION = Header("Stream-Metadata-Version", "The opaque version of the user metadata, for `If-Match`.")
+_SECONDS = matching(r"[1-9][0-9]{0,3}(\.[0-9]{1,3})?")
+_LEASE_DURATION = Header("Stream-Lease-Duration", "The duration of the writer lease, in seconds.", _SECONDS)
 EXTENDED_READ_HEADERS = (
     Header("Stream-Start-Offset", "Where the page begins. Only reads with `tail`, `since` or `limit` have it.", OFFSET),
     Header("Stream-At-Start", "A `tail` or `since` read begins at the earliest retained data.", TRUE),
@@ -124,6 +133,11 @@ _PATH = Segment(
 )
 _CLOSE = Header("Stream-Closed", "`true` closes the stream, atomically with the write. Other values are ignored.")
 _METADATA_RULE = f"a JSON object of up to {MAX_METADATA_BYTES:,} bytes."
+_LEASE_RULE = f"in seconds, from {MIN_LEASE_MS // 1000} to {MAX_LEASE_MS // 1000:,}."
+_FINAL_MESSAGE = Header(
+    "Stream-Lease-Final-Message",
+    "The data that the lease's expiry appends, in the format of an append. A value between colons is base64.",
+)
 _BODY: Content = {"application/json": {}, "text/plain": STRING, "*/*": BYTES}
 SET_EXPIRY = (
     Header("Stream-TTL", "Expire the stream after this many seconds without a read or an append.", EXPIRY[0].schema),
@@ -201,6 +215,8 @@ _CREATE = Operation(
         *SET_EXPIRY,
         _CLOSE,
         Header("Stream-Metadata", f"The user metadata: {_METADATA_RULE}"),
+        Header("Stream-Lease-Duration", f"Give the stream a writer lease of this duration {_LEASE_RULE}", _SECONDS),
+        _FINAL_MESSAGE,
         Header("Stream-Forked-From", "Fork the stream at this URL path, such as `/v1/stream/source`."),
         Header("Stream-Fork-Offset", "The fork point. The default is the source's tail.", POSITION),
         Header(
@@ -234,7 +250,7 @@ _APPEND = Operation(
     routes=["stream.append"],
     summary="Append to a stream, close it, or both",
     description="`Content-Type` must be that of the stream. In a JSON stream, each element of a top-level array "
-    "becomes one message. The body may be empty only if the request closes the stream.",
+    "becomes one message. The body may be empty only if the request closes the stream or releases a lease.",
     scopes="`append`",
     parameters=[
         _PATH,
@@ -243,6 +259,7 @@ _APPEND = Operation(
         Header("Producer-Id", "Makes the append idempotent. Send all three producer headers.", _NOT_EMPTY),
         Header("Producer-Epoch", "The producer's epoch. A higher one fences all lower ones.", COUNTER),
         Header("Producer-Seq", "The number of this request in its epoch, starting at 0.", COUNTER),
+        Header("Stream-Lease", "Release the producer's lease atomically with this request.", one_of("release")),
         Header(
             "If-Match",
             "Append only if this offset is still the tail. It excludes the producer headers.",
@@ -252,7 +269,7 @@ _APPEND = Operation(
     ],
     body=_BODY,
     responses={
-        200: Success("A producer stored new data.", _APPEND_HEADERS),
+        200: Success("A producer stored new data or released its lease.", _APPEND_HEADERS),
         204: Success("The write was committed, or it is a producer's duplicate.", _APPEND_HEADERS),
     },
     errors=[
@@ -262,6 +279,7 @@ _APPEND = Operation(
         Error(400, "invalid_json"),
         Error(403, "producer_fenced", [_EPOCH]),
         Error(409, "content_type_mismatch", _SEQS),
+        Error(409, "lease_expired", [CLOSED, TAIL_OFFSET, *_SEQS]),
         Error(409, "outcome_unknown"),
         Error(409, "sequence_gap", _SEQS),
         Error(409, "sequence_regression", _SEQS),
@@ -301,24 +319,51 @@ _HEAD = Operation(
     responses={
         200: Success(
             "The stream exists. `Content-Type` is its content type.",
-            [*INFO_HEADERS, Header("Stream-Metadata", "The user metadata, unless it is empty."), _METADATA_VERSION],
+            [
+                *INFO_HEADERS,
+                Header("Stream-Metadata", "The user metadata, unless it is empty."),
+                _METADATA_VERSION,
+                _LEASE_DURATION,
+                Header("Stream-Lease-Expired", "The expiry of its stream lease closed the stream.", TRUE),
+            ],
         )
     },
     errors=LOOKUP_ERRORS,
 )
-_REPLACE_METADATA = Operation(
-    name="replaceMetadata",
+_UPDATE = Operation(
+    name="updateStream",
     request="PATCH /v1/stream/{path}",
-    routes=["stream.replace_metadata"],
-    summary="Replace the user metadata of a stream",
+    routes=["stream.replace_metadata", "stream.renew_lease"],
+    summary="Replace the user metadata, or renew a writer lease",
+    description="Send either `Stream-Metadata` or `Stream-Lease`. With `Stream-Lease`, a body of up to "
+    f"{MAX_FINAL_MESSAGE_BYTES:,} bytes in the stream's content type replaces the lease's final message.",
     scopes="`append`",
     parameters=[
         _PATH,
-        Header("Stream-Metadata", f"The new metadata: {_METADATA_RULE}", {**STRING, "examples": ["{}"]}, True),
-        Header("If-Match", "Replace it only if this is the current `Stream-Metadata-Version`."),
+        Header("Stream-Metadata", f"The new metadata: {_METADATA_RULE}", {**STRING, "examples": ["{}"]}),
+        Header("If-Match", "Replace the metadata only if this is the current `Stream-Metadata-Version`."),
+        Header("Stream-Lease", "Acquire a producer lease, or renew a lease.", one_of("acquire", "renew")),
+        Header("Producer-Id", "The holder of a producer lease. Omit it for the stream lease.", _NOT_EMPTY),
+        Header("Producer-Epoch", "The holder's epoch.", COUNTER),
+        Header("Stream-Lease-Duration", f"With `acquire`, the duration {_LEASE_RULE}", _SECONDS),
+        _FINAL_MESSAGE,
+        BODY_CODING,
     ],
-    responses={204: Success("The metadata was replaced.", [_METADATA_VERSION])},
-    errors=[*LOOKUP_ERRORS, *WRITE_ERRORS, Error(412, "metadata_version_mismatch")],
+    body=_BODY,
+    responses={204: Success("The metadata was replaced, or the lease is held.", [_METADATA_VERSION, _LEASE_DURATION])},
+    errors=[
+        *LOOKUP_ERRORS,
+        *BODY_ERRORS,
+        *WRITE_ERRORS,
+        Error(400, "invalid_json"),
+        Error(403, "producer_fenced", [_EPOCH]),
+        Error(409, "content_type_mismatch"),
+        Error(409, "lease_expired", [CLOSED, TAIL_OFFSET]),
+        Error(409, "lease_not_held"),
+        Error(409, "stream_closed", [CLOSED, TAIL_OFFSET]),
+        Error(409, "too_many_leases"),
+        Error(412, "metadata_version_mismatch"),
+    ],
 )
 _DELETE = Operation(
     name="deleteStream",
@@ -343,6 +388,7 @@ _LISTED_STREAM = record(
         "createdAt": TIME,
     },
     lastAppendAt=TIME,
+    leaseExpired=BOOLEAN,
     ttlSeconds=integer(),
     expiresAt=TIME,
 )
@@ -374,5 +420,5 @@ def describe(views: Mapping[str, str]) -> Section:
     return Section(
         title="Streams",
         description="The Durable Streams protocol, with the extensions of this server.",
-        operations=[_CREATE, _APPEND, _describe_read(views), _HEAD, _REPLACE_METADATA, _DELETE, _LIST],
+        operations=[_CREATE, _APPEND, _describe_read(views), _HEAD, _UPDATE, _DELETE, _LIST],
     )
