@@ -1,8 +1,12 @@
 """Conversion of a response source to the messages of a JSON stream, without I/O."""
 
 import json
+import logging
+from codecs import BOM_UTF8
 from collections.abc import AsyncIterable, AsyncIterator, Iterator, Mapping
 from typing import Any
+
+log = logging.getLogger(__name__)
 
 Chunk = Mapping[str, Any]
 JSON_TYPE = "application/json"
@@ -14,13 +18,12 @@ async def iter_chunks(source: AsyncIterable[Any]) -> AsyncIterator[Chunk]:
     Args:
         source: An async iterable of mappings, pydantic models, or server-sent events. Models are serialized by alias,
             without fields that are None. Server-sent events are ``str`` or ``bytes`` and may be split at any position;
-            the ``[DONE]`` marker is dropped.
+            events whose data is not a JSON object, such as ``[DONE]``, are skipped.
 
     Raises:
         TypeError: The source yielded an item of another type.
-        ValueError: The data of a server-sent event is not a JSON object.
     """
-    parser = _SseParser()
+    parser = SseParser()
     async for item in source:
         if isinstance(item, Mapping):
             yield item
@@ -31,32 +34,41 @@ async def iter_chunks(source: AsyncIterable[Any]) -> AsyncIterator[Chunk]:
             yield item.model_dump(mode="json", by_alias=True, exclude_none=True)
         else:
             raise TypeError(f"a chunk must be a mapping, a pydantic model or SSE text, not {type(item).__name__}")
-    for chunk in parser.feed("\n\n"):
+    for chunk in parser.feed(SseParser.END_OF_EVENT):
         yield chunk
 
 
-class _SseParser:
-    """An incremental parser of server-sent events that ignores every field except ``data``."""
+class SseParser:
+    """An incremental parser of server-sent events whose data is a JSON object. It skips all other events."""
+
+    END_OF_EVENT = b"\n\n"
+    """The input that completes a last event that lacks its terminator."""
 
     def __init__(self) -> None:
-        self._partial_line = b""
+        self._partial_line: list[bytes] = []
         self._data: list[bytes] = []
 
     def feed(self, text: str | bytes) -> Iterator[Chunk]:
         """Consume more input and yield the events that it completes."""
-        received = text.encode() if isinstance(text, str) else text
-        *lines, self._partial_line = (self._partial_line + received).split(b"\n")
-        for line in lines:
+        *line_ends, rest = (text.encode() if isinstance(text, str) else text).split(b"\n")
+        for line_end in line_ends:
+            line = b"".join((*self._partial_line, line_end)).removeprefix(BOM_UTF8).removesuffix(b"\r")
+            self._partial_line.clear()
             if line.startswith(b"data:"):
-                self._data.append(line[5:].removeprefix(b" ").removesuffix(b"\r"))
-            elif line in (b"", b"\r") and self._data:
-                data, self._data = b"\n".join(self._data), []
-                if data != b"[DONE]":
-                    yield _parse_object(data)
+                self._data.append(line[5:])
+            elif not line:
+                data, self._data = b"\n".join(self._data).strip(), []
+                if data not in (b"", b"[DONE]"):
+                    yield from _parse_object(data)
+        self._partial_line.append(rest)
 
 
-def _parse_object(data: bytes) -> Chunk:
-    value = json.loads(data)
-    if not isinstance(value, dict):
-        raise ValueError(f"SSE data must be a JSON object, not {type(value).__name__}")  # noqa: TRY004  # Invalid JSON.
-    return value
+def _parse_object(data: bytes) -> Iterator[Chunk]:
+    try:
+        value = json.loads(data)
+    except (ValueError, RecursionError):
+        value = None
+    if isinstance(value, dict):
+        yield value
+    else:
+        log.warning("skipped SSE event whose data is not a JSON object", extra={"fields": {"bytes": len(data)}})

@@ -51,5 +51,11 @@ def test_parses_sse_split_at_any_position(cuts: Iterable[int]) -> None:
 def test_rejects_invalid_chunks() -> None:
     with pytest.raises(TypeError, match="not int"):
         collect_chunks(1)
-    with pytest.raises(ValueError, match="must be a JSON object, not list"):
-        collect_chunks("data: []\n\n")
+
+
+def test_skips_sse_data_that_is_not_a_json_object() -> None:
+    assert collect_chunks('data: []\n\ndata: ping\n\ndata:\n\ndata: {"a":1}\n\ndata: {"b"') == [{"a": 1}]
+
+
+def test_ignores_byte_order_mark() -> None:
+    assert collect_chunks('\ufeffdata: {"a":1}\n\n') == [{"a": 1}]

@@ -1,0 +1,16 @@
+"""Conversion of model providers' streaming events to the chunks of frontend protocols.
+
+A parser reads one provider format and reports its content to a ``ResponseBuilder``. The builder produces well-ordered,
+provider-neutral events, and an encoder writes them in one frontend protocol. ``docs/reference/ai-providers.md`` lists
+the mapping.
+
+- ``convert``: the public functions, which connect a source, the parsers and an encoder.
+- ``chat_completions``, ``responses``, ``anthropic_messages``: the parsers.
+- ``fields``: tolerant access to the fields of provider events.
+- ``builder``, ``events``: the builder and its events.
+- ``ui_message``, ``ag_ui``: the encoders.
+"""
+
+from durable_streams_client.ai.providers.convert import ag_ui_events, ui_message_chunks
+
+__all__ = ["ag_ui_events", "ui_message_chunks"]

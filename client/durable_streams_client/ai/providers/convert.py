@@ -1,0 +1,129 @@
+"""The conversion loop, which connects a source of provider events, the parsers and an encoder."""
+
+import logging
+from collections.abc import AsyncIterable, AsyncIterator, Iterator, Mapping
+from typing import Any
+from uuid import uuid4
+
+from durable_streams_client.ai.chunks import Chunk, SseParser
+from durable_streams_client.ai.providers.ag_ui import AgUiEncoder
+from durable_streams_client.ai.providers.anthropic_messages import AnthropicMessagesParser
+from durable_streams_client.ai.providers.builder import ResponseBuilder
+from durable_streams_client.ai.providers.chat_completions import ChatCompletionsParser
+from durable_streams_client.ai.providers.events import Encoder
+from durable_streams_client.ai.providers.fields import Fields, describe_error, get_object, get_text
+from durable_streams_client.ai.providers.responses import ResponsesParser
+from durable_streams_client.ai.providers.ui_message import UIMessageEncoder
+from durable_streams_client.errors import ModelError
+
+log = logging.getLogger(__name__)
+
+_SNAPSHOT_FIELDS = {"snapshot", "parsed", "parsed_arguments"}
+"""The fields in which stream helpers repeat the response so far. Copying them would take quadratic time."""
+
+
+def ui_message_chunks(source: AsyncIterable[Any], message_id: str | None = None) -> AsyncIterator[Chunk]:
+    """Convert provider events to the UI message chunks of Vercel's AI SDK, for ``UIMessageStreams``.
+
+    Args:
+        source: One streaming response in the Chat Completions, Responses or Anthropic Messages format: the events of
+            the OpenAI or Anthropic client, mappings, or SSE text. Unknown and malformed events are skipped.
+        message_id: The ID of the assistant message. Defaults to a random ID.
+
+    Returns:
+        The chunks of one message, from ``start`` to ``finish``.
+
+    Raises:
+        ModelError: During iteration, if the provider reports an error or its stream is truncated.
+    """
+    return _convert(source, UIMessageEncoder(message_id or uuid4().hex))
+
+
+def ag_ui_events(source: AsyncIterable[Any], thread_id: str, run_id: str | None = None) -> AsyncIterator[Chunk]:
+    """Convert provider events to the AG-UI events that TanStack AI uses, for ``ChatSessions``.
+
+    Args:
+        source: One streaming response, as for ``ui_message_chunks``.
+        thread_id: The AG-UI thread ID, usually the chat ID.
+        run_id: The AG-UI run ID. Defaults to a random ID.
+
+    Returns:
+        The events of one run, from ``RUN_STARTED`` to ``RUN_FINISHED``.
+
+    Raises:
+        ModelError: During iteration, if the provider reports an error or its stream is truncated.
+    """
+    return _convert(source, AgUiEncoder(thread_id, run_id or uuid4().hex))
+
+
+async def _convert(source: AsyncIterable[Any], encoder: Encoder) -> AsyncIterator[Chunk]:
+    builder = ResponseBuilder()
+    parser = _SourceParser(builder)
+
+    def encode_new_events() -> Iterator[Chunk]:
+        for event in builder.take_events():
+            yield from encoder.encode(event)
+
+    for chunk in encoder.start():
+        yield chunk
+    try:
+        async for item in source:
+            parser.feed(item)
+            for chunk in encode_new_events():
+                yield chunk
+        parser.feed(SseParser.END_OF_EVENT)
+        builder.finish()
+    except Exception:
+        builder.abort()
+        for chunk in encode_new_events():
+            yield chunk
+        raise
+    for chunk in encode_new_events():
+        yield chunk
+
+
+class _SourceParser:
+    """A dispatcher that passes each item of a source to the parser for its format."""
+
+    def __init__(self, builder: ResponseBuilder) -> None:
+        self._sse = SseParser()
+        self._chat_completions = ChatCompletionsParser(builder)
+        self._responses = ResponsesParser(builder)
+        self._anthropic_messages = AnthropicMessagesParser(builder)
+
+    def feed(self, item: object) -> None:
+        """Parse an event or a piece of SSE text, and raise only the errors that the provider reports."""
+        for event in self._sse.feed(item) if isinstance(item, str | bytes) else (item,):
+            try:
+                self._parse(_to_json_value(event))
+            except ModelError:
+                raise
+            except Exception:
+                log.exception("skipped unreadable provider event", extra={"fields": {"class": type(event).__name__}})
+
+    def _parse(self, event: Fields) -> None:
+        # The stream helpers add events that repeat the raw ones, such as `text` and `content.delta`. No branch matches.
+        event_type = get_text(event, "type")
+        if "choices" in event or not event_type:
+            self._chat_completions.parse(event)
+        elif event_type == "chunk":  # The helper `chat.completions.stream` wraps each raw chunk.
+            self._chat_completions.parse(get_object(event, "chunk"))
+        elif event_type.startswith("response."):
+            self._responses.parse(event)
+        elif event_type.startswith(("message_", "content_block_")):
+            self._anthropic_messages.parse(event)
+        elif event_type == "error":
+            raise ModelError(describe_error(event.get("error") or event))
+
+
+def _to_json_value(value: Any) -> Any:
+    """Convert the pydantic models and other objects in an event to mappings."""
+    if hasattr(value, "model_dump"):
+        return value.model_dump(mode="json", by_alias=True, exclude_none=True, exclude=_SNAPSHOT_FIELDS, warnings=False)
+    if isinstance(value, Mapping):
+        return {name: _to_json_value(item) for name, item in value.items()}
+    if isinstance(value, list | tuple):
+        return [_to_json_value(item) for item in value]
+    if isinstance(value, str | int | float | None):
+        return value
+    return {name: _to_json_value(item) for name, item in vars(value).items() if item is not None}

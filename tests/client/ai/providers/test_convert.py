@@ -1,0 +1,148 @@
+"""Conversion of the corpus, in each form that a source can have, and of damaged streams."""
+
+import asyncio
+import copy
+import json
+from collections.abc import AsyncIterator, Iterator
+from types import SimpleNamespace
+from typing import Any
+
+import pytest
+from hypothesis import given
+from hypothesis import strategies as st
+
+from durable_streams_client.ai import ag_ui_events, ui_message_chunks
+from durable_streams_client.ai.chunks import Chunk
+from tests.client.ai.corpus import STREAMS, ProviderStream
+from tests.client.ai.providers.pages import Part, build_ui_message, check_ag_ui_order, collect, iterate
+
+each_stream = pytest.mark.parametrize("stream", STREAMS, ids=lambda stream: stream.name)
+BY_NAME = {stream.name: stream for stream in STREAMS}
+
+
+def to_parts(events: list[Any]) -> list[Part]:
+    chunks, _ = asyncio.run(collect(ui_message_chunks(iterate(events))))
+    return build_ui_message(chunks)
+
+
+def to_ag_ui(stream: ProviderStream) -> list[Chunk]:
+    events, _ = asyncio.run(collect(ag_ui_events(stream.source(), "thread", "run")))
+    return events
+
+
+def select(events: list[Chunk], event_type: str) -> list[Chunk]:
+    return [event for event in events if event["type"] == event_type]
+
+
+@each_stream
+def test_builds_expected_ui_message(stream: ProviderStream) -> None:
+    chunks, error = asyncio.run(collect(ui_message_chunks(stream.source(), "m")))
+    assert chunks[0] == {"type": "start", "messageId": "m"}
+    assert build_ui_message(chunks) == stream.parts
+    if stream.error:
+        assert stream.error in (error or "")
+        assert not select(chunks, "finish")
+    else:
+        metadata = {"messageMetadata": {"usage": stream.usage}} if stream.usage else {}
+        assert chunks[-1] == {"type": "finish", "finishReason": stream.finish_reason, **metadata}
+
+
+@each_stream
+def test_ag_ui_events_carry_all_content(stream: ProviderStream) -> None:
+    events = to_ag_ui(stream)
+    check_ag_ui_order(events)
+    for kind in ("text", "reasoning"):
+        deltas = [event["delta"] for event in select(events, f"{kind.upper()}_MESSAGE_CONTENT")]
+        assert "".join(deltas) == "".join(part.get(kind, "") for part in stream.parts)
+    metadata = ([{}] + [event.get("metadata", {}) for event in select(events, "TEXT_MESSAGE_END")])[-1]
+    for kind in ("source", "file"):
+        shown = [each.get("url") or each["title"] for each in metadata.get(f"{kind}s", ())]
+        assert shown == [part[kind] for part in stream.parts if kind in part]
+    assert len(select(events, "REASONING_ENCRYPTED_VALUE")) == sum("metadata" in part for part in stream.parts)
+    assert len(select(events, "TOOL_CALL_RESULT")) == sum("output" in part or "error" in part for part in stream.parts)
+
+
+@each_stream
+def test_ag_ui_hands_only_valid_client_calls_to_page(stream: ProviderStream) -> None:
+    events = to_ag_ui(stream)
+    expected = [(part["tool"], part["input"]) for part in stream.parts if "tool" in part and "error" not in part]
+    assert [(event["value"]["toolName"], event["value"]["input"]) for event in select(events, "CUSTOM")] == expected
+    answered = {event["toolCallId"] for event in select(events, "TOOL_CALL_RESULT")}
+    arguments = {event["toolCallId"]: "" for event in select(events, "TOOL_CALL_START")}
+    for event in select(events, "TOOL_CALL_ARGS"):
+        arguments[event["toolCallId"]] += event["delta"]
+    assert expected == [
+        (event["toolCallName"], json.loads(arguments[event["toolCallId"]]))
+        for event in select(events, "TOOL_CALL_START")
+        if event["toolCallId"] not in answered and "metadata" not in event
+    ]
+
+
+@pytest.mark.parametrize(
+    ("name", "reason"),
+    [
+        ("anthropic_tools", "stop"),
+        ("chat_openai_token_limit", "stop"),
+        ("chat_mistral_content_list", "length"),
+        ("responses_refusal", "content_filter"),
+    ],
+)
+def test_run_that_ends_in_tools_finishes_with_stop(name: str, reason: str) -> None:
+    assert to_ag_ui(BY_NAME[name])[-1]["finishReason"] == reason
+
+
+@pytest.mark.parametrize(("name", "count"), [("anthropic_server_tools", 1), ("chat_vllm_reasoning", 2)])
+def test_run_starts_second_message_only_for_reasoning_between_text(name: str, count: int) -> None:
+    assert len({event["messageId"] for event in select(to_ag_ui(BY_NAME[name]), "TEXT_MESSAGE_START")}) == count
+
+
+def test_accepts_sse_text() -> None:
+    stream = BY_NAME["anthropic_web_search"]
+    text = "data: {broken\n\n" + "\n\n".join(f"data: {json.dumps(event)}" for event in stream.events)
+    assert to_parts([text[start : start + 7].encode() for start in range(0, len(text), 7)]) == stream.parts
+
+
+def test_accepts_plain_objects_and_skips_unreadable_items() -> None:
+    stream = BY_NAME["chat_openai_interleaved_tools"]
+    events = json.loads(json.dumps(stream.events), object_hook=lambda fields: SimpleNamespace(**fields))
+    assert to_parts([None, object(), *events]) == stream.parts
+
+
+def test_generated_call_ids_differ_between_responses() -> None:
+    events = to_ag_ui(BY_NAME["chat_gemini_tools"]) + to_ag_ui(BY_NAME["chat_gemini_tools"])
+    assert len({event["toolCallId"] for event in select(events, "TOOL_CALL_START")}) == 4
+
+
+def test_source_failure_fails_open_calls_and_propagates() -> None:
+    chunks: list[Chunk] = []
+
+    async def source() -> AsyncIterator[Any]:
+        yield BY_NAME["chat_gemini_tools"].events[0]
+        raise ConnectionResetError
+
+    async def main() -> None:
+        async for chunk in ui_message_chunks(source()):
+            chunks.append(chunk)  # noqa: PERF401  # Keeps a partial result.
+
+    with pytest.raises(ConnectionResetError):
+        asyncio.run(main())
+    assert [part["error"] for part in build_ui_message(chunks)] == [True, True]
+
+
+def find_slots(value: Any) -> Iterator[tuple[Any, Any]]:
+    """Yield the container and the key of every value that is nested in a JSON value."""
+    if isinstance(value, dict | list):
+        for key in value if isinstance(value, dict) else range(len(value)):
+            yield value, key
+            yield from find_slots(value[key])
+
+
+@given(st.sampled_from([stream.name for stream in STREAMS]), st.data())
+def test_damaged_stream_yields_well_ordered_chunks(name: str, data: st.DataObject) -> None:
+    events = copy.deepcopy(BY_NAME[name].events)
+    for _ in range(3):
+        slots = list(find_slots(events))
+        container, key = slots[data.draw(st.integers(0, len(slots) - 1))]
+        container[key] = copy.deepcopy(data.draw(st.sampled_from([None, 1, "", "x", [], [1], {}, {"type": []}])))
+    to_parts(events)
+    check_ag_ui_order(to_ag_ui(ProviderStream(name, "", events, [])))
