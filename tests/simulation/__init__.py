@@ -26,7 +26,8 @@ must converge.
 * Cluster time never decreases.
 
 ``tests.support.history`` checks the responses that clients received, as it does for tests of real processes.
-``sdk_workload`` runs the SDK's gRPC writer with lost replies and recreated paths.
+``sdk_workload`` runs the SDK's gRPC writer with lost replies and recreated paths. ``lease_workload`` checks that a
+writer lease expires exactly once if its writer dies, and never while it is renewed.
 
 Usage::
 

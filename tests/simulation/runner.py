@@ -19,7 +19,7 @@ REQUIRED_COVERAGE = (
     *("slow disk", "stalled disk", "write stall", "write rejections", "disk error", "unsynced writes lost", "flush"),
     *("message lost", "message duplicated", "message reordered", "log truncation", "log compaction"),
     *("snapshot sent", "snapshot installed", "snapshot interrupted", "stepped down: quorum", "stepped down: disk"),
-    "SDK reply lost",
+    *("SDK reply lost", "leased writer died", "paused writer fenced"),
     *("node added", "node removed", "replace node", "node replaced", "new address"),
     *("wiped disk", "corrupt disk", "corruption detected", "store repaired", "cluster upgraded", "node downgraded"),
     *("state stream compacted", "state read restarted", "tombstones dropped", "Yjs document compacted"),

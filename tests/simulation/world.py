@@ -32,6 +32,7 @@ from tests.simulation.disk import SimDisk
 from tests.simulation.election_faults import FAULTS
 from tests.simulation.faults import FaultInjector
 from tests.simulation.knobs import KNOBS, randomize_knobs
+from tests.simulation.lease_workload import LeaseWorkload
 from tests.simulation.live_readers import LiveReader
 from tests.simulation.loop import VirtualLoop, context_of
 from tests.simulation.network import LinkConditions, Network
@@ -131,6 +132,8 @@ class World:
         self.subscription_workload = SubscriptionWorkload(self, 202, Random(random.getrandbits(62)))
         self.clients += [self.state_workload, self.yjs_workload, self.subscription_workload]
         self.clients.append(SdkWorkload(self, 203, Random(random.getrandbits(62))))
+        self.lease_workload = LeaseWorkload(self, 204, Random(f"leases {seed}"))
+        self.clients.append(self.lease_workload)
         self.pipeline_until_s = 0.0
         self.live_readers = [
             LiveReader(self, number, Random(random.getrandbits(62)), random.choice(PLAIN_PATHS + CLOSABLE_PATHS[:1]))
@@ -267,6 +270,7 @@ class World:
             await self.state_workload.finish()
             await self.yjs_workload.finish()
             await self.subscription_workload.finish()
+            await self.lease_workload.finish()
         await self._check_convergence()
         leader = self.leader
         if self.mixed_versions and leader is not None and leader.process is not None:

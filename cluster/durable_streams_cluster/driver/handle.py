@@ -144,9 +144,9 @@ class GroupHandle:
         return self._replica.core.log.last
 
     @property
-    def is_stalled(self) -> bool:
-        """Whether the store is in a write stall."""
-        return self._admission.is_stalled
+    def can_append(self) -> bool:
+        """Whether this node is the leader, and neither a write stall nor a leadership transfer holds up its writes."""
+        return self._replica.core.may_propose and not self._admission.is_stalled
 
     @property
     def leader_since_ms(self) -> int:

@@ -27,7 +27,7 @@ from durable_streams_cluster.replica.messages import (
 from durable_streams_cluster.replica.proposals import ProposalQueue, W
 from durable_streams_cluster.replica.read_barrier import R, ReadBarrierQueue
 from durable_streams_cluster.storage.codecs import Proposal
-from durable_streams_cluster.streams.commands import consumes_disk_space
+from durable_streams_cluster.streams.commands import consumes_disk_space, is_urgent
 
 RETRANSMIT_TICKS = 60
 """The oldest request is presumed lost after this many ticks.
@@ -208,7 +208,8 @@ class ForwardSequencer:
         rejected: dict[RejectReason, list[int]] = {}
         for proposal in forward.proposals:
             # A write that follows a rejected one is rejected for the same reason, however small it is.
-            is_blocked = attempt.reason is RejectReason.OVERLOADED or (
+            # Heartbeats and lease expiries need no order, and must get through.
+            is_blocked = (attempt.reason is RejectReason.OVERLOADED and not is_urgent(proposal.command)) or (
                 attempt.reason is RejectReason.FULL and consumes_disk_space(proposal.command)
             )
             reason = attempt.reason if is_blocked else admit(proposal)

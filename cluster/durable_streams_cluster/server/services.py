@@ -166,6 +166,7 @@ class NodeServices(Generic[F]):
             authenticator=authenticator,
             validators=APPEND_VALIDATORS,
         )
+        metrics.register(streams.leases.collect_metrics)
         features = self.features = build_node_features(
             NodeContext(
                 config=config,

@@ -7,6 +7,7 @@ every round, and grants each lease its full duration again after an outage. See 
 import asyncio
 import heapq
 import logging
+from collections.abc import Iterator
 from contextlib import suppress
 from functools import partial
 from typing import NamedTuple
@@ -22,6 +23,7 @@ from durable_streams_cluster.service.retention import COMMAND_OVERHEAD_BYTES
 from durable_streams_cluster.streams.commands import ExpireLease
 from durable_streams_cluster.streams.metadata import Lease, StreamRef
 from durable_streams_cluster.streams.outcomes import LeaseExpired
+from durable_streams_cluster.telemetry.metrics import Metric, counter
 
 log = logging.getLogger(__name__)
 
@@ -54,13 +56,10 @@ class LeaseManager:
     """The leader's schedule of lease deadlines, which it rebuilds from the store in every term.
 
     Renewals do not update the schedule. A stream is checked at its earliest known deadline, and then scheduled again.
-
-    Attributes:
-        expired_count: Number of leases that this node has expired as the leader.
     """
 
     def __init__(self, group: GroupHandle) -> None:
-        self.expired_count = 0
+        self._expired_counts = {"stream": 0, "producer": 0}
         self._group = group
         self._term: Term | None = None
         """The term that the schedule belongs to, or None if this node is not the active leader."""
@@ -77,6 +76,11 @@ class LeaseManager:
         """Return the command to log. It is cancelled unless this node decided on it in the current term."""
         is_current = self._term == self._group.term and command in self._expiring
         return command if is_current else replace(command, renewed_at=NEVER_RENEWED)
+
+    def collect_metrics(self) -> Iterator[Metric]:
+        """Yield the lease metrics."""
+        description = "Writer leases that this node expired as the leader."
+        yield counter("writer_lease_expirations", description, self._expired_counts, "scope")
 
     async def run(self) -> None:
         """Expire due leases while this node is the active leader, until cancelled."""
@@ -147,7 +151,7 @@ class LeaseManager:
         last_index = group.last_index
         if self._scheduled and not group.is_sole_voter:
             await group.read_barrier()
-        while self._is_leading and (group.view.applied.index < last_index or group.is_stalled):  # noqa: ASYNC110
+        while self._is_leading and (group.view.applied.index < last_index or not group.can_append):  # noqa: ASYNC110
             await asyncio.sleep(PROGRESS_POLL_S)
         now_ms = group.cluster_time_ms()
         length_ms, self._confirmed_ms = now_ms - self._confirmed_ms, now_ms
@@ -190,6 +194,6 @@ class LeaseManager:
 
     def _record_expiry(self, command: ExpireLease, result: WriteResult) -> None:
         if isinstance(result, LeaseExpired):
-            self.expired_count += 1
+            self._expired_counts["stream" if command.holder is None else "producer"] += 1
             producer_id = command.holder.producer_id if command.holder is not None else None
             log.info("writer lease expired", extra={"fields": {"path": command.path, "producer": producer_id}})

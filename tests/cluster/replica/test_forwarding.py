@@ -24,7 +24,7 @@ from durable_streams_cluster.replica.read_barrier import ReadBarrier, ReadBarrie
 from durable_streams_cluster.replica.replica import Replica
 from durable_streams_cluster.storage.codecs import Origin, Proposal, encode_proposals
 from durable_streams_cluster.storage.memory import MemoryKv
-from durable_streams_cluster.streams.commands import Delete, consumes_disk_space
+from durable_streams_cluster.streams.commands import Delete, RenewLease, consumes_disk_space
 from tests.cluster.replica.harness import Policy, append, create, step
 from tests.cluster.replica.three_replicas import ReplicaCluster
 
@@ -138,6 +138,15 @@ def test_small_write_does_not_overtake_rejected_write(monkeypatch: pytest.Monkey
     assert summarize_rejections(
         cluster.leader.replica.proposer.accept(ForwardedBatch(batch[1:], term, 2, 0), Policy())
     ) == [(RejectReason.OVERLOADED, (4, 5))]
+
+
+def test_heartbeat_is_accepted_after_rejected_write(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(proposer, "MAX_INFLIGHT_BYTES", 6_000)
+    leader = ReplicaCluster().boot().leader.replica
+    commands = append("s", bytes(4_500)), append("s", b"x"), RenewLease("s"), append("s", b"y")
+    batch = tuple(Proposal(Origin(77, number), command) for number, command in enumerate(commands, 1))
+    rejections = leader.proposer.accept(ForwardedBatch(batch, leader.core.term, 1, 0), Policy())
+    assert summarize_rejections(rejections) == [(RejectReason.OVERLOADED, (2, 4))]
 
 
 def deliver_forwarded(cluster: ReplicaCluster, sender: str, effects: Effects) -> None:

@@ -21,13 +21,14 @@ from durable_streams_cluster.streams.metadata import (
     ForkParent,
     Gap,
     Generation,
+    Lease,
     PrefixDraft,
     RequestedConfig,
     StreamMeta,
     StreamRef,
 )
 from durable_streams_cluster.streams.offsets import Offset
-from durable_streams_cluster.streams.producers import ProducerState
+from durable_streams_cluster.streams.producers import LeaseEnd, ProducerState
 from durable_streams_cluster.streams.usage import OwnerUsage
 from durable_streams_cluster.streams.user_metadata import UserMetadata
 from durable_streams_cluster.streams.view import GroupState, Record
@@ -63,6 +64,8 @@ META = StreamMeta(
     owner_quota_at_creation_bytes=2_000,
     created_wall_ms=5,
     user_metadata_bytes=2,
+    leases=(Lease(None, 5_000, 2_000, 3), Lease(c.LeaseHolder("p", 4), 1_000, 1_500, 0)),
+    lease_expired=True,
 )
 COMMANDS = [
     c.Create("a/b", "text/plain", 60, None, True, b"\x00body", FORK),
@@ -80,6 +83,7 @@ COMMANDS = [
         c.ResolvedFork(9, 8, 12),
         c.Quota(2, 10),
         user_metadata="{}",
+        lease=c.LeaseTerms(5_000, b"end"),
     ),
     c.Append("a/b", "text/plain", b"body", True, b"\xff1", c.Producer("p\xe9", 2**53 - 1, 0)),
     c.Delete("a/b"),
@@ -91,6 +95,8 @@ COMMANDS = [
     c.Compact("a/b", 9, 12, (c.CompactedRecord(4, b"a"), c.CompactedRecord(8, b"bc")), 8, 900, 3, 11),
     c.ConditionalDelete("a/b", 9),
     c.ReplaceMetadata("a/b", "{}", "9-0-5", c.AppendQuota(9, 10)),
+    c.RenewLease("a/b", c.LeaseHolder("p", 4), 5_000, b"end", "text/plain", c.AppendQuota(9, 10), 9),
+    c.ExpireLease("a/b", 9, c.LeaseHolder("p", 4), 2_000),
 ]
 
 
@@ -109,8 +115,8 @@ STORED: dict[str, tuple[object, bytes, Decode]] = {
     "meta": (META, codecs.encode_meta(META), codecs.decode_meta),
     "user metadata": (USER_METADATA, codecs.encode_user_metadata(USER_METADATA), codecs.decode_user_metadata),
     "producer": (
-        ProducerState(4, 5, 12, b"4 "),
-        codecs.encode_producer(ProducerState(4, 5, 12, b"4 ")),
+        ProducerState(4, 5, 12, b"4 ", LeaseEnd.EXPIRED),
+        codecs.encode_producer(ProducerState(4, 5, 12, b"4 ", LeaseEnd.EXPIRED)),
         codecs.decode_producer,
     ),
     "applied": (
@@ -150,12 +156,12 @@ STORED: dict[str, tuple[object, bytes, Decode]] = {
 }
 GOLDEN = {
     "meta": (
-        "01dc001ea3612f62aa746578742f706c61696e94c03cc093a67372632fc3a992020503cd03e8cd07d00c92920100920308c2c393"
-        "a1700405c402ff313cc094920709a67372632fc3a9080102c201cdf2300908cd03e8a8746f6b656e20c3a9960b0805cd038404cd"
-        "03b6920c06099192090acd07d0000502"
+        "01dc0020a3612f62aa746578742f706c61696e94c03cc093a67372632fc3a992020503cd03e8cd07d00c92920100920308c2c393a170"
+        "0405c402ff313cc094920709a67372632fc3a9080102c201cdf2300908cd03e8a8746f6b656e20c3a9960b0805cd038404cd03b6920c"
+        "06099192090acd07d00005029294c0cd1388cd07d0039492a17004cd03e8cd05dc00c3"
     ),
     "user metadata": "0194a77b2261223a317d0106c4102afb9b83f9314e5d029766197f539792",
-    "producer": "019404050cc4023420",
+    "producer": "019504050cc402342002",
     "applied": "01950703cd04d2930a030006",
     "hard state": "0100000000000000050f0de39e9203a26e31",
     "entry": "01020001000000000000000300000000000004d2000001977420dc009573a1bd64617461",
@@ -164,23 +170,26 @@ GOLDEN = {
     "usage": "019203cd04d2",
     "membership": "01929295a26e3107a6686f73743a31c3c295a26e3208a0c2c39109",
     "command 0 Create": (
-        "0191929202039f01a3612f62aa746578742f706c61696e3cc0c3c40500626f647993a67372632fc3a992020503c0c0c0c0c0c2c0"
+        "019192920203dc001001a3612f62aa746578742f706c61696e3cc0c3c40500626f647993a67372632fc3a992020503c0c0c0c0c0c2c0c0"
     ),
     "command 1 Create": (
-        "0191929202039f01a161c0c0cf000001b8dac5b400c2c400c03ccd03e8a8746f6b656e20c3a99309080c92020ac2a27b7d"
+        "019192920203dc001001a161c0c0cf000001b8dac5b400c2c400c03ccd03e8a8746f6b656e20c3a99309080c92020ac2a27b7d92cd13"
+        "88c403656e64"
     ),
     "command 2 Append": (
-        "0191929202039c02a3612f62aa746578742f706c61696ec404626f6479c3c402ff3193a370c3a9cf001fffffffffffff00c0c2c0c2c0"
+        "0191929202039d02a3612f62aa746578742f706c61696ec404626f6479c3c402ff3193a370c3a9cf001fffffffffffff00c0c2c0c2c0c2"
     ),
     "command 3 Delete": "0191929202039203a3612f62",
     "command 4 Touch": "0191929202039304a3612f6209",
     "command 5 Expire": "0191929202039405a3612f6209cd07d0",
     "command 6 RescheduleExpiry": "0191929202039306a3612f6209",
     "command 7 Trim": "0191929202039417a3612f62090c",
-    "command 8 Append": "0191929202039c02a161aa746578742f706c61696ec404626f6479c2c0c092030cc292090ac2c0",
+    "command 8 Append": "0191929202039d02a161aa746578742f706c61696ec404626f6479c2c0c092030cc292090ac2c0c2",
     "command 9 Compact": "0191929202039918a3612f62090c929304c40161009308c40262630008cd0384030b",
     "command 10 ConditionalDelete": "0191929202039319a3612f6209",
     "command 11 ReplaceMetadata": "019192920203951aa3612f62a27b7da5392d302d3592090a",
+    "command 12 RenewLease": "019192920203981ba3612f6292a17004cd1388c403656e64aa746578742f706c61696e92090a09",
+    "command 13 ExpireLease": "019192920203951ca3612f620992a17004cd07d0",
 }
 
 

@@ -38,7 +38,7 @@ from durable_streams_cluster.streams.metadata import StreamMeta, StreamRef
 from durable_streams_cluster.streams.offsets import START, Offset
 from durable_streams_cluster.streams.outcomes import ForkUnresolved, Outcome, RetryableRejection
 from durable_streams_cluster.streams.producers import state_size
-from durable_streams_cluster.streams.usage import OwnerUsage
+from durable_streams_cluster.streams.usage import LEASE_OVERHEAD_BYTES, OwnerUsage
 from durable_streams_cluster.streams.view import PutGroup, PutMeta, PutPath, PutProducer, StreamView, Write
 from tests.support.datadriven import Command
 from tests.support.generators import run_to_completion
@@ -140,6 +140,8 @@ class Machine:
                 producer_bytes = sum(state_size(name) for stream, name in self.producers if stream == ref)
                 metadata = self.store.user_metadata(ref)
                 other_bytes = producer_bytes + (len(metadata.json) if metadata is not None else 0)
+                for lease in meta.leases:
+                    other_bytes += LEASE_OVERHEAD_BYTES + len(self.store.final_message(ref, lease.producer_id))
                 stream_usage = OwnerUsage(1, sum(len(record.body) for record in records) + other_bytes)
                 totals[meta.owner] = totals.get(meta.owner, OwnerUsage()) + stream_usage
         return totals

@@ -1,0 +1,145 @@
+"""Expiry of writer leases on one node, in virtual time."""
+
+import asyncio
+import contextlib
+from collections.abc import AsyncIterator
+
+import pytest
+
+from durable_streams_cluster.api.interface import StreamInfo
+from durable_streams_cluster.common.errors import Overloaded
+from durable_streams_cluster.common.limits import Limits
+from durable_streams_cluster.service.leases import BATCH_SIZE
+from durable_streams_cluster.streams.commands import Append, Create, ExpireLease, LeaseTerms, RenewLease
+from durable_streams_cluster.streams.outcomes import LeaseRenewed, Updated
+from tests.support.virtual_time_node import StallingKv, World, simulate, start_node
+
+TEXT = "text/plain"
+DURATION_S = 4
+SLACK_S = 0.3
+
+
+@contextlib.asynccontextmanager
+async def serve(kv: StallingKv | None = None, limits: Limits | None = None) -> AsyncIterator[World]:
+    world = await start_node(kv, limits)
+    task = asyncio.ensure_future(world.streams.leases.run())
+    try:
+        yield world
+    finally:
+        task.cancel()
+        world.driver.close()
+
+
+def create(path: str = "s", duration_s: int = DURATION_S) -> Create:
+    return Create(path, TEXT, None, None, False, b"", None, lease=LeaseTerms(duration_s * 1000, b"died"))
+
+
+async def has_expired(world: World) -> bool:
+    info = await world.streams.head("s")
+    assert isinstance(info, StreamInfo)
+    return info.lease_expired
+
+
+async def assert_expires_in(world: World, seconds: float) -> None:
+    with world.streams.watch("s") as watch:
+        assert not await watch.wait(seconds - 0.01)
+        assert await watch.wait(SLACK_S)
+    assert await has_expired(world)
+
+
+def test_lease_expires_one_duration_after_last_renewal() -> None:
+    async def main() -> None:
+        async with serve() as world:
+            await world.streams.create(create())
+            for _ in range(3):
+                await asyncio.sleep(DURATION_S - 1)
+                await world.streams.renew_lease(RenewLease("s"))
+            await assert_expires_in(world, DURATION_S)
+
+    simulate(main)
+
+
+def test_shortened_lease_expires_at_its_new_deadline() -> None:
+    async def main() -> None:
+        async with serve() as world:
+            await world.streams.create(create(duration_s=600))
+            await asyncio.sleep(1)
+            await world.streams.renew_lease(RenewLease("s", duration_ms=1_000))
+            await assert_expires_in(world, 1)
+
+    simulate(main)
+
+
+def test_restart_grants_full_duration_to_all_leases() -> None:
+    async def main() -> None:
+        kv, paths = StallingKv(), ["s", *map(str, range(2 * BATCH_SIZE))]
+        async with serve(kv) as world:
+            await asyncio.gather(*(world.streams.create(create(path)) for path in paths))
+            await asyncio.sleep(DURATION_S - 1)
+            await world.driver.drain()
+        async with serve(kv) as world:
+            await assert_expires_in(world, DURATION_S)
+            await asyncio.sleep(SLACK_S)
+            (family,) = world.streams.leases.collect_metrics()
+            assert {sample.labels["scope"]: sample.value for sample in family.samples}["stream"] == len(paths)
+
+    simulate(main)
+
+
+@pytest.mark.parametrize("outage", ["pause", "disk stall"])
+def test_outage_grants_full_duration(outage: str) -> None:
+    async def main() -> None:
+        async with serve() as world:
+            await world.streams.create(create())
+            await asyncio.sleep(1)
+            if outage == "pause":
+                asyncio.get_running_loop().virtual_selector.now_s += 2 * DURATION_S  # type: ignore[attr-defined]
+            else:
+                world.disk.hold = True
+                heartbeat = world.streams.renew_lease(RenewLease("s"))
+                await asyncio.sleep(DURATION_S + 0.5)
+                world.disk.release()
+                await heartbeat
+            await assert_expires_in(world, DURATION_S)
+
+    simulate(main)
+
+
+def test_short_pauses_do_not_keep_long_lease_alive() -> None:
+    async def main() -> None:
+        async with serve() as world:
+            await world.streams.create(create(duration_s=10))
+            for _ in range(6):
+                asyncio.get_running_loop().virtual_selector.now_s += 1  # type: ignore[attr-defined]
+                await asyncio.sleep(1)
+            assert await has_expired(world)
+
+    simulate(main)
+
+
+def test_leader_cancels_expiry_that_it_did_not_decide() -> None:
+    async def main() -> None:
+        async with serve() as world:
+            await world.streams.create(create())
+            stream = world.streams.expiry.lookup_local("s")
+            assert isinstance(stream, tuple)
+            stale = ExpireLease("s", stream[0].id, None, stream[1].leases[0].renewed_at)
+            assert await world.driver.group.propose(stale, 0) == Updated()
+
+    simulate(main)
+
+
+@pytest.mark.parametrize("cause", ["proposals", "bytes"])
+def test_heartbeat_is_admitted_despite_overload(cause: str) -> None:
+    limits = Limits(max_pending_proposals=1) if cause == "proposals" else Limits()
+
+    async def main() -> None:
+        async with serve(limits=limits) as world:
+            await world.streams.create(create())
+            append = Append("s", TEXT, b"x", False, None, None)
+            world.driver.group.reserve(append, limits.max_inflight_bytes if cause == "bytes" else 0)
+            with pytest.raises(Overloaded):
+                world.streams.append(append)
+            assert isinstance(await world.streams.renew_lease(RenewLease("s")), LeaseRenewed)
+
+    simulate(main)
