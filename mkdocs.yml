@@ -113,6 +113,7 @@ nav:
       - reference/limits.md
       - reference/metrics.md
       - reference/grpc.md
+      - reference/ai-providers.md
       - Python SDK:
           - reference/sdk.md
           - reference/sdk/asyncio.md

@@ -167,10 +167,9 @@ class ChatCompletionsParser:
         OpenAI gives each call its own index, and sends the ID and the name once. Other servers omit the index or always
         send 0, omit the ID or change it in each fragment, and repeat or split the name.
         """
-        call = self._calls_by_index.get(index)
+        call, known_call = self._calls_by_index.get(index), self._builder.find_call(call_id)
         if call is None:
-            return None
-        known_call = self._builder.find_call(call_id)
+            return None if name else known_call
         if index is None or not name:
             is_at_other_index = index is not None and any(
                 each is known_call for key, each in self._calls_by_index.items() if key is not None

@@ -1,6 +1,7 @@
 """The conversion loop, which connects a source of provider events, the parsers and an encoder."""
 
 import logging
+import math
 from collections.abc import AsyncIterable, AsyncIterator, Iterator, Mapping
 from typing import Any
 from uuid import uuid4
@@ -124,6 +125,8 @@ def _to_json_value(value: Any) -> Any:
         return {name: _to_json_value(item) for name, item in value.items()}
     if isinstance(value, list | tuple):
         return [_to_json_value(item) for item in value]
-    if isinstance(value, str | int | float | None):
+    if isinstance(value, float):
+        return value if math.isfinite(value) else None  # JSON has no such values, so the chunk could not be stored.
+    if isinstance(value, str | int | None):
         return value
     return {name: _to_json_value(item) for name, item in vars(value).items() if item is not None}

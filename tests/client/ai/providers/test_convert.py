@@ -108,6 +108,12 @@ def test_accepts_plain_objects_and_skips_unreadable_items() -> None:
     assert to_parts([None, object(), *events]) == stream.parts
 
 
+def test_replaces_numbers_that_json_cannot_store() -> None:
+    item = {"type": "file_search_call", "id": "a", "results": [{"score": float("nan")}]}
+    (part,) = to_parts([{"type": "response.output_item.done", "item": item}])
+    assert part["output"] == {"results": [{"score": None}]}
+
+
 def test_generated_call_ids_differ_between_responses() -> None:
     events = to_ag_ui(BY_NAME["chat_gemini_tools"]) + to_ag_ui(BY_NAME["chat_gemini_tools"])
     assert len({event["toolCallId"] for event in select(events, "TOOL_CALL_START")}) == 4
