@@ -15,6 +15,7 @@ import pytest
 import yarl
 
 from durable_streams_client.ai import DurableTransport
+from durable_streams_cluster.features.proxy.metadata import LEASE
 from tests.e2e.three_nodes import three_node_cluster
 from tests.support.fake_llm import FakeLlm, expected_body, raw_response, running_llm
 from tests.support.gateway_process import GatewayServer
@@ -24,7 +25,7 @@ pytestmark = pytest.mark.nightly(part="e2e")
 
 SECRET = "a-secret-for-these-tests"
 FAILURE_DETECTION_S = 10.0
-"""Maximum time from a node's failure until readers learn that the response it was storing has ended."""
+"""Maximum time from a process's failure until readers learn that the response it was storing has ended."""
 TEXT = "".join(f"t{number} " for number in range(50))
 CONCURRENT_RESPONSES = 1000
 MAX_GROWTH_MIB = 200
@@ -126,23 +127,32 @@ async def _abort_and_kill_node(directory: Path) -> None:
         # A standalone gateway can proxy too.
         gateway = ProxyGateway(directory / "gateway", [f"{LOOPBACK}:{node.ports['grpc']}" for node in nodes.values()])
         gateway.routes = upstream.url
-        with await asyncio.to_thread(
-            lambda: (stack := contextlib.ExitStack()).enter_context(running(gateway)) and stack
-        ):
+        async with enter_in_thread(running(gateway)):
             location = await start_request(client, gateway, f"{upstream.url}/50/chat")
             assert await read_until_closed(client, gateway, location) == expected_body(50)
             assert await read_until_closed(client, n2, location) == expected_body(50)
-        # Kill a node while it is storing a response.
-        location = await start_request(client, n1, f"{upstream.url}/5000/chat")
-        reading = asyncio.create_task(read_until_closed(client, n2, location))
-        async with asyncio.timeout(60):
-            while len(await (await client.get(f"{n3.url}{location}&offset=-1")).read()) <= 1000:  # noqa: ASYNC110
-                await asyncio.sleep(0.05)
-        await asyncio.to_thread(n1.kill)
-        body = await asyncio.wait_for(reading, FAILURE_DETECTION_S)
-        assert expected_body(5000).startswith(body)
-        assert len(body) > 1000
-        assert await get_outcome(client, n3, location) == "error"
+            # Heartbeats keep the lease while the upstream server is silent.
+            pause_s, upstream.pause_s = upstream.pause_s, LEASE.duration_ms / 1000 + 1
+            location = await start_request(client, gateway, f"{upstream.url}/0/chat")
+            assert await read_until_closed(client, n2, location) == expected_body(0)
+            assert await get_outcome(client, gateway, location) == "complete"
+            upstream.pause_s = pause_s
+            await _kill_recorder(client, upstream, gateway, n2)
+        await _kill_recorder(client, upstream, n1, n2)
+
+
+async def _kill_recorder(client: aiohttp.ClientSession, upstream: FakeLlm, recorder: Server, reader: Server) -> None:
+    """Kill a process while it records a response, and check that the response ends with an error."""
+    location = await start_request(client, recorder, f"{upstream.url}/5000/chat")
+    reading = asyncio.create_task(read_until_closed(client, reader, location))
+    async with asyncio.timeout(60):
+        while len(await (await client.get(f"{reader.url}{location}&offset=-1")).read()) <= 1000:  # noqa: ASYNC110
+            await asyncio.sleep(0.05)
+    await asyncio.to_thread(recorder.kill)
+    body = await asyncio.wait_for(reading, FAILURE_DETECTION_S)
+    assert expected_body(5000).startswith(body)
+    assert len(body) > 1000
+    assert await get_outcome(client, reader, location) == "error"
 
 
 def test_responses_stay_readable_after_abort_or_node_failure(tmp_path: Path) -> None:

@@ -1,10 +1,10 @@
-"""Tracking of upstream responses in flight, and cleanup of responses whose recording process has died."""
+"""Tracking of upstream responses in flight."""
 
 import asyncio
 import contextlib
 import logging
 from collections import Counter
-from collections.abc import AsyncIterator, Iterator
+from collections.abc import Iterator
 from random import Random
 from uuid import UUID
 
@@ -16,10 +16,8 @@ from durable_streams_cluster.common.limits import Limits
 from durable_streams_cluster.config.proxy import ProxyConfig
 from durable_streams_cluster.egress.client import UpstreamResponse
 from durable_streams_cluster.egress.headers import RawHeaders
-from durable_streams_cluster.features.proxy.leases import LIVENESS_CHECK_INTERVAL_S, LeaseManager
 from durable_streams_cluster.features.proxy.metadata import (
     CreateRejectedError,
-    ResponseMetadata,
     ResponseMetadataStore,
     ResponseOutcome,
     StartRecord,
@@ -39,7 +37,7 @@ QUOTA_PROBE_HEADERS = [("x", "x" * 2048)]
 
 
 class ResponseManager:
-    """The owner of this process's recorders, and the access point for responses that other processes record."""
+    """The owner of this process's recorders and of its capacity for upstream requests."""
 
     def __init__(
         self,
@@ -57,21 +55,14 @@ class ResponseManager:
         self._rng = rng
         self._supervisor = supervisor
         self._recorders: dict[str, tuple[ResponseRecorder, asyncio.Task[None]]] = {}
-        self._monitors: dict[str, tuple[asyncio.Task[None], int]] = {}
-        """The monitor task and the number of local live readers, for each response that another process records."""
         self._pending_requests = 0
         self._slots_by_owner = Counter[str | None]()
         """The number of pending requests and recorders of each owner."""
         self._draining = False
-        self._leases = LeaseManager(
-            streams, self._new_id(), clock, supervisor, lambda: bool(self._recorders or self._pending_requests)
-        )
         self.metadata = ResponseMetadataStore(streams)
 
     def _new_id(self) -> str:
         return str(UUID(int=self._rng.getrandbits(128), version=4))
-
-    # ------------------------------------------------------------------------------------------------------ recording
 
     @contextlib.contextmanager
     def reserve_slot(self, principal: Principal) -> Iterator[None]:
@@ -116,7 +107,7 @@ class ResponseManager:
         if not auth.has_quota(principal):
             return
         probe_id = self._new_id()
-        start = StartRecord(200, QUOTA_PROBE_HEADERS, self._leases.process_id, principal.credential)
+        start = StartRecord(200, QUOTA_PROBE_HEADERS, principal.credential)
         try:
             await self.metadata.create(probe_id, start, self._clock.wall_ms() + QUOTA_PROBE_TTL_MS, principal.owner())
         except OverQuota:
@@ -146,9 +137,8 @@ class ResponseManager:
             CreateRejectedError: A stream could not be created. Nothing is recorded.
         """
         response_id, expires_s = self._new_id(), self._clock.wall_ms() // 1000 + self._config.ttl_s
-        await self._leases.acquire()
         text_headers = [(name.decode("latin-1"), value.decode("latin-1")) for name, value in headers]
-        start = StartRecord(upstream.status, text_headers, self._leases.process_id, principal.credential)
+        start = StartRecord(upstream.status, text_headers, principal.credential)
         await self.metadata.create(response_id, start, expires_s * 1000, principal.owner())
         size_limits = self._config.max_bytes, self._limits.max_append_bytes
         recorder = ResponseRecorder(self._streams, self.metadata, response_id, upstream, principal, auth, *size_limits)
@@ -180,58 +170,7 @@ class ResponseManager:
         if unfinished:
             log.warning("shutdown is truncating upstream responses", extra={"fields": {"responses": len(unfinished)}})
             await asyncio.wait(unfinished, timeout=FINAL_FLUSH_S)
-        remaining_tasks = [
-            *(task for _, task in self._recorders.values()),
-            *(task for task, _ in self._monitors.values()),
-        ]
+        remaining_tasks = [task for _, task in self._recorders.values()]
         for task in remaining_tasks:
             task.cancel()
         await asyncio.gather(*remaining_tasks, return_exceptions=True)
-        await self._leases.aclose()
-
-    # -------------------------------------------------------------------------------------------------------- reading
-
-    async def find(self, response_id: str) -> ResponseMetadata | None:
-        """Return a response's metadata, or None if the response does not exist.
-
-        If the recording process has lost its lease, this first closes the body.
-
-        Raises:
-            ClusterError: The cluster is unavailable.
-        """
-        metadata = await self.metadata.find(response_id)
-        if (
-            metadata is None
-            or metadata.is_body_closed
-            or response_id in self._recorders
-            or await self._leases.is_alive(metadata.start.process_id)
-        ):
-            return metadata
-        await self.metadata.finalize(response_id, ResponseOutcome.ERROR)
-        return await self.metadata.find(response_id, refresh=True)
-
-    @contextlib.asynccontextmanager
-    async def monitor(self, response_id: str, metadata: ResponseMetadata) -> AsyncIterator[None]:
-        """Monitor a response during a live read, so that the read ends if the recording process dies."""
-        if metadata.is_body_closed or response_id in self._recorders:
-            yield
-            return
-        task, readers = self._monitors.get(response_id) or (asyncio.create_task(self._monitor_loop(response_id)), 0)
-        self._monitors[response_id] = task, readers + 1
-        try:
-            yield
-        finally:
-            task, readers = self._monitors[response_id]
-            self._monitors[response_id] = task, readers - 1
-            if readers == 1:
-                del self._monitors[response_id]
-                task.cancel()
-
-    async def _monitor_loop(self, response_id: str) -> None:
-        metadata: ResponseMetadata | None = None
-        while metadata is None or not metadata.is_body_closed:
-            await asyncio.sleep(LIVENESS_CHECK_INTERVAL_S)
-            with self._supervisor.report_errors("proxy-monitor", response_id=response_id):
-                metadata = await self.find(response_id)
-                if metadata is None:
-                    return

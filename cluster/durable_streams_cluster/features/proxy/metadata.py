@@ -2,21 +2,22 @@
 
 ::
 
-    __ds/proxy/ID         the response body, unmodified
+    __ds/proxy/ID         the response body, unmodified, with a stream lease
     __ds/proxy/ID/about   two JSON messages: ``StartRecord``, and then ``EndRecord``, which closes the stream
 
-The first process to close the metadata stream decides the outcome; later attempts find the stream closed. The body is
-closed only afterwards, so a reader of a closed body can always look up the outcome.
+The first process to close the metadata stream decides the outcome; later attempts find the stream closed. The recorder
+closes the body only afterwards. A closed body without an outcome was therefore closed by the expiry of its lease, and
+its outcome is ``error``.
 """
 
 from enum import Enum
 
 import msgspec
-from msgspec.structs import replace
 
 from durable_streams_cluster.api.interface import OffsetSentinel, Page, StreamInfo, StreamService
 from durable_streams_cluster.auth.credential_ref import ANONYMOUS_CREDENTIAL, CredentialRef
-from durable_streams_cluster.streams.commands import Append, Create, Delete
+from durable_streams_cluster.common.errors import OverQuota
+from durable_streams_cluster.streams.commands import Append, Create, Delete, LeaseTerms
 from durable_streams_cluster.streams.outcomes import Created
 
 JSON_TYPE = "application/json"
@@ -25,6 +26,8 @@ BINARY_TYPE = "application/octet-stream"
 
 The server would split a JSON body into messages, and clients would mistake an event stream for the protocol's own SSE.
 """
+LEASE = LeaseTerms(duration_ms=6000)
+"""The lease of every body. It has no final message, because the body must hold only upstream bytes."""
 MAX_CACHED_RESPONSES = 2000
 """The maximum number of responses in the metadata cache. Each has up to 32 KiB of headers."""
 
@@ -49,8 +52,6 @@ class StartRecord(msgspec.Struct, frozen=True, omit_defaults=True):
     """The status of the upstream response."""
     headers: list[tuple[str, str]]
     """The upstream headers that may be forwarded, decoded as Latin-1."""
-    process_id: str = msgspec.field(name="owner")  # The stored JSON key.
-    """The ID of the recording process; see ``leases``."""
     credential: CredentialRef = ANONYMOUS_CREDENTIAL
     """The credential of the client that sent the request. The signed URL acts on its authority."""
 
@@ -71,9 +72,7 @@ class ResponseMetadata(msgspec.Struct, frozen=True):
 
     start: StartRecord
     outcome: ResponseOutcome | None
-    """The outcome, or None while the response is in flight."""
-    is_body_closed: bool = False
-    """True if the body stream is known to be closed."""
+    """The outcome, or None if none is stored."""
 
 
 class CreateRejectedError(Exception):
@@ -106,7 +105,9 @@ class ResponseMetadataStore:
         payload = msgspec.json.encode(start)
         commands = (
             Create(metadata_path(response_id), JSON_TYPE, None, expires_at_ms, False, payload, None, owner=owner),
-            Create(body_path(response_id), BINARY_TYPE, None, expires_at_ms, False, b"", None, owner=owner),
+            Create(
+                body_path(response_id), BINARY_TYPE, None, expires_at_ms, False, b"", None, owner=owner, lease=LEASE
+            ),
         )
         for future in [self._streams.create(command) for command in commands]:
             result = await future
@@ -126,26 +127,38 @@ class ResponseMetadataStore:
         if not isinstance(page, Page) or not page.records:
             return None
         start, *rest = page.bodies
-        outcome = msgspec.json.decode(rest[0], type=EndRecord).outcome if rest else None
-        is_body_closed = metadata is not None and metadata.is_body_closed
-        return self._put_in_cache(
-            response_id, ResponseMetadata(msgspec.json.decode(start, type=StartRecord), outcome, is_body_closed)
-        )
+        outcome = None
+        if page.closed:  # See ``set_outcome`` for a closed stream without an ``EndRecord``.
+            outcome = msgspec.json.decode(rest[0], type=EndRecord).outcome if rest else ResponseOutcome.TOO_LARGE
+        return self._put_in_cache(response_id, ResponseMetadata(msgspec.json.decode(start, type=StartRecord), outcome))
+
+    async def find_outcome(self, response_id: str) -> ResponseOutcome:
+        """Return the outcome of a response whose body is closed."""
+        metadata = await self.find(response_id, refresh=True)
+        return ResponseOutcome.ERROR if metadata is None or metadata.outcome is None else metadata.outcome
+
+    async def is_body_open(self, response_id: str) -> bool:
+        """Return whether a response's body exists and is not closed."""
+        info = await self._streams.head(body_path(response_id))
+        return isinstance(info, StreamInfo) and not info.closed
 
     async def set_outcome(self, response_id: str, outcome: ResponseOutcome) -> None:
-        """Record the outcome, unless there already is one. The recorder notices this and closes the body."""
+        """Record the outcome, unless the response has already ended. The recorder notices this and closes the body."""
+        if not await self.is_body_open(response_id):
+            return
         payload = msgspec.json.encode(EndRecord(outcome))
-        await self._streams.append(Append(metadata_path(response_id), JSON_TYPE, payload, True, None, None))
+        try:
+            await self._streams.append(Append(metadata_path(response_id), JSON_TYPE, payload, True, None, None))
+        except OverQuota:  # Closing a stream needs no quota.
+            await self._close(metadata_path(response_id))
 
     async def finalize(self, response_id: str, outcome: ResponseOutcome) -> None:
-        """Record the outcome and close the body of a response that is no longer being recorded."""
-        info = await self._streams.head(body_path(response_id))
-        if isinstance(info, StreamInfo) and not info.closed:
-            await self.set_outcome(response_id, outcome)
-            await self._streams.append(Append(body_path(response_id), None, b"", True, None, None))
-        metadata = self._cache.get(response_id)
-        if metadata is not None:
-            self._cache[response_id] = replace(metadata, is_body_closed=True)
+        """Record the outcome and close the body, which ends its lease."""
+        await self.set_outcome(response_id, outcome)
+        await self._close(body_path(response_id))
+
+    async def _close(self, path: str) -> None:
+        await self._streams.append(Append(path, None, b"", True, None, None))
 
     async def delete(self, response_id: str) -> None:
         """Delete both streams of a response. Its recorder notices this and stops."""

@@ -178,8 +178,7 @@ class PassthroughApi:
             raise ResponseAborted from None
         finally:
             disconnect.cancel()
-        metadata = await self._responses.metadata.find(response_id, refresh=True)
-        if metadata is None or metadata.outcome is not ResponseOutcome.COMPLETE:
+        if await self._responses.metadata.find_outcome(response_id) is not ResponseOutcome.COMPLETE:
             raise ResponseAborted
 
 

@@ -11,14 +11,15 @@ from durable_streams_cluster.common.errors import ClusterError, Overloaded, Over
 from durable_streams_cluster.egress.client import UpstreamError, UpstreamResponse, UpstreamTimeout
 from durable_streams_cluster.features.proxy.metadata import (
     BINARY_TYPE,
+    LEASE,
     ResponseMetadataStore,
     ResponseOutcome,
     body_path,
     metadata_path,
 )
 from durable_streams_cluster.http_api.auth import HttpAuthenticator
-from durable_streams_cluster.streams.commands import Append, Producer
-from durable_streams_cluster.streams.outcomes import Appended, StreamFull
+from durable_streams_cluster.streams.commands import Append, Producer, RenewLease
+from durable_streams_cluster.streams.outcomes import Appended, LeaseRenewed, StreamFull
 
 FLUSH_BYTES = 4096
 """The amount of buffered data that is appended without delay."""
@@ -26,6 +27,8 @@ FLUSH_INTERVAL_S = 0.05
 """The minimum time between appends smaller than ``FLUSH_BYTES``. Data that arrives after a pause is not delayed."""
 MAX_BUFFER_BYTES = 64 * 1024
 """The buffer limit. A full buffer pauses reading, which applies backpressure to the upstream server."""
+HEARTBEAT_INTERVAL_S = LEASE.duration_ms / 1000 / 3
+"""The time without an append after which the recorder renews its lease with a heartbeat."""
 INITIAL_BACKOFF_S, MAX_BACKOFF_S = 0.05, 1.0
 """The bounds of the exponential backoff for failed requests to the cluster."""
 
@@ -33,7 +36,7 @@ T = TypeVar("T")
 
 
 class _StreamEndedError(Exception):
-    """The response's stream accepts no more data: it is full, or another process closed or deleted it."""
+    """The response's stream accepts no more data: it is full, its lease has expired, or it was deleted."""
 
     def __init__(self, outcome: ResponseOutcome = ResponseOutcome.ERROR) -> None:
         super().__init__(outcome.value)
@@ -66,13 +69,22 @@ class ResponseRecorder:
         self._buffer = bytearray()
         self._seq = 0
         self._next_flush_s = 0.0
+        self._next_heartbeat_s = asyncio.get_running_loop().time() + HEARTBEAT_INTERVAL_S
         self._outcome: ResponseOutcome | None = None
         self._metadata_changed = False
         self._wakeup = asyncio.Event()
         self._buffer_drained = asyncio.Event()
 
     async def run(self) -> None:
-        """Record the body, store the outcome, and close the stream."""
+        """Record the body, store the outcome, and close the stream. If this fails, the lease expires."""
+        async with asyncio.TaskGroup() as tasks:
+            heartbeats = tasks.create_task(self._send_heartbeats())
+            outcome = await self._record()
+            await _retry(lambda: self._metadata.finalize(self._response_id, outcome))
+            heartbeats.cancel()
+
+    async def _record(self) -> ResponseOutcome:
+        """Store the body, close the upstream connection, and return the outcome."""
         with (
             self._auth.watch(self._principal, Principal.check_proxy, self._on_revoked),
             self._streams.watch(metadata_path(self._response_id)) as watch,
@@ -81,14 +93,13 @@ class ResponseRecorder:
             receive_task = asyncio.ensure_future(self._receive())
             try:
                 await self._flush_loop(receive_task)
-                outcome = self._outcome or ResponseOutcome.ERROR
             except _StreamEndedError as error:
-                outcome = error.outcome  # Even if the upstream response is complete, its end was not stored.
+                return error.outcome  # Even if the upstream response is complete, its end was not stored.
             finally:
                 receive_task.cancel()
                 await asyncio.wait({receive_task})
                 self._upstream.close()
-        await _retry(lambda: self._metadata.finalize(self._response_id, outcome))
+        return self._outcome or ResponseOutcome.ERROR
 
     def stop(self, outcome: ResponseOutcome) -> None:
         """Stop reading from the upstream server. Data that is already buffered is still stored."""
@@ -171,7 +182,21 @@ class ResponseRecorder:
         self._seq += 1
         del self._buffer[: len(body)]
         self._buffer_drained.set()
-        self._next_flush_s = asyncio.get_running_loop().time() + FLUSH_INTERVAL_S
+        now_s = asyncio.get_running_loop().time()
+        self._next_flush_s, self._next_heartbeat_s = now_s + FLUSH_INTERVAL_S, now_s + HEARTBEAT_INTERVAL_S
+
+    async def _send_heartbeats(self) -> None:
+        """Renew the lease while no append does, and stop the recording if the lease is lost."""
+        loop, heartbeat = asyncio.get_running_loop(), RenewLease(body_path(self._response_id))
+        while True:
+            due_s = self._next_heartbeat_s
+            await asyncio.sleep(due_s - loop.time())
+            if self._next_heartbeat_s != due_s:  # An append has renewed the lease.
+                continue
+            self._next_heartbeat_s = loop.time() + HEARTBEAT_INTERVAL_S
+            if not isinstance(await _retry(lambda: self._streams.renew_lease(heartbeat)), LeaseRenewed):
+                self.stop(ResponseOutcome.ERROR)
+                return
 
     async def _wait_for_rate_limit(self, size: int) -> None:
         """Charge recorded bytes to the principal. While this waits, the full buffer slows down the upstream server."""

@@ -1,7 +1,7 @@
 """The ``/v1/proxy`` API: create, read, abort and delete proxied responses (PROXY_PROTOCOL 4 to 7)."""
 
-from collections.abc import Mapping, Sequence
-from contextlib import AsyncExitStack, closing
+from collections.abc import Mapping
+from contextlib import closing
 from urllib.parse import parse_qsl
 from uuid import UUID
 
@@ -22,6 +22,7 @@ from durable_streams_cluster.features.proxy.metadata import (
     CreateRejectedError,
     ResponseMetadata,
     ResponseOutcome,
+    StartRecord,
     body_path,
 )
 from durable_streams_cluster.features.proxy.signed_urls import SignatureStatus
@@ -181,16 +182,16 @@ class ProxyApi:
     async def _read(self, request: Request, response_id: str, principal: Principal) -> Response | None:
         metadata = await self._find(response_id, principal)
         read_request = requests.decode_read(request.query, request.headers, principal)
+        outcome = metadata.outcome
+        if read_request.live is ReadMode.SSE and not await self._responses.metadata.is_body_open(response_id):
+            outcome = await self._responses.metadata.find_outcome(response_id)
 
         async def send(message: Message) -> None:
             if message["type"] == "http.response.start":
-                message = {**message, "headers": [*message["headers"], *_metadata_headers(metadata)]}
+                message = {**message, "headers": [*message["headers"], *_describe_recording(metadata.start, outcome)]}
             await request.send(message)
 
-        async with AsyncExitStack() as stack:
-            if read_request.live is not ReadMode.CATCH_UP:
-                await stack.enter_async_context(self._responses.monitor(response_id, metadata))
-            response = await self._host.read(body_path(response_id), read_request, request.scope, request.receive, send)
+        response = await self._host.read(body_path(response_id), read_request, request.scope, request.receive, send)
         if response is None:
             return None
         return await self._add_metadata_headers(response, response_id, metadata)
@@ -205,9 +206,10 @@ class ProxyApi:
             raise _not_found_error()
         if response.status >= 400:  # The proxy's own error must not carry an upstream Retry-After.
             return response
-        if CLOSED in response.headers and metadata.outcome is None:
-            metadata = await self._responses.metadata.find(response_id, refresh=True) or metadata
-        response.headers += _metadata_headers(metadata)
+        outcome = metadata.outcome
+        if CLOSED in response.headers and outcome is None:
+            outcome = await self._responses.metadata.find_outcome(response_id)
+        response.headers += _describe_recording(metadata.start, outcome)
         return response
 
     async def _delete(self, _request: Request, response_id: str, principal: Principal) -> Response:
@@ -225,7 +227,7 @@ class ProxyApi:
         return Response(204, [*COMMON])
 
     async def _find(self, response_id: str, principal: Principal) -> ResponseMetadata:
-        metadata = await self._responses.find(response_id) if _is_response_id(response_id) else None
+        metadata = await self._responses.metadata.find(response_id) if _is_response_id(response_id) else None
         if metadata is None:
             raise _not_found_error()
         _check_owner(principal, metadata)
@@ -301,10 +303,10 @@ def _describe_upstream(status_code: int, headers: RawHeaders) -> list[Header]:
     ]
 
 
-def _metadata_headers(metadata: ResponseMetadata) -> Sequence[Header]:
-    headers = _describe_upstream(metadata.start.status, metadata.start.raw_headers)
-    if metadata.outcome is not None:
-        headers.append((b"upstream-outcome", metadata.outcome.value.encode()))
+def _describe_recording(start: StartRecord, outcome: ResponseOutcome | None) -> list[Header]:
+    headers = _describe_upstream(start.status, start.raw_headers)
+    if outcome is not None:
+        headers.append((b"upstream-outcome", outcome.value.encode()))
     return headers
 
 

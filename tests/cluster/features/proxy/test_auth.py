@@ -37,6 +37,16 @@ def make_process(world: World, *responses: FakeResponse, limits: str = "") -> Pr
     return ProxyProcess(world, *responses, authenticator=make_authenticator(world, limits))
 
 
+def make_process_with_quota(world: World, *responses: FakeResponse, limits: str) -> ProxyProcess:
+    authenticator = make_authenticator(world, limits)
+    world.replace_streams(
+        LocalStreamService(
+            world.driver.group, world.limits, policies=Policies({}), authenticator=authenticator, validators=()
+        )
+    )
+    return ProxyProcess(world, *responses, authenticator=authenticator)
+
+
 def bearer(scope: str, subject: str | None = None) -> str:
     return f"Bearer {mint_token(scope, exp=EXPIRES_S, sub=subject)}"
 
@@ -79,15 +89,8 @@ def test_token_cannot_access_response_of_another_principal(method: str, status: 
 )
 def test_exhausted_quota_rejects_request_before_it_is_sent(limits: str, request_: str) -> None:
     async def main() -> None:
-        world = await start_node()
-        authenticator = make_authenticator(world, limits)
-        world.replace_streams(
-            LocalStreamService(
-                world.driver.group, world.limits, policies=Policies({}), authenticator=authenticator, validators=()
-            )
-        )
         responses = FakeResponse().emit(bytes(3000)).end(), FakeResponse().end()
-        proxy = ProxyProcess(world, *responses, authenticator=authenticator)
+        proxy = make_process_with_quota(await start_node(), *responses, limits=limits)
         url = await proxy.create_response()
         await asyncio.sleep(1)
         rejected = await proxy.request(request_)
@@ -96,6 +99,22 @@ def test_exhausted_quota_rejects_request_before_it_is_sent(limits: str, request_
 
         await proxy.request(f"DELETE {url}&secret={SECRET}")
         assert (await proxy.request(request_)).header(b"location") is not None
+
+    simulate(main)
+
+
+def test_response_that_fills_quota_ends_as_too_large() -> None:
+    async def main() -> None:
+        world, upstream = await start_node(), FakeResponse()
+        proxy = make_process_with_quota(world, upstream, limits="stored-bytes = 3000")
+        url = await proxy.create_response()
+        upstream.emit(bytes(2500))
+        while not upstream.closed:  # Single bytes leave no space for the outcome.
+            upstream.emit(b"x")
+            await asyncio.sleep(0.1)
+        await asyncio.sleep(1)
+        read = await proxy.request(f"GET {url}")
+        assert (read.header(b"upstream-outcome"), read.header(b"stream-closed")) == (b"too-large", b"true")
 
     simulate(main)
 

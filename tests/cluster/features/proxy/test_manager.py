@@ -1,6 +1,9 @@
 """Response outcomes after completion, failure, abort, shutdown and process death."""
 
 import asyncio
+from unittest.mock import Mock
+
+import pytest
 
 from durable_streams_cluster.common.errors import OutcomeUnknown, Unavailable
 from durable_streams_cluster.egress.client import UpstreamError, UpstreamTimeout
@@ -8,10 +11,17 @@ from durable_streams_cluster.streams.commands import Append
 from durable_streams_cluster.streams.outcomes import ProducerFenced
 from tests.cluster.features.proxy.servers import FakeResponse, ProxyProcess
 from tests.support.asgi import Exchange
-from tests.support.virtual_time_node import settle, simulate, start_node
+from tests.support.virtual_time_node import World, settle, simulate, start_node
 
 DETECTION_TIMEOUT_S = 10
 """The maximum time from the death of a recording process until its readers are notified."""
+
+
+async def start_leased_node() -> World:
+    """Start a node that expires writer leases until the simulation ends."""
+    world = await start_node()
+    asyncio.create_task(world.streams.leases.run())  # noqa: RUF006 - Its timer keeps it alive.
+    return world
 
 
 def outcome(exchange: Exchange) -> tuple[bytes, bytes | None, bytes | None]:
@@ -27,7 +37,9 @@ def test_reports_each_outcome() -> None:
         )
         broken.fail(UpstreamError("reset"))
         timed_out.fail(UpstreamTimeout("timed out"))
-        proxy = ProxyProcess(await start_node(), broken, timed_out, large, FakeResponse(204, {}).end(), max_bytes=7)
+        proxy = ProxyProcess(
+            await start_leased_node(), broken, timed_out, large, FakeResponse(204, {}).end(), max_bytes=7
+        )
         outcomes = []
         for _ in range(4):
             url = await proxy.create_response()
@@ -46,7 +58,7 @@ def test_reports_each_outcome() -> None:
 
 def test_rejected_append_ends_response_with_error() -> None:
     async def main() -> None:
-        world = await start_node()
+        world = await start_leased_node()
         proxy = ProxyProcess(world, FakeResponse().emit(b"some"), FakeResponse().emit(b"all").end())
         append = world.streams.append
 
@@ -64,7 +76,7 @@ def test_rejected_append_ends_response_with_error() -> None:
 
 def test_live_read_ends_when_recorder_dies() -> None:
     async def main() -> None:
-        world = await start_node()
+        world = await start_leased_node()
         proxy, peer = ProxyProcess(world, FakeResponse().emit(b"some")), ProxyProcess(world, seed=2)
         url = await proxy.create_response()
         live = await peer.start_request(f"GET {url}&offset=-1&live=sse")
@@ -78,14 +90,16 @@ def test_live_read_ends_when_recorder_dies() -> None:
     simulate(main)
 
 
-def test_later_read_detects_dead_recorder() -> None:
+def test_response_of_dead_recorder_keeps_error_outcome_after_abort() -> None:
     async def main() -> None:
-        world = await start_node()
+        world = await start_leased_node()
         proxy, peer = ProxyProcess(world, FakeResponse().emit(b"some")), ProxyProcess(world, seed=2)
         url = await proxy.create_response()
         await settle()
         await proxy.kill()
-        await asyncio.sleep(3600)
+        await asyncio.sleep(DETECTION_TIMEOUT_S)
+        assert (await peer.request(f"PATCH {url}&action=abort")).status == 204
+        assert (await peer.request(f"GET {url}&offset=-1&live=sse")).header(b"upstream-outcome") == b"error"
         assert outcome(await peer.request(f"GET {url}")) == (b"some", b"error", b"true")
 
     simulate(main)
@@ -95,7 +109,7 @@ def test_closes_aborted_body_of_dead_recorder() -> None:
     """Regression: the outcome was already recorded, so no process ever closed the body."""
 
     async def main() -> None:
-        world = await start_node()
+        world = await start_leased_node()
         proxy, peer = ProxyProcess(world, FakeResponse().emit(b"some")), ProxyProcess(world, seed=2)
         url = await proxy.create_response()
         await settle()
@@ -112,7 +126,7 @@ def test_closes_aborted_body_of_dead_recorder() -> None:
 
 def test_any_process_can_abort() -> None:
     async def main() -> None:
-        world = await start_node()
+        world = await start_leased_node()
         upstream = FakeResponse().emit(b"some")
         proxy, peer = ProxyProcess(world, upstream), ProxyProcess(world, seed=2)
         url = await proxy.create_response()
@@ -127,7 +141,7 @@ def test_any_process_can_abort() -> None:
 
 def test_records_exactly_once_despite_cluster_errors() -> None:
     async def main() -> None:
-        world = await start_node()
+        world = await start_leased_node()
         upstream = FakeResponse()
         proxy = ProxyProcess(world, upstream)
         url = await proxy.create_response()
@@ -152,24 +166,20 @@ def test_records_exactly_once_despite_cluster_errors() -> None:
     simulate(main)
 
 
-def test_recorder_stops_after_losing_lease() -> None:
+@pytest.mark.parametrize("rest", [[], [b"more"]], ids=["heartbeat", "append"])
+def test_recorder_stops_after_losing_lease(rest: list[bytes], monkeypatch: pytest.MonkeyPatch) -> None:
     async def main() -> None:
-        world = await start_node()
+        world = await start_leased_node()
         upstream = FakeResponse().emit(b"some")
         proxy, peer = ProxyProcess(world, upstream), ProxyProcess(world, seed=2)
         url = await proxy.create_response()
-        read = world.streams.read
-        await settle()
-
-        async def unavailable(*_: object, **__: object) -> None:
-            raise Unavailable("no leader")
-
-        world.streams.read = unavailable  # type: ignore[method-assign, assignment]
-        await asyncio.sleep(DETECTION_TIMEOUT_S)  # The lease is not renewed and expires.
-        world.streams.read = read  # type: ignore[method-assign]
-        assert outcome(await peer.request(f"GET {url}")) == (b"some", b"error", b"true")
-        upstream.emit(b"more")
-        await asyncio.sleep(1)
+        with monkeypatch.context() as patch:
+            patch.setattr(world.streams, "renew_lease", Mock(side_effect=Unavailable("no leader")))
+            await asyncio.sleep(DETECTION_TIMEOUT_S)
+            assert outcome(await peer.request(f"GET {url}")) == (b"some", b"error", b"true")
+            upstream.emit(*rest)
+            await settle()
+        await asyncio.sleep(2)
         assert upstream.closed
         assert outcome(await peer.request(f"GET {url}")) == (b"some", b"error", b"true")
 
@@ -178,7 +188,7 @@ def test_recorder_stops_after_losing_lease() -> None:
 
 def test_applies_backpressure_to_upstream() -> None:
     async def main() -> None:
-        world = await start_node()
+        world = await start_leased_node()
         upstream = FakeResponse()
         proxy = ProxyProcess(world, upstream)
         url = await proxy.create_response()
@@ -196,7 +206,7 @@ def test_applies_backpressure_to_upstream() -> None:
 
 def test_shutdown_completes_or_fails_responses_in_flight() -> None:
     async def main() -> None:
-        world = await start_node()
+        world = await start_leased_node()
         fast, slow = FakeResponse().emit(b"some"), FakeResponse().emit(b"some")
         proxy, peer = ProxyProcess(world, fast, slow), ProxyProcess(world, seed=2)
         urls = [await proxy.create_response(), await proxy.create_response()]
@@ -213,24 +223,5 @@ def test_shutdown_completes_or_fails_responses_in_flight() -> None:
             (b"some more", b"complete", b"true"),
             (b"some", b"error", b"true"),
         ]
-
-    simulate(main)
-
-
-def test_expired_lease_is_not_cached() -> None:
-    """Regression: an idle recorder was cached as dead, so the response that it started a second later was closed."""
-
-    async def main() -> None:
-        world = await start_node()
-        new_upstream = FakeResponse().emit(b"new ")
-        proxy, peer = ProxyProcess(world, FakeResponse().emit(b"old").end(), new_upstream), ProxyProcess(world, seed=2)
-        old = await proxy.create_response()
-        await asyncio.sleep(10)
-        assert outcome(await peer.request(f"GET {old}")) == (b"old", b"complete", b"true")
-        new = await proxy.create_response()
-        await peer.request(f"GET {new}")
-        new_upstream.emit(b"answer").end()
-        await asyncio.sleep(2)
-        assert outcome(await peer.request(f"GET {new}")) == (b"new answer", b"complete", b"true")
 
     simulate(main)
