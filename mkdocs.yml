@@ -93,6 +93,8 @@ nav:
       - guides/ai.md
       - Agent frameworks:
           - guides/langgraph.md
+          - guides/mcp.md
+          - guides/openai-agents.md
       - guides/testing.md
   - Operations:
       - operations/deployment.md

@@ -31,7 +31,9 @@ def server() -> Iterator[Server]:
         yield server
 
 
-@pytest.mark.parametrize("guide", ["langgraph", "metadata", "python-sdk", "state", "subscriptions", "yjs"])
+@pytest.mark.parametrize(
+    "guide", ["langgraph", "metadata", "openai-agents", "python-sdk", "state", "subscriptions", "yjs"]
+)
 def test_examples_print_documented_output(guide: str, server: Server, tmp_path: Path) -> None:
     markdown = (ROOT / "docs" / "guides" / f"{guide}.md").read_text()
     ports = {"4437": server.ports["http"], "4438": server.ports["grpc"]}

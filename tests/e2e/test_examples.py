@@ -19,9 +19,11 @@ pytestmark = pytest.mark.nightly(part="docs")
 
 EXPECTED_OUTPUT = {
     "agent": "what is up? -> WHAT IS UP?\nreally? -> REALLY?\n",
+    "agents_session": "Your messages: I am Ada.\nYour messages: I am Ada. Who am I?\n",
     "chat": "ada: hello\nbob: hi!\nada: bye\n",
     "exactly_once": "100000 records, each once and in order\n",
     "langgraph_approval": "drafting\nwaiting: Send 'Refund of 20 EUR'?\nsent: Refund of 20 EUR\n",
+    "mcp_resume": "page 1\npage 2\npage 3\npage 4\nwrote 4 pages\n",
     "pool": "all 120 jobs are done\n",
     "worker": "first run: [0, 1]\nsecond run: [2, 3, 4]\n",
     "workflow": "plan, research, draft, review, publish by 5 workers\n",

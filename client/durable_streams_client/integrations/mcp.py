@@ -1,0 +1,267 @@
+"""An event store for the official MCP Python SDK, so that Streamable HTTP responses resume after a disconnect.
+
+Each MCP session has one JSON stream, with a record ``{"seq": ..., "stream_id": ..., "message": ...}`` per event. In
+the MCP SDK, a *stream ID* is the ID of the request that an event belongs to.
+
+Requires the ``[mcp]`` extra.
+"""
+
+from importlib.util import find_spec
+
+if find_spec("mcp") is None:
+    raise ImportError("the MCP event store requires mcp: pip install 'durable-streams-cluster[mcp]'")
+
+import asyncio
+import contextlib
+import itertools
+import re
+from contextvars import ContextVar
+from dataclasses import dataclass
+from functools import partial
+from uuid import uuid4
+from weakref import WeakValueDictionary
+
+from mcp.server.streamable_http import MCP_SESSION_ID_HEADER, EventCallback, EventMessage, EventStore
+from mcp.types import JSONRPCMessage, jsonrpc_message_adapter
+from starlette.datastructures import Headers
+from starlette.types import ASGIApp, Message, Receive, Scope, Send
+
+from durable_streams_client._internal.encoding import dump_json
+from durable_streams_client.client import Client
+from durable_streams_client.errors import RetentionGoneError, SeqConflictError, StreamNotFoundError
+from durable_streams_client.integrations._writes import retry_write
+from durable_streams_client.streams.stream import Stream
+from durable_streams_client.types import START, Offset
+
+__all__ = ["DurableStreamsEventStore"]
+
+MAX_REQUEST_ID_BYTES = 256
+"""The client chooses the request ID, and every event ID contains it."""
+_EVENT_ID = re.compile(rf"([0-9a-f]{{32}})-([0-9]{{1,16}})-((?:[0-9a-f]{{2}}){{0,{MAX_REQUEST_ID_BYTES}}})")
+
+
+class _Session:
+    """The state of one MCP session in this process."""
+
+    def __init__(self) -> None:
+        self.key = uuid4().hex
+        """The name of the session's stream. Unlike the session ID, it grants no access to the session."""
+        self.seqs = itertools.count(1)
+        self.lock = asyncio.Lock()
+        """Held while an event is stored, and while a replay checks whether it has caught up."""
+        self.handovers: dict[str, asyncio.Event] = {}
+        """The connections that are switching from replayed to live events, by the ID of their priming event."""
+
+    def format_event_id(self, seq: int, stream_id: str) -> str:
+        return f"{self.key}-{seq}-{stream_id.encode().hex()}"
+
+    def parse_event_id(self, event_id: str) -> tuple[int, str] | None:
+        """Return the sequence number and the stream ID, or None if the ID is malformed or from another session."""
+        match = _EVENT_ID.fullmatch(event_id)
+        if match is None or match[1] != self.key:
+            return None
+        return int(match[2]), bytes.fromhex(match[3]).decode(errors="replace")
+
+
+@dataclass(slots=True)
+class _Request:
+    """One HTTP request of a session.
+
+    After a replay, the MCP SDK sends a priming event, and only then subscribes the connection to live events. It drops
+    any event that is stored in between. The *handover* closes that gap: the session stores no event until the priming
+    event has reached the middleware.
+    """
+
+    session: _Session
+    has_replayed: bool = False
+    priming_id: str | None = None
+    """The ID of the priming event, during the handover."""
+
+    def begin_handover(self, priming_id: str) -> None:
+        self.has_replayed, self.priming_id = False, priming_id
+        self.session.handovers[priming_id] = asyncio.Event()
+
+    def end_handover(self) -> None:
+        if self.priming_id is not None:
+            self.session.handovers.pop(self.priming_id).set()
+            self.priming_id = None
+
+
+_current_request: ContextVar[_Request] = ContextVar("mcp_request")
+"""The request being served. A session's own tasks inherit the request that opened the session."""
+
+
+class DurableStreamsEventStore(EventStore):
+    """An MCP ``EventStore`` that keeps each session's events in a stream.
+
+    ::
+
+        store = DurableStreamsEventStore(client)
+        app = store.middleware(server.streamable_http_app(event_store=store))
+
+    The middleware is required. The MCP SDK shares one store among all sessions, and does not tell it which session is
+    calling.
+    """
+
+    def __init__(self, client: Client, *, prefix: str = "mcp", ttl_s: int | None = 3600) -> None:
+        """Configure the store. This sends no request.
+
+        Args:
+            client: The client, which the caller closes. It needs ``create``, ``append`` and ``read`` under the prefix.
+            prefix: The path under which the sessions' streams are created.
+            ttl_s: Delete a session's events this many seconds after the last one was stored or replayed. None keeps
+                them.
+        """
+        self._client = client
+        self._prefix = prefix.strip("/")
+        self._ttl_s = ttl_s
+        # The context of a session's tasks keeps its entry alive, so the entry disappears when the session ends.
+        self._sessions: WeakValueDictionary[str, _Session] = WeakValueDictionary()
+
+    def middleware(self, app: ASGIApp) -> ASGIApp:
+        """Wrap an ASGI application, so that this store knows the MCP session of each request.
+
+        Args:
+            app: The MCP application, or an application that contains it.
+
+        Returns:
+            The application to serve.
+        """
+
+        # ASGI servers do not recognize a `partial` as an ASGI 3 application.
+        async def serve(scope: Scope, receive: Receive, send: Send) -> None:
+            await self._serve(app, scope, receive, send)
+
+        return serve
+
+    async def store_event(self, stream_id: str, message: JSONRPCMessage | None) -> str:
+        """Store an event exactly once, and wait until a quorum has committed it.
+
+        Args:
+            stream_id: The MCP stream ID, of up to 256 bytes.
+            message: The message, or None for a priming event, which only marks a position and needs no write.
+
+        Returns:
+            The event ID, which is valid only in the current session.
+
+        Raises:
+            RuntimeError: The request did not pass through ``middleware``.
+            ValueError: ``stream_id`` is too long.
+            DurableStreamError: The event was rejected, or was not committed within the client's timeout.
+        """
+        request = _get_request()
+        session = request.session
+        if (size := len(stream_id.encode())) > MAX_REQUEST_ID_BYTES:
+            raise ValueError(
+                f"cannot store event: the request ID has {size} bytes, the limit is {MAX_REQUEST_ID_BYTES}"
+            )
+        if message is None:
+            event_id = session.format_event_id(next(session.seqs), stream_id)
+            if request.has_replayed:
+                request.begin_handover(event_id)
+            return event_id
+        async with session.lock:
+            for handover in list(session.handovers.values()):
+                await handover.wait()
+            seq = next(session.seqs)
+            payload = message.model_dump(mode="json", by_alias=True, exclude_unset=True)
+            record = dump_json({"seq": seq, "stream_id": stream_id, "message": payload}, (",", ":"))
+            append = partial(self._append, self._get_stream(session), seq, record)
+            await retry_write(append, self._client.session.timeout(None))
+        return session.format_event_id(seq, stream_id)
+
+    async def replay_events_after(self, last_event_id: str, send_callback: EventCallback) -> str | None:
+        """Send the retained events that follow an event in its MCP stream, in order.
+
+        Args:
+            last_event_id: The client's ``Last-Event-ID``, which is not trusted.
+            send_callback: The function that sends one event to the client.
+
+        Returns:
+            The MCP stream ID, or None if ``last_event_id`` is malformed or belongs to another session.
+
+        Raises:
+            RuntimeError: The request did not pass through ``middleware``.
+            DurableStreamError: The events could not be read within the client's timeout.
+        """
+        request = _get_request()
+        session = request.session
+        if (position := session.parse_event_id(last_event_id)) is None:
+            return None
+        last_seq, stream_id = position
+        stream = self._get_stream(session)
+        offset = await _find_offset(stream, last_seq)
+        while True:
+            # The lock ensures that no event is in flight when the replay ends. Such an event would be lost if it were
+            # stored too late for the read, or sent twice if the MCP SDK also delivered it live.
+            async with session.lock:
+                try:
+                    page = await stream.read(offset)
+                except StreamNotFoundError:  # The session has been silent for longer than the TTL.
+                    break
+                except RetentionGoneError:
+                    offset = START
+                    continue
+                records = [item for item in page.json() if item["stream_id"] == stream_id and item["seq"] > last_seq]
+                if page.up_to_date and not records:
+                    break
+            for record in records:
+                last_seq = record["seq"]
+                message = jsonrpc_message_adapter.validate_python(record["message"], by_name=False)
+                await send_callback(EventMessage(message, session.format_event_id(last_seq, stream_id)))
+            offset = page.next_offset
+        request.has_replayed = True
+        return stream_id
+
+    async def _serve(self, app: ASGIApp, scope: Scope, receive: Receive, send: Send) -> None:
+        if scope["type"] != "http":
+            await app(scope, receive, send)
+            return
+        session_id = Headers(scope=scope).get(MCP_SESSION_ID_HEADER)
+        request = _Request(self._sessions.get(session_id or "") or _Session())
+
+        async def observe(message: Message) -> None:
+            if session_id is None and message["type"] == "http.response.start":
+                if new_id := Headers(raw=list(message.get("headers", ()))).get(MCP_SESSION_ID_HEADER):
+                    self._sessions[new_id] = request.session
+            elif request.priming_id is not None and request.priming_id.encode() in message.get("body", b""):
+                request.end_handover()
+            await send(message)
+
+        token = _current_request.set(request)
+        try:
+            await app(scope, receive, observe)
+        finally:
+            request.end_handover()
+            _current_request.reset(token)
+
+    def _get_stream(self, session: _Session) -> Stream:
+        return self._client.stream(f"{self._prefix}/{session.key}", content_type="application/json")
+
+    async def _append(self, stream: Stream, seq: int, record: bytes) -> None:
+        """Append a record unless an earlier attempt has stored it. Create the stream if it is missing or expired."""
+        append = partial(stream.append, record, stream_seq=f"{seq:016}")
+        with contextlib.suppress(SeqConflictError):  # The stream has no other writer.
+            try:
+                await append()
+            except StreamNotFoundError:
+                await stream.create(ttl_s=self._ttl_s)
+                await append()
+
+
+def _get_request() -> _Request:
+    try:
+        return _current_request.get()
+    except LookupError:
+        raise RuntimeError(
+            "the event store cannot identify the MCP session: serve store.middleware(app) instead of app"
+        ) from None
+
+
+async def _find_offset(stream: Stream, seq: int) -> Offset:
+    """Return an offset shortly before the first record after ``seq``, reading backwards from the tail."""
+    with contextlib.suppress(StreamNotFoundError, RetentionGoneError):
+        async for page in stream.read_backward():
+            if page.json()[0]["seq"] <= seq:
+                return page.offset
+    return START

@@ -1,0 +1,208 @@
+"""A session for the OpenAI Agents SDK, so that any process can continue a conversation.
+
+Each session is one JSON stream with a record per change: ``{"id": ..., "add": [ITEM, ...]}`` or
+``{"id": ..., "pop": true}``. Every append is conditional on the tail offset. This serializes concurrent writers, and
+lets a writer resend a record after an unknown outcome: the ID of the record at that offset tells whose append won.
+
+Requires the ``[openai-agents]`` extra.
+"""
+
+from importlib.util import find_spec
+
+if find_spec("agents") is None:
+    raise ImportError("the session requires openai-agents: pip install 'durable-streams-cluster[openai-agents]'")
+
+import asyncio
+import hashlib
+import re
+from collections.abc import AsyncIterator
+from contextlib import suppress
+from functools import partial
+from typing import Any
+from uuid import uuid4
+
+from agents import TResponseInputItem
+from agents.memory import Session, SessionSettings, await_session_mutation, resolve_session_limit
+
+from durable_streams_client._internal.encoding import dump_json
+from durable_streams_client.client import Client
+from durable_streams_client.errors import OffsetMismatchError, OverloadedError, RetentionGoneError, StreamNotFoundError
+from durable_streams_client.integrations._writes import retry_write
+from durable_streams_client.types import Offset
+
+__all__ = ["DurableStreamsSession"]
+
+MIN_PAGE_RECORDS, MAX_PAGE_RECORDS = 10, 1000
+_PLAIN_SESSION_ID = re.compile(r"\w[\w.:@-]{0,199}", re.ASCII)
+
+
+class DurableStreamsSession(Session):
+    """An Agents SDK ``Session`` that keeps the conversation in a stream.
+
+    ::
+
+        session = DurableStreamsSession("user-42", client)
+        result = await Runner.run(agent, "Hello", session=session)
+
+    It caches nothing, so any number of processes can use one session at the same time. Each method is atomic. If the
+    caller is cancelled during a change, the change finishes before the cancellation propagates.
+    """
+
+    def __init__(
+        self,
+        session_id: str,
+        client: Client,
+        *,
+        prefix: str = "agent-sessions",
+        ttl_s: int | None = None,
+        session_settings: SessionSettings | None = None,
+    ) -> None:
+        """Configure the session. This sends no request.
+
+        Args:
+            session_id: Any string that identifies the conversation.
+            client: The client, which the caller closes. It needs ``create``, ``append``, ``read`` and ``delete`` under
+                the prefix.
+            prefix: The path under which the session's stream is created.
+            ttl_s: Delete the conversation this many seconds after its last use. None keeps it. The value applies only
+                when the stream is created.
+            session_settings: The Agents SDK's settings, which hold the default ``limit`` of ``get_items``.
+        """
+        self.session_id = session_id
+        self.session_settings = session_settings
+        self.stream = client.stream(f"{prefix.strip('/')}/{_to_segment(session_id)}", content_type="application/json")
+        """The stream that holds the conversation."""
+        self._ttl_s = ttl_s
+        self._timeout_s = client.session.timeout(None)
+
+    async def get_items(self, limit: int | None = None) -> list[TResponseInputItem]:
+        """Fetch the newest items, without reading the older history.
+
+        Args:
+            limit: The maximum number of items. Defaults to the limit in ``session_settings``, or else all items.
+
+        Returns:
+            The items, oldest first.
+
+        Raises:
+            UnavailableError: The cluster was unreachable or had no leader until the client's timeout expired.
+        """
+        limit = resolve_session_limit(limit, self.session_settings)
+        if limit is not None and limit <= 0:
+            return []
+        items, _ = await self._read_newest(limit)
+        return items
+
+    async def add_items(self, items: list[TResponseInputItem]) -> None:
+        """Add all items or none, exactly once.
+
+        Args:
+            items: The items, which must be JSON-serializable.
+
+        Raises:
+            TooLargeError: The items together exceed the server's ``max-append-bytes``.
+            UnavailableError, OverloadedError: Nothing was stored within the client's timeout.
+            OutcomeUnknownError: The cluster failed during the write and did not recover within that timeout.
+        """
+        if items:
+            await await_session_mutation(self._add(items))
+
+    async def pop_item(self) -> TResponseInputItem | None:
+        """Remove the newest item. Concurrent callers never get the same item.
+
+        Returns:
+            The item, or None if the session is empty.
+
+        Raises:
+            UnavailableError, OverloadedError: Nothing was removed within the client's timeout.
+            OutcomeUnknownError: The cluster failed during the write and did not recover within that timeout.
+        """
+        return await await_session_mutation(self._pop())
+
+    async def clear_session(self) -> None:
+        """Delete the stream, including the data of popped items. The session remains usable.
+
+        Raises:
+            UnavailableError: The cluster was unreachable or had no leader until the client's timeout expired.
+            OutcomeUnknownError: The leader failed during the request. It is not resent, because a second delete could
+                remove items that were added after the first.
+        """
+        with suppress(StreamNotFoundError):
+            await await_session_mutation(self.stream.delete())
+
+    async def _add(self, items: list[TResponseInputItem]) -> None:
+        async for _ in self._attempts():
+            try:
+                tail = (await self.stream.head()).offset
+            except StreamNotFoundError:
+                tail = (await retry_write(partial(self.stream.create, ttl_s=self._ttl_s), self._timeout_s)).next_offset
+            if await self._append_at(tail, {"add": items}):
+                return
+
+    async def _pop(self) -> TResponseInputItem | None:
+        async for _ in self._attempts():
+            items, tail = await self._read_newest(1)
+            if tail is None or not items:
+                break
+            if await self._append_at(tail, {"pop": True}):
+                return items[0]
+        return None
+
+    async def _attempts(self) -> AsyncIterator[None]:
+        """Yield once per attempt of a change, and raise OverloadedError when the client's timeout has expired."""
+        loop = asyncio.get_running_loop()
+        deadline_s = loop.time() + self._timeout_s
+        while loop.time() < deadline_s:
+            yield
+        raise OverloadedError(f"cannot change {self.stream.path!r}: other writers won for {self._timeout_s:g} s")
+
+    async def _append_at(self, tail: Offset, change: dict[str, Any]) -> bool:
+        """Append a change exactly once. Return False if another writer changed or cleared the session first."""
+        record_id = uuid4().hex
+        record = dump_json({"id": record_id, **change}, (",", ":"))
+
+        async def append() -> bool:
+            # If the stream or the offset is gone, so is whatever an earlier attempt stored.
+            with suppress(StreamNotFoundError, RetentionGoneError):
+                try:
+                    await self.stream.append(record, if_match=tail)
+                except OffsetMismatchError:
+                    winner = await self.stream.read(tail, limit=1)
+                    return any(stored["id"] == record_id for stored in winner.json())
+                return True
+            return False
+
+        return await retry_write(append, self._timeout_s)
+
+    async def _read_newest(self, limit: int | None) -> tuple[list[TResponseInputItem], Offset | None]:
+        """Return up to ``limit`` items, oldest first, and the tail offset, which is None if there is no stream."""
+        while True:
+            try:
+                tail = (await self.stream.head()).offset
+                return await self._read_before(tail, limit), tail
+            except StreamNotFoundError:
+                return [], None
+            except RetentionGoneError:  # The stream was trimmed or recreated during the read.
+                continue
+
+    async def _read_before(self, tail: Offset, limit: int | None) -> list[TResponseInputItem]:
+        newest_first: list[TResponseInputItem] = []
+        pops = 0  # Each removes the nearest earlier item that no other pop has removed.
+        page_records = min(max(limit or MAX_PAGE_RECORDS, MIN_PAGE_RECORDS), MAX_PAGE_RECORDS)
+        async for page in self.stream.read_backward(page_records, before=tail):
+            for record in reversed(page.json()):
+                if "pop" in record:
+                    pops += 1
+                else:
+                    newest_first += record["add"][::-1][pops:]
+                    pops = max(0, pops - len(record["add"]))
+            if limit is not None and len(newest_first) >= limit:
+                break
+        return newest_first[:limit][::-1]
+
+
+def _to_segment(session_id: str) -> str:
+    """Return a valid path segment that no other session ID maps to. A plain ID cannot contain ``=``."""
+    if _PLAIN_SESSION_ID.fullmatch(session_id):
+        return session_id
+    return f"sha256={hashlib.sha256(session_id.encode(errors='surrogatepass')).hexdigest()}"

@@ -1,0 +1,51 @@
+"""An embedded node, and a client whose requests a test can observe and disturb."""
+
+import asyncio
+from collections.abc import Awaitable, Callable
+from typing import Any
+
+from durable_streams_client import Client, OutcomeUnknownError
+from durable_streams_cluster import EmbeddedNode
+
+
+def run_with_client(test: Callable[[Client], Awaitable[None]], **settings: Any) -> None:
+    async def main() -> None:
+        async with asyncio.timeout(60), EmbeddedNode(None, **settings) as node, node.client() as client:
+            await test(client)
+
+    asyncio.run(main())
+
+
+def intercept_next(client: Client, method: str, interceptor: Callable[[Callable[[], Any]], Awaitable[Any]]) -> None:
+    """Replace the next call of a transport method. ``interceptor`` gets a function that sends the request."""
+    transport = client.session.transport
+    original = getattr(transport, method)
+
+    def intercept(*args: Any) -> "asyncio.Future[Any]":
+        setattr(transport, method, original)
+        return asyncio.ensure_future(interceptor(lambda: original(*args)))
+
+    setattr(transport, method, intercept)
+
+
+async def lose_request(_send: Callable[[], Any]) -> None:
+    raise OutcomeUnknownError("the leader failed")
+
+
+async def lose_response(send: Callable[[], Any]) -> None:
+    await send()
+    raise OutcomeUnknownError("the leader failed")
+
+
+def count_read_bytes(client: Client) -> list[int]:
+    """Return a list to which the size of every page that the client reads is added."""
+    transport, sizes = client.session.transport, []
+    read = transport.read
+
+    async def counting_read(*args: Any) -> Any:
+        page = await read(*args)
+        sizes.append(len(page.data))
+        return page
+
+    transport.read = counting_read
+    return sizes

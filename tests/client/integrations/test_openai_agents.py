@@ -1,0 +1,181 @@
+"""The Agents SDK session, on an embedded node.
+
+The Agents SDK takes seconds to import, so it is imported when a test runs and not during collection.
+"""
+
+import asyncio
+import importlib
+import sys
+from typing import Any
+
+import pytest
+
+from durable_streams_client import Client, OverloadedError, TooLargeError
+from tests.client.integrations.embedded import (
+    count_read_bytes,
+    intercept_next,
+    lose_request,
+    lose_response,
+    run_with_client,
+)
+
+MODULE = "durable_streams_client.integrations.openai_agents"
+
+
+def open_session(client: Client, session_id: str = "s", **options: Any) -> Any:
+    from durable_streams_client.integrations.openai_agents import DurableStreamsSession
+
+    return DurableStreamsSession(session_id, client, **options)
+
+
+def items(*texts: object) -> list[dict[str, str]]:
+    return [{"role": "user", "content": str(text)} for text in texts]
+
+
+def test_missing_extra_is_named(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setitem(sys.modules, "agents", None)
+    monkeypatch.delitem(sys.modules, MODULE, raising=False)
+    with pytest.raises(ImportError, match=r"durable-streams-cluster\[openai-agents\]"):
+        importlib.import_module(MODULE)
+
+
+def test_items_behave_like_a_stack() -> None:
+    async def main(client: Client) -> None:
+        session, expected = open_session(client), []
+        for step in ("-", "", "abc", "-", "d", "ef", *"----", "g\ud800", *"----", "h"):
+            if step == "-":
+                assert await session.pop_item() == (expected.pop() if expected else None)
+            else:
+                await session.add_items(items(*step))
+                expected += items(*step)
+            assert await session.get_items() == expected
+            assert await session.get_items(2) == expected[-2:]
+        assert await session.get_items(0) == await session.get_items(-1) == []
+
+    run_with_client(main)
+
+
+def test_limit_reads_only_newest_records() -> None:
+    async def main(client: Client) -> None:
+        from agents.memory import SessionSettings
+
+        session = open_session(client, session_settings=SessionSettings(limit=2))
+        await session.add_items(items("old" * 10_000))
+        for number in range(30):
+            await session.add_items(items(number))
+        sizes = count_read_bytes(client)
+        for _ in range(12):  # More than one page.
+            await session.pop_item()
+        assert await session.get_items() == items(16, 17)
+        assert await session.get_items(3) == items(15, 16, 17)
+        assert max(sizes) < 10_000
+
+    run_with_client(main)
+
+
+def test_rejected_add_stores_no_item() -> None:
+    async def main(client: Client) -> None:
+        session = open_session(client)
+        with pytest.raises(TooLargeError):
+            await session.add_items(items("small", "x" * 2**21))
+        assert await session.get_items() == []
+
+    run_with_client(main, max_append_bytes="1MiB")
+
+
+def test_concurrent_writers_add_and_pop_each_item_once() -> None:
+    async def main(client: Client) -> None:
+        await asyncio.gather(*(open_session(client).add_items(items(n, -n)) for n in range(1, 5)))
+        stored = [int(item["content"]) for item in await open_session(client).get_items()]
+        assert sorted(stored[::2]) == [1, 2, 3, 4]
+        assert stored[1::2] == [-n for n in stored[::2]]
+        popped = await asyncio.gather(*(open_session(client).pop_item() for _ in range(9)))
+        assert sorted(int(item["content"]) for item in popped if item) == sorted(stored)
+
+    run_with_client(main)
+
+
+@pytest.mark.parametrize("fault", [lose_request, lose_response])
+def test_change_takes_effect_once_after_unknown_outcome(fault: Any) -> None:
+    async def main(client: Client) -> None:
+        session = open_session(client)
+        intercept_next(client, "create", fault)
+        intercept_next(client, "begin_append", fault)
+        await session.add_items(items("a", "b", "c"))
+        intercept_next(client, "begin_append", fault)
+        assert [await session.pop_item()] == items("c")
+        assert await session.get_items() == items("a", "b")
+
+    run_with_client(main)
+
+
+def test_pop_does_not_mistake_rival_pop_for_its_own() -> None:
+    async def main(client: Client) -> None:
+        async def pop_first(send: Any) -> None:
+            assert [await open_session(client).pop_item()] == items("b")
+            await lose_request(send)
+
+        await open_session(client).add_items(items("a", "b"))
+        intercept_next(client, "begin_append", pop_first)
+        assert [await open_session(client).pop_item()] == items("a")
+
+    run_with_client(main)
+
+
+@pytest.mark.parametrize("method", ["read", "begin_append"])
+def test_pop_restarts_if_session_is_cleared_and_refilled(method: str) -> None:
+    async def main(client: Client) -> None:
+        session = open_session(client)
+
+        async def refill_first(send: Any) -> Any:
+            await session.clear_session()
+            await session.add_items(items("new"))  # As long as the old item.
+            return await send()
+
+        await session.add_items(items("old"))
+        intercept_next(client, method, refill_first)
+        assert [await session.pop_item()] == items("new")
+
+    run_with_client(main)
+
+
+def test_writer_gives_up_if_it_keeps_losing() -> None:
+    async def main(client: Client) -> None:
+        rival = open_session(client)
+
+        async def add_first(send: Any) -> Any:
+            await rival.add_items(items("rival"))
+            intercept_next(client, "begin_append", add_first)
+            return await send()
+
+        session = open_session(client)
+        session._timeout_s = 0.01
+        intercept_next(client, "begin_append", add_first)
+        with pytest.raises(OverloadedError, match="other writers"):
+            await session.add_items(items("loser"))
+
+    run_with_client(main)
+
+
+def test_clear_deletes_stream() -> None:
+    async def main(client: Client) -> None:
+        session = open_session(client, ttl_s=60)
+        await session.clear_session()
+        await session.add_items(items("a"))
+        assert [(stream.path, stream.ttl_s) async for stream in client.list()] == [("agent-sessions/s", 60)]
+        await session.clear_session()
+        assert [stream async for stream in client.list()] == []
+
+    run_with_client(main)
+
+
+def test_any_session_id_gets_its_own_stream() -> None:
+    async def main(client: Client) -> None:
+        ids = ["", ".", "..", "a", "A", "a/", "a/b", "a%2Fb", "a\n", "*", "?#", "ü", "\ud800", "x" * 5000]
+        ids.append(open_session(client, "").stream.path.rpartition("/")[2])
+        for session_id in ids:
+            await open_session(client, session_id).add_items(items(session_id))
+        for session_id in ids:
+            assert await open_session(client, session_id).get_items() == items(session_id)
+
+    run_with_client(main)
