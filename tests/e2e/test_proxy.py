@@ -161,7 +161,7 @@ def test_responses_stay_readable_after_abort_or_node_failure(tmp_path: Path) -> 
 
 async def _use_openai_client(directory: Path) -> None:
     """Use the OpenAI client with no change other than its base URL or transport."""
-    from openai import AsyncOpenAI  # Installed only for the nightly tier.
+    from openai import AsyncOpenAI  # Slow to import, and only the nightly tier runs this.
 
     async with running_llm() as upstream, proxy_cluster(directory, upstream) as (nodes, client):
         n1, n2, _ = nodes.values()
@@ -193,7 +193,7 @@ def test_openai_client_works_unmodified(tmp_path: Path) -> None:
 
 
 async def _retry_with_model_client(directory: Path, provider: str, route: str) -> None:
-    sdk = importlib.import_module(provider)  # Installed only for the nightly tier.
+    sdk = importlib.import_module(provider)  # Slow to import, and only the nightly tier runs this.
     id_header = "x-request-id" if provider == "openai" else "request-id"
 
     def reply(status: int, request_id: str, *headers: tuple[str, str]) -> bytes:
