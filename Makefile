@@ -132,7 +132,7 @@ nightly-e2e: node $(VENV)/.nightly ## SDK, gateway, proxy, webhooks, backups and
 	@$(REQUIRE) faketime=faketime
 	$(NIGHTLY)
 
-nightly-browser: node ## Example applications, Yjs and Durable State with the JavaScript clients
+nightly-browser: node ## Example applications, AI frontends, Yjs and Durable State with the JavaScript clients
 	@$(REQUIRE) chromium=chromium nginx=nginx-light openssl=openssl
 	$(NIGHTLY)
 

@@ -1,17 +1,20 @@
 """``ChatSessions``: the routes and the initial snapshot for TanStack AI."""
 
-import asyncio
+from collections.abc import AsyncIterator
 from typing import Any
+from urllib.parse import quote
 
+import httpx
 import pytest
 from fastapi import FastAPI
 from starlette.responses import Response
 
 from durable_streams_client import Client
-from durable_streams_client.ai import ChatSessions, writer
-from durable_streams_client.ai.tanstack import apply_events, message_echo_chunks, sanitize_chunk
-from durable_streams_client.ai.writer import STOP_EVENT
+from durable_streams_client.ai import ChatSessions
+from durable_streams_client.ai.ag_ui import RESPONSE_ENDED
+from durable_streams_client.ai.writer import DEFAULT_ERROR_TEXT
 from durable_streams_client.errors import PermissionDeniedError
+from durable_streams_client.streams.stream import Stream
 from tests.client.ai.apps import FakeResponse, browser_for, run_script
 from tests.support.server_process import Server
 
@@ -25,117 +28,172 @@ def text_delta(text: str) -> dict[str, Any]:
     return {"type": "TEXT_MESSAGE_CONTENT", "messageId": "a", "delta": text, "content": "all of it"}
 
 
-def make_app(sessions: ChatSessions, model_response: FakeResponse, mode: Any = "immediate") -> FastAPI:
+def make_app(sessions: ChatSessions, model_response: FakeResponse) -> FastAPI:
     app = FastAPI()
 
     @app.post("/api/chat")
     async def chat(id: str, body: dict[str, Any]) -> Response:  # noqa: A002  # The frontend chooses this name.
-        return await sessions.durable_chat_session_response(id, body["messages"][-1:], model_response, mode=mode)
-
-    @app.post("/api/stop")
-    async def stop(id: str) -> Response:  # noqa: A002
-        return await sessions.stop_response(id)
+        return await sessions.durable_chat_session_response(id, body["messages"][-1:], model_response)
 
     return app
 
 
 QUESTION = {"messages": [{"id": "q", "role": "user", "parts": [{"type": "text", "content": "why?"}]}]}
+USER_MESSAGE = QUESTION["messages"][0]
+TOOL_EVENTS = (
+    {"type": "TOOL_CALL_START", "toolCallId": "c", "toolCallName": "look", "parentMessageId": "a"},
+    {"type": "TOOL_CALL_ARGS", "toolCallId": "c", "delta": "{}"},
+)
 
 
-def test_stream_has_user_message_and_response(server: Server) -> None:
+async def read_until(events: AsyncIterator[Any], event_type: str) -> list[Any]:
+    """Return the next events, up to the first one of this type."""
+    result = [await anext(events)]
+    while result[-1]["type"] != event_type:
+        result.append(await anext(events))
+    return result
+
+
+async def respond(sessions: ChatSessions, chat: str, messages: list[Any], *events: Any) -> None:
+    source = FakeResponse()
+    source.emit(*events, None)
+    response = await sessions.durable_chat_session_response(chat, messages, source, mode="await")
+    assert response.status_code == 200
+
+
+def assert_ends_open_items(events: list[Any], terminal_type: str) -> None:
+    assert [event["type"] for event in events] == ["TOOL_CALL_END", "TEXT_MESSAGE_END", "CUSTOM", terminal_type]
+    assert events[2]["name"] == RESPONSE_ENDED
+    assert events[3].items() >= RUN.items()
+
+
+def test_snapshot_ends_before_response_in_flight(server: Server) -> None:
     async def script(client: Client, chat: str) -> None:
         model_response = FakeResponse()
         async with ChatSessions(client) as sessions, browser_for(make_app(sessions, model_response)) as browser:
             stream = await sessions.open(chat)
             response = await browser.post(f"/api/chat?id={chat}", json=QUESTION)
             assert (response.status_code, response.content) == (202, b"")
-            model_response.emit(
-                *START_EVENTS,
-                text_delta("be"),
-                text_delta("cause"),
-                {"type": "TEXT_MESSAGE_END", "messageId": "a"},
-                None,
-            )
-            events = []
-            async for chunk in stream.consume().iter_json():
-                events.append(chunk)
-                if chunk.get("messageId") == "a" and chunk["type"] == "TEXT_MESSAGE_END":
-                    break
-            assert "content" not in events[5]
+            model_response.emit(*START_EVENTS, text_delta("be"))
+            events = stream.consume().iter_json()
+            await read_until(events, "RUN_STARTED")
+            await read_until(events, "TEXT_MESSAGE_CONTENT")
             messages, offset = await sessions.materialize_snapshot(chat)
-            assert messages == [
-                {"id": "q", "role": "user", "parts": [{"type": "text", "content": "why?"}]},
-                {"id": "a", "role": "assistant", "parts": [{"type": "text", "content": "because"}]},
-            ]
+            assert messages == [USER_MESSAGE]
+            assert (await stream.read(offset)).json()[1:3] == list(START_EVENTS)
+
+            model_response.emit(text_delta("cause"), None)
+            await read_until(events, "RUN_FINISHED")
+            messages, offset = await sessions.materialize_snapshot(chat)
+            assert messages[1]["parts"] == [{"type": "text", "content": "because"}]
             assert offset == (await stream.head()).offset
-            assert not (await stream.head()).closed
 
     run_script(server, script)
 
 
-@pytest.mark.parametrize("is_stopped", [True, False])
-def test_writes_end_events_after_stop_or_failure(server: Server, is_stopped: bool) -> None:
-    async def script(client: Client, chat: str) -> None:
-        model_response = FakeResponse()
-        async with (
-            ChatSessions(client) as sessions,
-            ChatSessions(client) as other_sessions,
-            browser_for(make_app(sessions, model_response)) as browser,
-            browser_for(make_app(other_sessions, model_response)) as other_browser,
-        ):
-            await browser.post(f"/api/chat?id={chat}", json=QUESTION)
-            # The name of the stop event, as text, must not stop the response.
-            model_response.emit(*START_EVENTS, text_delta("durable-streams.stop"), text_delta("be"))
-            events = (await sessions.open(chat)).consume().iter_json()
-            while (await anext(events)).get("delta") != "be":
-                pass
-            if is_stopped:
-                assert (await other_browser.post(f"/api/stop?id={chat}")).status_code == 204
-                assert await anext(events) == STOP_EVENT
-            else:
-                model_response.emit(RuntimeError("broken"))
-            assert await anext(events) == {"type": "TEXT_MESSAGE_END", "messageId": "a"}
-            last = await anext(events)
-            assert last["type"] == ("RUN_FINISHED" if is_stopped else "RUN_ERROR")
-            assert last.items() >= RUN.items()
-
-    run_script(server, script)
-
-
-def test_stop_finishes_run_of_killed_writer(server: Server) -> None:
-    """Regression: every browser showed the chat as busy forever."""
-
+def test_snapshot_ends_before_response_that_only_library_can_build(server: Server) -> None:
     async def script(client: Client, chat: str) -> None:
         async with ChatSessions(client) as sessions:
-            stream = await sessions.open(chat)
-            for chunk in (
-                *START_EVENTS,
-                {"type": "RUN_STARTED", "runId": "other"},
-                {"type": "RUN_FINISHED", "runId": "other"},
-            ):
-                await stream.append(chunk)
-            await sessions.stop_response(chat)
-            finished = {"type": "RUN_FINISHED", "finishReason": "stop", **RUN}
-            assert (await stream.read()).json()[4:] == [
-                STOP_EVENT,
-                {"type": "TEXT_MESSAGE_END", "messageId": "a"},
-                finished,
-            ]
+            await respond(sessions, chat, [USER_MESSAGE], *START_EVENTS, {"type": "ACTIVITY_SNAPSHOT"})
+            messages, offset = await sessions.materialize_snapshot(chat)
+            assert messages == [USER_MESSAGE]
+            assert (await (await sessions.open(chat)).read(offset)).json()[1] == START_EVENTS[0]
 
     run_script(server, script)
 
 
-def test_stores_resent_message_once(server: Server) -> None:
+@pytest.mark.parametrize("cause", ["stop", "error", "shutdown"])
+def test_interrupted_response_leaves_nothing_open(server: Server, cause: str) -> None:
+    async def script(client: Client, chat: str) -> None:
+        model_response = FakeResponse()
+        async with ChatSessions(client, drain_timeout_s=0, lease_duration_s=2) as sessions:
+            await sessions.durable_chat_session_response(chat, [USER_MESSAGE], model_response)
+            model_response.emit(*START_EVENTS, *TOOL_EVENTS)
+            stream = await sessions.open(chat)
+            await read_until(stream.consume().iter_json(), "TOOL_CALL_ARGS")
+            offset = (await stream.head()).offset
+            if cause == "stop":
+                assert (await ChatSessions(client).stop_response(chat)).status_code == 204
+                model_response.emit(text_delta("too late"))
+            elif cause == "error":
+                model_response.emit(RuntimeError("broken"))
+            if cause != "shutdown":
+                await model_response.ended.wait()
+                await read_until(stream.consume(offset).iter_json(), "CUSTOM")
+        assert_ends_open_items((await stream.read(offset)).json(), "RUN_ERROR" if cause == "error" else "RUN_FINISHED")
+
+    run_script(server, script)
+
+
+def test_lease_ends_run_of_dead_writer(server: Server) -> None:
+    async def script(client: Client, chat: str) -> None:
+        model_response, sessions = FakeResponse(), ChatSessions(client)
+        events = (await sessions.open(chat)).consume().iter_json()
+        async with Client(server.url) as dying_client:
+            dying_sessions = ChatSessions(dying_client, lease_duration_s=1)
+            await dying_sessions.durable_chat_session_response(chat, [USER_MESSAGE], model_response)
+            model_response.emit(*START_EVENTS, *TOOL_EVENTS)
+            await read_until(events, "TOOL_CALL_ARGS")
+        assert_ends_open_items(await read_until(events, "RUN_ERROR"), "RUN_ERROR")
+        await respond(sessions, chat, [{**USER_MESSAGE, "id": "next"}])
+        messages, _ = await sessions.materialize_snapshot(chat)
+        assert [message["id"] for message in messages] == ["q", "a", "next"]
+        assert messages[1]["metadata"]["error"] == DEFAULT_ERROR_TEXT
+
+    run_script(server, script)
+
+
+def test_stop_ends_responses_that_have_no_events_yet(server: Server) -> None:
+    async def script(client: Client, chat: str) -> None:
+        sources = [FakeResponse(), FakeResponse()]
+        async with ChatSessions(client, lease_duration_s=1) as sessions:
+            for source in sources:
+                await sessions.durable_chat_session_response(chat, [], source)
+            await sessions.stop_response(chat)
+            for source in sources:
+                await source.ended.wait()
+            stream = await sessions.open(chat)
+            page = await stream.read()
+            assert page.json()[-1]["outcome"] == {"type": "cancelled"}
+            await sessions.stop_response(chat)
+            assert (await sessions.materialize_snapshot(chat))[1] == page.next_offset
+
+    run_script(server, script)
+
+
+def test_only_intermediate_runs_keep_finish_reason_tool_calls(server: Server) -> None:
+    async def script(client: Client, chat: str) -> None:
+        run = (START_EVENTS[0], {"type": "RUN_FINISHED", **RUN, "finishReason": "tool_calls"})
+        async with ChatSessions(client) as sessions:
+            await respond(sessions, chat, [], *run, *run)
+            events = (await (await sessions.open(chat)).read()).json()
+        assert [event["finishReason"] for event in events if event["type"] == "RUN_FINISHED"] == ["tool_calls", None]
+
+    run_script(server, script)
+
+
+def test_resent_message_replaces_its_response(server: Server) -> None:
     async def script(client: Client, chat: str) -> None:
         async with ChatSessions(client) as sessions:
             for attempt in range(2):
-                model_response = FakeResponse()
-                model_response.emit({**START_EVENTS[1], "messageId": f"a{attempt}"}, None)
-                async with browser_for(make_app(sessions, model_response, "await")) as browser:
-                    await browser.post(f"/api/chat?id={chat}", json=QUESTION)
+                await respond(sessions, chat, [USER_MESSAGE], {**START_EVENTS[1], "messageId": f"a{attempt}"})
             messages, _ = await sessions.materialize_snapshot(chat)
-            assert [item["id"] for item in messages] == ["q", "a0", "a1"]
-            assert messages[0]["parts"] == [{"type": "text", "content": "why?"}]
+            assert [item["id"] for item in messages] == ["q", "a1"]
+            assert messages[0] == USER_MESSAGE
+
+    run_script(server, script)
+
+
+def test_stores_files_and_tool_results_of_browser(server: Server) -> None:
+    async def script(client: Client, chat: str) -> None:
+        question = {**USER_MESSAGE, "parts": [{"type": "image", "source": {"type": "url", "value": "cat.png"}}]}
+        result = {"type": "tool-result", "toolCallId": "c", "content": '{"legs":4}', "state": "complete"}
+        async with ChatSessions(client) as sessions:
+            await respond(sessions, chat, [question], *START_EVENTS, *TOOL_EVENTS)
+            await respond(sessions, chat, [{"id": "a", "role": "assistant", "parts": [result]}])
+            (stored_question, answer), _ = await sessions.materialize_snapshot(chat)
+        call = {"type": "tool-call", "id": "c", "name": "look", "arguments": "{}", "input": {}, "output": {"legs": 4}}
+        assert (stored_question, answer["parts"]) == (question, [{**call, "state": "complete"}, result])
 
     run_script(server, script)
 
@@ -149,96 +207,48 @@ def test_stop_does_not_create_chat(server: Server) -> None:
     run_script(server, script)
 
 
-def test_writes_response_without_read_permission(server: Server, monkeypatch: pytest.MonkeyPatch) -> None:
-    read_attempted = asyncio.Event()
+def test_page_reads_chat_at_its_id_encoded_once(server: Server) -> None:
+    async def script(client: Client, chat: str) -> None:
+        chat_id = f"team:{chat} ä/%41?#"
+        await ChatSessions(client).open(chat_id)
+        async with httpx.AsyncClient() as browser:
+            assert (await browser.get(f"{server.url}/v1/stream/sessions/{quote(chat_id, safe='')}")).status_code == 200
 
-    async def deny_read(*_: object) -> None:
-        read_attempted.set()
+    run_script(server, script)
+
+
+def test_ids_that_are_invalid_in_paths_get_distinct_streams(server: Server) -> None:
+    async def script(client: Client, chat: str) -> None:
+        sessions = ChatSessions(client, prefix=chat)
+        chat_ids = ["..", "hex~2e2e", "a//b", "/", "a\n", "\ud83d"]
+        for chat_id in chat_ids:
+            await sessions.open(chat_id)
+        assert len([listed async for listed in client.list(f"{chat}/")]) == len(chat_ids)
+
+    run_script(server, script)
+
+
+def test_drops_raw_events_and_repeated_content(server: Server) -> None:
+    async def script(client: Client, chat: str) -> None:
+        raw, delta = {"type": "RAW", "event": "prompt"}, {**text_delta("x"), "rawEvent": "prompt"}
+        async with ChatSessions(client) as sessions:
+            await respond(sessions, chat, [], *START_EVENTS, raw, delta)
+            events = (await (await sessions.open(chat)).read()).json()
+        assert events[3] == {"type": "TEXT_MESSAGE_CONTENT", "messageId": "a", "delta": "x"}
+
+    run_script(server, script)
+
+
+def test_writes_response_without_read_permission(server: Server, monkeypatch: pytest.MonkeyPatch) -> None:
+    async def deny_read(*_: object, **__: object) -> None:
         raise PermissionDeniedError("this token may only append")
 
-    monkeypatch.setattr(writer, "_wait_for_stop", deny_read)
-
     async def script(client: Client, chat: str) -> None:
-        model_response = FakeResponse()
-        async with ChatSessions(client) as sessions, browser_for(make_app(sessions, model_response)) as browser:
-            await browser.post(f"/api/chat?id={chat}", json=QUESTION)
-            await read_attempted.wait()
-            model_response.emit(*START_EVENTS, text_delta("x"), None)
-        messages, _ = await sessions.materialize_snapshot(chat)
-        assert messages[-1]["parts"] == [{"type": "text", "content": "x"}]
-
-    run_script(server, script)
-
-
-def test_await_mode_returns_after_response_is_written(server: Server) -> None:
-    async def script(client: Client, chat: str) -> None:
-        model_response = FakeResponse()
-        model_response.emit(*START_EVENTS, text_delta("x"), None)
-        async with (
-            ChatSessions(client) as sessions,
-            browser_for(make_app(sessions, model_response, "await")) as browser,
-        ):
-            assert (await browser.post(f"/api/chat?id={chat}", json=QUESTION)).status_code == 200
+        async with ChatSessions(client) as sessions:
+            with monkeypatch.context() as patch:
+                patch.setattr(Stream, "read", deny_read)
+                await respond(sessions, chat, [USER_MESSAGE], *START_EVENTS, text_delta("x"))
             messages, _ = await sessions.materialize_snapshot(chat)
-            assert messages[-1]["parts"] == [{"type": "text", "content": "x"}]
+        assert [message["parts"][0]["content"] for message in messages] == ["why?", "x"]
 
     run_script(server, script)
-
-
-def test_converts_user_message_to_events() -> None:
-    parts = [{"type": "text", "text": "a"}, {"type": "image"}, {"type": "text", "content": "b"}]
-    start, content, end = message_echo_chunks({"id": "1", "role": "robot", "parts": parts}, 7)
-    assert (start["role"], content["delta"], end["type"]) == ("user", "ab", "TEXT_MESSAGE_END")
-    assert {item["messageId"] for item in (start, content, end)} == {"1"}
-    assert {item["timestamp"] for item in (start, content, end)} == {7}
-    assert len(message_echo_chunks({}, 7)) == 2
-
-
-def test_snapshot_keeps_tool_calls() -> None:
-    chunks = [
-        {"type": "TEXT_MESSAGE_START", "messageId": "a", "role": "assistant"},
-        {"type": "TOOL_CALL_START", "toolCallId": "c", "toolCallName": "look", "parentMessageId": "a"},
-        {"type": "TOOL_CALL_ARGS", "toolCallId": "c", "delta": '{"a"'},
-        {"type": "TOOL_CALL_ARGS", "toolCallId": "c", "delta": ":1}"},
-        {"type": "TOOL_CALL_END", "toolCallId": "c"},
-        text_delta("x"),
-        {"type": "CUSTOM"},
-    ]
-    call = {"type": "tool-call", "id": "c", "name": "look", "arguments": '{"a":1}'}
-    expected = [{"id": "a", "role": "assistant", "parts": [call, {"type": "text", "content": "x"}]}]
-    assert apply_events([], chunks) == expected
-    assert apply_events(apply_events([], chunks[:3]), chunks[3:]) == expected
-    assert apply_events(expected, [{"type": "MESSAGES_SNAPSHOT", "messages": [{"id": "b"}]}]) == [
-        {"id": "b", "parts": []}
-    ]
-    # AG-UI's own message format, which LangGraph sends at the end of a run.
-    function = {"name": "look", "arguments": '{"a":1}'}
-    ag_ui_message = {"id": "a", "role": "assistant", "content": "x", "toolCalls": [{"id": "c", "function": function}]}
-    text = {"type": "text", "content": "x"}
-    assert apply_events([], [{"type": "MESSAGES_SNAPSHOT", "messages": [ag_ui_message]}]) == [
-        {**expected[0], "parts": [text, call]}
-    ]
-    assert apply_events([], [{"type": "MESSAGES_SNAPSHOT", "messages": expected}]) == expected
-
-
-def test_drops_raw_events(server: Server) -> None:
-    async def script(client: Client, chat: str) -> None:
-        model_response = FakeResponse()
-        model_response.emit(
-            *START_EVENTS, {"type": "RAW", "event": "prompt"}, {**text_delta("x"), "rawEvent": "prompt"}, None
-        )
-        async with (
-            ChatSessions(client) as sessions,
-            browser_for(make_app(sessions, model_response, "await")) as browser,
-        ):
-            await browser.post(f"/api/chat?id={chat}", json=QUESTION)
-            messages = (await (await sessions.open(chat)).read()).json()
-            assert messages[-1] == {"type": "TEXT_MESSAGE_CONTENT", "messageId": "a", "delta": "x"}
-            assert not [chunk for chunk in messages if chunk["type"] == "RAW"]
-
-    run_script(server, script)
-
-
-def test_drops_content_only_if_delta_is_present() -> None:
-    assert sanitize_chunk(text_delta("x")) == {"type": "TEXT_MESSAGE_CONTENT", "messageId": "a", "delta": "x"}
-    assert sanitize_chunk({"type": "TEXT_MESSAGE_CONTENT", "content": "x"})["content"] == "x"

@@ -4,6 +4,7 @@ import math
 from datetime import date
 from typing import Any
 
+import httpx
 import pytest
 from fastapi import FastAPI
 from starlette.responses import Response
@@ -114,7 +115,6 @@ def test_stop_aborts_older_concurrent_response(server: Server) -> None:
             first, second = [await browser.post("/api/chat", json={"id": chat}) for _ in range(2)]
             fast.emit(None)
             assert await read_until_closed(client, stream_path(second)) == []
-            # The older stream is not resumed: it would stay open forever if its writer had been killed.
             assert (await browser.get(f"/api/chat/{chat}/stream")).status_code == 204
             await browser.post(f"/api/chat/{chat}/stop")
             assert await read_until_closed(client, stream_path(first)) == [{"type": "abort"}]
@@ -177,14 +177,49 @@ def test_await_mode_returns_final_offset(server: Server) -> None:
     run_script(server, script)
 
 
-def test_chat_ids_are_escaped(server: Server) -> None:
+@pytest.mark.parametrize("suffix", [":ä %41?#", "/a", "/../b", "\n"])
+def test_any_chat_id_is_readable_and_separate(server: Server, suffix: str) -> None:
     async def script(client: Client, chat: str) -> None:
-        model_responses = [FakeResponse(), FakeResponse()]
         async with (
-            UIMessageStreams(client, READ_URL, drain_timeout_s=0) as chats,
-            browser_for(make_app(chats, model_responses)) as browser,
+            UIMessageStreams(client, f"{server.url}/v1/stream", drain_timeout_s=0) as chats,
+            httpx.AsyncClient() as browser,
         ):
-            await browser.post("/api/chat", json={"id": f"{chat}/a/../b"})
-            assert (await browser.get(f"/api/chat/{chat}/stream")).status_code == 204
+            created = await chats.ui_message_stream_response(chat + suffix, FakeResponse())
+            assert (await browser.get(created.headers["location"])).status_code == 200
+            assert (await chats.resume_response(chat + suffix)).status_code == 200
+            assert (await chats.resume_response(chat)).status_code == 204
+
+    run_script(server, script)
+
+
+@pytest.mark.parametrize(
+    ("chunk", "last_message_id", "status"),
+    [
+        ({"type": "start", "messageId": "answer"}, "question", 200),
+        ({"type": "start", "messageId": "answer"}, "answer", 204),
+        ({"type": "start"}, "question", 204),
+        (RuntimeError("no model"), "question", 200),
+    ],
+)
+def test_replays_finished_response_that_page_lacks(
+    server: Server, chunk: Any, last_message_id: str, status: int
+) -> None:
+    async def script(client: Client, chat: str) -> None:
+        model_response = FakeResponse()
+        model_response.emit(chunk, None)
+        async with UIMessageStreams(client, READ_URL) as chats:
+            await chats.ui_message_stream_response(chat, model_response)
+        assert (await chats.resume_response(chat, last_message_id=last_message_id)).status_code == status
+
+    run_script(server, script)
+
+
+def test_lease_ends_response_of_dead_writer(server: Server) -> None:
+    async def script(client: Client, chat: str) -> None:
+        async with Client(server.url) as dying_client:
+            chats = UIMessageStreams(dying_client, "", lease_duration_s=1, format_error=lambda error: error.code)
+            created = await chats.ui_message_stream_response(chat, FakeResponse())
+        chunks = await read_until_closed(client, created.headers["location"].removeprefix("/"))
+        assert chunks == [{"type": "error", "errorText": "lease_expired"}]
 
     run_script(server, script)

@@ -52,9 +52,9 @@ def environment() -> dict[str, str]:
     return env | {"PATH": f"{Path(node).parent}{os.pathsep}{os.environ.get('PATH', '')}", "NO_COLOR": "1"}
 
 
-def packages() -> Path:
-    """Install the packages in package.json, cached by its hash. Return the directory that contains node_modules."""
-    manifest = (HERE / "package.json").read_bytes()
+def packages(project: Path = HERE) -> Path:
+    """Install the packages in a project's package.json, cached by its hash. Return the parent of node_modules."""
+    manifest = (project / "package.json").read_bytes()
     directory = CACHE / hashlib.sha256(manifest).hexdigest()[:16]
     if (directory / "node_modules").is_dir():
         return directory
@@ -84,17 +84,17 @@ def build(directory: Path) -> None:
 
 
 @contextlib.contextmanager
-def workspace(*sources: Path) -> Iterator[Path]:
+def workspace(*sources: Path, project: Path = HERE) -> Iterator[Path]:
     """Yield a temporary directory with copies of ``sources``. Node.js finds the packages in its parent."""
-    with tempfile.TemporaryDirectory(dir=packages(), prefix="run-") as folder:
+    with tempfile.TemporaryDirectory(dir=packages(project), prefix="run-") as folder:
         for source in sources:
             shutil.copy(source, folder)
         yield Path(folder)
 
 
-def run_script(script: Path, arguments: Sequence[str], timeout_s: float = 60) -> str:
+def run_script(script: Path, arguments: Sequence[str], timeout_s: float = 60, project: Path = HERE) -> str:
     """Run a script in Node.js and return its output. On failure, raise AssertionError with the output."""
-    with workspace(script) as folder:
+    with workspace(script, project=project) as folder:
         command = [*commands()[0], str(folder / script.name), *arguments]
         try:
             result = subprocess.run(

@@ -1,0 +1,142 @@
+"""The AG-UI events that begin and end a response in a chat's stream. Performs no I/O.
+
+``RESPONSE_STARTED`` and ``RESPONSE_ENDED`` enclose each response. Their value is the ID of its producer, so that any
+process can find the responses in flight and fence their writers.
+"""
+
+from typing import Any
+
+from durable_streams_client.ai.chunks import Chunk
+
+RESPONSE_STARTED = "durable-streams.response-started"
+RESPONSE_ENDED = "durable-streams.response-ended"
+TERMINAL_TYPES = ("RUN_FINISHED", "RUN_ERROR")
+_PARTS = {
+    "TEXT_MESSAGE": "messageId",
+    "TOOL_CALL": "toolCallId",
+    "REASONING": "messageId",
+    "REASONING_MESSAGE": "messageId",
+}
+"""The ID field of each kind of part that has a ``_START`` and an ``_END`` event."""
+_MESSAGE_TYPES = ("TEXT_MESSAGE_", "TOOL_CALL_START", "TOOL_CALL_CHUNK", "REASONING_MESSAGE_C")
+"""The type prefixes of the events for which a page creates a message."""
+
+
+def marker(name: str, producer_id: str) -> Chunk:
+    """Return the ``RESPONSE_STARTED`` or ``RESPONSE_ENDED`` event of a response."""
+    return {"type": "CUSTOM", "name": name, "value": producer_id}
+
+
+def is_marker(event: Chunk, name: str) -> bool:
+    """Return whether an event is a marker with this name."""
+    return event.get("name") == name and event.get("type") == "CUSTOM" and isinstance(event.get("value"), str)
+
+
+def sanitize_event(event: Chunk) -> Chunk:
+    """Remove fields that browsers must not see, or that would make the stream grow quadratically.
+
+    ``rawEvent`` can contain the whole prompt, and some models repeat the entire text so far in ``content`` with each
+    token.
+    """
+    has_delta = event.get("type") == "TEXT_MESSAGE_CONTENT" and "delta" in event
+    dropped = ("rawEvent", "content") if has_delta else ("rawEvent",)
+    return {key: value for key, value in event.items() if key not in dropped}
+
+
+class OpenItems:
+    """The responses, runs and parts of a chat that have started but not ended.
+
+    Unless their end events are written, pages show them as in progress forever.
+    """
+
+    def __init__(self, thread_id: str) -> None:
+        self._thread_id = thread_id
+        self.producer_ids: list[str] = []
+        """The producers of the responses in flight, oldest first."""
+        self._reset()
+
+    def _reset(self) -> None:
+        self._runs: dict[object, Chunk] = {}
+        self._last_run: Chunk | None = None
+        self._part_ends: dict[tuple[str, object], Chunk] = {}
+        self._has_message = False
+
+    def observe(self, event: Chunk) -> bool:
+        """Update the state with an event, and return whether the event starts something that must be ended."""
+        event_type = str(event.get("type"))
+        kind, _, phase = event_type.rpartition("_")
+        is_first_message = not self._has_message and event_type.startswith(_MESSAGE_TYPES)
+        self._has_message |= is_first_message
+        if event_type == "RUN_STARTED":
+            self._last_run = {key: event[key] for key in ("threadId", "runId") if key in event}
+            self._runs[event.get("runId")] = self._last_run
+            self._has_message = False
+            return True
+        if event_type in TERMINAL_TYPES:
+            self._runs.pop(event.get("runId", next(reversed(self._runs), None)), None)
+        elif kind in _PARTS and phase == "START":
+            part_id = event.get(_PARTS[kind])
+            self._part_ends[kind, part_id] = {"type": f"{kind}_END", _PARTS[kind]: part_id}
+            return True
+        elif kind in _PARTS and phase == "END":
+            self._part_ends.pop((kind, event.get(_PARTS[kind])), None)
+        elif is_marker(event, RESPONSE_STARTED):
+            if not self.producer_ids:
+                self._reset()
+            self.producer_ids.append(event["value"])
+        elif is_marker(event, RESPONSE_ENDED) and event["value"] in self.producer_ids:
+            self.producer_ids.remove(event["value"])
+        return is_first_message
+
+    def missing_run_start(self) -> list[Chunk]:
+        """Return a ``RUN_STARTED`` event if the response has had none."""
+        return [] if self._last_run is not None else [{"type": "RUN_STARTED", **self._default_run}]
+
+    def finish_events(self, terminal: Chunk | None) -> list[Chunk]:
+        """Return the events that end everything, after a source whose last event was ``terminal``."""
+        terminal = terminal or {"type": "RUN_FINISHED"}
+        if terminal["type"] == "RUN_ERROR":
+            return self._interrupt(_with_error_metadata(terminal))
+        tanstack_metadata = (terminal.get("metadata") or {}).get("tanstack") or {}
+        if terminal.get("finishReason", tanstack_metadata.get("finishReason")) == "tool_calls":
+            # This reason tells TanStack AI that the backend continues with another run, so the page would wait forever.
+            terminal = {**terminal, "finishReason": None}
+        return [*self.missing_run_start(), *self._end(terminal)]
+
+    def error_events(self, text: str) -> list[Chunk]:
+        """Return the events that end everything with an error message."""
+        return self._interrupt(_with_error_metadata({"type": "RUN_ERROR", "message": text}))
+
+    def stop_events(self) -> list[Chunk]:
+        """Return the events that end everything as cancelled. Pages do not execute the tool calls of such a run."""
+        return self._interrupt({"type": "RUN_FINISHED", "finishReason": "stop", "outcome": {"type": "cancelled"}})
+
+    @property
+    def _default_run(self) -> Chunk:
+        return {"threadId": self._thread_id, "runId": self.producer_ids[-1]}
+
+    def _interrupt(self, terminal: Chunk) -> list[Chunk]:
+        """Return the end events, after an empty assistant message if the run has none.
+
+        TanStack AI needs that message. Without it, other tabs stay in the status "streaming" after a stop, and an error
+        is attached to the user's message.
+        """
+        message: dict[str, Any] = {"messageId": f"{self.producer_ids[-1]}-interrupted"}
+        empty_message = [
+            {"type": "TEXT_MESSAGE_START", **message, "role": "assistant"},
+            {"type": "TEXT_MESSAGE_END", **message},
+        ]
+        return [*self.missing_run_start(), *([] if self._has_message else empty_message), *self._end(terminal)]
+
+    def _end(self, terminal: Chunk) -> list[Chunk]:
+        runs = list(self._runs.values()) or [self._last_run or self._default_run]
+        return [
+            *reversed(self._part_ends.values()),
+            *(marker(RESPONSE_ENDED, producer_id) for producer_id in self.producer_ids),
+            *({**terminal, **run} for run in reversed(runs)),
+        ]
+
+
+def _with_error_metadata(error: Chunk) -> Chunk:
+    """Copy the text of a ``RUN_ERROR`` to its metadata, which the failed message keeps across reloads."""
+    return {**error, "metadata": {"error": error.get("message"), **(error.get("metadata") or {})}}

@@ -1,0 +1,149 @@
+// Opens each chat in several pages, built from a real frontend library and its official transport, and compares them.
+// Usage: node pages.mjs PACKAGE BACKEND_URL READ_URL CASES_JSON
+import assert from "node:assert/strict"
+import { setTimeout as sleep } from "node:timers/promises"
+import { createDurableChatTransport } from "@durable-streams/aisdk-transport"
+import { durableStreamConnection } from "@durable-streams/tanstack-ai-transport"
+
+const [packageName, backend, readUrl, cases] = process.argv.slice(2)
+const library = await import(packageName)
+const isTanStack = packageName.startsWith("tanstack")
+const route = (name, id, query = {}) =>
+  `${backend}/${isTanStack ? "tanstack" : "vercel"}/${name}?${new URLSearchParams({ id, ...query })}`
+
+async function call(method, name, id) {
+  const response = await fetch(route(name, id), { method })
+  assert.ok(response.ok, `${name}: status ${response.status}`)
+  return response.status === 204 ? null : response.json()
+}
+
+async function eventually(check) {
+  for (const deadline = Date.now() + 10_000; ; await sleep(100)) {
+    try {
+      return check()
+    } catch (error) {
+      if (Date.now() > deadline) throw error
+    }
+  }
+}
+
+function comparable(messages) {
+  const copy = JSON.parse(JSON.stringify(messages))
+  for (const message of copy) {
+    delete message.createdAt // The page's own clock.
+    if (packageName !== "tanstack-0") continue
+    // Snapshots have the format of 1.x, which has more metadata and no step IDs.
+    delete message.metadata?.tanstack
+    delete message.metadata?.error
+    if (Object.keys(message.metadata ?? {}).length === 0) delete message.metadata
+    for (const part of message.parts) {
+      delete part.stepId
+      if (part.type === "tool-result") delete part.metadata
+    }
+  }
+  return copy
+}
+
+async function openTanStackPage(id, { tools, replay } = {}) {
+  const { messages, offset } = replay ? { messages: [], offset: "-1" } : await call("GET", "history", id)
+  const connection = durableStreamConnection({
+    sendUrl: route("send", id),
+    readUrl: `${readUrl}/sessions/${encodeURIComponent(id)}`,
+    initialOffset: offset,
+  })
+  const chat = new library.ChatClient({ id, threadId: id, connection, tools, initialMessages: messages })
+  chat.attach?.()
+  chat.subscribe()
+  return {
+    send: (content) => chat.sendMessage(content),
+    regenerate: () => chat.reload(),
+    messages: () => comparable(chat.getMessages()),
+    isBusy: () => chat.getIsLoading() || chat.getSessionGenerating() || !["ready", "error"].includes(chat.getStatus()),
+    hasError: () => chat.getError() !== undefined,
+    close: () => chat.unsubscribe(),
+  }
+}
+
+async function openVercelPage(id, { beforeResume } = {}) {
+  const state = {
+    status: "ready",
+    messages: await call("GET", "history", id),
+    pushMessage: (message) => (state.messages = [...state.messages, structuredClone(message)]),
+    popMessage: () => (state.messages = state.messages.slice(0, -1)),
+    replaceMessage: (index, message) => (state.messages = state.messages.with(index, structuredClone(message))),
+    snapshot: (value) => structuredClone(value),
+  }
+  const reconnectApi = route("resume", id, { last: state.messages.at(-1)?.id ?? "" })
+  const transport = createDurableChatTransport({ api: route("send", id), reconnectApi })
+  const chat = new library.AbstractChat({ id, state, transport })
+  const resumed = Promise.resolve(beforeResume).then(() => chat.resumeStream())
+  if (state.messages.length === 0) await resumed
+  return {
+    send: (text) => chat.sendMessage({ text }),
+    messages: () => comparable(chat.messages),
+    isBusy: () => !["ready", "error"].includes(chat.status),
+    hasError: () => chat.error !== undefined,
+    close: () => {},
+  }
+}
+
+async function assertAgree(pages) {
+  await eventually(() => {
+    for (const [name, page] of Object.entries(pages)) {
+      assert.ok(!page.isBusy(), `the page "${name}" is still busy`)
+      assert.deepEqual({ [name]: page.messages() }, { [name]: pages.sender.messages() })
+    }
+  })
+}
+
+// The backend pauses the first response of a chat halfway. `action` is the request that lets it continue or ends it.
+async function check({ name, action, fails, shows = [], message = "Hello", hasTool, regenerates }) {
+  const id = `${name}:${packageName} ä/%41?#&+@${crypto.randomUUID()}`
+  const open = isTanStack ? openTanStackPage : openVercelPage
+  const toolInputs = []
+  const execute = async (input) => (toolInputs.push(input), { temperature: -7 })
+  const tools = hasTool ? [{ __toolSide: "client", name: "weather", description: "", execute }] : []
+  const pages = { sender: await open(id, { tools }) }
+  try {
+    if (isTanStack) pages.otherTab = await open(id)
+    const sent = pages.sender.send(message)
+    await call("GET", "paused", id)
+    pages.reloadedHalfway = await open(id)
+    if (!isTanStack) pages.finishedWhileLoading = await open(id, { beforeResume: sent })
+    await call("POST", action, id)
+    await sent
+    await assertAgree(pages)
+    await eventually(() => {
+      for (const page of Object.values(pages)) assert.equal(page.hasError(), fails)
+    })
+    if (hasTool) await eventually(() => assert.match(JSON.stringify(pages.sender.messages()), /Next answer/))
+    assert.deepEqual(toolInputs, hasTool ? [{ city: "Oslo" }] : [])
+    const shown = JSON.stringify(pages.sender.messages())
+    for (const text of shows) assert.ok(shown.includes(JSON.stringify(text).slice(1, -1)), `missing: ${text}`)
+    pages.reloadedAfterEnd = await open(id)
+    if (isTanStack) pages.replayed = await open(id, { replay: true })
+    await assertAgree(pages)
+
+    await (regenerates ? pages.sender.regenerate() : pages.sender.send("Next"))
+    assert.ok(!pages.sender.hasError())
+    assert.match(JSON.stringify(pages.sender.messages().at(-1)), /Next answer/)
+    pages.reloadedAfterNext = await open(id)
+    await assertAgree(isTanStack ? pages : { sender: pages.sender, reloadedAfterNext: pages.reloadedAfterNext })
+  } finally {
+    for (const page of Object.values(pages)) page.close()
+  }
+}
+
+let failures = 0
+const queue = JSON.parse(cases)
+async function work() {
+  for (let next; (next = queue.shift()); ) {
+    const timeout = sleep(60_000).then(() => assert.fail("a request of the page did not end"))
+    await Promise.race([check(next), timeout]).catch((error) => {
+      failures++
+      console.log(`FAILED ${next.name} (${next.action}): ${error.message}`)
+    })
+  }
+}
+await Promise.all(Array.from({ length: 3 }, work))
+process.exit(failures ? 1 : 0)

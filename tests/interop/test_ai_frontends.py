@@ -1,0 +1,231 @@
+"""The AI helpers against the real frontend libraries: a reloaded page shows the same messages as a live one."""
+
+import asyncio
+import contextlib
+import json
+import socket
+from collections import defaultdict
+from collections.abc import AsyncIterator, Iterator
+from pathlib import Path
+from typing import Any
+
+import pytest
+import uvicorn
+from fastapi import FastAPI
+from starlette.responses import Response
+
+from durable_streams_client import Client
+from durable_streams_client.ai import ChatSessions, UIMessageStreams, ag_ui_events, ui_message_chunks
+from tests.client.ai.corpus import STREAMS
+from tests.support import npm
+from tests.support.server_process import LOOPBACK, Server, running_server
+
+pytestmark = pytest.mark.nightly(part="browser")
+
+PROJECT = Path(__file__).parent / "ai_frontends"
+
+
+def completion(finish_reason: str | None = None, **delta: Any) -> dict[str, Any]:
+    return {"choices": [{"index": 0, "delta": delta, "finish_reason": finish_reason}]}
+
+
+def weather_call(arguments: str, **function: str) -> dict[str, Any]:
+    return completion(tool_calls=[{"index": 0, "id": "call", "function": {"arguments": arguments, **function}}])
+
+
+NEXT_ANSWER = [completion(content="Next "), completion("stop", content="answer")]
+TOOL_CALL = [
+    completion(reasoning_content="I need a tool."),
+    weather_call('{"city":', name="weather"),
+    weather_call('"Oslo"}'),
+    completion("tool_calls"),
+]
+PROVIDER_EVENTS = {stream.name: stream.events for stream in STREAMS} | {
+    "text": NEXT_ANSWER,
+    "tool_call": TOOL_CALL,
+    "silent": [completion("stop")],
+}
+
+
+def event(event_type: str, **fields: Any) -> dict[str, Any]:
+    return {"type": event_type, **fields}
+
+
+AGENT_STEP = [
+    event("TEXT_MESSAGE_START", messageId="m", role="assistant"),
+    event("REASONING_MESSAGE_START", messageId="r", role="reasoning"),
+    event("REASONING_MESSAGE_CONTENT", messageId="r", delta="Thinking"),
+    event("REASONING_MESSAGE_END", messageId="r"),
+    event("TEXT_MESSAGE_END", messageId="m"),
+    event("TOOL_CALL_START", toolCallId="c", toolCallName="search", parentMessageId="m"),
+    event("TOOL_CALL_ARGS", toolCallId="c", delta='{"q":1}'),
+    event("TOOL_CALL_END", toolCallId="c"),
+]
+RESULT = event("TOOL_CALL_RESULT", toolCallId="c", messageId="n", role="tool", content="7 below zero")
+SNAPSHOT = [
+    {"id": "u", "role": "user", "content": "Hello"},
+    {"id": "r", "role": "reasoning", "content": "Thinking"},
+    {"id": "m", "role": "assistant", "toolCalls": [{"id": "c", "function": {"name": "search", "arguments": "{}"}}]},
+    {"id": "n", "role": "tool", "toolCallId": "c", "content": "7 below zero"},
+    {"id": "o", "role": "assistant", "content": "Cold"},
+]
+AGENT_EVENTS = {
+    "server_tool": [*AGENT_STEP, RESULT, event("TEXT_MESSAGE_CONTENT", messageId="m", delta="Cold")],
+    "failed_tool": [*AGENT_STEP, {**RESULT, "metadata": {"tanstack": {"state": "output-error"}}}],
+    "ends_in_tool_calls": [*AGENT_STEP, event("RUN_FINISHED", finishReason="tool_calls")],
+    "reported_error": [*AGENT_STEP[:-1], event("RUN_ERROR", message="no quota")],
+    "shorthand": [
+        event("TEXT_MESSAGE_CHUNK", messageId="m", delta="Co"),
+        event("TEXT_MESSAGE_CHUNK", delta="ld"),
+        event("TOOL_CALL_CHUNK", toolCallId="c", toolCallName="search", parentMessageId="m", delta="{}"),
+        RESULT,
+    ],
+    "messages_snapshot": [
+        *AGENT_STEP,
+        RESULT,
+        event("MESSAGES_SNAPSHOT", messages=SNAPSHOT),
+        event("TEXT_MESSAGE_START", messageId="p", role="assistant"),
+    ],
+    "activity": [*AGENT_STEP, event("ACTIVITY_SNAPSHOT", messageId="a", activityType="plan", content={"step": 1})],
+}
+"""AG-UI events as agent frameworks emit them, without a converter."""
+IMAGE_MESSAGE = {
+    "content": [
+        {"type": "text", "content": "What is this?"},
+        {"type": "image", "source": {"type": "url", "value": "https://example.com/cat.png"}},
+    ]
+}
+
+
+def make_cases(package: str) -> list[dict[str, Any]]:
+    """Return the arguments of ``check`` in pages.mjs."""
+    cases: list[dict[str, Any]] = [
+        {
+            "name": stream.name,
+            "fails": stream.error is not None,
+            "shows": [part[kind] for part in stream.parts for kind in ("text", "reasoning") if kind in part],
+        }
+        for stream in STREAMS
+    ]
+    for name in ("text", "tool_call", "silent"):
+        cases += [{"name": name, "action": "stop"}, {"name": name, "action": "kill", "fails": True}]
+    if package.startswith("tanstack"):
+        cases += [
+            {"name": "tool_call", "hasTool": True},
+            {"name": "text", "message": IMAGE_MESSAGE, "shows": ["cat.png"]},
+            {"name": "text", "regenerates": True},
+            *(
+                {"name": name, "fails": name == "reported_error"}
+                for name in AGENT_EVENTS
+                if package != "tanstack-0" or name != "shorthand"  # 0.x ignores these events.
+            ),
+        ]
+    return [{"action": "continue", "fails": False, **case} for case in cases]
+
+
+class Chat:
+    """The backend's state of one chat."""
+
+    def __init__(self) -> None:
+        self.history: list[Any] = []
+        self.paused, self.may_continue = asyncio.Event(), asyncio.Event()
+
+    async def play(self, events: list[Any]) -> AsyncIterator[Any]:
+        """Yield the first response with a pause halfway, or else a short later response."""
+        if self.paused.is_set():
+            events = NEXT_ANSWER
+        for index, item in enumerate(events):
+            if index == len(events) // 2 and not self.paused.is_set():
+                self.paused.set()
+                await self.may_continue.wait()
+            yield item
+
+
+def make_backend(helper: ChatSessions | UIMessageStreams) -> FastAPI:
+    """Return the routes of docs/guides/ai.md, and routes with which pages.mjs controls the model."""
+    app, chats = FastAPI(), defaultdict[str, Chat](Chat)
+    producers: dict[str, Any] = {}
+    start_writing = helper._start_writing
+
+    def record_producer(path: str, source: Any, sink: Any) -> Any:
+        producers[path] = sink.producer
+        return start_writing(path, source, sink)
+
+    helper._start_writing = record_producer
+
+    @app.post("/{frontend}/send")
+    async def send(id: str, body: dict[str, Any]) -> Response:  # noqa: A002
+        chat, name = chats[id], id.partition(":")[0]
+        events = chat.play(PROVIDER_EVENTS.get(name) or AGENT_EVENTS[name])
+        if isinstance(helper, UIMessageStreams):
+            chat.history = body["messages"]
+            return await helper.ui_message_stream_response(id, ui_message_chunks(events))
+        source = events if name in AGENT_EVENTS and not chat.paused.is_set() else ag_ui_events(events, id)
+        return await helper.durable_chat_session_response(id, body["messages"][-1:], source)
+
+    @app.get("/vercel/history")
+    async def history(id: str) -> list[Any]:  # noqa: A002
+        return chats[id].history
+
+    @app.get("/vercel/resume")
+    async def resume(id: str, last: str) -> Response:  # noqa: A002
+        return await helper.resume_response(id, last_message_id=last)
+
+    @app.get("/tanstack/history")
+    async def snapshot(id: str) -> dict[str, Any]:  # noqa: A002
+        messages, offset = await helper.materialize_snapshot(id)
+        return {"messages": messages, "offset": offset}
+
+    @app.post("/{frontend}/stop")
+    async def stop(id: str) -> Response:  # noqa: A002
+        return await helper.stop_response(id)
+
+    def producer_of(chat_id: str) -> Any:
+        prefix = helper.stream_path(chat_id) if isinstance(helper, ChatSessions) else helper.stream_prefix(chat_id)
+        return next(producer for path, producer in producers.items() if path.startswith(prefix))
+
+    @app.get("/{frontend}/paused")
+    async def wait_until_paused(id: str) -> None:  # noqa: A002
+        await chats[id].paused.wait()
+        await producer_of(id).flush()
+
+    @app.post("/{frontend}/continue")
+    async def continue_response(id: str) -> None:  # noqa: A002
+        chats[id].may_continue.set()
+
+    @app.post("/{frontend}/kill")
+    async def kill(id: str) -> None:  # noqa: A002
+        producer_of(id).abort()  # Like a dead process, it sends nothing more.
+
+    return app
+
+
+@pytest.fixture(scope="module")
+def server() -> Iterator[Server]:
+    with running_server("--in-memory") as node:
+        yield node
+
+
+@pytest.mark.parametrize("package", ["ai", "ai-7", "tanstack-0", "tanstack-1"])
+def test_reloaded_page_equals_live_page(server: Server, package: str) -> None:
+    read_url = f"{server.url}/v1/stream"
+
+    async def main() -> None:
+        async with contextlib.AsyncExitStack() as stack:
+            client = await stack.enter_async_context(Client(f"{LOOPBACK}:{server.ports['grpc']}"))
+            options = {"drain_timeout_s": 0, "lease_duration_s": 3}
+            is_tanstack = package.startswith("tanstack")
+            helper = ChatSessions(client, **options) if is_tanstack else UIMessageStreams(client, read_url, **options)
+            await stack.enter_async_context(helper)
+            listener = stack.enter_context(socket.create_server((LOOPBACK, 0)))
+            backend = uvicorn.Server(uvicorn.Config(make_backend(helper), log_config=None, timeout_graceful_shutdown=1))
+            serving = asyncio.create_task(backend.serve([listener]))
+            backend_url = f"http://{LOOPBACK}:{listener.getsockname()[1]}"
+            arguments = [package, backend_url, read_url, json.dumps(make_cases(package))]
+            try:
+                await asyncio.to_thread(npm.run_script, PROJECT / "pages.mjs", arguments, 300, PROJECT)
+            finally:
+                backend.should_exit = True
+                await serving
+
+    asyncio.run(main())
