@@ -50,6 +50,8 @@ class _Outage(NamedTuple):
     length_ms: int
     end_ms: int
     """Cluster time."""
+    since_ms: int = 0
+    """The cluster time at which this outage began, or the earliest of the shorter ones that it replaced."""
 
 
 class LeaseManager:
@@ -154,10 +156,11 @@ class LeaseManager:
         while self._is_leading and (group.view.applied.index < last_index or not group.can_append):  # noqa: ASYNC110
             await asyncio.sleep(PROGRESS_POLL_S)
         now_ms = group.cluster_time_ms()
-        length_ms, self._confirmed_ms = now_ms - self._confirmed_ms, now_ms
-        if length_ms >= MIN_OUTAGE_MS:
-            longer = [outage for outage in self._outages if outage.length_ms > length_ms]
-            self._outages = [*longer, _Outage(length_ms, now_ms)]
+        since_ms, self._confirmed_ms = self._confirmed_ms, now_ms
+        if (length_ms := now_ms - since_ms) >= MIN_OUTAGE_MS:
+            while self._outages and self._outages[-1].length_ms <= length_ms:
+                since_ms = self._outages.pop().since_ms
+            self._outages.append(_Outage(length_ms, now_ms, since_ms))
         return self._is_leading
 
     def _check_stream(self, ref: StreamRef, due_by_ms: int) -> list[ExpireLease]:
@@ -175,10 +178,12 @@ class LeaseManager:
         ]
 
     def _deadline_ms(self, lease: Lease) -> int:
-        restarted_ms = max(
-            outage.end_ms for outage in self._outages if outage.length_ms * OUTAGE_FRACTION >= lease.duration_ms
-        )
-        return max(lease.renewed_at, restarted_ms) + lease.duration_ms
+        deadline_ms = lease.renewed_at + lease.duration_ms
+        for outage in self._outages:
+            # A lease that was already due stays due. Otherwise a slow batch of expiries would postpone the next one.
+            if outage.length_ms * OUTAGE_FRACTION >= lease.duration_ms and deadline_ms > outage.since_ms:
+                deadline_ms = max(deadline_ms, outage.end_ms + lease.duration_ms)
+        return deadline_ms
 
     async def _expire(self, commands: list[ExpireLease]) -> None:
         self._expiring = set(commands)

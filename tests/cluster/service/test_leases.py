@@ -117,6 +117,20 @@ def test_short_pauses_do_not_keep_long_lease_alive() -> None:
     simulate(main)
 
 
+def test_slow_batch_does_not_postpone_leases_that_are_already_due() -> None:
+    async def main() -> None:
+        async with serve() as world:
+            paths = [*map(str, range(2 * BATCH_SIZE))]
+            await asyncio.gather(*(world.streams.create(create(path)) for path in paths))
+            world.disk.hold = True
+            await asyncio.sleep(DURATION_S + 2)
+            world.disk.release()
+            await asyncio.sleep(SLACK_S)
+            assert not world.driver.group.view.leased_streams(None, 1)
+
+    simulate(main)
+
+
 def test_leader_cancels_expiry_that_it_did_not_decide() -> None:
     async def main() -> None:
         async with serve() as world:

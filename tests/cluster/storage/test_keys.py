@@ -135,6 +135,8 @@ def test_keys_match_golden_bytes() -> None:
         "meta": keys.meta(5, 3, 7),
         "producer": keys.producer(5, 3, 7, "p"),
         "record": keys.record(5, 3, 7, 9),
+        "final message": keys.final_message(5, 3, 7, "p"),
+        "lease": keys.lease(5, 3, 7, "p"),
         "ttl": keys.expiry(False, 11, 5, 3, 7),
         "wall": keys.expiry(True, 11, 5, 3, 7),
     }
@@ -148,6 +150,8 @@ def test_keys_match_golden_bytes() -> None:
         "meta": stream + "4d",
         "producer": stream + "5070",
         "record": stream + "520000000000000009",
+        "final message": stream + "4f70",
+        "lease": "54000000030005000000000000000770",
         "ttl": "58000000000000000b0005000000030000000000000007",
         "wall": "57000000000000000b0005000000030000000000000007",
     }
