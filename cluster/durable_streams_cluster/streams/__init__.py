@@ -11,7 +11,7 @@ Modules:
     ``commands``, ``outcomes``, ``view``: inputs, results and the storage interface. Start here.
     ``state_machine``, ``append``: command application.
     ``metadata``, ``user_metadata``, ``offsets``, ``generations``: per-stream state and offsets.
-    ``producers``, ``leases``, ``forks``, ``expiry``, ``retention``, ``compaction``, ``usage``: the rules for each topic.
+    ``producers``, ``leases``, ``forks``, ``expiry``, ``retention``, ``compaction``, ``usage``: rules by topic.
     ``read``, ``seek``, ``json_mode``: also used by reads, which do not go through the log.
 
 This package may import only ``common``.
