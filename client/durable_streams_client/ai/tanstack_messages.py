@@ -50,8 +50,8 @@ class MessageBuilder:
     """The messages of a chat, built from its events."""
 
     def __init__(self) -> None:
-        self._chunk_ids: dict[str, str] = {}
-        """The ID that a ``_CHUNK`` event without an ID continues, for each event type."""
+        self._open_chunk: dict[str, str] = {}
+        """The kind and ID of the part that ``_CHUNK`` events are adding to, if any. Any other event ends it."""
         self._run_count = 0
         self._load([])
 
@@ -77,9 +77,15 @@ class MessageBuilder:
 
     def apply(self, event: Chunk) -> None:
         """Apply an event. Like the library, ignore one that is unknown or lacks a required field."""
+        if event.get("type") in ("TEXT_MESSAGE_CHUNK", "TOOL_CALL_CHUNK", "REASONING_MESSAGE_CHUNK"):
+            self._apply_chunk(event)
+            return
+        if self._open_chunk and event.get("type") != "REASONING_ENCRYPTED_VALUE":
+            self._end_chunk()
+        self._dispatch(event)
+
+    def _dispatch(self, event: Chunk) -> None:
         match event:
-            case {"type": "TEXT_MESSAGE_CHUNK" | "TOOL_CALL_CHUNK" | "REASONING_MESSAGE_CHUNK"}:
-                self._apply_chunk(event)
             case {"type": "TEXT_MESSAGE_START" | "TEXT_MESSAGE_CONTENT" | "TEXT_MESSAGE_END", "messageId": str()}:
                 self._apply_text(event)
             case {"type": "TOOL_CALL_START", "toolCallId": str()}:
@@ -119,12 +125,17 @@ class MessageBuilder:
         """Expand AG-UI's shorthand for a start event and a delta."""
         kind = event["type"].removesuffix("_CHUNK")
         id_field, delta_suffix = ("toolCallId", "ARGS") if kind == "TOOL_CALL" else ("messageId", "CONTENT")
-        if (part_id := event.get(id_field, self._chunk_ids.get(kind))) is None:
+        if (part_id := event.get(id_field, self._open_chunk.get(kind))) is None:
             return
-        if self._chunk_ids.get(kind) != part_id:
-            self._chunk_ids = {kind: part_id}
-            self.apply({**event, "type": f"{kind}_START"})
-        self.apply({**event, "type": f"{kind}_{delta_suffix}", id_field: part_id})
+        if self._open_chunk.get(kind) != part_id:
+            self._end_chunk()
+            self._open_chunk[kind] = part_id
+            self._dispatch({**event, "type": f"{kind}_START"})
+        self._dispatch({**event, "type": f"{kind}_{delta_suffix}", id_field: part_id})
+
+    def _end_chunk(self) -> None:
+        self._dispatch({"type": "TOOL_CALL_END", "toolCallId": self._open_chunk.get("TOOL_CALL")})
+        self._open_chunk.clear()
 
     def _apply_text(self, event: Chunk) -> None:
         if event["type"] == "TEXT_MESSAGE_END":
@@ -209,7 +220,7 @@ class MessageBuilder:
             if parts and all(part.get("type") == "text" and not part["content"].strip() for part in parts):
                 self._drafts = [draft for draft in self._drafts if draft is not last]
                 del self._by_id[last.message["id"]]
-        self._run_drafts, self._unnamed, self._thinking_by_id, self._chunk_ids = [], None, {}, {}
+        self._run_drafts, self._unnamed, self._thinking_by_id = [], None, {}
 
 
 def _tanstack_metadata(event: Chunk) -> Chunk:

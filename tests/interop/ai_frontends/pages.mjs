@@ -8,6 +8,7 @@ import { durableStreamConnection } from "@durable-streams/tanstack-ai-transport"
 const [packageName, backend, readUrl, cases] = process.argv.slice(2)
 const library = await import(packageName)
 const isTanStack = packageName.startsWith("tanstack")
+const isIdle = (status) => status === "ready" || status === "error"
 const route = (name, id, query = {}) =>
   `${backend}/${isTanStack ? "tanstack" : "vercel"}/${name}?${new URLSearchParams({ id, ...query })}`
 
@@ -38,6 +39,7 @@ function comparable(messages) {
     if (Object.keys(message.metadata ?? {}).length === 0) delete message.metadata
     for (const part of message.parts) {
       delete part.stepId
+      delete part.redacted
       if (part.type === "tool-result") delete part.metadata
     }
   }
@@ -54,11 +56,13 @@ async function openTanStackPage(id, { tools, replay } = {}) {
   const chat = new library.ChatClient({ id, threadId: id, connection, tools, initialMessages: messages })
   chat.attach?.()
   chat.subscribe()
+  // In a page that only watches, 0.x resets the status after the first run and never again.
+  const hasStatus = packageName !== "tanstack-0" || tools !== undefined
   return {
     send: (content) => chat.sendMessage(content),
     regenerate: () => chat.reload(),
     messages: () => comparable(chat.getMessages()),
-    isBusy: () => chat.getIsLoading() || chat.getSessionGenerating() || !["ready", "error"].includes(chat.getStatus()),
+    isBusy: () => chat.getIsLoading() || chat.getSessionGenerating() || (hasStatus && !isIdle(chat.getStatus())),
     hasError: () => chat.getError() !== undefined,
     close: () => chat.unsubscribe(),
   }
@@ -81,7 +85,7 @@ async function openVercelPage(id, { beforeResume } = {}) {
   return {
     send: (text) => chat.sendMessage({ text }),
     messages: () => comparable(chat.messages),
-    isBusy: () => !["ready", "error"].includes(chat.status),
+    isBusy: () => !isIdle(chat.status),
     hasError: () => chat.error !== undefined,
     close: () => {},
   }
