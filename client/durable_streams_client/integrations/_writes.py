@@ -1,12 +1,14 @@
-"""Retries of writes that an adapter makes idempotent with a precondition."""
+"""Writes that are safe to resend after an unknown outcome, such as a leader change."""
 
 import asyncio
+import contextlib
 import random
 from collections.abc import Awaitable, Callable
 from typing import TypeVar
 
 from durable_streams_client._internal.retry import RequestKind, RetryState
-from durable_streams_client.errors import DurableStreamError
+from durable_streams_client.errors import DurableStreamError, StreamExistsError
+from durable_streams_client.streams.stream import Stream
 
 T = TypeVar("T")
 
@@ -28,3 +30,19 @@ async def retry_write(write: Callable[[], Awaitable[T]], timeout_s: float) -> T:
             return await write()
         except DurableStreamError as error:
             await asyncio.sleep(retries.on_failure(error, started_s, loop.time()))
+
+
+def check_ttl(ttl_s: int | None) -> None:
+    """Raise ValueError if a stream with this TTL would be rejected, or would expire before its first append."""
+    if ttl_s is not None and (not isinstance(ttl_s, int) or ttl_s < 1):
+        raise ValueError(f"ttl_s must be an integer of at least 1, or None to disable expiry, not {ttl_s!r}")
+
+
+async def ensure_stream(stream: Stream, ttl_s: int | None, timeout_s: float, body: bytes = b"") -> None:
+    """Create a stream unless it exists, even if another writer has just created it with another TTL."""
+
+    async def create() -> None:
+        with contextlib.suppress(StreamExistsError):
+            await stream.create(ttl_s=ttl_s, body=body)
+
+    await retry_write(create, timeout_s)

@@ -29,14 +29,15 @@ from starlette.types import ASGIApp, Message, Receive, Scope, Send
 from durable_streams_client._internal.encoding import dump_json
 from durable_streams_client.client import Client
 from durable_streams_client.errors import RetentionGoneError, SeqConflictError, StreamNotFoundError
-from durable_streams_client.integrations._writes import retry_write
+from durable_streams_client.integrations._paths import normalize_prefix
+from durable_streams_client.integrations._writes import check_ttl, ensure_stream, retry_write
 from durable_streams_client.streams.stream import Stream
 from durable_streams_client.types import START, Offset
 
 __all__ = ["DurableStreamsEventStore"]
 
 MAX_REQUEST_ID_BYTES = 256
-"""The client chooses the request ID, and every event ID contains it."""
+"""The limit for a JSON-RPC request ID. The MCP client chooses that ID, and every event ID contains it."""
 _EVENT_ID = re.compile(rf"([0-9a-f]{{32}})-([0-9]{{1,16}})-((?:[0-9a-f]{{2}}){{0,{MAX_REQUEST_ID_BYTES}}})")
 
 
@@ -103,7 +104,7 @@ class DurableStreamsEventStore(EventStore):
     calling.
     """
 
-    def __init__(self, client: Client, *, prefix: str = "mcp", ttl_s: int | None = 3600) -> None:
+    def __init__(self, client: Client, *, prefix: str = "mcp/", ttl_s: int | None = 3600) -> None:
         """Configure the store. This sends no request.
 
         Args:
@@ -111,10 +112,15 @@ class DurableStreamsEventStore(EventStore):
             prefix: The path under which the sessions' streams are created.
             ttl_s: Delete a session's events this many seconds after the last one was stored or replayed. None keeps
                 them.
+
+        Raises:
+            ValueError: ``ttl_s`` is not a positive integer.
         """
+        check_ttl(ttl_s)
         self._client = client
-        self._prefix = prefix.strip("/")
+        self._prefix = normalize_prefix(prefix)
         self._ttl_s = ttl_s
+        self._timeout_s = client.session.timeout()
         # The context of a session's tasks keeps its entry alive, so the entry disappears when the session ends.
         self._sessions: WeakValueDictionary[str, _Session] = WeakValueDictionary()
 
@@ -167,7 +173,7 @@ class DurableStreamsEventStore(EventStore):
             payload = message.model_dump(mode="json", by_alias=True, exclude_unset=True)
             record = dump_json({"seq": seq, "stream_id": stream_id, "message": payload}, (",", ":"))
             append = partial(self._append, self._get_stream(session), seq, record)
-            await retry_write(append, self._client.session.timeout(None))
+            await retry_write(append, self._timeout_s)
         return session.format_event_id(seq, stream_id)
 
     async def replay_events_after(self, last_event_id: str, send_callback: EventCallback) -> str | None:
@@ -236,16 +242,17 @@ class DurableStreamsEventStore(EventStore):
             _current_request.reset(token)
 
     def _get_stream(self, session: _Session) -> Stream:
-        return self._client.stream(f"{self._prefix}/{session.key}", content_type="application/json")
+        return self._client.stream(self._prefix + session.key, content_type="application/json")
 
     async def _append(self, stream: Stream, seq: int, record: bytes) -> None:
         """Append a record unless an earlier attempt has stored it. Create the stream if it is missing or expired."""
         append = partial(stream.append, record, stream_seq=f"{seq:016}")
-        with contextlib.suppress(SeqConflictError):  # The stream has no other writer.
+        # The stream has no other writer, so a conflict means that an earlier attempt has stored this record.
+        with contextlib.suppress(SeqConflictError):
             try:
                 await append()
             except StreamNotFoundError:
-                await stream.create(ttl_s=self._ttl_s)
+                await ensure_stream(stream, self._ttl_s, self._timeout_s)
                 await append()
 
 

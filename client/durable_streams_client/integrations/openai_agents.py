@@ -2,7 +2,7 @@
 
 Each session is one JSON stream with a record per change: ``{"id": ..., "add": [ITEM, ...]}`` or
 ``{"id": ..., "pop": true}``. Every append is conditional on the tail offset. This serializes concurrent writers, and
-lets a writer resend a record after an unknown outcome: the ID of the record at that offset tells whose append won.
+lets a writer resend a record after an unknown outcome: the ID of the record at that offset identifies its writer.
 
 Requires the ``[openai-agents]`` extra.
 """
@@ -13,11 +13,8 @@ if find_spec("agents") is None:
     raise ImportError("the session requires openai-agents: pip install 'durable-streams-cluster[openai-agents]'")
 
 import asyncio
-import hashlib
-import re
 from collections.abc import AsyncIterator
 from contextlib import suppress
-from functools import partial
 from typing import Any
 from uuid import uuid4
 
@@ -27,13 +24,13 @@ from agents.memory import Session, SessionSettings, await_session_mutation, reso
 from durable_streams_client._internal.encoding import dump_json
 from durable_streams_client.client import Client
 from durable_streams_client.errors import OffsetMismatchError, OverloadedError, RetentionGoneError, StreamNotFoundError
-from durable_streams_client.integrations._writes import retry_write
+from durable_streams_client.integrations._paths import normalize_prefix, to_segment
+from durable_streams_client.integrations._writes import check_ttl, ensure_stream, retry_write
 from durable_streams_client.types import Offset
 
 __all__ = ["DurableStreamsSession"]
 
 MIN_PAGE_RECORDS, MAX_PAGE_RECORDS = 10, 1000
-_PLAIN_SESSION_ID = re.compile(r"\w[\w.:@-]{0,199}", re.ASCII)
 
 
 class DurableStreamsSession(Session):
@@ -53,7 +50,7 @@ class DurableStreamsSession(Session):
         session_id: str,
         client: Client,
         *,
-        prefix: str = "agent-sessions",
+        prefix: str = "agent-sessions/",
         ttl_s: int | None = None,
         session_settings: SessionSettings | None = None,
     ) -> None:
@@ -67,10 +64,14 @@ class DurableStreamsSession(Session):
             ttl_s: Delete the conversation this many seconds after its last use. None keeps it. The value applies only
                 when the stream is created.
             session_settings: The Agents SDK's settings, which hold the default ``limit`` of ``get_items``.
+
+        Raises:
+            ValueError: ``ttl_s`` is not a positive integer.
         """
+        check_ttl(ttl_s)
         self.session_id = session_id
         self.session_settings = session_settings
-        self.stream = client.stream(f"{prefix.strip('/')}/{_to_segment(session_id)}", content_type="application/json")
+        self.stream = client.stream(normalize_prefix(prefix) + to_segment(session_id), content_type="application/json")
         """The stream that holds the conversation."""
         self._ttl_s = ttl_s
         self._timeout_s = client.session.timeout(None)
@@ -135,7 +136,8 @@ class DurableStreamsSession(Session):
             try:
                 tail = (await self.stream.head()).offset
             except StreamNotFoundError:
-                tail = (await retry_write(partial(self.stream.create, ttl_s=self._ttl_s), self._timeout_s)).next_offset
+                await ensure_stream(self.stream, self._ttl_s, self._timeout_s)
+                continue
             if await self._append_at(tail, {"add": items}):
                 return
 
@@ -154,7 +156,9 @@ class DurableStreamsSession(Session):
         deadline_s = loop.time() + self._timeout_s
         while loop.time() < deadline_s:
             yield
-        raise OverloadedError(f"cannot change {self.stream.path!r}: other writers won for {self._timeout_s:g} s")
+        raise OverloadedError(
+            f"cannot change {self.stream.path!r}: every attempt conflicted with other writers for {self._timeout_s:g} s"
+        )
 
     async def _append_at(self, tail: Offset, change: dict[str, Any]) -> bool:
         """Append a change exactly once. Return False if another writer changed or cleared the session first."""
@@ -187,7 +191,7 @@ class DurableStreamsSession(Session):
 
     async def _read_before(self, tail: Offset, limit: int | None) -> list[TResponseInputItem]:
         newest_first: list[TResponseInputItem] = []
-        pops = 0  # Each removes the nearest earlier item that no other pop has removed.
+        pops = 0  # The number of pop records read so far that have not yet been matched to an item.
         page_records = min(max(limit or MAX_PAGE_RECORDS, MIN_PAGE_RECORDS), MAX_PAGE_RECORDS)
         async for page in self.stream.read_backward(page_records, before=tail):
             for record in reversed(page.json()):
@@ -199,10 +203,3 @@ class DurableStreamsSession(Session):
             if limit is not None and len(newest_first) >= limit:
                 break
         return newest_first[:limit][::-1]
-
-
-def _to_segment(session_id: str) -> str:
-    """Return a valid path segment that no other session ID maps to. A plain ID cannot contain ``=``."""
-    if _PLAIN_SESSION_ID.fullmatch(session_id):
-        return session_id
-    return f"sha256={hashlib.sha256(session_id.encode(errors='surrogatepass')).hexdigest()}"

@@ -163,6 +163,13 @@ def test_store_without_middleware_names_the_fix() -> None:
         asyncio.run(DurableStreamsEventStore(Client()).store_event("1", None))
 
 
+def test_rejects_invalid_ttl() -> None:
+    from durable_streams_client.integrations.mcp import DurableStreamsEventStore
+
+    with pytest.raises(ValueError, match="ttl_s"):
+        DurableStreamsEventStore(Client(), ttl_s=0)
+
+
 @pytest.mark.parametrize("version", ["2025-06-18", "2025-11-25"])
 def test_resume_during_notifications_delivers_each_once_in_order(version: str) -> None:
     async def main(client: Client) -> None:

@@ -157,6 +157,25 @@ def test_writer_gives_up_if_it_keeps_losing() -> None:
     run_with_client(main)
 
 
+def test_add_succeeds_if_rival_creates_stream_with_other_ttl() -> None:
+    async def main(client: Client) -> None:
+        async def let_rival_create_first(send: Any) -> Any:
+            await open_session(client, ttl_s=60).add_items(items("rival"))
+            return await send()
+
+        intercept_next(client, "create", let_rival_create_first)
+        await open_session(client).add_items(items("own"))
+        assert await open_session(client).get_items() == items("rival", "own")
+
+    run_with_client(main)
+
+
+@pytest.mark.parametrize("ttl_s", [0, 1.5])
+def test_rejects_invalid_ttl(ttl_s: float) -> None:
+    with pytest.raises(ValueError, match="ttl_s"):
+        open_session(Client(), ttl_s=ttl_s)
+
+
 def test_clear_deletes_stream() -> None:
     async def main(client: Client) -> None:
         session = open_session(client, ttl_s=60)

@@ -20,6 +20,7 @@ from langgraph.checkpoint.serde.base import SerializerProtocol
 
 from durable_streams_client import sync
 from durable_streams_client.errors import StreamNotFoundError
+from durable_streams_client.integrations._writes import check_ttl
 from durable_streams_client.integrations.langgraph.threads import StoredCheckpoint, Thread, ThreadStore, Write
 
 T = TypeVar("T")
@@ -48,21 +49,20 @@ class DurableStreamsSaver(BaseCheckpointSaver[int]):
         """Configure the checkpointer. This sends no request.
 
         Args:
-            client: A blocking client, also for ``ainvoke``. The caller closes it.
-            prefix: The start of the path of each thread's stream.
+            client: A blocking client, even if the graph runs with ``ainvoke``. The caller closes it.
+            prefix: The path under which the threads' streams are created.
             ttl_s: Delete a whole thread this many seconds after it was last read or written. It applies to new threads.
             serde: The serializer. Defaults to LangGraph's.
 
         Raises:
             TypeError: ``client`` is not a ``durable_streams_client.sync.Client``.
-            ValueError: ``ttl_s`` is less than 1.
+            ValueError: ``ttl_s`` is not a positive integer.
         """
         if not isinstance(client, sync.Client):
             raise TypeError(
                 f"client must be a durable_streams_client.sync.Client, which also serves ainvoke, not {client!r}"
             )
-        if ttl_s is not None and ttl_s < 1:
-            raise ValueError(f"ttl_s must be at least 1, or None to keep threads until they are deleted, not {ttl_s}")
+        check_ttl(ttl_s)
         super().__init__(serde=serde)
         self._loop = client.loop
         self._threads = ThreadStore(client.inner, prefix, ttl_s)

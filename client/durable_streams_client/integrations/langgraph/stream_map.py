@@ -6,27 +6,19 @@ append is one MessagePack record, and its address is the offset at which it ends
 - A *node* holds a key, its value and its branches. Branch ``b`` is the address of the newest node whose key first
   differs from this key at bit ``b``. All keys are reachable from the newest node, which is the root.
 - A *chunk* holds a part of a large value, and repeats the root's address. It has no effect until a node refers to it,
-  so an update is atomic. The first record of the stream is a chunk that holds the map's name.
+  so an update is atomic. The first record of the stream is a chunk that holds the map's name (the thread ID).
 
 Every append is conditional on the tail. That serializes writers, and makes it safe to resend an append.
 """
 
-import asyncio
-import contextlib
-import random
-from collections.abc import AsyncIterator, Awaitable, Callable
-from typing import Any, NamedTuple, TypeVar
+from collections.abc import AsyncIterator, Callable
+from typing import Any, NamedTuple
 
 import ormsgpack
 
-from durable_streams_client._internal.retry import RequestKind, RetryState
 from durable_streams_client.client import Client
-from durable_streams_client.errors import (
-    DurableStreamError,
-    OffsetMismatchError,
-    StreamExistsError,
-    StreamNotFoundError,
-)
+from durable_streams_client.errors import OffsetMismatchError, StreamNotFoundError
+from durable_streams_client.integrations._writes import ensure_stream, retry_write
 from durable_streams_client.types import Offset
 
 CONTENT_TYPE = "application/vnd.durable-streams.map"
@@ -36,8 +28,6 @@ MAX_NODE_VALUE_BYTES = 8 * 1024
 
 Blob = bytes | list[Offset]
 """Data, or the addresses of the chunks that hold it."""
-
-T = TypeVar("T")
 
 
 class _Node(NamedTuple):
@@ -79,8 +69,7 @@ class StreamMap:
         """Create the stream unless it exists, and read the current root."""
         header = ormsgpack.packb({"root": None, "data": name})
         while not await self.refresh():
-            with contextlib.suppress(StreamExistsError):  # Another writer created it with another TTL.
-                await self._retry(lambda: self._stream.create(ttl_s=ttl_s, body=header))
+            await ensure_stream(self._stream, ttl_s, self._timeout_s, header)
 
     async def read_name(self) -> bytes:
         """Return the name with which the map was created."""
@@ -166,8 +155,8 @@ class StreamMap:
                 address = (await self._stream.append(body, if_match=self._tail)).next_offset
             except OffsetMismatchError:
                 newest = await self._stream.read(tail=1, limit=1)
-                # The record at the old tail may be from an earlier attempt. This read comes last because it fails if
-                # the stream has been recreated, so that a record never refers to addresses in another stream.
+                # The record at the old tail may be from an earlier attempt. Read it after `newest`: if the stream has
+                # been recreated, this read fails, and `newest`, which belongs to the new stream, is never used.
                 winner = await self._stream.read(self._tail, limit=1)
                 if winner.data != body:
                     self._advance(newest.next_offset, ormsgpack.unpackb(newest.data))
@@ -176,20 +165,7 @@ class StreamMap:
             self._advance(address, record)
             return True
 
-        return await self._retry(attempt)
-
-    async def _retry(self, attempt: Callable[[], Awaitable[T]]) -> T:
-        """Repeat a write that cannot take effect twice until its outcome is known, or the client's timeout expires."""
-        now = asyncio.get_running_loop().time
-        retries = RetryState(RequestKind.DEDUPLICATED_WRITE, now() + self._timeout_s, random.random)
-        while True:
-            started_s = now()
-            try:
-                return await attempt()
-            except StreamExistsError:
-                raise  # The stream exists, so the outcome of earlier attempts does not matter.
-            except DurableStreamError as error:
-                await asyncio.sleep(retries.on_failure(error, started_s, now()))
+        return await retry_write(attempt, self._timeout_s)
 
     def _advance(self, tail: Offset, record: dict[str, Any]) -> None:
         self._tail, self._root = tail, record.get("root", tail)

@@ -8,7 +8,6 @@ descending scan therefore yields the newest checkpoint of a namespace first, dir
 import asyncio
 import contextlib
 import hashlib
-import re
 from collections.abc import AsyncIterator, Callable, Collection, Mapping
 from dataclasses import dataclass, replace
 from typing import Any, NamedTuple
@@ -18,13 +17,13 @@ import ormsgpack
 
 from durable_streams_client.client import Client
 from durable_streams_client.errors import StreamNotFoundError
+from durable_streams_client.integrations._paths import normalize_prefix, to_segment
 from durable_streams_client.integrations.langgraph.stream_map import CONTENT_TYPE, Blob, StreamMap
 
 MAX_INLINE_VALUE_BYTES = 256
 """A channel value up to this size is repeated in each checkpoint, which is cheaper than a request to load it."""
 _HASH_BYTES = 16
 _CHECKPOINT_SUFFIX = bytes(_HASH_BYTES)
-_PLAIN_THREAD_ID = re.compile(r"[\w-][\w.:@-]{0,127}", re.ASCII)
 
 Serialized = tuple[str, bytes]
 """The result of a LangGraph serializer: a format name and the data."""
@@ -172,7 +171,7 @@ class ThreadStore:
 
     def __init__(self, client: Client, prefix: str, ttl_s: int | None) -> None:
         self._client = client
-        self._prefix = prefix
+        self._prefix = normalize_prefix(prefix)
         self._ttl_s = ttl_s
         self._locks: WeakValueDictionary[str, asyncio.Lock] = WeakValueDictionary()
 
@@ -207,7 +206,7 @@ class ThreadStore:
                     yield thread_id
 
     def _to_path(self, thread_id: str) -> str:
-        return self._prefix + (thread_id if _PLAIN_THREAD_ID.fullmatch(thread_id) else f"~{_hash(thread_id).hex()}")
+        return self._prefix + to_segment(thread_id)
 
 
 def _key_prefix(namespace: str, checkpoint_id: str) -> bytes:

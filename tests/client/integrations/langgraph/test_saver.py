@@ -71,6 +71,12 @@ def test_listing_ignores_threads_under_longer_prefix(client: sync.Client, saver:
         put(saver, config("unrelated"))
 
 
+def test_prefixes_without_trailing_slash_do_not_share_threads(client: sync.Client) -> None:
+    put(DurableStreamsSaver(client, prefix="tenant1"), config("23"))
+    assert DurableStreamsSaver(client, prefix="tenant12").get_tuple(config("3")) is None
+    assert [stream.path for stream in client.list()] == ["tenant1/23"]
+
+
 def test_latest_checkpoint_has_highest_id(saver: DurableStreamsSaver) -> None:
     for checkpoint_id in ("2", "21", "1"):
         saver.put(config(), {**empty_checkpoint(), "id": checkpoint_id}, {}, {})
