@@ -83,6 +83,7 @@ nav:
       - guides/browsers.md
       - guides/embedding.md
       - guides/metadata.md
+      - guides/writer-leases.md
       - guides/compression.md
       - guides/reading.md
       - guides/retention.md

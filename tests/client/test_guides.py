@@ -32,7 +32,7 @@ def server() -> Iterator[Server]:
 
 
 @pytest.mark.parametrize(
-    "guide", ["langgraph", "metadata", "openai-agents", "python-sdk", "state", "subscriptions", "yjs"]
+    "guide", ["langgraph", "metadata", "openai-agents", "python-sdk", "state", "subscriptions", "writer-leases", "yjs"]
 )
 def test_examples_print_documented_output(guide: str, server: Server, tmp_path: Path) -> None:
     markdown = (ROOT / "docs" / "guides" / f"{guide}.md").read_text()

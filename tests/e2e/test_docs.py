@@ -36,6 +36,7 @@ PAGES = [
     "docs/guides/retention.md",
     "docs/guides/subscriptions.md",
     "docs/guides/testing.md",
+    "docs/guides/writer-leases.md",
     "docs/operations/security.md",
     "docs/tutorials/ai-chat.md",
     "docs/tutorials/first-stream.md",

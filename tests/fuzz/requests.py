@@ -12,7 +12,15 @@ from urllib.parse import quote, unquote_to_bytes
 
 from durable_streams_cluster.api.interface import OffsetSentinel, Page, Since, Tail
 from durable_streams_cluster.api.validation import MAX_READ_COUNT, BadRequest
-from durable_streams_cluster.common.limits import MAX_METADATA_BYTES, MAX_SAFE_INTEGER, MAX_TTL_S, Limits
+from durable_streams_cluster.common.limits import (
+    MAX_FINAL_MESSAGE_BYTES,
+    MAX_LEASE_MS,
+    MAX_METADATA_BYTES,
+    MAX_SAFE_INTEGER,
+    MAX_TTL_S,
+    MIN_LEASE_MS,
+    Limits,
+)
 from durable_streams_cluster.http_api import caching, codings, paths, requests, responses
 from durable_streams_cluster.http_api import headers as h
 from durable_streams_cluster.http_api.headers import Headers, RawHeaders
@@ -156,6 +164,19 @@ def check_create(data: bytes) -> None:
     content_type = command.content_type or "application/octet-stream"
     outcome = Created(False, content_type, START, command.closed, command.ttl_s, command.expires_at_ms)
     assert_valid_headers(responses.from_outcome(outcome, b"/v1/stream/" + quote(name).encode()))
+
+
+def check_renew_lease(data: bytes) -> None:
+    _, raw, body = split_input(data)
+    try:
+        command = requests.decode_renew_lease("s", {b"stream-lease": b"renew", **index_headers(raw)}, body, LIMITS)
+    except BadRequest as error:
+        assert_client_error(error)
+        return
+    assert command.duration_ms is None or (command.holder and MIN_LEASE_MS <= command.duration_ms <= MAX_LEASE_MS)
+    assert len(command.final_message or b"") <= MAX_FINAL_MESSAGE_BYTES
+    if body:
+        check_content_type(command.content_type, command.final_message or b"", body)
 
 
 def check_expiry(command: Create) -> None:

@@ -49,6 +49,17 @@ _ALL = (
         weight=12,
     ),
     Target(
+        "renew_lease",
+        requests.check_renew_lease,
+        (
+            b"a\nstream-lease:renew\nstream-lease-final-message::eA==:\ncontent-type:text/plain\n\n",
+            b"a\nstream-lease:acquire\nstream-lease-duration:2.5\nproducer-id:p\nproducer-epoch:1"
+            b"\ncontent-type:application/json\n\n[1]",
+        ),
+        (*seeds.HEADER_LINES, *seeds.NUMBER_TOKENS, b"\n\n"),
+        weight=4,
+    ),
+    Target(
         "read",
         requests.check_read,
         (

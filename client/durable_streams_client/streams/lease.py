@@ -32,6 +32,8 @@ ATTEMPTS_PER_DURATION = 5
 MIN_ATTEMPT_TIMEOUT_S, MAX_ATTEMPT_TIMEOUT_S = 0.5, 5.0
 RETRY_DELAY_FRACTION = 0.2
 """The pause after a failed heartbeat, as a fraction of its timeout."""
+TIMER_RESOLUTION_S = 0.001
+"""A shorter sleep may return without advancing the event loop's clock."""
 
 
 class StreamLease(NamedTuple):
@@ -161,7 +163,9 @@ class LeaseKeeper:
     async def _send_heartbeats(self) -> None:
         request = RenewLeaseRequest(self._stream.path, self.holder)
         while True:
-            if (wait_s := self._renewed_at_s + self._duration_s / HEARTBEATS_PER_DURATION - _now()) > 0:
+            if (
+                wait_s := self._renewed_at_s + self._duration_s / HEARTBEATS_PER_DURATION - _now()
+            ) > TIMER_RESOLUTION_S:
                 await asyncio.sleep(wait_s)
                 continue
             timeout_s = min(max(self._duration_s / ATTEMPTS_PER_DURATION, MIN_ATTEMPT_TIMEOUT_S), MAX_ATTEMPT_TIMEOUT_S)

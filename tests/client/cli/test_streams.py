@@ -296,3 +296,28 @@ def test_reads_by_count_and_time(run: Run) -> None:
     assert run("read", path, "--limit", "1") == (0, "1\n", f"for later data, use --offset {offsets[0]}\n")
     assert "--before requires -n" in run("read", path, "--before", offsets[1])[2]
     assert "cannot be combined with --live" in run("read", path, "--limit", "1", "--live")[2]
+
+
+def test_stream_lease_is_created_shown_and_renewed(run: Run) -> None:
+    path = uuid4().hex
+    assert run("create", path, "--json", "--lease", "1m", "--final-message", "[1]")[0] == 0
+    assert json.loads(run("head", path, "-o", "json")[1])["leaseSeconds"] == 60
+    assert run("renew", path)[1] == f"renewed: {path} (60 s)\n"
+    assert run("append", path, "--lines", "--close", stdin=b"1\n")[0] == 0
+    assert run("read", path)[1] == "1\n"
+
+
+@pytest.mark.parametrize("close", [[], ["--close"]])
+def test_piped_append_leaves_its_lease_to_expire_only_if_it_fails(run: Run, close: list[str]) -> None:
+    path = uuid4().hex
+    options = ["--lines", "--json", "--create", *close, "--final-message", '"died"']
+    assert run("append", f"{path}/ok", *options, "--lease", "1m", stdin=b"1\n2\n")[0] == 0
+    assert run("read", f"{path}/ok")[1] == "1\n2\n"
+    if close:
+        assert run("append", path, *options, "--lease", "2s", stdin=b"1\nnot json\n")[0] != 0
+        assert run("read", path, "--live")[1] == '1\n"died"\n'
+
+
+def test_rejects_lease_options_that_have_no_effect(run: Run) -> None:
+    assert "require --lines" in run("append", "s", "data", "--lease", "5s")[2]
+    assert "requires --lease" in run("create", "s", "--final-message", "x")[2]

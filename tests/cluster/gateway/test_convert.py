@@ -34,7 +34,7 @@ from durable_streams_cluster.grpc_api.runner import ERROR_TRAILER
 from durable_streams_cluster.http_api import responses
 from durable_streams_cluster.http_api.responses import Response
 from durable_streams_cluster.streams import outcomes as o
-from durable_streams_cluster.streams.commands import Append, Create, Fork, Producer
+from durable_streams_cluster.streams.commands import Append, Create, Fork, LeaseHolder, LeaseTerms, Producer, RenewLease
 from durable_streams_cluster.streams.metadata import is_json
 from durable_streams_cluster.streams.offsets import MAX_OFFSET_PART, START, Offset
 from durable_streams_proto.v1 import streams_pb2 as pb
@@ -349,6 +349,7 @@ def commands(draw: st.DrawFn) -> Append | Create:
             draw(st.none() | SEQS),
             condition if isinstance(condition, Producer) else None,
             condition if isinstance(condition, Offset) else None,
+            release_lease=isinstance(condition, Producer) and draw(st.booleans()),
         )
     ttl_s = draw(TTLS)
     fork = draw(st.none() | st.builds(Fork, st.just("source"), st.none() | OFFSETS, NUMBERS))
@@ -368,6 +369,20 @@ def decode_on_node(request: pb.CreateRequest, source_type: str) -> Create:
     """Decode a gateway's create request as a node does."""
     fork, owner = streams_wire.decode_fork(request, Limits()), streams_wire.decode_owner(request) or None
     return streams_wire.decode_create(request, fork, source_type, owner, Limits())
+
+
+@given(st.data(), TYPES)
+def test_lease_commands_round_trip(data: st.DataObject, content_type: str) -> None:
+    message = data.draw(st.just(b"") | stored_bodies(content_type))
+    create = Create("s", content_type, None, None, False, b"", None, lease=LeaseTerms(1500, message))
+    assert decode_on_node(codec.encode_create(convert.to_create_request(create)), content_type) == create
+    holder = data.draw(st.none() | st.builds(LeaseHolder, TEXTS, NUMBERS))
+    for renewal in (
+        RenewLease("s", holder, max_stream_id=7),
+        RenewLease("s", holder, 1500, message, content_type if message else None),
+    ):
+        request = codec.encode_renew_lease(convert.to_renew_lease_request(renewal))
+        assert streams_wire.decode_renew_lease(request, Limits()) == renewal
 
 
 @given(commands(), TYPES)

@@ -155,7 +155,7 @@ HTTP: Mapping[str, Row] = {
     "stream.replace_metadata": Row(
         lambda t: t.http(f"PATCH {STREAM}", METADATA_HEADER), "append", [BYTE_RATE, BYTE_QUOTA]
     ),
-    "stream.renew_lease acquire": Row(leased, "append", APPENDS),
+    "stream.renew_lease acquire": Row(leased, "append", [BYTE_RATE, BYTE_QUOTA]),
     "stream.renew_lease heartbeat": Row(
         lambda t: t.http(f"PATCH {STREAM}", {"stream-lease": "renew", **HOLDER_HEADERS}), "append", setup=leased
     ),
@@ -269,8 +269,10 @@ RPCS: Mapping[str, Row] = {
     "Streams.ReplaceMetadata": Row(
         lambda t: t.rpc("Streams.ReplaceMetadata", **metadata_fields(t)), "append", [BYTE_RATE, BYTE_QUOTA]
     ),
-    "Streams.Write renew_lease": Row(write("renew_lease", acquire_fields), "append", APPENDS),
-    "Streams.RenewLease acquire": Row(lambda t: t.rpc("Streams.RenewLease", **acquire_fields(t)), "append", APPENDS),
+    "Streams.Write renew_lease": Row(write("renew_lease", acquire_fields), "append", [BYTE_RATE, BYTE_QUOTA]),
+    "Streams.RenewLease acquire": Row(
+        lambda t: t.rpc("Streams.RenewLease", **acquire_fields(t)), "append", [BYTE_RATE, BYTE_QUOTA]
+    ),
     "Streams.RenewLease heartbeat": Row(
         lambda t: t.rpc("Streams.RenewLease", **heartbeat_fields(t)), "append", setup=leased
     ),
