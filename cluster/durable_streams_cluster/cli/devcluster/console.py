@@ -70,9 +70,11 @@ class ClusterConsole:
         )
         self._print(self._out, ready_line(plan, pids))
 
-    def print_new_leader(self, name: str) -> None:
-        """Report a new leader."""
-        self._print(self._out, self._styled_name(name), (" is now the leader", _HIGHLIGHT_STYLE))
+    def print_new_leader(self, name: str, pid: int) -> None:
+        """Report a new leader and the command that kills it."""
+        self._print(
+            self._out, self._styled_name(name), (" is now the leader", _HIGHLIGHT_STYLE), f"; to kill it: kill -9 {pid}"
+        )
 
     def print_all_running(self) -> None:
         """Report that a restart request found no stopped node."""

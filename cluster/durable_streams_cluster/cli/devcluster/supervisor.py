@@ -112,8 +112,9 @@ class Supervisor:
         last_leader = await self._find_leader()
         while self.can_restart or any(child.is_running for child in self._children):
             leader = await self._find_leader()
-            if leader not in ("", last_leader):
-                self._console.print_new_leader(leader)
+            pids = self.pids()  # The leader may have exited since it was probed.
+            if leader != last_leader and leader in pids:
+                self._console.print_new_leader(leader, pids[leader])
                 last_leader = leader
             with contextlib.suppress(TimeoutError):
                 await asyncio.wait_for(self._wait_for_change(), PROBE_INTERVAL_S)

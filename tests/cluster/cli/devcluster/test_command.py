@@ -173,7 +173,7 @@ def test_leader_failover_and_restart(tmp_path: Path) -> None:
         assert output.endswith(f"{others} are still running: 2 of 3 is a quorum")
         process.wait_line(f"press Enter to restart {leader}")
         assert httpx.post(stream, headers=TEXT, content="after", timeout=30).status_code == 204
-        process.wait_line(r"n\d is now the leader")
+        process.wait_line(r"n\d is now the leader; to kill it: kill -9 \d+$")
         process.write_stdin("\n")
         restart_line = process.wait_line(f"{leader} restarted: http")
         process.write_stdin("\n")

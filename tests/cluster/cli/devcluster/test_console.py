@@ -138,7 +138,7 @@ def test_ignores_broken_pipe() -> None:
 
     out = io.StringIO()
     console = ClusterConsole(list(PIDS), Closed(), out)
-    console.print_new_leader("n2")
-    console.print_new_leader("n3")
+    console.print_new_leader("n2", 102)
+    console.print_new_leader("n3", 103)
     console.print_log("n1", "still logged")
     assert out.getvalue() == "n1 | still logged\n"
