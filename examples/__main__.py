@@ -1,45 +1,140 @@
-"""``python examples NAME``: build and serve a web example. Starts a node unless a cluster is configured."""
+"""Build and serve a web example: ``python examples NAME [--nodes 3]``.
 
+The cluster, its gateway and the example's backend run in separate processes, so that you can kill one of them and watch
+the page. If DURABLE_STREAMS_TARGET or DURABLE_STREAMS_URL is set, the example uses that cluster instead.
+"""
+
+import argparse
 import contextlib
 import os
 import shutil
+import signal
+import socket
 import subprocess
 import sys
+import threading
+import time
+from collections.abc import Iterable, Iterator
 from pathlib import Path
-
-import uvicorn
-
-from durable_streams_client.testing import running_node
+from typing import Any
 
 HERE = Path(__file__).parent
+BACKENDS = {"ai-chat": "app:app", "notes": "notes:app", "presence": "board:app"}
+HOST = "127.0.0.1"
+CLI = "durable_streams_client.cli"
+NODE_PORT_STRIDE = 10
+GATEWAY_PORT_OFFSET = 4
+"""The gateway listens after the four ports of the first node."""
 
 
 def build(example: Path) -> None:
-    """Install the npm dependencies and bundle the pages, unless they are already built."""
-    if (example / "built").exists():
+    """Install the npm dependencies and bundle the pages, unless the bundle is newer than its sources."""
+    built_at = max((path.stat().st_mtime for path in example.glob("built/*")), default=0)
+    if all(path.stat().st_mtime <= built_at for path in (example / "package.json", *example.glob("pages/*"))):
         return
     npm = shutil.which("npm")
     if npm is None:
         sys.exit("building the pages requires Node.js 20 or newer with npm: https://nodejs.org")
-    for arguments in (["install", "--no-package-lock", "--no-audit", "--no-fund"], ["run", "build"]):
+    print("building the pages ...")
+    # Some packages warn that they need Node.js 22. That does not apply here, because they run in the browser.
+    install = ["install", "--no-package-lock", "--no-audit", "--no-fund", "--loglevel=error"]
+    for arguments in (install, ["run", "--silent", "build"]):
         subprocess.run([npm, *arguments], cwd=example, check=True)  # noqa: S603
+
+
+@contextlib.contextmanager
+def run_module(*arguments: str, **options: Any) -> Iterator["subprocess.Popen[str]"]:
+    """Run a Python module in its own session. Ctrl-C then reaches only this process, which stops the rest in order."""
+    command = [sys.executable, "-m", *arguments]
+    process = subprocess.Popen(command, stdin=subprocess.PIPE, text=True, start_new_session=True, **options)  # noqa: S603
+    try:
+        yield process
+    finally:
+        process.terminate()
+        process.wait()
+
+
+def wait_until_ready(process: "subprocess.Popen[str]") -> list[str]:
+    """Return the lines that a server prints before its ready line. Exit if the server exits first."""
+    lines: list[str] = []
+    for line in process.stdout or ():
+        if line.startswith("ready "):
+            return lines
+        lines.append(line)
+    sys.exit("the cluster did not start")
+
+
+def relay(lines: Iterable[str]) -> None:
+    """Print lines as they arrive."""
+    for line in lines:
+        print(line, end="")
+
+
+def start_cluster(stack: contextlib.ExitStack, nodes: int, base_port: int) -> "subprocess.Popen[str]":
+    """Start a cluster, export its addresses to the environment, and return the ``cluster up`` process."""
+    data_dir = f"data/examples-{nodes}"
+    print(f"starting the cluster, with its data in {data_dir}/ ...")
+    options = {"stdout": subprocess.PIPE, "env": {"DURABLE_STREAMS_LOG_LEVEL": "error", **os.environ}}
+    flags = [f"--nodes={nodes}", f"--base-port={base_port}", f"--data-dir={data_dir}"]
+    cluster = stack.enter_context(run_module(CLI, "cluster", "up", *flags, **options))
+    banner = wait_until_ready(cluster)
+    targets = ",".join(f"{HOST}:{base_port + NODE_PORT_STRIDE * node + 1}" for node in range(nodes))
+    address = f"{HOST}:{base_port}"
+    if nodes > 1:  # A gateway keeps the pages' live reads open when a node dies.
+        address = f"{HOST}:{base_port + GATEWAY_PORT_OFFSET}"
+        flags = [f"--target={targets}", f"--http={address}", f"--ops={HOST}:0"]
+        wait_until_ready(stack.enter_context(run_module(CLI, "gateway", *flags, **options)))
+    os.environ |= {"DURABLE_STREAMS_TARGET": targets, "DURABLE_STREAMS_URL": f"http://{address}"}
+    # `cluster up` prints the command that kills the leader: in its banner, and again after each election.
+    relay(line for line in banner if "kill -9" in line and nodes > 1)
+    threading.Thread(target=relay, args=(cluster.stdout,)).start()
+    return cluster
+
+
+def is_listening(port: int) -> bool:
+    """Return whether a local port accepts connections."""
+    with socket.socket() as probe:
+        return probe.connect_ex((HOST, port)) == 0
+
+
+def start_backend(stack: contextlib.ExitStack, name: str, port: int) -> "subprocess.Popen[str]":
+    """Start an example's backend, and wait until it accepts connections."""
+    flags = [f"--app-dir={HERE / name}", f"--port={port}", "--log-level=warning", "--timeout-graceful-shutdown=5"]
+    backend = stack.enter_context(run_module("uvicorn", BACKENDS[name], *flags))
+    while not is_listening(port):
+        if backend.poll() is not None:
+            sys.exit("the backend did not start")
+        time.sleep(0.05)
+    print(f"kill the backend to test a crash:  kill -9 {backend.pid}")
+    print(f"\nopen http://{HOST}:{port}/  (Enter restarts what you killed, and Ctrl-C stops everything)")
+    return backend
 
 
 def main() -> None:
     """Serve the example until Ctrl-C is pressed."""
-    names = sorted(path.parent.name for path in HERE.glob("*/package.json"))
-    if sys.argv[1:] not in ([name] for name in names):
-        sys.exit(f"usage: python examples {'|'.join(names)}")
-    example = HERE / sys.argv[1]
-    build(example)
-    (module,) = (path.stem for path in example.glob("*.py"))
+    parser = argparse.ArgumentParser(prog="python examples", description=__doc__)
+    parser.add_argument("name", choices=BACKENDS)
+    parser.add_argument("--nodes", type=int, choices=(1, 3, 5), default=1, help="size of the cluster (default 1)")
+    parser.add_argument("--base-port", type=int, default=4437, metavar="PORT", help="its first port (default 4437)")
+    options = parser.parse_args()
+    port = int(os.environ.get("PORT", "8000"))
+    if is_listening(port):
+        sys.exit(f"port {port} is in use: stop the program that uses it, or set PORT to another port")
+    build(HERE / options.name)
     with contextlib.ExitStack() as stack:
-        if os.environ.keys().isdisjoint(("DURABLE_STREAMS_TARGET", "DURABLE_STREAMS_URL")):
-            node = stack.enter_context(running_node("./data"))
-            os.environ |= {"DURABLE_STREAMS_TARGET": node.target, "DURABLE_STREAMS_URL": node.url}
-        port = int(os.environ.get("PORT", "8000"))
-        uvicorn.run(f"{module}:app", app_dir=str(example), port=port, access_log=False, timeout_graceful_shutdown=5)
+        is_configured = "DURABLE_STREAMS_TARGET" in os.environ or "DURABLE_STREAMS_URL" in os.environ
+        cluster = None if is_configured else start_cluster(stack, options.nodes, options.base_port)
+        backend = start_backend(stack, options.name, port)
+        for line in sys.stdin:
+            if cluster is not None:
+                print(line, end="", file=cluster.stdin, flush=True)  # `cluster up` restarts its dead nodes on Enter.
+            if backend.poll() is not None:
+                backend = start_backend(stack, options.name, port)
+        backend.wait()  # Standard input is closed, so nothing can be restarted.
 
 
 if __name__ == "__main__":
+    sys.stdout.reconfigure(line_buffering=True)  # type: ignore[union-attr]
+    for signum in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP):
+        signal.signal(signum, lambda *_: sys.exit())
     main()

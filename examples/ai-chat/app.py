@@ -1,197 +1,162 @@
-"""The backend for three chat pages whose model responses survive a page reload.
+"""A chat backend for Vercel's AI SDK and TanStack AI that keeps all its state in streams.
 
-``make chat`` starts it together with a node. If OPENAI_API_KEY is set, it calls OpenAI, and OPENAI_MODEL selects the
-model. Otherwise it returns a scripted response.
+- ``chats/ID`` has one record per turn, which points to the response. Its metadata has the chat's title.
+- ``responses/ID/NAME`` has one response for Vercel's AI SDK.
+- ``sessions/ID`` has all events of a chat for TanStack AI.
+
+Pages read these streams from the cluster, so they learn of a crash of the backend while it is still down.
 """
 
-import asyncio
 import contextlib
+import json
 import os
-from collections.abc import AsyncIterator, Mapping, Sequence
+from collections.abc import AsyncIterator
 from pathlib import Path
-from types import SimpleNamespace
-from typing import Any
+from typing import Literal
 from uuid import uuid4
 
-from fastapi import FastAPI, Request
-from fastapi.responses import FileResponse, Response
+from fastapi import FastAPI
+from fastapi.responses import FileResponse, RedirectResponse, Response
 from fastapi.staticfiles import StaticFiles
+from model import MODEL, Json, ToolResult, message_text, run_agent
 
-from durable_streams_client import Client, Tls
-from durable_streams_client.ai import ChatSessions, ReadProxy, UIMessageStreams, ag_ui_events, ui_message_chunks
-from durable_streams_client.errors import StreamNotFoundError
+from durable_streams_client import Client, Stream, Tls
+from durable_streams_client.ai import ChatSessions, UIMessageStreams, ag_ui_events, ui_message_chunks
+
+Frontend = Literal["vercel", "tanstack"]
 
 HERE = Path(__file__).parent
-TARGETS = os.environ.get("DURABLE_STREAMS_TARGET", "127.0.0.1:4438")
-URLS = os.environ.get("DURABLE_STREAMS_URL", "http://127.0.0.1:4437").split(",")
-TOKEN = os.environ.get("DURABLE_STREAMS_TOKEN")
-"""The bearer token, if the cluster has authentication enabled."""
-TLS = Tls(os.environ["DURABLE_STREAMS_CA"]) if "DURABLE_STREAMS_CA" in os.environ else None
-PAUSE_S = float(os.environ.get("CHAT_PAUSE", "0.08"))
-"""The delay between two words of the scripted response."""
-SCRIPT = """
-Every word of this answer is stored on a majority of the nodes of the cluster before you see it. Reload the page while
-it is streaming, and it resumes where it stopped. Open it in another tab or on your phone: you get the same words from a
-single model call. Kill the leader: another node takes over, and this sentence continues all the way to its end.
-"""
+MAX_TITLE_LENGTH = 60
 
-
-async def scripted_response() -> AsyncIterator[Any]:
-    """Yield the script word by word, in the format of OpenAI's client."""
-    for word in SCRIPT.split():
-        delta = SimpleNamespace(content=f"{word} ", tool_calls=None)
-        yield SimpleNamespace(choices=[SimpleNamespace(delta=delta, finish_reason=None)])
-        await asyncio.sleep(PAUSE_S)
-
-
-async def call_model(messages: Sequence[Mapping[str, Any]]) -> AsyncIterator[Any]:
-    """Start a streaming model response to a chat's messages."""
-    app.state.model_calls += 1
-    if not os.environ.get("OPENAI_API_KEY"):
-        return scripted_response()
-    from openai import AsyncOpenAI  # Optional: needed only with an API key.
-
-    prompt = [
-        {"role": message["role"], "content": message_text(message)} for message in messages if message_text(message)
-    ]
-    model = os.environ.get("OPENAI_MODEL", "gpt-4.1-mini")
-    completions: Any = AsyncOpenAI().chat.completions
-    response: AsyncIterator[Any] = await completions.create(model=model, messages=prompt, stream=True)
-    return response
-
-
-def message_text(message: Mapping[str, Any]) -> str:
-    """Return the text of a Vercel AI SDK or TanStack AI message."""
-    parts = (part.get("text") or part.get("content") for part in message["parts"] if part["type"] == "text")
-    return "".join(filter(None, parts))
+client = Client(
+    os.environ.get("DURABLE_STREAMS_TARGET", "127.0.0.1:4438"),
+    token=os.environ.get("DURABLE_STREAMS_TOKEN"),
+    tls=Tls(os.environ["DURABLE_STREAMS_CA"]) if "DURABLE_STREAMS_CA" in os.environ else None,
+)
+# The responses are the history, so they never expire. Each page prepends its own base URL to their paths.
+responses = UIMessageStreams(client, read_url="", prefix="responses", ttl_s=None, drain_timeout_s=2)
+sessions = ChatSessions(client, drain_timeout_s=2)
 
 
 @contextlib.asynccontextmanager
 async def lifespan(_: FastAPI) -> AsyncIterator[None]:
-    app.state.model_calls = 0
-    async with (
-        Client(TARGETS, token=TOKEN, tls=TLS) as client,
-        UIMessageStreams(client, "/streams") as chats,
-        ChatSessions(client) as sessions,
-    ):
-        app.state.client, app.state.chats, app.state.sessions = client, chats, sessions
+    async with client, responses, sessions:
         yield
-    await read_proxy.aclose()
 
 
 app = FastAPI(lifespan=lifespan)
+app.mount("/built", StaticFiles(directory=HERE / "built", check_dir=False))
 
 
-# ------------------------------------------------------------------------------------------- Vercel's AI SDK: /vercel
+# --- Chats
 
 
-@app.post("/vercel/chat")
-async def vercel_chat(body: dict[str, Any]) -> Response:
-    """Receive all messages of a chat, and write the response to a new stream."""
-    chat, messages = body["id"], body["messages"]
-    await history_stream(chat).create()
-    await history_stream(chat).append(messages[-1])
-
-    async def generate() -> AsyncIterator[Any]:
-        deltas: list[str] = []
-        message_id = uuid4().hex
-        try:
-            async for chunk in ui_message_chunks(await call_model(messages), message_id):
-                yield chunk
-                deltas.append(chunk.get("delta", ""))
-        finally:  # Also save a response that was stopped.
-            parts = [{"type": "text", "text": "".join(deltas)}]
-            await history_stream(chat).append({"id": message_id, "role": "assistant", "parts": parts})
-
-    response: Response = await app.state.chats.ui_message_stream_response(chat, generate())
-    return response
+def chat_stream(chat_id: str) -> Stream:
+    """Return the stream of a chat's turns."""
+    return client.stream(f"chats/{chat_id}", content_type="application/json")
 
 
-@app.get("/vercel/chat/{chat}/stream")
-async def vercel_resume(chat: str) -> Response:
-    """Tell a reloaded page where to read the response in flight."""
-    response: Response = await app.state.chats.resume_response(chat)
-    return response
+@app.get("/api/chats")
+async def list_chats() -> list[Json]:
+    """Return the chats that have a message, newest first. The listing has their metadata, so no stream is read."""
+    chats = [
+        {"id": chat.path.removeprefix("chats/"), "updatedAt": chat.last_append_at_ms, **chat.metadata}
+        async for chat in client.list("chats/")
+        if chat.last_append_at_ms and "frontend" in chat.metadata
+    ]
+    return sorted(chats, key=lambda chat: chat["updatedAt"], reverse=True)
 
 
-@app.post("/vercel/chat/{chat}/stop")
-async def vercel_stop(chat: str) -> Response:
+@app.post("/api/{frontend}/new")
+async def create_chat(frontend: Frontend) -> Response:
+    """Create a chat's streams, which must exist before a page follows them, and redirect to its page."""
+    chat_id = uuid4().hex
+    await chat_stream(chat_id).create(metadata={"frontend": frontend})
+    if frontend == "tanstack":
+        await sessions.open(chat_id)
+    return RedirectResponse(f"/{frontend}/{chat_id}", 303)
+
+
+async def record_turn(chat_id: str, message: Json, turn: Json) -> None:
+    """Append a turn to a chat. The first message becomes the title."""
+    chat = chat_stream(chat_id)
+    metadata = (await chat.head()).metadata
+    if "title" not in metadata:
+        await chat.replace_metadata(metadata | {"title": message_text(message)[:MAX_TITLE_LENGTH]})
+    await chat.append(turn)
+
+
+@app.post("/api/{frontend}/{chat_id}/stop")
+async def stop(frontend: Frontend, chat_id: str) -> Response:
     """Stop the response in all tabs."""
-    response: Response = await app.state.chats.stop_response(chat)
+    return await (responses if frontend == "vercel" else sessions).stop_response(chat_id)
+
+
+# --- Vercel's AI SDK
+
+
+@app.post("/api/vercel/{chat_id}")
+async def send_vercel(chat_id: str, body: Json) -> Response:
+    """Write the response to a new stream in the background, and record the stream's path in the chat."""
+    message = body["messages"][-1]
+    response = await responses.ui_message_stream_response(chat_id, vercel_chunks(body["messages"]))
+    await record_turn(chat_id, message, {"message": message, "responsePath": response.headers["Location"]})
     return response
 
 
-@app.get("/vercel/chat/{chat}")
-async def vercel_history(chat: str) -> list[Any]:
-    """Return the chat's earlier messages."""
-    try:
-        return [message async for message in _read_history(chat)]
-    except StreamNotFoundError:
-        return []
+async def vercel_chunks(messages: list[Json]) -> AsyncIterator[Json]:
+    """Join the agent's model calls and tool results into one message."""
+    yield {"type": "start", "messageId": uuid4().hex}
+    async for step in run_agent(client, messages):
+        if isinstance(step, ToolResult):
+            yield {"type": "tool-output-available", "toolCallId": step.call_id, "output": step.output}
+            continue
+        async for chunk in ui_message_chunks(step):
+            if chunk["type"] not in ("start", "finish"):
+                yield dict(chunk)
+    yield {"type": "finish"}
 
 
-def history_stream(chat: str) -> Any:
-    """Return the stream that stores a chat's messages."""
-    return app.state.client.stream(f"histories/{chat}", content_type="application/json")
+# --- TanStack AI
 
 
-async def _read_history(chat: str) -> AsyncIterator[Any]:
-    offset, has_more = "-1", True
-    while has_more:
-        page = await history_stream(chat).read(offset)
-        for message in page.json():
-            yield message
-        offset, has_more = page.next_offset, not page.up_to_date
+@app.post("/api/tanstack/{chat_id}")
+async def send_tanstack(chat_id: str, body: Json) -> Response:
+    """Record the offset at which the turn starts, and write the message and the response to the chat's session."""
+    message = body["messages"][-1]
+    session = await sessions.open(chat_id)
+    await record_turn(chat_id, message, {"sessionOffset": (await session.head()).offset})
+    return await sessions.durable_chat_session_response(chat_id, [message], tanstack_events(chat_id, body["messages"]))
 
 
-# ----------------------------------------------------------------------------------------------- TanStack AI: /tanstack
+async def tanstack_events(chat_id: str, messages: list[Json]) -> AsyncIterator[Json]:
+    """Join the agent's model calls and tool results into one run."""
+    run = {"threadId": chat_id, "runId": uuid4().hex}
+    yield {"type": "RUN_STARTED", **run}
+    async for step in run_agent(client, messages):
+        if isinstance(step, ToolResult):
+            result = {"messageId": uuid4().hex, "toolCallId": step.call_id, "content": json.dumps(step.output)}
+            yield {"type": "TOOL_CALL_RESULT", **result}
+            continue
+        async for event in ag_ui_events(step, chat_id):
+            # A CUSTOM event would ask the page to run the tool.
+            if event["type"] not in ("RUN_STARTED", "RUN_FINISHED", "CUSTOM"):
+                yield dict(event)
+    yield {"type": "RUN_FINISHED", **run}
 
 
-@app.post("/tanstack/chat")
-async def tanstack_chat(id: str, body: dict[str, Any]) -> Response:  # noqa: A002
-    """Append the user's message and the response to the chat's stream, which all tabs read."""
-    events = ag_ui_events(await call_model(body["messages"]), id)
-    response: Response = await app.state.sessions.durable_chat_session_response(id, body["messages"][-1:], events)
-    return response
+# --- Pages
 
 
-@app.put("/tanstack/chat")
-async def tanstack_open(id: str) -> None:  # noqa: A002
-    """Create the chat's stream before the page subscribes to it."""
-    await app.state.sessions.open(id)
-
-
-@app.post("/tanstack/chat/stop")
-async def tanstack_stop(id: str) -> Response:  # noqa: A002
-    """Stop the response in all tabs."""
-    response: Response = await app.state.sessions.stop_response(id)
-    return response
-
-
-# ---------------------------------------------------------------------------------------------------------------- pages
-
-
-def allow(_: Request, path: str) -> bool:
-    """Allow anyone who knows a chat's ID to read it. A real application should check the user's session."""
-    return path.startswith(("chats/", "sessions/"))
-
-
-read_proxy = ReadProxy(URLS, allow, headers={"authorization": f"Bearer {TOKEN}"} if TOKEN else None, tls=TLS)
-app.mount("/streams", read_proxy)
-
-
-@app.get("/model-calls")
-async def model_calls() -> int:
-    """Return the number of model calls so far."""
-    count: int = app.state.model_calls
-    return count
+@app.get("/api/config")
+async def config() -> Json:
+    """Tell a page where to read. A real application would mint a token for the signed-in user's chats here."""
+    url = os.environ.get("DURABLE_STREAMS_URL", "http://127.0.0.1:4437").split(",")[0]
+    return {"readUrl": url, "readToken": os.environ.get("CHAT_READ_TOKEN"), "model": MODEL}
 
 
 @app.get("/")
-@app.get("/{page}.html")
-async def index_page() -> FileResponse:
-    """Serve the shared HTML page, which selects its script by the URL path."""
+@app.get("/{frontend}/{chat_id}")
+async def page() -> FileResponse:
+    """Serve the HTML page, whose script selects a view by the URL path."""
     return FileResponse(HERE / "pages" / "index.html")
-
-
-app.mount("/built", StaticFiles(directory=HERE / "built", check_dir=False))

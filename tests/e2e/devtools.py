@@ -85,10 +85,10 @@ class Browser:
 
 
 @contextlib.asynccontextmanager
-async def running_browser(directory: Path) -> AsyncIterator[Browser]:
+async def running_browser(directory: Path, *flags: str) -> AsyncIterator[Browser]:
     """Start a browser with remote debugging enabled, and kill it on exit."""
     log = directory / "browser.log"
-    with launch_browser("about:blank", directory, "--remote-debugging-port=0", "--window-size=760,560"):
+    with launch_browser("about:blank", directory, "--remote-debugging-port=0", "--window-size=760,560", *flags):
         addresses: list[str] = []
 
         def is_listening() -> bool:

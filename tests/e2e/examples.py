@@ -1,14 +1,15 @@
-"""Helpers that build the web examples as ``make`` does and serve them against a running cluster."""
+"""Helpers that build the web examples as ``make`` does and serve them."""
 
 import contextlib
 import shutil
 import sys
+import tempfile
 from collections.abc import Iterator, Mapping
 from pathlib import Path
 
 from tests.support import npm
 from tests.support.cluster_process import LocalCluster
-from tests.support.server_process import LOOPBACK, ROOT, Process, clean_environment, free_ports, wait_until
+from tests.support.server_process import LOOPBACK, ROOT, Process, clean_environment, free_ports
 
 EXAMPLES = ROOT / "examples"
 
@@ -23,20 +24,24 @@ def build_example(name: str, directory: Path) -> Path:
 
 
 @contextlib.contextmanager
-def serve_example(example_dir: Path, cluster: LocalCluster, env: Mapping[str, str]) -> Iterator[str]:
-    """Run ``python examples NAME`` with additional environment variables, and yield its URL."""
+def launch_example(example_dir: Path, env: Mapping[str, str], *arguments: str) -> Iterator[tuple[Process, str]]:
+    """Run ``python examples NAME`` with additional environment variables, and yield the process and its URL."""
     (port,) = free_ports(1)
-    env = {
-        "DURABLE_STREAMS_TARGET": ",".join(cluster.targets),
-        "DURABLE_STREAMS_URL": ",".join(cluster.urls),
-        "PORT": str(port),
-        **env,
-    }
-    command = [sys.executable, str(example_dir.parent), example_dir.name]
-    process = Process(command, clean_environment() | env, example_dir, example_dir / "stderr.log")
-    try:
-        wait_until(lambda: "Uvicorn running" in process.stderr or not process.running, "the example did not start")
-        yield f"http://{LOOPBACK}:{port}"
+    command = [sys.executable, str(example_dir.parent), example_dir.name, *arguments]
+    with tempfile.TemporaryDirectory(dir=example_dir.parent) as scratch:
+        env = {**clean_environment(), "PORT": str(port), **env}
+        process = Process(command, env, Path(scratch), Path(scratch, "stderr.log"), interactive=True)
+        try:
+            process.wait_line("open http")
+            yield process, f"http://{LOOPBACK}:{port}"
+        finally:
+            process.terminate()
+
+
+@contextlib.contextmanager
+def serve_example(example_dir: Path, cluster: LocalCluster, env: Mapping[str, str]) -> Iterator[str]:
+    """Serve an example against a running cluster, and yield its URL."""
+    addresses = {"DURABLE_STREAMS_TARGET": ",".join(cluster.targets), "DURABLE_STREAMS_URL": ",".join(cluster.urls)}
+    with launch_example(example_dir, {**addresses, **env}) as (process, url):
+        yield url
         assert "Traceback" not in process.stderr, process.stderr
-    finally:
-        process.terminate() if process.running else None

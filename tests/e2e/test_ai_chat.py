@@ -1,33 +1,63 @@
-"""Browser tests of ``examples/ai-chat`` on three nodes, with page reloads, two tabs and a leader failure."""
+"""Browser tests of ``examples/ai-chat`` on three nodes: reloads, many tabs, and kills of the leader and backend."""
 
 import asyncio
 import contextlib
+import json
 import os
-import sys
+import re
+import runpy
+import time
 import tomllib
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Iterator, Sequence
+from dataclasses import dataclass
 from pathlib import Path
+from typing import Any
 
-import aiohttp
 import pytest
+from aiohttp import web
+from aiohttp.test_utils import TestServer
 
 from durable_streams_client import tokens
 from durable_streams_client.cli import main
 from tests.e2e import examples
 from tests.e2e.devtools import Browser, Tab, running_browser
-from tests.e2e.examples import serve_example
-from tests.support.cluster_process import LocalCluster
-from tests.support.server_process import running
+from tests.support.cluster_process import LocalCluster, free_base_port, kill, wait_for_exit
+from tests.support.server_process import Process, running
 
 pytestmark = pytest.mark.nightly(part="browser")
+each_frontend = pytest.mark.parametrize("frontend", ["vercel", "tanstack"])
 
-PAGES = ("vercel", "tanstack", "query")
-RESPONSE_TEXT = "[...document.querySelectorAll('article.assistant')].at(-1)?.textContent ?? ''"
-WORD_COUNT = f"({RESPONSE_TEXT}).trim().split(/\\s+/).filter(Boolean).length"
-IS_IDLE = "[...document.querySelectorAll('button')].some((button) => button.textContent === 'Send')"
-STOP_BUTTON = "[...document.querySelectorAll('button')].find((button) => button.textContent === 'Stop')"
+MODEL = runpy.run_path(str(examples.EXAMPLES / "ai-chat" / "model.py"))
+ANSWER = MODEL["ANSWER"].strip()
+QUESTION = "Will this answer survive a reload?"
+LONG_QUESTION = "Give me a long answer"
+"""The answer to this question takes minutes, so it is still in flight when a test interrupts it."""
+TAB_COUNT = 8
+"""More tabs than the six HTTP/1.1 connections that Chromium opens to a host."""
 SCREENSHOTS = Path(os.environ["SCREENSHOTS"]) if "SCREENSHOTS" in os.environ else None
 """Optional directory in which to save screenshots, for inspection or for the example's README."""
+
+
+def texts(selector: str) -> str:
+    """Return a JavaScript expression for the texts of the matching elements."""
+    return f"[...document.querySelectorAll('{selector}')].map((element) => element.textContent)"
+
+
+QUESTIONS, ANSWERS, ERRORS = texts(".user .text"), texts(".assistant .text"), texts("[role=alert]")
+WORD_COUNT = f"({ANSWERS}.at(-1) ?? '').split(' ').length"
+IS_IDLE = f"{texts('footer form button')}[0] === 'Send'"
+
+
+@dataclass
+class Example:
+    """A running ``python examples ai-chat --nodes 3``."""
+
+    process: Process
+    url: str
+
+    def printed_pid(self, victim: str) -> int:
+        """Return the process ID in the newest printed command that kills the ``leader`` or the ``backend``."""
+        return int(re.findall(rf"the {victim}.*kill -9 (\d+)", "\n".join(self.process.stdout_lines))[-1])
 
 
 @pytest.fixture(scope="module")
@@ -36,105 +66,223 @@ def example_dir(tmp_path_factory: pytest.TempPathFactory) -> Path:
     return examples.build_example("ai-chat", tmp_path_factory.mktemp("examples"))
 
 
-def serve_chat(
-    example_dir: Path, cluster: LocalCluster, secure_dir: Path | None, pause_s: float
-) -> contextlib.AbstractContextManager[str]:
-    """Serve the example against a running cluster. See ``world`` for the arguments."""
-    env = {"CHAT_PAUSE": str(pause_s)}
-    if secure_dir is not None:
-        key = tomllib.loads((secure_dir / "auth.toml").read_text())["signing"]["keys"][0]
-        env["DURABLE_STREAMS_URL"] = ",".join(cluster.urls).replace("http:", "https:")
-        env["DURABLE_STREAMS_TOKEN"] = tokens.mint(key, allow=["all:*"], ttl_s=600)
-        env["DURABLE_STREAMS_CA"] = str(secure_dir / "ca.crt")
-    return serve_example(example_dir, cluster, env)
-
-
-async def count_model_requests(client: aiohttp.ClientSession, url: str) -> int:
-    async with client.get(f"{url}/model-calls") as response:
-        return int(await response.text())
-
-
-async def send_message(tab: Tab, text: str) -> None:
-    """Type a message and click Send."""
-    await tab.wait_until(f"document.querySelector('input') && {IS_IDLE}")
-    await tab.evaluate("document.querySelector('input').focus()")
-    await tab.call("Input.insertText", text=text)
-    await tab.evaluate("[...document.querySelectorAll('button')].at(-1).click()")
-
-
-async def wait_for_response(first: Tab, second: Tab) -> str:
-    """Wait until the response is complete, assert that both tabs show the same text, and return it."""
-    for tab in (first, second):
-        await tab.wait_until(f"{IS_IDLE} && {WORD_COUNT} > 0")
-    texts = {str(await tab.evaluate(RESPONSE_TEXT)).strip() for tab in (first, second)}
-    assert len(texts) == 1, texts
-    return texts.pop()
+@pytest.fixture
+def example(example_dir: Path) -> Iterator[Example]:
+    """Start the example with its own cluster."""
+    base_port = free_base_port(3, ports_per_node=5)  # The gateway takes the fifth port.
+    with examples.launch_example(example_dir, {"CHAT_PAUSE": "0.05"}, "--nodes=3", f"--base-port={base_port}") as run:
+        yield Example(*run)
 
 
 @contextlib.asynccontextmanager
-async def world(
-    directory: Path, example_dir: Path, secure_dir: Path | None = None, pause_s: float = 0.05
-) -> AsyncIterator[tuple[Browser, LocalCluster, str, aiohttp.ClientSession]]:
-    """Start a cluster, the example and a browser.
-
-    Args:
-        directory: A scratch directory.
-        example_dir: The directory of the built example.
-        secure_dir: A directory created by ``durable-streams secure``. Enables TLS and authentication.
-        pause_s: The delay between the words of the 70-word response.
-    """
-    cluster = LocalCluster(
-        directory / "cluster", **({"config": str(secure_dir / "node.toml")} if secure_dir is not None else {})
-    )
-    with contextlib.ExitStack() as stack:
-        await asyncio.to_thread(stack.enter_context, running(cluster))
-        url = await asyncio.to_thread(stack.enter_context, serve_chat(example_dir, cluster, secure_dir, pause_s))
-        async with running_browser(directory) as browser, aiohttp.ClientSession() as client:
-            yield browser, cluster, url, client
+async def new_chat(url: str, frontend: str, directory: Path) -> AsyncIterator[tuple[Browser, Tab]]:
+    """Start a browser, and open a new chat from the landing page."""
+    async with running_browser(directory, "--window-size=1040,760", "--ignore-certificate-errors") as browser:
+        tab = await browser.open_tab()
+        await tab.navigate(url)
+        button = f"document.querySelector('.landing [formaction*={frontend}]')"
+        await tab.wait_until(button)
+        await save_screenshot(tab, "landing")
+        await tab.evaluate(f"{button}.click()")
+        await tab.wait_until(IS_IDLE)
+        yield browser, tab
 
 
-async def _reload_and_kill_leader(page: str, directory: Path, example_dir: Path) -> None:
-    sys.path.insert(0, str(example_dir))
-    script = " ".join((example_dir / "app.py").read_text().partition('SCRIPT = """')[2].partition('"""')[0].split())
-    async with world(directory, example_dir) as (browser, cluster, url, client):
-        first = await browser.open_tab()
-        await first.navigate(f"{url}/{page}.html")
-        await send_message(first, "Will this survive?")
-        await first.wait_until(f"{WORD_COUNT} >= 10")
-        address = await first.evaluate("location.href")
-        await first.evaluate("location.reload()")
-        await first.wait_until(f"{WORD_COUNT} >= 20")
-        os.kill(cluster.pids[cluster.leader()], 9)
-        second = await browser.open_tab()
-        await second.navigate(str(address))
-        assert await wait_for_response(first, second) == script
-        assert await count_model_requests(client, url) == 1
-        if SCREENSHOTS is not None:
-            await asyncio.to_thread((SCREENSHOTS / f"{page}.png").write_bytes, await first.screenshot())
+async def duplicate(browser: Browser, tab: Tab) -> Tab:
+    """Open the page of ``tab`` in a new tab, which stays visible and therefore keeps its live reads open."""
+    other = await browser.open_tab()
+    await other.navigate(await tab.evaluate("location.href"))
+    await other.wait_until("document.querySelector('footer')")
+    return other
 
 
-@pytest.mark.parametrize("page", PAGES)
-def test_response_survives_reload_and_leader_failure(page: str, tmp_path: Path, example_dir: Path) -> None:
-    asyncio.run(_reload_and_kill_leader(page, tmp_path, example_dir))
+async def reload(tab: Tab) -> None:
+    await tab.evaluate("window.isStale = true; location.reload()")
+    await tab.wait_until("!window.isStale && document.querySelector('footer')")
 
 
-async def _stop_from_second_tab(page: str, directory: Path, example_dir: Path) -> None:
-    assert main.main(["secure", str(directory / "secure")]) == 0
-    # About 30 seconds of the response remain when Stop is clicked, so it cannot finish first even in a slow browser.
-    async with world(directory, example_dir, directory / "secure", pause_s=0.5) as (browser, _, url, client):
-        first = await browser.open_tab()
-        await first.navigate(f"{url}/{page}.html")
-        await send_message(first, "Enough")
-        await first.wait_until(f"{WORD_COUNT} >= 10")
-        second = await browser.open_tab()
-        await second.navigate(str(await first.evaluate("location.href")))
-        await second.wait_until(f"{WORD_COUNT} >= 10 && {STOP_BUTTON}")
-        await second.evaluate(f"{STOP_BUTTON}.click()")
-        words = (await wait_for_response(first, second)).split()
-        assert 10 <= len(words) < 50
-        assert await count_model_requests(client, url) == 1
+async def set_hidden(tab: Tab, *, is_hidden: bool) -> None:
+    """Simulate a switch between tabs. The official client pauses its reads while its tab is hidden."""
+    descriptor = json.dumps({"value": is_hidden, "configurable": True})
+    await tab.evaluate(f"Object.defineProperty(document, 'hidden', {descriptor}) && null")
+    await tab.evaluate("document.dispatchEvent(new Event('visibilitychange'))")
 
 
-@pytest.mark.parametrize("page", PAGES)
-def test_stop_cancels_response_in_all_tabs_with_auth(page: str, tmp_path: Path, example_dir: Path) -> None:
-    asyncio.run(_stop_from_second_tab(page, tmp_path, example_dir))
+async def send_message(tab: Tab, text: str) -> None:
+    await tab.wait_until(IS_IDLE)
+    await tab.evaluate("document.querySelector('input').focus()")
+    await tab.call("Input.insertText", text=text)
+    await tab.evaluate("document.querySelector('footer form button').click()")
+
+
+async def expect_answer(tabs: Sequence[Tab], questions: list[str]) -> None:
+    """Wait until each tab shows these questions, a complete answer to the last one, and no error."""
+    for tab in tabs:
+        is_answered = f"{ANSWERS}.at(-1) === {json.dumps(ANSWER)} && {texts('.tool')}.length === {len(questions)}"
+        await tab.wait_until(f"{is_answered} && {IS_IDLE}")
+        assert await tab.evaluate(QUESTIONS) == questions
+        assert await tab.evaluate(ERRORS) == []
+        assert MODEL["REASONING"] in (await tab.evaluate(texts(".reasoning")))[-1]
+        assert re.fullmatch(r'search_chats \{"query":.*\}\{"titles":.*\}', (await tab.evaluate(texts(".tool")))[-1])
+
+
+async def save_screenshot(tab: Tab, name: str) -> None:
+    if SCREENSHOTS is not None:
+        await asyncio.to_thread((SCREENSHOTS / f"{name}.png").write_bytes, await tab.screenshot())
+
+
+@each_frontend
+def test_killed_backend_shows_error_in_every_tab_and_next_message_works(
+    frontend: str, example: Example, tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    async def scenario() -> None:
+        async with new_chat(example.url, frontend, tmp_path) as (browser, first):
+            tabs = [first, *[await duplicate(browser, first) for _ in range(TAB_COUNT - 2)]]
+            await send_message(first, LONG_QUESTION)
+            tabs.append(await duplicate(browser, first))  # This tab joins mid-response.
+            for tab in tabs:
+                await tab.wait_until(f"{WORD_COUNT} >= 10")
+
+            backend = example.printed_pid("backend")
+            kill(backend)
+            killed_at = time.monotonic()
+            await asyncio.gather(*(tab.wait_until(f"{ERRORS}.length && {IS_IDLE}") for tab in tabs))
+            delay_s = time.monotonic() - killed_at
+            with capsys.disabled():
+                print(f"\n{frontend}: all {len(tabs)} tabs showed the error {delay_s:.2f} s after kill -9")
+            shown = [await tab.evaluate(f"[{ANSWERS}, {ERRORS}]") for tab in tabs]
+            assert shown == [shown[0]] * len(tabs)
+            assert "interrupted" in shown[0][1][0]
+            await save_screenshot(first, f"{frontend}-error")
+
+            await asyncio.to_thread(wait_for_exit, [backend])
+            example.process.write_stdin("\n")
+            await asyncio.to_thread(example.process.wait_line, "open http")
+            await reload(tabs[1])
+            await tabs[1].wait_until(
+                f"JSON.stringify([{ANSWERS}, {ERRORS}]) === JSON.stringify({json.dumps(shown[0])})"
+            )
+            await send_message(first, QUESTION)
+            await expect_answer(tabs, [LONG_QUESTION, QUESTION])
+
+    asyncio.run(scenario())
+
+
+@each_frontend
+def test_response_survives_reload_and_leader_failure(frontend: str, example: Example, tmp_path: Path) -> None:
+    async def scenario() -> None:
+        async with new_chat(example.url, frontend, tmp_path) as (browser, first):
+            await send_message(first, QUESTION)
+            await first.wait_until(f"{WORD_COUNT} >= 5")
+            await reload(first)
+            await first.wait_until(f"{WORD_COUNT} >= 10")
+            leader = example.printed_pid("leader")
+            kill(leader)
+            await set_hidden(first, is_hidden=True)
+            await expect_answer([await duplicate(browser, first)], [QUESTION])
+            await set_hidden(first, is_hidden=False)
+            await expect_answer([first], [QUESTION])
+            await asyncio.to_thread(example.process.wait_line, r"n\d is now the leader")
+            assert example.printed_pid("leader") != leader
+            await first.wait_until(f"{texts('nav [aria-current] span')}[0] === '{QUESTION}'")
+            await save_screenshot(first, frontend)
+
+    asyncio.run(scenario())
+
+
+@each_frontend
+def test_history_shows_newest_turns_and_earlier_ones_on_request(
+    frontend: str, example: Example, tmp_path: Path
+) -> None:
+    questions = ["Please fail", QUESTION]
+
+    async def scenario() -> None:
+        async with new_chat(example.url, frontend, tmp_path) as (_, tab):
+            await send_message(tab, questions[0])
+            await tab.wait_until(f"{ERRORS}.length")
+            await send_message(tab, questions[1])
+            await expect_answer([tab], questions)
+            await tab.evaluate("history.replaceState(null, '', '?turns=1')")
+            await reload(tab)
+            await expect_answer([tab], questions[1:])
+            await tab.evaluate("document.querySelector('.earlier').click()")
+            await expect_answer([tab], questions)
+            assert await tab.evaluate(texts(".earlier")) == []
+
+    asyncio.run(scenario())
+
+
+def test_response_that_finishes_between_history_and_resume_is_shown(example: Example, tmp_path: Path) -> None:
+    hold_requests_after_history = """
+        const send = fetch, gate = new Promise((resolve) => (window.release = resolve))
+        window.fetch = async (...request) => {
+            const response = await send(...request)
+            if (String(request[0]).includes("tail=")) await (window.isHeld = gate)
+            return response
+        }"""
+
+    async def scenario() -> None:
+        async with new_chat(example.url, "vercel", tmp_path) as (browser, first):
+            second = await duplicate(browser, first)
+            await second.call("Page.enable")
+            await second.call("Page.addScriptToEvaluateOnNewDocument", source=hold_requests_after_history)
+            await send_message(first, LONG_QUESTION)
+            await first.wait_until(f"{WORD_COUNT} >= 10")
+            await second.call("Page.reload")
+            await second.wait_until("window.isHeld")
+            await first.evaluate("document.querySelector('footer form button').click()")  # Stop.
+            await first.wait_until(IS_IDLE)
+            await second.evaluate("release()")
+            await second.wait_until(f"{ANSWERS}[0] === {json.dumps((await first.evaluate(ANSWERS))[0])} && {IS_IDLE}")
+
+    asyncio.run(scenario())
+
+
+@each_frontend
+def test_stop_cancels_response_in_all_tabs_with_auth(frontend: str, example_dir: Path, tmp_path: Path) -> None:
+    secure_dir = tmp_path / "secure"
+    assert main.main(["secure", str(secure_dir)]) == 0
+    key = tomllib.loads((secure_dir / "auth.toml").read_text())["signing"]["keys"][0]
+    cluster = LocalCluster(tmp_path / "cluster", config=str(secure_dir / "node.toml"))
+    env = {
+        "DURABLE_STREAMS_URL": cluster.url.replace("http:", "https:"),
+        "DURABLE_STREAMS_TOKEN": tokens.mint(key, allow=["all:*"], ttl_s=600),
+        "DURABLE_STREAMS_CA": str(secure_dir / "ca.crt"),
+        "CHAT_READ_TOKEN": tokens.mint(key, allow=["read:chats/", "read:responses/", "read:sessions/"], ttl_s=600),
+    }
+
+    async def scenario(url: str) -> None:
+        async with new_chat(url, frontend, tmp_path) as (browser, first):
+            await send_message(first, LONG_QUESTION)
+            second = await duplicate(browser, first)
+            await second.wait_until(f"{WORD_COUNT} >= 10 && {texts('nav span')}.length")
+            await second.evaluate("document.querySelector('footer form button').click()")
+            for tab in (first, second):
+                await tab.wait_until(IS_IDLE)
+                assert await tab.evaluate(ERRORS) == []
+            assert await first.evaluate(ANSWERS) == await second.evaluate(ANSWERS)
+
+    with running(cluster), examples.serve_example(example_dir, cluster, env) as url:
+        asyncio.run(scenario(url))
+
+
+def test_openai_client_gets_tool_result_and_pages_show_its_events(example_dir: Path, tmp_path: Path) -> None:
+    prompts: list[list[dict[str, Any]]] = []
+
+    async def respond(request: web.Request) -> web.Response:
+        prompts.append((await request.json())["input"])
+        events = [f"data: {json.dumps(event)}\n\n" async for event in MODEL["call_script"](prompts[-1])]
+        return web.Response(text="".join(events), content_type="text/event-stream")
+
+    async def scenario() -> None:
+        provider = web.Application()
+        provider.router.add_post("/responses", respond)
+        async with TestServer(provider) as server:
+            env = {"OPENAI_API_KEY": "none", "OPENAI_BASE_URL": str(server.make_url("/"))}
+            with examples.launch_example(example_dir, env, f"--base-port={free_base_port(1)}") as (_, url):
+                async with new_chat(url, "vercel", tmp_path) as (_, tab):
+                    await send_message(tab, QUESTION)
+                    await expect_answer([tab], [QUESTION])
+
+    asyncio.run(scenario())
+    assert [item.get("type") for item in prompts[-1]] == [None, "function_call", "function_call_output"]

@@ -4,6 +4,7 @@ import asyncio
 import contextlib
 import re
 import sys
+import textwrap
 from collections.abc import Iterator, Mapping
 from pathlib import Path
 
@@ -92,10 +93,9 @@ def test_runner_fails_if_server_does_not_start(tmp_path: Path) -> None:
         doc_runner.run_page("<!-- test: start node -->\n```sh\necho no such port\n```\n", shell)
 
 
-def test_ai_tutorial_quotes_the_tested_example_page() -> None:
-    (excerpt,) = re.findall(r"^```jsx\n(.*?)^```$", AI_TUTORIAL.read_text(), re.DOTALL | re.MULTILINE)
-    example = (ROOT / "examples" / "ai-chat" / "pages" / "vercel.jsx").read_text().replace("/vercel/", "/api/")
-    assert [line for line in excerpt.splitlines() if not line.startswith("//") and line not in example] == []
+def test_ai_tutorial_quotes_the_npm_overrides_of_the_example() -> None:
+    (excerpt,) = re.findall(r"^```json\n(.*?)^```$", AI_TUTORIAL.read_text(), re.DOTALL | re.MULTILINE)
+    assert textwrap.indent(excerpt, "  ") in (ROOT / "examples" / "ai-chat" / "package.json").read_text()
 
 
 def test_ai_tutorial_streams_model_response(node: Server, tmp_path: Path) -> None:

@@ -79,11 +79,11 @@ class LocalCluster(Server):
         return leaders
 
 
-def free_base_port(nodes: int) -> int:
+def free_base_port(nodes: int, ports_per_node: int = PORTS_PER_NODE) -> int:
     """Reserve the ports of ``nodes`` nodes and return the first."""
     for _ in range(200):
         base = free_ports(1)[0]
-        ports = [base + PORT_STRIDE * node + index for node in range(nodes) for index in range(PORTS_PER_NODE)]
+        ports = [base + PORT_STRIDE * node + index for node in range(nodes) for index in range(ports_per_node)]
         if all(map(reserve_port, ports[1:])):
             return base
     raise AssertionError("no free block of loopback ports")

@@ -1,19 +1,39 @@
-// TanStack AI's useChat. The whole chat is one durable stream, which all tabs read.
-import { useChat } from "@tanstack/ai-react"
+// TanStack AI. All events of a chat are in one stream, which every tab follows.
 import { durableStreamConnection } from "@durable-streams/tanstack-ai-transport"
-import { Chat, id, mount } from "./chat.jsx"
+import { useChat } from "@tanstack/ai-react"
+import { useState } from "react"
+import { post, streamUrl } from "./api.js"
+import { Conversation } from "./chat.jsx"
 
-const connection = durableStreamConnection({
-  sendUrl: `${location.origin}/tanstack/chat?id=${id}`,
-  readUrl: `${location.origin}/streams/sessions/${id}`,
-  emitSnapshotOnSubscribe: false, // Replay all events, so that the page knows whether a response is in flight.
-})
-await fetch(`/tanstack/chat?id=${id}`, { method: "PUT" }) // Create the stream: a missing one would end the subscription.
+export function createView(id, history) {
+  const connection = durableStreamConnection({
+    sendUrl: `/api/tanstack/${id}`,
+    fetchClient: post,
+    readUrl: streamUrl(`/sessions/${id}`),
+    initialOffset: history.turns[0]?.sessionOffset ?? "-1", // Replay the events of the newest turns only.
+  })
 
-function Page() {
-  const { messages, sendMessage, isLoading, sessionGenerating } = useChat({ id, connection, live: true })
-  const stop = () => fetch(`/tanstack/chat/stop?id=${id}`, { method: "POST" })
-  return <Chat messages={messages} busy={isLoading || sessionGenerating} send={sendMessage} stop={stop} />
+  return function TanStackChat(props) {
+    // The hook clears its own `error` only in the tab that sends the next message.
+    const [error, setError] = useState()
+    const { messages, sendMessage, isLoading, sessionGenerating } = useChat({
+      threadId: id,
+      connection,
+      live: true,
+      onError: (error) => setError(error.message),
+      onChunk(event) {
+        if (event.type === "RUN_STARTED") setError(undefined)
+        if (event.type === "RUN_ERROR") setError(event.message)
+      },
+    })
+    return (
+      <Conversation
+        {...props}
+        messages={messages}
+        isBusy={isLoading || sessionGenerating}
+        error={error}
+        send={sendMessage}
+      />
+    )
+  }
 }
-
-mount(<Page />)
