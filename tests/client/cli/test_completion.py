@@ -74,7 +74,7 @@ CREDENTIAL_FLAGS = ["--token", "--ca", "--cert", "--key"]
         ("append x --b", ["--batch-json"]),
         ("write x --b", ["--batch-json"]),
         ("append ", []),
-        ("append append --l", ["--lines"]),
+        ("append append --li", ["--lines"]),
         ("append x -o ", ["table", "json"]),
         ("append x --output j", ["json"]),
         ("append x --target ", []),
