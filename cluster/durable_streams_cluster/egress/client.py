@@ -32,6 +32,8 @@ READ_BUFFER_BYTES = 32 * 1024
 """The read buffer size for a response body. aiohttp buffers up to twice this amount."""
 MAX_HEADER_BYTES = 32 * 1024
 """The maximum total size of the names and values of a response's headers."""
+MAX_HEADER_COUNT = 500
+"""The maximum number of header lines in a response."""
 
 _DECODED_CODINGS = ("gzip", "deflate", "br", "zstd")
 """The content codings that aiohttp removes. It passes unknown and stacked ones through unchanged."""
@@ -132,6 +134,8 @@ class HttpUpstreamClient:
             timeout=aiohttp.ClientTimeout(total=None, sock_connect=CONNECT_TIMEOUT_S, sock_read=READ_TIMEOUT_S),
             skip_auto_headers=("User-Agent", "Accept", "Content-Type"),
             read_bufsize=READ_BUFFER_BYTES,
+            max_field_size=MAX_HEADER_BYTES,
+            max_headers=MAX_HEADER_COUNT,
             trust_env=False,
         )
 

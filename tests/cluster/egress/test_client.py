@@ -135,6 +135,23 @@ async def test_reports_content_encoding_only_if_body_is_still_encoded() -> None:
 
 
 @async_test
+async def test_accepts_long_and_numerous_headers() -> None:
+    for lines in ([b"x-a: " + b"x" * 20_000], [b"x-%d: a" % number for number in range(400)]):
+        async with serving(respond_with(OK + b"\r\n".join(lines) + b"\r\n\r\nok")) as send_request:
+            response = await send_request()
+            assert (len(response.headers), await read_body(response)) == (len(lines), b"ok")
+
+
+@async_test
+async def test_decompresses_bomb_in_bounded_chunks() -> None:
+    bomb = gzip.compress(bytes(16 << 20))
+    async with serving(respond_with(OK + b"content-encoding: gzip\r\n\r\n" + bomb)) as send_request:
+        sizes = [len(chunk) async for chunk in (await send_request()).iter_chunks()]
+    assert sum(sizes) == 16 << 20
+    assert max(sizes) <= 1 << 20
+
+
+@async_test
 async def test_rejects_response_that_cannot_be_relayed() -> None:
     for head, reason in (
         (OK + b"transfer-encoding: gzip, chunked\r\n", "unsupported coding"),
