@@ -37,6 +37,8 @@ class AnthropicMessagesParser:
     def parse(self, event: Fields) -> None:
         """Report an event's content to the builder."""
         index = get_int(event, "index")
+        if index is None and event.get("type") != "content_block_start":
+            index = next(reversed(self._blocks), None)  # Blocks are sequential, so the latest one is meant.
         match event.get("type"):
             case "message_start":
                 self._builder.requires_finish_reason, self._builder.finish_reason = True, None
@@ -54,6 +56,8 @@ class AnthropicMessagesParser:
             case "message_delta":
                 self._update_message(get_object(event, "delta"), get_object(event, "usage"))
             case "message_stop":
+                for open_index in [each for each, (block, _) in self._blocks.items() if block.get("input")]:
+                    self._stop_block(open_index)  # Otherwise, the call would run without its input.
                 self._builder.finish_reason = self._builder.finish_reason or "other"
             case _:
                 pass

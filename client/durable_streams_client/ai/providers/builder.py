@@ -110,14 +110,24 @@ class ResponseBuilder:
         """Append to a call's input. The first input starts the call, or is held back while the call has no name."""
         if not text or call.state == "ended":
             return
+        if call.has_placeholder and text.lstrip().startswith("{"):
+            call.arguments, call.has_placeholder = "", False
+        self._release_placeholder(call)
+        call.has_placeholder = text == "{}" and not (call.arguments or call.has_text_input)
         call.arguments += text
         if call.state == "started":
             self._emit_arguments(call, text)
         elif call.name:
             self.start_call(call)
 
+    def _release_placeholder(self, call: ToolCall) -> None:
+        if call.has_placeholder:
+            call.has_placeholder = False
+            if call.state == "started":
+                self._emit_arguments(call, call.arguments)
+
     def _emit_arguments(self, call: ToolCall, text: str) -> None:
-        if text:
+        if text and not call.has_placeholder:
             self._events.append(ToolDelta(call, json.dumps(text)[1:-1] if call.has_text_input else text))
 
     def end_call(self, call: ToolCall, error: str = "") -> None:
@@ -137,6 +147,7 @@ class ResponseBuilder:
                 error = f"The tool input is not valid JSON: {parse_error}"
         if not (call.name or error):
             error = "The tool call has no tool name."
+        self._release_placeholder(call)
         call.state = "ended"
         self._events.append(ToolEnd(call, call.arguments if error else value, error))
 

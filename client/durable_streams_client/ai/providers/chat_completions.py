@@ -43,6 +43,8 @@ class ChatCompletionsParser:
         self._has_content = False
         self._calls_by_index: dict[int | None, ToolCall] = {}
         """The latest call at each index. None maps to the latest call of all."""
+        self._cumulative_calls: set[ToolCall] = set()
+        """The calls whose fragments each repeat the input so far."""
         self._executed_tools: dict[int | None, ToolCall] = {}
 
     def parse(self, chunk: Fields) -> None:
@@ -60,7 +62,8 @@ class ChatCompletionsParser:
         self._has_content |= any(value for name, value in delta.items() if name != "role")
         self._parse_delta(delta)
         self._builder.add_text("text", "" if delta else get_text(choice, "text"))
-        if error := chunk.get("error") or choice.get("error") or get_object(chunk, "x_groq").get("error"):
+        error = chunk.get("error") or choice.get("error") or get_object(chunk, "x_groq").get("error")
+        if any(error.values()) if isinstance(error, Mapping) else error:  # An object of empty fields is no error.
             raise ModelError(describe_error(error))
         if reason := get_text(choice, "finish_reason").lower():
             if reason in _FAILURE_REASONS:
@@ -159,7 +162,20 @@ class ChatCompletionsParser:
             call.has_text_input |= bool(custom)
         if signature := get_text(get_object(fragment, "extra_content", "google"), "thought_signature"):
             call.signature = Signature(signature, {"google": {"thoughtSignature": signature}})
-        self._builder.add_arguments(call, arguments)
+        self._builder.add_arguments(call, self._remove_repeated_input(call, arguments))
+
+    def _remove_repeated_input(self, call: ToolCall, text: str) -> str:
+        """Return the new input in a fragment. Some servers resend all input so far, or add ``{}`` after it."""
+        if call.has_text_input or not call.arguments.startswith("{"):
+            return text
+        if text.startswith(call.arguments):
+            # Where a value is expected, the same text can also begin a nested object, as in {"a":{"a":1}}.
+            if call in self._cumulative_calls or not call.arguments.rstrip().endswith((":", "[", ",")):
+                self._cumulative_calls.add(call)
+                return text.removeprefix(call.arguments)
+        elif text == "{}" and _is_complete(call):
+            return ""
+        return text
 
     def _find_continued_call(self, index: int | None, call_id: str, name: str, arguments: str) -> ToolCall | None:
         """Return the call that a fragment continues, or None if the fragment begins a call.
@@ -168,6 +184,8 @@ class ChatCompletionsParser:
         send 0, omit the ID or change it in each fragment, and repeat or split the name.
         """
         call, known_call = self._calls_by_index.get(index), self._builder.find_call(call_id)
+        if known_call and name == known_call.name and arguments == known_call.arguments and _is_complete(known_call):
+            return known_call  # LocalAI repeats a whole call, even at another index. It must not run twice.
         if call is None:
             return None if name else known_call
         if index is None or not name:
@@ -182,6 +200,8 @@ class ChatCompletionsParser:
         if name != call.name:
             is_name_fragment = call.state == "new" and (index is not None or call is known_call)
             return call if is_name_fragment else None
+        if call is known_call and call.has_placeholder:
+            return call
         return None if arguments.lstrip().startswith("{") and _is_complete(call) else call
 
 

@@ -105,6 +105,8 @@ class _SourceParser:
     def _parse(self, event: Fields) -> None:
         # The stream helpers add events that repeat the raw ones, such as `text` and `content.delta`. No branch matches.
         event_type = get_text(event, "type")
+        if event_type == "error" or event.get("object") == "error":  # In the second form, `type` is the error's class.
+            raise ModelError(describe_error(event.get("error") or event))
         if "choices" in event or not event_type:
             self._chat_completions.parse(event)
         elif event_type == "chunk":  # The helper `chat.completions.stream` wraps each raw chunk.
@@ -113,8 +115,6 @@ class _SourceParser:
             self._responses.parse(event)
         elif event_type.startswith(("message_", "content_block_")):
             self._anthropic_messages.parse(event)
-        elif event_type == "error":
-            raise ModelError(describe_error(event.get("error") or event))
 
 
 def _to_json_value(value: Any) -> Any:

@@ -40,6 +40,7 @@ class ToolCall:
         id: The provider's call ID. The builder replaces a missing or duplicate ID when it starts the call.
         name: The tool name.
         is_provider_executed: Whether the provider runs the tool, in which case the page must not.
+        has_placeholder: Whether the input is a ``{}`` that is held back, because the real input may still replace it.
         has_text_input: Whether the input is free text. Its deltas then form a JSON string.
         arguments: The input so far, as the provider sent it.
         signature: The reasoning state that Gemini attaches to a call.
@@ -51,6 +52,7 @@ class ToolCall:
     name: str
     is_provider_executed: bool = False
     has_text_input: bool = False
+    has_placeholder: bool = False
     arguments: str = ""
     signature: Signature | None = None
     approval_id: str = ""

@@ -31,7 +31,7 @@ _CLIENT_CALL_TYPES = (
     "apply_patch_call",
 )
 """The calls that the application runs. Any other call, even of an unknown type, is the provider's by default."""
-_XAI_SERVER_TOOLS = ("x_keyword_search", "x_semantic_search", "x_user_search", "x_thread_fetch")
+_XAI_SERVER_TOOLS = ("x_keyword_search", "x_semantic_search", "x_user_search", "x_thread_fetch", "view_x_video")
 """Tools that xAI runs itself but reports as custom tool calls."""
 _OUTPUT_FIELDS = ("status", "results", "outputs", "tools")
 _NON_INPUT_FIELDS = ("type", "id", "call_id", "execution", "error", "output", "result", *_OUTPUT_FIELDS)
@@ -44,13 +44,13 @@ class _Item:
     Attributes:
         type: The item type.
         call: The tool call, if the item is one.
-        shown_parts: The list name (``content`` or ``summary``) and index of each part whose text has been reported.
+        shown_parts: The text reported so far for each part, by list name (``content`` or ``summary``) and index.
         is_done: Whether the complete item has been parsed.
     """
 
     type: str
     call: ToolCall | None = None
-    shown_parts: set[tuple[str, int]] = field(default_factory=set)
+    shown_parts: dict[tuple[str, int], list[str]] = field(default_factory=dict)
     is_done: bool = False
 
 
@@ -58,7 +58,7 @@ class ResponsesParser:
     """A parser for the events of one response.
 
     The format repeats content in deltas, ``done`` events and the final response, and compatible servers omit any of
-    these. The parser reports the first form that it sees.
+    these. The parser reports the first form that it sees, and whatever a later form appends to it.
     """
 
     def __init__(self, builder: ResponseBuilder) -> None:
@@ -86,8 +86,11 @@ class ResponsesParser:
                 self._add_annotation(get_object(event, "annotation"))
             case "audio.transcript.delta":
                 self._builder.add_text("text", get_text(event, "delta"))
-            case "completed" | "incomplete":
-                self._finish_response(response, is_complete=event_type == "completed")
+            case "completed" | "incomplete" | "done":
+                status = get_text(response, "status")
+                if status == "failed":
+                    raise ModelError(describe_error(response.get("error")))
+                self._finish_response(response, is_complete="incomplete" not in (event_type, status))
             case "failed" | "error":
                 raise ModelError(describe_error(response.get("error") or event.get("error")))
             case _:
@@ -133,16 +136,20 @@ class ResponsesParser:
         return item
 
     def _add_part_text(self, item: _Item, part: tuple[str, int], text: str, *, is_whole: bool) -> None:
-        if not text or (is_whole and part in item.shown_parts):
+        if is_whole:
+            shown = "".join(item.shown_parts.get(part, ()))
+            text = text.removeprefix(shown) if text.startswith(shown) else ""
+        if not text:
             return
         kind: BlockKind = "reasoning" if item.type == "reasoning" else "text"
+        separator = ""
         if kind == "reasoning" and item.shown_parts and part not in item.shown_parts:
-            text = f"\n\n{text}"  # The parts are paragraphs. They form one block because they share a signature.
-        item.shown_parts.add(part)
-        self._builder.add_text(kind, text)
+            separator = "\n\n"  # The parts are paragraphs. They form one block because they share a signature.
+        item.shown_parts.setdefault(part, []).append(text)
+        self._builder.add_text(kind, separator + text)
 
     def _add_arguments(self, call: ToolCall, text: str, *, is_whole: bool) -> None:
-        if not is_whole:
+        if not is_whole or call.has_placeholder:
             self._builder.add_arguments(call, text)
         elif text.startswith(call.arguments):
             self._builder.add_arguments(call, text.removeprefix(call.arguments))
@@ -161,8 +168,10 @@ class ResponsesParser:
             self._finish_content(item, fields)
         elif item_type.endswith("_output"):
             call_id = get_text(fields, "call_id")
-            if call := self._builder.find_call(call_id) if call_id else self._last_call:
-                self._add_result(call, fields)
+            call = self._builder.find_call(call_id) if call_id else self._last_call
+            # A program that waited for a client tool was called in an earlier response.
+            name = item_type.removesuffix("_output").removesuffix("_call")
+            self._add_result(call or self._builder.add_call(ToolCall(call_id, name)), fields)
         elif item_type == "mcp_list_tools" and fields.get("error"):
             self._add_result(self._builder.add_call(ToolCall(item_id, item_type)), fields)
 
@@ -170,7 +179,7 @@ class ResponsesParser:
         was_streamed = bool(item.shown_parts)
         for name in ("summary", "content"):
             for index, part in enumerate(get_objects(fields, name)):
-                if not was_streamed:
+                if not was_streamed or (name, index) in item.shown_parts:
                     self._add_part_text(item, (name, index), get_text(part, "text", "refusal"), is_whole=True)
                 for annotation in get_objects(part, "annotations"):
                     self._add_annotation(annotation)
@@ -251,4 +260,4 @@ def _is_provider_executed(item: Fields) -> bool:
 
 def _has_output_item(item: Fields) -> bool:
     """Return whether the result of a call that the provider runs is a separate item."""
-    return item["type"] == "tool_search_call" or ("call_id" in item and item["type"] != "custom_tool_call")
+    return item["type"] == "tool_search_call" or (bool(item.get("call_id")) and item["type"] != "custom_tool_call")

@@ -96,6 +96,12 @@ def test_run_starts_second_message_only_for_reasoning_between_text(name: str, co
     assert len({event["messageId"] for event in select(to_ag_ui(BY_NAME[name]), "TEXT_MESSAGE_START")}) == count
 
 
+@each_stream
+def test_unknown_events_change_nothing(stream: ProviderStream) -> None:
+    unknown = [{"type": name, "delta": "x", "error": "x"} for name in ("new", "response.new.delta", "message_new")]
+    assert to_parts([each for event in stream.events for each in (*unknown, {}, event)]) == stream.parts
+
+
 def test_accepts_sse_text() -> None:
     stream = BY_NAME["anthropic_web_search"]
     text = "data: {broken\n\n" + "\n\n".join(f"data: {json.dumps(event)}" for event in stream.events)
