@@ -51,7 +51,7 @@ class _Outage(NamedTuple):
     end_ms: int
     """Cluster time."""
     since_ms: int = 0
-    """The cluster time at which this outage began, or the earliest of the shorter ones that it replaced."""
+    """The cluster time at which this outage began. If it absorbed earlier, shorter ones, the start of the first."""
 
 
 class LeaseManager:
@@ -69,9 +69,13 @@ class LeaseManager:
         """The cluster time of a check, with the stream's slot and ID. Only the entries in ``_scheduled`` count."""
         self._scheduled: dict[StreamRef, int] = {}
         self._outages: list[_Outage] = []
-        """Past outages, oldest first. Each is longer than all later ones, and the first stands for the election."""
+        """Past outages, oldest first, in decreasing length. The election counts as one that restarts every lease."""
         self._confirmed_ms = 0
         """The cluster time at which the leader last confirmed its progress."""
+        self._uptime_ms = 0
+        """The total time between confirmations, excluding outages."""
+        self._grace_ends: dict[StreamRef, dict[Lease, int]] = {}
+        """For each overdue lease that an outage has restarted, the uptime at which it expires despite more outages."""
         self._expiring: set[ExpireLease] = set()
 
     def prepare(self, command: ExpireLease) -> ExpireLease:
@@ -107,6 +111,7 @@ class LeaseManager:
         self._term = term
         self._heap.clear()
         self._scheduled.clear()
+        self._grace_ends.clear()
 
     async def _begin_term(self) -> None:
         self._reset(self._group.term)
@@ -161,14 +166,25 @@ class LeaseManager:
             while self._outages and self._outages[-1].length_ms <= length_ms:
                 since_ms = self._outages.pop().since_ms
             self._outages.append(_Outage(length_ms, now_ms, since_ms))
+        else:
+            self._uptime_ms += length_ms
         return self._is_leading
 
     def _check_stream(self, ref: StreamRef, due_by_ms: int) -> list[ExpireLease]:
         """Return the commands that expire a stream's due leases, and schedule its next check."""
         meta = self._group.view.meta(ref)
+        grace_ends = self._grace_ends.pop(ref, {})
         if meta is None or not meta.leases:
             return []
-        deadlines = [self._deadline_ms(lease) for lease in meta.leases]
+        deadlines = []
+        for lease in meta.leases:
+            deadline_ms = self._deadline_ms(lease)
+            # Without this bound, outages that recur within one duration would keep a dead writer's lease forever.
+            if lease.renewed_at + lease.duration_ms <= due_by_ms < deadline_ms:
+                grace_end_ms = grace_ends.get(lease, self._uptime_ms + lease.duration_ms)
+                self._grace_ends.setdefault(ref, {})[lease] = grace_end_ms
+                deadline_ms = min(deadline_ms, due_by_ms + grace_end_ms - self._uptime_ms)
+            deadlines.append(deadline_ms)
         # A due stream is checked again in a later round, because its expiry can fail or lose against a renewal.
         self._schedule(ref, max(due_by_ms + 1, min(*deadlines, due_by_ms + MAX_CHECK_DELAY_MS)))
         return [

@@ -7,12 +7,13 @@ from collections.abc import AsyncIterator
 import pytest
 
 from durable_streams_cluster.api.interface import StreamInfo
-from durable_streams_cluster.common.errors import Overloaded
+from durable_streams_cluster.common.errors import Overloaded, StorageFull
 from durable_streams_cluster.common.limits import Limits
 from durable_streams_cluster.service.leases import BATCH_SIZE
 from durable_streams_cluster.streams.commands import Append, Create, ExpireLease, LeaseTerms, RenewLease
 from durable_streams_cluster.streams.outcomes import LeaseRenewed, Updated
-from tests.support.virtual_time_node import StallingKv, World, simulate, start_node
+from tests.cluster.driver.test_disk_space import set_free_space
+from tests.support.virtual_time_node import StallingKv, World, content, simulate, start_node
 
 TEXT = "text/plain"
 DURATION_S = 4
@@ -117,6 +118,21 @@ def test_short_pauses_do_not_keep_long_lease_alive() -> None:
     simulate(main)
 
 
+@pytest.mark.parametrize("is_writer_alive", [True, False])
+def test_recurring_outages_expire_only_dead_writer(is_writer_alive: bool) -> None:
+    async def main() -> None:
+        async with serve() as world:
+            await world.streams.create(create())
+            for _ in range(3 * DURATION_S):
+                asyncio.get_running_loop().virtual_selector.now_s += 2 * DURATION_S  # type: ignore[attr-defined]
+                await asyncio.sleep(1)
+                if is_writer_alive:
+                    await world.streams.renew_lease(RenewLease("s"))
+            assert await has_expired(world) != is_writer_alive
+
+    simulate(main)
+
+
 def test_slow_batch_does_not_postpone_leases_that_are_already_due() -> None:
     async def main() -> None:
         async with serve() as world:
@@ -155,5 +171,23 @@ def test_heartbeat_is_admitted_despite_overload(cause: str) -> None:
             with pytest.raises(Overloaded):
                 world.streams.append(append)
             assert isinstance(await world.streams.renew_lease(RenewLease("s")), LeaseRenewed)
+
+    simulate(main)
+
+
+def test_low_disk_space_blocks_neither_heartbeats_nor_expiry() -> None:
+    async def main() -> None:
+        async with serve() as world:
+            await world.streams.create(create())
+            await set_free_space(world, 1)
+            with pytest.raises(StorageFull):
+                await world.streams.append(Append("s", TEXT, b"x", False, None, None))
+            with pytest.raises(StorageFull):
+                await world.streams.renew_lease(RenewLease("s", final_message=b"longer", content_type=TEXT))
+            for _ in range(3):
+                await asyncio.sleep(DURATION_S - 1)
+                assert isinstance(await world.streams.renew_lease(RenewLease("s")), LeaseRenewed)
+            await assert_expires_in(world, DURATION_S)
+            assert await content(world, "s") == b"died"
 
     simulate(main)
