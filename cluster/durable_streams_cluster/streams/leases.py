@@ -13,7 +13,7 @@ See docs/design/time.md#writer-leases.
 from msgspec.structs import replace
 
 from durable_streams_cluster.common.limits import MAX_PRODUCER_LEASES
-from durable_streams_cluster.streams import producers, usage
+from durable_streams_cluster.streams import producers, retention, usage
 from durable_streams_cluster.streams.commands import Append, LeaseHolder, LeaseTerms, RenewLease, Stamp
 from durable_streams_cluster.streams.generations import needs_new_generation, start_generation
 from durable_streams_cluster.streams.metadata import Lease, StreamMeta, StreamRef, content_types_match
@@ -25,6 +25,7 @@ from durable_streams_cluster.streams.outcomes import (
     ProducerFenced,
     QuotaExceeded,
     StreamClosed,
+    StreamFull,
     TooManyLeases,
     TypeMismatch,
 )
@@ -104,6 +105,7 @@ def renew(
             writes.append(PutProducer(ref, holder.producer_id, ProducerState(holder.epoch, -1, meta.tail)))
         if state is None:
             updated = replace(meta, producer_bytes=meta.producer_bytes + producers.state_size(holder.producer_id))
+    old_message_bytes = lease.final_message_bytes
     lease = replace(lease, renewed_at=stamp.cluster_ms, duration_ms=command.duration_ms or lease.duration_ms)
     if not command.is_heartbeat:
         message = view.final_message(ref, lease.producer_id) if message is None else message
@@ -113,6 +115,11 @@ def renew(
     added_bytes = (usage.stream_usage(updated) - usage.stream_usage(meta)).stored_bytes
     if (violation := usage.check_growth(command.quota, ref, meta, added_bytes, view.usage)) is not None:
         return violation, []
+    # Expiry ignores the size limit. Without this check, abandoned leases could extend a full stream without bound.
+    if lease.final_message_bytes > old_message_bytes and meta.tail + lease.final_message_bytes > retention.max_tail(
+        meta
+    ):
+        return StreamFull(max_bytes=retention.size_limit(meta)), []
     return LeaseRenewed(lease.duration_ms), [*writes, PutMeta(ref, updated, added_bytes)]
 
 

@@ -153,6 +153,16 @@ def test_limits_block_neither_heartbeat_nor_final_message(machine: Machine, hold
     assert content(machine) == b"x!"
 
 
+def test_abandoned_leases_cannot_extend_full_stream(machine: Machine) -> None:
+    start(machine, HOLDER, max_bytes=1)
+    machine.apply(batch(0))
+    assert isinstance(machine.apply(acquire()), o.LeaseRenewed)  # A retry still succeeds.
+    assert machine.apply(c.RenewLease("s", HOLDER, None, b"longer", TEXT)) == o.StreamFull(max_bytes=1)
+    machine.apply(expiry_of(machine, HOLDER))
+    assert machine.apply(acquire(c.LeaseHolder("p", 1))) == o.StreamFull(max_bytes=1)
+    assert content(machine) == b"x!"
+
+
 def test_producer_leases_are_bounded() -> None:
     machine = Machine(None)
     start(machine, None)

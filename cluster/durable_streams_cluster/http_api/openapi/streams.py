@@ -363,6 +363,7 @@ _UPDATE = Operation(
         Error(409, "stream_closed", [CLOSED, TAIL_OFFSET]),
         Error(409, "too_many_leases"),
         Error(412, "metadata_version_mismatch"),
+        Error(413, "stream_full"),
     ],
 )
 _DELETE = Operation(
