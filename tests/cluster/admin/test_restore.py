@@ -13,11 +13,12 @@ from unittest import mock
 
 import pytest
 
+from durable_streams_client import WriterLease
 from durable_streams_client.admin.backup import operations
 from durable_streams_client.admin.backup.manifest import Manifest
 from durable_streams_client.admin.backup.repository import FileRepository
 from durable_streams_client.cli import main
-from durable_streams_client.errors import RepositoryError
+from durable_streams_client.errors import LeaseExpiredError, RepositoryError
 from durable_streams_client.sync import Client
 from durable_streams_cluster.admin.offline import inspect_data_dir
 from durable_streams_cluster.admin.restore import restore
@@ -38,11 +39,15 @@ def backups(tmp_path_factory: pytest.TempPathFactory) -> FileRepository:
         target = ["--target", f"127.0.0.1:{node.ports['grpc']}"]
         stream = client.stream("s", content_type="text/plain")
         stream.create()
+        leased = client.stream("leased", content_type="text/plain")
+        leased.create(lease=WriterLease(2, "died"))
+        writer = leased.producer()
         for text in APPENDS:
             stream.append(text.encode())
             if text != APPENDS[-1]:
                 with mock.patch("os.setpriority"):  # The command would permanently lower this process's priority.
                     assert main.main(["admin", "backup", "create", str(folder / "kept"), *target]) == 0
+        writer.close_stream("done")
         (folder / "kept" / "lost").write_text(stream.head().offset)
         (folder / "kept" / "cluster").write_text(fetch_readiness(node))
     return FileRepository(folder / "kept")
@@ -89,6 +94,17 @@ def test_restores_only_writes_acknowledged_before_backup(backups: FileRepository
             urllib.request.urlopen(f"{server.stream('s')}?offset={lost}")
         assert raised.value.code == 410
         raised.value.close()
+
+
+def test_restored_writer_lease_expires_with_its_final_message(backups: FileRepository, tmp_path: Path) -> None:
+    server = Server(tmp_path)
+    restore_backup(backups, tmp_path / "data")
+    with running(server), Client(f"127.0.0.1:{server.ports['grpc']}") as client:
+        stream = client.stream("leased", content_type="text/plain")
+        with stream.consume() as pages:
+            assert [body for page in pages for body in page.bodies] == [b"died"]
+        with pytest.raises(LeaseExpiredError):
+            stream.append(b"late")
 
 
 def test_restores_older_backup_by_id(

@@ -9,7 +9,7 @@ from durable_streams_cluster.api.validation import BadRequest
 from durable_streams_cluster.common.errors import ClusterError, OutcomeUnknown, Overloaded
 from durable_streams_cluster.features.subscriptions import dispatcher
 from durable_streams_cluster.features.subscriptions.dispatcher import WebhookResponse, WebhookUnreachableError
-from durable_streams_cluster.streams.commands import Append
+from durable_streams_cluster.streams.commands import Append, LeaseHolder, RenewLease
 from tests.cluster.features.subscriptions.harness import (
     BASE_URL,
     WEBHOOK_URL,
@@ -49,6 +49,23 @@ def test_webhook_receives_only_new_data() -> None:
             name: n for name, n in scrape(node.world.metrics).items() if name.startswith("webhook_deliveries_total")
         }
         assert outcomes == {"webhook_deliveries_total{outcome=done}": 2}
+
+    run_scenario(main)
+
+
+def test_final_message_of_writer_lease_wakes_subscription_but_heartbeat_does_not() -> None:
+    async def main(node: SubscriptionNode) -> None:
+        streams, holder = node.world.streams, LeaseHolder("writer", 0)
+        node.tasks.append(asyncio.ensure_future(streams.leases.run()))
+        await node.write("a/chat")
+        await node.request("create", body=webhook_spec())
+        await streams.renew_lease(RenewLease("a/chat", holder, 2_000, b"1", "application/json"))
+        await streams.renew_lease(RenewLease("a/chat", holder))
+        await asyncio.sleep(1)
+        assert node.deliveries == []
+        await asyncio.sleep(5)
+        ((_, _, payload),) = node.deliveries
+        assert [stream["tail_offset"] for stream in payload["streams"]] == [await node.tail("a/chat")]
 
     run_scenario(main)
 
