@@ -97,19 +97,22 @@ class Principal:
         """Return whether the principal has neither expired nor been invalidated by a policy change."""
         return not self._epoch.has_ended and self.expires_at_ms > now_ms
 
-    def charge(self, now_ms: Callable[[], int], *, requests: int = 0, append_bytes: int = 0) -> None:
+    def charge(
+        self, now_ms: Callable[[], int], *, requests: int = 0, append_bytes: int = 0, is_heartbeat: bool = False
+    ) -> None:
         """Charge requests and append bytes against the rate limits, and count them for metrics.
 
         Args:
             now_ms: Returns the monotonic time in milliseconds.
             requests: The number of requests.
             append_bytes: The number of bytes to append.
+            is_heartbeat: Whether the request is a heartbeat of a writer lease, which has a separate allowance.
 
         Raises:
             Overloaded: A rate limit is exceeded.
         """
         if self.rate_limiter is not None:
-            self.rate_limiter.charge(now_ms(), requests=requests, append_bytes=append_bytes)
+            self.rate_limiter.charge(now_ms(), requests=requests, append_bytes=append_bytes, is_heartbeat=is_heartbeat)
         self._counters.requests += requests
         self._counters.append_bytes += append_bytes
 

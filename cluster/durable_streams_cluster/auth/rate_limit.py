@@ -45,21 +45,24 @@ class RateLimiter:
     def __init__(self, limits: PrincipalLimits, now_ms: int) -> None:
         self.limits = limits
         self._requests = _TokenBucket(limits.requests_per_second, "requests", now_ms)
+        self._heartbeats = _TokenBucket(limits.requests_per_second, "lease heartbeats", now_ms)
+        """A separate allowance, so that a principal's other requests cannot make its writer leases expire."""
         self._bytes = _TokenBucket(limits.append_bytes_per_second, "append bytes", now_ms)
         self.live_reads = 0
         """The number of open live reads."""
 
-    def charge(self, now_ms: int, *, requests: int = 0, append_bytes: int = 0) -> None:
-        """Charge requests and bytes that are about to be appended.
+    def charge(self, now_ms: int, *, requests: int = 0, append_bytes: int = 0, is_heartbeat: bool = False) -> None:
+        """Charge requests and bytes that are about to be appended. ``is_heartbeat`` selects the request allowance.
 
         Raises:
             Overloaded: A rate limit is exceeded. Nothing is charged.
         """
+        request_bucket = self._heartbeats if is_heartbeat else self._requests
         if requests:
-            self._requests.check(now_ms)
+            request_bucket.check(now_ms)
         if append_bytes:
             self._bytes.check(now_ms)
-        self._requests.consume(requests)
+        request_bucket.consume(requests)
         self._bytes.consume(append_bytes)
 
     def check_append_bytes(self, now_ms: int) -> None:
@@ -67,8 +70,8 @@ class RateLimiter:
         self._bytes.check(now_ms)
 
     def is_full(self, now_ms: int) -> bool:
-        """Return whether both rate limits have refilled, so that a new limiter would allow no more than this one."""
-        return self._requests.is_full(now_ms) and self._bytes.is_full(now_ms)
+        """Return whether all rate limits have refilled, so that a new limiter would allow no more than this one."""
+        return all(bucket.is_full(now_ms) for bucket in (self._requests, self._heartbeats, self._bytes))
 
     def begin_live_read(self) -> None:
         """Register a new live read.

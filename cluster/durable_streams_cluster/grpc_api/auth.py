@@ -71,12 +71,16 @@ class Caller:
             return principal
         return None
 
-    def charge(self, principal: Principal, requests: int, append_bytes: int) -> None:
+    def charge(self, principal: Principal, requests: int, append_bytes: int, *, is_heartbeat: bool = False) -> None:
         """Charge the rate limits of the caller's principal. Raises Overloaded if one is exceeded."""
         if self._authenticator is not None:
-            principal.charge(self._clock.monotonic_ms, requests=requests, append_bytes=append_bytes)
+            principal.charge(
+                self._clock.monotonic_ms, requests=requests, append_bytes=append_bytes, is_heartbeat=is_heartbeat
+            )
 
-    async def admit(self, authorize: Authorize, *, requests: int = 1, append_bytes: int = 0) -> Principal:
+    async def admit(
+        self, authorize: Authorize, *, requests: int = 1, append_bytes: int = 0, is_heartbeat: bool = False
+    ) -> Principal:
         """Authenticate the caller, charge its rate limits, and authorize its request.
 
         Raises:
@@ -86,7 +90,7 @@ class Caller:
             Unavailable: The credentials cannot be verified right now.
         """
         principal = await self.authenticate()
-        self.charge(principal, requests, append_bytes)
+        self.charge(principal, requests, append_bytes, is_heartbeat=is_heartbeat)
         authorize(principal)
         return principal
 

@@ -45,6 +45,7 @@ class RpcRunner:
         *,
         requests: int = 1,
         append_bytes: int = 0,
+        is_heartbeat: bool = False,
     ) -> T:
         """Authenticate, charge and authorize a call, and then run its handler.
 
@@ -55,11 +56,12 @@ class RpcRunner:
             handler: Returns the response. It may raise ``BadRequest``, ``ClusterError`` or ``RpcFailure``.
             requests: The requests to charge to the caller's rate limit.
             append_bytes: The bytes to charge to the caller's append rate limit.
+            is_heartbeat: Whether the call is a heartbeat of a writer lease, which has a separate allowance.
         """
         code = grpc.StatusCode.CANCELLED
         try:
             caller = self._callers.from_context(context)
-            await caller.admit(authorize, requests=requests, append_bytes=append_bytes)
+            await caller.admit(authorize, requests=requests, append_bytes=append_bytes, is_heartbeat=is_heartbeat)
             response = await handler(caller)
         except (RpcFailure, BadRequest, ClusterError) as reason:
             error = _to_error(reason)

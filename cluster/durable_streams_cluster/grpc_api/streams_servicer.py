@@ -128,4 +128,9 @@ class _StreamsServicer(StreamsServicer):
         append_bytes: int = 0,
     ) -> Awaitable[T]:
         authorize = partial(self._handlers.authorize, request)
-        return self._runner.run(method, context, authorize, handler, append_bytes=append_bytes)
+        is_heartbeat = isinstance(request, pb.RenewLeaseRequest) and not (
+            request.HasField("duration_ms") or request.HasField("final_message")
+        )
+        return self._runner.run(
+            method, context, authorize, handler, append_bytes=append_bytes, is_heartbeat=is_heartbeat
+        )

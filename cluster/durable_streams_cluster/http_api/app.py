@@ -220,7 +220,8 @@ class HttpApp:
         else:
             principal = await route.authenticate(request, target)
         mark_authenticated(request.scope, principal)
-        self.auth.charge(principal, requests=1)
+        is_heartbeat = name == "stream.renew_lease" and requests.is_heartbeat(request.headers)
+        self.auth.charge(principal, requests=1, is_heartbeat=is_heartbeat)
         authorize = partial(route.authorize, request, target)
         authorize(principal)
         try:
@@ -354,7 +355,7 @@ class HttpApp:
         """Read and decompress the whole body, within the size limit, the timeout and the limit on buffered bodies."""
         headers = request.headers
         is_gzipped = h.is_body_gzipped(headers, is_forwarded=is_forwarded)
-        if b"transfer-encoding" in headers or headers.get(b"content-length", b"0") != b"0":
+        if requests.has_body(headers):
             self.auth.check_append_bytes(principal)
         budget = self._body_budget(principal)
         body = await self._receive_body(headers, request.receive, budget)

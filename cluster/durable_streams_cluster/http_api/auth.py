@@ -87,10 +87,14 @@ class HttpAuthenticator:
         if principal.rate_limiter is not None:
             principal.rate_limiter.check_append_bytes(self._clock.monotonic_ms())
 
-    def charge(self, principal: Principal, *, requests: int = 0, append_bytes: int = 0) -> None:
+    def charge(
+        self, principal: Principal, *, requests: int = 0, append_bytes: int = 0, is_heartbeat: bool = False
+    ) -> None:
         """Charge the principal's rate limits. Raises Overloaded if one is exceeded."""
         if self._authenticator is not None:
-            principal.charge(self._clock.monotonic_ms, requests=requests, append_bytes=append_bytes)
+            principal.charge(
+                self._clock.monotonic_ms, requests=requests, append_bytes=append_bytes, is_heartbeat=is_heartbeat
+            )
 
 
 def mark_authenticated(scope: Mapping[str, Any], principal: Principal) -> None:

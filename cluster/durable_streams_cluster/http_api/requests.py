@@ -176,6 +176,16 @@ def _decode_stream_lease(headers: Headers, content_type: str | None) -> LeaseTer
     return LeaseTerms(duration_ms, validation.encode_final_message(message, content_type, "Stream-Lease-Final-Message"))
 
 
+def has_body(headers: Headers) -> bool:
+    """Return whether the headers announce a request body."""
+    return b"transfer-encoding" in headers or headers.get(b"content-length", b"0") != b"0"
+
+
+def is_heartbeat(headers: Headers) -> bool:
+    """Return whether a PATCH request with Stream-Lease only renews a lease."""
+    return headers[b"stream-lease"] == b"renew" and not (has_body(headers) or b"stream-lease-final-message" in headers)
+
+
 def decode_renew_lease(path: str, headers: Headers, body: bytes, limits: Limits) -> RenewLease:
     """Decode a PATCH request with Stream-Lease (a protocol extension). The body is the new final message."""
     unsupported = (*_UNSUPPORTED_PATCH_HEADERS, "Stream-Metadata", "If-Match")
@@ -184,7 +194,7 @@ def decode_renew_lease(path: str, headers: Headers, body: bytes, limits: Limits)
     if action not in (b"acquire", b"renew"):
         raise BadRequest("Stream-Lease", "must be acquire or renew on PATCH; release a lease with POST")
     if action == b"acquire" and holder is None:
-        raise BadRequest("Producer-Id", "is required to acquire a lease; a stream lease is given by the PUT")
+        raise BadRequest("Producer-Id", "is required to acquire a lease; create a stream lease with PUT")
     if (action == b"acquire") != (duration_ms is not None):
         raise BadRequest("Stream-Lease-Duration", "is required with Stream-Lease: acquire, and not allowed with renew")
     message, field, content_type = h.final_message(headers), "Stream-Lease-Final-Message", None
@@ -215,7 +225,7 @@ def decode_delete(path: str, headers: Headers) -> Delete:
 def decode_replace_metadata(path: str, headers: Headers) -> ReplaceMetadata:
     """Decode a PATCH request without Stream-Lease (a protocol extension)."""
     _reject_headers(headers, _LEASE_TERMS_HEADERS, "requires Stream-Lease on PATCH")
-    if b"transfer-encoding" in headers or headers.get(b"content-length", b"0") != b"0":
+    if has_body(headers):
         raise BadRequest("body", "must be empty on PATCH; send the JSON object in the Stream-Metadata header")
     _reject_headers(headers, _UNSUPPORTED_PATCH_HEADERS, "is not supported on PATCH, which replaces only the metadata")
     user_metadata = h.user_metadata(headers)

@@ -55,3 +55,11 @@ def test_unset_limits_are_not_enforced() -> None:
     limiter = RateLimiter(PrincipalLimits(live_reads=1), 0)
     limiter.charge(0, requests=1000, append_bytes=2**40)
     assert not PrincipalLimits(streams=1).has_traffic_limit
+
+
+def test_heartbeats_have_separate_allowance() -> None:
+    limiter = RateLimiter(PrincipalLimits(requests_per_second=1), 0)
+    limiter.charge(0, requests=1)
+    limiter.charge(0, requests=1, is_heartbeat=True)
+    with pytest.raises(Overloaded, match="1 lease heartbeats per second"):
+        limiter.charge(0, requests=1, is_heartbeat=True)

@@ -350,7 +350,9 @@ async def find_violations(deployment: Deployment, server: str, table: Mapping[st
             tenant.credential_suffix = "x" if label == "authentication" else ""
             tenant.payload = b"x" * (MAX_BYTES + 1 if label == POLICY else 7)
             if label == "request rate":
-                (await tenant.rate_limiter()).charge(now_ms(), requests=10_000)
+                # Exhaust only the allowance that the request must use.
+                is_heartbeat = name.endswith(" heartbeat")
+                (await tenant.rate_limiter()).charge(now_ms(), requests=10_000, is_heartbeat=is_heartbeat)
             elif label == BYTE_RATE:
                 (await tenant.rate_limiter()).charge(now_ms(), append_bytes=10_000)
             elif label == LIVE_READS:
