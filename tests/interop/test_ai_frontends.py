@@ -8,6 +8,7 @@ from collections import defaultdict
 from collections.abc import AsyncIterator, Iterator
 from pathlib import Path
 from typing import Any
+from uuid import uuid4
 
 import pytest
 import uvicorn
@@ -23,6 +24,7 @@ from tests.support.server_process import LOOPBACK, Server, running_server
 pytestmark = pytest.mark.nightly(part="browser")
 
 PROJECT = Path(__file__).parent / "ai_frontends"
+GUIDE = Path(__file__).parents[2] / "docs" / "guides" / "ai.md"
 
 
 def completion(finish_reason: str | None = None, **delta: Any) -> dict[str, Any]:
@@ -109,9 +111,9 @@ def make_cases(package: str) -> list[dict[str, Any]]:
     ]
     for name in ("text", "tool_call", "silent"):
         cases += [{"name": name, "action": "stop"}, {"name": name, "action": "kill", "fails": True}]
+    cases.append({"name": "tool_call", "hasTool": True})
     if package.startswith("tanstack"):
         cases += [
-            {"name": "tool_call", "hasTool": True},
             {"name": "text", "message": IMAGE_MESSAGE, "shows": ["cat.png"]},
             {"name": "text", "regenerates": True},
             *(
@@ -158,8 +160,12 @@ def make_backend(helper: ChatSessions | UIMessageStreams) -> FastAPI:
         chat, name = chats[id], id.partition(":")[0]
         events = chat.play(PROVIDER_EVENTS.get(name) or AGENT_EVENTS[name])
         if isinstance(helper, UIMessageStreams):
-            chat.history = body["messages"]
-            return await helper.ui_message_stream_response(id, ui_message_chunks(events))
+            *earlier, last = body["messages"]
+            message_id = None
+            if last["role"] == "assistant":
+                message_id, last = last["id"], {**last, "id": uuid4().hex}
+            chat.history = [*earlier, last]
+            return await helper.ui_message_stream_response(id, ui_message_chunks(events, message_id))
         source = events if name in AGENT_EVENTS and not chat.paused.is_set() else ag_ui_events(events, id)
         return await helper.durable_chat_session_response(id, body["messages"][-1:], source)
 
@@ -221,7 +227,7 @@ def test_reloaded_page_equals_live_page(server: Server, package: str) -> None:
             backend = uvicorn.Server(uvicorn.Config(make_backend(helper), log_config=None, timeout_graceful_shutdown=1))
             serving = asyncio.create_task(backend.serve([listener]))
             backend_url = f"http://{LOOPBACK}:{listener.getsockname()[1]}"
-            arguments = [package, backend_url, read_url, json.dumps(make_cases(package))]
+            arguments = [package, backend_url, read_url, json.dumps(make_cases(package)), str(GUIDE)]
             try:
                 await asyncio.to_thread(npm.run_script, PROJECT / "pages.mjs", arguments, 300, PROJECT)
             finally:

@@ -3,7 +3,7 @@
 import asyncio
 import contextlib
 from collections.abc import AsyncIterable, AsyncIterator, Callable, Iterable, Mapping, Sequence
-from typing import Any, Literal
+from typing import Any, Literal, NamedTuple
 from uuid import uuid4
 
 from starlette.responses import Response
@@ -18,7 +18,13 @@ from durable_streams_client.ai.ag_ui import (
 )
 from durable_streams_client.ai.chunks import JSON_TYPE, Chunk
 from durable_streams_client.ai.paths import chat_path
-from durable_streams_client.ai.tanstack_messages import Message, MessageBuilder, echo_events, needs_library
+from durable_streams_client.ai.tanstack_messages import (
+    Message,
+    MessageBuilder,
+    echo_events,
+    find_resent_message,
+    needs_library,
+)
 from durable_streams_client.ai.writer import (
     DEFAULT_ERROR_TEXT,
     DRAIN_TIMEOUT_S,
@@ -31,13 +37,23 @@ from durable_streams_client.ai.writer import (
     was_ended_by_other_client,
 )
 from durable_streams_client.client import Client
-from durable_streams_client.errors import DurableStreamError, PermissionDeniedError, StreamExistsError
+from durable_streams_client.errors import (
+    DurableStreamError,
+    LeaseExpiredError,
+    OffsetMismatchError,
+    OutcomeUnknownError,
+    PermissionDeniedError,
+    StreamExistsError,
+    TooLargeError,
+)
 from durable_streams_client.streams.producer import Producer
 from durable_streams_client.streams.stream import MAX_READ_COUNT, Stream
 from durable_streams_client.types import START, Offset, WriterLease
 
 STOP_EPOCH = 1
 """The producer epoch of a stop request. It fences the writer of a response, whose epoch is 0."""
+MAX_REPLACE_ATTEMPTS = 5
+"""The maximum number of attempts to append a ``MESSAGES_SNAPSHOT`` while other requests extend the chat."""
 
 
 class ChatSessions(ResponseWriter):
@@ -49,7 +65,7 @@ class ChatSessions(ResponseWriter):
 
         @app.post("/api/chat")
         async def chat(id: str, body: dict) -> Response:
-            events = ag_ui_events(await call_model(body["messages"]), id)
+            events = ag_ui_events(call_model(body["messages"]), id)
             return await sessions.durable_chat_session_response(id, body["messages"][-1:], events)
 
     Call ``open`` before the browser subscribes, because a missing stream ends its subscription permanently. Use the
@@ -128,7 +144,8 @@ class ChatSessions(ResponseWriter):
         Args:
             chat_id: The chat ID.
             new_messages: The last messages from the browser. Of a message that is already in the stream, only new tool
-                results are stored. Resending the user's last message replaces the response to it.
+                results are stored. Resending the user's last message stops the responses in flight, and replaces the
+                response to that message.
             source: The response, as AG-UI events: mappings, pydantic models or SSE text. See ``ag_ui_events``.
             mode: ``"immediate"`` returns as soon as the user's messages are committed. ``"await"`` returns after the
                 whole response has been written.
@@ -141,8 +158,12 @@ class ChatSessions(ResponseWriter):
             DurableStreamError: The user's messages, or in ``"await"`` mode the response, could not be stored.
         """
         stream = await self.open(chat_id)
-        history, is_complete = await _read_history(stream)
-        echo = echo_events(history, list(new_messages), can_replace_history=is_complete)
+        messages = list(new_messages)
+        history = await _read_history(stream)
+        if history.has_response_in_flight and find_resent_message(history.messages, messages) is not None:
+            await self.stop_response(chat_id)
+            history = await _read_history(stream)
+        echo = await _prepare_echo(stream, history, messages)
         sink = _AgUiSink(stream, chat_id, self._lease_duration_s, self._format_expiry())
         try:
             await sink.start(echo)
@@ -172,6 +193,8 @@ class ChatSessions(ResponseWriter):
         """
         try:
             await _stop_responses(self._chat_stream(chat_id), OpenItems(chat_id), self._lease_duration_s)
+        except LeaseExpiredError:
+            pass  # This request stalled, and the final message of its lease has stopped the responses.
         except DurableStreamError as error:  # A concurrent stop request can take over from this one.
             if not was_ended_by_other_client(error):
                 raise
@@ -237,17 +260,57 @@ async def _read_events(stream: Stream, offset: Offset = START) -> AsyncIterator[
             return
 
 
-async def _read_history(stream: Stream) -> tuple[list[Message], bool]:
-    """Return a chat's messages, and whether they are complete. They are not if the client may not read the chat."""
-    builder, is_complete = MessageBuilder(), True
+class _History(NamedTuple):
+    """A chat's messages at one offset.
+
+    Attributes:
+        messages: The messages.
+        tail: The offset just after them.
+        is_complete: False if the client may not read the chat, or if only TanStack AI can build some messages.
+        has_response_in_flight: Whether a response has started and not ended.
+    """
+
+    messages: list[Message]
+    tail: Offset
+    is_complete: bool
+    has_response_in_flight: bool
+
+
+async def _read_history(stream: Stream) -> _History:
+    builder, open_items = MessageBuilder(), OpenItems(stream.path)
+    tail, is_complete = START, True
     try:
-        async for events, _ in _read_events(stream):
+        async for events, next_offset in _read_events(stream):
+            tail = next_offset
             for event in events:
                 builder.apply(event)
+                open_items.observe(event)
                 is_complete = is_complete and not needs_library(event)
     except PermissionDeniedError:
         is_complete = False
-    return builder.messages, is_complete
+    return _History(builder.messages, tail, is_complete, bool(open_items.producer_ids))
+
+
+async def _prepare_echo(stream: Stream, history: _History, new_messages: Sequence[Chunk]) -> list[Chunk]:
+    """Append a ``MESSAGES_SNAPSHOT`` if the browser's messages need one, and return the events that remain to append.
+
+    That event replaces all messages on every page, so it is appended only if the chat has not grown since it was read.
+    It would also cut off a response in flight. If it cannot be appended, plain events are used, which erase nothing.
+    """
+    for _ in range(MAX_REPLACE_ATTEMPTS):
+        can_replace = history.is_complete and not history.has_response_in_flight
+        echo = echo_events(history.messages, new_messages, can_replace_history=can_replace)
+        if not echo or echo[0]["type"] != "MESSAGES_SNAPSHOT":
+            return echo
+        try:
+            await stream.append(encode_chunks(echo), if_match=history.tail)
+        except (OffsetMismatchError, OutcomeUnknownError):  # If the append was committed, the new history includes it.
+            history = await _read_history(stream)
+        except TooLargeError:
+            break
+        else:
+            return []
+    return echo_events(history.messages, new_messages, can_replace_history=False)
 
 
 async def _stop_responses(stream: Stream, open_items: OpenItems, lease_duration_s: float) -> None:
@@ -269,7 +332,9 @@ async def _stop_responses(stream: Stream, open_items: OpenItems, lease_duration_
                 producer = stream.producer(producer_id, epoch=STOP_EPOCH, lease=lease)
                 producers[producer_id] = await stack.enter_async_context(producer)
         if open_items.producer_ids:
-            await producers[open_items.producer_ids[0]].release_lease(*map(encode_chunk, open_items.stop_events()))
+            # Concurrent stop requests share producers, and the cluster stores only one batch per producer. Requests
+            # that have seen different responses must not be deduplicated, so the newest response's producer is used.
+            await producers[open_items.producer_ids[-1]].release_lease(*map(encode_chunk, open_items.stop_events()))
 
 
 class _AgUiSink:

@@ -379,7 +379,8 @@ def echo_events(history: Sequence[Message], new_messages: Sequence[Chunk], *, ca
     Args:
         history: The stored messages.
         new_messages: The last messages of the browser. They may include stored ones.
-        can_replace_history: Whether ``history`` is complete, so that a ``MESSAGES_SNAPSHOT`` of it loses nothing.
+        can_replace_history: Whether a ``MESSAGES_SNAPSHOT`` of ``history`` would lose nothing. Such an event is always
+            the first in the result.
     """
     stored = {message["id"]: message for message in history}
     added = [
@@ -393,15 +394,19 @@ def echo_events(history: Sequence[Message], new_messages: Sequence[Chunk], *, ca
         if part.get("type") == "tool-result"
         and not any(_is_result_of(old, part.get("toolCallId")) for old in stored[message["id"]]["parts"])
     ]
-    if can_replace_history and new_messages and not added:
-        last_user = max((index for index, message in enumerate(history) if message["role"] == "user"), default=-1)
-        if 0 <= last_user < len(history) - 1 and history[last_user]["id"] == new_messages[-1].get("id"):
-            # The browser regenerates the last response, which it has already removed from its own messages.
-            return [{"type": "MESSAGES_SNAPSHOT", "messages": history[: last_user + 1]}]
+    if can_replace_history and not added and (index := find_resent_message(history, new_messages)) is not None:
+        # The browser regenerates the last response, which it has already removed from its own messages.
+        return [{"type": "MESSAGES_SNAPSHOT", "messages": history[: index + 1]}] if history[index + 1 :] else events
     if can_replace_history and any([part.get("type") for part in new["parts"]] not in ([], ["text"]) for new in added):
         # No other AG-UI event can carry the images or files of a user's message.
         return [{"type": "MESSAGES_SNAPSHOT", "messages": [*history, *added]}, *events]
     return [*events, *(event for message in added for event in _text_events(message))]
+
+
+def find_resent_message(history: Sequence[Message], new_messages: Sequence[Chunk]) -> int | None:
+    """Return the index of the last user message in ``history`` if ``new_messages`` ends with it, or else None."""
+    index = max((index for index, message in enumerate(history) if message["role"] == "user"), default=None)
+    return index if index is not None and new_messages and history[index]["id"] == new_messages[-1].get("id") else None
 
 
 def _result_event(part: Chunk) -> Chunk:

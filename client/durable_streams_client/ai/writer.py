@@ -127,7 +127,9 @@ class ResponseWriter:
                 raise producer_stopped.result()
             if copying.cancelled():
                 return await sink.stop()
-            if isinstance(error := copying.exception(), Exception):
+            if isinstance(error := copying.exception(), ProducerFencedError):
+                raise error  # The sink has noticed a stop before its producer did. The model has not failed.
+            if isinstance(error, Exception):
                 log.error("model response failed", exc_info=error, extra={"fields": {"stream": path}})
                 return await sink.fail(self._format_error(error))
             return await sink.finish()

@@ -1,5 +1,6 @@
 """``ChatSessions``: the routes and the initial snapshot for TanStack AI."""
 
+import asyncio
 from collections.abc import AsyncIterator
 from typing import Any
 from urllib.parse import quote
@@ -13,7 +14,8 @@ from durable_streams_client import Client
 from durable_streams_client.ai import ChatSessions
 from durable_streams_client.ai.ag_ui import RESPONSE_ENDED
 from durable_streams_client.ai.writer import DEFAULT_ERROR_TEXT
-from durable_streams_client.errors import PermissionDeniedError
+from durable_streams_client.errors import OutcomeUnknownError, PermissionDeniedError, TooLargeError
+from durable_streams_client.streams.producer import Producer
 from durable_streams_client.streams.stream import Stream
 from tests.client.ai.apps import FakeResponse, browser_for, run_script
 from tests.support.server_process import Server
@@ -40,6 +42,8 @@ def make_app(sessions: ChatSessions, model_response: FakeResponse) -> FastAPI:
 
 QUESTION = {"messages": [{"id": "q", "role": "user", "parts": [{"type": "text", "content": "why?"}]}]}
 USER_MESSAGE = QUESTION["messages"][0]
+IMAGE = {"type": "image", "source": {"type": "url", "value": "cat.png"}}
+IMAGE_MESSAGE = {"id": "image", "role": "user", "parts": [IMAGE]}
 TOOL_EVENTS = (
     {"type": "TOOL_CALL_START", "toolCallId": "c", "toolCallName": "look", "parentMessageId": "a"},
     {"type": "TOOL_CALL_ARGS", "toolCallId": "c", "delta": "{}"},
@@ -161,6 +165,64 @@ def test_stop_ends_responses_that_have_no_events_yet(server: Server) -> None:
     run_script(server, script)
 
 
+def test_concurrent_stops_end_response_that_starts_between_them(
+    server: Server, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    release_lease = Producer.release_lease
+
+    async def script(client: Client, chat: str) -> None:
+        gates: asyncio.Queue[asyncio.Event] = asyncio.Queue()
+
+        async def release_when_allowed(producer: Producer, *records: Any) -> Any:
+            if records:
+                gates.put_nowait(gate := asyncio.Event())
+                await gate.wait()
+            return await release_lease(producer, *records)
+
+        async with ChatSessions(client, drain_timeout_s=0) as sessions:
+            with monkeypatch.context() as patch:
+                patch.setattr(Producer, "release_lease", release_when_allowed)
+                stops = []
+                for _ in range(2):
+                    await sessions.durable_chat_session_response(chat, [], FakeResponse())
+                    stops.append((asyncio.create_task(sessions.stop_response(chat)), await gates.get()))
+                for stop, gate in stops:
+                    gate.set()
+                    await stop
+            _, offset = await sessions.materialize_snapshot(chat)
+            assert offset == (await (await sessions.open(chat)).head()).offset
+
+    run_script(server, script)
+
+
+def test_stop_succeeds_if_its_own_lease_expires(server: Server, monkeypatch: pytest.MonkeyPatch) -> None:
+    async def script(client: Client, chat: str) -> None:
+        async def stall(producer: Producer, *records: Any) -> Any:
+            monkeypatch.undo()
+            producer._lease.stop()
+            await read_until((await sessions.open(chat)).consume().iter_json(), "RUN_FINISHED")
+            return await producer.release_lease(*records)
+
+        async with ChatSessions(client, drain_timeout_s=0) as sessions:
+            await sessions.durable_chat_session_response(chat, [], FakeResponse())
+            monkeypatch.setattr(Producer, "release_lease", stall)
+            assert (await ChatSessions(client, lease_duration_s=1).stop_response(chat)).status_code == 204
+
+    run_script(server, script)
+
+
+def test_stop_before_first_event_logs_no_error(server: Server, caplog: pytest.LogCaptureFixture) -> None:
+    async def script(client: Client, chat: str) -> None:
+        model_response = FakeResponse()
+        async with ChatSessions(client, lease_duration_s=60) as sessions:
+            await sessions.durable_chat_session_response(chat, [], model_response)
+            await sessions.stop_response(chat)
+            model_response.emit(*START_EVENTS)
+
+    run_script(server, script)
+    assert "model response failed" not in caplog.text
+
+
 def test_only_intermediate_runs_keep_finish_reason_tool_calls(server: Server) -> None:
     async def script(client: Client, chat: str) -> None:
         run = (START_EVENTS[0], {"type": "RUN_FINISHED", **RUN, "finishReason": "tool_calls"})
@@ -184,9 +246,80 @@ def test_resent_message_replaces_its_response(server: Server) -> None:
     run_script(server, script)
 
 
+@pytest.mark.parametrize(("message", "added_ids"), [(USER_MESSAGE, []), (IMAGE_MESSAGE, ["image"])])
+def test_copy_of_history_keeps_concurrent_message(
+    server: Server, monkeypatch: pytest.MonkeyPatch, message: Any, added_ids: list[str]
+) -> None:
+    async def script(client: Client, chat: str) -> None:
+        async def read_then_send(stream: Stream, *args: Any, **kwargs: Any) -> Any:
+            monkeypatch.undo()
+            page = await stream.read(*args, **kwargs)
+            await respond(sessions, chat, [{**USER_MESSAGE, "id": "concurrent"}])
+            return page
+
+        async with ChatSessions(client) as sessions:
+            await respond(sessions, chat, [USER_MESSAGE], *START_EVENTS, text_delta("x"))
+            monkeypatch.setattr(Stream, "read", read_then_send)
+            await respond(sessions, chat, [message])
+            messages, _ = await sessions.materialize_snapshot(chat)
+        assert [item["id"] for item in messages] == ["q", "a", "concurrent", *added_ids]
+        assert message in messages
+
+    run_script(server, script)
+
+
+@pytest.mark.parametrize("outcome", ["committed", "lost", "too large"])
+def test_file_is_stored_once_if_copy_of_history_fails(
+    server: Server, monkeypatch: pytest.MonkeyPatch, outcome: str
+) -> None:
+    async def fail_once(stream: Stream, *args: Any, **kwargs: Any) -> None:
+        monkeypatch.undo()
+        if outcome == "committed":
+            await stream.append(*args, **kwargs)
+        raise TooLargeError(outcome) if outcome == "too large" else OutcomeUnknownError(outcome)
+
+    async def script(client: Client, chat: str) -> None:
+        async with ChatSessions(client) as sessions:
+            monkeypatch.setattr(Stream, "append", fail_once)
+            await respond(sessions, chat, [IMAGE_MESSAGE])
+            (message,), _ = await sessions.materialize_snapshot(chat)
+        assert (message["metadata"]["attachments"] if outcome == "too large" else message["parts"]) == [IMAGE]
+
+    run_script(server, script)
+
+
+def test_file_does_not_cut_off_response_in_flight(server: Server) -> None:
+    async def script(client: Client, chat: str) -> None:
+        model_response = FakeResponse()
+        async with ChatSessions(client) as sessions:
+            await sessions.durable_chat_session_response(chat, [], model_response)
+            model_response.emit(*START_EVENTS, text_delta("be"))
+            await read_until((await sessions.open(chat)).consume().iter_json(), "TEXT_MESSAGE_CONTENT")
+            await respond(sessions, chat, [IMAGE_MESSAGE])
+            model_response.emit(text_delta("cause"), None)
+        (answer, question), _ = await sessions.materialize_snapshot(chat)
+        assert answer["parts"] == [{"type": "text", "content": "because"}]
+        assert question["metadata"]["attachments"] == [IMAGE]
+
+    run_script(server, script)
+
+
+def test_resent_message_stops_response_in_flight(server: Server) -> None:
+    async def script(client: Client, chat: str) -> None:
+        model_response = FakeResponse()
+        async with ChatSessions(client, drain_timeout_s=5) as sessions:
+            await sessions.durable_chat_session_response(chat, [USER_MESSAGE], model_response)
+            await respond(sessions, chat, [USER_MESSAGE], {**START_EVENTS[1], "messageId": "new"})
+            model_response.emit(*START_EVENTS, text_delta("too late"), None)
+        messages, _ = await sessions.materialize_snapshot(chat)
+        assert [item["id"] for item in messages] == ["q", "new"]
+
+    run_script(server, script)
+
+
 def test_stores_files_and_tool_results_of_browser(server: Server) -> None:
     async def script(client: Client, chat: str) -> None:
-        question = {**USER_MESSAGE, "parts": [{"type": "image", "source": {"type": "url", "value": "cat.png"}}]}
+        question = {**USER_MESSAGE, "parts": [IMAGE]}
         result = {"type": "tool-result", "toolCallId": "c", "content": '{"legs":4}', "state": "complete"}
         async with ChatSessions(client) as sessions:
             await respond(sessions, chat, [question], *START_EVENTS, *TOOL_EVENTS)

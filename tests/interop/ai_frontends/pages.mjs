@@ -1,13 +1,15 @@
 // Opens each chat in several pages, built from a real frontend library and its official transport, and compares them.
-// Usage: node pages.mjs PACKAGE BACKEND_URL READ_URL CASES_JSON
+// Usage: node pages.mjs PACKAGE BACKEND_URL READ_URL CASES_JSON GUIDE_PATH
 import assert from "node:assert/strict"
+import { readFileSync } from "node:fs"
 import { setTimeout as sleep } from "node:timers/promises"
 import { createDurableChatTransport } from "@durable-streams/aisdk-transport"
 import { durableStreamConnection } from "@durable-streams/tanstack-ai-transport"
 
-const [packageName, backend, readUrl, cases] = process.argv.slice(2)
+const [packageName, backend, readUrl, cases, guidePath] = process.argv.slice(2)
 const library = await import(packageName)
 const isTanStack = packageName.startsWith("tanstack")
+const joinSteps = eval(`(${readFileSync(guidePath, "utf8").match(/^function joinSteps.*?^}/ms)[0]})`)
 const isIdle = (status) => status === "ready" || status === "error"
 const route = (name, id, query = {}) =>
   `${backend}/${isTanStack ? "tanstack" : "vercel"}/${name}?${new URLSearchParams({ id, ...query })}`
@@ -68,7 +70,7 @@ async function openTanStackPage(id, { tools, replay } = {}) {
   }
 }
 
-async function openVercelPage(id, { beforeResume } = {}) {
+async function openVercelPage(id, { tools, beforeResume } = {}) {
   const state = {
     status: "ready",
     messages: await call("GET", "history", id),
@@ -79,12 +81,18 @@ async function openVercelPage(id, { beforeResume } = {}) {
   }
   const reconnectApi = route("resume", id, { last: state.messages.at(-1)?.id ?? "" })
   const transport = createDurableChatTransport({ api: route("send", id), reconnectApi })
-  const chat = new library.AbstractChat({ id, state, transport })
+  const toolOptions = tools?.length && {
+    sendAutomaticallyWhen: library.lastAssistantMessageIsCompleteWithToolCalls,
+    async onToolCall({ toolCall: { toolName, toolCallId, input } }) {
+      chat.addToolOutput({ tool: toolName, toolCallId, output: await tools[0].execute(input) })
+    },
+  }
+  const chat = new library.AbstractChat({ id, state, transport, ...toolOptions })
   const resumed = Promise.resolve(beforeResume).then(() => chat.resumeStream())
   if (state.messages.length === 0) await resumed
   return {
     send: (text) => chat.sendMessage({ text }),
-    messages: () => comparable(chat.messages),
+    messages: () => comparable(joinSteps(chat.messages)),
     isBusy: () => !isIdle(chat.status),
     hasError: () => chat.error !== undefined,
     close: () => {},
@@ -116,6 +124,11 @@ async function check({ name, action, fails, shows = [], message = "Hello", hasTo
     if (!isTanStack) pages.finishedWhileLoading = await open(id, { beforeResume: sent })
     await call("POST", action, id)
     await sent
+    if (hasTool && !isTanStack) {
+      // These pages follow only one response, and the sender has requested a second one.
+      delete pages.reloadedHalfway
+      delete pages.finishedWhileLoading
+    }
     await assertAgree(pages)
     await eventually(() => {
       for (const page of Object.values(pages)) assert.equal(page.hasError(), fails)
