@@ -109,7 +109,7 @@ class RemoteStreamService:
         return self._submit(self._transport.replace_metadata, request, len(command.user_metadata))
 
     def renew_lease(self, command: RenewLease) -> WriteFuture:
-        """Submit a lease renewal to the cluster. Other writes can neither delay a heartbeat nor crowd it out."""
+        """Submit a lease renewal to the cluster. Heartbeats do not share a queue or a limit with other writes."""
         request = convert.to_renew_lease_request(command)
         if not command.is_heartbeat:
             return self._submit(self._transport.renew_lease, request, len(command.final_message or b""))

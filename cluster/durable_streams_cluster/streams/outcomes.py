@@ -122,7 +122,7 @@ class ProducerGap(msgspec.Struct, frozen=True):
 
 
 class LeaseExpired(msgspec.Struct, frozen=True):
-    """The writer lease has expired, and its holder is fenced for good. ``closed`` is true for a stream lease."""
+    """The writer lease has expired, and its holder is permanently fenced. ``closed`` is true for a stream lease."""
 
     next_offset: Offset
     closed: bool

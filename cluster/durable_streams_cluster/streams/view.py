@@ -255,7 +255,7 @@ class PutLease(msgspec.Struct, frozen=True):
 
     ref: StreamRef
     producer_id: str
-    """See ``Lease.producer_id``."""
+    """Same meaning as ``Lease.producer_id``."""
     final_message: bytes
 
 
