@@ -42,6 +42,7 @@ NIGHTLY = $(PYTEST) -m 'nightly(part="$(@:nightly-%=%)")' --durations 5 $(ARGS)
 REQUIRE = sh tests/preflight.sh --debian
 COMPILER = cc=gcc cc=libc6-dev
 NETNS = ip=iproute2 nft=nftables
+POSTGRES = pg_ctlcluster=postgresql
 IMAGE_BUILDER = buildah=buildah debootstrap=debootstrap
 PEER_PROGRAMS = redis-server=redis-server etcd=etcd-server nats-server=nats-server
 # Free space that the tests need, in GiB. Each node takes at least 17 MB, some tests write gigabytes,
@@ -90,7 +91,7 @@ test: preflight node ## Lint, types, unit tests, 20 simulation seeds, the offici
 	@$(MAKE) unit
 
 test-integration: preflight node helm-binaries ## Tests that start processes or are slow, and a fault smoke test; needs root
-	@$(REQUIRE) chromium=chromium $(COMPILER) $(NETNS)
+	@$(REQUIRE) chromium=chromium $(COMPILER) $(NETNS) $(POSTGRES)
 	$(PYTEST) -m '$(INTEGRATION) and not serial' -n 3 --dist worksteal --durations 10 $(call ABORT_AFTER,600) $(ARGS)
 	$(PYTEST) -m '$(INTEGRATION) and serial' --durations 5 $(ARGS)
 
@@ -132,6 +133,10 @@ nightly-e2e: node $(VENV)/.nightly ## SDK, gateway, proxy, webhooks, backups and
 
 nightly-browser: node ## Example applications, AI frontends, Yjs and Durable State with the JavaScript clients
 	@$(REQUIRE) chromium=chromium nginx=nginx-light openssl=openssl
+	$(NIGHTLY)
+
+nightly-postgres: dev ## Postgres Sync against a real PostgreSQL: hard cases, and faults during pgbench
+	@$(REQUIRE) $(POSTGRES)
 	$(NIGHTLY)
 
 nightly-docs: node $(VENV)/.nightly ## Commands in README.md and docs/, example programs, shell completion

@@ -1,0 +1,68 @@
+"""PostgreSQL for tests: one server per session, and one database per test. A ``conftest.py`` imports the fixtures."""
+
+import contextlib
+import itertools
+from collections.abc import Iterator, Mapping, Sequence
+from typing import Any
+
+import psycopg2
+import psycopg2.extensions
+import pytest
+
+from durable_streams_client.testing.postgres import LocalPostgres, running_postgres
+from tests.support.server_process import free_ports, wait_until
+
+SETTINGS = {"fsync": "off", "max_replication_slots": "20", "max_wal_senders": "20"}
+_database_numbers = itertools.count(1)
+
+
+class Database:
+    """A database of a local server. Each call opens a connection, so that the server can be restarted in between."""
+
+    def __init__(self, server: LocalPostgres, name: str = "postgres") -> None:
+        self.server = server
+        self.name = name
+        self.dsn = server.dsn(name)
+
+    @contextlib.contextmanager
+    def connect(self) -> Iterator[psycopg2.extensions.cursor]:
+        """Yield a cursor in autocommit mode. Execute ``BEGIN`` to keep a transaction open."""
+        with contextlib.closing(psycopg2.connect(self.dsn)) as connection:
+            connection.autocommit = True
+            yield connection.cursor()
+
+    def execute(self, sql: str, parameters: Sequence[Any] | Mapping[str, Any] | None = None) -> list[tuple[Any, ...]]:
+        """Run statements in one transaction, and return the rows of the last one."""
+        with self.connect() as cursor:
+            cursor.execute(sql, parameters)
+            return cursor.fetchall() if cursor.description else []
+
+    def drop_slots(self) -> None:
+        """Disconnect the consumers of this database's replication slots, and drop the slots."""
+        slots = "FROM pg_replication_slots WHERE database = current_database()"
+
+        def try_to_drop() -> bool:
+            self.execute(f"SELECT pg_terminate_backend(active_pid) {slots}")
+            with contextlib.suppress(psycopg2.errors.ObjectInUse, psycopg2.errors.UndefinedObject):
+                self.execute(f"SELECT pg_drop_replication_slot(slot_name) {slots}")
+                return True
+            return False
+
+        wait_until(try_to_drop, "a replication slot is still in use")
+
+
+@pytest.fixture(scope="session")
+def postgres() -> Iterator[LocalPostgres]:
+    """Yield the shared server. A test that stops it must start it again."""
+    with running_postgres(free_ports(1)[0], SETTINGS) as server:
+        yield server
+
+
+@pytest.fixture
+def database(postgres: LocalPostgres) -> Iterator[Database]:
+    """Yield an empty database."""
+    maintenance, created = Database(postgres), Database(postgres, f"test_{next(_database_numbers)}")
+    maintenance.execute(f"CREATE DATABASE {created.name}")
+    yield created
+    created.drop_slots()
+    maintenance.execute(f"DROP DATABASE {created.name} WITH (FORCE)")
