@@ -1,0 +1,1 @@
+"""Postgres Sync: a connector that replicates PostgreSQL tables into a Durable State stream."""
