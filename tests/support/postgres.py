@@ -5,8 +5,7 @@ import itertools
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Any
 
-import psycopg2
-import psycopg2.extensions
+import psycopg
 import pytest
 
 from durable_streams_client.testing.postgres import LocalPostgres, running_postgres
@@ -24,18 +23,22 @@ class Database:
         self.name = name
         self.dsn = server.dsn(name)
 
-    @contextlib.contextmanager
-    def connect(self) -> Iterator[psycopg2.extensions.cursor]:
-        """Yield a cursor in autocommit mode. Execute ``BEGIN`` to keep a transaction open."""
-        with contextlib.closing(psycopg2.connect(self.dsn)) as connection:
-            connection.autocommit = True
-            yield connection.cursor()
+    def connect(self) -> psycopg.Connection[tuple[Any, ...]]:
+        """Open a connection in autocommit mode. It binds parameters on the client, so statements can be combined."""
+        return psycopg.connect(self.dsn, autocommit=True, cursor_factory=psycopg.ClientCursor)
 
     def execute(self, sql: str, parameters: Sequence[Any] | Mapping[str, Any] | None = None) -> list[tuple[Any, ...]]:
         """Run statements in one transaction, and return the rows of the last one."""
-        with self.connect() as cursor:
-            cursor.execute(sql, parameters)
+        with self.connect() as connection:
+            cursor = connection.execute(sql, parameters)
+            while cursor.nextset():
+                pass
             return cursor.fetchall() if cursor.description else []
+
+    def value(self, sql: str, parameters: Sequence[Any] | None = None) -> Any:
+        """Run statements as ``execute`` does, and return the only value of the result."""
+        [(value,)] = self.execute(sql, parameters)
+        return value
 
     def drop_slots(self) -> None:
         """Disconnect the consumers of this database's replication slots, and drop the slots."""
@@ -43,7 +46,7 @@ class Database:
 
         def try_to_drop() -> bool:
             self.execute(f"SELECT pg_terminate_backend(active_pid) {slots}")
-            with contextlib.suppress(psycopg2.errors.ObjectInUse, psycopg2.errors.UndefinedObject):
+            with contextlib.suppress(psycopg.errors.ObjectInUse, psycopg.errors.UndefinedObject):
                 self.execute(f"SELECT pg_drop_replication_slot(slot_name) {slots}")
                 return True
             return False

@@ -3,7 +3,7 @@
 ::
 
     with running_postgres() as postgres:
-        connection = psycopg2.connect(postgres.dsn())
+        connection = psycopg.connect(postgres.dsn())
 
 PostgreSQL must be installed. The server listens only on 127.0.0.1 and accepts every local user without a password.
 """
