@@ -20,7 +20,7 @@ import atexit
 import contextlib
 import os
 import threading
-from collections.abc import Callable, Coroutine, Iterator, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Coroutine, Iterator, Mapping, Sequence
 from concurrent.futures import CancelledError, Future
 from datetime import datetime
 from functools import partial
@@ -881,20 +881,40 @@ class Producer:
             ClientClosedError: The producer is closed.
             DurableStreamError: An earlier batch failed (see ``flush``), or the content type could not be fetched.
         """
+        return self._loop.run(self._append(self._inner.append, record))
+
+    def append_batch(self, data: Any) -> "Future[AppendResult]":
+        """Send ``data`` as a batch of its own, which is stored atomically. Waits for buffer space, not for the commit.
+
+        Args:
+            data: The data, as for ``Stream.append``. For a JSON stream, the ``bytes`` of an array become one message
+                per element. ``batch_bytes`` does not apply.
+
+        Returns:
+            A future for the result of the batch. It may be ignored, because ``flush`` raises any failure.
+
+        Raises:
+            TypeError, ValueError: The data is empty or does not suit the stream's content type.
+            ClientClosedError: The producer is closed.
+            DurableStreamError: An earlier batch failed (see ``flush``), or the content type could not be fetched.
+        """
+        return self._loop.run(self._append(self._inner.append_batch, data))
+
+    async def _append(
+        self, append: Callable[[Any], Awaitable[producer.Acknowledgement]], data: Any
+    ) -> "Future[AppendResult]":
         acknowledged: Future[AppendResult] = Future()
         acknowledged.set_running_or_notify_cancel()  # Make the future uncancellable.
-        self._loop.run(self._append(record, acknowledged))
-        return acknowledged
 
-    async def _append(self, record: Any, acknowledged: "Future[AppendResult]") -> None:
         def on_done(ack: "asyncio.Future[AppendResult]") -> None:
             if (error := ack.exception()) is not None:
                 acknowledged.set_exception(error)
             else:
                 acknowledged.set_result(ack.result())
 
-        (await self._inner.append(record)).add_done_callback(on_done)
+        (await append(data)).add_done_callback(on_done)
         self._loop.track(acknowledged)
+        return acknowledged
 
     def flush(self) -> None:
         """Wait until all records appended so far are committed.

@@ -15,7 +15,7 @@ from functools import partial
 from types import TracebackType
 from typing import TYPE_CHECKING, Any, Self
 
-from durable_streams_client._internal.encoding import encode_record
+from durable_streams_client._internal.encoding import encode, encode_record
 from durable_streams_client._internal.retry import to_unknown_outcome
 from durable_streams_client.errors import (
     ClientClosedError,
@@ -225,11 +225,8 @@ class Producer:
         data = encode_record(record, self._stream.content_type or await self._stream.get_content_type())
         size = len(data)
         cost = size + BUFFERED_RECORD_OVERHEAD_BYTES
-        while (
-            self._buffered_bytes and self._buffered_bytes + cost > self._config.buffered_bytes and self._failure is None
-        ):
-            self._changed.clear()
-            await self._changed.wait()
+        if self._buffered_bytes + cost > self._config.buffered_bytes:
+            await self._wait_for_buffer(cost)
         self._check_open()
         accumulator = self._accumulator
         if not accumulator.fits(size):
@@ -246,6 +243,35 @@ class Producer:
                 self._linger = loop.call_later(self._config.linger_s, self._end_linger)
             else:
                 self._request_slot()
+        return ack
+
+    async def append_batch(self, data: Any) -> Acknowledgement:
+        """Send ``data`` as a batch of its own, which is stored atomically. Waits for buffer space, not for the commit.
+
+        Args:
+            data: The data, as for ``Stream.append``. For a JSON stream, the ``bytes`` of an array become one message
+                per element. ``batch_bytes`` does not apply.
+
+        Returns:
+            A future for the result of the batch. It may be ignored, because ``flush`` raises any failure.
+
+        Raises:
+            TypeError, ValueError: The data is empty or does not suit the stream's content type.
+            ClientClosedError: The producer is closed.
+            DurableStreamError: An earlier batch failed (see ``flush``), or the content type could not be fetched.
+        """
+        body = encode(data, await self._stream.get_content_type())
+        if not body:
+            raise ValueError("a batch must not be empty")
+        cost = len(body) + BUFFERED_RECORD_OVERHEAD_BYTES
+        await self._wait_for_buffer(cost)
+        self._seal_batch()
+        self._check_open()
+        ack: Acknowledgement = asyncio.get_running_loop().create_future()
+        self._buffered_bytes += cost
+        self._unacknowledged.append(_Batch(self._seq, body, [ack], cost))
+        self._seq += 1
+        self._send_queued()
         return ack
 
     async def flush(self) -> None:
@@ -412,6 +438,13 @@ class Producer:
         return await asyncio.shield(self._last_ack)
 
     # --------------------------------------------------------------------------------------------------------- sending
+
+    async def _wait_for_buffer(self, cost: int) -> None:
+        while (
+            self._buffered_bytes and self._buffered_bytes + cost > self._config.buffered_bytes and self._failure is None
+        ):
+            self._changed.clear()
+            await self._changed.wait()
 
     def _check_open(self) -> None:
         if self._failure is not None:
