@@ -371,6 +371,10 @@ class InvalidRowError(ValueError):
     """A value does not match its collection's schema. The message gives the reason."""
 
 
+class PostgresSyncError(Exception):
+    """Postgres Sync cannot continue until its configuration or the database is changed. The message says how."""
+
+
 class WebhookVerificationError(Exception):
     """A webhook request is forged, stale or for another subscription. Respond with 401."""
 

@@ -1,0 +1,116 @@
+"""Asynchronous connections to PostgreSQL, and the COPY subprotocol that carries snapshots and replication."""
+
+import asyncio
+import contextlib
+from collections.abc import AsyncIterator, Mapping
+from typing import Any
+
+import psycopg
+from psycopg import pq, sql
+
+from durable_streams_client.postgres import dsn
+from durable_streams_client.postgres.config import SyncConfig
+from durable_streams_client.postgres.type_mapping import SESSION_SETTINGS
+
+Connection = psycopg.AsyncConnection[tuple[Any, ...]]
+
+_CHUNK_BYTES = 64 * 1024
+_NO_TIMEOUTS = {"statement_timeout": "0", "idle_in_transaction_session_timeout": "0", "idle_session_timeout": "0"}
+_DEFAULTS = {
+    "connect_timeout": "10",
+    # Detect a server that has vanished within 30 seconds.
+    "keepalives_idle": "10",
+    "keepalives_interval": "5",
+    "keepalives_count": "4",
+}
+
+
+@contextlib.asynccontextmanager
+async def connect(config: SyncConfig, settings: Mapping[str, str], **parameters: str) -> AsyncIterator[Connection]:
+    """Open a connection in autocommit mode, with the server ``settings`` and libpq ``parameters``."""
+    merged: dict[str, Any] = _DEFAULTS | dsn.parse(config.dsn) | {"application_name": config.slot_name} | parameters
+    options = (f"-c {name}={value}" for name, value in {**SESSION_SETTINGS, **_NO_TIMEOUTS, **settings}.items())
+    merged["options"] = " ".join([merged.get("options", ""), *options])
+    merged["client_encoding"] = SESSION_SETTINGS["client_encoding"]  # As a parameter, it overrides the options.
+    connection = await psycopg.AsyncConnection.connect(autocommit=True, prepare_threshold=None, **merged)
+    try:
+        yield connection
+    finally:
+        await connection.close()
+
+
+def connect_for_replication(config: SyncConfig) -> contextlib.AbstractAsyncContextManager[Connection]:
+    """Open a connection that accepts replication commands."""
+    timeout_ms = round(max(60, config.takeover_timeout_s) * 1000)
+    return connect(config, {"wal_sender_timeout": str(timeout_ms)}, replication="database")
+
+
+class CopyChannel:
+    """The messages of one ``COPY TO`` or ``START_REPLICATION`` command.
+
+    It uses psycopg's libpq wrapper, because psycopg's ``Copy`` cannot both receive and send. It reads from the socket
+    only on demand, so a slow caller applies backpressure to the server.
+    """
+
+    def __init__(self, connection: Connection) -> None:
+        self._connection = connection
+        self._pgconn = connection.pgconn
+        self._has_ended = False
+
+    async def start(self, command: sql.Composable) -> None:
+        """Send the command, and wait until the server accepts it."""
+        self._pgconn.nonblocking = 0  # The connection is idle, so the server reads the command at once.
+        self._pgconn.send_query(command.as_bytes(self._connection))
+        self._pgconn.nonblocking = 1
+        await self._next_result()
+
+    async def read(self) -> list[bytes]:
+        """Wait for messages and return about 64 KiB of them at most. An empty list means that the command has ended."""
+        await asyncio.sleep(0)  # A fast server must not starve other tasks.
+        messages: list[bytes] = []
+        total_bytes, has_polled = 0, False
+        get_copy_data = self._pgconn.get_copy_data
+        while total_bytes < _CHUNK_BYTES and not self._has_ended:
+            size, data = get_copy_data(1)
+            if size > 0:
+                messages.append(bytes(data))
+                total_bytes += size
+                has_polled = False
+            elif size < 0:
+                self._has_ended = True
+                while await self._next_result():
+                    pass
+            elif has_polled and messages:
+                break
+            else:
+                if has_polled:
+                    await self._wait_readable()
+                self._pgconn.consume_input()
+                has_polled = True
+        return messages
+
+    def send(self, message: bytes) -> None:
+        """Send a small message without waiting. What the socket does not accept goes out with the next one."""
+        self._pgconn.put_copy_data(message)
+        self._pgconn.flush()
+
+    async def _next_result(self) -> bool:
+        """Wait for the next result, and return whether there is one. Raise it if it is an error."""
+        while self._pgconn.is_busy():
+            await self._wait_readable()
+            self._pgconn.consume_input()
+        result = self._pgconn.get_result()
+        if result is not None and result.status == pq.ExecStatus.FATAL_ERROR:
+            error = psycopg.errors.error_from_result(result)
+            raise error if error.sqlstate else psycopg.OperationalError(str(error))
+        if result is not None and result.status == pq.ExecStatus.COPY_IN:
+            raise psycopg.OperationalError("the server has ended replication")
+        return result is not None
+
+    async def _wait_readable(self) -> None:
+        loop, socket, is_readable = asyncio.get_running_loop(), self._pgconn.socket, asyncio.Event()
+        loop.add_reader(socket, is_readable.set)
+        try:
+            await is_readable.wait()
+        finally:
+            loop.remove_reader(socket)
