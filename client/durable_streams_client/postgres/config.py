@@ -6,6 +6,8 @@ from collections import Counter
 from collections.abc import Sequence
 from dataclasses import dataclass, field
 
+from durable_streams_client.postgres import dsn
+
 BOOKKEEPING_TYPE = "_postgres"
 """The event type of the connector's own records, such as its position. Readers ignore types that they do not know."""
 
@@ -83,6 +85,7 @@ class SyncConfig:
 
     def __post_init__(self) -> None:
         """Raise ValueError if a setting is invalid."""
+        dsn.parse(self.dsn)
         if not self.stream.strip("/"):
             raise ValueError("stream must be a stream path, such as app/db")
         if not self.tables:

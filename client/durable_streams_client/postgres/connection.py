@@ -2,6 +2,7 @@
 
 import asyncio
 import contextlib
+import hashlib
 from collections.abc import AsyncIterator, Mapping
 from typing import Any
 
@@ -22,14 +23,21 @@ _DEFAULTS = {
     "keepalives_idle": "10",
     "keepalives_interval": "5",
     "keepalives_count": "4",
+    "tcp_user_timeout": "30000",
 }
+
+
+def worker_name(slot_name: str) -> str:
+    """Return the ``application_name`` of the snapshot and replication connections of a slot's connector."""
+    return f"durable-streams {hashlib.sha256(slot_name.encode()).hexdigest()[:16]}"
 
 
 @contextlib.asynccontextmanager
 async def connect(config: SyncConfig, settings: Mapping[str, str], **parameters: str) -> AsyncIterator[Connection]:
     """Open a connection in autocommit mode, with the server ``settings`` and libpq ``parameters``."""
-    merged: dict[str, Any] = _DEFAULTS | dsn.parse(config.dsn) | {"application_name": config.slot_name} | parameters
-    options = (f"-c {name}={value}" for name, value in {**SESSION_SETTINGS, **_NO_TIMEOUTS, **settings}.items())
+    name = worker_name(config.slot_name)
+    merged: dict[str, Any] = _DEFAULTS | dsn.parse(config.dsn) | {"application_name": name} | parameters
+    options = (f"-c {key}={value}" for key, value in {**SESSION_SETTINGS, **_NO_TIMEOUTS, **settings}.items())
     merged["options"] = " ".join([merged.get("options", ""), *options])
     merged["client_encoding"] = SESSION_SETTINGS["client_encoding"]  # As a parameter, it overrides the options.
     connection = await psycopg.AsyncConnection.connect(autocommit=True, prepare_threshold=None, **merged)

@@ -71,7 +71,6 @@ class PostgresConnector:
             PreflightError: The server, the role or a table is not ready. The message names the fix.
             PostgresSyncError: A table can no longer be synced, or PostgreSQL has rejected a statement.
             DurableStreamError: The cluster has rejected a request permanently, for example for a closed stream.
-            ValueError: The DSN is malformed.
         """
         delay_s = _MIN_RETRY_DELAY_S
         try:

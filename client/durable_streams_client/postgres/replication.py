@@ -120,8 +120,7 @@ class Replicator:
                 else:
                     can_continue = await self._handle(frame[_XLOG_HEADER_BYTES:])
                 if not can_continue or (self._until_lsn is not None and self._received_lsn >= self._until_lsn):
-                    self._batcher.seal()
-                    await self._send_ready()
+                    await self._flush()
                     return
                 if self._batcher.ready:
                     await self._send_ready()
@@ -167,8 +166,7 @@ class Replicator:
         columns = table.select(relation.columns)
         if set(table.key_columns) <= {column.name for column in columns}:
             indexes = None if table.config.columns is None else list(map(relation.columns.index, columns))
-            # Cancellation would send a cancel request, which could hit another query on the control connection.
-            rows = await asyncio.shield(table.build_encoder(self._source.connection, columns))
+            rows = await table.build_encoder(self._source.connection, columns)
             self._encoders[relation.oid] = ChangeEncoder(table.config.event_type, rows, indexes)
         return True
 
@@ -176,9 +174,7 @@ class Replicator:
         """Delete each row that readers have. After a restart in between, only the remaining rows are found."""
         types = [self._tables[oid].config.event_type for oid in truncate.oids if oid in self._tables]
         if types:
-            self._batcher.seal()
-            await self._send_ready()
-            await self._writer.drain()
+            await self._flush()
             with contextlib.closing(RowIndex(types)) as index:
                 await index.load(self._writer.stream, self._writer.offset)
                 index.apply(self._batcher.open_events)
@@ -187,6 +183,12 @@ class Replicator:
                         self._batcher.add([encode_delete(event_type, key, self._txid)], ends_change=False)
                         await self._send_ready()
         self._batcher.add([])
+
+    async def _flush(self) -> None:
+        """Send the complete transactions, and wait until they are acknowledged."""
+        self._batcher.seal()
+        await self._send_ready()
+        await self._writer.drain()
 
     async def _send_ready(self) -> None:
         while self._batcher.ready:

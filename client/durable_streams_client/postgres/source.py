@@ -13,7 +13,7 @@ from psycopg import sql
 from durable_streams_client.errors import PostgresSyncError
 from durable_streams_client.postgres.catalog import Catalog, read_catalog
 from durable_streams_client.postgres.config import SyncConfig
-from durable_streams_client.postgres.connection import Connection, connect, connect_for_replication
+from durable_streams_client.postgres.connection import Connection, connect, connect_for_replication, worker_name
 from durable_streams_client.postgres.position import SourceState, parse_lsn
 from durable_streams_client.postgres.status import SyncStatus
 
@@ -56,7 +56,7 @@ class Source:
             "lock_timeout": _LOCK_TIMEOUT,
             "jit": "off",
         }
-        async with connect(config, settings, application_name="durable-streams") as connection:
+        async with connect(config, settings, application_name=config.slot_name) as connection:
             yield cls(connection, config, status)
 
     async def acquire_lock(self) -> None:
@@ -90,10 +90,10 @@ class Source:
             """
             SELECT pg_terminate_backend(pid, 2000) FROM pg_stat_activity
             WHERE datname = current_database() AND pid <> pg_backend_pid() AND (
-                application_name = %(name)s AND usename = session_user
+                application_name = %(worker)s AND usename = session_user
                 OR pid IN (SELECT active_pid FROM pg_replication_slots WHERE slot_name = %(name)s::name))
             """,
-            {"name": self._name},
+            {"name": self._name, "worker": worker_name(self._name)},
         )
 
     async def read_state(self) -> SourceState:
