@@ -126,6 +126,7 @@ nav:
           - reference/sdk/ai.md
           - reference/sdk/integrations.md
           - reference/sdk/state.md
+          - reference/sdk/postgres.md
           - reference/sdk/yjs.md
           - reference/sdk/webhooks.md
           - reference/sdk/tokens.md
@@ -140,6 +141,7 @@ nav:
       - design/membership.md
       - design/storage.md
       - design/failure-handling.md
+      - design/postgres-sync.md
       - design/decisions.md
       - Testing:
           - design/testing.md

@@ -91,6 +91,7 @@ class StreamWriter:
             ack = await self._producer.append_batch(body)
             self._in_flight.append(_InFlight(ack, batch.position, changes, batch.transactions, batch.commit_time_s))
             ack.add_done_callback(lambda _: self._collect_acks())
+        await asyncio.sleep(0)  # A caller that produces batches without I/O must not starve the heartbeats.
 
     async def drain(self) -> None:
         """Wait until every batch is acknowledged."""

@@ -76,6 +76,22 @@ def test_pipelines_full_and_flushed_batches() -> None:
     simulate(main)
 
 
+def test_append_batch_is_one_append_after_earlier_records() -> None:
+    async def main() -> None:
+        fake = FakeTransport()
+        producer = make_producer(fake, ProducerConfig(batch_bytes=4), "application/json")
+        await commit_first_batch(fake, producer)
+        await producer.append(1)
+        ack = await producer.append_batch(b"[2,3,4,5]")
+        assert [request.body for request, _ in fake.appends] == [b"[1]", b"[2,3,4,5]"]
+        assert fake.seqs() == [1, 2]
+        fake.respond(0, "1")
+        fake.respond(1, "5")
+        assert (await ack).next_offset == "5"
+
+    simulate(main)
+
+
 def test_linger_outlasts_batch_in_flight() -> None:
     async def main() -> None:
         fake = FakeTransport()
