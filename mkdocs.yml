@@ -117,6 +117,7 @@ nav:
       - reference/metrics.md
       - reference/grpc.md
       - reference/ai-providers.md
+      - reference/postgres-types.md
       - Python SDK:
           - reference/sdk.md
           - reference/sdk/asyncio.md
