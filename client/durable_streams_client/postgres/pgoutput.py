@@ -53,23 +53,18 @@ class Commit(msgspec.Struct, gc=False):
 
 
 class Column(msgspec.Struct, frozen=True):
-    """A published column. ``is_identity`` is true if it is part of the table's replica identity."""
+    """A published column."""
 
     name: str
     type_oid: int
-    is_identity: bool = False
 
 
 class Relation(msgspec.Struct, frozen=True):
-    """The definition of a table, which precedes its first change in a session and is repeated when it may have changed.
-
-    ``replica_identity`` is ``d`` (default), ``n`` (nothing), ``f`` (full) or ``i`` (index).
-    """
+    """A table definition, sent before the first change in a session and again whenever it may have changed."""
 
     oid: int
     schema: str
     name: str
-    replica_identity: str
     columns: tuple[Column, ...]
 
 
@@ -108,16 +103,7 @@ class Truncate(msgspec.Struct, frozen=True):
     oids: tuple[int, ...]
 
 
-class LogicalMessage(msgspec.Struct, frozen=True):
-    """A message from ``pg_logical_emit_message``."""
-
-    is_transactional: bool
-    lsn: int
-    prefix: str
-    content: bytes
-
-
-Message = Begin | Commit | Relation | Insert | Update | Delete | Truncate | LogicalMessage
+Message = Begin | Commit | Relation | Insert | Update | Delete | Truncate
 
 _POSTGRES_EPOCH_S = 946_684_800  # 2000-01-01 in Unix time
 _TEXT, _NULL, _UNCHANGED_TOAST, _NEW_TUPLE = b"tnuN"
@@ -152,8 +138,6 @@ def parse_message(payload: bytes) -> Message | None:
             return _parse_relation(payload)
         if kind == b"T":
             return Truncate(struct.unpack_from(f"!{_unpack_uint32(payload, 1)[0]}I", payload, 6))
-        if kind == b"M":
-            return _parse_logical_message(payload)
     except (struct.error, IndexError, ValueError) as error:
         raise ValueError(f"cannot parse pgoutput message of kind {kind!r}: {error}") from None
     if kind in (b"Y", b"O"):
@@ -205,21 +189,12 @@ def _parse_string(payload: bytes, position: int) -> tuple[str, int]:
 def _parse_relation(payload: bytes) -> Relation:
     schema, position = _parse_string(payload, 5)
     name, position = _parse_string(payload, position)
-    replica_identity = chr(payload[position])
-    (count,) = _unpack_uint16(payload, position + 1)
+    (count,) = _unpack_uint16(payload, position + 1)  # Skips the replica identity.
     position += 3
     columns = []
     for _ in range(count):
-        is_identity = bool(payload[position] & 1)
-        column_name, position = _parse_string(payload, position + 1)
+        column_name, position = _parse_string(payload, position + 1)  # Skips the flags.
         type_oid, _type_modifier = struct.unpack_from("!Ii", payload, position)
         position += 8
-        columns.append(Column(column_name, type_oid, is_identity))
-    return Relation(_unpack_uint32(payload, 1)[0], schema, name, replica_identity, tuple(columns))
-
-
-def _parse_logical_message(payload: bytes) -> LogicalMessage:
-    flags, lsn = struct.unpack_from("!BQ", payload, 1)
-    prefix, position = _parse_string(payload, 10)
-    (content,) = struct.unpack_from(f"{_unpack_uint32(payload, position)[0]}s", payload, position + 4)
-    return LogicalMessage(bool(flags & 1), lsn, prefix, content)
+        columns.append(Column(column_name, type_oid))
+    return Relation(_unpack_uint32(payload, 1)[0], schema, name, tuple(columns))

@@ -11,7 +11,6 @@ from durable_streams_client.postgres.pgoutput import (
     Commit,
     Delete,
     Insert,
-    LogicalMessage,
     Message,
     Relation,
     Truncate,
@@ -38,7 +37,7 @@ MESSAGES = {
     "commit": (b"C\0" + struct.pack("!QQq", 7, 9, 0), Commit(7, 9, 946_684_800)),
     "relation": (
         b"R" + PACKED_OID + b"app\0t\0d\0\2\1id\0" + struct.pack("!Ii", 23, -1) + b"\0b\0" + struct.pack("!Ii", OID, 9),
-        Relation(OID, "app", "t", "d", (Column("id", 23, True), Column("b", OID))),
+        Relation(OID, "app", "t", (Column("id", 23), Column("b", OID))),
     ),
     "insert": (b"I" + PACKED_OID + b"N" + tuple_data("", None, "é😀"), Insert(OID, ["", None, "é😀"])),
     "update": (b"U" + PACKED_OID + b"N" + tuple_data("1", UNCHANGED), Update(OID, None, ["1", UNCHANGED])),
@@ -52,7 +51,6 @@ MESSAGES = {
     ),
     "delete": (b"D" + PACKED_OID + b"K" + tuple_data("1", None), Delete(OID, ["1", None])),
     "truncate": (b"T" + struct.pack("!IBII", 2, 1, 5, OID), Truncate((5, OID))),
-    "message": (b"M\1" + struct.pack("!Q", 8) + b"app\0\0\0\0\2\xff\0", LogicalMessage(True, 8, "app", b"\xff\0")),
 }
 
 
