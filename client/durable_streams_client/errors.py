@@ -383,6 +383,14 @@ class NodeNotReadyError(RuntimeError):
     """A test node exited or timed out before it was ready. The message quotes the end of its log."""
 
 
+class PostgresNotFoundError(RuntimeError):
+    """``testing.postgres`` cannot find PostgreSQL's server programs. The message names the install command."""
+
+
+class PostgresNotReadyError(RuntimeError):
+    """A test PostgreSQL server failed to initialize or to start. The message quotes the end of its log."""
+
+
 @dataclass(frozen=True, slots=True)
 class Rejection:
     """A subscription's rejection of a request. See ``SubscriptionError`` in subscriptions.proto."""

@@ -21,6 +21,8 @@ from collections.abc import Iterator, Mapping
 from pathlib import Path
 from typing import Any
 
+from durable_streams_client.errors import PostgresNotFoundError, PostgresNotReadyError
+
 __all__ = ["LocalPostgres", "PostgresNotFoundError", "PostgresNotReadyError", "running_postgres"]
 
 HOST = "127.0.0.1"
@@ -37,14 +39,6 @@ DEFAULT_SETTINGS = {
 }
 WATCHDOG = 'exec 3<&0; (read -r _ <&3 || kill -QUIT $$) & exec "$@"'
 """A shell script that runs the server, and stops it if standard input ends without a line: the parent has died."""
-
-
-class PostgresNotFoundError(RuntimeError):
-    """PostgreSQL's server programs are not installed."""
-
-
-class PostgresNotReadyError(RuntimeError):
-    """The server failed to initialize or to start."""
 
 
 class LocalPostgres:
