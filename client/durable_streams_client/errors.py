@@ -49,7 +49,7 @@ The exceptions of the optional APIs are defined here too, so that importing them
 not derive from ``DurableStreamError``.
 """
 
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 
 
@@ -373,6 +373,26 @@ class InvalidRowError(ValueError):
 
 class PostgresSyncError(Exception):
     """Postgres Sync cannot continue until its configuration or the database is changed. The message says how."""
+
+
+@dataclass(frozen=True, slots=True)
+class PreflightProblem:
+    """One reason why Postgres Sync cannot start, with the SQL statement or the setting that fixes it."""
+
+    description: str
+    fix: str
+
+
+class PreflightError(PostgresSyncError):
+    """The PostgreSQL server, the role or a table is not ready for Postgres Sync. ``problems`` lists every reason."""
+
+    def __init__(self, problems: Sequence[PreflightProblem]) -> None:
+        super().__init__(problems)
+        self.problems = problems
+
+    def __str__(self) -> str:
+        lines = (f"\n- {problem.description}\n  Fix: {problem.fix}" for problem in self.problems)
+        return f"the database is not ready for Postgres Sync:{''.join(lines)}"
 
 
 class WebhookVerificationError(Exception):

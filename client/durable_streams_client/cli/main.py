@@ -6,7 +6,7 @@ import sys
 from collections.abc import Mapping, Sequence
 from importlib.metadata import entry_points, version
 
-from durable_streams_client.cli import bench, completion, import_export, streams, subscriptions, token
+from durable_streams_client.cli import bench, completion, import_export, postgres, streams, subscriptions, token
 from durable_streams_client.cli.common import EXIT_OK, EXIT_USAGE
 from durable_streams_client.cli.parser import CommandParser
 
@@ -52,9 +52,10 @@ def main(argv: Sequence[str] | None = None, environ: Mapping[str, str] | None = 
         if package.startswith("durable_streams"):
             raise  # The installation is broken, and installing optional dependencies would not help.
         command = " ".join(arguments[: 2 if arguments[0] == "admin" else 1])
+        extra = "postgres" if command == "postgres" else "cluster"
         sys.stderr.write(
             f"durable-streams: {command} needs the package {package!r}, which is not installed; try:\n"
-            "  pip install 'durable-streams-cluster[cluster]'\n"
+            f"  pip install 'durable-streams-cluster[{extra}]'\n"
         )
         return EXIT_USAGE
 
@@ -68,7 +69,7 @@ def build_parser() -> CommandParser:
         epilog=_EPILOG,
     )
     root.add_argument("-V", "--version", action="version", version=f"%(prog)s {version('durable-streams-cluster')}")
-    for module in (streams, import_export, bench, subscriptions, token, completion):
+    for module in (streams, import_export, bench, subscriptions, postgres, token, completion):
         module.register(root)
     root.add_command("admin", "inspect a cluster, change its members, back it up", _configure_admin)
     for entry_point in entry_points(group=ENTRY_POINT_GROUP):

@@ -64,6 +64,12 @@ class ProgressBar:
             sys.stderr.flush()
             self._last_line = line
 
+    def clear(self) -> None:
+        """Erase the bar, so that other output can use its line."""
+        if self._last_line:
+            sys.stderr.write(f"\r{'':<{len(self._last_line)}}\r")
+            self._last_line = ""
+
     def __enter__(self) -> Self:
         return self
 

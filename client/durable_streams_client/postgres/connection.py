@@ -17,14 +17,6 @@ Connection = psycopg.AsyncConnection[tuple[Any, ...]]
 
 _CHUNK_BYTES = 64 * 1024
 _NO_TIMEOUTS = {"statement_timeout": "0", "idle_in_transaction_session_timeout": "0", "idle_session_timeout": "0"}
-_DEFAULTS = {
-    "connect_timeout": "10",
-    # Detect a server that has vanished within 30 seconds.
-    "keepalives_idle": "10",
-    "keepalives_interval": "5",
-    "keepalives_count": "4",
-    "tcp_user_timeout": "30000",
-}
 
 
 def worker_name(slot_name: str) -> str:
@@ -36,11 +28,11 @@ def worker_name(slot_name: str) -> str:
 async def connect(config: SyncConfig, settings: Mapping[str, str], **parameters: str) -> AsyncIterator[Connection]:
     """Open a connection in autocommit mode, with the server ``settings`` and libpq ``parameters``."""
     name = worker_name(config.slot_name)
-    merged: dict[str, Any] = _DEFAULTS | dsn.parse(config.dsn) | {"application_name": name} | parameters
+    merged = dsn.parse(config.dsn) | {"application_name": name} | parameters
     options = (f"-c {key}={value}" for key, value in {**SESSION_SETTINGS, **_NO_TIMEOUTS, **settings}.items())
     merged["options"] = " ".join([merged.get("options", ""), *options])
     merged["client_encoding"] = SESSION_SETTINGS["client_encoding"]  # As a parameter, it overrides the options.
-    connection = await psycopg.AsyncConnection.connect(autocommit=True, prepare_threshold=None, **merged)
+    connection = await dsn.connect(config.dsn, **merged)
     try:
         yield connection
     finally:

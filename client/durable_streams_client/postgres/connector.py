@@ -17,6 +17,7 @@ from durable_streams_client.errors import (
     StreamNotFoundError,
     TooLargeError,
 )
+from durable_streams_client.postgres import preflight
 from durable_streams_client.postgres.config import SyncConfig
 from durable_streams_client.postgres.position import Position, find_gap, format_lsn
 from durable_streams_client.postgres.replication import Replicator
@@ -102,6 +103,7 @@ class PostgresConnector:
 
     async def _run_session(self) -> None:
         """Become the active connector, and sync until something fails."""
+        await preflight.check(self._config)
         async with Source.open(self._config, self.status) as source:
             await source.acquire_lock()
             # Epochs that start at the clock are not reused after the stream is recreated or restored.

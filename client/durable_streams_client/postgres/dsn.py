@@ -7,10 +7,19 @@ module rejects such DSNs with messages that repeat nothing from them.
 
 import contextlib
 import re
+from typing import Any
 
 import psycopg
 from psycopg.conninfo import conninfo_to_dict
 
+_DEFAULTS = {
+    "connect_timeout": "10",
+    # Detect a server that has vanished within 30 seconds.
+    "keepalives_idle": "10",
+    "keepalives_interval": "5",
+    "keepalives_count": "4",
+    "tcp_user_timeout": "30000",
+}
 _SECRET_KEYWORDS = ("password", "sslpassword")
 _URL_SCHEMES = ("postgresql://", "postgres://")
 _UNAMBIGUOUS_URL = re.compile(r"[a-z]+://(?:[^@/]*@)?+[^@?]*(?:\?.*)?", re.DOTALL)
@@ -38,3 +47,14 @@ def parse(dsn: str) -> dict[str, str]:
         f"invalid DSN (not shown, because it may contain a password): {problem}. In a URL, percent-encode special "
         "characters in the user name and password, such as %40 for @, %2F for / and %25 for %"
     )
+
+
+async def connect(dsn: str, **parameters: str) -> psycopg.AsyncConnection[tuple[Any, ...]]:
+    """Open a connection in autocommit mode. The libpq ``parameters`` override the DSN.
+
+    Raises:
+        ValueError: The DSN is malformed.
+        psycopg.OperationalError: The server is unreachable or rejects the connection.
+    """
+    merged: dict[str, Any] = _DEFAULTS | parse(dsn) | parameters
+    return await psycopg.AsyncConnection.connect(autocommit=True, prepare_threshold=None, **merged)

@@ -2,7 +2,6 @@
 
 import asyncio
 import contextlib
-import hashlib
 import logging
 from collections.abc import AsyncIterator
 from typing import Any
@@ -15,6 +14,7 @@ from durable_streams_client.postgres.catalog import Catalog, read_catalog
 from durable_streams_client.postgres.config import SyncConfig
 from durable_streams_client.postgres.connection import Connection, connect, connect_for_replication, worker_name
 from durable_streams_client.postgres.position import SourceState, parse_lsn
+from durable_streams_client.postgres.slots import lock_key
 from durable_streams_client.postgres.status import SyncStatus
 
 _LOCK_TIMEOUT = "2s"
@@ -22,11 +22,6 @@ _LOCK_TIMEOUT = "2s"
 _PUBLICATION_OPTIONS = sql.SQL("(publish = 'insert, update, delete, truncate', publish_via_partition_root = true)")
 
 log = logging.getLogger(__name__)
-
-
-def lock_key(slot_name: str) -> int:
-    """Return the key of the advisory lock that the active connector of a slot holds."""
-    return int.from_bytes(hashlib.sha256(slot_name.encode()).digest()[:8]) >> 1
 
 
 class Source:

@@ -5,7 +5,7 @@ from collections.abc import Coroutine
 from typing import Any
 
 
-async def race(*coroutines: Coroutine[Any, Any, None]) -> None:
+async def race(*coroutines: Coroutine[Any, Any, object]) -> None:
     """Run coroutines until one returns or raises, then cancel the others and wait for them."""
     tasks = [asyncio.create_task(coroutine) for coroutine in coroutines]
     try:

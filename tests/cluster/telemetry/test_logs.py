@@ -7,6 +7,7 @@ from collections.abc import Iterator
 
 import pytest
 
+from durable_streams_client._log_format import MAX_FIELD_CHARS
 from durable_streams_cluster.telemetry import logs
 
 INJECTION = "a\r\n2024-01-01 INFO forged\x1b[2J\x85\u2028\u202e\ud800\x00"
@@ -77,12 +78,12 @@ def test_text_format_quotes_ambiguous_field_values(value: object, written: str) 
 
 @pytest.mark.parametrize("style", ["text", "json"])
 def test_truncates_long_field_values(style: str) -> None:
-    stream, longest = io.StringIO(), "a" * logs.MAX_FIELD_CHARS
+    stream, longest = io.StringIO(), "a" * MAX_FIELD_CHARS
     logs.configure(style, "info", stream)
     logging.getLogger("x").info("event", extra={"fields": {"path": longest, "error": "b" * 100_000}})
     line = stream.getvalue()
-    assert len(line) < 3 * logs.MAX_FIELD_CHARS
-    assert f'"{"b" * logs.MAX_FIELD_CHARS}... (100000 characters)"' in line
+    assert len(line) < 3 * MAX_FIELD_CHARS
+    assert f'"{"b" * MAX_FIELD_CHARS}... (100000 characters)"' in line
     assert longest in line
     assert f"{longest}..." not in line
 

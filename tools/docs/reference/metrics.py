@@ -2,11 +2,13 @@
 
 It searches the source instead of scraping a server, because a scrape omits the metrics that do not apply at that
 moment. import-linter confines ``prometheus_client`` to ``telemetry.metrics``, so every metric comes from its builders.
+The Postgres connector, which is part of the SDK, lists its metrics in a table.
 """
 
 import ast
 from collections.abc import Iterator, Mapping
 
+from durable_streams_client.postgres import metrics as postgres
 from durable_streams_cluster.telemetry.metrics import PREFIX
 from tools.docs.reference.markdown import code, from_plain, join, table
 from tools.docs.reference.source import Module, describe, server_modules
@@ -22,6 +24,10 @@ def blocks() -> dict[str, str]:
     sections: dict[str, list[list[str]]] = {}
     for module, title in describe("metric-sections", by_module).items():
         sections.setdefault(title, []).extend(by_module[module])
+    sections["Postgres Sync"] = [
+        [code(postgres.PREFIX + metric.name), metric.type, code("slot"), from_plain(metric.help)]
+        for metric in postgres.METRICS
+    ]
     header = ["Name", "Type", "Labels", "Description"]
     return {"metrics": join(f"## {title}\n\n{table(header, sorted(rows))}" for title, rows in sections.items())}
 

@@ -1,0 +1,121 @@
+"""``durable-streams postgres sync``: the connector as a process. ``postgres`` defines the options."""
+
+import argparse
+import asyncio
+import contextlib
+import logging
+import signal
+import sys
+from collections.abc import Mapping
+from functools import partial
+from typing import Any
+
+from durable_streams_client._log_format import JsonFormatter, TextFormatter
+from durable_streams_client.cli import common
+from durable_streams_client.cli.output import ProgressBar, printable
+from durable_streams_client.client import Client
+from durable_streams_client.errors import PostgresSyncError, PreflightError
+from durable_streams_client.postgres import PostgresConnector, SyncConfig, SyncStatus, TableConfig
+from durable_streams_client.postgres.tasks import race
+
+_REDRAW_INTERVAL_S = 0.2
+_SNAPSHOT_LOG_INTERVAL_S = 5.0
+_STREAMING_LOG_INTERVAL_S = 60.0
+
+log = logging.getLogger("durable_streams_client.postgres")
+
+
+def run(settings: Mapping[str, Any], options: argparse.Namespace) -> int:
+    """Run a connector until it fails or a signal arrives. Raises ValueError if a setting is missing or invalid."""
+    if "stream" not in settings:
+        raise ValueError("no stream given: pass --stream PATH, or set stream in the config file")
+    if options.table and "tables" in settings:
+        raise ValueError(f"--table conflicts with the tables in {options.config}; list them in one place")
+    tables = settings.get("tables") or [TableConfig(name) for name in options.table]
+    if not tables:
+        raise ValueError("no table given: pass --table SCHEMA.TABLE, or add [[tables]] to the config file")
+    arguments: dict[str, Any] = {**settings, "tables": tables}
+    config = SyncConfig(**arguments)
+    reporter = ProgressReporter(has_terminal=sys.stderr.isatty() and options.log_format == "text")
+    reporter.setFormatter(JsonFormatter() if options.log_format == "json" else TextFormatter())
+    sdk_log = logging.getLogger("durable_streams_client")
+    sdk_log.setLevel(options.log_level.upper())
+    sdk_log.addHandler(reporter)
+    try:
+        return common.run(partial(_sync, config, reporter), options)
+    except PreflightError as error:
+        summary, *details = str(error).split("\n")
+        code = common.report_error(summary, common.EXIT_FAILED)
+        sys.stderr.writelines(f"{printable(line)}\n" for line in details)
+        return code
+    except PostgresSyncError as error:
+        return common.report_error(str(error), common.EXIT_FAILED)
+    finally:
+        sdk_log.removeHandler(reporter)
+
+
+class ProgressReporter(logging.Handler):
+    """The writer of standard error: log records, and progress as a bar on a terminal or else as log records."""
+
+    def __init__(self, *, has_terminal: bool) -> None:
+        super().__init__()
+        self._has_terminal = has_terminal
+        self._bar = ProgressBar(has_terminal)
+        self._last_logged_at_s = 0.0
+
+    def emit(self, record: logging.LogRecord) -> None:
+        """Write the record on its own line. A full disk or a closed pipe must not stop the connector."""
+        with contextlib.suppress(OSError):
+            self._bar.clear()
+            sys.stderr.write(f"{self.format(record)}\n")
+            sys.stderr.flush()
+
+    async def follow(self, status: SyncStatus) -> None:
+        """Report progress until cancelled."""
+        loop = asyncio.get_running_loop()
+        self._last_logged_at_s = loop.time()
+        with self._bar:
+            while True:
+                self.report(status, loop.time())
+                await asyncio.sleep(_REDRAW_INTERVAL_S)
+
+    def report(self, status: SyncStatus, now_s: float) -> None:
+        """Redraw the bar, or log the progress if that is due."""
+        elapsed_s = now_s - self._last_logged_at_s
+        rows, estimate, table = status.snapshot_rows, status.snapshot_estimated_rows, status.snapshot_table
+        if status.phase != "snapshot":
+            self._bar.clear()
+        if status.phase == "snapshot" and self._has_terminal:
+            if rows < estimate:
+                self._bar.show(rows / estimate, f"{rows:,} of ~{estimate:,} rows  {printable(table)}")
+            else:
+                self._bar.show(None, f"{rows:,} rows  {printable(table)}")
+        elif status.phase == "snapshot" and elapsed_s >= _SNAPSHOT_LOG_INTERVAL_S:
+            log.info("snapshot progress", extra={"fields": {"table": table, "rows": rows, "estimated_rows": estimate}})
+            self._last_logged_at_s = now_s
+        elif status.phase == "streaming" and elapsed_s >= _STREAMING_LOG_INTERVAL_S:
+            fields = {"changes": status.changes, "lag_bytes": status.lag_bytes, "lag_s": round(status.lag_s, 3)}
+            log.info("replication progress", extra={"fields": fields})
+            self._last_logged_at_s = now_s
+
+
+async def _sync(config: SyncConfig, reporter: ProgressReporter, client: Client, options: argparse.Namespace) -> int:
+    connector, terminated = PostgresConnector(client, config), asyncio.Event()
+    asyncio.get_running_loop().add_signal_handler(signal.SIGTERM, terminated.set)
+    log.info("starting", extra={"fields": {"stream": config.stream, "slot": config.slot_name}})
+    jobs = [connector.run(), terminated.wait(), reporter.follow(connector.status)]
+    if options.ops:
+        jobs.append(_serve_ops(options.ops, config, connector.status))
+    await race(*jobs)
+    log.info("stopped; the replication slot retains WAL until a connector resumes or you run postgres drop")
+    return common.EXIT_OK
+
+
+async def _serve_ops(address: tuple[str, int], config: SyncConfig, status: SyncStatus) -> None:
+    from durable_streams_client.postgres.metrics import SyncCollector, start_ops_server
+
+    collector = SyncCollector(config, status)
+    with contextlib.closing(await start_ops_server(*address, collector, status)) as server:
+        host, port = server.sockets[0].getsockname()[:2]
+        log.info("serving metrics and health checks", extra={"fields": {"host": host, "port": port}})
+        await collector.poll_slot()
