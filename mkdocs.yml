@@ -103,6 +103,7 @@ nav:
       - operations/security.md
       - operations/sizing.md
       - operations/monitoring.md
+      - operations/postgres.md
       - operations/backup.md
       - operations/upgrade.md
       - operations/runbook.md

@@ -17,7 +17,7 @@ RUN --mount=type=secret,id=pip,target=/etc/pip.conf \
     --mount=type=secret,id=ca,target=/etc/ssl/certs/ca-certificates.crt \
     python3 -m venv /opt/durable-streams && \
     /opt/durable-streams/bin/pip install --no-cache-dir --disable-pip-version-check \
-        --constraint cluster/constraints.txt '.[cluster,http,otel,s3]' && \
+        --constraint cluster/constraints.txt '.[cluster,http,otel,postgres,s3]' && \
     /opt/durable-streams/bin/pip uninstall --yes --quiet pip setuptools && \
     # Keep only the AWS service definitions for S3 and for obtaining credentials.
     find /opt/durable-streams/lib/python3*/site-packages/botocore/data -mindepth 1 -maxdepth 1 -type d \

@@ -213,6 +213,40 @@ gateway:
   # -- Additional labels for gateway pods.
   podLabels: {}
 
+postgresSync:
+  # -- Deploy a connector that syncs PostgreSQL tables to a stream; see docs/operations/postgres.md.
+  enabled: false
+  # -- Number of connectors. One is active, and the others are standbys.
+  replicas: 1
+  # -- Name of the Secret that holds the PostgreSQL connection string (DSN).
+  existingSecret: ""
+  # -- Key of the DSN in that Secret.
+  secretKey: dsn
+  # -- Name of a Secret to mount at /etc/postgres-tls, for the DSN's `sslrootcert`, `sslcert` and `sslkey`.
+  tlsSecret: ""
+  # -- Path of the stream that receives the changes.
+  stream: ""
+  # -- Name of the replication slot and the publication. Defaults to a name derived from `stream`.
+  slot: ""
+  # -- Tables to sync, as in the connector's TOML file, for example `[{name: public.todos, where: "NOT archived"}]`.
+  tables: []
+  # -- Additional environment variables. Set DURABLE_STREAMS_TOKEN here if the auth file has no signing key.
+  extraEnv: []
+  # -- Resources of the connector container.
+  resources:
+    requests: {cpu: 250m, memory: 512Mi}
+    limits: {memory: 512Mi}
+  # -- Node selector for connector pods.
+  nodeSelector: {}
+  # -- Tolerations for connector pods.
+  tolerations: []
+  # -- PriorityClass of connector pods.
+  priorityClassName: ""
+  # -- Additional annotations for connector pods.
+  podAnnotations: {}
+  # -- Additional labels for connector pods.
+  podLabels: {}
+
 ingress:
   # -- Create an Ingress for the gateways. Disable response buffering and set a read timeout above 60 s; see
   # docs/operations/kubernetes.md.
@@ -265,7 +299,7 @@ networkPolicy:
 
 metrics:
   serviceMonitor:
-    # -- Create a Prometheus Operator ServiceMonitor that scrapes all nodes and gateways.
+    # -- Create a Prometheus Operator ServiceMonitor that scrapes all nodes, gateways and connectors.
     enabled: false
     # -- Scrape interval.
     interval: 15s

@@ -81,6 +81,13 @@ def healthy_series() -> list[dict[str, str]]:
                 rows.append(series("peer_connected", connected, pod=pod, peer=peer, lane="raft"))
     rows += [series("raft_follower_lag_entries", constant(40), pod="s-0", peer=peer) for peer in PODS[1:]]
     rows.append(last_backup_series(-3600))
+    # A connector whose standby takes over and then catches up.
+    rows += [
+        series("postgres_active", f"1+0x100 0+0x{SAMPLES_PER_HOUR - 101}", pod="c-0", slot="app"),
+        series("postgres_active", f"0+0x104 1+0x{SAMPLES_PER_HOUR - 105}", pod="c-1", slot="app"),
+        series("postgres_lag_seconds", f"0+0x104 75+0x4 0+0x{SAMPLES_PER_HOUR - 110}", pod="c-1", slot="app"),
+        series("postgres_retained_wal_bytes", constant(5e7), pod="c-1", slot="app"),
+    ]
     rows += [series("raft_follower_active", constant(1), pod="s-0", peer=peer) for peer in PODS[1:]]
     return rows
 
@@ -122,6 +129,12 @@ TRIGGERS: Mapping[str, list[dict[str, str]]] = {
     ),
     "DurableStreamsBackupMissing": faulty_series(last_backup_series(-3 * 86400)),
     "DurableStreamsInMemoryMode": faulty_series(series("storage_durable", constant(0), pod="s-1")),
+    "DurableStreamsPostgresSyncDown": faulty_series(
+        series("postgres_active", constant(0), pod="c-1", slot="app"), without=("c-0",)
+    ),
+    "DurableStreamsPostgresSyncLagging": faulty_series(
+        series("postgres_lag_seconds", constant(90), pod="c-1", slot="app")
+    ),
 }
 
 
@@ -165,6 +178,16 @@ def test_backup_missing_fires_if_no_backup_ever_succeeded(tmp_path: Path) -> Non
     rows = [row for row in healthy_series() if "kube_cronjob" not in row["series"]]
     assert check_alerts(tmp_path, [*rows, created], {"DurableStreamsBackupMissing": True}, "30m") == ""
     assert check_alerts(tmp_path, [*healthy_series(), created], {"DurableStreamsBackupMissing": False}, "30m") == ""
+
+
+def test_postgres_sync_down_fires_after_all_connectors_disappear(tmp_path: Path) -> None:
+    rows = [series("postgres_active", "1+0x40", pod="c-0", slot="app")]
+    assert check_alerts(tmp_path, rows, {"DurableStreamsPostgresSyncDown": True}, "30m") == ""
+
+
+def test_postgres_sync_lagging_fires_on_retained_wal(tmp_path: Path) -> None:
+    rows = faulty_series(series("postgres_retained_wal_bytes", constant(2e9), pod="c-1", slot="app"))
+    assert check_alerts(tmp_path, rows, {"DurableStreamsPostgresSyncLagging": True}, "30m") == ""
 
 
 def test_quorum_lost_fires_for_an_hour_after_all_nodes_disappear(tmp_path: Path) -> None:

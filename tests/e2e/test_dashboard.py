@@ -150,7 +150,7 @@ def test_all_panels_have_data_and_no_alert_fires(tmp_path: Path) -> None:
         has_no_alerts = lambda: not {*monitor.alerts()} - {"DurableStreamsHighEventLoopLag", "DurableStreamsSlowDisk"}  # noqa: E731
         wait_until(has_no_alerts, lambda: f"alerts on a healthy cluster: {monitor.alerts()}")
         absent = {name for name in metric_names(RULES) if not monitor.query(name)}
-        assert absent <= OPTIONAL_METRICS
+        assert {name for name in absent if not name.startswith("durable_streams_postgres_")} <= OPTIONAL_METRICS
         time.sleep(SOAK_S)
         assert not monitor.query('count_over_time(ALERTS{alertstate="firing"}[1d])')
 

@@ -14,6 +14,8 @@ import yaml
 from yamllint import config as yamllint_config
 from yamllint import linter
 
+from durable_streams_client.postgres import SyncConfig, TableConfig
+from durable_streams_client.postgres.config_file import parse_config
 from durable_streams_cluster.common.version import __version__
 from durable_streams_cluster.config.gateway import GatewayConfig
 from durable_streams_cluster.config.node import Config
@@ -115,7 +117,7 @@ def test_selectors_match_only_their_own_pods() -> None:
         component = manifest["metadata"].get("labels", {}).get("app.kubernetes.io/component", "")
         match manifest["kind"], manifest["metadata"]["name"]:
             case "Service", str(name) if name.endswith("-ops"):
-                assert selected(manifest["spec"]["selector"]) == {"node", "gateway"}
+                assert selected(manifest["spec"]["selector"]) == {"node", "gateway", "postgres-sync"}
             case "Service", _:
                 assert selected(manifest["spec"]["selector"]) == {component}
             case "StatefulSet" | "Deployment" | "PodDisruptionBudget", _:
@@ -142,7 +144,7 @@ def test_named_ports_exist() -> None:
     for manifest in objects:
         if manifest["kind"] == "Service":
             component = manifest["metadata"]["labels"]["app.kubernetes.io/component"]
-            declared = ports["node"] & ports["gateway"] if component == "ops" else ports[component]
+            declared = set.intersection(*ports.values()) if component == "ops" else ports[component]
             assert {port["targetPort"] for port in manifest["spec"]["ports"]} <= declared
 
 
@@ -168,6 +170,17 @@ def test_rendered_configs_load() -> None:
         for manifest in gateways:
             gateway = GatewayConfig.load({}, secret_environment(objects), manifest["data"]["durable-streams.toml"])
             assert all(warning.startswith("cors-origins: ") for warning in gateway.warnings)
+
+
+def test_postgres_connector_loads_its_config_and_can_reach_the_nodes() -> None:
+    objects = render(values=CHART / "ci" / "ha-values.yaml")
+    name = f"{find_one(objects, 'StatefulSet')['metadata']['name']}-postgres-sync"
+    config = SyncConfig(dsn="", **parse_config(find_one(objects, "ConfigMap", name)["data"]["postgres.toml"]))
+    assert config.tables[0] == TableConfig("public.todos", ["id", "title", "state"], "state <> 'archived'")
+    labels = find_one(objects, "Deployment", name)["spec"]["selector"]
+    policy = find_one(objects, "NetworkPolicy", name.replace("postgres-sync", "nodes"))
+    (rule,) = (rule for rule in policy["spec"]["ingress"] if {"port": "grpc"} in rule["ports"])
+    assert {"podSelector": labels} in rule["from"]
 
 
 def secret_environment(objects: list[Object]) -> dict[str, str]:
@@ -236,6 +249,8 @@ INVALID_VALUES = {
     "backup.enabled=true,backup.repository=/backups": ("backup.existingClaim",),
     "backup.enabled=true,backup.existingClaim=b": ("backup.repository",),
     "backup.enabled=true,backup.existingClaim=b,backup.repository=/data/b": ("backup.repository",),
+    "postgresSync.enabled=true": ("postgresSync.existingSecret", "kubectl create secret"),
+    "postgresSync.enabled=true,postgresSync.existingSecret=db": ("postgresSync.stream and postgresSync.tables",),
     "backup.rate=fast": ("rate",),
     "gateway.enabled=false,ingress.enabled=true": ("gateway.enabled is false",),
     "gateway.autoscaling.enabled=true,gateway.autoscaling.minReplicas=50": ("minReplicas must not exceed maxReplicas",),

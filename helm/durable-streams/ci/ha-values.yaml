@@ -21,6 +21,16 @@ gateway:
   autoscaling: {enabled: true, minReplicas: 3, maxReplicas: 30}
   nodeSelector: {pool: web}
   podLabels: {team: streams}
+postgresSync:
+  enabled: true
+  replicas: 2
+  existingSecret: app-database
+  secretKey: uri
+  stream: app/db
+  slot: app
+  tables:
+    - {name: public.todos, columns: [id, title, state], where: "state <> 'archived'"}
+    - {name: public.users}
 ingress:
   enabled: true
   className: nginx

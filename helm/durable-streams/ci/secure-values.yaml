@@ -11,5 +11,11 @@ backup:
   enabled: true
   repository: s3://backups/streams
   extraEnv: [{name: AWS_REGION, value: eu-central-1}]
+postgresSync:
+  enabled: true
+  existingSecret: app-database
+  tlsSecret: app-database-ca
+  stream: app/db
+  tables: [{name: public.todos}]
 metrics:
   serviceMonitor: {enabled: true}

@@ -185,3 +185,27 @@ groups:
         annotations:
           summary: "{{ or $labels.pod $labels.instance }} is running with --in-memory and will lose all data when it exits."
           description: Run it with --data-dir instead.
+      - alert: DurableStreamsPostgresSyncDown
+        # The `or` branch fires if no connector is up now but one was within the last hour.
+        expr: >-
+          max by (namespace, job, slot) (durable_streams_postgres_active) == 0
+          or (max by (namespace, job, slot) (max_over_time(durable_streams_postgres_active[1h]))
+          unless on (namespace, job, slot) durable_streams_postgres_active)
+        for: 5m
+        labels: {severity: critical}
+        annotations:
+          summary: "No connector is syncing the replication slot {{ $labels.slot }}."
+          description: >-
+            Readers see stale rows, and the slot retains WAL on the PostgreSQL server. Check the connector's log and
+            `durable-streams postgres status`.
+      - alert: DurableStreamsPostgresSyncLagging
+        expr: >-
+          max by (namespace, job, slot) (durable_streams_postgres_lag_seconds) > 60
+          or max by (namespace, job, slot) (durable_streams_postgres_retained_wal_bytes) > 2^30
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: "The replication slot {{ $labels.slot }} lags by more than a minute or retains more than 1 GiB of WAL."
+          description: >-
+            Retained WAL can fill the disk of the PostgreSQL server. Check `durable-streams postgres status`, and look
+            for a slow cluster or a long transaction.

@@ -32,6 +32,14 @@
 {{- fail "backup.repository must be s3://BUCKET/PREFIX, or a path under /backups with backup.existingClaim set" -}}
 {{- end -}}
 {{- end -}}
+{{- with .Values.postgresSync -}}
+{{- if and .enabled (not .existingSecret) -}}
+{{- fail "postgresSync.existingSecret is required. Create the Secret with: kubectl create secret generic NAME --from-file=dsn=FILE" -}}
+{{- end -}}
+{{- if and .enabled (not (and .stream .tables)) -}}
+{{- fail "postgresSync.stream and postgresSync.tables are required, for example app/db and [{name: public.todos}]" -}}
+{{- end -}}
+{{- end -}}
 {{- with .Values.gateway.autoscaling -}}
 {{- if and .enabled (gt (int .minReplicas) (int .maxReplicas)) -}}
 {{- fail "gateway.autoscaling.minReplicas must not exceed maxReplicas" -}}

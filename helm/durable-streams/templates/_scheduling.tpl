@@ -1,4 +1,4 @@
-{{/* Scheduling fields and pull secrets of a pod. .component is .Values.nodes or .Values.gateway. */}}
+{{/* Scheduling fields and pull secrets of a pod. .component is .Values.nodes, .gateway or .postgresSync. */}}
 {{- define "ds.scheduling" -}}
 {{- with .root.Values.imagePullSecrets }}
 imagePullSecrets:

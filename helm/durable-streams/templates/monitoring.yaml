@@ -32,7 +32,8 @@ spec:
       {{- include "ds.selectorLabels" $ | nindent 6 }}
       app.kubernetes.io/component: ops
   endpoints:
-    {{- range $component, $encrypted := dict "node" (not (empty $.Values.tls.existingSecret)) "gateway" $.Values.gateway.tls }}
+    {{- $usesTls := dict "node" (not (empty $.Values.tls.existingSecret)) "gateway" $.Values.gateway.tls }}
+    {{- range $component, $encrypted := merge $usesTls (ternary (dict "postgres-sync" false) (dict) $.Values.postgresSync.enabled) }}
     - port: ops
       path: /metrics
       interval: {{ $.Values.metrics.serviceMonitor.interval | quote }}

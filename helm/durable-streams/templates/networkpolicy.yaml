@@ -31,6 +31,11 @@ spec:
         - podSelector:
             matchLabels:
               {{- include "ds.jobLabels" $ | nindent 14 }}
+        {{- if $.Values.postgresSync.enabled }}
+        - podSelector:
+            matchLabels:
+              {{- include "ds.postgresSelectorLabels" $ | nindent 14 }}
+        {{- end }}
       {{- end }}
     - ports: [{port: ops}]
       {{- with .monitoring }}

@@ -82,6 +82,21 @@ metadata:
     helm.sh/chart: durable-streams-0.1.0
   name: rel-durable-streams-nodes
 ---
+apiVersion: v1
+data:
+  postgres.toml: "slot = \"app\"\nstream = \"app/db\"\n\n[[tables]]\n  columns = [\"id\", \"title\", \"state\"]\n  name =\
+    \ \"public.todos\"\n  where = \"state <> 'archived'\"\n\n[[tables]]\n  name = \"public.users\"\n"
+kind: ConfigMap
+metadata:
+  labels:
+    app.kubernetes.io/component: postgres-sync
+    app.kubernetes.io/instance: rel
+    app.kubernetes.io/managed-by: Helm
+    app.kubernetes.io/name: durable-streams
+    app.kubernetes.io/version: 0.1.0
+    helm.sh/chart: durable-streams-0.1.0
+  name: rel-durable-streams-postgres-sync
+---
 apiVersion: batch/v1
 kind: CronJob
 metadata:
@@ -299,6 +314,124 @@ spec:
         name: config
       - emptyDir:
           sizeLimit: 64Mi
+        name: tmp
+---
+apiVersion: apps/v1
+kind: Deployment
+metadata:
+  labels:
+    app.kubernetes.io/component: postgres-sync
+    app.kubernetes.io/instance: rel
+    app.kubernetes.io/managed-by: Helm
+    app.kubernetes.io/name: durable-streams
+    app.kubernetes.io/version: 0.1.0
+    helm.sh/chart: durable-streams-0.1.0
+  name: rel-durable-streams-postgres-sync
+spec:
+  replicas: 2
+  selector:
+    matchLabels:
+      app.kubernetes.io/component: postgres-sync
+      app.kubernetes.io/instance: rel
+      app.kubernetes.io/name: durable-streams
+  strategy:
+    type: Recreate
+  template:
+    metadata:
+      annotations:
+        checksum/config: 35a4664573a350056ee3ef76a7f8459b1eb708f06765da143d2e5ba53423e004
+      labels:
+        app.kubernetes.io/component: postgres-sync
+        app.kubernetes.io/instance: rel
+        app.kubernetes.io/name: durable-streams
+    spec:
+      affinity:
+        podAntiAffinity:
+          preferredDuringSchedulingIgnoredDuringExecution:
+          - podAffinityTerm:
+              labelSelector:
+                matchLabels:
+                  app.kubernetes.io/component: postgres-sync
+                  app.kubernetes.io/instance: rel
+                  app.kubernetes.io/name: durable-streams
+              topologyKey: kubernetes.io/hostname
+            weight: 100
+      automountServiceAccountToken: false
+      containers:
+      - args:
+        - "exec durable-streams postgres sync --config /etc/durable-streams/postgres.toml \\\n  --target rel-durable-streams.ns.svc.cluster.local:4438\
+          \ \\\n  --ops '0.0.0.0:4640' --log-format json\n"
+        command:
+        - sh
+        - -euc
+        env:
+        - name: STREAM
+          value: app/db
+        - name: DURABLE_STREAMS_POSTGRES_DSN
+          valueFrom:
+            secretKeyRef:
+              key: uri
+              name: app-database
+        image: registry.example.com/durable-streams:1.2.3
+        imagePullPolicy: Always
+        livenessProbe:
+          failureThreshold: 6
+          httpGet:
+            path: /livez
+            port: ops
+          periodSeconds: 10
+          timeoutSeconds: 5
+        name: postgres-sync
+        ports:
+        - containerPort: 4640
+          name: ops
+        readinessProbe:
+          httpGet:
+            path: /readyz
+            port: ops
+          periodSeconds: 5
+          timeoutSeconds: 5
+        resources:
+          limits:
+            memory: 512Mi
+          requests:
+            cpu: 250m
+            memory: 512Mi
+        securityContext:
+          allowPrivilegeEscalation: false
+          capabilities:
+            drop:
+            - ALL
+          readOnlyRootFilesystem: true
+        startupProbe:
+          failureThreshold: 30
+          httpGet:
+            path: /livez
+            port: ops
+          periodSeconds: 2
+        volumeMounts:
+        - mountPath: /etc/durable-streams
+          name: config
+          readOnly: true
+        - mountPath: /tmp
+          name: tmp
+      enableServiceLinks: false
+      imagePullSecrets:
+      - name: registry
+      securityContext:
+        fsGroup: 10001
+        fsGroupChangePolicy: OnRootMismatch
+        runAsGroup: 10001
+        runAsNonRoot: true
+        runAsUser: 10001
+        seccompProfile:
+          type: RuntimeDefault
+      serviceAccountName: rel-durable-streams
+      volumes:
+      - configMap:
+          name: rel-durable-streams-postgres-sync
+        name: config
+      - emptyDir: {}
         name: tmp
 ---
 apiVersion: autoscaling/v2
@@ -534,6 +667,11 @@ spec:
         matchLabels:
           app.kubernetes.io/instance: rel
           app.kubernetes.io/name: durable-streams-job
+    - podSelector:
+        matchLabels:
+          app.kubernetes.io/component: postgres-sync
+          app.kubernetes.io/instance: rel
+          app.kubernetes.io/name: durable-streams
     ports:
     - port: grpc
     - port: http
@@ -546,6 +684,33 @@ spec:
   podSelector:
     matchLabels:
       app.kubernetes.io/component: node
+      app.kubernetes.io/instance: rel
+      app.kubernetes.io/name: durable-streams
+  policyTypes:
+  - Ingress
+---
+apiVersion: networking.k8s.io/v1
+kind: NetworkPolicy
+metadata:
+  labels:
+    app.kubernetes.io/component: postgres-sync
+    app.kubernetes.io/instance: rel
+    app.kubernetes.io/managed-by: Helm
+    app.kubernetes.io/name: durable-streams
+    app.kubernetes.io/version: 0.1.0
+    helm.sh/chart: durable-streams-0.1.0
+  name: rel-durable-streams-postgres-sync
+spec:
+  ingress:
+  - from:
+    - namespaceSelector:
+        matchLabels:
+          kubernetes.io/metadata.name: monitoring
+    ports:
+    - port: ops
+  podSelector:
+    matchLabels:
+      app.kubernetes.io/component: postgres-sync
       app.kubernetes.io/instance: rel
       app.kubernetes.io/name: durable-streams
   policyTypes:
@@ -841,6 +1006,14 @@ spec:
     relabelings:
     - action: keep
       regex: node
+      sourceLabels:
+      - __meta_kubernetes_pod_label_app_kubernetes_io_component
+  - interval: 30s
+    path: /metrics
+    port: ops
+    relabelings:
+    - action: keep
+      regex: postgres-sync
       sourceLabels:
       - __meta_kubernetes_pod_label_app_kubernetes_io_component
   jobLabel: app.kubernetes.io/instance

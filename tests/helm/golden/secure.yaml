@@ -47,6 +47,20 @@ metadata:
     helm.sh/chart: durable-streams-0.1.0
   name: rel-durable-streams-nodes
 ---
+apiVersion: v1
+data:
+  postgres.toml: "stream = \"app/db\"\n\n[[tables]]\n  name = \"public.todos\"\n"
+kind: ConfigMap
+metadata:
+  labels:
+    app.kubernetes.io/component: postgres-sync
+    app.kubernetes.io/instance: rel
+    app.kubernetes.io/managed-by: Helm
+    app.kubernetes.io/name: durable-streams
+    app.kubernetes.io/version: 0.1.0
+    helm.sh/chart: durable-streams-0.1.0
+  name: rel-durable-streams-postgres-sync
+---
 apiVersion: batch/v1
 kind: CronJob
 metadata:
@@ -288,6 +302,149 @@ spec:
           defaultMode: 288
           secretName: streams-tls
 ---
+apiVersion: apps/v1
+kind: Deployment
+metadata:
+  labels:
+    app.kubernetes.io/component: postgres-sync
+    app.kubernetes.io/instance: rel
+    app.kubernetes.io/managed-by: Helm
+    app.kubernetes.io/name: durable-streams
+    app.kubernetes.io/version: 0.1.0
+    helm.sh/chart: durable-streams-0.1.0
+  name: rel-durable-streams-postgres-sync
+spec:
+  replicas: 1
+  selector:
+    matchLabels:
+      app.kubernetes.io/component: postgres-sync
+      app.kubernetes.io/instance: rel
+      app.kubernetes.io/name: durable-streams
+  strategy:
+    type: Recreate
+  template:
+    metadata:
+      annotations:
+        checksum/config: d6639f8221958d86622d812b242bf34c8098be8f4e9e9a0e432465e25d33a63e
+      labels:
+        app.kubernetes.io/component: postgres-sync
+        app.kubernetes.io/instance: rel
+        app.kubernetes.io/name: durable-streams
+    spec:
+      affinity:
+        podAntiAffinity:
+          preferredDuringSchedulingIgnoredDuringExecution:
+          - podAffinityTerm:
+              labelSelector:
+                matchLabels:
+                  app.kubernetes.io/component: postgres-sync
+                  app.kubernetes.io/instance: rel
+                  app.kubernetes.io/name: durable-streams
+              topologyKey: kubernetes.io/hostname
+            weight: 100
+      automountServiceAccountToken: false
+      containers:
+      - args:
+        - "if [ -z \"${DURABLE_STREAMS_TOKEN:-}\" ]; then\n  DURABLE_STREAMS_TOKEN=$(durable-streams token mint --subject\
+          \ postgres-sync --ttl 365d \\\n    --create \"$STREAM\" --append \"$STREAM\" --read \"$STREAM\")\n  export DURABLE_STREAMS_TOKEN\n\
+          fi\nexec durable-streams postgres sync --config /etc/durable-streams/postgres.toml \\\n  --target rel-durable-streams.ns.svc.cluster.local:4438\
+          \ \\\n  --ops '0.0.0.0:4640' --log-format json\n"
+        command:
+        - sh
+        - -euc
+        env:
+        - name: STREAM
+          value: app/db
+        - name: DURABLE_STREAMS_POSTGRES_DSN
+          valueFrom:
+            secretKeyRef:
+              key: dsn
+              name: app-database
+        - name: DURABLE_STREAMS_AUTH_FILE
+          value: /etc/durable-streams-auth/auth.toml
+        - name: DURABLE_STREAMS_CA
+          value: /etc/durable-streams-tls/ca.crt
+        image: registry.example.com/durable-streams:0.1.0
+        imagePullPolicy: IfNotPresent
+        livenessProbe:
+          failureThreshold: 6
+          httpGet:
+            path: /livez
+            port: ops
+          periodSeconds: 10
+          timeoutSeconds: 5
+        name: postgres-sync
+        ports:
+        - containerPort: 4640
+          name: ops
+        readinessProbe:
+          httpGet:
+            path: /readyz
+            port: ops
+          periodSeconds: 5
+          timeoutSeconds: 5
+        resources:
+          limits:
+            memory: 512Mi
+          requests:
+            cpu: 250m
+            memory: 512Mi
+        securityContext:
+          allowPrivilegeEscalation: false
+          capabilities:
+            drop:
+            - ALL
+          readOnlyRootFilesystem: true
+        startupProbe:
+          failureThreshold: 30
+          httpGet:
+            path: /livez
+            port: ops
+          periodSeconds: 2
+        volumeMounts:
+        - mountPath: /etc/durable-streams
+          name: config
+          readOnly: true
+        - mountPath: /tmp
+          name: tmp
+        - mountPath: /etc/postgres-tls
+          name: postgres-tls
+          readOnly: true
+        - mountPath: /etc/durable-streams-auth
+          name: auth
+          readOnly: true
+        - mountPath: /etc/durable-streams-tls
+          name: tls
+          readOnly: true
+      enableServiceLinks: false
+      securityContext:
+        fsGroup: 10001
+        fsGroupChangePolicy: OnRootMismatch
+        runAsGroup: 10001
+        runAsNonRoot: true
+        runAsUser: 10001
+        seccompProfile:
+          type: RuntimeDefault
+      serviceAccountName: rel-durable-streams
+      volumes:
+      - configMap:
+          name: rel-durable-streams-postgres-sync
+        name: config
+      - emptyDir: {}
+        name: tmp
+      - name: postgres-tls
+        secret:
+          defaultMode: 288
+          secretName: app-database-ca
+      - name: auth
+        secret:
+          defaultMode: 288
+          secretName: streams-auth
+      - name: tls
+        secret:
+          defaultMode: 288
+          secretName: streams-tls
+---
 apiVersion: networking.k8s.io/v1
 kind: NetworkPolicy
 metadata:
@@ -342,6 +499,29 @@ spec:
   podSelector:
     matchLabels:
       app.kubernetes.io/component: node
+      app.kubernetes.io/instance: rel
+      app.kubernetes.io/name: durable-streams
+  policyTypes:
+  - Ingress
+---
+apiVersion: networking.k8s.io/v1
+kind: NetworkPolicy
+metadata:
+  labels:
+    app.kubernetes.io/component: postgres-sync
+    app.kubernetes.io/instance: rel
+    app.kubernetes.io/managed-by: Helm
+    app.kubernetes.io/name: durable-streams
+    app.kubernetes.io/version: 0.1.0
+    helm.sh/chart: durable-streams-0.1.0
+  name: rel-durable-streams-postgres-sync
+spec:
+  ingress:
+  - ports:
+    - port: ops
+  podSelector:
+    matchLabels:
+      app.kubernetes.io/component: postgres-sync
       app.kubernetes.io/instance: rel
       app.kubernetes.io/name: durable-streams
   policyTypes:
@@ -633,6 +813,14 @@ spec:
           key: ca.crt
           name: streams-tls
       serverName: rel-durable-streams.ns.svc.cluster.local
+  - interval: 15s
+    path: /metrics
+    port: ops
+    relabelings:
+    - action: keep
+      regex: postgres-sync
+      sourceLabels:
+      - __meta_kubernetes_pod_label_app_kubernetes_io_component
   jobLabel: app.kubernetes.io/instance
   selector:
     matchLabels:
