@@ -74,10 +74,12 @@ class ProgressReporter(logging.Handler):
         """Report progress until cancelled."""
         loop = asyncio.get_running_loop()
         self._last_logged_at_s = loop.time()
-        with self._bar:
+        try:
             while True:
                 self.report(status, loop.time())
                 await asyncio.sleep(_REDRAW_INTERVAL_S)
+        finally:
+            self._bar.clear()
 
     def report(self, status: SyncStatus, now_s: float) -> None:
         """Redraw the bar, or log the progress if that is due."""

@@ -89,7 +89,7 @@ async def check(config: SyncConfig) -> None:
 
 
 def _diagnose_rejection(message: str) -> Problem | None:
-    """Return the problem if the server has rejected a connection for good. libpq reports no SQLSTATE here."""
+    """Return the problem if the server has rejected a connection permanently. libpq reports no SQLSTATE here."""
     if match := re.search(r'pg_hba\.conf .*?host "(.*?)", user "(.*?)", database "(.*?)"', message):
         host, user, database = match.groups()
         rule = f"local {database} {user}"
@@ -182,7 +182,10 @@ class _Checker:
                 f"the row filter of {table.name} cannot be checked",
                 "connect to the primary as a role that owns the table and has the CREATE privilege on the database",
             )
-        except psycopg.OperationalError:
+        except psycopg.OperationalError as error:
+            # A long VACUUM must not keep a connector from resuming. Publishing validates a changed filter anyway.
+            if isinstance(error, psycopg.errors.LockNotAvailable) and table.kind != "p":
+                return None
             raise
         except psycopg.Error as error:
             reason = "; ".join(filter(None, (error.diag.message_primary, error.diag.message_detail)))

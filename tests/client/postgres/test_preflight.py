@@ -108,6 +108,13 @@ def test_rejects_table_that_cannot_be_synced(database: Database, setup: str, tab
     assert message in problem.description
 
 
+def test_maintenance_lock_does_not_fail_the_filter_check(database: Database) -> None:
+    database.execute(PLAIN)
+    with database.connect() as connection:
+        connection.execute("BEGIN; LOCK t IN SHARE UPDATE EXCLUSIVE MODE")
+        assert find_problems(database.dsn, TableConfig("t", where="id > 0")) == []
+
+
 def test_rejects_partition_listed_with_its_parent(database: Database) -> None:
     database.execute(PARTITIONED)
     (problem,) = find_problems(database.dsn, TableConfig("t"), TableConfig("part"))
