@@ -242,6 +242,10 @@ bench-catch-up: dev ## Measure a follower that catches up on 2 GB during 1,000 a
 bench-backup: dev ## Measure a 20 GB backup during 1,000 appends/s (ARGS="--megabytes 500")
 	$(BIN)/python -m benchmarks.scenarios.backup $(ARGS)
 
+bench-postgres: dev ## Measure Postgres Sync: snapshot, throughput, latency and memory; under two minutes (ARGS=--help)
+	@$(REQUIRE) $(POSTGRES)
+	$(BIN)/python -m benchmarks.scenarios.postgres $(ARGS)
+
 bench-endurance: dev ## Track log and disk size over 10 million appends to three nodes, then restart (ARGS="--appends 500000")
 	$(BIN)/python -m benchmarks.scenarios.endurance $(ARGS)
 
