@@ -77,8 +77,8 @@ class LocalPostgres:
                 if initdb.wait():
                     raise self._error(f"initdb exited with code {initdb.returncode}")
         settings = [f"--{name}={value}" for name, value in self._settings.items()]
-        server = [self.program("postgres"), "-D", self._data_dir, *settings]
-        self._child = self._spawn("/bin/sh", "-c", WATCHDOG, "sh", *server)
+        command = (self.program("postgres"), "-D", self._data_dir, *settings)
+        self._child = self._spawn("/bin/sh", "-c", WATCHDOG, "sh", *command)
         deadline = time.monotonic() + READY_TIMEOUT_S
         while not self._is_ready():
             if self._child.poll() is not None or time.monotonic() > deadline:
