@@ -89,6 +89,7 @@ nav:
       - guides/retention.md
       - guides/subscriptions.md
       - guides/state.md
+      - guides/postgres.md
       - guides/yjs.md
       - guides/proxy.md
       - guides/ai.md

@@ -2,11 +2,14 @@
 
 The cluster, its gateway and the example's backend run in separate processes, so that you can kill one of them and watch
 the page. If DURABLE_STREAMS_TARGET or DURABLE_STREAMS_URL is set, the example uses that cluster instead.
+
+An example with a ``schema.sql`` also gets a temporary PostgreSQL server, and a connector that reads its ``sync.toml``.
 """
 
 import argparse
 import contextlib
 import os
+import shlex
 import shutil
 import signal
 import socket
@@ -18,10 +21,13 @@ from collections.abc import Iterable, Iterator
 from pathlib import Path
 from typing import Any
 
+from durable_streams_client.testing.postgres import PostgresNotFoundError, PostgresNotReadyError, running_postgres
+
 HERE = Path(__file__).parent
 BACKENDS = {"ai-chat": "app:app", "notes": "notes:app", "presence": "board:app"}
 HOST = "127.0.0.1"
 CLI = "durable_streams_client.cli"
+SAMPLE_UPDATE = "UPDATE tasks SET title = 'Hello from psql' WHERE id = '1'"
 NODE_PORT_STRIDE = 10
 GATEWAY_PORT_OFFSET = 4
 """The gateway listens after the four ports of the first node."""
@@ -91,6 +97,26 @@ def start_cluster(stack: contextlib.ExitStack, nodes: int, base_port: int) -> "s
     return cluster
 
 
+def start_postgres(stack: contextlib.ExitStack, schema: Path) -> str:
+    """Start PostgreSQL, load a schema, export the DSN to the environment, and return the command that runs psql."""
+    print("starting PostgreSQL, with temporary data ...")
+    try:
+        postgres = stack.enter_context(running_postgres())
+    except (PostgresNotFoundError, PostgresNotReadyError) as error:
+        sys.exit(str(error))
+    psql = [str(postgres.program("psql")), postgres.dsn()]
+    subprocess.run([*psql, "--quiet", "--no-psqlrc", "--set=ON_ERROR_STOP=1", f"--file={schema}"], check=True)  # noqa: S603
+    os.environ["DURABLE_STREAMS_POSTGRES_DSN"] = postgres.dsn()
+    return shlex.join(psql)
+
+
+def start_connector(stack: contextlib.ExitStack, config: Path) -> "subprocess.Popen[str]":
+    """Start the connector that copies an example's tables to a stream."""
+    connector = stack.enter_context(run_module(CLI, "postgres", "sync", f"--config={config}", "--log-level=warning"))
+    print(f"kill the connector to test a crash:  kill -9 {connector.pid}")
+    return connector
+
+
 def is_listening(port: int) -> bool:
     """Return whether a local port accepts connections."""
     with socket.socket() as probe:
@@ -120,14 +146,22 @@ def main() -> None:
     port = int(os.environ.get("PORT", "8000"))
     if is_listening(port):
         sys.exit(f"port {port} is in use: stop the program that uses it, or set PORT to another port")
-    build(HERE / options.name)
+    example = HERE / options.name
     with contextlib.ExitStack() as stack:
+        psql = start_postgres(stack, example / "schema.sql") if (example / "schema.sql").exists() else None
+        build(example)
         is_configured = "DURABLE_STREAMS_TARGET" in os.environ or "DURABLE_STREAMS_URL" in os.environ
         cluster = None if is_configured else start_cluster(stack, options.nodes, options.base_port)
+        connector = None
+        if psql is not None:
+            print(f'change a row and watch the page:\n  {psql} -c "{SAMPLE_UPDATE}"')
+            connector = start_connector(stack, example / "sync.toml")
         backend = start_backend(stack, options.name, port)
         for line in sys.stdin:
             if cluster is not None:
                 print(line, end="", file=cluster.stdin, flush=True)  # `cluster up` restarts its dead nodes on Enter.
+            if connector is not None and connector.poll() is not None:
+                connector = start_connector(stack, example / "sync.toml")
             if backend.poll() is not None:
                 backend = start_backend(stack, options.name, port)
         backend.wait()  # Standard input is closed, so nothing can be restarted.

@@ -1,17 +1,20 @@
-"""A live task board: browser users and Python agents write rows to one stream and see each other.
+"""A live task board: the tasks are rows in Postgres, and the people and agents who work on them are rows in a stream.
 
-``make presence`` starts this application together with a node.
+``make presence`` starts this application together with Postgres, a node and the connector.
 """
 
 import asyncio
 import contextlib
 import itertools
 import os
-from collections.abc import AsyncIterator
+import random
+from collections.abc import AsyncIterator, Mapping
 from dataclasses import dataclass
 from pathlib import Path
+from typing import Annotated
 
-from fastapi import FastAPI, HTTPException, Request
+import psycopg
+from fastapi import Body, FastAPI, HTTPException, Request
 from fastapi.responses import FileResponse
 from fastapi.staticfiles import StaticFiles
 
@@ -30,16 +33,24 @@ from durable_streams_client.state import (
 HERE = Path(__file__).parent
 TARGETS = os.environ.get("DURABLE_STREAMS_TARGET", "127.0.0.1:4438")
 URLS = os.environ.get("DURABLE_STREAMS_URL", "http://127.0.0.1:4437").split(",")
+DSN = os.environ.get("DURABLE_STREAMS_POSTGRES_DSN", "")
 PAUSE_S = float(os.environ.get("AGENT_PAUSE", "4"))
 """The time that an agent spends on one task."""
+ACTIVITIES = ("reading the history", "searching the docs", "writing a draft", "checking the result")
 
-TASKS = [
-    {"id": "1", "title": "Write the release notes"},
-    {"id": "2", "title": "Answer the support questions"},
-    {"id": "3", "title": "Find out why the build is slow"},
-    {"id": "4", "title": "Plan the next week"},
-]
-"""Sample data. A real application would load it from its database."""
+
+@dataclass(frozen=True)
+class Task:
+    """The columns of the ``tasks`` table that the agents need."""
+
+    id: str
+    done: bool
+
+
+class Tables(StateSchema):
+    """The schema of the stream that the connector writes."""
+
+    tasks = Collection("tasks", Task, key="id")
 
 
 @dataclass(frozen=True)
@@ -50,37 +61,44 @@ class Member:
     name: str
     task: str
     is_agent: bool = False
+    activity: str = ""
 
 
 class Team(StateSchema):
-    """The schema of the stream."""
+    """The schema of the stream that the users and agents write."""
 
     members = Collection("member", Member, key="id")
 
 
-async def run_agents(db: StreamDB, *names: str) -> None:
-    """Repeatedly move each agent to an unassigned task.
+async def run_agents(team: StreamDB, tasks: Mapping[str, Task], *names: str) -> None:
+    """Repeatedly move each agent to an open, unassigned task, and report what it does.
 
     The agents move one at a time, so that each sees the previous move. With independent timers, two agents whose writes
     waited for the same election would become synchronized, and would always choose the same task.
     """
     for name in itertools.cycle(names):
-        assigned = {member.task for member in db[Team.members].values()}
-        free = [task["id"] for task in TASKS if task["id"] not in assigned]
-        if free:
-            with contextlib.suppress(DurableStreamError, TxidNotObservedError):  # The agent moves again soon.
-                await db.write(Team.members.upsert(Member(name, name, free[0], is_agent=True)))
+        members = team[Team.members]
+        assigned = {member.task for member in members.values()}
+        open_tasks = [task.id for task in tasks.values() if not task.done]
+        free = [task for task in open_tasks if task not in assigned]
+        if not free and name in members and members[name].task in open_tasks:
+            free = [members[name].task]
+        agent = Member(name, name, next(iter(free), ""), is_agent=True, activity=random.choice(ACTIVITIES))  # noqa: S311
+        with contextlib.suppress(DurableStreamError, TxidNotObservedError):  # The agent moves again soon.
+            await team.write(Team.members.upsert(agent))
         await asyncio.sleep(PAUSE_S / len(names))
 
 
 @contextlib.asynccontextmanager
 async def lifespan(_: FastAPI) -> AsyncIterator[None]:
     async with Client(TARGETS) as client:
-        stream = client.stream("team", content_type="application/json")
-        await stream.create()
-        async with StreamDB(stream, Team) as db:
-            app.state.db = db
-            agents_task = asyncio.create_task(run_agents(db, "Ada", "Grace"))
+        team_stream = client.stream("presence/team", content_type="application/json")
+        tasks_stream = client.stream("presence/tasks", content_type="application/json")
+        await team_stream.create()
+        await tasks_stream.create()  # The connector may still be starting.
+        async with StreamDB(team_stream, Team) as team, StreamDB(tasks_stream, Tables) as tables:
+            app.state.team_stream = team_stream
+            agents_task = asyncio.create_task(run_agents(team, tables[Tables.tasks], "Ada", "Grace"))
             yield
             agents_task.cancel()
     await read_proxy.aclose()
@@ -89,10 +107,32 @@ async def lifespan(_: FastAPI) -> AsyncIterator[None]:
 app = FastAPI(lifespan=lifespan)
 
 
-@app.get("/api/tasks")
-async def list_tasks() -> list[dict[str, str]]:
-    """Return the tasks, which the page joins with the members."""
-    return TASKS
+def commit(statement: str, *parameters: object) -> dict[str, str]:
+    """Change one task, and return the transaction ID that the page will see in the stream."""
+    try:
+        # Authorize the visitor here. A real application would also use a connection pool.
+        with psycopg.connect(DSN) as connection:  # Commits when the block ends.
+            row = connection.execute(statement + " RETURNING pg_current_xact_id()::xid::text", parameters).fetchone()
+    except psycopg.IntegrityError as error:
+        raise HTTPException(409, error.diag.message_primary) from None
+    if row is None:  # Nothing changed, so no event will carry the transaction ID.
+        raise HTTPException(404, "the task no longer exists")
+    return {"txid": row[0]}
+
+
+@app.post("/api/tasks/{task_id}")
+def add_task(task_id: str, title: Annotated[str, Body(embed=True)]) -> dict[str, str]:
+    return commit("INSERT INTO tasks (id, title) VALUES (%s, %s)", task_id, title)
+
+
+@app.patch("/api/tasks/{task_id}")
+def mark_task(task_id: str, done: Annotated[bool, Body(embed=True)]) -> dict[str, str]:
+    return commit("UPDATE tasks SET done = %s WHERE id = %s", done, task_id)
+
+
+@app.delete("/api/tasks/{task_id}")
+def remove_task(task_id: str) -> dict[str, str]:
+    return commit("DELETE FROM tasks WHERE id = %s", task_id)
 
 
 @app.post("/api/members")
@@ -109,13 +149,13 @@ async def write_members(request: Request) -> None:
         raise HTTPException(400, errors[0])
     while True:
         with contextlib.suppress(OutcomeUnknownError):  # A node failed. Retrying is safe: the events are idempotent.
-            await app.state.db.stream.append(events)
+            await app.state.team_stream.append(events)
             return
 
 
 def allow(_: Request, path: str) -> bool:
-    """Allow anyone to read the team's stream."""
-    return path == "team"
+    """Allow anyone to read the board's two streams."""
+    return path in {"presence/tasks", "presence/team"}
 
 
 read_proxy = ReadProxy(URLS, allow)

@@ -38,10 +38,14 @@ def launch_example(example_dir: Path, env: Mapping[str, str], *arguments: str) -
             process.terminate()
 
 
+def addresses(cluster: LocalCluster) -> dict[str, str]:
+    """Return the environment variables that make an example use a running cluster."""
+    return {"DURABLE_STREAMS_TARGET": ",".join(cluster.targets), "DURABLE_STREAMS_URL": ",".join(cluster.urls)}
+
+
 @contextlib.contextmanager
 def serve_example(example_dir: Path, cluster: LocalCluster, env: Mapping[str, str]) -> Iterator[str]:
     """Serve an example against a running cluster, and yield its URL."""
-    addresses = {"DURABLE_STREAMS_TARGET": ",".join(cluster.targets), "DURABLE_STREAMS_URL": ",".join(cluster.urls)}
-    with launch_example(example_dir, {**addresses, **env}) as (process, url):
+    with launch_example(example_dir, {**addresses(cluster), **env}) as (process, url):
         yield url
         assert "Traceback" not in process.stderr, process.stderr

@@ -75,8 +75,9 @@ def test_presence_agents_pick_different_tasks_after_election_delay() -> None:
             await asyncio.sleep(max(0.005, election_s - asyncio.get_running_loop().time()))
             rows[event["key"]] = member(**event["value"])
 
+    tasks = {task_id: board["Task"](task_id, done=False) for task_id in "1234"}
     with asyncio.Runner(loop_factory=VirtualLoop) as runner, pytest.raises(TimeoutError):
-        runner.run(asyncio.wait_for(board["run_agents"](DelayedDatabase(), "Ada", "Grace"), 10 * election_s))
+        runner.run(asyncio.wait_for(board["run_agents"](DelayedDatabase(), tasks, "Ada", "Grace"), 10 * election_s))
     assert sorted(row.task for row in rows.values()) == ["1", "2", "3", "4"]
 
 

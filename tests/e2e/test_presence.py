@@ -1,8 +1,14 @@
-"""Browser test of ``examples/presence``: users and agents see the same board during a leader failure."""
+"""Browser tests of ``examples/presence``, with the official JavaScript packages, PostgreSQL and three nodes."""
 
 import asyncio
 import contextlib
+import json
 import os
+import shlex
+import signal
+import subprocess
+from collections.abc import AsyncIterator, Iterator
+from dataclasses import dataclass
 from pathlib import Path
 
 import pytest
@@ -10,64 +16,200 @@ import pytest
 from tests.e2e import examples
 from tests.e2e.devtools import Tab, running_browser
 from tests.support.cluster_process import LocalCluster
-from tests.support.server_process import running
+from tests.support.server_process import Process, running, wait_until
 
 pytestmark = pytest.mark.nightly(part="browser")
 
 SCREENSHOTS = Path(os.environ["SCREENSHOTS"]) if "SCREENSHOTS" in os.environ else None
 """Optional directory in which to save screenshots, for inspection or for the example's README."""
-ALL_TASKS_ASSIGNED = "[...document.querySelectorAll('li')].every((task) => task.querySelectorAll('span').length === 1)"
-"""True when every task has exactly one assignee. Agents move to unassigned tasks until none is left."""
+TITLES = [
+    "Write the release notes",
+    "Answer the support questions",
+    "Find out why the build is slow",
+    "Plan the next week",
+]
+ROWS = "[...document.querySelectorAll('li')]"
+ALL_TASKS_ASSIGNED = (
+    f"{ROWS}.every((row) => row.querySelector(':checked') || row.querySelectorAll('span').length === 1)"
+)
+"""True when every open task has exactly one assignee. Agents move to unassigned tasks until none is left."""
+IS_SETTLED = "!document.querySelector('[aria-busy=true]')"
+"""True when no task shows an optimistic write."""
+
+
+@dataclass
+class Board:
+    """The running example."""
+
+    process: Process
+    url: str
+    cluster: LocalCluster
+
+    def find_last_line(self, text: str) -> str:
+        """Return the newest line of the example's output that contains ``text``."""
+        return next(line for line in reversed(self.process.stdout_lines) if text in line)
+
+    def psql(self, statements: str | None = None) -> str:
+        """Run the psql command that the example printed, optionally with other statements, and return its output."""
+        *command, sample = shlex.split(self.find_last_line("psql"))
+        command += [statements or sample, "--no-psqlrc", "--tuples-only", "--no-align"]
+        return subprocess.run(command, stdout=subprocess.PIPE, text=True, timeout=30, check=True).stdout.strip()
+
+    @contextlib.contextmanager
+    def connector_killed(self) -> Iterator[None]:
+        """Kill the connector with the printed process ID, and restart it with Enter when the block ends."""
+        os.kill(int(self.find_last_line("kill the connector").split()[-1]), signal.SIGKILL)
+        wait_until(lambda: self.psql("SELECT active FROM pg_replication_slots") == "f", "the slot is still active")
+        yield
+        self.process.write_stdin("\n")
+        self.process.wait_line("kill the connector")
+
+
+@pytest.fixture(scope="module")
+def example_dir(tmp_path_factory: pytest.TempPathFactory) -> Path:
+    return examples.build_example("presence", tmp_path_factory.mktemp("example"))
+
+
+@pytest.fixture
+def cluster(tmp_path: Path) -> Iterator[LocalCluster]:
+    with running(LocalCluster(tmp_path / "cluster")) as nodes:
+        yield nodes
+
+
+@contextlib.contextmanager
+def running_board(example_dir: Path, cluster: LocalCluster) -> Iterator[Board]:
+    with examples.launch_example(example_dir, {**examples.addresses(cluster), "AGENT_PAUSE": "0.5"}) as (process, url):
+        yield Board(process, url, cluster)
+        assert "Traceback" not in process.stderr, process.stderr
+
+
+@pytest.fixture
+def board(example_dir: Path, cluster: LocalCluster) -> Iterator[Board]:
+    with running_board(example_dir, cluster) as running_example:
+        yield running_example
+
+
+@contextlib.asynccontextmanager
+async def join_as(name: str, board: Board, directory: Path) -> AsyncIterator[Tab]:
+    """Open the board in a new browser, and enter a name."""
+    (directory / name).mkdir()
+    async with running_browser(directory / name, "--window-size=1000,600") as browser:
+        tab = await browser.open_tab()
+        await tab.navigate(board.url)
+        await expect_titles(tab, TITLES)
+        await tab.evaluate("document.querySelector('[name=name]').select()")
+        await tab.call("Input.insertText", text=name)
+        yield tab
+
+
+async def expect_titles(tab: Tab, titles: list[str]) -> None:
+    await tab.wait_until(
+        f"{ROWS}.map((row) => row.querySelector('.title').innerText).join() === {json.dumps(','.join(titles))}"
+    )
+
+
+async def click(tab: Tab, task: int, selector: str) -> None:
+    await tab.evaluate(f"{ROWS}[{task}].querySelector('{selector}').click()")
+
+
+async def add_task(tab: Tab, title: str) -> None:
+    await tab.evaluate(
+        f"document.forms[0].elements.title.value = {json.dumps(title)}; document.forms[0].requestSubmit()"
+    )
 
 
 def is_assigned(task: int, name: str) -> str:
     """Return a JavaScript condition that is true if ``name`` is shown on the task."""
-    return f"[...document.querySelectorAll('li')][{task}]?.innerText.includes('{name}')"
+    return f"{ROWS}[{task}]?.innerText.includes('{name}')"
 
 
-async def join_as(tab: Tab, url: str, name: str) -> None:
-    await tab.navigate(url)
-    await tab.wait_until("document.querySelectorAll('li').length === 4")
-    await tab.evaluate("document.querySelector('input').select()")
-    await tab.call("Input.insertText", text=name)
-
-
-async def select_task(tab: Tab, task: int) -> None:
-    await tab.evaluate(f"document.querySelectorAll('li')[{task}].click()")
-
-
-async def _run_scenario(directory: Path) -> None:
-    cluster = LocalCluster(directory / "cluster")
-    with contextlib.ExitStack() as stack:
-        await asyncio.to_thread(stack.enter_context, running(cluster))
-        example_dir = await asyncio.to_thread(examples.build_example, "presence", directory)
-        serving = examples.serve_example(example_dir, cluster, {"AGENT_PAUSE": "0.5"})
-        url = await asyncio.to_thread(stack.enter_context, serving)
-        for name in ("one", "other"):
-            (directory / name).mkdir()
-        async with (
-            running_browser(directory / "one") as first_browser,
-            running_browser(directory / "other") as second_browser,
-        ):
-            first, second = await first_browser.open_tab(), await second_browser.open_tab()
-            await join_as(first, url, "Kyle")
-            await join_as(second, url, "Sam")
-            await select_task(first, 1)
+def test_users_and_agents_converge_across_leader_failure(board: Board, tmp_path: Path) -> None:
+    async def scenario() -> None:
+        async with join_as("Kyle", board, tmp_path) as first, join_as("Sam", board, tmp_path) as second:
+            await click(first, 1, ".title")
             await second.wait_until(is_assigned(1, "Kyle"))
-            await select_task(second, 2)
-            os.kill(cluster.pids[cluster.leader()], 9)
-            await select_task(first, 3)
+            await click(second, 2, ".title")
+            os.kill(board.cluster.pids[board.cluster.leader()], signal.SIGKILL)
+            await click(first, 3, ".title")
+            board.psql("INSERT INTO tasks (title, done) VALUES ('Sync the tasks from Postgres', true)")
             for tab in (first, second):
+                await expect_titles(tab, [*TITLES, "Sync the tasks from Postgres"])
                 await tab.wait_until(f"{is_assigned(3, 'Kyle')} && {is_assigned(2, 'Sam')}")
-                await tab.wait_until(
-                    ALL_TASKS_ASSIGNED
-                )  # Kyle left a task, so this proves that an agent wrote after the failure.
-                await tab.wait_until("['Ada', 'Grace'].every((name) => document.body.innerText.includes(name))")
+                # Kyle left a task, so this proves that an agent wrote after the failure.
+                await tab.wait_until(ALL_TASKS_ASSIGNED)
             if SCREENSHOTS is not None:
                 await asyncio.to_thread((SCREENSHOTS / "board.png").write_bytes, await first.screenshot())
             await first.navigate("about:blank")
             await second.wait_until("!document.body.innerText.includes('Kyle')")
 
+    asyncio.run(scenario())
 
-def test_users_and_agents_converge_across_leader_failure(tmp_path: Path) -> None:
-    asyncio.run(_run_scenario(tmp_path))
+
+def test_statements_typed_in_psql_appear_on_page(board: Board, tmp_path: Path) -> None:
+    async def scenario() -> None:
+        async with join_as("Kyle", board, tmp_path) as tab:
+            assert board.psql() == "UPDATE 1"
+            await expect_titles(tab, ["Hello from psql", *TITLES[1:]])
+            board.psql("INSERT INTO tasks (title) VALUES ('Inserted')")
+            await expect_titles(tab, ["Hello from psql", *TITLES[1:], "Inserted"])
+            board.psql("DELETE FROM tasks WHERE id IN ('1', '2')")
+            await expect_titles(tab, [*TITLES[2:], "Inserted"])
+            board.psql("TRUNCATE tasks")
+            await expect_titles(tab, [])
+            board.psql("INSERT INTO tasks (id, title) VALUES ('3', 'Reused key')")
+            await expect_titles(tab, ["Reused key"])
+            await tab.wait_until(f"{is_assigned(0, 'Ada')} || {is_assigned(0, 'Grace')}")
+
+    asyncio.run(scenario())
+
+
+def test_optimistic_write_settles_with_its_transaction_or_rolls_back(board: Board, tmp_path: Path) -> None:
+    async def scenario() -> None:
+        async with join_as("Kyle", board, tmp_path) as tab:
+            with board.connector_killed():
+                await add_task(tab, "Optimistic")
+                await expect_titles(tab, [*TITLES, "Optimistic"])
+                wait_until(lambda: board.psql("SELECT count(*) FROM tasks") == "5", "the write was not committed")
+                assert not await tab.evaluate(IS_SETTLED)
+            await tab.wait_until(IS_SETTLED)
+            await click(tab, 0, "[type=checkbox]")
+            await click(tab, 1, ".remove")
+            titles = [TITLES[0], *TITLES[2:], "Optimistic"]
+            await expect_titles(tab, titles)
+            await tab.wait_until(f"{IS_SETTLED} && {ROWS}[0].querySelector(':checked')")
+            wait_until(lambda: board.psql("SELECT count(*) FROM tasks WHERE NOT done") == "3", "a write is missing")
+            assert not await tab.evaluate("document.querySelector('[role=alert]')?.innerText")
+
+            await add_task(tab, "Optimistic")
+            await tab.wait_until("document.querySelector('[role=alert]')?.innerText.includes('duplicate key')")
+            await expect_titles(tab, titles)
+
+    asyncio.run(scenario())
+
+
+def test_page_reconciles_after_slot_is_lost(board: Board, tmp_path: Path) -> None:
+    async def scenario() -> None:
+        async with join_as("Kyle", board, tmp_path) as tab:
+            with board.connector_killed():
+                board.psql("SELECT pg_drop_replication_slot(slot_name) FROM pg_replication_slots")
+                board.psql("DELETE FROM tasks WHERE id = '1'; UPDATE tasks SET title = 'Updated' WHERE id = '2'")
+                board.psql("INSERT INTO tasks (title) VALUES ('Inserted')")
+            await expect_titles(tab, ["Updated", *TITLES[2:], "Inserted"])
+            board.psql("DELETE FROM tasks WHERE id = '3'")
+            await expect_titles(tab, ["Updated", TITLES[3], "Inserted"])
+            await tab.navigate("about:blank")
+            await tab.navigate(board.url)  # A new reader replays both snapshots.
+            await expect_titles(tab, ["Updated", TITLES[3], "Inserted"])
+
+    asyncio.run(scenario())
+
+
+def test_second_run_shows_rows_of_its_new_database(example_dir: Path, cluster: LocalCluster, tmp_path: Path) -> None:
+    async def scenario(name: str, board: Board) -> None:
+        async with join_as(name, board, tmp_path) as tab:
+            board.psql("TRUNCATE tasks; INSERT INTO tasks (title) VALUES ('Temporary')")
+            await expect_titles(tab, ["Temporary"])
+
+    for name in ("First", "Second"):
+        with running_board(example_dir, cluster) as board:
+            asyncio.run(scenario(name, board))

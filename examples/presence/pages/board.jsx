@@ -1,83 +1,75 @@
-// A live query that joins the rows of a stream with the rows of an HTTP endpoint.
+// One live query that joins the rows of a Postgres table with the rows that users and agents write to a stream.
 
-import { QueryClient } from "@tanstack/query-core"
-import { queryCollectionOptions } from "@tanstack/query-db-collection"
+import { eq } from "@durable-streams/state/db"
 import { useLiveQuery } from "@tanstack/react-db"
-import { createCollection, createStateSchema, createStreamDB, eq } from "@durable-streams/state/db"
 import { useState } from "react"
 import { createRoot } from "react-dom/client"
-
-const passthroughSchema = { "~standard": { version: 1, vendor: "board", validate: (value) => ({ value }) } }
-const team = createStateSchema({ members: { schema: passthroughSchema, type: "member", primaryKey: "id" } })
-
-const tasks = createCollection(
-  queryCollectionOptions({
-    queryKey: ["tasks"],
-    queryFn: async () => (await fetch("/api/tasks")).json(),
-    queryClient: new QueryClient(),
-    getKey: (task) => task.id,
-  }),
-)
-
-const db = createStreamDB({
-  streamOptions: { url: `${location.origin}/streams/team`, contentType: "application/json" },
-  state: team,
-  actions: ({ db: streamDb }) => ({
-    // An optimistic update: the page applies it immediately, and rolls it back if the server rejects it.
-    assign: {
-      onMutate: (member) => {
-        const members = streamDb.collections.members
-        members.has(member.id) ? members.update(member.id, (draft) => Object.assign(draft, member)) : members.insert(member)
-      },
-      mutationFn: async (member) => {
-        const txid = crypto.randomUUID()
-        await send(team.members.upsert({ value: member, headers: { txid } }))
-        await streamDb.utils.awaitTxId(txid)
-      },
-    },
-  }),
-})
-
-async function send(...events) {
-  const response = await fetch("/api/members", {
-    method: "POST",
-    headers: { "content-type": "application/json" },
-    body: JSON.stringify(events),
-    keepalive: true,
-  })
-  if (!response.ok) throw new Error(await response.text())
-}
-
-const me = (sessionStorage.me ??= crypto.randomUUID())
-addEventListener("pagehide", () => send(team.members.delete({ key: me, oldValue: { id: me } })))
+import { me, postgres, team } from "./db.js"
 
 function Board() {
-  const [name, setName] = useState(sessionStorage.name ?? "Me")
-  const { data } = useLiveQuery((query) =>
+  const { data: rows } = useLiveQuery((query) =>
     query
-      .from({ task: tasks })
-      .join({ member: db.collections.members }, ({ task, member }) => eq(task.id, member.task))
-      .select(({ task, member }) => ({ task: task.id, title: task.title, id: member?.id, name: member?.name, isAgent: member?.is_agent })),
+      .from({ task: postgres.collections.tasks })
+      .leftJoin({ member: team.collections.members }, ({ task, member }) => eq(task.id, member.task))
+      .orderBy(({ task }) => task.created_at)
+      .orderBy(({ task }) => task.id),
   )
-  const board = Map.groupBy(data, (row) => row.task)
+  const [name, setName] = useState(sessionStorage.name ?? "Me")
+  const [error, setError] = useState()
+
+  function run(action, argument) {
+    setError()
+    action(argument).isPersisted.promise.catch((cause) => setError(cause.message))
+  }
+
+  function addTask(event) {
+    event.preventDefault()
+    run(postgres.actions.add, { id: crypto.randomUUID(), title: event.target.elements.title.value })
+    event.target.reset()
+  }
+
   return (
     <>
-      <label>
-        I am <input value={name} onChange={(event) => setName((sessionStorage.name = event.target.value))} />, and I am working on:
-      </label>
-      <ul>
-        {[...board].sort().map(([task, rows]) => (
-          <li key={task} onClick={() => db.actions.assign({ id: me, name, task, is_agent: false })}>
-            <b>{rows[0].title}</b>
-            {rows.filter((row) => row.id).map((row) => (
-              <span key={row.id} className={row.id === me ? "me" : row.isAgent ? "agent" : ""}>{row.name}</span>
-            ))}
-          </li>
-        ))}
-      </ul>
+      <aside>
+        <span className="brand">Presence Board</span>
+        <label>
+          <small>Your name</small>
+          <input name="name" value={name} onChange={(event) => setName((sessionStorage.name = event.target.value))} />
+        </label>
+        <small>Try these in psql. The terminal shows how to connect.</small>
+        <code>UPDATE tasks SET done = true WHERE id = '1';</code>
+        <code>INSERT INTO tasks (title) VALUES ('Ship it');</code>
+        <code>TRUNCATE tasks;</code>
+      </aside>
+      <main>
+        <h1>Who works on what</h1>
+        <p>Tasks come from Postgres, and people and agents from a stream. Click a task to join it.</p>
+        <ul>
+          {[...Map.groupBy(rows, (row) => row.task.id).values()].map((group) => {
+            const { id, title, done, $synced } = group[0].task
+            return (
+              <li key={id} aria-busy={!$synced}>
+                <input type="checkbox" aria-label="Done" checked={done} onChange={() => run(postgres.actions.mark, { id, done: !done })} />
+                <button className="title" onClick={() => run(team.actions.assign, { id: me, name, task: id })}>{title}</button>
+                {group.map(({ member }) => member && (
+                  <span key={member.id} className={member.id === me ? "me" : member.is_agent ? "agent" : ""}>
+                    <b>{member.name}</b> {member.activity}
+                  </span>
+                ))}
+                <button className="remove" aria-label="Delete" onClick={() => run(postgres.actions.remove, { id })}>×</button>
+              </li>
+            )
+          })}
+        </ul>
+        <form onSubmit={addTask}>
+          <input name="title" placeholder="Add a task. Postgres rejects a duplicate title." autoComplete="off" required />
+          <button>Add</button>
+        </form>
+        {error && <p role="alert">{error}</p>}
+      </main>
     </>
   )
 }
 
-await db.preload()
+await Promise.all([postgres.preload(), team.preload()])
 createRoot(document.querySelector("#root")).render(<Board />)

@@ -1,0 +1,58 @@
+// Two live databases: the tasks, which the connector copies from Postgres, and the team of users and agents.
+// Every action is optimistic. The page applies it immediately, keeps it until its transaction ID arrives in the stream,
+// and rolls it back if the server rejects it.
+
+import { createStateSchema, createStreamDB } from "@durable-streams/state/db"
+
+const schema = { "~standard": { version: 1, vendor: "board", validate: (value) => ({ value }) } } // Accepts any row.
+const stream = (name) => ({ url: `${location.origin}/streams/presence/${name}`, contentType: "application/json" })
+
+async function request(method, path, body) {
+  const headers = { "content-type": "application/json" }
+  const response = await fetch(`/api/${path}`, { method, headers, body: JSON.stringify(body), keepalive: true })
+  if (response.ok) return response.json()
+  const { detail = response.statusText } = await response.json().catch(() => ({}))
+  throw new Error(`Rolled back: ${detail}`)
+}
+
+export const postgres = createStreamDB({
+  streamOptions: stream("tasks"),
+  state: createStateSchema({ tasks: { schema, type: "tasks", primaryKey: "id" } }),
+  actions: ({ db }) => {
+    const commit = (method) => async ({ id, ...columns }) => {
+      const { txid } = await request(method, `tasks/${encodeURIComponent(id)}`, columns)
+      await db.utils.awaitTxId(txid, 30_000).catch(() => {
+        throw new Error("The change is saved, and will appear when the connector catches up.")
+      })
+    }
+    const { tasks } = db.collections
+    return {
+      add: { onMutate: (task) => tasks.insert({ ...task, done: false, created_at: new Date().toISOString() }), mutationFn: commit("POST") },
+      mark: { onMutate: ({ id, done }) => tasks.update(id, (task) => { task.done = done }), mutationFn: commit("PATCH") },
+      remove: { onMutate: ({ id }) => tasks.delete(id), mutationFn: commit("DELETE") },
+    }
+  },
+})
+
+const teamState = createStateSchema({ members: { schema, type: "member", primaryKey: "id" } })
+
+export const team = createStreamDB({
+  streamOptions: stream("team"),
+  state: teamState,
+  actions: ({ db }) => ({
+    assign: {
+      onMutate: (member) => {
+        const { members } = db.collections
+        members.has(member.id) ? members.update(member.id, (draft) => Object.assign(draft, member)) : members.insert(member)
+      },
+      mutationFn: async (member) => {
+        const txid = crypto.randomUUID()
+        await request("POST", "members", [teamState.members.upsert({ value: member, headers: { txid } })])
+        await db.utils.awaitTxId(txid)
+      },
+    },
+  }),
+})
+
+export const me = (sessionStorage.me ??= crypto.randomUUID())
+addEventListener("pagehide", () => request("POST", "members", [teamState.members.delete({ key: me, oldValue: { id: me } })]))
