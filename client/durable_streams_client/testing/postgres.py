@@ -77,7 +77,7 @@ class LocalPostgres:
                 if initdb.wait():
                     raise self._error(f"initdb exited with code {initdb.returncode}")
         settings = [f"--{name}={value}" for name, value in self._settings.items()]
-        command = (self.program("postgres"), "-D", self._data_dir, *settings)
+        command = [str(self.program("postgres")), "-D", str(self._data_dir), *settings]
         self._child = self._spawn("/bin/sh", "-c", WATCHDOG, "sh", *command)
         deadline = time.monotonic() + READY_TIMEOUT_S
         while not self._is_ready():

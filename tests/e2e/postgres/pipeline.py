@@ -33,7 +33,7 @@ class Pipeline:
         self.database = database
         self.stream = client.stream(f"postgres/{database.name}", content_type="application/json")
         self.slot = default_slot_name(self.stream.path)
-        self._arguments = ["--target", target, *arguments]
+        self._target, self._arguments = target, arguments
         self._folder = folder
         self._config_file = folder / "connector.toml"
         self._connectors: list[Process] = []
@@ -48,10 +48,10 @@ class Pipeline:
             lines += ["[[tables]]", *_toml_lines({"name": table} if isinstance(table, str) else table)]
         self._config_file.write_text("\n".join(lines))
 
-    def launch(self) -> Process:
-        """Start a connector process without waiting for it."""
+    def launch(self, target: str | None = None) -> Process:
+        """Start a connector process without waiting for it. ``target`` overrides the pipeline's."""
         command = [sys.executable, "-m", "durable_streams_client.cli", "postgres", "sync"]
-        command += ["--config", str(self._config_file), *self._arguments]
+        command += ["--config", str(self._config_file), "--target", target or self._target, *self._arguments]
         log = self._folder / f"connector-{len(self._connectors)}.log"
         self._connectors.append(Process(command, clean_environment(), self._folder, log))
         return self._connectors[-1]

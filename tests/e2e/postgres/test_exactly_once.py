@@ -5,14 +5,16 @@ import os
 import signal
 from pathlib import Path
 
+import httpx
 import pytest
 
 from durable_streams_client.state import Collection, StateSchema
 from durable_streams_client.state.sync import StreamDB
 from durable_streams_client.sync import Client
 from tests.e2e.postgres.pipeline import Pipeline
+from tests.support.gateway_process import GatewayServer
 from tests.support.postgres import Database
-from tests.support.server_process import LOOPBACK, READY_TIMEOUT_S, running_server
+from tests.support.server_process import LOOPBACK, READY_TIMEOUT_S, Server, running, running_server
 
 pytestmark = pytest.mark.nightly(part="postgres")
 
@@ -28,6 +30,16 @@ class Schema(StateSchema):
 
 def inserts(*keys: int) -> list[tuple[str, str]]:
     return [("insert", str(key)) for key in keys]
+
+
+def wait_until_received(pipeline: Pipeline, lsn: str) -> None:
+    """Wait until the connector has sent two status updates since PostgreSQL sent it the WAL after ``lsn``."""
+    for _ in range(2):  # The first may have been sent before the WAL arrived.
+        now = pipeline.database.value("SELECT now()::text")
+        replied = (
+            f"(SELECT sent_lsn > '{lsn}' AND reply_time > '{now}' FROM pg_stat_replication WHERE pid = active_pid)"
+        )
+        pipeline.wait_until(lambda sql=replied: pipeline.slot_value(sql), "the connector sent no status update")
 
 
 def test_transaction_is_one_append_with_its_txid(database: Database, pipeline: Pipeline) -> None:
@@ -79,12 +91,7 @@ def test_slot_advances_only_after_acknowledgement(database: Database, tmp_path: 
             assert node.process is not None
             os.kill(node.process.pid, signal.SIGSTOP)
             before_commit = database.value("INSERT INTO log VALUES (1) RETURNING pg_current_wal_insert_lsn()::text")
-            for _ in range(2):  # The first status update may have been sent before the change arrived.
-                replied = f"""(
-                    SELECT sent_lsn > '{before_commit}' AND reply_time > '{database.value("SELECT now()::text")}'
-                    FROM pg_stat_replication WHERE pid = active_pid
-                )"""
-                pipeline.wait_until(lambda sql=replied: pipeline.slot_value(sql), "the connector sent no status update")
+            wait_until_received(pipeline, before_commit)
             assert pipeline.slot_value(f"confirmed_flush_lsn <= '{before_commit}'")
             connector.kill()
             node.kill()  # The append is lost with the node's socket buffer.
@@ -117,19 +124,32 @@ def test_standby_takes_over_from_killed_connector(database: Database, pipeline: 
     assert pipeline.changes("log") == inserts(1, 2, 3)
 
 
-def test_paused_connector_is_fenced(database: Database, pipeline: Pipeline) -> None:
+def test_paused_connector_is_fenced(
+    database: Database, pipeline: Pipeline, shared_node: Server, tmp_path: Path
+) -> None:
+    """A paused gateway holds an append of the paused connector, and delivers it after the takeover."""
     database.execute(LOG)
-    paused = pipeline.start("log", takeover_timeout="2s")
-    os.kill(paused.pid, signal.SIGSTOP)
-    database.execute("INSERT INTO log VALUES (1)")  # It waits in the socket buffer of the paused connector.
-    successor = pipeline.launch()
-    database.execute("UPDATE log SET n = 1")
-    pipeline.catch_up()
-    os.kill(paused.pid, signal.SIGCONT)
-    pipeline.wait_until(lambda: "standby" in paused.stderr, "the fenced connector did not become a standby")
-    successor.kill()
-    database.execute("INSERT INTO log VALUES (2)")
-    pipeline.assert_synced("log")
+    pipeline.configure("log", takeover_timeout="2s")
+    with running(GatewayServer(tmp_path / "gateway", [f"{LOOPBACK}:{shared_node.ports['grpc']}"])) as gateway:
+        assert gateway.process is not None
+        paused = pipeline.launch(gateway.url)
+        pipeline.catch_up()
+        os.kill(gateway.process.pid, signal.SIGSTOP)
+        before_commit = database.value("INSERT INTO log VALUES (1) RETURNING pg_current_wal_insert_lsn()::text")
+        wait_until_received(pipeline, before_commit)
+        os.kill(paused.pid, signal.SIGSTOP)
+        successor = pipeline.launch()
+        database.execute("UPDATE log SET n = 1")
+        pipeline.catch_up()
+        os.kill(gateway.process.pid, signal.SIGCONT)
+        # The gateway serves this request after the append. The connector, once resumed, would cancel the append.
+        httpx.head(gateway.stream(pipeline.stream.path)).raise_for_status()
+        os.kill(paused.pid, signal.SIGCONT)
+        pipeline.wait_until(lambda: "standby" in paused.stderr, "the fenced connector did not become a standby")
+        successor.kill()
+        database.execute("INSERT INTO log VALUES (2)")
+        pipeline.assert_synced("log")
+        paused.kill()
     assert pipeline.changes("log") == [("insert", "1"), ("update", "1"), ("insert", "2")]
 
 
