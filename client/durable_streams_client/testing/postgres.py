@@ -15,11 +15,11 @@ import shutil
 import signal
 import socket
 import subprocess
+import sys
 import tempfile
 import time
 from collections.abc import Iterator, Mapping
 from pathlib import Path
-from typing import Any
 
 from durable_streams_client.errors import PostgresNotFoundError, PostgresNotReadyError
 
@@ -39,6 +39,17 @@ DEFAULT_SETTINGS = {
 }
 WATCHDOG = 'exec 3<&0; (read -r _ <&3 || kill -QUIT $$) & exec "$@"'
 """A shell script that runs the server, and stops it if standard input ends without a line: the parent has died."""
+SWITCH_USER = """
+import os, sys
+os.setgroups([])
+os.setgid(int(sys.argv[2]))
+os.setuid(int(sys.argv[1]))
+os.execv(sys.argv[3], sys.argv[3:])
+"""
+"""A program that runs a command as another user.
+
+``Popen(user=...)`` would use ``fork`` instead of ``vfork``. That runs gRPC's fork handlers, which can crash the child.
+"""
 
 
 class LocalPostgres:
@@ -103,11 +114,10 @@ class LocalPostgres:
             child.wait()
 
     def _spawn(self, *command: str | Path) -> "subprocess.Popen[bytes]":
-        account: dict[str, Any] = {}
         if os.geteuid() == 0:  # PostgreSQL refuses to run as root.
             user = _unprivileged_user()
             os.chown(self._directory, user.pw_uid, user.pw_gid)
-            account = {"user": user.pw_uid, "group": user.pw_gid, "extra_groups": []}
+            command = (sys.executable, "-ISc", SWITCH_USER, str(user.pw_uid), str(user.pw_gid), *command)
         with self._log.open("ab") as log:
             return subprocess.Popen(  # noqa: S603
                 command,
@@ -117,7 +127,6 @@ class LocalPostgres:
                 cwd=self._directory,
                 env={"PATH": os.defpath, "LC_ALL": "C"},
                 start_new_session=True,  # Keeps Ctrl-C from reaching the server before its clients have stopped.
-                **account,
             )
 
     def _is_ready(self) -> bool:
