@@ -14,7 +14,7 @@ from durable_streams_client.cli.parser import CommandParser
 
 DSN_ENV = "DURABLE_STREAMS_POSTGRES_DSN"
 
-_CREDENTIALS = re.compile(r"^(--[a-z-]+=)?(postgres[a-z0-9+]*://|(.*\s)?password\s*=)", re.IGNORECASE)
+_CREDENTIALS = re.compile(r"postgres[a-z0-9+]*://|(^|[\s=])password\s*=", re.IGNORECASE)
 _EPILOG = f"""\
 examples:
   export {DSN_ENV}=postgresql://sync@db.example.com/app
@@ -78,11 +78,15 @@ def _add_action(group: CommandParser, name: str, summary: str, description: str)
     source = parser.add_mutually_exclusive_group()
     source.add_argument(
         "--dsn",
-        help=f"PostgreSQL URL or connection string (default {DSN_ENV}); other users can see a password in a flag",
+        help=f"PostgreSQL URL or connection string (default {DSN_ENV}); ps can show a password in this flag",
     )
     source.add_argument("--dsn-file", metavar="FILE", help="read the DSN from this file")
     parser.add_argument("--stream", metavar="PATH", type=argtypes.stream_path, help="the stream's path")
-    parser.add_argument("--slot", metavar="NAME", help="name of the slot and the publication (default: from --stream)")
+    parser.add_argument(
+        "--slot",
+        metavar="NAME",
+        help="name of the replication slot and the publication (default: derived from --stream)",
+    )
     parser.add_argument("--config", metavar="FILE", help="TOML file with the settings; flags override it")
     return parser
 
@@ -123,7 +127,7 @@ def _parse_arguments(parser: CommandParser, argv: list[str]) -> argparse.Namespa
     """Parse the arguments, without quoting in an error any that may be a misplaced part of the DSN."""
     advice = "pass the DSN as --dsn 'DSN', in quotes"
     for previous, argument in pairwise(["", *argv]):
-        if _CREDENTIALS.match(argument) and previous != "--dsn" and not argument.startswith("--dsn="):
+        if _CREDENTIALS.search(argument) and previous != "--dsn" and not argument.startswith("--dsn="):
             parser.error(f"an argument looks like a misplaced DSN; {advice}")
     options, unknown = parser.parse_known_args(argv)
     if unknown:

@@ -12,7 +12,7 @@ from durable_streams_client.cli import common
 from durable_streams_client.cli.output import format_table_lines, printable
 from durable_streams_client.errors import PostgresSyncError
 from durable_streams_client.postgres.config import default_slot_name
-from durable_streams_client.postgres.slots import SlotStatus, drop_slot, read_slot_status
+from durable_streams_client.postgres.slots import SlotStatus, drop_slot, list_slots, read_slot_status
 
 
 def run(action: str, settings: Mapping[str, Any], options: argparse.Namespace) -> int:
@@ -31,9 +31,11 @@ def run(action: str, settings: Mapping[str, Any], options: argparse.Namespace) -
 async def _run(action: str, dsn: str, slot: str, options: argparse.Namespace) -> int:
     status = await read_slot_status(dsn, slot)
     if not status.exists:
+        others = await list_slots(dsn)
+        advice = f"pass --slot with one of: {', '.join(others)}" if others else "check the database in the DSN"
         return common.report_error(
-            f"this database has no replication slot or publication named {slot}; pass the same --stream or --slot as "
-            "to postgres sync",
+            f"this database has no replication slot or publication named {slot}; use the --stream or --slot that "
+            f"postgres sync used, or {advice}",
             common.EXIT_NOT_FOUND,
         )
     if action == "status":

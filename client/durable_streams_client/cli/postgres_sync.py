@@ -21,6 +21,7 @@ from durable_streams_client.postgres.tasks import race
 _REDRAW_INTERVAL_S = 0.2
 _SNAPSHOT_LOG_INTERVAL_S = 5.0
 _STREAMING_LOG_INTERVAL_S = 60.0
+_STOPPED = "stopped; the replication slot retains WAL until a connector resumes or you run postgres drop"
 
 log = logging.getLogger("durable_streams_client.postgres")
 
@@ -31,6 +32,8 @@ def run(settings: Mapping[str, Any], options: argparse.Namespace) -> int:
         raise ValueError("no stream given: pass --stream PATH, or set stream in the config file")
     if options.table and "tables" in settings:
         raise ValueError(f"--table conflicts with the tables in {options.config}; list them in one place")
+    if any("," in name and '"' not in name for name in options.table):
+        raise ValueError("--table does not take a comma-separated list; repeat it: --table A --table B")
     tables = settings.get("tables") or [TableConfig(name) for name in options.table]
     if not tables:
         raise ValueError("no table given: pass --table SCHEMA.TABLE, or add [[tables]] to the config file")
@@ -108,8 +111,12 @@ async def _sync(config: SyncConfig, reporter: ProgressReporter, client: Client, 
     jobs = [connector.run(), terminated.wait(), reporter.follow(connector.status)]
     if options.ops:
         jobs.append(_serve_ops(options.ops, config, connector.status))
-    await race(*jobs)
-    log.info("stopped; the replication slot retains WAL until a connector resumes or you run postgres drop")
+    try:
+        await race(*jobs)
+    except asyncio.CancelledError:  # Ctrl-C
+        log.info(_STOPPED)
+        raise
+    log.info(_STOPPED)
     return common.EXIT_OK
 
 

@@ -4,7 +4,9 @@ Besides the connector's own requirements, they reject every known configuration 
 row filter would make PostgreSQL reject the application's updates and deletes.
 """
 
+import difflib
 import re
+import shlex
 from collections.abc import AsyncIterator, Iterator
 from typing import Any
 
@@ -48,6 +50,10 @@ SELECT c.oid, format('%%I.%%I', nspname, relname) AS name, quote_ident(nspname) 
 FROM pg_class c JOIN pg_namespace n ON n.oid = relnamespace
 LEFT JOIN pg_constraint ON conrelid = c.oid AND contype = 'p'
 WHERE nspname = %s AND relname = %s
+"""
+_TABLE_NAMES = """
+SELECT format('%I.%I', schemaname, tablename) AS name, tablename::text AS table FROM pg_tables
+WHERE schemaname NOT IN ('pg_catalog', 'information_schema') ORDER BY schemaname <> 'public', 1 LIMIT 10000
 """
 _TABLE_AND_PARTITIONS = """
 SELECT format('%%I.%%I', nspname, relname) AS name, relpersistence = 'p' AS is_logged,
@@ -137,7 +143,7 @@ class _Checker:
             if not rows:
                 yield Problem(
                     f"table {config.name} does not exist in database {server.database}",
-                    'create it, or correct its name; put a name with capital letters in quotes: public."Todos"',
+                    await self._suggest_table(config),
                 )
                 continue
             (table,) = rows
@@ -156,6 +162,14 @@ class _Checker:
                 yield problem
             if config.where and (filter_problem := await self._check_filter(table, config.where)):
                 yield filter_problem
+
+    async def _suggest_table(self, config: TableConfig) -> str:
+        """Return the fix for a missing table: the most similar name, quoted for both a shell and TOML."""
+        tables = await self._fetch(_TABLE_NAMES, None)
+        for match in difflib.get_close_matches(config.table.lower(), [row.table.lower() for row in tables], n=1):
+            name = next(row.name for row in tables if row.table.lower() == match)
+            return f"did you mean {shlex.quote(name)}?"
+        return "create the table, or correct its name or the database in the DSN"
 
     async def _try_replication(self) -> bool:
         """Return whether the role may replicate anyway. Managed services grant that by role membership."""
@@ -288,7 +302,7 @@ def _check_columns(table: Any, config: TableConfig) -> Iterator[Problem]:
                 "use a primary key without it" if column in table.key else "remove it from the table's columns",
             )
         elif config.columns is not None and column not in config.columns:
-            yield Problem(f"the columns of {table.name} omit a part of its primary key", f"add {column!r} to them")
+            yield Problem(f"the columns of {table.name} omit a part of its primary key", f"add {column!r} to columns")
 
 
 def _check_identity(table: Any, members: list[Any], version: int) -> Iterator[Problem]:

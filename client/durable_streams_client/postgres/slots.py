@@ -84,6 +84,16 @@ async def read_slot_status(dsn: str, slot_name: str) -> SlotStatus:
         return await _read(connection, slot_name)
 
 
+async def list_slots(dsn: str) -> list[str]:
+    """Return the database's slots that connectors created under a default name."""
+    async with _connect(dsn, "list") as connection:
+        cursor = await connection.execute(
+            "SELECT slot_name::text FROM pg_replication_slots "
+            "WHERE database = current_database() AND starts_with(slot_name, 'durable_streams_') ORDER BY 1"
+        )
+        return [name for (name,) in await cursor.fetchall()]
+
+
 async def drop_slot(dsn: str, slot_name: str) -> None:
     """Drop a slot and its publication, if they exist. The stream and the tables' replica identity are unchanged.
 

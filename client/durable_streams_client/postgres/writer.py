@@ -8,13 +8,13 @@ from typing import NamedTuple
 
 import msgspec
 
-from durable_streams_client.errors import MetadataVersionMismatchError, StreamNotFoundError
+from durable_streams_client.errors import MetadataVersionMismatchError, PostgresSyncError, StreamNotFoundError
 from durable_streams_client.postgres.batching import Batch
 from durable_streams_client.postgres.position import IdleMark, Position, encode_bookkeeping, read_position
 from durable_streams_client.postgres.status import SyncStatus
 from durable_streams_client.streams.producer import Acknowledgement, ProducerConfig
 from durable_streams_client.streams.stream import Stream
-from durable_streams_client.types import HeadResult, Offset
+from durable_streams_client.types import HeadResult, Offset, is_json
 
 PRODUCER_ID = "postgres-sync"
 _METADATA_KEY = "postgres_sync_idle"
@@ -73,9 +73,15 @@ class StreamWriter:
         The order matters: until the fence is committed, an append of an earlier writer can still move the position.
         """
         try:
-            await self.stream.head()
+            existing = await self.stream.head()
         except StreamNotFoundError:
             await self.stream.create(content_type="application/json")
+        else:
+            if not is_json(existing.content_type):
+                raise PostgresSyncError(
+                    f"stream {self.stream.path!r} has the content type {existing.content_type}, but Postgres Sync "
+                    "needs application/json; choose a new stream path, and the connector creates the stream"
+                )
         claim = encode_bookkeeping("claim", {"min_epoch": self._producer.epoch})
         result = await (await self._producer.append_batch(b"[%b]" % claim))
         head = await self.stream.head()

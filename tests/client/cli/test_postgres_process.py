@@ -1,7 +1,10 @@
 """Tests of ``durable-streams postgres`` as a process, against a real PostgreSQL server and a node."""
 
+import asyncio
 import contextlib
 import json
+import os
+import signal
 import sys
 from collections.abc import Iterator
 from pathlib import Path
@@ -9,6 +12,7 @@ from pathlib import Path
 import httpx
 import pytest
 
+from durable_streams_client import Client
 from durable_streams_client.cli.main import main
 from durable_streams_client.cli.postgres import DSN_ENV
 from durable_streams_client.testing import running_node
@@ -101,3 +105,32 @@ def test_failed_preflight_prints_each_fix(
     database.execute("CREATE TABLE todos (id int)")
     assert main(["postgres", "sync", "--table", "todos", "--stream", "app/other"], environ) == 1
     assert "\n  Fix: ALTER TABLE public.todos ADD PRIMARY KEY (id);\n" in capsys.readouterr().err
+
+
+def test_refuses_stream_that_is_not_json(
+    database: Database, environ: dict[str, str], target: str, capsys: pytest.CaptureFixture[str]
+) -> None:
+    async def create_text_stream() -> None:
+        async with Client(target) as client:
+            await client.stream("text").create(content_type="text/plain")
+
+    asyncio.run(create_text_stream())
+    database.execute("CREATE TABLE todos (id int PRIMARY KEY)")
+    assert main(["postgres", "sync", "--table", "todos", "--stream", "text"], environ) == 1
+    assert "has the content type text/plain" in capsys.readouterr().err
+    assert database.value("SELECT count(*) FROM pg_publication") == 0
+
+
+def test_unknown_stream_lists_existing_slots(
+    database: Database, environ: dict[str, str], capsys: pytest.CaptureFixture[str]
+) -> None:
+    database.execute("SELECT pg_create_logical_replication_slot('durable_streams_old', 'pgoutput')")
+    assert main(["postgres", "drop", "--stream", "typo", "--yes"], environ) == 3
+    assert "--slot with one of: durable_streams_old" in capsys.readouterr().err
+
+
+def test_ctrl_c_warns_that_slot_retains_wal(database: Database, environ: dict[str, str], tmp_path: Path) -> None:
+    database.execute("CREATE TABLE todos (id int PRIMARY KEY)")
+    with running_connector(environ, tmp_path / "log", "streaming") as (process, _):
+        os.kill(process.pid, signal.SIGINT)
+        wait_until(lambda: "the replication slot retains WAL" in process.stderr, "no warning was logged")

@@ -108,6 +108,20 @@ def test_rejects_table_that_cannot_be_synced(database: Database, setup: str, tab
     assert message in problem.description
 
 
+@pytest.mark.parametrize(
+    ("name", "fix"),
+    [
+        ("todo", "did you mean app.todos?"),
+        ("Users", """did you mean 'public."Users"'?"""),
+        ("xyz", "create the table"),
+    ],
+)
+def test_suggests_similar_name_for_missing_table(database: Database, name: str, fix: str) -> None:
+    database.execute('CREATE SCHEMA app; CREATE TABLE app.todos (); CREATE TABLE "Users" ()')
+    (problem,) = find_problems(database.dsn, TableConfig(name))
+    assert problem.fix.startswith(fix)
+
+
 def test_maintenance_lock_does_not_fail_the_filter_check(database: Database) -> None:
     database.execute(PLAIN)
     with database.connect() as connection:
