@@ -16,33 +16,38 @@ from durable_streams_client.postgres.type_mapping import TYPES_QUERY, TypeMapper
 
 # The query avoids functions such as pg_partition_tree, which lock tables and ignore the transaction's snapshot.
 _QUERY = """
-SELECT c.oid, c.relkind = 'p',
+SELECT c.oid, c.relkind = 'p', tree.partition_oids, tree.unlogged, pk.condeferrable,
     (SELECT json_agg(json_build_array(attname, atttypid::bigint) ORDER BY attnum) FROM pg_attribute
      WHERE attrelid = c.oid AND attnum > 0 AND NOT attisdropped AND attgenerated = ''),
-    (SELECT json_agg(attname ORDER BY k.n)
-     FROM pg_constraint, unnest(conkey) WITH ORDINALITY k(attnum, n), pg_attribute a
-     WHERE conrelid = c.oid AND contype = 'p' AND attrelid = c.oid AND a.attnum = k.attnum),
+    (SELECT json_agg(attname ORDER BY k.n) FROM unnest(pk.conkey) WITH ORDINALITY k(attnum, n), pg_attribute a
+     WHERE attrelid = c.oid AND a.attnum = k.attnum),
     tree.without_full_identity,
+    -- OIDs and row versions (xmin) also reveal a change that was undone between two polls.
     json_build_array(
+        pk.oid,
         tree.partitions,
         -- xmin changes with ALTER COLUMN TYPE ... USING, even if the type stays the same.
         (SELECT json_agg(xmin::text ORDER BY attnum) FROM pg_attribute WHERE attrelid = c.oid AND attnum > 0),
         (SELECT json_agg(e.xmin::text ORDER BY e.oid) FROM pg_attribute JOIN pg_type t ON t.oid = atttypid
          JOIN pg_enum e ON enumtypid IN (t.oid, typelem, typbasetype) WHERE attrelid = c.oid AND attnum > 0),
-        (SELECT json_build_array(p.oid, r.oid, pubinsert, pubupdate, pubdelete, pubtruncate, pubviaroot)
+        (SELECT json_build_array(p.oid, p.xmin::text, r.oid)
          FROM pg_publication p JOIN pg_publication_rel r ON prpubid = p.oid
          WHERE pubname = %(publication)s AND prrelid = c.oid))
 FROM unnest(%(schemas)s::text[], %(tables)s::text[]) WITH ORDINALITY wanted(schema, name, n)
 LEFT JOIN pg_namespace s ON nspname = wanted.schema::name
 LEFT JOIN pg_class c ON relnamespace = s.oid AND relname = wanted.name::name
+LEFT JOIN pg_constraint pk ON conrelid = c.oid AND contype = 'p'
 CROSS JOIN LATERAL (
-    WITH RECURSIVE members(oid) AS (
-        SELECT c.oid
+    WITH RECURSIVE members(oid, attach_xid) AS (
+        SELECT c.oid, NULL::text
         UNION ALL
-        SELECT inhrelid FROM members JOIN pg_inherits ON inhparent = members.oid WHERE c.relkind = 'p'
+        SELECT inhrelid, i.xmin::text FROM members JOIN pg_inherits i ON inhparent = members.oid WHERE c.relkind = 'p'
     )
     -- relfilenode changes when a partition is truncated, which PostgreSQL does not publish.
-    SELECT json_agg(json_build_array(m.oid, m.relfilenode) ORDER BY m.oid) FILTER (WHERE m.oid <> c.oid) AS partitions,
+    SELECT json_agg(json_build_array(m.oid, m.relfilenode, attach_xid) ORDER BY m.oid) FILTER (WHERE m.oid <> c.oid)
+            AS partitions,
+        array_agg(m.oid ORDER BY m.oid) FILTER (WHERE m.oid <> c.oid) AS partition_oids,
+        min(m.oid::regclass::text) FILTER (WHERE m.relpersistence <> 'p') AS unlogged,
         json_agg(json_build_array(ms.nspname, m.relname)) FILTER (WHERE m.relreplident <> 'f' AND m.relkind <> 'f')
             AS without_full_identity
     FROM members JOIN pg_class m USING (oid) JOIN pg_namespace ms ON ms.oid = m.relnamespace
@@ -58,6 +63,7 @@ class Table:
     config: TableConfig
     oid: int
     is_partitioned: bool
+    partition_oids: frozenset[int]
     columns: tuple[Column, ...]
     key_columns: tuple[str, ...]
 
@@ -114,7 +120,7 @@ async def read_catalog(connection: Connection, config: SyncConfig) -> Catalog:
     without_full_identity: list[tuple[str, str]] = []
     hashed: dict[str, Any] = {}
     for table, row in zip(config.tables, rows, strict=True):
-        oid, is_partitioned, columns, key_columns, relations, _versions = row
+        oid, is_partitioned, partition_oids, unlogged, is_deferrable, columns, key_columns, relations, _versions = row
         if oid is None:
             raise PostgresSyncError(f"cannot sync {table.name}: it does not exist; remove it from the tables")
         names = {name for name, _ in columns or ()}
@@ -122,8 +128,14 @@ async def read_catalog(connection: Connection, config: SyncConfig) -> Catalog:
             raise PostgresSyncError(f"cannot sync {table.name}: it has no column {min(missing)!r}; update its columns")
         if not key_columns or not set(key_columns) <= set(table.columns or names):
             raise PostgresSyncError(f"cannot sync {table.name}: it needs a primary key among its synced columns")
+        if is_deferrable:
+            raise PostgresSyncError(f"cannot sync {table.name}: its primary key is deferrable; make it NOT DEFERRABLE")
+        if unlogged:
+            raise PostgresSyncError(
+                f"cannot sync {table.name}: {unlogged} is not written to the WAL; run ALTER TABLE {unlogged} SET LOGGED"
+            )
         published = tuple(Column(name, type_oid) for name, type_oid in columns)
-        tables.append(Table(table, oid, is_partitioned, published, tuple(key_columns)))
+        tables.append(Table(table, oid, is_partitioned, frozenset(partition_oids or ()), published, tuple(key_columns)))
         without_full_identity += map(tuple, relations or ())
         hashed[table.event_type] = [sorted(table.columns or ()), table.where, table.json_as_text, row]
     fingerprint = hashlib.sha256(msgspec.json.encode(hashed, order="sorted")).hexdigest()[:16]

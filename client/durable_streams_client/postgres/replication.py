@@ -155,11 +155,14 @@ class Replicator:
         return True
 
     async def _define(self, relation: Relation) -> bool:
-        """Prepare for the changes of a table. Return False if its columns are not those of the last snapshot."""
+        """Prepare for the changes of a table. Return False if the table differs from the last snapshot."""
         self._encoders.pop(relation.oid, None)
         table = self._tables.get(relation.oid)
-        if table is None:  # A partition, whose changes arrive under its root, or a table that is no longer synced.
-            return True
+        if table is None:
+            # A partition is announced too, although its changes arrive under its root. An unknown one may be dropped
+            # before the next poll of the catalog, and then only a snapshot deletes its rows.
+            is_known = any(relation.oid in root.partition_oids for root in self._tables.values())
+            return is_known or self._until_lsn is not None
         published = [(column.name, column.type_oid) for column in relation.columns]
         if self._until_lsn is None and published != [(column.name, column.type_oid) for column in table.columns]:
             return False
