@@ -118,7 +118,7 @@ class PostgresConnector:
         await writer.claim()
         needs_snapshot = False
         while True:
-            await source.release_slot()
+            await source.terminate_stale_sessions()
             position, catalog = writer.position, await source.refresh_catalog()
             needs_snapshot = needs_snapshot or position is None or not catalog.matches(position.fingerprint)
             if needs_snapshot:

@@ -86,7 +86,8 @@ class RowEncoder:
             parts.append(text)
         if len(parts) > 1:
             return _encode(parts).decode()
-        # A key must not be empty. Extending every key that consists only of quotes keeps the keys distinct.
+        # An event key must not be empty, so the empty string becomes two quotes. To avoid a collision, every value that
+        # consists only of quotes also gets two more.
         key = parts[0]
         return key if key.strip('"') else key + '""'
 

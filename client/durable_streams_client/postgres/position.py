@@ -24,7 +24,7 @@ class Position(msgspec.Struct, frozen=True, omit_defaults=True):
         fingerprint: The catalog's fingerprint at the last snapshot. It is empty if another snapshot is due.
         lsn: The stream contains every transaction whose commit record starts before this position.
         changes: The number of ``pgoutput`` changes that it contains of the transaction that commits at ``lsn``.
-        is_snapshot: Whether a snapshot is incomplete, so that the other fields are not yet true.
+        is_snapshot: Whether a snapshot is in progress. Replication cannot resume from such a position.
     """
 
     source: str

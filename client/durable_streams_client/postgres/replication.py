@@ -104,7 +104,12 @@ class Replicator:
         async with connect_for_replication(self._config) as connection:
             channel = CopyChannel(connection)
             await channel.start(command)
-            await race(self._receive(channel), self._send_when_idle(), self._report(channel), self._advance_when_idle())
+            await race(
+                self._receive(channel),
+                self._send_when_idle(),
+                self._confirm_until_catalog_changes(channel),
+                self._advance_when_idle(),
+            )
         await self._writer.drain()
 
     async def _receive(self, channel: CopyChannel) -> None:
@@ -185,7 +190,7 @@ class Replicator:
                     for key in index.iter_keys(event_type):
                         self._batcher.add([encode_delete(event_type, key, self._txid)], ends_change=False)
                         await self._send_ready()
-        self._batcher.add([])
+        self._batcher.add([])  # The TRUNCATE message itself counts as one change in the position.
 
     async def _flush(self) -> None:
         """Send the complete transactions, and wait until they are acknowledged."""
@@ -206,7 +211,7 @@ class Replicator:
                 self._batcher.seal()
                 await self._send_ready()
 
-    async def _report(self, channel: CopyChannel) -> None:
+    async def _confirm_until_catalog_changes(self, channel: CopyChannel) -> None:
         """Confirm the acknowledged position, even under backpressure. Return if the catalog has changed."""
         while self._until_lsn is not None or self._source.catalog.matches(self._start.fingerprint):
             self._send_status(channel, wants_reply=True)

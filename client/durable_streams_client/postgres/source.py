@@ -79,7 +79,7 @@ class Source:
         """Return the server's Unix time in milliseconds."""
         return int((await self._fetch("SELECT extract(epoch FROM clock_timestamp()) * 1000"))[0])
 
-    async def release_slot(self) -> None:
+    async def terminate_stale_sessions(self) -> None:
         """End the snapshot and replication sessions that are left, such as those of a paused connector."""
         await self.connection.execute(
             """

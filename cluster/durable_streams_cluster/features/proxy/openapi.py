@@ -39,7 +39,16 @@ _UPSTREAM_BODY: Content = {"*/*": {}}
 
 _CONTENT_TYPE = Header("Upstream-Content-Type", "The content type of the upstream response.")
 _OUTCOMES = one_of(*(outcome.value for outcome in ResponseOutcome))
-_UPSTREAM = (Header("Upstream-Status", "The upstream status, or 502 if there is none.", integer()), _CONTENT_TYPE)
+# OpenAPI cannot describe a header prefix, so these are the renamed headers that almost every upstream server sends.
+_RENAMED = tuple(
+    Header(f"Upstream-Header-{name}", f"The `{name}` header of the upstream response.")
+    for name in ("Content-Type", "Date", "Server")
+)
+_UPSTREAM = (
+    Header("Upstream-Status", "The upstream status, or 502 if there is none.", integer()),
+    _CONTENT_TYPE,
+    *_RENAMED,
+)
 _RECORDING = (*_UPSTREAM, Header("Upstream-Outcome", "How the recording ended, once it has.", _OUTCOMES))
 
 _SECRET_ERRORS = (*streams.API_ERRORS, Error(401, "MISSING_SECRET"), Error(401, "INVALID_SECRET"))
@@ -60,6 +69,7 @@ def _describe_passthrough(method: str) -> Operation:
         Header("Durable-Location", "The signed URL of the recording."),
         Header("Location", "The same URL, unless the upstream response has this header."),
         Header("Content-Location", "The same URL, if the upstream response has `Location` but not this header."),
+        *_RENAMED,
     ]
     return Operation(
         name=f"forward{method.title()}",
