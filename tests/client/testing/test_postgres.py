@@ -19,7 +19,7 @@ from durable_streams_client.testing.postgres import running_postgres
 from tests.support.postgres import Database
 with running_postgres() as server:
     print("ready", Database(server).execute("SHOW data_directory")[0][0], flush=True)
-    time.sleep(600)
+    time.sleep(600)  # Keep the server running until the test kills this process.
 """
 
 
