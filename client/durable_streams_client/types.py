@@ -139,6 +139,12 @@ class ListedStream:
     size_bytes: int
     """The size of the retained data, including what a fork inherits."""
     lease_expired: bool = False
+    forked_from: str | None = None
+    """The path of the source, if the stream is a fork and the caller may list the source."""
+    fork_offset: Offset | None = None
+    """The offset at which the inherited data ends, if the stream is a fork."""
+    fork_count: int = 0
+    """The number of direct forks, including deleted ones that still have forks of their own."""
 
     @property
     def metadata(self) -> dict[str, Any]:

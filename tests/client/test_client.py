@@ -40,6 +40,18 @@ async def create_text_stream(client: Client, path: str, *records: str) -> Stream
     return stream
 
 
+def test_listing_reports_fork_lineage(target: str) -> None:
+    async def script(client: Client, path: str) -> None:
+        stream = await create_text_stream(client, path, "abc")
+        await stream.fork(f"{path}/fork")
+        await client.stream(f"{path}/fork", content_type="text/plain").append("def")
+        source, fork = [listed async for listed in client.list(path)]
+        assert (source.forked_from, source.fork_offset, source.fork_count) == (None, None, 1)
+        assert (fork.forked_from, fork.fork_offset, fork.fork_count) == (path, source.next_offset, 0)
+
+    run_script(target, script)
+
+
 def test_user_metadata_is_set_replaced_and_listed(target: str) -> None:
     async def script(client: Client, path: str) -> None:
         stream, initial = client.stream(path), {"title": "Troms\u00f8 \U0001f600\x7f", "tags": [1]}

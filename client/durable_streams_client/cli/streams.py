@@ -530,6 +530,9 @@ async def _list(client: Client, options: argparse.Namespace) -> int:
                 "sizeBytes": stream.size_bytes,
                 "createdAtMs": stream.created_at_ms,
                 "lastAppendAtMs": stream.last_append_at_ms,
+                "forkedFrom": stream.forked_from,
+                "forkOffset": stream.fork_offset,
+                "forkCount": stream.fork_count,
                 "metadata": stream.metadata,
                 "metadataVersion": stream.metadata_version,
             }

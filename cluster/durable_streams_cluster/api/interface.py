@@ -204,6 +204,12 @@ class ListedStream(StreamInfo, frozen=True, kw_only=True):
     """Unix milliseconds, or None if the stream has no append of its own."""
     size_bytes: int
     """The retained data, including what a fork inherits."""
+    forked_from: str | None = None
+    """The path of the source, if the stream is a fork. See ``Listing.hide_fork_sources``."""
+    fork_offset: Offset | None = None
+    """The offset at which the inherited data ends, if the stream is a fork."""
+    fork_count: int = 0
+    """The number of direct forks, including deleted ones that still have forks of their own."""
 
 
 class Listing(msgspec.Struct, frozen=True):
@@ -212,6 +218,14 @@ class Listing(msgspec.Struct, frozen=True):
     streams: list[ListedStream]
     next: str | None
     """The value of ``after`` for the next page, or None if this is the last one. The next page may have no streams."""
+
+    def hide_fork_sources(self, may_list: Callable[[str], bool]) -> "Listing":
+        """Return the page without the source paths that the caller may not list. They may belong to another tenant."""
+        streams = [
+            stream if stream.forked_from is None or may_list(stream.forked_from) else replace(stream, forked_from=None)
+            for stream in self.streams
+        ]
+        return Listing(streams, self.next)
 
 
 class Watch(Protocol):

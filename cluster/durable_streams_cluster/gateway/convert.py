@@ -340,6 +340,9 @@ def to_listing(listing: types.Listing) -> Listing:
             created_at_ms=stream.created_at_ms,
             last_append_at_ms=stream.last_append_at_ms,
             size_bytes=stream.size_bytes,
+            forked_from=stream.forked_from,
+            fork_offset=offsets.parse(stream.fork_offset) if stream.fork_offset is not None else None,
+            fork_count=stream.fork_count,
         )
         for stream in listing.streams
     ]

@@ -344,6 +344,9 @@ def encode_list(listing: Listing) -> pb.ListResponse:
             created_at_ms=info.created_at_ms,
             last_append_at_ms=info.last_append_at_ms,
             size_bytes=info.size_bytes,
+            forked_from=info.forked_from,
+            fork_offset=str(info.fork_offset) if info.fork_offset is not None else None,
+            fork_count=info.fork_count,
             lease_expired=info.lease_expired,
         )
         for info in listing.streams

@@ -183,10 +183,11 @@ class StreamsHandlers:
         finally:
             del self._broadcast_calls[call]
 
-    async def list_streams(self, request: pb.ListRequest) -> pb.ListResponse:
+    async def list_streams(self, request: pb.ListRequest, principal: Principal) -> pb.ListResponse:
         """Return one page of the stream listing."""
         limit = codec.decode_list_limit(request)
-        return codec.encode_list(await self._joined.streams.list_streams(request.prefix, request.after, limit))
+        listing = await self._joined.streams.list_streams(request.prefix, request.after, limit)
+        return codec.encode_list(listing.hide_fork_sources(principal.scopes.allows_listing))
 
     async def read(self, request: pb.ReadRequest) -> pb.Page:
         """Return one page of a stream."""

@@ -64,7 +64,9 @@ class _StreamsServicer(StreamsServicer):
         return await self._run("Head", request, context, lambda _: self._handlers.head(request))
 
     async def List(self, request: pb.ListRequest, context: Context) -> pb.ListResponse:  # noqa: N802
-        return await self._run("List", request, context, lambda _: self._handlers.list_streams(request))
+        return await self._run(
+            "List", request, context, lambda caller: self._handlers.list_streams(request, caller.principal)
+        )
 
     async def Read(self, request: pb.ReadRequest, context: Context) -> pb.Page:  # noqa: N802
         return await self._run("Read", request, context, lambda _: self._handlers.read(request))

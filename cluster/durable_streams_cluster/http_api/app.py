@@ -406,9 +406,10 @@ class HttpApp:
 
     # -------------------------------------------------------------------------------------------------------- reads
 
-    async def _list(self, request: Request, _path: str, _principal: Principal) -> Response:
+    async def _list(self, request: Request, _path: str, principal: Principal) -> Response:
         query = requests.decode_list(request.query)
-        response = pages.listing(await self._streams.list_streams(query.prefix, query.after, query.limit))
+        listing = await self._streams.list_streams(query.prefix, query.after, query.limit)
+        response = pages.listing(listing.hide_fork_sources(principal.scopes.allows_listing))
         return await self.compressor.negotiate(response, request.headers.get(b"accept-encoding"))
 
     async def _read(self, request: Request, path: str, principal: Principal) -> Response | None:

@@ -121,4 +121,10 @@ def _listing_entry(info: ListedStream) -> dict[str, object]:
         entry["ttlSeconds"] = info.ttl_s
     if info.expires_at_ms is not None:
         entry["expiresAt"] = format_time(info.expires_at_ms)
+    if info.forked_from is not None:
+        entry["forkedFrom"] = info.forked_from
+    if info.fork_offset is not None:
+        entry["forkOffset"] = str(info.fork_offset)
+    if info.fork_count:
+        entry["forkCount"] = info.fork_count
     return entry

@@ -38,9 +38,13 @@ def describe_listed_stream(view: StreamView, ref: StreamRef, meta: StreamMeta) -
         created_at_ms=meta.created_wall_ms,
         last_append_at_ms=None if meta.awaits_first_append else meta.appended_wall_ms,
         size_bytes=readable_bytes(view, ref, meta),
+        forked_from=meta.parent.path if meta.parent is not None else None,
+        fork_offset=meta.offset_at(meta.parent.fork_position) if meta.parent is not None else None,
+        fork_count=meta.forks,
     )
 
 
 def estimate_row_bytes(stream: ListedStream) -> int:
     """Return the approximate encoded size of a stream in a listing."""
-    return ROW_OVERHEAD_BYTES + len(stream.path.encode()) + len(stream.content_type) + len(stream.user_metadata)
+    path_bytes = len(stream.path.encode()) + len((stream.forked_from or "").encode())
+    return ROW_OVERHEAD_BYTES + path_bytes + len(stream.content_type) + len(stream.user_metadata)

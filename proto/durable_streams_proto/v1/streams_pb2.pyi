@@ -821,6 +821,9 @@ class ListedStream(_message.Message):
     LAST_APPEND_AT_MS_FIELD_NUMBER: _builtins.int
     SIZE_BYTES_FIELD_NUMBER: _builtins.int
     LEASE_EXPIRED_FIELD_NUMBER: _builtins.int
+    FORKED_FROM_FIELD_NUMBER: _builtins.int
+    FORK_OFFSET_FIELD_NUMBER: _builtins.int
+    FORK_COUNT_FIELD_NUMBER: _builtins.int
     path: _builtins.str
     content_type: _builtins.str
     first_offset: _builtins.str
@@ -837,6 +840,12 @@ class ListedStream(_message.Message):
     size_bytes: _builtins.int
     """The size of the retained data, including what a fork inherits."""
     lease_expired: _builtins.bool
+    forked_from: _builtins.str
+    """The path of the source, if the stream is a fork and the caller may list the source."""
+    fork_offset: _builtins.str
+    """The offset at which the inherited data ends, if the stream is a fork."""
+    fork_count: _builtins.int
+    """The number of direct forks, including deleted ones that still have forks of their own."""
     def __init__(
         self,
         *,
@@ -853,19 +862,30 @@ class ListedStream(_message.Message):
         last_append_at_ms: _builtins.int | None = ...,
         size_bytes: _builtins.int = ...,
         lease_expired: _builtins.bool = ...,
+        forked_from: _builtins.str | None = ...,
+        fork_offset: _builtins.str | None = ...,
+        fork_count: _builtins.int = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["_expires_at_ms", b"_expires_at_ms", "_last_append_at_ms", b"_last_append_at_ms", "_ttl_s", b"_ttl_s", "expires_at_ms", b"expires_at_ms", "last_append_at_ms", b"last_append_at_ms", "ttl_s", b"ttl_s"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_expires_at_ms", b"_expires_at_ms", "_fork_offset", b"_fork_offset", "_forked_from", b"_forked_from", "_last_append_at_ms", b"_last_append_at_ms", "_ttl_s", b"_ttl_s", "expires_at_ms", b"expires_at_ms", "fork_offset", b"fork_offset", "forked_from", b"forked_from", "last_append_at_ms", b"last_append_at_ms", "ttl_s", b"ttl_s"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_expires_at_ms", b"_expires_at_ms", "_last_append_at_ms", b"_last_append_at_ms", "_ttl_s", b"_ttl_s", "closed", b"closed", "content_type", b"content_type", "created_at_ms", b"created_at_ms", "expires_at_ms", b"expires_at_ms", "first_offset", b"first_offset", "last_append_at_ms", b"last_append_at_ms", "lease_expired", b"lease_expired", "metadata", b"metadata", "metadata_version", b"metadata_version", "next_offset", b"next_offset", "path", b"path", "size_bytes", b"size_bytes", "ttl_s", b"ttl_s"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_expires_at_ms", b"_expires_at_ms", "_fork_offset", b"_fork_offset", "_forked_from", b"_forked_from", "_last_append_at_ms", b"_last_append_at_ms", "_ttl_s", b"_ttl_s", "closed", b"closed", "content_type", b"content_type", "created_at_ms", b"created_at_ms", "expires_at_ms", b"expires_at_ms", "first_offset", b"first_offset", "fork_count", b"fork_count", "fork_offset", b"fork_offset", "forked_from", b"forked_from", "last_append_at_ms", b"last_append_at_ms", "lease_expired", b"lease_expired", "metadata", b"metadata", "metadata_version", b"metadata_version", "next_offset", b"next_offset", "path", b"path", "size_bytes", b"size_bytes", "ttl_s", b"ttl_s"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__expires_at_ms: _TypeAlias = _typing.Literal["expires_at_ms"]  # noqa: Y015
     _WhichOneofArgType__expires_at_ms: _TypeAlias = _typing.Literal["_expires_at_ms", b"_expires_at_ms"]  # noqa: Y015
+    _WhichOneofReturnType__fork_offset: _TypeAlias = _typing.Literal["fork_offset"]  # noqa: Y015
+    _WhichOneofArgType__fork_offset: _TypeAlias = _typing.Literal["_fork_offset", b"_fork_offset"]  # noqa: Y015
+    _WhichOneofReturnType__forked_from: _TypeAlias = _typing.Literal["forked_from"]  # noqa: Y015
+    _WhichOneofArgType__forked_from: _TypeAlias = _typing.Literal["_forked_from", b"_forked_from"]  # noqa: Y015
     _WhichOneofReturnType__last_append_at_ms: _TypeAlias = _typing.Literal["last_append_at_ms"]  # noqa: Y015
     _WhichOneofArgType__last_append_at_ms: _TypeAlias = _typing.Literal["_last_append_at_ms", b"_last_append_at_ms"]  # noqa: Y015
     _WhichOneofReturnType__ttl_s: _TypeAlias = _typing.Literal["ttl_s"]  # noqa: Y015
     _WhichOneofArgType__ttl_s: _TypeAlias = _typing.Literal["_ttl_s", b"_ttl_s"]  # noqa: Y015
     @_typing.overload
     def WhichOneof(self, oneof_group: _WhichOneofArgType__expires_at_ms) -> _WhichOneofReturnType__expires_at_ms | None: ...
+    @_typing.overload
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__fork_offset) -> _WhichOneofReturnType__fork_offset | None: ...
+    @_typing.overload
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__forked_from) -> _WhichOneofReturnType__forked_from | None: ...
     @_typing.overload
     def WhichOneof(self, oneof_group: _WhichOneofArgType__last_append_at_ms) -> _WhichOneofReturnType__last_append_at_ms | None: ...
     @_typing.overload

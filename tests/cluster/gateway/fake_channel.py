@@ -12,6 +12,7 @@ from durable_streams_client.errors import ClientClosedError
 from durable_streams_client.transport.grpc.transport import GrpcTransport
 from durable_streams_cluster.api.validation import BadRequest
 from durable_streams_cluster.auth.authenticator import Credentials
+from durable_streams_cluster.auth.principal import UNRESTRICTED_PRINCIPAL
 from durable_streams_cluster.common.clock import SystemClock
 from durable_streams_cluster.common.errors import ClusterError
 from durable_streams_cluster.common.limits import Limits
@@ -166,7 +167,7 @@ class FakeStub:
         return await self._unary("Head", lambda: self.handlers.head(request))
 
     async def List(self, request: pb.ListRequest, **_: Any) -> pb.ListResponse:  # noqa: N802
-        return await self._unary("List", lambda: self.handlers.list_streams(request))
+        return await self._unary("List", lambda: self.handlers.list_streams(request, UNRESTRICTED_PRINCIPAL))
 
     async def Read(self, request: pb.ReadRequest, **_: Any) -> pb.Page:  # noqa: N802
         return await self._unary("Read", lambda: self.handlers.read(request))

@@ -304,6 +304,9 @@ LISTED_STREAMS = st.builds(
     created_at_ms=NUMBERS,
     last_append_at_ms=EXPIRY_TIMES,
     size_bytes=NUMBERS,
+    forked_from=st.none() | TEXTS,
+    fork_offset=st.none() | OFFSETS,
+    fork_count=NUMBERS,
 )
 
 

@@ -1,6 +1,7 @@
 """Authentication, authorization and rate limits of the HTTP API."""
 
 import asyncio
+import json
 
 import pytest
 
@@ -266,3 +267,16 @@ def test_rejects_unauthenticated_request_before_reading_body() -> None:
         assert (exchange.done, exchange.status) == (True, 401)
 
     asyncio.run(main())
+
+
+@pytest.mark.parametrize(("scope", "source"), [("list:*", "chats/1"), ("list:drafts/", None)])
+def test_listing_names_fork_source_only_if_caller_may_list_it(scope: str, source: str | None) -> None:
+    async def main() -> None:
+        server = await start_authenticated_app()
+        await server.request("PUT /v1/stream/drafts/1\nstream-forked-from: /v1/stream/chats/1\n\n", "all:*")
+        listing = await server.request("GET /v1/stream/?prefix=drafts/\n\n", scope)
+        [fork] = json.loads(listing.body)["streams"]
+        assert fork.get("forkedFrom") == source
+        assert "forkOffset" in fork
+
+    simulate(main)

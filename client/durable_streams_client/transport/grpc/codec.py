@@ -170,6 +170,9 @@ def decode_list(response: pb.ListResponse) -> types.Listing:
             stream.last_append_at_ms if stream.HasField("last_append_at_ms") else None,
             stream.size_bytes,
             stream.lease_expired,
+            stream.forked_from if stream.HasField("forked_from") else None,
+            stream.fork_offset if stream.HasField("fork_offset") else None,
+            stream.fork_count,
         )
         for stream in response.streams
     ]

@@ -292,6 +292,9 @@ def _decode_listed_stream(row: Any) -> types.ListedStream:
         parse_unix_ms(row.get("lastAppendAt")),
         row["sizeBytes"],
         row.get("leaseExpired", False),
+        row.get("forkedFrom"),
+        row.get("forkOffset"),
+        row.get("forkCount", 0),
     )
 
 
