@@ -131,8 +131,8 @@ class NodeProcess:
         """Futures of the client requests in flight, as an ordered set."""
         self._step_count = (0, 0)
         """The current 100 ms interval and its step count."""
-        self.metrics = Metrics()
         self._clock = SimClock(node, node.random.randrange(10**6))
+        self.metrics = Metrics(self._clock)
         self._previous_identity = node.identity if node.needs_repair else None
         self._membership = WriteOnce[MembershipManager]()
         self.endpoint = PeerEndpoint(

@@ -47,4 +47,5 @@ def http_server(
 ) -> HttpServer:
     budget = app.budget if isinstance(app, HttpApp) else ResponseBudget(limits)
     options.setdefault("unauthenticated", None)
+    options.setdefault("metrics", Metrics())
     return HttpServer(app, host, port, limits, budget=budget, origins=origins, **options)

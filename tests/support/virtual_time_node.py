@@ -169,7 +169,7 @@ class World:
 
     def __init__(self, kv: StallingKv, limits: Limits, clock: SimulatedClock, **overrides: Any) -> None:
         self.kv, self.limits, self.clock = kv, limits, clock
-        self.metrics = Metrics()
+        self.metrics = Metrics(clock)
         self.fatal: list[BaseException] = []
         replica = make_single_replica(kv, Now(clock.monotonic_ms(), clock.wall_ms()))
         with patch.object(driver_module, "Disk", SimulatedDisk):

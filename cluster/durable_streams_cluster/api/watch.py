@@ -16,6 +16,7 @@ from durable_streams_cluster.api.future import resolve_if_pending
 from durable_streams_cluster.api.interface import Page
 from durable_streams_cluster.common.limits import KIB, MIB
 from durable_streams_cluster.streams.offsets import Offset
+from durable_streams_cluster.telemetry.metrics import LatencySampler, StopTimer
 
 MAX_PAGE_BYTES = 64 * KIB
 """Maximum size of a page in a notification. Readers encode it without yielding to the event loop."""
@@ -28,6 +29,8 @@ PAGE_BYTES_PER_WATCH = 4 * KIB
 
 Notify = Callable[[Page | None], None]
 """Reports a change to a stream. The argument is the page that was appended, or None if readers must read."""
+
+_Timers = tuple[StopTimer, ...]
 
 log = logging.getLogger(__name__)
 
@@ -117,31 +120,42 @@ class NotificationQueue:
     can serve, each receives fewer and larger pages.
     """
 
-    def __init__(self) -> None:
-        self._queued: OrderedDict[str, tuple[Mapping[object, Notify], Page | None, int]] = OrderedDict()
-        """For each path: its watches, the page, and the size of the page in bytes."""
+    def __init__(self, sampler: LatencySampler | None = None) -> None:
+        """Create an empty queue. ``sampler`` times each change until all its watches have been notified."""
+        self._sampler = sampler
+        self._queued = OrderedDict[str, tuple[Mapping[object, Notify], Page | None, int, _Timers]]()
+        """For each path: its watches, the page, its size in bytes, and the timers of sampled changes."""
         self._queued_bytes = 0
-        self._current: tuple[Iterator[Notify], Page | None, int] | None = None
-        """The notification that the last slice interrupted: the remaining watches, the page, and their weight."""
+        self._current: tuple[Iterator[Notify], Page | None, int, _Timers] | None = None
+        """The notification that the last slice interrupted: the remaining watches, page, weight and timers."""
         self._is_scheduled = False
 
-    def put(self, path: str, watches: Mapping[object, Notify], page: Page | None) -> None:
+    def put(
+        self, path: str, watches: Mapping[object, Notify], page: Page | None, changed_ns: int | None = None
+    ) -> None:
         """Queue a notification. Call ``deliver`` after the last one of a batch.
 
         Args:
             path: The stream's path.
             watches: The stream's callbacks. Those that it contains at the time of delivery are called.
             page: The appends that extended the stream to its current tail, or None if the change is unknown.
+            changed_ns: The monotonic time of the change. None means now.
         """
+        timers: _Timers = ()
         if path in self._queued:
-            _, earlier, earlier_size = self._queued[path]
+            _, earlier, earlier_size, timers = self._queued[path]
             self._queued_bytes -= earlier_size
             page = _concatenate(earlier, page)
         size = page.next.position - page.start.position if page is not None else 0
         if size > MAX_PAGE_BYTES or self._queued_bytes + size > MAX_QUEUED_BYTES:
             page, size = None, 0
         self._queued_bytes += size
-        self._queued[path] = watches, page, size
+        if (sampler := self._sampler) is not None and watches:
+            if sampler.skip:
+                sampler.skip -= 1
+            else:
+                timers += (sampler.start(changed_ns),)
+        self._queued[path] = watches, page, size, timers
 
     def deliver(self) -> None:
         """Deliver the first slice of notifications now, and the rest in later iterations of the event loop."""
@@ -158,10 +172,10 @@ class NotificationQueue:
         remaining_watches = WATCHES_PER_SLICE
         while self._current is not None or self._queued:
             if self._current is None:
-                watches, page, size = self._queued.popitem(last=False)[1]
+                watches, page, size, timers = self._queued.popitem(last=False)[1]
                 self._queued_bytes -= size
-                self._current = iter(tuple(watches.values())), page, 1 + size // PAGE_BYTES_PER_WATCH
-            callbacks, page, weight = self._current
+                self._current = iter(tuple(watches.values())), page, 1 + size // PAGE_BYTES_PER_WATCH, timers
+            callbacks, page, weight, timers = self._current
             for notify in callbacks:
                 notify(page)
                 remaining_watches -= weight
@@ -170,6 +184,8 @@ class NotificationQueue:
                     asyncio.get_running_loop().call_soon(self._deliver_slice)
                     return
             self._current = None
+            for stop in timers:  # Stop after the readers that were just woken have run.
+                asyncio.get_running_loop().call_soon(stop, None)
         self._is_scheduled = False
 
 

@@ -105,6 +105,7 @@ class Driver:
             clock=self.clock,
             tracer=tracer,
             supervisor=self.supervisor,
+            metrics=metrics,
         )
 
     # Lifecycle

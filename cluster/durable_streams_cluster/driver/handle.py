@@ -12,6 +12,7 @@ from durable_streams_cluster.driver.wall_clock import NodeClock
 from durable_streams_cluster.driver.write_tracing import WriteTracer
 from durable_streams_cluster.replica.read_barrier import ReadBarrier
 from durable_streams_cluster.streams.commands import Command
+from durable_streams_cluster.telemetry.metrics import Metrics
 from durable_streams_cluster.telemetry.supervisor import Supervisor
 
 ISOLATION_TICKS = 300
@@ -26,6 +27,7 @@ class GroupHandle:
         view: The committed state on this node. It can be stale unless the caller has awaited ``read_barrier``.
         notifier: Reports which streams changed in ``view``.
         supervisor: Handles the errors of background work.
+        metrics: The metrics of this node.
     """
 
     def __init__(
@@ -38,10 +40,12 @@ class GroupHandle:
         clock: NodeClock,
         tracer: WriteTracer | None,
         supervisor: Supervisor,
+        metrics: Metrics,
     ) -> None:
         self.view = replica.store.committed
         self.notifier = ready_loop.notifier
         self.supervisor = supervisor
+        self.metrics = metrics
         self._replica = replica
         self._ready_loop = ready_loop
         self._admission = admission
@@ -74,7 +78,11 @@ class GroupHandle:
         except StorageError as error:
             self.fail(error)
             raise Unavailable(_FAILED) from error
-        future = WriteFuture()
+        future, sampler = WriteFuture(), self.metrics.commit_sampler
+        if sampler.skip:
+            sampler.skip -= 1
+        else:
+            future.add_done_callback(sampler.start())
         self._replica.propose(command, (future, size), self._clock.monotonic_ms())
         if self._tracer is not None:
             self._tracer.trace(command, future)

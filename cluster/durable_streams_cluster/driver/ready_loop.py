@@ -258,6 +258,7 @@ class ReadyLoop:
         hooks = self._hooks
         if hooks is None or self._is_paused:
             return
+        self._metrics.step_started_ns = self._metrics.monotonic_ns()
         try:
             effects = self._replica.step(
                 self._clock.now(), admission=self._admission, prepare=hooks.prepare, syncing=self._syncs.in_flight

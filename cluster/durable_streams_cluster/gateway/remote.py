@@ -23,7 +23,7 @@ from durable_streams_cluster.gateway.tailer import TailerPool
 from durable_streams_cluster.streams.commands import Append, Create, Delete, RenewLease, ReplaceMetadata
 from durable_streams_cluster.streams.offsets import Offset
 from durable_streams_cluster.streams.outcomes import NotFound, SoftDeleted
-from durable_streams_cluster.telemetry.metrics import Metric, counter, gauge, write_path_gauges
+from durable_streams_cluster.telemetry.metrics import Metric, Metrics, counter, gauge, write_path_gauges
 
 log = logging.getLogger(__name__)
 
@@ -49,11 +49,13 @@ _ReadTask = asyncio.Task[Page | ReadRejected]
 class RemoteStreamService:
     """A ``StreamService`` implementation that forwards operations to the cluster."""
 
-    def __init__(self, transport: GrpcTransport, limits: Limits) -> None:
+    def __init__(self, transport: GrpcTransport, limits: Limits, metrics: Metrics) -> None:
         self._transport = transport
         self._limits = limits
         self._timeout_s = limits.proposal_timeout_s + TIMEOUT_MARGIN_S
-        self.tailers = TailerPool(transport.follower, limits.memory_budget // TAIL_CACHE_BUDGET_DIVISOR)
+        self._commit_sampler = metrics.commit_sampler
+        cache_bytes = limits.memory_budget // TAIL_CACHE_BUDGET_DIVISOR
+        self.tailers = TailerPool(transport.follower, cache_bytes, metrics.delivery_sampler)
         self.inflight_bytes = 0
         """Bytes of the writes in flight, including their estimated overhead."""
         self.pending_writes = 0
@@ -141,6 +143,10 @@ class RemoteStreamService:
             self.inflight_bytes += size
             self.pending_writes += 1
             future.add_done_callback(partial(self._on_write_done, write_future, size))
+            if self._commit_sampler.skip:
+                self._commit_sampler.skip -= 1
+            else:
+                write_future.add_done_callback(self._commit_sampler.start())
         return write_future
 
     def _on_write_done(self, write_future: WriteFuture, size: int, future: "asyncio.Future[convert.Result]") -> None:

@@ -14,6 +14,7 @@ from durable_streams_cluster.api.interface import Page
 from durable_streams_cluster.api.watch import NotificationQueue, Notify
 from durable_streams_cluster.gateway import convert
 from durable_streams_cluster.gateway.tail_cache import TailCache
+from durable_streams_cluster.telemetry.metrics import LatencySampler
 
 log = logging.getLogger(__name__)
 
@@ -38,14 +39,14 @@ MAX_CACHE_BYTES = 2 * 1024 * 1024
 class TailerPool:
     """The gateway's tailers, one per watched stream, and the memory budget that their caches share."""
 
-    def __init__(self, follower: Follower, max_bytes: int) -> None:
+    def __init__(self, follower: Follower, max_bytes: int, delivery_sampler: LatencySampler) -> None:
         """Create an empty pool whose caches may hold ``max_bytes`` in total."""
         self._follower = follower
         self._max_bytes = max_bytes
         self._tailers: dict[str, Tailer] = {}
         """Tailers by path, from least to most recently updated."""
         self._size = 0
-        self.notifications = NotificationQueue()
+        self.notifications = NotificationQueue(delivery_sampler)
         self.follow_errors = 0
         """Number of upstream reads that failed before the end of their stream."""
 

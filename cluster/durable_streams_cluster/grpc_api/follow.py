@@ -64,6 +64,7 @@ class FollowRegistry:
         self._live_readers[READER_MODE] = 0
         self._anonymous_reads = 0
         self.budget = budget
+        self.metrics = metrics
         self.calls: dict[FollowCall, str] = {}
         """The open calls and their peers."""
         self.is_draining = False
@@ -193,6 +194,7 @@ class FollowCall:
     ) -> None:
         self._registry = registry
         self._budget = registry.budget
+        self._metrics = registry.metrics
         self._streams = streams
         self._caller = caller
         self._authorize = authorize
@@ -410,9 +412,12 @@ class FollowCall:
     # ------------------------------------------------------------------------------------------------------- responses
 
     def _queue_page(self, read: _Read, page: Page, lane: _Lane) -> None:
-        cost = RESPONSE_OVERHEAD_BYTES
+        size = appends = 0
         for record in page.records:
-            cost += len(record.body) + APPEND_OVERHEAD_BYTES * (len(record.boundaries) + 1)
+            size += len(record.body)
+            appends += len(record.boundaries) + 1
+        cost = RESPONSE_OVERHEAD_BYTES + size + APPEND_OVERHEAD_BYTES * appends
+        self._metrics.read_bytes += size
         self._reserve(cost, lane).responses.add(read_id=read.id, page=encode_page_fields(page), cost_bytes=cost)
         read.credit_bytes -= cost
         read.offset, read.was_up_to_date = page.next, page.up_to_date

@@ -30,7 +30,7 @@ from durable_streams_cluster.grpc_api.write import WriteCall, WriteOperation
 from durable_streams_cluster.membership.topology import TopologyPublisher
 from durable_streams_cluster.streams.commands import Append, Command, Create, Delete, RenewLease, ReplaceMetadata
 from durable_streams_cluster.streams.outcomes import Appended, StreamClosed, TypeMismatch
-from durable_streams_cluster.telemetry.metrics import Metrics
+from durable_streams_cluster.telemetry.metrics import LatencySampler, Metrics
 from durable_streams_cluster.transport.broadcast import Broadcaster
 from durable_streams_proto.v1 import streams_pb2 as pb
 
@@ -65,7 +65,7 @@ class StreamsHandlers:
         broadcaster: Carries the messages of the ``Broadcast`` RPC.
         budget: The response budget, shared with the HTTP frontend.
         limits: Request limits.
-        metrics: Receives append and reader counts.
+        metrics: Receives the metrics of appends and reads.
         span_factory: None if tracing is disabled.
     """
 
@@ -84,6 +84,7 @@ class StreamsHandlers:
         self.budget = budget
         self._limits = limits
         self._metrics = metrics
+        self._write_sampler = LatencySampler(metrics.grpc_call_seconds["Write"], metrics.monotonic_ns)
         self.span_factory = span_factory
         self.follow_registry = FollowRegistry(limits, metrics, budget)
         self.draining = False
@@ -196,7 +197,9 @@ class StreamsHandlers:
         result = await self._joined.streams.read(request.path, at, max_bytes, limit=limit)
         if not isinstance(result, Page):
             raise RpcFailure(encode_read_rejection(result, at))
-        return codec.encode_page(self.budget.admit(result))
+        page = self.budget.admit(result)
+        self._metrics.read_bytes += page.size
+        return codec.encode_page(page)
 
     # -------------------------------------------------------------------------------------------------- streaming RPCs
 
@@ -222,7 +225,7 @@ class StreamsHandlers:
         send: Callable[[pb.WriteResponseBatch], Awaitable[None]],
     ) -> None:
         """Serve a ``Write`` call. ``read`` returns the next request batch; any other value means end of input."""
-        call = WriteCall(self, caller, send)
+        call = WriteCall(self, caller, send, self._write_sampler)
         self._write_calls[call] = caller.peer
         try:
             with caller.on_expiry(call.end):

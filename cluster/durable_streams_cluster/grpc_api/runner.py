@@ -46,6 +46,7 @@ class RpcRunner:
         requests: int = 1,
         append_bytes: int = 0,
         is_heartbeat: bool = False,
+        is_streaming: bool = False,
     ) -> T:
         """Authenticate, charge and authorize a call, and then run its handler.
 
@@ -57,8 +58,10 @@ class RpcRunner:
             requests: The requests to charge to the caller's rate limit.
             append_bytes: The bytes to charge to the caller's append rate limit.
             is_heartbeat: Whether the call is a heartbeat of a writer lease, which has a separate allowance.
+            is_streaming: Whether the client decides how long the call lasts. Such a call has no latency.
         """
-        code = grpc.StatusCode.CANCELLED
+        metrics = self._metrics
+        code, started_ns = grpc.StatusCode.CANCELLED, metrics.monotonic_ns()
         try:
             caller = self._callers.from_context(context)
             await caller.admit(authorize, requests=requests, append_bytes=append_bytes, is_heartbeat=is_heartbeat)
@@ -75,7 +78,9 @@ class RpcRunner:
             code = grpc.StatusCode.OK
             return response
         finally:
-            self._metrics.grpc_calls[method, code.name] += 1
+            metrics.grpc_calls[method, code.name] += 1
+            if not is_streaming:
+                metrics.grpc_call_seconds[method].observe((metrics.monotonic_ns() - started_ns) / 1e9)
 
     async def run_streaming(
         self,
@@ -96,6 +101,7 @@ class RpcRunner:
             authorize,
             lambda caller: caller.cancel_on_revocation(authorize, handler(caller)),
             requests=requests,
+            is_streaming=True,
         )
 
     async def reject(self, method: str, context: Context, reason: BadRequest | ClusterError) -> NoReturn:

@@ -16,6 +16,7 @@ from durable_streams_cluster.grpc_api.errors import RpcFailure, encode_bad_reque
 from durable_streams_cluster.grpc_api.fields import MAX_FIELD_LENGTH, check_fields
 from durable_streams_cluster.streams.commands import Command
 from durable_streams_cluster.streams.outcomes import Outcome
+from durable_streams_cluster.telemetry.metrics import LatencySampler
 from durable_streams_proto.v1 import streams_pb2 as pb
 
 log = logging.getLogger(__name__)
@@ -66,12 +67,17 @@ class WriteCall:
     """The state of one ``Write`` call."""
 
     def __init__(
-        self, handler: CommandHandler, caller: Caller, send: Callable[[pb.WriteResponseBatch], Awaitable[None]]
+        self,
+        handler: CommandHandler,
+        caller: Caller,
+        send: Callable[[pb.WriteResponseBatch], Awaitable[None]],
+        sampler: LatencySampler,
     ) -> None:
         """Initialize the call. ``send`` blocks while flow control applies backpressure."""
         self._handler = handler
         self._caller = caller
         self._send = send
+        self._sampler = sampler
         self._responses: list[tuple[int, Outcome | pb.Error]] = []
         """The request IDs and results that have not been sent yet."""
         self._in_flight = 0
@@ -139,7 +145,7 @@ class WriteCall:
         return None
 
     async def _submit_batch(self, requests: Sequence[pb.WriteRequest]) -> None:
-        handler, caller = self._handler, self._caller
+        handler, caller, sampler = self._handler, self._caller, self._sampler
         for count, request in enumerate(requests, 1):
             if self._is_stopped:
                 return
@@ -156,6 +162,10 @@ class WriteCall:
             else:
                 self._in_flight += 1
                 future.add_done_callback(partial(self._on_result, request.request_id))
+                if sampler.skip:
+                    sampler.skip -= 1
+                else:
+                    future.add_done_callback(sampler.start())
             if count % YIELD_INTERVAL == 0:
                 await asyncio.sleep(0)
             while self._in_flight + len(self._responses) > MAX_UNANSWERED and not self._is_stopped:

@@ -13,6 +13,7 @@ Modules:
     extensions: The interface through which features add routes.
     openapi: The description of all routes, which is served at ``/openapi.json``.
     mount: The application that a host program mounts for an embedded node.
+    metering: The status and latency metrics of requests.
     tracing: A wrapper that records a span per request.
 
 May depend on ``auth``, ``api`` and lower layers. It must not import the HTTP server or any feature.

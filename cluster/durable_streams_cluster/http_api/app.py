@@ -38,6 +38,7 @@ from durable_streams_cluster.http_api.extensions import (
 from durable_streams_cluster.http_api.fast_path import INLINE_DECODE_BYTES, FastPath
 from durable_streams_cluster.http_api.headers import COMMON, Headers
 from durable_streams_cluster.http_api.live import LiveReads
+from durable_streams_cluster.http_api.metering import RequestMeter
 from durable_streams_cluster.http_api.openapi.document import OpenApiDocument
 from durable_streams_cluster.http_api.requests import ReadMode, ReadRequest
 from durable_streams_cluster.http_api.responses import Response
@@ -105,7 +106,7 @@ class HttpApp:
             limits: Request and response limits.
             clock: For cursors, token expiry and rate limits.
             rng: For jitter.
-            metrics: Receives the request counts.
+            metrics: Receives the request counts and latencies.
             public_url: Scheme, host and mount point for generated URLs. None uses those of each request.
             cache_all_pages: Whether caches may reuse pages that can be stale; see ``caching.cache_control``.
             extensions: Factories of additional routes.
@@ -176,12 +177,13 @@ class HttpApp:
             return
         if scope["type"] != "http":
             return
-        response = await self._serve(scope, receive, send)
+        meter = RequestMeter(self._metrics, scope, send)
+        response = await self._serve(scope, receive, meter)
         if response is not None:
-            self._metrics.count_request(scope["method"], response.status)
+            meter.record(response.status)
             await respond(scope, send, response)
 
-    async def _serve(self, scope: Scope, receive: Receive, send: Send) -> Response | None:
+    async def _serve(self, scope: Scope, receive: Receive, meter: RequestMeter) -> Response | None:
         raw_path: bytes = scope.get("raw_path") or quote(scope["path"]).encode()
         mount = root = scope.get("root_path", "").encode()
         method: str = scope["method"]
@@ -198,8 +200,8 @@ class HttpApp:
         try:
             headers = h.index(scope["headers"])
             origin = self._origin(scope, headers, mount)
-            request = Request(method, raw_path, scope["query_string"], headers, origin, scope, receive, send)
-            response = await self._dispatch(api, request)
+            request = Request(method, raw_path, scope["query_string"], headers, origin, scope, receive, meter.send)
+            response = await self._dispatch(api, request, meter)
         except BadRequest as error:
             response = responses.bad_request(error)
         except ClusterError as error:
@@ -208,13 +210,13 @@ class HttpApp:
             response = error.response
         return response if response is None or response.status < 400 else api.translate_error(response)
 
-    async def _dispatch(self, api: HttpApi[T], request: Request) -> Response | None:
+    async def _dispatch(self, api: HttpApi[T], request: Request, meter: RequestMeter) -> Response | None:
         """Authenticate, charge and authorize a request, and then call its handler.
 
         These checks precede every lookup, because even a stream's existence is access-controlled.
         """
         name, target = api.resolve(request)
-        route = api.routes[name]
+        route, meter.route = api.routes[name], name
         if route.authenticate is None:
             principal = await self.auth.authenticate(request.scope, request.headers)
         else:

@@ -34,7 +34,7 @@ from durable_streams_cluster.http_api.responses import Response
 from durable_streams_cluster.streams.commands import Append
 from durable_streams_cluster.streams.offsets import Offset
 from durable_streams_cluster.streams.outcomes import Appended, Outcome
-from durable_streams_cluster.telemetry.metrics import Metrics
+from durable_streams_cluster.telemetry.metrics import LatencySampler, Metrics
 
 INLINE_DECODE_BYTES = 256 * 1024
 """Bodies up to this size are decoded on the event loop, larger ones in a thread."""
@@ -115,6 +115,8 @@ class FastPath:
         self._limits = limits
         self._clock = clock
         self._metrics = metrics
+        self._append_sampler = LatencySampler(metrics.http_request_seconds["stream.append"], metrics.monotonic_ns)
+        self._read_seconds = metrics.http_request_seconds["stream.read"]
         self._paths = paths
         self._auth = auth
         self._compressor = compressor
@@ -164,8 +166,12 @@ class FastPath:
             future = self._streams.append(command)
         except Exception as error:
             on_result(error)
+            return True
+        future.add_done_callback(on_result)
+        if self._append_sampler.skip:
+            self._append_sampler.skip -= 1
         else:
-            future.add_done_callback(on_result)
+            future.add_done_callback(self._append_sampler.start())
         return True
 
     def _respond_to_append(self, request: FastRequest, command: Append, size: int, result: WriteResult) -> None:
@@ -197,6 +203,7 @@ class FastPath:
     def _begin_read(self, request: FastRequest) -> bool:
         if request.query.find(b"live=") >= 0:
             return False  # Almost certainly a live read, which would be decoded twice.
+        started_ns = self._metrics.monotonic_ns()
         try:
             path = self._paths[request.raw_path]
             if not path:
@@ -220,20 +227,25 @@ class FastPath:
             return True
         if response is not None:
             self._respond(request, "GET", response)
+            self._record_read_latency(started_ns)
             return True
-        task = asyncio.ensure_future(self._read_and_respond(request, path, read, result))
+        task = asyncio.ensure_future(self._read_and_respond(request, path, read, result, started_ns))
         self._read_tasks.add(task)
         task.add_done_callback(self._read_tasks.discard)
         return True
 
     async def _read_and_respond(
-        self, request: FastRequest, path: str, read: ReadRequest, result: Page | ReadRejected | None
+        self, request: FastRequest, path: str, read: ReadRequest, result: Page | ReadRejected | None, started_ns: int
     ) -> None:
         try:
             response = await (self._render(result, read) if isinstance(result, Page) else self.read(path, read))
             self._respond(request, "GET", response)
         except Exception as error:
             self._fail_read(request, error)
+        self._record_read_latency(started_ns)
+
+    def _record_read_latency(self, started_ns: int) -> None:
+        self._read_seconds.observe((self._metrics.monotonic_ns() - started_ns) / 1e9)
 
     def _fail_read(self, request: FastRequest, error: Exception) -> None:
         match error:
@@ -273,6 +285,8 @@ class FastPath:
         wall_ms = self._clock.wall_ms()
         response = pages.response(page, read, wall_ms, cache_all_pages=self._cache_all_pages, coding=coding)
         caching.add_vary(response.headers, b"accept-encoding")
+        if response.status == 200:
+            self._metrics.read_bytes += page.size
         return response
 
     def _respond(self, request: FastRequest, method: str, response: Response) -> None:

@@ -21,6 +21,7 @@ from durable_streams_cluster.common.limits import Limits
 from durable_streams_cluster.http_api import caching, event_source, pages, responses, sse
 from durable_streams_cluster.http_api.event_offsets import inject_offsets, needs_offsets
 from durable_streams_cluster.http_api.headers import COMMON
+from durable_streams_cluster.http_api.metering import mark_live_read
 from durable_streams_cluster.http_api.pages import PageRenderer
 from durable_streams_cluster.http_api.push import SsePusher, get_push
 from durable_streams_cluster.http_api.requests import ReadRequest
@@ -165,7 +166,11 @@ class LiveReads:
                 await self._renderer.render(page, inject_offsets)
                 self._budget.admit(page)  # Check again: many readers may have waited for this page.
             cursor = self.cursor(request.cursor)
-            return pages.response(page, request, self._clock.wall_ms(), cursor, cache_all_pages=self._cache_all_pages)
+            wall_ms = self._clock.wall_ms()
+            response = pages.response(page, request, wall_ms, cursor, cache_all_pages=self._cache_all_pages)
+            if response.status == 200:
+                self._metrics.read_bytes += page.size
+            return response
         headers = [
             *COMMON,
             responses.next_offset(page.next),
@@ -203,14 +208,12 @@ class LiveReads:
             del result
             if request.has_seen_close and page.closed and not page.records:
                 return _end_of_stream(page)
-            self._metrics.count_request("GET", 200)
             await send({"type": "http.response.start", "status": 200, "headers": _sse_headers(page, request)})
             stream_id, renewal_ms = page.stream_id, _renewal_interval_ms(page)
             limit = request.limit  # The page of a notification may exceed it, so such a reader uses none of them.
             encode_event = sse.first_event if request.reports_start else sse.event
-            pusher = SsePusher(
-                get_push(scope) if limit is None else None, self._budget, self._clock, page, self.cursor(request.cursor)
-            )
+            push = get_push(scope) if limit is None else None
+            pusher = SsePusher(push, self._budget, self._clock, self._metrics, page, self.cursor(request.cursor))
             # Sent once. It also resets the longer delay that an earlier overload may have set.
             retry = event_source.RETRY if request.is_event_source else b""
             sent_up_to_date = False
@@ -225,6 +228,7 @@ class LiveReads:
                         if not self._budget.can_send(page.size):  # Other readers of this page used up the budget.
                             break
                     event = [_chunk(encode_event(page, pusher.cursor) + retry, more=not done)]
+                    self._metrics.read_bytes += page.size
                     del page  # A stalled client must hold only the copy in the transport.
                     await send(event.pop())
                     encode_event, retry = sse.event, b""
@@ -276,6 +280,7 @@ class LiveReads:
         return self._clock.monotonic_ms() + int(min(1000 * duration_s, principal.remaining_ms(self._clock.wall_ms())))
 
     def _open_reader(self, path: str, scope: Mapping[str, Any], receive: Receive, mode: str) -> "_Reader":
+        mark_live_read(scope)
         reader = _Reader(self._streams.watch(path), scope, receive, self._open_reads, self._metrics, mode)
         reader.ended = self._draining
         return reader

@@ -21,6 +21,7 @@ from durable_streams_cluster.http_api import headers as h
 from durable_streams_cluster.http_api.app import handle_lifespan, reject_origin, respond
 from durable_streams_cluster.http_api.extensions import ResponseAborted
 from durable_streams_cluster.http_api.responses import Response
+from durable_streams_cluster.telemetry.metrics import Metrics
 
 Scope = MutableMapping[str, Any]
 Message = MutableMapping[str, Any]
@@ -41,6 +42,7 @@ class _Target(NamedTuple):
 
     app: App
     budget: ResponseBudget
+    metrics: Metrics
     loop: asyncio.AbstractEventLoop
 
 
@@ -56,9 +58,9 @@ class MountedApp:
         self._in_flight: dict[asyncio.Task[None], _Exchange] = {}
         self._request_ended = asyncio.Event()
 
-    def start(self, app: App, budget: ResponseBudget) -> None:
+    def start(self, app: App, budget: ResponseBudget, metrics: Metrics) -> None:
         """Forward the requests that arrive on the current event loop to ``app``."""
-        self._target = _Target(app, budget, asyncio.get_running_loop())
+        self._target = _Target(app, budget, metrics, asyncio.get_running_loop())
         self._request_ended = asyncio.Event()
 
     def reject(self, error: ClusterError) -> None:
@@ -110,11 +112,12 @@ class MountedApp:
             await self(scope, receive, send)
 
     async def _serve(self, scope: Scope, receive: Receive, send: Send) -> None:
-        origins = self._origins
+        origins, target = self._origins, self._target
         if origins is not None and cors.is_forbidden_write(scope["method"], dict(scope["headers"]), origins):
+            if isinstance(target, _Target):
+                target.metrics.count_cors_rejection(scope["method"])
             await reject_origin(scope, receive, send)
             return
-        target = self._target
         if isinstance(target, _Target) and asyncio.get_running_loop() is not target.loop:
             target = Unavailable("the embedded node runs in another event loop; nothing was stored")
         if isinstance(target, ClusterError):
@@ -148,10 +151,11 @@ class MountedFrontend:
     mount: MountedApp
     app: App
     budget: ResponseBudget
+    metrics: Metrics
 
     async def start(self) -> None:
         """Start serving ``app``."""
-        self.mount.start(self.app, self.budget)
+        self.mount.start(self.app, self.budget, self.metrics)
 
     async def drain(self, timeout_s: float) -> bool:
         """Reject new requests and wait for those in flight. Return False on timeout."""

@@ -11,6 +11,7 @@ from durable_streams_cluster.api.backpressure import ResponseBudget
 from durable_streams_cluster.api.interface import Page, Watch
 from durable_streams_cluster.common.clock import Clock
 from durable_streams_cluster.http_api import caching, sse
+from durable_streams_cluster.telemetry.metrics import Metrics
 
 Push = Callable[[bytes], bool]
 """Writes part of a response body immediately.
@@ -41,13 +42,16 @@ class SsePusher:
         sent_ms: Monotonic time of the last write to the reader.
     """
 
-    __slots__ = ("_budget", "_clock", "_push", "_stream_id", "cursor", "offset", "sent_ms")
+    __slots__ = ("_budget", "_clock", "_metrics", "_push", "_stream_id", "cursor", "offset", "sent_ms")
 
-    def __init__(self, push: Push | None, budget: ResponseBudget, clock: Clock, first_page: Page, cursor: str) -> None:
+    def __init__(
+        self, push: Push | None, budget: ResponseBudget, clock: Clock, metrics: Metrics, first_page: Page, cursor: str
+    ) -> None:
         """Start at the beginning of ``first_page``. Without ``push``, every notification ends the wait."""
         self._push = push
         self._budget = budget
         self._clock = clock
+        self._metrics = metrics
         self._stream_id = first_page.stream_id
         self.offset = first_page.start
         self.cursor = cursor
@@ -90,5 +94,6 @@ class SsePusher:
         assert self._push is not None
         if not (self._budget.can_send(len(event)) and self._push(event)):
             return False
+        self._metrics.read_bytes += page.next.position - page.start.position  # Cheaper than ``page.size``.
         self.offset, self.sent_ms = page.next, self._clock.monotonic_ms()
         return True

@@ -32,6 +32,7 @@ from durable_streams_cluster.http_server.exchange import App, Exchange, Response
 from durable_streams_cluster.http_server.request_head import is_valid_host, split_target, without_upgrade
 from durable_streams_cluster.net.listener import acked_bytes_while_sending
 from durable_streams_cluster.net.unauthenticated import UnauthenticatedPool
+from durable_streams_cluster.telemetry.metrics import Metrics
 
 PRESSURE_STALL_TIMEOUT_MS = 1000
 """Under memory pressure, a client that reads nothing for this long is disconnected."""
@@ -83,11 +84,13 @@ class SharedState(ResponseState):
         *,
         budget: ResponseBudget,
         origins: frozenset[bytes] | None,
+        metrics: Metrics,
         unauthenticated: UnauthenticatedLimits | None,
     ) -> None:
         super().__init__(origins)
         self.origins = origins
         """The origins that CORS allows. None allows all."""
+        self.metrics = metrics
         self.connections: set[Connection] = set()
         self.tasks: set[asyncio.Task[None]] = set()
         """The running ASGI requests."""
@@ -639,6 +642,7 @@ class Connection(asyncio.Protocol):
             and b"origin" in exchange.headers  # Saves a call for clients other than browsers.
             and is_forbidden_write(exchange.method, exchange.headers, origins)
         ):
+            self.server_state.metrics.count_cors_rejection(exchange.method)
             app, needs_asgi = reject_origin, True
         if needs_asgi or self.fast_path is None or not self.fast_path.begin(exchange):
             task = self.loop.create_task(exchange.run_asgi(app))

@@ -22,7 +22,7 @@ from durable_streams_cluster.common.limits import Limits, UnauthenticatedLimits
 from durable_streams_cluster.http_server.connection import Connection, SharedState
 from durable_streams_cluster.http_server.exchange import App
 from durable_streams_cluster.net.listener import Acceptor, TlsProvider, limit_unsent_bytes, listen
-from durable_streams_cluster.telemetry.metrics import Collector, Metric, counter, gauge
+from durable_streams_cluster.telemetry.metrics import Collector, Metric, Metrics, counter, gauge
 
 DRAIN_IDLE_GRACE_S = 0.5
 """The time for which idle connections stay open during a drain.
@@ -47,6 +47,7 @@ class HttpServer:
         *,
         budget: ResponseBudget,
         origins: frozenset[bytes] | None,
+        metrics: Metrics,
         unauthenticated: UnauthenticatedLimits | None,
         name: str = "http",
         clock: Clock | None = None,
@@ -62,6 +63,7 @@ class HttpServer:
             limits: Per-connection and listener-wide limits.
             budget: Receives the count of response bytes that clients have not read.
             origins: The origins that CORS allows. None allows all.
+            metrics: Receives the count of requests from other origins.
             unauthenticated: The budget of a connection until the application calls ``mark_authenticated`` for one of
                 its requests. None if authentication is disabled.
             name: The listener's name in logs, errors and metrics.
@@ -75,7 +77,12 @@ class HttpServer:
         self.name = name
         self._app = app
         self.state = SharedState(
-            limits, clock or SystemClock(), budget=budget, origins=origins, unauthenticated=unauthenticated
+            limits,
+            clock or SystemClock(),
+            budget=budget,
+            origins=origins,
+            metrics=metrics,
+            unauthenticated=unauthenticated,
         )
         """The state shared by the listener's connections."""
         self._reuse_port = reuse_port

@@ -311,7 +311,9 @@ class _Run:
             grpc_handlers=self._grpc.streams,
             client_address=self.target or "",
             http_extensions=[],
-            create_frontend=lambda app: MountedFrontend(mount=self._mount, app=app, budget=app.budget),
+            create_frontend=lambda app: MountedFrontend(
+                mount=self._mount, app=app, budget=app.budget, metrics=self._metrics
+            ),
             streams_url=lambda _: "",  # Only the embedding program knows where the application is mounted.
             readiness=self._readiness,
             clock=SystemClock(),

@@ -166,7 +166,7 @@ class Gateway:
         self._probe = ClusterProbe(transport, ", ".join(config.target))
         self.metrics = metrics
         self._supervisor = Supervisor(self.metrics)
-        streams = self.streams = RemoteStreamService(transport, limits)
+        streams = self.streams = RemoteStreamService(transport, limits, metrics)
         self._security = security
         self.metrics.register(security.collect_metrics)
         broadcasts = self._broadcasts = BroadcastClient(transport)
@@ -203,6 +203,7 @@ class Gateway:
             limits,
             budget=app.budget,
             origins=config.origins,
+            metrics=self.metrics,
             unauthenticated=security.unauthenticated_limits(limits),
             reuse_port=reuse_port,
             tls=security.client_certificates,

@@ -328,6 +328,7 @@ class Node:
             config.limits,
             budget=app.budget,
             origins=config.origins,
+            metrics=self._metrics,
             unauthenticated=self._security.unauthenticated_limits(config.limits),
             tls=self._security.client_certificates,
         )

@@ -59,6 +59,7 @@ def build_ops_server(
         limits,
         budget=budget,
         origins=None,
+        metrics=metrics,
         unauthenticated=unauthenticated,
         name="ops",
         tls=certificates,

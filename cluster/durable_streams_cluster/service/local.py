@@ -126,7 +126,7 @@ class LocalStreamService:
         # on or queues it. The chain omits the stages that this node is not configured for.
         self._submit_validated: _Stage = self._propose if authenticator is None else self._apply_quota
         self._submit: _Stage = self._validate if policies else self._submit_validated
-        self.watches = LocalWatches(group.notifier, self._appended_page)
+        self.watches = LocalWatches(group.notifier, self._appended_page, group.metrics)
 
     # ------------------------------------------------------------------------------------------------------- writes
 

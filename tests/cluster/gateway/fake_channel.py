@@ -214,9 +214,9 @@ class GatewayFixture:
 
     def __init__(self, world: World, limits: Limits | None = None) -> None:
         limits = limits or world.limits
-        self.world, self.node, self.metrics = world, make_stub(world), Metrics()
+        self.world, self.node, self.metrics = world, make_stub(world), Metrics(world.clock)
         self.transport = make_transport(self.node)
-        self.streams = RemoteStreamService(self.transport, limits)
+        self.streams = RemoteStreamService(self.transport, limits, self.metrics)
         self.app = http_app(self.streams, limits, world.clock, self.metrics)
 
     async def aclose(self) -> None:

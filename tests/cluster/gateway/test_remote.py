@@ -22,6 +22,7 @@ from durable_streams_cluster.gateway.remote import WRITE_OVERHEAD_BYTES, RemoteS
 from durable_streams_cluster.streams.commands import Append, Create, Delete, Producer
 from durable_streams_cluster.streams.offsets import START, Offset
 from durable_streams_cluster.streams.outcomes import Appended, Created, Deleted, NotFound, StreamClosed
+from durable_streams_cluster.telemetry.metrics import Metrics
 from tests.cluster.gateway.fake_channel import GatewayFixture
 from tests.cluster.gateway.harness import run_with_gateway
 from tests.cluster.gateway.readers import LiveReader
@@ -36,7 +37,7 @@ def test_write_timeout_allows_for_bytes_in_flight() -> None:
     async def main() -> None:
         transport, limits = Mock(), Limits()
         transport.begin_append.side_effect = lambda *_: asyncio.get_running_loop().create_future()
-        streams = RemoteStreamService(transport, limits)
+        streams = RemoteStreamService(transport, limits, Metrics())
         for size in (1, 16 * MIB, 1):
             streams.append(append("s", bytes(size)))
         first_s, large_s, last_s = (call.args[1] for call in transport.begin_append.call_args_list)
@@ -359,7 +360,7 @@ WRITES: list[Callable[[RemoteStreamService], Any]] = [
 def test_reports_every_sdk_error_type(kind: type[errors.DurableStreamError], synchronous: bool) -> None:
     async def main() -> None:
         error = _make_error(kind)
-        streams = RemoteStreamService(FailingTransport(error, synchronous=synchronous), Limits())  # type: ignore[arg-type]
+        streams = RemoteStreamService(FailingTransport(error, synchronous=synchronous), Limits(), Metrics())  # type: ignore[arg-type]
         for write in WRITES:
             results: list[WriteResult] = []
             try:
@@ -404,7 +405,7 @@ def test_reports_every_sdk_error_type(kind: type[errors.DurableStreamError], syn
 )
 def test_unexpected_failure_reports_unknown_outcome(failure: Any, caplog: pytest.LogCaptureFixture) -> None:
     async def main() -> None:
-        streams = RemoteStreamService(FailingTransport(failure, synchronous=False), Limits())  # type: ignore[arg-type]
+        streams = RemoteStreamService(FailingTransport(failure, synchronous=False), Limits(), Metrics())  # type: ignore[arg-type]
         for write in WRITES:
             with pytest.raises(OutcomeUnknown, match="may or may not have been stored"):
                 await asyncio.wait_for(write(streams), 5)

@@ -20,6 +20,7 @@ from durable_streams_cluster.gateway.remote import TIMEOUT_MARGIN_S
 from durable_streams_cluster.gateway.tailer import LINGER_S, MAX_CACHE_BYTES, UNREACHABLE_TIMEOUT_S, Tailer, TailerPool
 from durable_streams_cluster.streams.offsets import START
 from durable_streams_cluster.streams.outcomes import NotFound
+from durable_streams_cluster.telemetry.metrics import Metrics
 from tests.cluster.gateway.fake_channel import GatewayFixture, connection_reset
 from tests.cluster.gateway.harness import append, close, create, delete, run_with_gateway, start_readers, stop_readers
 from tests.cluster.gateway.readers import LiveReader
@@ -445,7 +446,7 @@ def test_tailer_survives_unexpected_failure(failure: Any, caplog: pytest.LogCapt
 
     async def main() -> None:
         follower = ScriptedFollower([VALID_PAGE, failure], [VALID_PAGE])
-        pool = TailerPool(follower, MIB)  # type: ignore[arg-type]
+        pool = TailerPool(follower, MIB, Metrics().delivery_sampler)  # type: ignore[arg-type]
         wakes = []
         pool.register("s", "reader", lambda _: wakes.append(1))
         await asyncio.sleep(5)

@@ -13,6 +13,7 @@ from durable_streams_cluster.common.limits import KIB
 from durable_streams_cluster.grpc_api.fields import MAX_ITEMS
 from durable_streams_cluster.grpc_api.write import MAX_BATCH_RESPONSES, MAX_UNANSWERED, WriteCall
 from durable_streams_cluster.streams.commands import Delete
+from durable_streams_cluster.telemetry.metrics import Metrics
 from durable_streams_proto.v1 import streams_pb2 as pb
 from tests.cluster.gateway.fake_channel import ANONYMOUS
 from tests.cluster.grpc_api.harness import GrpcNode, append_request, grpc_node, read_responses
@@ -152,7 +153,7 @@ def test_reports_deferred_validation_error() -> None:
         async def read() -> object:
             return next(incoming)
 
-        write_call = WriteCall(handler, ANONYMOUS, send)
+        write_call = WriteCall(handler, ANONYMOUS, send, Metrics().commit_sampler)
         run_task = asyncio.ensure_future(write_call.run(read))
         await wait_until(lambda: write_call._in_flight == 1)
         future.set_result(BadRequest("body", "is not an event"))

@@ -11,6 +11,7 @@ import pytest
 
 from durable_streams_cluster.common.limits import MIB, Limits
 from durable_streams_cluster.http_api.mount import MountedApp, MountedFrontend
+from durable_streams_cluster.telemetry.metrics import Metrics
 from tests.support import asgi
 from tests.support.asgi import Exchange
 from tests.support.virtual_time_node import World, content, settle, simulate, start_node
@@ -42,7 +43,7 @@ class MountedNode:
 async def mounted_node() -> AsyncIterator[MountedNode]:
     world = await start_node(limits=LIMITS)
     node = MountedNode(world, MountedApp(LIMITS, None))
-    node.mount.start(world.app, world.app.budget)
+    node.mount.start(world.app, world.app.budget, world.metrics)
     try:
         yield node
     finally:
@@ -67,7 +68,7 @@ def test_returns_503_before_start_and_after_stop() -> None:
 
         await assert_unavailable()
         for _ in range(2):
-            frontend = MountedFrontend(mount=node.mount, app=world.app, budget=world.app.budget)
+            frontend = MountedFrontend(mount=node.mount, app=world.app, budget=world.app.budget, metrics=world.metrics)
             await assert_unavailable()
             await frontend.start()
             assert (await node.request(PUT)).status in (200, 201)
@@ -82,7 +83,7 @@ def test_rejects_request_from_another_event_loop() -> None:
 
     async def start() -> None:
         app = (await start_node()).app
-        mount.start(app, app.budget)
+        mount.start(app, app.budget, Metrics())
 
     async def send_request() -> None:
         exchange = asgi.parse(PUT)

@@ -13,7 +13,7 @@ from durable_streams_cluster.telemetry.metrics import PREFIX
 from tools.docs.reference.markdown import code, from_plain, join, table
 from tools.docs.reference.source import Module, describe, server_modules
 
-_TYPES = {"counter": "counter", "gauge": "gauge", "family": "histogram"}
+_TYPES = {"counter": "counter", "gauge": "gauge", "histograms": "histogram", "family": "histogram"}
 """The metric type, by the name of its builder."""
 _ADVICE = 'pass the name and the help as literals, or as f"prefix_{key}" and TABLE[key]'
 
@@ -37,7 +37,7 @@ def find_metrics(module: Module) -> Iterator[list[str]]:
     module.require_direct_calls(_TYPES)
     for builder, call in module.calls({*_TYPES, "Metric"}):
         if builder not in _TYPES or len(call.args) < 2:
-            module.reject(call, "use counter, gauge or Histogram.family, with positional arguments")
+            module.reject(call, "use counter, gauge, histograms or Histogram.family, with positional arguments")
         labels = [module.constant(label) for label in call.args[3:]]
         if None in labels:
             module.reject(call, "pass the labels as literals")
