@@ -71,7 +71,9 @@ def test_generated_requests_get_described_responses(authentication: str, tmp_pat
     credential = PROXY_SECRET
     if authentication == "on":
         digest = sha256(TOKEN.encode()).hexdigest()
-        (tmp_path / "auth.toml").write_text(f'[[token]]\nname = "t"\nsha256 = "{digest}"\nallow = ["all:*", "proxy"]')
+        (tmp_path / "auth.toml").write_text(
+            f'[[token]]\nname = "t"\nsha256 = "{digest}"\nallow = ["all:*", "proxy", "admin"]'
+        )
         settings["auth_file"], credential = str(tmp_path / "auth.toml"), TOKEN
     with (
         running_upstream() as upstream,
@@ -144,4 +146,5 @@ async def test_responses_of_every_route_are_described(server: str, tmp_path: Pat
         with contextlib.suppress(httpx.ResponseNotRead):  # An SSE read, or a body that the server aborted.
             schema[template][method].Case(path_parameters=variables).validate_response(response, checks=conformance)
     assert undescribed == set()
-    assert successful_routes == set(deployment.apps[server].route_names)
+    # A node without peers cannot transfer leadership.
+    assert successful_routes == set(deployment.apps[server].route_names) - {"admin.transfer_leadership"}

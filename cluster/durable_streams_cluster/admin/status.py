@@ -2,6 +2,7 @@
 
 import asyncio
 from collections.abc import Callable, Iterable, Mapping, Sequence
+from dataclasses import dataclass
 from typing import NamedTuple
 
 from durable_streams_cluster.common.errors import ClusterError
@@ -12,7 +13,7 @@ from durable_streams_cluster.storage.identity import StoredIdentity
 from durable_streams_cluster.transport.interface import PeerRpc
 from durable_streams_cluster.transport.rpc_codec import members_to_wire
 from durable_streams_proto.v1.admin_pb2 import MemberStatus, OwnerUsage, StatusResponse, UsageResponse
-from durable_streams_proto.v1.peer_pb2 import FollowerProgress, NodeStatusResponse
+from durable_streams_proto.v1.peer_pb2 import FollowerProgress, NodeStatusResponse, Traffic
 
 READ_BARRIER_TIMEOUT_S = 1.0
 """Timeout of the read barrier before a status report. If it expires, the reported membership may be stale."""
@@ -36,6 +37,13 @@ class ReadinessStatus(NamedTuple):
     draining: bool
 
 
+@dataclass(slots=True)
+class _Round:
+    """One round of status queries to all members."""
+
+    response: StatusResponse | None = None
+
+
 class StatusReporter:
     """Source of the status of this node and, through peer RPCs, of the other members."""
 
@@ -45,15 +53,18 @@ class StatusReporter:
         stored_identity: StoredIdentity,
         driver: Driver,
         readiness: Callable[[], ReadinessStatus],
+        traffic: Callable[[], Traffic],
         rpc: PeerRpc | None,
     ) -> None:
         """Initialize the reporter. ``rpc`` is None on a node that cannot have peers."""
         self._stored_identity = stored_identity
         self._driver = driver
         self._readiness = readiness
+        self._traffic = traffic
         self._rpc = rpc
         self._lock = asyncio.Lock()
-        """Serializes status requests, because each one opens a connection to every member."""
+        """Serializes the rounds of queries, because each one opens a connection to every member."""
+        self._next_round = _Round()
 
     def local_status(self) -> NodeStatusResponse:
         """Return this node's status without contacting other nodes."""
@@ -73,6 +84,7 @@ class StatusReporter:
             disk_size_bytes=status.disk.size_bytes,
             not_ready=readiness.not_ready,
             draining=readiness.draining,
+            traffic=self._traffic(),
             followers=[
                 FollowerProgress(node=node, match_index=progress.match) for node, progress in status.followers.items()
             ]
@@ -81,16 +93,30 @@ class StatusReporter:
         )
 
     async def cluster_status(self, *, members_only: bool) -> StatusResponse:
-        """Return the members and, unless ``members_only``, the status of each. Completes in bounded time."""
+        """Return the members and, unless ``members_only``, the status of each.
+
+        Requests that arrive during a round of queries share the next round. A request therefore waits for at most two
+        rounds, however many clients poll, and never gets a status from before its arrival.
+        """
+        if members_only:
+            return await self._collect(members_only=True)
+        shared = self._next_round
         async with self._lock:
-            response = StatusResponse(
-                cluster=self._stored_identity.cluster, leader_confirmed=await self._confirm_with_leader()
-            )
-            members = self._driver.status().membership.members
-            if members_only:
-                response.members.extend(MemberStatus(member=member) for member in members_to_wire(members))
-            else:
-                response.members.extend(await asyncio.gather(*map(self._member_status, members)))
+            if shared.response is None:
+                self._next_round = _Round()
+                shared.response = await self._collect(members_only=False)
+            return shared.response
+
+    async def _collect(self, *, members_only: bool) -> StatusResponse:
+        identity = self._stored_identity
+        response = StatusResponse(
+            cluster=identity.cluster, node=identity.node, leader_confirmed=await self._confirm_with_leader()
+        )
+        members = self._driver.status().membership.members
+        if members_only:
+            response.members.extend(MemberStatus(member=member) for member in members_to_wire(members))
+        else:
+            response.members.extend(await asyncio.gather(*map(self._member_status, members)))
         reports = [self.local_status(), *(row.report for row in response.members if row.reachable)]
         response.term = max(report.term for report in reports)
         latest_term_reports = [report for report in reports if report.term == response.term]

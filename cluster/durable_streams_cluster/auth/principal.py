@@ -42,10 +42,10 @@ class Principal:
     __slots__ = (
         "_counters",
         "_epoch",
-        "_name",
         "credential",
         "expires_at_ms",
         "is_anonymous",
+        "name",
         "rate_limiter",
         "scopes",
     )
@@ -73,7 +73,7 @@ class Principal:
         """The reference to store with anything that acts later on this principal's authority."""
         self.is_anonymous = credential == ANONYMOUS_CREDENTIAL
         """Whether the caller presented no credentials, so that responses to it are public."""
-        self._name = name
+        self.name = name
 
     def owner(self, on_behalf_of: str = "") -> str | None:
         """Return the owner to record for a stream that this principal creates.
@@ -86,7 +86,7 @@ class Principal:
         """
         if on_behalf_of:
             self.check_gateway()
-        return (on_behalf_of or None) if self.scopes.is_gateway else self._name
+        return (on_behalf_of or None) if self.scopes.is_gateway else self.name
 
     @property
     def is_stale(self) -> bool:

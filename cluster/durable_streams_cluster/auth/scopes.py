@@ -76,6 +76,10 @@ class Scopes:
             return True
         return path in self._exact_paths[operation] or path.startswith(self._prefixes[operation])
 
+    def granted_paths(self, operation: Operation) -> list[str]:
+        """Return the decoded paths and prefixes on which the operation is allowed. The wildcard is an empty string."""
+        return sorted(self._exact_paths[operation])
+
     def allows_listing(self, prefix: str) -> bool:
         """Return whether all streams whose paths start with ``prefix`` may be listed."""
         if "list" in self._wildcard_operations and not prefix.startswith(RESERVED_PREFIX):

@@ -10,6 +10,8 @@ Modules:
     paths, headers, requests: Decoding of requests into commands and reads (pure).
     responses, caching, sse, event_offsets, pages: Encoding of outcomes and pages (pure, except ``PageRenderer``).
     codings, compressor, bodies: Content negotiation, compression of responses, and decompression of request bodies.
+    admin: Cluster status and leadership transfer.
+    whoami: The description of the caller and its permissions.
     extensions: The interface through which features add routes.
     openapi: The description of all routes, which is served at ``/openapi.json``.
     mount: The application that a host program mounts for an embedded node.

@@ -29,9 +29,14 @@ def is_forbidden_write(method: str, headers: Headers, origins: frozenset[bytes])
     certificate. Hiding the response does not undo the append. Every other kind of write needs a preflight request.
     """
     origin = headers.get(b"origin")
-    if method != "POST" or origin is None or origin in origins:
-        return False
-    if b"sec-fetch-site" in headers:  # Unlike Host, a reverse proxy does not rewrite it.
-        return headers[b"sec-fetch-site"] != b"same-origin"
+    return method == "POST" and origin is not None and origin not in origins and is_cross_origin(headers)
+
+
+def is_cross_origin(headers: Headers) -> bool:
+    """Return whether the headers show that a page of another origin sent the request."""
+    origin, site = headers.get(b"origin"), headers.get(b"sec-fetch-site")
+    if site is not None:  # Unlike Host, a reverse proxy does not rewrite it.
+        is_typed_url = site == b"none" and origin is None
+        return site != b"same-origin" and not is_typed_url
     # Browsers send Sec-Fetch-Site only to HTTPS and loopback URLs.
-    return origin.partition(b"://")[2] != headers.get(b"host")
+    return origin is not None and origin.partition(b"://")[2] != headers.get(b"host")

@@ -15,7 +15,7 @@ from durable_streams_cluster.http_api.compressor import ResponseCompressor
 from durable_streams_cluster.http_api.headers import Headers
 from durable_streams_cluster.http_api.openapi.model import Section
 from durable_streams_cluster.http_api.requests import ReadRequest
-from durable_streams_cluster.http_api.responses import Response
+from durable_streams_cluster.http_api.responses import Response, problem
 
 Message = MutableMapping[str, Any]
 Receive = Callable[[], Awaitable[Message]]
@@ -88,6 +88,17 @@ class HttpApi(Generic[T]):
     resolve: Callable[[Request], tuple[str, T]]
     translate_error: Callable[[Response], Response] = lambda response: response
     drain: Callable[[], None] = lambda: None
+
+
+def match_route(names: Mapping[bytes, Mapping[str, str]], request: Request) -> tuple[str, None]:
+    """Resolve a request of an API whose paths have no variables. ``names`` holds route names by path and method."""
+    methods = names.get(request.path)
+    if methods is None:
+        raise RequestRejected(problem(404, "not_found", "no such route; /openapi.json lists all routes"))
+    if request.method not in methods:
+        allowed = ", ".join(methods)
+        raise RequestRejected(problem(405, "method_not_allowed", f"use {allowed}", ((b"allow", allowed.encode()),)))
+    return methods[request.method], None
 
 
 class ExtensionHost(Protocol):

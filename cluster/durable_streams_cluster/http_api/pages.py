@@ -97,8 +97,7 @@ def listing(page: Listing) -> Response:
     body: dict[str, object] = {"streams": [_listing_entry(info) for info in page.streams]}
     if page.next is not None:
         body["next"] = page.next
-    headers = [*COMMON, (b"content-type", b"application/json"), (b"cache-control", caching.NO_STORE)]
-    return Response(200, headers, msgspec.json.encode(body))
+    return responses.json_document(body)
 
 
 def _listing_entry(info: ListedStream) -> dict[str, object]:

@@ -120,6 +120,11 @@ def frame_headers(response: Response, *, head: bool = False) -> list[Header]:
     return response.headers
 
 
+def json_document(document: object) -> Response:
+    """Build a 200 response with a JSON body that must not be cached."""
+    return Response(200, [*COMMON, _JSON, _NO_STORE], msgspec.json.encode(document))
+
+
 def problem(status: int, code: str, message: str, headers: tuple[Header, ...] = (), **details: object) -> Response:
     """Build an error response with the JSON body ``{"error": {"code", "message", ...}}``."""
     body = json.dumps({"error": {"code": code, "message": message, **details}}, separators=(",", ":")).encode()

@@ -273,7 +273,7 @@ class _Run:
         self._metrics = metrics
         self._readiness = Readiness({"cluster": lambda: (self._services.value is not None, stored_identity.cluster)})
         self._broadcaster = Broadcaster(None)
-        admin = AdminService(
+        self._admin = AdminService(
             backend=self._services.map(lambda services: services.admin_backend),
             peers=None,
             standalone_reason="an embedded node cannot have peers",
@@ -283,7 +283,7 @@ class _Run:
             config=config,
             security=security,
             services=self._services,
-            admin=admin,
+            admin=self._admin,
             broadcaster=self._broadcaster,
             readiness=self._readiness,
             metrics=self._metrics,
@@ -309,6 +309,7 @@ class _Run:
             peering=None,
             broadcaster=self._broadcaster,
             grpc_handlers=self._grpc.streams,
+            admin=self._admin,
             client_address=self.target or "",
             http_extensions=[],
             create_frontend=lambda app: MountedFrontend(

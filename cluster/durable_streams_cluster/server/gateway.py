@@ -20,6 +20,7 @@ from durable_streams_client.errors import (
 from durable_streams_client.transport.base import Transport
 from durable_streams_client.transport.grpc.transport import GrpcTransport
 from durable_streams_client.transport.tls import Tls
+from durable_streams_cluster.admin.traffic import TrafficSampler
 from durable_streams_cluster.api.backpressure import ResponseBudget
 from durable_streams_cluster.common.clock import Clock, SystemClock
 from durable_streams_cluster.common.errors import ConfigError
@@ -27,12 +28,15 @@ from durable_streams_cluster.config.gateway import GatewayConfig
 from durable_streams_cluster.config.node import Addresses
 from durable_streams_cluster.config.schema import Address
 from durable_streams_cluster.features.interface import GatewayContext
+from durable_streams_cluster.gateway.admin import RemoteAdmin
 from durable_streams_cluster.gateway.broadcast import BroadcastClient
 from durable_streams_cluster.gateway.remote import RemoteStreamService
+from durable_streams_cluster.http_api.admin.routes import build_admin_routes
 from durable_streams_cluster.http_api.app import HttpApp
 from durable_streams_cluster.http_api.extensions import HttpRoutes
 from durable_streams_cluster.http_api.openapi.general import describe_ops
 from durable_streams_cluster.http_api.tracing import TracedApp
+from durable_streams_cluster.http_api.whoami import build_whoami_routes
 from durable_streams_cluster.http_server.server import HttpServer, connection_collector
 from durable_streams_cluster.server.features import build_gateway_features
 from durable_streams_cluster.server.readiness import Readiness, build_ops_server
@@ -141,7 +145,7 @@ class GatewayTokenProvider:
         """Return the current token. If the auth file no longer has a signing key, return the last token."""
         key, now_ms = self._security.signing_key, self._clock.monotonic_ms()
         if key is not None and (key != self._key or now_ms - self._issued_at_ms > TOKEN_TTL_S * 1000 / 2):
-            self._token = tokens.mint(key, allow=["all:*", "all:__ds/"], subject="gateway", ttl_s=TOKEN_TTL_S)
+            self._token = tokens.mint(key, allow=["all:*", "all:__ds/", "admin"], subject="gateway", ttl_s=TOKEN_TTL_S)
             self._key, self._issued_at_ms = key, now_ms
         return self._token
 
@@ -182,6 +186,12 @@ class Gateway:
                 publish=broadcasts.publish,
             )
         )
+        admin_routes = partial(
+            build_admin_routes,
+            admin=RemoteAdmin(transport),
+            public_url=config.public_url,
+            gateway_traffic=TrafficSampler(metrics, clock, SystemRandom().getrandbits(63)).sample,
+        )
         app = self.app = HttpApp(
             streams=streams,
             authenticator=security.authenticator,
@@ -192,7 +202,12 @@ class Gateway:
             metrics=self.metrics,
             public_url=config.public_url,
             cache_all_pages=config.cache_all_pages,
-            extensions=[*features.http, lambda _: HttpRoutes(description=describe_ops(config.ops.port))],
+            extensions=[
+                *features.http,
+                partial(build_whoami_routes, server_kind="gateway"),
+                admin_routes,
+                lambda _: HttpRoutes(description=describe_ops(config.ops.port)),
+            ],
         )
         span_factory = create_span_factory(enabled=config.traces)
         asgi_app = app if span_factory is None else TracedApp(app, span_factory)

@@ -160,7 +160,7 @@ class Node:
 
         self._peers = self._create_peer_endpoint(file) if file is not None else None
         self._broadcaster = Broadcaster(self._peers.transport.broadcast if self._peers is not None else None)
-        admin = AdminService(
+        self._admin = AdminService(
             backend=self._services.map(lambda services: services.admin_backend),
             peers=self._peers,
             standalone_reason="an in-memory node (--in-memory) cannot have peers",
@@ -175,7 +175,7 @@ class Node:
             config=config,
             security=security,
             services=self._services,
-            admin=admin,
+            admin=self._admin,
             broadcaster=self._broadcaster,
             readiness=self._readiness,
             metrics=self._metrics,
@@ -208,6 +208,7 @@ class Node:
             peering=peering,
             broadcaster=self._broadcaster,
             grpc_handlers=self._grpc.streams,
+            admin=self._admin,
             client_address=str(Address(self._config.advertise, self._grpc.port)),
             http_extensions=[lambda _: HttpRoutes(description=describe_ops(self._ops.port))],
             create_frontend=self._create_http_server,

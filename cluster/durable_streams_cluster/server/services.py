@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, Any, Generic, NamedTuple, Protocol, TypeVar
 from durable_streams_cluster.admin.checkpoint import CheckpointService
 from durable_streams_cluster.admin.service import AdminBackend, AdminService
 from durable_streams_cluster.admin.status import StatusReporter
+from durable_streams_cluster.admin.traffic import TrafficSampler
 from durable_streams_cluster.api.backpressure import ResponseBudget
 from durable_streams_cluster.auth.authenticator import Authenticator
 from durable_streams_cluster.common.clock import SystemClock
@@ -25,8 +26,10 @@ from durable_streams_cluster.driver.metrics import DriverCollector
 from durable_streams_cluster.features.interface import NodeContext
 from durable_streams_cluster.grpc_api.handlers import StreamsBackend, StreamsHandlers
 from durable_streams_cluster.grpc_api.server import GrpcServer
+from durable_streams_cluster.http_api.admin.routes import build_admin_routes
 from durable_streams_cluster.http_api.app import HttpApp
 from durable_streams_cluster.http_api.extensions import HttpExtension
+from durable_streams_cluster.http_api.whoami import build_whoami_routes
 from durable_streams_cluster.membership.endpoint import PeerEndpoint
 from durable_streams_cluster.membership.join import JoinResult
 from durable_streams_cluster.membership.manager import MembershipManager
@@ -99,6 +102,7 @@ class NodeServices(Generic[F]):
         peering: None on a node that cannot have peers (in-memory or embedded).
         broadcaster: Carries the features' broadcast messages.
         grpc_handlers: The handlers of the gRPC listener. They are drained together with HTTP.
+        admin: Serves the HTTP admin API, as it serves the gRPC one.
         client_address: The advertised gRPC address.
         http_extensions: Additions to the HTTP application, besides those of the features.
         create_frontend: Builds the HTTP frontend around the application.
@@ -119,6 +123,7 @@ class NodeServices(Generic[F]):
         peering: Peering | None,
         broadcaster: Broadcaster,
         grpc_handlers: StreamsHandlers,
+        admin: AdminService,
         client_address: str,
         http_extensions: Sequence[HttpExtension],
         create_frontend: Callable[[HttpApp], F],
@@ -200,7 +205,12 @@ class NodeServices(Generic[F]):
             metrics=metrics,
             public_url=config.public_url,
             cache_all_pages=config.cache_all_pages,
-            extensions=[*features.http, *http_extensions],
+            extensions=[
+                *features.http,
+                partial(build_whoami_routes, server_kind="node"),
+                partial(build_admin_routes, admin=admin, public_url=config.public_url),
+                *http_extensions,
+            ],
         )
         self.frontend: F = create_frontend(app)
         self.grpc_backend = StreamsBackend(
@@ -217,6 +227,7 @@ class NodeServices(Generic[F]):
             stored_identity=stored_identity,
             driver=driver,
             readiness=readiness.status,
+            traffic=TrafficSampler(metrics, clock, identity.run_id).sample,
             rpc=endpoint.rpc if endpoint is not None else None,
         )
         checkpoints = None

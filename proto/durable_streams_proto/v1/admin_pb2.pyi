@@ -301,6 +301,7 @@ class StatusResponse(_message.Message):
     TERM_FIELD_NUMBER: _builtins.int
     LEADER_CONFIRMED_FIELD_NUMBER: _builtins.int
     MEMBERS_FIELD_NUMBER: _builtins.int
+    NODE_FIELD_NUMBER: _builtins.int
     cluster: _builtins.str
     """The cluster ID."""
     leader: _builtins.str
@@ -308,6 +309,8 @@ class StatusResponse(_message.Message):
     term: _builtins.int
     leader_confirmed: _builtins.bool
     """Whether the serving node confirmed its state with the leader. If false, `members` may be stale."""
+    node: _builtins.str
+    """The name of the serving node."""
     @_builtins.property
     def members(self) -> _containers.RepeatedCompositeFieldContainer[Global___MemberStatus]: ...
     def __init__(
@@ -318,10 +321,11 @@ class StatusResponse(_message.Message):
         term: _builtins.int = ...,
         leader_confirmed: _builtins.bool = ...,
         members: _abc.Iterable[Global___MemberStatus] | None = ...,
+        node: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["cluster", b"cluster", "leader", b"leader", "leader_confirmed", b"leader_confirmed", "members", b"members", "term", b"term"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["cluster", b"cluster", "leader", b"leader", "leader_confirmed", b"leader_confirmed", "members", b"members", "node", b"node", "term", b"term"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

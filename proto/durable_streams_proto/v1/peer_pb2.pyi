@@ -318,6 +318,7 @@ class NodeStatusResponse(_message.Message):
     NOT_READY_FIELD_NUMBER: _builtins.int
     DRAINING_FIELD_NUMBER: _builtins.int
     FOLLOWERS_FIELD_NUMBER: _builtins.int
+    TRAFFIC_FIELD_NUMBER: _builtins.int
     node: _builtins.str
     instance_id: _builtins.int
     version: _builtins.str
@@ -344,6 +345,8 @@ class NodeStatusResponse(_message.Message):
     def followers(self) -> _containers.RepeatedCompositeFieldContainer[Global___FollowerProgress]:
         """Leader only: the replication progress of the other members."""
 
+    @_builtins.property
+    def traffic(self) -> Global___Traffic: ...
     def __init__(
         self,
         *,
@@ -362,14 +365,103 @@ class NodeStatusResponse(_message.Message):
         not_ready: _abc.Iterable[_builtins.str] | None = ...,
         draining: _builtins.bool = ...,
         followers: _abc.Iterable[Global___FollowerProgress] | None = ...,
+        traffic: Global___Traffic | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["traffic", b"traffic"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["applied_index", b"applied_index", "committed_index", b"committed_index", "disk_free_bytes", b"disk_free_bytes", "disk_size_bytes", b"disk_size_bytes", "draining", b"draining", "first_index", b"first_index", "followers", b"followers", "instance_id", b"instance_id", "last_index", b"last_index", "leader", b"leader", "node", b"node", "not_ready", b"not_ready", "role", b"role", "term", b"term", "version", b"version"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["applied_index", b"applied_index", "committed_index", b"committed_index", "disk_free_bytes", b"disk_free_bytes", "disk_size_bytes", b"disk_size_bytes", "draining", b"draining", "first_index", b"first_index", "followers", b"followers", "instance_id", b"instance_id", "last_index", b"last_index", "leader", b"leader", "node", b"node", "not_ready", b"not_ready", "role", b"role", "term", b"term", "traffic", b"traffic", "version", b"version"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___NodeStatusResponse: _TypeAlias = NodeStatusResponse  # noqa: Y015
+
+@_typing.final
+class Traffic(_message.Message):
+    """The traffic that one process has served since it started. To compute a rate, subtract two samples with the same run_id."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    RUN_ID_FIELD_NUMBER: _builtins.int
+    UPTIME_MS_FIELD_NUMBER: _builtins.int
+    APPENDS_FIELD_NUMBER: _builtins.int
+    APPEND_BYTES_FIELD_NUMBER: _builtins.int
+    READ_BYTES_FIELD_NUMBER: _builtins.int
+    LIVE_READERS_FIELD_NUMBER: _builtins.int
+    APPEND_LATENCY_FIELD_NUMBER: _builtins.int
+    COMMIT_LATENCY_FIELD_NUMBER: _builtins.int
+    DELIVERY_LATENCY_FIELD_NUMBER: _builtins.int
+    run_id: _builtins.int
+    """Changes when the process restarts."""
+    uptime_ms: _builtins.int
+    """The time of the sample, on the monotonic clock of the process."""
+    appends: _builtins.int
+    """Acknowledged appends, and their size."""
+    append_bytes: _builtins.int
+    read_bytes: _builtins.int
+    live_readers: _builtins.int
+    """The live reads that are open now."""
+    @_builtins.property
+    def append_latency(self) -> Global___LatencyHistogram:
+        """The latency of append requests, of commits, and from a commit to its delivery to a live reader."""
+
+    @_builtins.property
+    def commit_latency(self) -> Global___LatencyHistogram: ...
+    @_builtins.property
+    def delivery_latency(self) -> Global___LatencyHistogram: ...
+    def __init__(
+        self,
+        *,
+        run_id: _builtins.int = ...,
+        uptime_ms: _builtins.int = ...,
+        appends: _builtins.int = ...,
+        append_bytes: _builtins.int = ...,
+        read_bytes: _builtins.int = ...,
+        live_readers: _builtins.int = ...,
+        append_latency: Global___LatencyHistogram | None = ...,
+        commit_latency: Global___LatencyHistogram | None = ...,
+        delivery_latency: Global___LatencyHistogram | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["append_latency", b"append_latency", "commit_latency", b"commit_latency", "delivery_latency", b"delivery_latency"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["append_bytes", b"append_bytes", "append_latency", b"append_latency", "appends", b"appends", "commit_latency", b"commit_latency", "delivery_latency", b"delivery_latency", "live_readers", b"live_readers", "read_bytes", b"read_bytes", "run_id", b"run_id", "uptime_ms", b"uptime_ms"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___Traffic: _TypeAlias = Traffic  # noqa: Y015
+
+@_typing.final
+class LatencyHistogram(_message.Message):
+    """A distribution of durations. Under load, it holds only a sample of the operations."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    BOUNDS_S_FIELD_NUMBER: _builtins.int
+    COUNTS_FIELD_NUMBER: _builtins.int
+    SUM_S_FIELD_NUMBER: _builtins.int
+    sum_s: _builtins.float
+    """The sum of the values, in seconds."""
+    @_builtins.property
+    def bounds_s(self) -> _containers.RepeatedScalarFieldContainer[_builtins.float]:
+        """The inclusive upper bounds of the buckets, in seconds."""
+
+    @_builtins.property
+    def counts(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
+        """The number of values in each bucket, followed by the number of values above the last bound."""
+
+    def __init__(
+        self,
+        *,
+        bounds_s: _abc.Iterable[_builtins.float] | None = ...,
+        counts: _abc.Iterable[_builtins.int] | None = ...,
+        sum_s: _builtins.float = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["bounds_s", b"bounds_s", "counts", b"counts", "sum_s", b"sum_s"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___LatencyHistogram: _TypeAlias = LatencyHistogram  # noqa: Y015
 
 @_typing.final
 class FollowerProgress(_message.Message):

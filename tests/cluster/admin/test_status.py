@@ -14,7 +14,7 @@ from durable_streams_cluster.replica.identity import ReplicaIdentity
 from durable_streams_cluster.replica.replica import Replica
 from durable_streams_cluster.storage.identity import StoredIdentity
 from durable_streams_cluster.storage.memory import MemoryKv
-from durable_streams_proto.v1.peer_pb2 import FollowerProgress, NodeStatusResponse
+from durable_streams_proto.v1.peer_pb2 import FollowerProgress, NodeStatusResponse, Traffic
 from tests.support.virtual_time_node import SimulatedClock, append, create, new_driver, simulate, start_node
 
 MEMBERS = tuple(Member(NodeId(f"n{number}"), number, f"h{number}:4439", is_voter=number < 4) for number in range(1, 5))
@@ -43,7 +43,9 @@ def make_reporter(peers: FakePeerRpc) -> StatusReporter:
     identity = ReplicaIdentity(node=NodeId("n1"), initial_membership=Membership(MEMBERS), run_id=1)
     replica = Replica(identity, kv, Now(clock.monotonic_ms(), 0), random=Random(1).randrange)
     driver = new_driver(replica, kv, clock)
-    return StatusReporter(stored_identity=STORED_IDENTITY, driver=driver, readiness=lambda: READY, rpc=peers)
+    return StatusReporter(
+        stored_identity=STORED_IDENTITY, driver=driver, readiness=lambda: READY, traffic=Traffic, rpc=peers
+    )
 
 
 def node_status(name: str, term: int, **fields: object) -> NodeStatusResponse:
@@ -70,7 +72,7 @@ def test_reports_usage_by_owner() -> None:
             await world.streams.create(replace(create(path), owner=owner))
         await world.streams.append(append("b", b"1234"))
         reporter = StatusReporter(
-            stored_identity=STORED_IDENTITY, driver=world.driver, readiness=lambda: READY, rpc=None
+            stored_identity=STORED_IDENTITY, driver=world.driver, readiness=lambda: READY, traffic=Traffic, rpc=None
         )
         usages = [(usage.owner, usage.streams, usage.stored_bytes) for usage in reporter.usage("").owners]
         assert usages == [("x", 2, 4), ("y", 1, 0)]
@@ -86,7 +88,7 @@ def test_single_node_reports_own_status() -> None:
         stored_identity = StoredIdentity(NodeId("n1"), 7, "c-1", bootstrapped=True)
         readiness = ReadinessStatus(["disk: almost full"], draining=True)
         response = await StatusReporter(
-            stored_identity=stored_identity, driver=world.driver, readiness=lambda: readiness, rpc=None
+            stored_identity=stored_identity, driver=world.driver, readiness=lambda: readiness, traffic=Traffic, rpc=None
         ).cluster_status(members_only=False)
         assert (response.cluster, response.leader, response.term, response.leader_confirmed) == ("c-1", "n1", 1, True)
         (row,) = response.members
@@ -159,5 +161,16 @@ def test_members_only_contacts_no_peers_and_has_bounded_time() -> None:
         assert not any(row.reachable for row in response.members)
         assert not response.leader_confirmed
         assert peers.requests == []
+
+    simulate(scenario)
+
+
+def test_requests_that_arrive_during_a_round_share_the_next_one() -> None:
+    async def scenario() -> None:
+        peers = FakePeerRpc()
+        reporter = make_reporter(peers)
+        first, *others = await asyncio.gather(*(reporter.cluster_status(members_only=False) for _ in range(20)))
+        assert len(peers.requests) == 2 * 3
+        assert all(response is others[0] and response is not first for response in others)
 
     simulate(scenario)

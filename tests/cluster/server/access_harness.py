@@ -49,7 +49,7 @@ def auth_file(scopes: Iterable[str] = ALL_SCOPES, limits: str = "", issuer_secre
         [[token]]
         name = "gateway"
         sha256 = "{sha256(GATEWAY_TOKEN.encode()).hexdigest()}"
-        allow = ["all:*", "all:__ds/"]
+        allow = ["all:*", "all:__ds/", "admin"]
         [anonymous]
         allow = []
         [[issuer]]

@@ -203,6 +203,10 @@ HTTP: Mapping[str, Row] = {
     "subscription.ack": Row(worker("ack"), SUBSCRIBE, setup=claimed),
     "subscription.release": Row(worker("release"), SUBSCRIBE, setup=claimed),
     "subscription.keys": Row(http("GET /v1/stream/__ds/jwks.json"), None),
+    "whoami": Row(http("GET /v1/whoami"), ""),
+    "admin.status": Row(http("GET /v1/admin/status"), "admin"),
+    # The node has no peers.
+    "admin.transfer_leadership": Row(http("POST /v1/admin/transfer-leadership", json={}), "admin", allowed="409"),
 }
 
 

@@ -41,7 +41,14 @@ NOT_DESCRIBED = {
     # The parts of a request that an error can name.
     *("body", "query"),
 }
-TAGS = {"streams": "Streams", "listener": "General", "subscriptions": "Subscriptions", "yjs": "Yjs", "proxy": "Proxy"}
+TAGS = {
+    "streams": "Streams",
+    "listener": "General",
+    "subscriptions": "Subscriptions",
+    "yjs": "Yjs",
+    "proxy": "Proxy",
+    "admin": "Admin",
+}
 NEVER_SENT = {
     ("proxy", "not_found", 404),  # A disabled proxy sends it, and has no operations.
     ("yjs", "INVALID_REQUEST", 412),  # The translations of errors that no Yjs route causes.
@@ -164,7 +171,14 @@ async def test_mount_describes_its_url_and_only_what_it_serves(settings: dict[st
     async with node, httpx.AsyncClient(transport=transport, base_url="https://app.test/my%20streams") as client:
         document = (await client.get("/openapi.json")).json()
     assert document["servers"] == [{"url": url}]
-    assert [tag["name"] for tag in document["tags"]] == ["Streams", "General", "Subscriptions", "Yjs"]
+    assert [tag["name"] for tag in document["tags"]] == [
+        "Streams",
+        "General",
+        "Subscriptions",
+        "Yjs",
+        "Caller",
+        "Admin",
+    ]
     assert document["paths"]["/v1/stream/{path}"]["get"]["security"] == []
 
 

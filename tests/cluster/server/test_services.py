@@ -77,6 +77,7 @@ def build(
         peering=Peering(endpoint, JoinResult(stored_identity=STORED_IDENTITY, address="n1:1", members={}, seeds=())),
         broadcaster=Broadcaster(None),
         grpc_handlers=unjoined_handlers(),
+        admin=Mock(),
         client_address="",
         http_extensions=[],
         create_frontend=create_frontend,

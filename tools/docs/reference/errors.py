@@ -94,6 +94,8 @@ def _codes(module: Module, builder: str, call: ast.Call) -> Collection[str]:
 
 
 def _api(module: Module) -> str:
+    if module.name == "http_api.admin.routes":
+        return "admin"
     package, _, rest = module.name.partition(".")
     return {"features": rest.partition(".")[0], "http_server": "listener"}.get(package, "streams")
 
@@ -104,7 +106,7 @@ def _to_yjs(error: Error) -> Error:
 
 def _table(api: str, statuses: Mapping[str, list[int]]) -> str:
     descriptions = describe(f"{api}-errors", statuses)
-    has_sdk = api != "proxy"  # The proxy's clients are HTTP clients, which return the response.
+    has_sdk = api not in ("proxy", "admin")  # The SDK does not decode the HTTP errors of these APIs.
     rows = []
     for error_code, code_statuses in statuses.items():
         retry, meaning = descriptions[error_code]

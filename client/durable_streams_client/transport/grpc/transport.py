@@ -39,6 +39,9 @@ from durable_streams_client.types import (
     Token,
 )
 from durable_streams_proto.v1 import streams_pb2 as pb
+from durable_streams_proto.v1.admin_pb2 import StatusRequest, StatusResponse
+from durable_streams_proto.v1.admin_pb2_grpc import AdminStub
+from durable_streams_proto.v1.peer_pb2 import MemberChangeRequest, MemberChangeResponse
 from durable_streams_proto.v1.streams_pb2_grpc import StreamsStub
 
 if TYPE_CHECKING:
@@ -218,6 +221,20 @@ class GrpcTransport:
         finally:
             sender.cancel()
             call.cancel()
+
+    async def cluster_status(self, request: StatusRequest, timeout_s: float) -> StatusResponse:
+        """Call ``Admin.Status``. Only gateways use this."""
+        response: StatusResponse = await self._invoke(
+            lambda target: AdminStub(self._channel(target)).Status, request, timeout_s
+        )
+        return response
+
+    async def change_membership(self, request: MemberChangeRequest, timeout_s: float) -> MemberChangeResponse:
+        """Call ``Admin.ChangeMembership``, and never repeat a call that may have arrived. Only gateways use this."""
+        response: MemberChangeResponse = await self._invoke(
+            lambda target: AdminStub(self._channel(target)).ChangeMembership, request, timeout_s, RequestKind.WRITE
+        )
+        return response
 
     async def _receive(self, target: str, messages: AsyncIterator[T]) -> T | None:
         """Return the next message of a streaming call, or None at its end."""

@@ -113,12 +113,9 @@ BODY_ERRORS = (
 WRITE_ERRORS = (Error(504, "outcome_unknown"), Error(507, "storage_full", [_RETRY_AFTER]))
 """The errors of every operation that changes stored data."""
 ALLOW = Header("Allow", "The supported methods.")
-_PATH_ERRORS = (
-    *API_ERRORS,
-    Error(404, "not_found"),
-    Error(405, "method_not_allowed", [ALLOW]),
-    Error(414, "path_too_long"),
-)
+ROUTE_ERRORS = (Error(404, "not_found"), Error(405, "method_not_allowed", [ALLOW]))
+"""The errors for an unknown path or method."""
+_PATH_ERRORS = (*API_ERRORS, *ROUTE_ERRORS, Error(414, "path_too_long"))
 LOOKUP_ERRORS = (*_PATH_ERRORS, Error(410, "deleted"))
 """The errors of every operation on an existing stream."""
 NOT_ACCEPTABLE = Error(406, "not_acceptable")

@@ -1,0 +1,60 @@
+"""Protection of the admin API against pages of other websites. Pure.
+
+The stream API allows every origin by default, as the protocol intends. The admin API allows none, whatever
+``cors-origins`` says. Otherwise, any page that an operator opens could administer a node without authentication.
+"""
+
+import re
+from collections.abc import Iterable
+from urllib.parse import urlsplit
+
+from durable_streams_cluster.http_api import cors, responses
+from durable_streams_cluster.http_api.extensions import RequestRejected
+from durable_streams_cluster.http_api.headers import ALLOW_ANY_ORIGIN, Headers
+from durable_streams_cluster.http_api.responses import Header
+
+_NON_DNS_HOST = re.compile(rb"(localhost|\d{1,3}(\.\d{1,3}){3}|\[[0-9a-f:.]{2,45}\])(:\d{1,5})?")
+"""The hosts that a browser never looks up in the DNS, with an optional port."""
+_RESOURCE_POLICY = b"cross-origin-resource-policy"
+
+
+class CrossSiteGuard:
+    """The checks of a request's ``Origin``, ``Sec-Fetch-Site`` and ``Host`` headers."""
+
+    def __init__(self, public_url: str | None) -> None:
+        """Initialize the guard. ``public_url`` names the only DNS name that is trusted."""
+        url = urlsplit((public_url or "").lower().encode())
+        self._public_origin = b"%b://%b" % (url.scheme, url.netloc) if url.netloc else None
+        self._public_hostname = url.hostname
+
+    def check_origin(self, headers: Headers) -> None:
+        """Raise ``RequestRejected`` if a page of another origin sent the request."""
+        # A reverse proxy may rewrite Host, so that only the public URL identifies the server's own pages.
+        is_public_origin = self._public_origin is not None and headers.get(b"origin") == self._public_origin
+        if cors.is_cross_origin(headers) and not is_public_origin:
+            raise _reject("Origin", "the admin API rejects requests from pages of other origins")
+
+    def check_host(self, headers: Headers) -> None:
+        """Raise ``RequestRejected`` if the request may be the result of DNS rebinding.
+
+        An attacker can point the DNS name of their page at this server. The browser then treats both as one origin,
+        and only ``Host`` reveals the attack. HTTPS would prevent it, but the scheme of a request is no evidence: an
+        ASGI server may take it from ``X-Forwarded-Proto``, which the page can set.
+        """
+        host = headers.get(b"host", b"").lower()
+        if not _NON_DNS_HOST.fullmatch(host) and host.partition(b":")[0] != self._public_hostname:
+            raise _reject(
+                "Host",
+                "without credentials, the admin API accepts only an IP address, localhost or the host of public-url, "
+                "to prevent DNS rebinding. Next step: use one of them, set public-url, or authenticate",
+            )
+
+
+def restrict_to_same_origin(headers: Iterable[Header]) -> list[Header]:
+    """Return the response headers without those that let other origins read or embed the response."""
+    kept = [header for header in headers if header != ALLOW_ANY_ORIGIN and header[0] != _RESOURCE_POLICY]
+    return [*kept, (_RESOURCE_POLICY, b"same-origin")]
+
+
+def _reject(field: str, message: str) -> RequestRejected:
+    return RequestRejected(responses.problem(403, "forbidden", message, field=field))
