@@ -405,6 +405,8 @@ class LinkedStream:
     """Whether it was linked by path and not only matched by the pattern."""
     offset: Offset
     """The offset before which all data is acknowledged."""
+    backlog_bytes: int | None = field(default=None, kw_only=True)
+    """The size of the unacknowledged data. None in a claim, or if the server does not report it."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -413,6 +415,27 @@ class PendingStream(LinkedStream):
 
     tail: Offset
     """The stream's tail at the time of the claim."""
+
+
+@dataclass(frozen=True, slots=True)
+class Backlog:
+    """The unacknowledged data of a subscription."""
+
+    streams: int
+    """The number of streams that have unacknowledged data."""
+    size_bytes: int
+    truncated: bool
+    """Whether there were too many streams to measure them all, so that ``size_bytes`` is a lower bound."""
+
+
+@dataclass(frozen=True, slots=True)
+class DeliveryFailure:
+    """A failed attempt to deliver a wake to a webhook or a wake stream."""
+
+    message: str
+    """It may name the webhook's host, so only the owner and administrators receive the details."""
+    time_ms: int
+    """The time of the failure, in Unix milliseconds."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -440,6 +463,10 @@ class SubscriptionInfo:
     description: str | None
     pending: bool
     """Whether any stream has unacknowledged data."""
+    backlog: Backlog | None
+    """None if the server does not report it."""
+    last_error: DeliveryFailure | None
+    """Why the last delivery failed. None once a delivery succeeds or a worker claims the wake."""
     holder: str | None
     """The worker that holds the lease."""
     generation: int

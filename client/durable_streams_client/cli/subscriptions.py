@@ -190,6 +190,8 @@ def _print_subscription(info: SubscriptionInfo, options: argparse.Namespace) -> 
     if options.output == "json":
         return _print(json.dumps(dataclasses.asdict(info), indent=2))
     summary = f"{info.id}: {info.status}, {_work_state(info)}; delivery: {_delivery_target(info)}"
+    if info.last_error is not None:
+        summary += f"; last error: {info.last_error.message}"
     rows = [
         ("STREAM", "ACKED OFFSET", "LINK"),
         *((stream.path, stream.offset, _link_type(stream.explicit)) for stream in info.streams),

@@ -171,6 +171,8 @@ class SubscriptionInfo(_message.Message):
     GENERATION_FIELD_NUMBER: _builtins.int
     HOLDER_FIELD_NUMBER: _builtins.int
     SUSPENDED_FIELD_NUMBER: _builtins.int
+    BACKLOG_FIELD_NUMBER: _builtins.int
+    LAST_ERROR_FIELD_NUMBER: _builtins.int
     STREAMS_FIELD_NUMBER: _builtins.int
     SIGNING_KEY_ID_FIELD_NUMBER: _builtins.int
     JWKS_URL_FIELD_NUMBER: _builtins.int
@@ -198,6 +200,12 @@ class SubscriptionInfo(_message.Message):
     """Webhook subscriptions only: the ID of the current signing key, and the URL of the JWK set that contains it."""
     jwks_url: _builtins.str
     @_builtins.property
+    def backlog(self) -> Global___Backlog: ...
+    @_builtins.property
+    def last_error(self) -> Global___DeliveryFailure:
+        """Why the last attempt to deliver a wake failed. Unset once a delivery succeeds or a worker claims the wake."""
+
+    @_builtins.property
     def streams(self) -> _containers.RepeatedCompositeFieldContainer[Global___LinkedStream]:
         """ListSubscriptions omits the remaining fields."""
 
@@ -217,13 +225,15 @@ class SubscriptionInfo(_message.Message):
         generation: _builtins.int = ...,
         holder: _builtins.str | None = ...,
         suspended: _builtins.bool = ...,
+        backlog: Global___Backlog | None = ...,
+        last_error: Global___DeliveryFailure | None = ...,
         streams: _abc.Iterable[Global___LinkedStream] | None = ...,
         signing_key_id: _builtins.str | None = ...,
         jwks_url: _builtins.str | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["_description", b"_description", "_holder", b"_holder", "_jwks_url", b"_jwks_url", "_pattern", b"_pattern", "_signing_key_id", b"_signing_key_id", "_wake_stream", b"_wake_stream", "_webhook_url", b"_webhook_url", "description", b"description", "holder", b"holder", "jwks_url", b"jwks_url", "pattern", b"pattern", "signing_key_id", b"signing_key_id", "wake_stream", b"wake_stream", "webhook_url", b"webhook_url"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_description", b"_description", "_holder", b"_holder", "_jwks_url", b"_jwks_url", "_pattern", b"_pattern", "_signing_key_id", b"_signing_key_id", "_wake_stream", b"_wake_stream", "_webhook_url", b"_webhook_url", "backlog", b"backlog", "description", b"description", "holder", b"holder", "jwks_url", b"jwks_url", "last_error", b"last_error", "pattern", b"pattern", "signing_key_id", b"signing_key_id", "wake_stream", b"wake_stream", "webhook_url", b"webhook_url"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_description", b"_description", "_holder", b"_holder", "_jwks_url", b"_jwks_url", "_pattern", b"_pattern", "_signing_key_id", b"_signing_key_id", "_wake_stream", b"_wake_stream", "_webhook_url", b"_webhook_url", "created_at_ms", b"created_at_ms", "description", b"description", "failing", b"failing", "generation", b"generation", "holder", b"holder", "id", b"id", "jwks_url", b"jwks_url", "lease_ttl_ms", b"lease_ttl_ms", "pattern", b"pattern", "pending", b"pending", "signing_key_id", b"signing_key_id", "streams", b"streams", "suspended", b"suspended", "type", b"type", "wake_stream", b"wake_stream", "webhook_url", b"webhook_url"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_description", b"_description", "_holder", b"_holder", "_jwks_url", b"_jwks_url", "_pattern", b"_pattern", "_signing_key_id", b"_signing_key_id", "_wake_stream", b"_wake_stream", "_webhook_url", b"_webhook_url", "backlog", b"backlog", "created_at_ms", b"created_at_ms", "description", b"description", "failing", b"failing", "generation", b"generation", "holder", b"holder", "id", b"id", "jwks_url", b"jwks_url", "last_error", b"last_error", "lease_ttl_ms", b"lease_ttl_ms", "pattern", b"pattern", "pending", b"pending", "signing_key_id", b"signing_key_id", "streams", b"streams", "suspended", b"suspended", "type", b"type", "wake_stream", b"wake_stream", "webhook_url", b"webhook_url"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__description: _TypeAlias = _typing.Literal["description"]  # noqa: Y015
     _WhichOneofArgType__description: _TypeAlias = _typing.Literal["_description", b"_description"]  # noqa: Y015
@@ -257,6 +267,61 @@ class SubscriptionInfo(_message.Message):
 Global___SubscriptionInfo: _TypeAlias = SubscriptionInfo  # noqa: Y015
 
 @_typing.final
+class Backlog(_message.Message):
+    """The unacknowledged data of a subscription."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    STREAMS_FIELD_NUMBER: _builtins.int
+    SIZE_BYTES_FIELD_NUMBER: _builtins.int
+    TRUNCATED_FIELD_NUMBER: _builtins.int
+    streams: _builtins.int
+    """The number of streams that have unacknowledged data."""
+    size_bytes: _builtins.int
+    truncated: _builtins.bool
+    """Whether there were too many streams to measure them all, so that `size_bytes` is a lower bound."""
+    def __init__(
+        self,
+        *,
+        streams: _builtins.int = ...,
+        size_bytes: _builtins.int = ...,
+        truncated: _builtins.bool = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["size_bytes", b"size_bytes", "streams", b"streams", "truncated", b"truncated"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___Backlog: _TypeAlias = Backlog  # noqa: Y015
+
+@_typing.final
+class DeliveryFailure(_message.Message):
+    """A failed attempt to deliver a wake."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    MESSAGE_FIELD_NUMBER: _builtins.int
+    TIME_MS_FIELD_NUMBER: _builtins.int
+    message: _builtins.str
+    """It may name the webhook's host, so only the owner and administrators receive the details."""
+    time_ms: _builtins.int
+    """Unix time."""
+    def __init__(
+        self,
+        *,
+        message: _builtins.str = ...,
+        time_ms: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["message", b"message", "time_ms", b"time_ms"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___DeliveryFailure: _TypeAlias = DeliveryFailure  # noqa: Y015
+
+@_typing.final
 class LinkedStream(_message.Message):
     """A stream that belongs to a subscription."""
 
@@ -265,23 +330,29 @@ class LinkedStream(_message.Message):
     PATH_FIELD_NUMBER: _builtins.int
     EXPLICIT_FIELD_NUMBER: _builtins.int
     ACKED_OFFSET_FIELD_NUMBER: _builtins.int
+    BACKLOG_BYTES_FIELD_NUMBER: _builtins.int
     path: _builtins.str
     explicit: _builtins.bool
     """Whether it was linked by path and not only matched by the pattern."""
     acked_offset: _builtins.str
     """Everything before this offset is acknowledged. "-1" if nothing is."""
+    backlog_bytes: _builtins.int
+    """The size of the unacknowledged data."""
     def __init__(
         self,
         *,
         path: _builtins.str = ...,
         explicit: _builtins.bool = ...,
         acked_offset: _builtins.str = ...,
+        backlog_bytes: _builtins.int | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_backlog_bytes", b"_backlog_bytes", "backlog_bytes", b"backlog_bytes"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["acked_offset", b"acked_offset", "explicit", b"explicit", "path", b"path"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_backlog_bytes", b"_backlog_bytes", "acked_offset", b"acked_offset", "backlog_bytes", b"backlog_bytes", "explicit", b"explicit", "path", b"path"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    def WhichOneof(self, oneof_group: _Never) -> None: ...
+    _WhichOneofReturnType__backlog_bytes: _TypeAlias = _typing.Literal["backlog_bytes"]  # noqa: Y015
+    _WhichOneofArgType__backlog_bytes: _TypeAlias = _typing.Literal["_backlog_bytes", b"_backlog_bytes"]  # noqa: Y015
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__backlog_bytes) -> _WhichOneofReturnType__backlog_bytes | None: ...
 
 Global___LinkedStream: _TypeAlias = LinkedStream  # noqa: Y015
 

@@ -158,19 +158,29 @@ def _encode_lease(lease: LeaseRef) -> pb.LeaseRef:
     )
 
 
+def _decode_linked_stream(stream: pb.LinkedStream) -> types.LinkedStream:
+    backlog_bytes = stream.backlog_bytes if stream.HasField("backlog_bytes") else None
+    return types.LinkedStream(stream.path, stream.explicit, stream.acked_offset, backlog_bytes=backlog_bytes)
+
+
 def _decode_info(info: pb.SubscriptionInfo) -> SubscriptionInfo:
+    backlog, failure = info.backlog, info.last_error
     return SubscriptionInfo(
         id=info.id,
         type="webhook" if info.type == pb.SUBSCRIPTION_TYPE_WEBHOOK else "pull-wake",
         status="suspended" if info.suspended else "failed" if info.failing else "active",
         pattern=info.pattern if info.HasField("pattern") else None,
-        streams=tuple(types.LinkedStream(stream.path, stream.explicit, stream.acked_offset) for stream in info.streams),
+        streams=tuple(map(_decode_linked_stream, info.streams)),
         webhook=info.webhook_url if info.HasField("webhook_url") else None,
         jwks_url=info.jwks_url if info.HasField("jwks_url") else None,
         wake_stream=info.wake_stream if info.HasField("wake_stream") else None,
         lease_s=info.lease_ttl_ms / 1000,
         description=info.description if info.HasField("description") else None,
         pending=info.pending,
+        backlog=types.Backlog(backlog.streams, backlog.size_bytes, backlog.truncated)
+        if info.HasField("backlog")
+        else None,
+        last_error=types.DeliveryFailure(failure.message, failure.time_ms) if info.HasField("last_error") else None,
         holder=info.holder if info.HasField("holder") else None,
         generation=info.generation,
         created_at_ms=info.created_at_ms,

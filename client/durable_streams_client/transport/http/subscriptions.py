@@ -161,7 +161,12 @@ def _decode_info(document: Any) -> SubscriptionInfo:
         status=document["status"],
         pattern=document.get("pattern"),
         streams=tuple(
-            types.LinkedStream(stream["path"], stream["link_type"] == "explicit", stream["acked_offset"])
+            types.LinkedStream(
+                stream["path"],
+                stream["link_type"] == "explicit",
+                stream["acked_offset"],
+                backlog_bytes=stream.get("backlog_bytes"),
+            )
             for stream in document.get("streams", ())
         ),
         webhook=webhook.get("url"),
@@ -170,17 +175,34 @@ def _decode_info(document: Any) -> SubscriptionInfo:
         lease_s=document["lease_ttl_ms"] / 1000,
         description=document.get("description"),
         pending=bool(document.get("pending")),
+        backlog=_decode_backlog(document.get("backlog")),
+        last_error=_decode_failure(document.get("last_error")),
         holder=holder if isinstance(holder, str) else None,
         generation=document.get("generation", 0),
-        created_at_ms=_created_at_ms(document),
+        created_at_ms=_parse_time_ms(document.get("created_at")),
         signing_key_id=signing.get("kid"),
     )
 
 
-def _created_at_ms(document: Any) -> int:
-    """Return the creation time, or 0 if it is missing or not RFC 3339, as with some other server implementations."""
+def _decode_backlog(backlog: object) -> types.Backlog | None:
+    """Decode an extension of this server. Another implementation may use the name for something else."""
+    match backlog:
+        case {"streams": int(streams), "bytes": int(size_bytes), "truncated": bool(truncated)}:
+            return types.Backlog(streams, size_bytes, truncated)
+    return None
+
+
+def _decode_failure(failure: object) -> types.DeliveryFailure | None:
+    match failure:
+        case {"message": str(message), "time": str(time)}:
+            return types.DeliveryFailure(message, _parse_time_ms(time))
+    return None
+
+
+def _parse_time_ms(text: Any) -> int:
+    """Return a Unix time, or 0 if it is missing or not RFC 3339, as with some other server implementations."""
     try:
-        return codec.parse_unix_ms(document.get("created_at")) or 0
+        return codec.parse_unix_ms(text) or 0
     except (TypeError, ValueError):
         return 0
 

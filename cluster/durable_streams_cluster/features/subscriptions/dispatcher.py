@@ -14,10 +14,12 @@ from enum import Enum
 from random import Random
 from typing import NamedTuple, Protocol
 
+from durable_streams_client.types import DeliveryFailure
 from durable_streams_cluster.api.validation import BadRequest
 from durable_streams_cluster.common.clock import Clock
 from durable_streams_cluster.common.errors import ClusterError
 from durable_streams_cluster.common.ids import Term
+from durable_streams_cluster.common.text import truncate
 from durable_streams_cluster.driver.handle import GroupHandle
 from durable_streams_cluster.features.subscriptions import leases, schemas
 from durable_streams_cluster.features.subscriptions.authorization import SubscriptionAuthorizer
@@ -31,7 +33,7 @@ from durable_streams_cluster.features.subscriptions.service import JSON, Subscri
 from durable_streams_cluster.features.subscriptions.signing import DAY_MS, Keyring
 from durable_streams_cluster.service.local import LocalStreamService
 from durable_streams_cluster.streams.commands import Append
-from durable_streams_cluster.streams.outcomes import Appended, Outcome
+from durable_streams_cluster.streams.outcomes import Appended, NotFound, Outcome
 from durable_streams_cluster.telemetry.metrics import Metric, Metrics, counter, gauge
 
 DISPATCH_TASK = "wake-dispatch"
@@ -53,6 +55,8 @@ MAX_RESPONSE_BYTES = 64 * 1024
 """Size at which the body of a webhook response is truncated."""
 TOKEN_TTL_MS = 7 * DAY_MS
 """Lifetime of a worker token."""
+MAX_ERROR_CHARS = 300
+"""Length at which the recorded cause of a failed delivery is cut off, because it may quote the webhook's response."""
 
 log = logging.getLogger(__name__)
 
@@ -78,6 +82,13 @@ class DeliveryOutcome(Enum):
     """The request failed. A worker may still be processing it."""
     UNREACHABLE = "unreachable"
     """The request was not delivered, so no worker is processing it."""
+
+
+class DeliveryResult(NamedTuple):
+    """Outcome of a webhook delivery, with the cause of a failure."""
+
+    outcome: DeliveryOutcome
+    error: str = ""
 
 
 class WebhookResponse(NamedTuple):
@@ -337,9 +348,14 @@ class WakeDispatcher:
                     }
                 },
             )
-            await self._swap_lease(
-                subscription, lease, leases.schedule_retry(lease, self._service.now_ms(), self._rng.random())
+            reason = (
+                "does not exist" if isinstance(result, NotFound) else f"rejected the event: {type(result).__name__}"
             )
+            await self._swap_lease(subscription, lease, self._schedule_retry(lease, f"wake stream {reason}"))
+
+    def _schedule_retry(self, lease: Lease, error: str, wake_id: str | None = None) -> Lease:
+        failure = DeliveryFailure(truncate(error, MAX_ERROR_CHARS), self._clock.wall_ms())
+        return leases.schedule_retry(lease, failure, self._service.now_ms(), self._rng.random(), wake_id)
 
     async def _deliver_webhook(
         self, subscription: IndexedSubscription, lease: Lease, key_limits: list[KeyLimit]
@@ -353,16 +369,20 @@ class WakeDispatcher:
                 if not self._should_dispatch(subscription) or subscription.lease.wake != lease.wake:
                     return  # While this request was queued, its wake ended or leadership moved.
                 work = self._service.pending_streams(subscription)
-                outcome = await self._call_webhook(subscription, lease, work) if work else DeliveryOutcome.DONE
+                result = (
+                    await self._call_webhook(subscription, lease, work)
+                    if work
+                    else DeliveryResult(DeliveryOutcome.DONE)
+                )
         except Exception as error:  # An outcome must always be recorded, or the wake would never be retried.
             self._report(subscription, error)
-            outcome = DeliveryOutcome.FAILED
-        self._webhook_outcomes[outcome.value] += 1
+            result = DeliveryResult(DeliveryOutcome.FAILED, "internal error; see the leader's log")
+        self._webhook_outcomes[result.outcome.value] += 1
         while self._should_dispatch(subscription):  # After a leadership change, the new leader redelivers the wake.
             try:
                 await self._service.update(
                     subscription.id,
-                    lambda current: (self._change_for_outcome(current, lease, work, outcome), None),
+                    lambda current: (self._change_for_outcome(current, lease, work, result), None),
                     stream_count=len(work),
                 )
             except Exception as error:
@@ -382,7 +402,7 @@ class WakeDispatcher:
 
     async def _call_webhook(
         self, subscription: IndexedSubscription, lease: Lease, work: list[StreamProgress]
-    ) -> DeliveryOutcome:
+    ) -> DeliveryResult:
         """Send a signed webhook request, and classify the response."""
         definition, url = subscription.checked_definition, subscription.checked_definition.spec.webhook
         assert url is not None
@@ -396,26 +416,26 @@ class WakeDispatcher:
                 response = await self._sender.post(url, headers, body)
         except TimeoutError:
             log.warning("webhook request timed out", extra={"fields": fields})
-            return DeliveryOutcome.TIMEOUT
+            return DeliveryResult(DeliveryOutcome.TIMEOUT, "webhook did not respond within the lease TTL")
         except WebhookUnreachableError as error:
             log.warning("webhook is unreachable", extra={"fields": {**fields, "error": str(error)}})
-            return DeliveryOutcome.UNREACHABLE
+            return DeliveryResult(DeliveryOutcome.UNREACHABLE, str(error))
         except (WebhookError, ClusterError) as error:
             log.warning("webhook request failed", extra={"fields": {**fields, "error": str(error)}})
-            return DeliveryOutcome.FAILED
+            return DeliveryResult(DeliveryOutcome.FAILED, str(error))
         if not 200 <= response.status < 300:
             log.warning("webhook returned non-2xx status", extra={"fields": {**fields, "status": response.status}})
-            return DeliveryOutcome.FAILED
-        return DeliveryOutcome.DONE if schemas.is_done(response.body) else DeliveryOutcome.ACCEPTED
+            return DeliveryResult(DeliveryOutcome.FAILED, f"webhook responded with status {response.status}")
+        return DeliveryResult(DeliveryOutcome.DONE if schemas.is_done(response.body) else DeliveryOutcome.ACCEPTED)
 
     def _change_for_outcome(
-        self, current: IndexedSubscription, lease: Lease, work: list[StreamProgress], outcome: DeliveryOutcome
+        self, current: IndexedSubscription, lease: Lease, work: list[StreamProgress], result: DeliveryResult
     ) -> Change | None:
         """Return the change that records the outcome of a delivery.
 
         Return None if the wake has already ended, or if the worker has called back and the outcome is not ``DONE``.
         """
-        wake, now_ms = current.lease.wake, self._service.now_ms()
+        outcome, wake, now_ms = result.outcome, current.lease.wake, self._service.now_ms()
         if wake is None or lease.wake is None or wake.id != lease.wake.id:
             return None
         if outcome is DeliveryOutcome.DONE:
@@ -428,4 +448,4 @@ class WakeDispatcher:
             return Change(lease=leases.renew(current.lease, now_ms, current.checked_definition.spec.lease_ttl_ms))
         # A worker may have received the request and still be running. Retry with a new wake ID to fence it.
         wake_id = self._new_wake_id() if outcome is not DeliveryOutcome.UNREACHABLE else None
-        return Change(lease=leases.schedule_retry(current.lease, now_ms, self._rng.random(), wake_id))
+        return Change(lease=self._schedule_retry(current.lease, result.error, wake_id))

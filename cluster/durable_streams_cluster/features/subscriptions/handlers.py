@@ -7,6 +7,7 @@ from functools import partial
 from typing import Literal
 
 from durable_streams_client.types import (
+    DeliveryFailure,
     LeaseGrant,
     LeaseRef,
     LinkedStream,
@@ -31,6 +32,8 @@ from durable_streams_cluster.features.subscriptions.signing import Keyring
 
 MAX_LISTED_STREAMS = 10_000
 """Maximum number of streams that one ``SubscriptionInfo`` lists."""
+MAX_BACKLOG_LOOKUPS = 2_000
+"""Number of streams that one request looks up to measure backlogs. The subscriptions of a listing share it equally."""
 
 
 class LocalSubscriptions:
@@ -105,14 +108,16 @@ class LocalSubscriptions:
         if definition is None:
             raise SubscriptionError("CONFLICT", "the subscription was deleted during the request; retry it")
         await self._authorizer.check_may_access(caller, subscription)
-        info = await self._summarize(caller, subscription, definition)
+        info = await self._summarize(caller, subscription, definition, MAX_BACKLOG_LOOKUPS)
         with_matches = pattern is not None and caller.may_list(pattern)
         streams: list[LinkedStream] = []
         async with aclosing(
             self._service.linked_streams(subscription, caller.name, with_matches=with_matches)
         ) as linked:
             async for stream in linked:
-                streams.append(LinkedStream(stream.path, stream.explicit, stream.acked))
+                streams.append(
+                    LinkedStream(stream.path, stream.explicit, stream.acked, backlog_bytes=stream.backlog_bytes)
+                )
                 if len(streams) == MAX_LISTED_STREAMS:
                     break
         await self._pacer.acquire(caller.name, len(streams) // 10)  # Encoding the response.
@@ -138,8 +143,13 @@ class LocalSubscriptions:
             if subscription is None or (definition := subscription.definition) is None:
                 continue
             if await self._authorizer.covers(caller.scopes, subscription, caller.name):
-                visible.append(await self._summarize(caller, subscription, definition))
-        return visible
+                visible.append((subscription, definition))
+        summaries = []
+        for subscription, definition in visible:
+            await self._pacer.acquire(caller.name)
+            lookups = max(1, MAX_BACKLOG_LOOKUPS // len(visible))
+            summaries.append(await self._summarize(caller, subscription, definition, lookups))
+        return summaries
 
     async def delete(self, name: str, principal: OnBehalfOf) -> None:
         """Delete a subscription, or the log of one whose creation never completed."""
@@ -274,9 +284,13 @@ class LocalSubscriptions:
         )
 
     async def _summarize(
-        self, caller: Subscriber, subscription: IndexedSubscription, definition: Definition
+        self, caller: Subscriber, subscription: IndexedSubscription, definition: Definition, backlog_lookups: int
     ) -> SubscriptionInfo:
+        backlog = await self._service.measure_backlog(subscription, caller.name, backlog_lookups)
         lease = subscription.lease
+        last_error = lease.last_error
+        if last_error is not None and not caller.owns(subscription):  # The message may name the webhook's host.
+            last_error = DeliveryFailure("delivery failed; only the owner can see the cause", last_error.time_ms)
         return SubscriptionInfo(
             id=subscription.id,
             type=definition.spec.type,
@@ -289,6 +303,8 @@ class LocalSubscriptions:
             lease_s=definition.spec.lease_ttl_ms / 1000,
             description=definition.spec.description,
             pending=bool(subscription.pending),
+            backlog=backlog,
+            last_error=last_error,
             holder=lease.wake.holder if lease.wake is not None else None,
             generation=lease.generation,
             created_at_ms=definition.created_at_ms,
@@ -301,7 +317,7 @@ class LocalSubscriptions:
                 return "suspended"
         except Unavailable:  # Nothing is delivered until the keys of the credential's issuer can be loaded.
             return "failed"
-        return "failed" if subscription.lease.failing else "active"
+        return "failed" if subscription.lease.last_error is not None else "active"
 
 
 def _is_leased(subscription: IndexedSubscription, generation: int) -> bool:

@@ -5,12 +5,13 @@ webhook or a wake stream until a worker claims it. The wake ends when the worker
 lease expires. Each transition is a compare-and-append to the subscription's log, so only one of two racing claims
 succeeds.
 
-All times are cluster time, in milliseconds.
+All times are cluster time, in milliseconds, except for the Unix time of a ``DeliveryFailure``.
 """
 
 import msgspec
 from msgspec.structs import replace
 
+from durable_streams_client.types import DeliveryFailure
 from durable_streams_cluster.auth.credential_ref import CredentialRef
 from durable_streams_cluster.features.subscriptions.errors import SubscriptionError
 
@@ -52,8 +53,8 @@ class Lease(msgspec.Struct, frozen=True, omit_defaults=True):
     """Generation of the latest wake."""
     wake: Wake | None = None
     """The active wake, or None if the subscription is idle."""
-    failing: bool = False
-    """Whether the last delivery attempt failed."""
+    last_error: DeliveryFailure | None = None
+    """Why the last delivery attempt failed, or None if it did not."""
     ended_by: str = ""
     """Idempotency key of the request that ended the last wake."""
 
@@ -139,11 +140,14 @@ def end_wake(lease: Lease, idempotency_key: str = "") -> Lease:
     return Lease(lease.generation, ended_by=idempotency_key)
 
 
-def schedule_retry(lease: Lease, now_ms: int, random_fraction: float, wake_id: str | None = None) -> Lease:
+def schedule_retry(
+    lease: Lease, failure: DeliveryFailure, now_ms: int, random_fraction: float, wake_id: str | None = None
+) -> Lease:
     """Record a failed delivery and schedule the next attempt with exponential backoff.
 
     Args:
         lease: The current lease, whose wake is unclaimed.
+        failure: The cause, for operators.
         now_ms: Current cluster time.
         random_fraction: Random number between 0 and 1 that determines the jitter.
         wake_id: ID of a replacement wake with the next generation. Pass it to fence a worker that may have received the
@@ -155,7 +159,7 @@ def schedule_retry(lease: Lease, now_ms: int, random_fraction: float, wake_id: s
         1 + JITTER * (2 * random_fraction - 1)
     )
     generation = lease.generation + (wake_id is not None)
-    return Lease(generation, Wake(wake_id or wake.id, now_ms + int(delay_ms), None, wake.attempts + 1), failing=True)
+    return Lease(generation, Wake(wake_id or wake.id, now_ms + int(delay_ms), None, wake.attempts + 1), failure)
 
 
 def replace_wake(lease: Lease, wake_id: str) -> Lease:

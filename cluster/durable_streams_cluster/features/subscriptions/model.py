@@ -65,6 +65,8 @@ class StreamProgress(NamedTuple):
     """The tail offset, or empty if the stream does not exist."""
     link: Link
     """The link that would acknowledge everything up to the tail."""
+    backlog_bytes: int = 0
+    """The size of the unacknowledged data."""
 
     @property
     def is_pending(self) -> bool:

@@ -61,14 +61,25 @@ _SUMMARY = {
     "wake_stream": nullable(STRING),
     "lease_ttl_ms": integer(),
     "pending": BOOLEAN,
+    "backlog": record(
+        {
+            "streams": explain(integer(), "The number of streams that have unacknowledged data."),
+            "bytes": explain(integer(), "The size of that data."),
+            "truncated": explain(BOOLEAN, "Whether `bytes` is a lower bound, because there are too many streams."),
+        }
+    ),
     "status": one_of("active", "failed", "suspended"),
+    "last_error": explain(
+        nullable(record({"message": STRING, "time": TIME})),
+        "Why the last delivery failed. Null once a delivery succeeds or a worker claims the wake.",
+    ),
     "generation": integer(),
     "holder": nullable(STRING),
     "created_at": TIME,
     "description": nullable(STRING),
 }
 _LINK = {"path": STRING, "link_type": one_of("explicit", "glob"), "acked_offset": STRING}
-_SUBSCRIPTION = record({**_SUMMARY, "streams": array(record(_LINK))})
+_SUBSCRIPTION = record({**_SUMMARY, "streams": array(record({**_LINK, "backlog_bytes": integer()}))})
 _WORK = array(record({**_LINK, "tail_offset": streams.OFFSET, "has_pending": BOOLEAN}))
 _GRANT = record({**_LEASE, "token": STRING, "streams": _WORK, "lease_ttl_ms": integer()})
 _JWKS = record({"keys": array(record(dict.fromkeys(("kty", "crv", "x", "kid", "use", "alg"), STRING)))})

@@ -5,7 +5,6 @@ The ``decode_`` functions check only the structure of a document. ``validation``
 
 import base64
 from collections.abc import Iterable, Sequence
-from datetime import UTC, datetime
 from typing import Annotated, Any, TypeVar
 from urllib.parse import quote
 
@@ -16,6 +15,7 @@ from durable_streams_cluster.features.subscriptions import validation
 from durable_streams_cluster.features.subscriptions.errors import SubscriptionError
 from durable_streams_cluster.features.subscriptions.leases import Lease
 from durable_streams_cluster.features.subscriptions.model import StreamProgress
+from durable_streams_cluster.http_api.headers import format_sortable_time
 
 ALGORITHM = "EdDSA"
 """The JOSE algorithm of the signing keys."""
@@ -118,7 +118,8 @@ def _decode(body: bytes, body_type: type[T]) -> T:
 
 def encode_subscription(info: types.SubscriptionInfo) -> bytes:
     """Encode a subscription with its streams (PROTOCOL 6.3)."""
-    return _encode({**_summary(info), "streams": [_linked_stream(stream) for stream in info.streams]})
+    streams = [{**_linked_stream(stream), "backlog_bytes": stream.backlog_bytes} for stream in info.streams]
+    return _encode({**_summary(info), "streams": streams})
 
 
 def encode_list(subscriptions: Iterable[types.SubscriptionInfo]) -> bytes:
@@ -170,7 +171,7 @@ def _summary(info: types.SubscriptionInfo) -> dict[str, Any]:
     webhook: dict[str, Any] = {"url": info.webhook}
     if info.signing_key_id is not None:
         webhook["signing"] = {"alg": "ed25519", "kid": info.signing_key_id, "jwks_url": info.jwks_url}
-    created_at = datetime.fromtimestamp(info.created_at_ms / 1000, UTC).isoformat(timespec="milliseconds")
+    backlog, failure = info.backlog, info.last_error
     return {
         "id": info.id,
         "subscription_id": info.id,
@@ -180,10 +181,13 @@ def _summary(info: types.SubscriptionInfo) -> dict[str, Any]:
         "wake_stream": info.wake_stream,
         "lease_ttl_ms": round(info.lease_s * 1000),
         "pending": info.pending,
+        "backlog": backlog
+        and {"streams": backlog.streams, "bytes": backlog.size_bytes, "truncated": backlog.truncated},
         "status": info.status,
+        "last_error": failure and {"message": failure.message, "time": format_sortable_time(failure.time_ms)},
         "generation": info.generation,
         "holder": info.holder,
-        "created_at": created_at.replace("+00:00", "Z"),
+        "created_at": format_sortable_time(info.created_at_ms),
         "description": info.description,
     }
 

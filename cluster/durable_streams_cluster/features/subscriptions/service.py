@@ -18,7 +18,7 @@ from weakref import WeakValueDictionary
 
 from msgspec.structs import replace
 
-from durable_streams_client.types import LeaseRef, StreamAck
+from durable_streams_client.types import Backlog, LeaseRef, StreamAck
 from durable_streams_cluster.api.interface import Page
 from durable_streams_cluster.auth.credential_ref import CredentialRef
 from durable_streams_cluster.common.clock import Clock
@@ -383,7 +383,8 @@ class SubscriptionService:
     ) -> dict[str, Link | None]:
         """Return the links that acknowledge all of ``work``. A cursor that is already further ahead is unchanged."""
         links: dict[str, Link | None] = {}
-        for path, _, _, _, completed in work:
+        for progress in work:
+            path, completed = progress.path, progress.link
             link, stream = subscription.links.get(path) or Link(0, 0), self._streams.expiry.lookup_local(path)
             if (
                 not isinstance(stream, tuple)
@@ -436,7 +437,16 @@ class SubscriptionService:
         ref, meta = stream
         acked = acked_position(link, ref, meta)
         offset = str(meta.offset_at(acked)) if acked else NEVER_ACKED
-        return StreamProgress(path, explicit, offset, str(meta.tail_offset), Link(ref.id, meta.tail, explicit))
+        completed = Link(ref.id, meta.tail, explicit)
+        return StreamProgress(path, explicit, offset, str(meta.tail_offset), completed, max(0, meta.tail - acked))
+
+    async def measure_backlog(self, subscription: IndexedSubscription, reader: str | None, max_streams: int) -> Backlog:
+        """Return the unacknowledged data, from at most ``max_streams`` lookups. This counts as work of ``reader``."""
+        streams, size_bytes = len(subscription.pending), 0
+        for path in list(islice(subscription.pending, max_streams)):
+            await self._pacer.acquire(reader)
+            size_bytes += self.get_progress(subscription, path).backlog_bytes
+        return Backlog(streams, size_bytes, truncated=streams > max_streams)
 
     async def linked_streams(
         self, subscription: IndexedSubscription, reader: str | None, *, with_matches: bool

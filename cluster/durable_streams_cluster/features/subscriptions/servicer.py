@@ -1,6 +1,7 @@
 """The Subscriptions gRPC service. subscriptions.proto documents its methods."""
 
 from collections.abc import Awaitable, Callable, Mapping
+from dataclasses import asdict
 from functools import partial
 from typing import Any, Protocol
 
@@ -183,12 +184,19 @@ def _encode_info(info: types.SubscriptionInfo) -> pb.SubscriptionInfo:
         description=info.description,
         created_at_ms=info.created_at_ms,
         pending=info.pending,
+        backlog=pb.Backlog(**asdict(info.backlog)) if info.backlog is not None else None,
+        last_error=pb.DeliveryFailure(**asdict(info.last_error)) if info.last_error is not None else None,
         failing=info.status == "failed",
         suspended=info.status == "suspended",
         generation=info.generation,
         holder=info.holder,
         streams=[
-            pb.LinkedStream(path=stream.path, explicit=stream.explicit, acked_offset=stream.offset)
+            pb.LinkedStream(
+                path=stream.path,
+                explicit=stream.explicit,
+                acked_offset=stream.offset,
+                backlog_bytes=stream.backlog_bytes,
+            )
             for stream in info.streams
         ],
         signing_key_id=info.signing_key_id,

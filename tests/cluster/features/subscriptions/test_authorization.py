@@ -315,3 +315,18 @@ def test_change_in_flight_spares_subscription_recreated_by_other_tenant(
         assert [stream["path"] for stream in subscription["streams"]] == ["a/1"]
 
     run_scenario(main)
+
+
+def test_only_owner_and_admin_see_the_cause_of_a_failed_delivery() -> None:
+    async def refuse(_: dict[str, Any]) -> WebhookResponse:
+        raise dispatcher.WebhookUnreachableError("request to secret.test failed")
+
+    async def main(node: SecureNode) -> None:
+        node.webhook_handler = refuse
+        await node.send("ada", "PUT", body=webhook_spec())
+        await node.write("a/1", 1)
+        await asyncio.sleep(2)
+        errors = {token: (await node.send(token, "GET"))[1]["last_error"] for token in ("ada", "root", "eve")}
+        assert [token for token, error in errors.items() if "secret.test" in error["message"]] == ["ada", "root"]
+
+    run_scenario(main)

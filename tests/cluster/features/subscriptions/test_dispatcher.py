@@ -152,10 +152,12 @@ def test_retries_failed_webhook_with_backoff() -> None:
         generations = [delivery[2]["generation"] for delivery in node.deliveries]
         assert generations[:5] == [1, 1, 1, 1, 2], "only a delivery that may have arrived is fenced"
         assert len({delivery[2]["wake_id"] for delivery in node.deliveries}) == len(set(generations))
-        assert (await node.request("read"))[1]["status"] == "failed"
+        _, info = await node.request("read")
+        assert (info["status"], info["last_error"]["message"]) == ("failed", "webhook responded with status 503")
         node.webhook_handler = respond_done
         await asyncio.sleep(40)
-        assert (await node.request("read"))[1]["status"] == "active"
+        _, info = await node.request("read")
+        assert (info["status"], info["last_error"]) == ("active", None)
         delivery_count = len(node.deliveries)
         await asyncio.sleep(100)
         assert len(node.deliveries) == delivery_count
@@ -280,7 +282,8 @@ def test_recovers_once_wake_stream_is_created() -> None:
         await node.request("create", body=pull_spec())
         await node.write("a/1", 1)
         await asyncio.sleep(2)
-        assert (await node.request("read"))[1]["status"] == "failed"
+        _, info = await node.request("read")
+        assert (info["status"], info["last_error"]["message"]) == ("failed", "wake stream does not exist")
         await node.write("wake")
         await asyncio.sleep(5)
         assert len(await node.wake_events()) >= 1

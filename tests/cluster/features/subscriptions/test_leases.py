@@ -4,6 +4,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from durable_streams_client.types import DeliveryFailure
 from durable_streams_cluster.auth.credential_ref import ANONYMOUS_CREDENTIAL
 from durable_streams_cluster.features.subscriptions import leases
 from durable_streams_cluster.features.subscriptions.errors import SubscriptionError
@@ -110,9 +111,9 @@ def test_rejects_claim_without_pending_work() -> None:
 def test_retry_delay_grows_exponentially(random_fraction: float) -> None:
     lease, delays_ms, now_ms = leases.start_wake(Lease(), "w1", 0), [], 0
     for _ in range(9):
-        lease = leases.schedule_retry(lease, now_ms, random_fraction)
+        lease = leases.schedule_retry(lease, DeliveryFailure("refused", now_ms), now_ms, random_fraction)
         assert lease.wake is not None
-        assert lease.failing
+        assert lease.last_error == DeliveryFailure("refused", now_ms)
         delays_ms.append(lease.wake.due_ms - now_ms)
         now_ms = lease.wake.due_ms
     expected = [1000, 2000, 4000, 8000, 16_000, 32_000, 60_000, 60_000, 60_000]
@@ -121,7 +122,7 @@ def test_retry_delay_grows_exponentially(random_fraction: float) -> None:
         for delay_ms, expected_ms in zip(delays_ms, expected, strict=True)
     )
     renewed = leases.renew(lease, now_ms, TTL_MS)
-    assert (renewed.failing, renewed.wake) == (False, Wake("w1", now_ms + TTL_MS, leases.WEBHOOK_HOLDER))
+    assert (renewed.last_error, renewed.wake) == (None, Wake("w1", now_ms + TTL_MS, leases.WEBHOOK_HOLDER))
     assert renewed.generation == lease.generation == 1
 
 

@@ -6,6 +6,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from durable_streams_client.types import DeliveryFailure
 from durable_streams_cluster.auth.credential_ref import CredentialRef
 from durable_streams_cluster.features.subscriptions.leases import Lease, Wake
 from durable_streams_cluster.features.subscriptions.model import (
@@ -69,12 +70,17 @@ def test_large_snapshot_is_split_with_definition_last() -> None:
 def test_stored_format_is_stable() -> None:
     """Later versions must be able to read existing logs."""
     change = Change(
-        True, DEFINITION, Lease(2, Wake("w", 7, "Ada", 1), True), {"a/b": Link(3, 4, True), "c": None}, "me"
+        True,
+        DEFINITION,
+        Lease(2, Wake("w", 7, "Ada", 1), DeliveryFailure("no", 6)),
+        {"a/b": Link(3, 4, True), "c": None},
+        "me",
     )
     text = (
         b'{"reset":true,"definition":{"spec":{"type":"webhook","pattern":"a/*","webhook":"https://worker.test/"},'
         b'"created_at_ms":5,"base_url":"http://here/v1/stream","credential":{"principal":"token a","fingerprint":"f"}},'
-        b'"lease":{"generation":2,"wake":{"id":"w","due_ms":7,"holder":"Ada","attempts":1},"failing":true},'
+        b'"lease":{"generation":2,"wake":{"id":"w","due_ms":7,"holder":"Ada","attempts":1},'
+        b'"last_error":{"message":"no","time_ms":6}},'
         b'"links":{"a/b":[3,4,true],"c":null},"write_id":"me"}'
     )
     assert encode(change) == text

@@ -8,7 +8,7 @@ import pytest
 from msgspec.structs import replace
 
 from durable_streams_cluster.common.errors import OutcomeUnknown, Unavailable
-from durable_streams_cluster.features.subscriptions import service
+from durable_streams_cluster.features.subscriptions import handlers, service
 from durable_streams_cluster.features.subscriptions.dispatcher import WebhookResponse
 from durable_streams_cluster.features.subscriptions.patterns import Pattern
 from durable_streams_cluster.streams.commands import Delete, Trim
@@ -448,5 +448,25 @@ def test_rejects_oversized_ack_with_or_without_token(body: dict[str, object]) ->
         assert status in (400, 401)
         token = (await node.signing_key()).issue_token("sub", 1, 4_000_000_000)
         assert (await node.request("ack", body=ack_body, token=token))[0] == 400
+
+    run_scenario(main)
+
+
+def test_reports_backlog_with_bounded_lookups(monkeypatch: pytest.MonkeyPatch) -> None:
+    async def main(node: SubscriptionNode) -> None:
+        await node.request("create", body=pull_spec())
+        await node.write("a/1", 123)
+        await node.write("a/2", 456)
+        _, info = await node.request("read")
+        first, second = (stream["backlog_bytes"] for stream in info["streams"])
+        assert first == second >= 3
+        assert info["backlog"] == {"streams": 2, "bytes": first + second, "truncated": False}
+
+        monkeypatch.setattr(handlers, "MAX_BACKLOG_LOOKUPS", 1)
+        (listed,) = (await node.request("list"))[1]["subscriptions"]
+        assert listed["backlog"] == {"streams": 2, "bytes": first, "truncated": True}
+
+        await node.ack(await node.claim())
+        assert (await node.request("read"))[1]["backlog"] == {"streams": 0, "bytes": 0, "truncated": False}
 
     run_scenario(main)
