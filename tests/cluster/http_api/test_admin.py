@@ -68,7 +68,8 @@ def test_unknown_values_of_unreachable_member_are_null() -> None:
 @async_test
 async def test_transfer_maps_each_result_to_a_status(change_membership: AsyncMock) -> None:
     async with mounted() as client:
-        for result, status in (("DONE", 200), ("REJECTED", 409), ("NO_LEADER", 503), ("UNKNOWN", 504)):
+        for name, status in (("DONE", 200), ("REJECTED", 409), ("NO_LEADER", 503), ("UNKNOWN", 504)):
+            result = MemberChangeResponse.Result.Value(name)
             change_membership.return_value = MemberChangeResponse(result=result, message="the reason")
             response = await client.post(TRANSFER, json={"to": "n2", "shard": 0})
             assert (response.status_code, "the reason" in response.text) == (status, True)

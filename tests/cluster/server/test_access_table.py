@@ -206,7 +206,11 @@ HTTP: Mapping[str, Row] = {
     "whoami": Row(http("GET /v1/whoami"), ""),
     "admin.status": Row(http("GET /v1/admin/status"), "admin"),
     # The node has no peers.
-    "admin.transfer_leadership": Row(http("POST /v1/admin/transfer-leadership", json={}), "admin", allowed="409"),
+    "admin.transfer_leadership": Row(
+        lambda t: t.http("POST /v1/admin/transfer-leadership", {"content-type": "application/json"}, json={"to": "n9"}),
+        "admin",
+        allowed="409",
+    ),
 }
 
 
