@@ -189,14 +189,16 @@ def _decode_backlog(backlog: object) -> types.Backlog | None:
     match backlog:
         case {"streams": int(streams), "bytes": int(size_bytes), "truncated": bool(truncated)}:
             return types.Backlog(streams, size_bytes, truncated)
-    return None
+        case _:
+            return None
 
 
 def _decode_failure(failure: object) -> types.DeliveryFailure | None:
     match failure:
         case {"message": str(message), "time": str(time)}:
             return types.DeliveryFailure(message, _parse_time_ms(time))
-    return None
+        case _:
+            return None
 
 
 def _parse_time_ms(text: Any) -> int:
