@@ -1,0 +1,117 @@
+"""The HTTP admin API of three nodes and a gateway without authentication: outages, and attacks from Chromium."""
+
+import asyncio
+import os
+import signal
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Any
+
+import httpx
+import pytest
+
+from tests.e2e.chromium import Reports, serve_pages
+from tests.e2e.devtools import Browser, Tab, running_browser
+from tests.e2e.three_nodes import NODE_NAMES, three_node_cluster
+from tests.support.gateway_process import GatewayServer
+from tests.support.server_process import LOOPBACK, Server, running, wait_until
+
+pytestmark = pytest.mark.nightly(part="browser")
+
+STATUS, TRANSFER = "/v1/admin/status", "/v1/admin/transfer-leadership"
+TIMEOUT_S = 30
+REQUESTS = """(async (base) => {
+    const send = (path, init) => fetch(base + path, init).then((response) => response.status, () => "blocked");
+    const post = {method: "POST", body: "{}"};
+    return {
+        stream: await send("/v1/stream/"),
+        status: await send("/v1/admin/status"),
+        transfer: await send("/v1/admin/transfer-leadership", {...post, headers: {"content-type": "application/json"}}),
+        simple: await send("/v1/admin/transfer-leadership", {...post, mode: "no-cors"}),
+    };
+})"""
+SUBMIT_FORM = """((action) => {
+    const form = Object.assign(document.createElement("form"), {method: "POST", enctype: "text/plain", action});
+    document.body.appendChild(form).submit();
+})"""
+
+
+@pytest.fixture
+def servers(tmp_path: Path) -> Iterator[dict[str, Server]]:
+    with three_node_cluster(tmp_path) as nodes:
+        targets = [f"{LOOPBACK}:{node.ports['grpc']}" for node in nodes.values()]
+        with running(GatewayServer(tmp_path / "gateway", targets)) as gateway:
+            yield {**nodes, "gateway": gateway}
+
+
+def get_shard(server: Server) -> Any:
+    return httpx.get(server.url + STATUS, timeout=TIMEOUT_S).raise_for_status().json()["shards"][0]
+
+
+def count_posts(server: Server) -> int:
+    lines = httpx.get(f"{server.ops_url}/metrics").text.splitlines()
+    return sum(int(float(line.split()[-1])) for line in lines if 'http_requests_total{method="POST"' in line)
+
+
+async def open_page(browser: Browser, url: str) -> Tab:
+    tab = await browser.open_tab()
+    await tab.navigate(url)
+    await tab.wait_until(f"location.href === {url!r} && document.readyState === 'complete'")
+    return tab
+
+
+def test_transfers_leadership_and_reports_status_without_a_quorum(servers: dict[str, Server]) -> None:
+    for entry, transferee in (("n1", "n2"), ("gateway", "n3")):
+        response = httpx.post(servers[entry].url + TRANSFER, json={"to": transferee}, timeout=TIMEOUT_S)
+        assert response.status_code == 200, response.text
+        wait_until(lambda name=transferee: get_shard(servers["gateway"])["leader"] == name, "the leader did not change")
+    assert httpx.post(servers["gateway"].url + TRANSFER, json={"to": "n9"}, timeout=TIMEOUT_S).status_code == 409
+
+    servers["n3"].kill()
+    assert servers["n2"].process is not None
+    os.kill(servers["n2"].process.pid, signal.SIGSTOP)
+    wait_until(lambda: get_shard(servers["n1"])["leader"] is None, "n1 still reports a leader")
+    assert httpx.post(servers["n1"].url + TRANSFER, json={}, timeout=TIMEOUT_S).status_code == 503
+
+    gateway = servers["gateway"]
+    wait_until(lambda: httpx.get(gateway.url + STATUS, timeout=TIMEOUT_S).is_success, "the gateway reached no node")
+    for name in ("n1", "gateway"):
+        shard = get_shard(servers[name])
+        assert {each["node"]: each["reachable"] for each in shard["members"]} == {n: n == "n1" for n in NODE_NAMES}
+        assert not shard["leaderConfirmed"]
+
+
+def test_other_websites_cannot_administer_the_cluster(servers: dict[str, Server], tmp_path: Path) -> None:
+    async def attack(browser: Browser, server: Server, other_origin: str) -> None:
+        # Chromium sends Sec-Fetch-Site to a loopback URL, but only Origin to any other plain HTTP URL.
+        rebound_url = server.url.replace(LOOPBACK, "evil.test")
+        for page_origin, target in (
+            (other_origin, server.url),
+            (other_origin.replace(LOOPBACK, "a.test"), rebound_url),
+        ):
+            posts = count_posts(server)
+            tab = await open_page(browser, f"{page_origin}/blank.html")
+            results = await tab.evaluate(f"{REQUESTS}({target!r})")
+            assert results == {"stream": 200, "status": "blocked", "transfer": "blocked", "simple": "blocked"}
+            await tab.evaluate(f"{SUBMIT_FORM}({target + TRANSFER!r})")
+            await tab.wait_until("document.body?.innerText.includes('pages of other origins')")
+            assert count_posts(server) == posts + 3, "each attack reached the server"
+
+        # After DNS rebinding, the attacker's script runs in an origin whose name resolves to the server.
+        tab = await open_page(browser, f"{rebound_url}/openapi.json")
+        assert await tab.evaluate(f"{REQUESTS}('')") == {"stream": 200, "status": 403, "transfer": 403, "simple": 403}
+
+    async def main() -> None:
+        with serve_pages(Reports()) as other_origin:
+            async with running_browser(tmp_path, f"--host-resolver-rules=MAP *.test {LOOPBACK}") as browser:
+                before = get_shard(servers["n1"])
+                for name in ("n1", "gateway"):
+                    await attack(browser, servers[name], other_origin)
+                assert get_shard(servers["n1"])["term"] == before["term"]
+
+                tab = await open_page(browser, f"{servers['n1'].url}/openapi.json")
+                results = await tab.evaluate(f"{REQUESTS}('')")
+                assert results == {"stream": 200, "status": 200, "transfer": 200, "simple": 400}
+                assert get_shard(servers["n1"])["term"] > before["term"]
+
+    asyncio.run(main())
