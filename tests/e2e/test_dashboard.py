@@ -21,6 +21,7 @@ from typing import Any
 import pytest
 import yaml
 
+from durable_streams_client.postgres import metrics as postgres
 from durable_streams_client.sync import Client
 from tests.helm.rendering import CHART
 from tests.support.cluster_process import PORT_STRIDE, LocalCluster, running_cluster
@@ -35,6 +36,9 @@ QUERIES = [(panel["title"], target["expr"]) for panel in PANELS for target in pa
 RULES = (CHART / "files" / "alerts.yaml").read_text()
 # Metrics that a healthy cluster without TLS does not export.
 OPTIONAL_METRICS = {"durable_streams_peer_rejected_total", "durable_streams_certificate_expiry_timestamp_seconds"}
+# No connector runs here, so its queries are only checked for their syntax and their metric names.
+POSTGRES_METRICS = {postgres.PREFIX + metric.name for metric in postgres.METRICS}
+PROXY_SETTINGS = {"proxy_secret": "s" * 32, "proxy_allow": f"http://{LOOPBACK}:*"}
 SOAK_S = 60 * float(os.environ.get("SOAK_MINUTES", "0"))
 SESSIONS = 8
 VARIABLES = {"$namespace": ".*", "$job": ".*", "$__rate_interval": "10s"}
@@ -133,7 +137,7 @@ def _exists(url: str) -> bool:
 
 def test_all_panels_have_data_and_no_alert_fires(tmp_path: Path) -> None:
     with contextlib.ExitStack() as stack:
-        cluster = stack.enter_context(running_cluster(folder=tmp_path / "nodes"))
+        cluster = stack.enter_context(running_cluster(folder=tmp_path / "nodes", **PROXY_SETTINGS))
         gateway = GatewayServer(tmp_path / "gateway", cluster.targets)
         stack.enter_context(running(gateway))
         ports = [cluster.base_port + PORT_STRIDE * number + 3 for number in range(cluster.nodes)]
@@ -150,14 +154,17 @@ def test_all_panels_have_data_and_no_alert_fires(tmp_path: Path) -> None:
         has_no_alerts = lambda: not {*monitor.alerts()} - {"DurableStreamsHighEventLoopLag", "DurableStreamsSlowDisk"}  # noqa: E731
         wait_until(has_no_alerts, lambda: f"alerts on a healthy cluster: {monitor.alerts()}")
         absent = {name for name in metric_names(RULES) if not monitor.query(name)}
-        assert {name for name in absent if not name.startswith("durable_streams_postgres_")} <= OPTIONAL_METRICS
+        assert absent <= OPTIONAL_METRICS | POSTGRES_METRICS
+        for name in ("http_request", "grpc_call", "commit", "delivery"):
+            assert monitor.query(f"sum(durable_streams_{name}_seconds_sum) > 0"), name
         time.sleep(SOAK_S)
         assert not monitor.query('count_over_time(ALERTS{alertstate="firing"}[1d])')
 
 
 def empty_panels(monitor: Prometheus) -> list[str]:
-    """Return the title and query of each panel that has no data."""
-    return [f"{title}: {query}" for title, query in QUERIES if not monitor.query(substitute_variables(query))]
+    """Return the title and query of each panel that has no data, except for the panels of Postgres Sync."""
+    empty = [(title, query) for title, query in QUERIES if not monitor.query(substitute_variables(query))]
+    return [f"{title}: {query}" for title, query in empty if not metric_names(query) <= POSTGRES_METRICS]
 
 
 def substitute_variables(expression: str) -> str:
@@ -188,7 +195,7 @@ def test_queries_filter_by_namespace_and_job() -> None:
 @pytest.mark.parametrize("role", ["node", "gateway"])
 def test_metrics_pass_promtool_lint(tmp_path: Path, role: str) -> None:
     with contextlib.ExitStack() as stack:
-        cluster = stack.enter_context(running_cluster(folder=tmp_path / "nodes"))
+        cluster = stack.enter_context(running_cluster(folder=tmp_path / "nodes", **PROXY_SETTINGS))
         gateway = GatewayServer(tmp_path / "gateway", cluster.targets)
         stack.enter_context(running(gateway))
         url = gateway.ops_url if role == "gateway" else f"http://{LOOPBACK}:{cluster.base_port + 3}"

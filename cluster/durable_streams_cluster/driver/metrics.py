@@ -68,6 +68,10 @@ class DriverCollector:
             or (replica.is_leader and core.clock_skew.is_untrusted(core.membership.voters, *driver.clock.now())),
             follower_disk_full=not replica.is_leader and core.disk_pressure is DiskPressure.FULL,
         )
+        state = replica.store.committed.group_state()
+        counts = {"user": state.streams, "internal": state.internal_streams}
+        streams_help = "Streams on this replica. Internal ones hold Yjs documents, subscriptions and proxied responses."
+        yield gauge("streams", streams_help, counts, "kind")
         yield from self._storage()
         yield from self._raft()
 

@@ -14,7 +14,15 @@ from durable_streams_cluster.streams import compaction, json_mode, leases, read,
 from durable_streams_cluster.streams.commands import Fork, ResolvedFork
 from durable_streams_cluster.streams.metadata import ForkParent, Generation, StreamMeta, StreamRef
 from durable_streams_cluster.streams.outcomes import ForkRejected, ForkUnresolved
-from durable_streams_cluster.streams.view import DropStream, MoveExpiry, PutMeta, PutUserMetadata, StreamView, Write
+from durable_streams_cluster.streams.view import (
+    DropStream,
+    MoveExpiry,
+    PutGroup,
+    PutMeta,
+    PutUserMetadata,
+    StreamView,
+    Write,
+)
 
 OFFSET_FIELD = "Stream-Fork-Offset"
 SUB_OFFSET_FIELD = "Stream-Fork-Sub-Offset"
@@ -141,16 +149,19 @@ def delete_stream(view: StreamView, ref: StreamRef, meta: StreamMeta) -> tuple[b
     Returns:
         Whether the stream was only soft-deleted, and the writes.
     """
+    assert not meta.deleted
+    uncount = PutGroup(view.group_state().count_stream(meta.path, -1))
     if meta.forks > 0:
         soft_deleted = replace(meta, deleted=True, expiry_due=None, user_metadata_bytes=0, leases=())
         drop_user_metadata = [PutUserMetadata(ref, None)] if meta.user_metadata_bytes else []
         return True, [
+            uncount,
             *_unschedule_expiry(ref, meta),
             *drop_user_metadata,
             *leases.drop_all(ref, meta),
             *retention.put_meta_and_free(ref, soft_deleted),
         ]
-    writes = leases.drop_all(ref, meta)
+    writes = [uncount, *leases.drop_all(ref, meta)]
     while True:
         writes += [*_unschedule_expiry(ref, meta), *compaction.drop_prefixes(ref, meta), DropStream(ref, meta)]
         if meta.parent is None:

@@ -183,7 +183,7 @@ def _create(view: StreamView, command: Create, stamp: Stamp) -> Applied:
     if due is not None:
         writes.append(MoveExpiry(ref, meta.path, wall=meta.ttl_s is None, old_due=None, new_due=due))
     writes += [
-        PutGroup(replace(state, next_stream_id=state.next_stream_id + 1)),
+        PutGroup(replace(state.count_stream(command.path, 1), next_stream_id=state.next_stream_id + 1)),
         PutPath(command.path, ref),
         PutMeta(ref, meta),
     ]

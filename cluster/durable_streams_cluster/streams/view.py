@@ -10,7 +10,9 @@ from itertools import pairwise
 from typing import NamedTuple, Protocol
 
 import msgspec
+from msgspec.structs import replace
 
+from durable_streams_cluster.common.limits import RESERVED_PREFIX
 from durable_streams_cluster.streams.metadata import StreamMeta, StreamRef
 from durable_streams_cluster.streams.producers import ProducerState
 from durable_streams_cluster.streams.usage import OwnerUsage
@@ -28,6 +30,16 @@ class GroupState(msgspec.Struct, frozen=True, array_like=True):
 
     Generations up to this one receive no more appends (see ``generations.skip_lost_generations``).
     """
+    streams: int = 0
+    """The number of streams outside the reserved prefix. Soft-deleted streams do not count."""
+    internal_streams: int = 0
+    """The number of streams that features keep under the reserved prefix."""
+
+    def count_stream(self, path: str, change: int) -> "GroupState":
+        """Return the state after the stream at ``path`` was created (``change`` is 1) or deleted (-1)."""
+        if path.startswith(RESERVED_PREFIX):
+            return replace(self, internal_streams=self.internal_streams + change)
+        return replace(self, streams=self.streams + change)
 
 
 class Record(msgspec.Struct, frozen=True, array_like=True, gc=False):

@@ -104,6 +104,15 @@ class Histogram:
         self.counts[bisect_left(self.bounds, value)] += weight
         self.total += value * weight
 
+    @contextlib.contextmanager
+    def time(self, monotonic_ns: Callable[[], int]) -> Iterator[None]:
+        """Record the duration of the block in seconds, even if it raises."""
+        started_ns = monotonic_ns()
+        try:
+            yield
+        finally:
+            self.observe((monotonic_ns() - started_ns) / 1e9)
+
     @property
     def count(self) -> int:
         """The number of recorded values."""
@@ -120,7 +129,7 @@ class Histogram:
 
 
 class LatencySampler:
-    """Recorder of the latency of frequent events, at a cost per event that falls as the load rises.
+    """Adaptive sampler of the latency of frequent events.
 
     It times the first ``UNSAMPLED_EVENTS_PER_S`` events of each second. It then skips one event, then two, and so on,
     which amounts to about 150 samples of 10,000 events. A sample is weighted by the number of events that it

@@ -5,10 +5,12 @@ import asyncio
 import pytest
 
 from durable_streams_cluster.common.ids import Index, NodeId, Term
+from durable_streams_cluster.common.limits import RESERVED_PREFIX
 from durable_streams_cluster.driver.metrics import DriverCollector
 from durable_streams_cluster.raft import EntryId, LeaderChanged
 from durable_streams_cluster.replica.snapshots import SnapshotInstalled, SnapshotSent
 from durable_streams_cluster.replica.state_hash import HashMismatch
+from durable_streams_cluster.streams.commands import Delete, Fork
 from durable_streams_cluster.telemetry.metrics import Metrics
 from tests.support.fake_followers import FIRST_PEER, SECOND_PEER, start_leader
 from tests.support.metrics import scrape
@@ -90,5 +92,22 @@ def test_counts_replica_events() -> None:
         }
         samples = scrape(metrics)
         assert {name: samples[f"raft_{name}_total{{}}"] for name in expected} == expected
+
+    simulate(main)
+
+
+def test_counts_streams_without_soft_deleted_ones() -> None:
+    async def main() -> None:
+        world = await start_node()
+        metrics = register_collector(world)
+        for path in ("a", "a", "b", f"{RESERVED_PREFIX}yjs/doc"):
+            await world.streams.create(create(path))
+        await world.streams.create(create("fork", fork=Fork("a", None, 0)))
+        counts = [scrape(metrics)["streams{kind=user}"]]
+        for path in ("a", "a", "fork"):
+            await world.streams.delete(Delete(path))
+            counts.append(scrape(metrics)["streams{kind=user}"])
+        assert counts == [3, 2, 2, 1]
+        assert scrape(metrics)["streams{kind=internal}"] == 1
 
     simulate(main)

@@ -23,5 +23,7 @@ def test_counts_calls_by_method_and_status() -> None:
                 ("Read", "INVALID_ARGUMENT"): 1,
                 ("Follow", "CANCELLED"): 1,
             }
+            latencies = node.world.metrics.grpc_call_seconds
+            assert {method: each.count for method, each in latencies.items()} == {"Create": 1, "Read": 2, "Write": 0}
 
     run(scenario())

@@ -149,8 +149,10 @@ class Machine:
     def snapshot(self, view: StreamView, content_of: Iterable[StreamRef]) -> dict[str, object]:
         """Return the view's state for every stream ever created, with the records of those in ``content_of``."""
         metas = {ref: view.meta(ref) for ref in self.refs}
+        state = view.group_state()
+        assert state.streams + state.internal_streams == sum(not meta.deleted for meta in metas.values() if meta)
         return {
-            "group": view.group_state(),
+            "group": state,
             "paths": {path: view.find(path) for path in self.paths},
             "metas": metas,
             "user metadata": {ref: view.user_metadata(ref) for ref in self.refs},

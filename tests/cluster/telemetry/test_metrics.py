@@ -1,10 +1,13 @@
 """The metrics registry and its Prometheus output."""
 
+from random import Random
+
 import pytest
 from prometheus_client import REGISTRY
 
 from durable_streams_cluster.common.version import __version__
-from durable_streams_cluster.telemetry.metrics import Histogram, Metrics, counter, gauge
+from durable_streams_cluster.telemetry.metrics import UNSAMPLED_EVENTS_PER_S, Histogram, Metrics, counter, gauge
+from tests.cluster.http_server.harness import ManualClock
 from tests.support.metrics import scrape
 
 
@@ -78,3 +81,46 @@ def test_registries_are_independent() -> None:
     first.appends += 1
     assert scrape(second)["appends_total{}"] == 0
     assert not any(family.name.startswith("durable_streams") for family in REGISTRY.collect())
+
+
+def run_events(metrics: Metrics, clock: ManualClock, latencies_ms: list[int]) -> int:
+    """Start all events at once, end each after its latency, and return the number of samples."""
+    sampler, started_ms, timers = metrics.commit_sampler, clock.ms, []
+    for latency_ms in latencies_ms:
+        if sampler.skip:
+            sampler.skip -= 1
+        else:
+            timers.append((latency_ms, sampler.start()))
+    for latency_ms, stop in sorted(timers, key=lambda timer: timer[0]):
+        clock.ms = started_ms + latency_ms
+        stop(None)
+    return len(timers)
+
+
+def test_sampler_times_every_event_at_a_low_rate() -> None:
+    clock = ManualClock()
+    metrics = Metrics(clock)
+    for _ in range(3):
+        assert run_events(metrics, clock, [2] * UNSAMPLED_EVENTS_PER_S) == UNSAMPLED_EVENTS_PER_S
+        clock.ms += 1000
+    assert metrics.commit_seconds.count == 3 * UNSAMPLED_EVENTS_PER_S
+
+
+def test_weighted_samples_estimate_the_count_and_the_distribution() -> None:
+    clock, rng = ManualClock(), Random(1)
+    metrics = Metrics(clock)
+    for _ in range(10):
+        assert run_events(metrics, clock, rng.choices([2, 200], [9, 1], k=10_000)) < 160
+        clock.ms += 800
+    histogram = metrics.commit_seconds
+    assert histogram.count == pytest.approx(100_000, rel=0.002)
+    assert dict(histogram.buckets())["0.0025"] / histogram.count == pytest.approx(0.9, abs=0.03)
+
+
+def test_append_latency_combines_http_and_grpc() -> None:
+    metrics = Metrics()
+    metrics.http_request_seconds["stream.append"].observe(1)
+    metrics.http_request_seconds["stream.read"].observe(2)
+    metrics.grpc_call_seconds["Write"].observe(4, weight=2)
+    assert (metrics.append_seconds.count, metrics.append_seconds.total) == (3, 9)
+    assert scrape(metrics)["grpc_call_seconds_count{method=Write}"] == 2

@@ -11,6 +11,7 @@ cluster closes it if the recording process dies.
 - ``manager``: the responses in flight.
 - ``recorder``: appends one body, exactly once, and renews its lease.
 - ``metadata``: the two streams of a response, and the rules for its outcome.
+- ``metrics``: the outcomes and the latency of upstream requests.
 - ``signed_urls``: URLs that authorize reading and aborting one response.
 
 Upstream requests and their allowlist are in ``egress``. Only an enabled proxy may load them, because they import

@@ -24,6 +24,7 @@ from durable_streams_cluster.features.proxy.metadata import (
 )
 from durable_streams_cluster.features.proxy.recorder import ResponseRecorder
 from durable_streams_cluster.http_api.auth import HttpAuthenticator
+from durable_streams_cluster.telemetry.metrics import Metric, counter, gauge
 from durable_streams_cluster.telemetry.supervisor import Supervisor
 
 log = logging.getLogger(__name__)
@@ -54,7 +55,8 @@ class ResponseManager:
         self._clock = clock
         self._rng = rng
         self._supervisor = supervisor
-        self._recorders: dict[str, tuple[ResponseRecorder, asyncio.Task[None]]] = {}
+        self._recorders: dict[str, tuple[ResponseRecorder, asyncio.Task[ResponseOutcome]]] = {}
+        self._outcomes = {outcome.value: 0 for outcome in ResponseOutcome}
         self._pending_requests = 0
         self._slots_by_owner = Counter[str | None]()
         """The number of pending requests and recorders of each owner."""
@@ -148,11 +150,20 @@ class ResponseManager:
         task.add_done_callback(lambda done: self._on_recorder_done(response_id, principal.owner(), done))
         return response_id, expires_s
 
-    def _on_recorder_done(self, response_id: str, owner: str | None, task: asyncio.Task[None]) -> None:
+    def _on_recorder_done(self, response_id: str, owner: str | None, task: asyncio.Task[ResponseOutcome]) -> None:
         del self._recorders[response_id]
         self._release_slot(owner)
-        if not task.cancelled() and (error := task.exception()) is not None:
+        if task.cancelled():
+            return
+        if (error := task.exception()) is not None:
             self._supervisor.report("proxy-recorder", error, response_id=response_id)
+        self._outcomes[(task.result() if error is None else ResponseOutcome.ERROR).value] += 1
+
+    def collect_metrics(self) -> Iterator[Metric]:
+        """Yield the metrics of recordings."""
+        in_flight_help = "Upstream requests and recordings in flight, which proxy.max-requests limits."
+        yield gauge("proxy_requests_in_flight", in_flight_help, self._pending_requests + len(self._recorders))
+        yield counter("proxy_recordings", "Finished recordings of responses, by outcome.", self._outcomes, "outcome")
 
     def drain(self) -> None:
         """Reject new upstream requests."""

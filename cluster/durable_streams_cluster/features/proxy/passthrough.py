@@ -39,6 +39,7 @@ from durable_streams_cluster.http_api.extensions import (
 )
 from durable_streams_cluster.http_api.headers import COMMON
 from durable_streams_cluster.streams.offsets import Offset
+from durable_streams_cluster.telemetry.metrics import Metrics
 
 POLL_INTERVAL_S = 60.0
 """The maximum time that a reader waits for a notification before it polls the stream."""
@@ -56,6 +57,7 @@ class PassthroughApi:
         streams: StreamService,
         upstream_client: UpstreamClient,
         page_bytes: Callable[[], int | None],
+        metrics: Metrics,
     ) -> None:
         """Create the API. ``page_bytes`` returns the current size limit of one read."""
         self._routes = dict(config.routes)
@@ -66,6 +68,7 @@ class PassthroughApi:
         self._streams = streams
         self._upstream = UpstreamCaller(upstream_client)
         self._page_bytes = page_bytes
+        self._metrics = metrics
 
     def build_api(self) -> HttpApi[None]:
         """Declare one route for all names, so that only an authorized client learns which names exist."""
@@ -166,6 +169,7 @@ class PassthroughApi:
                     if not isinstance(page, Page):
                         raise ResponseAborted
                     if page.records:
+                        self._metrics.read_bytes += page.size
                         await send({"type": "http.response.body", "body": page.content, "more_body": True})
                     if page.closed:
                         break

@@ -75,13 +75,14 @@ class ResponseRecorder:
         self._wakeup = asyncio.Event()
         self._buffer_drained = asyncio.Event()
 
-    async def run(self) -> None:
-        """Record the body, store the outcome, and close the stream. If this fails, the lease expires."""
+    async def run(self) -> ResponseOutcome:
+        """Record the body, close the stream, and store and return the outcome. If this fails, the lease expires."""
         async with asyncio.TaskGroup() as tasks:
             heartbeats = tasks.create_task(self._send_heartbeats())
             outcome = await self._record()
             await _retry(lambda: self._metadata.finalize(self._response_id, outcome))
             heartbeats.cancel()
+        return outcome
 
     async def _record(self) -> ResponseOutcome:
         """Store the body, close the upstream connection, and return the outcome."""

@@ -9,9 +9,11 @@ from durable_streams_cluster.config.proxy import ProxyConfig
 from durable_streams_cluster.egress.client import UpstreamClient
 from durable_streams_cluster.features.proxy import openapi, paths
 from durable_streams_cluster.features.proxy.manager import ResponseManager
+from durable_streams_cluster.features.proxy.metrics import MeteredUpstreamClient
 from durable_streams_cluster.features.proxy.passthrough import PassthroughApi
 from durable_streams_cluster.features.proxy.routes import ProxyApi
 from durable_streams_cluster.http_api.extensions import ExtensionHost, HttpRoutes
+from durable_streams_cluster.telemetry.metrics import Metrics
 from durable_streams_cluster.telemetry.supervisor import Supervisor
 
 
@@ -28,19 +30,23 @@ class ProxyService:
         clock: Clock,
         rng: Random,
         supervisor: Supervisor,
+        metrics: Metrics,
     ) -> None:
         self._config = config
         self._streams = streams
-        self._upstream_client = upstream_client
+        self._upstream_client = MeteredUpstreamClient(upstream_client, clock.monotonic_ns)
+        self._metrics = metrics
         self._clock = clock
         self._responses = ResponseManager(config, streams, limits, clock, rng, supervisor)
+        metrics.register(self._upstream_client.collect_metrics)
+        metrics.register(self._responses.collect_metrics)
 
     def http_routes(self, host: ExtensionHost) -> HttpRoutes:
         """Build the proxy API and the pass-through routes."""
         responses, upstream_client = self._responses, self._upstream_client
         api = ProxyApi(self._config, host, responses, upstream_client, self._clock)
         routes = PassthroughApi(
-            self._config, api, host, responses, self._streams, upstream_client, host.budget.page_bytes
+            self._config, api, host, responses, self._streams, upstream_client, host.budget.page_bytes, self._metrics
         )
         return HttpRoutes(
             apis={paths.PROXY: api.build_api(), paths.PASSTHROUGH: routes.build_api()}, description=openapi.SECTION

@@ -30,6 +30,7 @@ def _build(context: NodeContext | GatewayContext) -> Contribution:
         clock=context.clock,
         rng=context.rng,
         supervisor=context.supervisor,
+        metrics=context.metrics,
     )
     return Contribution(http=[proxy.http_routes], on_drain=[proxy.finish])
 

@@ -8,7 +8,6 @@ wake with one that has a new ID and generation, which fences any worker that rec
 import asyncio
 import contextlib
 import logging
-from collections import Counter
 from collections.abc import Iterator
 from enum import Enum
 from random import Random
@@ -34,7 +33,7 @@ from durable_streams_cluster.features.subscriptions.signing import DAY_MS, Keyri
 from durable_streams_cluster.service.local import LocalStreamService
 from durable_streams_cluster.streams.commands import Append
 from durable_streams_cluster.streams.outcomes import Appended, NotFound, Outcome
-from durable_streams_cluster.telemetry.metrics import Metric, Metrics, counter, gauge
+from durable_streams_cluster.telemetry.metrics import EXTERNAL_BUCKETS_S, Histogram, Metric, Metrics, counter, gauge
 
 DISPATCH_TASK = "wake-dispatch"
 LEADER_POLL_INTERVAL_S = 0.1
@@ -154,7 +153,9 @@ class WakeDispatcher:
         self._sender = sender
         self._clock = clock
         self._rng = rng
-        self._webhook_outcomes: Counter[str] = Counter()
+        self._webhook_outcomes = {outcome.value: 0 for outcome in DeliveryOutcome}
+        self._webhook_seconds = Histogram(EXTERNAL_BUCKETS_S)
+        self._wake_events = {"appended": 0, "rejected": 0}
         self._leader_term: Term | None = None
         """The term in which this node is the leader."""
         self._wake_id_suffix = ""
@@ -218,11 +219,23 @@ class WakeDispatcher:
 
     def _collect_metrics(self) -> Iterator[Metric]:
         subscriptions = self._index.by_name.values()
+        wakes = (subscription.lease.wake for subscription in subscriptions)
         counts = {
             "all": len(subscriptions),
             "pending": sum(bool(subscription.pending) for subscription in subscriptions),
+            "leased": sum(wake is not None and wake.holder is not None for wake in wakes),
+            "failing": sum(subscription.lease.last_error is not None for subscription in subscriptions),
         }
-        yield gauge("subscriptions", "Subscriptions: all, and those with pending work.", counts, "state")
+        states_help = "Subscriptions: all, with pending work, leased by a worker, and whose last delivery failed."
+        yield gauge("subscriptions", states_help, counts, "state")
+        backlog = sum(len(subscription.pending) for subscription in subscriptions)
+        yield gauge(
+            "subscription_backlog_streams", "Streams with unacknowledged data, over all subscriptions.", backlog
+        )
+        yield counter(
+            "subscription_wake_events", "Events for pull-wake workers, by outcome.", self._wake_events, "outcome"
+        )
+        yield self._webhook_seconds.family("webhook_seconds", "Time until a webhook responded or failed.")
         yield counter("webhook_deliveries", "Webhook deliveries, by outcome.", self._webhook_outcomes, "outcome")
 
     def _should_dispatch(self, subscription: IndexedSubscription) -> bool:
@@ -337,6 +350,7 @@ class WakeDispatcher:
             result = await self._streams.append(Append(wake_stream, JSON, event, False, None, None))
         except BadRequest as error:  # For example, the stream accepts only state change events.
             result = error
+        self._wake_events["appended" if isinstance(result, Appended) else "rejected"] += 1
         if not isinstance(result, Appended):
             log.warning(
                 "wake stream rejected wake event",
@@ -413,7 +427,8 @@ class WakeDispatcher:
             body = schemas.encode_webhook(subscription.id, self._service.base_url(definition), lease, token, work)
             headers = {"Content-Type": JSON, "Webhook-Signature": key.sign_webhook(body, now_ms // 1000)}
             async with asyncio.timeout(definition.spec.lease_ttl_ms / 1000):
-                response = await self._sender.post(url, headers, body)
+                with self._webhook_seconds.time(self._clock.monotonic_ns):
+                    response = await self._sender.post(url, headers, body)
         except TimeoutError:
             log.warning("webhook request timed out", extra={"fields": fields})
             return DeliveryResult(DeliveryOutcome.TIMEOUT, "webhook did not respond within the lease TTL")

@@ -29,6 +29,7 @@ from durable_streams_cluster.http_api.requests import ReadMode
 from durable_streams_cluster.http_api.responses import Response
 from durable_streams_cluster.streams.commands import Create, Delete
 from durable_streams_cluster.streams.outcomes import NotFound
+from durable_streams_cluster.telemetry.metrics import Metrics
 
 REQUIRED_OPERATIONS: Mapping[str, Operation] = {"PUT": "create", "DELETE": "delete"}
 """Scope on the document that each method requires. All other methods require ``read``."""
@@ -42,7 +43,7 @@ class AwarenessHandler:
     """HTTP handler for the awareness streams of documents."""
 
     def __init__(
-        self, host: ExtensionHost, streams: StreamService, rooms: Rooms, live: LiveReads, clock: Clock
+        self, host: ExtensionHost, streams: StreamService, rooms: Rooms, live: LiveReads, clock: Clock, metrics: Metrics
     ) -> None:
         """Create the handler. ``live`` must serve its reads from ``rooms``."""
         self._host = host
@@ -50,6 +51,7 @@ class AwarenessHandler:
         self._rooms = rooms
         self._live = live
         self._clock = clock
+        self._metrics = metrics
 
     def drain(self) -> None:
         """End all live reads. New ones end as soon as they have received the buffered updates."""
@@ -117,6 +119,7 @@ class AwarenessHandler:
             response = pages.response(
                 await self._rooms.read(room, read_request.at), read_request, self._clock.wall_ms()
             )
+            self._metrics.read_bytes += len(response.body)
         if response is not None:
             headers = [header for header in response.headers if header[0] not in (b"cache-control", b"etag")]
             response.headers = [*headers, (b"cache-control", caching.NO_STORE)]

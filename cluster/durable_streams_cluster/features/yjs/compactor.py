@@ -12,7 +12,7 @@ deleted content only if both are in the same segment.
 import asyncio
 import logging
 from collections import OrderedDict
-from collections.abc import AsyncIterator, Collection
+from collections.abc import AsyncIterator, Collection, Iterator
 
 from durable_streams_cluster.common.limits import MIB
 from durable_streams_cluster.driver.handle import GroupHandle
@@ -26,6 +26,7 @@ from durable_streams_cluster.streams import retention
 from durable_streams_cluster.streams.commands import Append, CompactedRecord
 from durable_streams_cluster.streams.metadata import StreamMeta, StreamRef
 from durable_streams_cluster.streams.outcomes import Appended
+from durable_streams_cluster.telemetry.metrics import Metric, counter
 
 MAX_MERGE_BYTES = 16 * MIB
 """Maximum size of the updates that one merge adds to a segment, and the size at which a segment is complete."""
@@ -58,7 +59,12 @@ class DocumentCompactor:
         self.queue = CompactionQueue("yjs-compaction", group, self._compact_if_due)
         self._last_write_s: OrderedDict[str, float] = OrderedDict()
         """Event loop time of the last write to each document, oldest first. Idle documents have no entry."""
+        self._compactions = 0
         group.notifier.subscribe(self._on_changes)
+
+    def collect_metrics(self) -> Iterator[Metric]:
+        """Yield the compaction metrics."""
+        yield counter("yjs_compactions", "Document compactions that this node completed as leader.", self._compactions)
 
     def _on_changes(self, paths: Collection[str], _: object) -> None:
         for path in paths:
@@ -115,6 +121,7 @@ class DocumentCompactor:
             meta = current
         records = self._merge_records(ref, meta, upto)
         size = await self._rewriter.rewrite(path, ref, meta, records, upto, self._group.cluster_time_ms())
+        self._compactions += 1
         log.info("compacted document", extra={"fields": {"path": path, "bytes_before": upto, "bytes_after": size}})
         self._on_document_changed(path)
 

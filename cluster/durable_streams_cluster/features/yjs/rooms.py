@@ -7,7 +7,7 @@ as streams (``ReadSource``), so both share the code for all read modes.
 
 import asyncio
 from collections import Counter, defaultdict, deque
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 
 from durable_streams_cluster.api.interface import OffsetSentinel, Page, ReadStart
 from durable_streams_cluster.api.watch import NotificationQueue, Notify, PathWatch
@@ -16,6 +16,7 @@ from durable_streams_cluster.common.limits import KIB, MIB
 from durable_streams_cluster.features.yjs.paths import BINARY
 from durable_streams_cluster.streams.offsets import Offset
 from durable_streams_cluster.streams.view import Record
+from durable_streams_cluster.telemetry.metrics import Metric, counter, gauge
 
 RETENTION_MS = 30_000
 """Retention time of an update. Clients also drop a peer that has been silent for this long."""
@@ -66,6 +67,12 @@ class Rooms:
         """Bytes currently retained in all rooms."""
         self._received_bytes = 0
         """Total bytes received. A new room starts here, after all offsets of any earlier room with its name."""
+
+    def collect_metrics(self) -> Iterator[Metric]:
+        """Yield the awareness metrics."""
+        yield gauge("yjs_awareness_rooms", "Awareness streams with retained updates or listeners.", len(self._rooms))
+        received_help = "Bytes of awareness updates received, from clients and from other processes."
+        yield counter("yjs_awareness_bytes", received_help, self._received_bytes)
 
     def publish(self, name: str, update: bytes) -> Offset:
         """Deliver an update locally and broadcast it to the other processes. Return the room's new tail offset."""

@@ -43,6 +43,7 @@ from durable_streams_cluster.http_api.headers import COMMON
 from durable_streams_cluster.http_api.responses import Response
 from durable_streams_cluster.streams import offsets
 from durable_streams_cluster.streams.offsets import Offset
+from durable_streams_cluster.telemetry.metrics import Metrics
 
 SNAPSHOT = "snapshot"
 REDIRECT_CACHE_CONTROL = b"private, max-age=5"
@@ -65,6 +66,7 @@ class YjsApi:
         budget: ResponseBudget,
         limits: Limits,
         clock: Clock,
+        metrics: Metrics,
     ) -> None:
         self._host = host
         self._streams = streams
@@ -73,6 +75,7 @@ class YjsApi:
         self._budget = budget
         self._limits = limits
         self._clock = clock
+        self._metrics = metrics
 
     def build_api(self) -> HttpApi[Document]:
         """Declare the routes of documents and of their awareness streams."""
@@ -163,6 +166,7 @@ class YjsApi:
         response.headers.append(responses.integer_header(b"stream-id", parse_numeric_id(first_page.stream_id)))
         if response.status == 304:
             return response
+        self._metrics.read_bytes += size
         if page is first_page:
             bodies = [record.body for record in page.records]
             return await self._send(request, response, await self._compress(response, bodies, selection, page))
@@ -250,6 +254,7 @@ class YjsApi:
         headers = [*COMMON, content_type, responses.next_offset(page.next), (b"cache-control", caching.NO_STORE)]
         response = Response(200, [*headers, (b"vary", b"accept-encoding")])
         selection = codings.negotiate(request.headers.get(b"accept-encoding"), len(update))
+        self._metrics.read_bytes += len(update)
         return await self._send(request, response, await self._compress(response, [update], selection, page, SNAPSHOT))
 
 

@@ -19,13 +19,15 @@ def _serve_documents(context: NodeContext | GatewayContext) -> Contribution:
     streams, limits, clock = context.streams, context.config.limits, context.clock
     rooms = Rooms(clock, context.publish)
     validator = MergePool()
+    writer = UpdateWriter(streams, validator, limits, clock)
+    context.metrics.register(rooms.collect_metrics)
+    context.metrics.register(writer.collect_metrics)
 
     def http_routes(host: ExtensionHost) -> HttpRoutes:
         live = LiveReads(rooms, host.budget, limits, clock, context.rng, context.metrics)
         host.auth.on_change(live.reauthenticate)
-        awareness = AwarenessHandler(host, streams, rooms, live, clock)
-        writer = UpdateWriter(streams, validator, limits, clock)
-        documents = YjsApi(host, streams, writer, awareness, host.budget, limits, clock)
+        awareness = AwarenessHandler(host, streams, rooms, live, clock, context.metrics)
+        documents = YjsApi(host, streams, writer, awareness, host.budget, limits, clock, context.metrics)
         return HttpRoutes(apis={PREFIX: documents.build_api()}, description=openapi.SECTION)
 
     # A room's name starts with the path of its document's log.
@@ -44,6 +46,7 @@ def _on_node(context: NodeContext) -> Contribution:
     compactor = DocumentCompactor(
         context.group, merger, config.yjs_compaction_threshold, config.limits.max_append_bytes
     )
+    context.metrics.register(compactor.collect_metrics)
     return replace(
         api,
         tasks={"yjs-compaction": compactor.queue.run, "yjs-idle-scan": compactor.watch_idle, **api.tasks},

@@ -30,6 +30,7 @@ from durable_streams_cluster.http_api.headers import COMMON, Headers, integer
 from durable_streams_cluster.http_api.responses import Response
 from durable_streams_cluster.streams.commands import Append
 from durable_streams_cluster.streams.outcomes import Appended, Outcome
+from durable_streams_cluster.telemetry.metrics import Metric, counter
 
 MAX_INLINE_VALIDATION_BYTES = 2 * KIB
 """Maximum size of a body that is validated on the event loop, where it takes about a millisecond."""
@@ -52,6 +53,12 @@ class UpdateWriter:
 
         Validating a large update can take many seconds. With a shared limit, small updates would be rejected meanwhile.
         """
+        self._writes = self._written_bytes = 0
+
+    def collect_metrics(self) -> Iterator[Metric]:
+        """Yield the metrics of document updates."""
+        yield counter("yjs_writes", "Acknowledged writes to documents, each with one or more updates.", self._writes)
+        yield counter("yjs_write_bytes", "Bytes of acknowledged writes to documents.", self._written_bytes)
 
     async def append(self, document: Document, headers: Headers, body: bytes) -> Response:
         """Validate and store length-prefixed updates.
@@ -75,6 +82,9 @@ class UpdateWriter:
                     return responses.from_read_rejection(info)
                 raise
             outcome = await self._append_with_retries(command)
+        if isinstance(outcome, Appended):
+            self._writes += 1
+            self._written_bytes += len(body)
         response = responses.from_outcome(outcome)
         if isinstance(outcome, Appended) and b"producer-id" in headers:
             response.status = 200

@@ -90,10 +90,12 @@ class ProxyProcess:
         **config: Any,
     ) -> None:
         self.upstream = FakeUpstreamClient(*responses)
+        self.metrics = Metrics(world.clock)
         self.proxy = ProxyService(
             replace(CONFIG, **config),
             streams=world.streams,
             supervisor=Supervisor(Metrics()),
+            metrics=self.metrics,
             upstream_client=self.upstream,
             limits=world.limits,
             clock=world.clock,
@@ -103,7 +105,7 @@ class ProxyProcess:
             world.streams,
             world.limits,
             world.clock,
-            Metrics(),
+            self.metrics,
             rng=Random(seed),
             authenticator=authenticator,
             extensions=[self.proxy.http_routes],

@@ -45,10 +45,10 @@ def test_webhook_receives_only_new_data() -> None:
         await asyncio.sleep(1)
         assert [stream["path"] for stream in node.deliveries[-1][2]["streams"]] == ["a/old"]
         assert node.deliveries[-1][2]["generation"] == 2
-        outcomes = {
-            name: n for name, n in scrape(node.world.metrics).items() if name.startswith("webhook_deliveries_total")
-        }
+        samples = scrape(node.world.metrics)
+        outcomes = {name: n for name, n in samples.items() if n and name.startswith("webhook_deliveries_total")}
         assert outcomes == {"webhook_deliveries_total{outcome=done}": 2}
+        assert (samples["webhook_seconds_count{}"], samples["subscription_backlog_streams{}"]) == (2, 0)
 
     run_scenario(main)
 

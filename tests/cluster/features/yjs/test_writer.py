@@ -14,7 +14,9 @@ from durable_streams_cluster.features.yjs.writer import RETRY_TIMEOUT_S, UpdateW
 from durable_streams_cluster.streams.commands import Append
 from durable_streams_cluster.streams.offsets import Offset
 from durable_streams_cluster.streams.outcomes import Appended
+from durable_streams_cluster.telemetry.metrics import Metrics
 from tests.cluster.features.yjs.inline_merger import InlineMerger
+from tests.support.metrics import scrape
 from tests.support.virtual_time_node import SimulatedClock, simulate
 
 DOC = Document("test", "plan")
@@ -55,6 +57,10 @@ def test_retries_transient_errors(error: ClusterError) -> None:
         assert (await writer.append(DOC, {}, UPDATE)).status == 204
         assert streams.stored == [UPDATE]
         assert not any(writer._inflight_bytes)
+        metrics = Metrics()
+        metrics.register(writer.collect_metrics)
+        samples = scrape(metrics)
+        assert (samples["yjs_writes_total{}"], samples["yjs_write_bytes_total{}"]) == (1, len(UPDATE))
 
     run_scenario(streams, main)
 
