@@ -135,6 +135,10 @@ nightly-browser: node ## Example applications, AI frontends, Yjs and Durable Sta
 	@$(REQUIRE) chromium=chromium nginx=nginx-light openssl=openssl $(POSTGRES)
 	$(NIGHTLY)
 
+nightly-console: node $(VENV)/.nightly ## The web console in Chromium, against three nodes; accessibility with axe-core
+	@$(REQUIRE) chromium=chromium
+	$(NIGHTLY)
+
 nightly-postgres: dev ## Postgres Sync against a real PostgreSQL: hard cases, and faults during pgbench
 	@$(REQUIRE) $(POSTGRES)
 	$(NIGHTLY)

@@ -42,6 +42,7 @@ class GatewayConfig:
     public_url: str | None
     origins: frozenset[bytes] | None
     """Allowed CORS origins. None allows all."""
+    has_console: bool
     cache_all_pages: bool
     """Whether HTTP caches may reuse pages that can be stale (``http_api.caching``)."""
     auth_file: str | None
@@ -78,6 +79,7 @@ class GatewayConfig:
             ops=ops,
             public_url=values.get("public-url", parse_url),
             origins=values.get("cors-origins", parse_origins),
+            has_console=values.get("console", parse_switch),
             cache_all_pages=values.get("cache-all-pages", parse_switch),
             auth_file=values.text("auth-file") or None,
             tls=parse_tls(values, "tls.cert", "tls.key", "tls.client-ca"),

@@ -97,6 +97,7 @@ class Config:
     public_url: str | None
     origins: frozenset[bytes] | None
     """Allowed CORS origins. None allows all."""
+    has_console: bool
     cache_all_pages: bool
     """Whether HTTP caches may reuse pages that can be stale (``http_api.caching``)."""
     initial_cluster: tuple[Member, ...]
@@ -187,6 +188,7 @@ def _build(raw_values: dict[str, SettingValue], warnings: tuple[str, ...]) -> Co
         advertise=advertise,
         public_url=values.get("public-url", parse_url),
         origins=values.get("cors-origins", parse_origins),
+        has_console=values.get("console", parse_switch),
         cache_all_pages=values.get("cache-all-pages", parse_switch),
         initial_cluster=initial,
         join=join,

@@ -120,6 +120,7 @@ SETTINGS: tuple[Setting, ...] = (
         "switch",
         flag=False,
     ),
+    Setting("console", "true", "", _LISTEN, "serve the web console at /console/", "switch", flag=False),
     Setting(
         "auth-file",
         "",
@@ -261,6 +262,7 @@ GATEWAY_SETTINGS: tuple[Setting, ...] = (
             "public-url",
             "cors-origins",
             "cache-all-pages",
+            "console",
             "auth-file",
             "allow-unauthenticated",
             "long-poll-timeout",

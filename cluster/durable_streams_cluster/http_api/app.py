@@ -142,6 +142,7 @@ class HttpApp:
         all_routes = [extension(self) for extension in extensions]
         self._apis = {prefix: api for routes in all_routes for prefix, api in routes.apis.items()}
         self._views = {name: view for routes in all_routes for name, view in routes.views.items()}
+        self._console = next((routes.console for routes in all_routes if routes.console is not None), None)
         descriptions = [routes.description for routes in all_routes]
         self._openapi = OpenApiDocument(descriptions, self.compressor, has_authentication=auth.is_enabled)
         self._stream_api = HttpApi(
@@ -188,7 +189,8 @@ class HttpApp:
         mount = root = scope.get("root_path", "").encode()
         method: str = scope["method"]
         if root:
-            mount, raw_path = paths.split_mount(raw_path, root, (paths.PREFIX, paths.OPENAPI + b"/", *self._apis))
+            prefixes = (paths.PREFIX, paths.OPENAPI + b"/", paths.CONSOLE, *self._apis)
+            mount, raw_path = paths.split_mount(raw_path, root, prefixes)
         api = self._find_api(raw_path, method)
         if method == "OPTIONS":
             is_stream = api is self._stream_api and raw_path != paths.PREFIX
@@ -196,7 +198,7 @@ class HttpApp:
         if api is None:
             if raw_path == paths.OPENAPI:
                 return await self._serve_openapi(scope, mount)
-            return _serve_static(raw_path, method, scope, mount)
+            return self._serve_console(raw_path, scope, mount) or _serve_static(raw_path, method, scope, mount)
         try:
             headers = h.index(scope["headers"])
             origin = self._origin(scope, headers, mount)
@@ -245,6 +247,20 @@ class HttpApp:
             return responses.bad_request(error)
         except Overloaded as error:
             return responses.from_error(error)
+
+    def _serve_console(self, raw_path: bytes, scope: Scope, mount: bytes) -> Response | None:
+        """Return a file of the web console or a redirect to it. Return None if the request is for neither."""
+        if self._console is None or scope["method"] not in ("GET", "HEAD"):
+            return None
+        headers = dict(scope["headers"])
+        if raw_path.startswith(paths.CONSOLE):
+            return self._console(raw_path.removeprefix(paths.CONSOLE), headers)
+        is_browser_at_root = raw_path in (b"/", b"") and b"text/html" in headers.get(b"accept", b"")
+        if not is_browser_at_root and raw_path + b"/" != paths.CONSOLE:
+            return None
+        # A relative location also works behind a reverse proxy that strips a prefix without telling the server.
+        location = b"." + paths.CONSOLE if raw_path else mount + paths.CONSOLE
+        return Response(302, [*COMMON, (b"location", location), (b"cache-control", caching.NO_STORE)])
 
     def _find_api(self, raw_path: bytes, method: str) -> HttpApi[Any] | None:
         is_stream = raw_path.startswith(paths.PREFIX) and not raw_path.startswith(paths.CONTROL_PREFIX)

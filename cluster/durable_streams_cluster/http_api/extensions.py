@@ -133,6 +133,9 @@ class ExtensionHost(Protocol):
 ReadView = Callable[[str, ReadRequest], Awaitable[Response]]
 """The handler of ``GET <stream>?view=NAME``. It receives the stream path and a request that is already authorized."""
 
+ConsoleHandler = Callable[[bytes, Headers], Response]
+"""The handler of ``GET /console/NAME``. It receives the name and the headers of an unauthenticated request."""
+
 
 @dataclass(frozen=True, kw_only=True)
 class HttpRoutes:
@@ -141,11 +144,13 @@ class HttpRoutes:
     Attributes:
         apis: Sub-APIs, by path prefix.
         views: Read views, by the value of the ``view`` query parameter.
+        console: The files of the web console. The application also redirects browsers there from ``/``.
         description: The part of ``/openapi.json`` that describes these routes and views.
     """
 
     apis: Mapping[bytes, HttpApi[Any]] = field(default_factory=dict)
     views: Mapping[str, ReadView] = field(default_factory=dict)
+    console: ConsoleHandler | None = None
     description: Section = field(default_factory=Section)
 
 

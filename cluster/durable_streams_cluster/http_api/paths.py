@@ -19,6 +19,7 @@ LIST_PATHS = (PREFIX, PREFIX[:-1])
 CONTROL_PREFIX = b"/v1/stream/__ds/"
 """The prefix of the subscription API. Clients cannot create streams under it (PROTOCOL 6)."""
 OPENAPI = b"/openapi.json"
+CONSOLE = b"/console/"
 MAX_CACHED_PATHS = 10_000
 MAX_CACHED_PATH_BYTES = 256
 """Longer paths are decoded for every request."""

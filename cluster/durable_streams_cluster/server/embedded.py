@@ -40,7 +40,7 @@ from durable_streams_cluster.transport.broadcast import Broadcaster
 log = logging.getLogger(__name__)
 
 SUPPORTED_SETTINGS = (
-    *("node", "auth-file", "allow-unauthenticated", "cors-origins", "traces"),
+    *("node", "auth-file", "allow-unauthenticated", "cors-origins", "console", "traces"),
     *(setting.key for setting in SETTINGS if setting.group == "limits"),
 )
 """The settings that an embedded node accepts. The others configure listeners, a cluster or a process."""
@@ -83,8 +83,8 @@ class EmbeddedNode:
             settings: Any limit, by its configuration name (``max_append_bytes="16MiB"``, ``sse_lifetime="30s"``). Also
                 ``node`` (the node name), ``auth_file`` (if the application does not authenticate requests itself),
                 ``allow_unauthenticated`` (for a ``grpc`` address that other machines can reach), ``cors_origins`` (the
-                only websites that may call the mounted application, also with credentials) and ``traces`` (to
-                record writes as child spans of the application's spans).
+                only websites that may call the mounted application, also with credentials), ``console`` (False to
+                omit the web console) and ``traces`` (to record writes as child spans of the application's spans).
 
         Raises:
             ConfigError: A setting is unknown or invalid.

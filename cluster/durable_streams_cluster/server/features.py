@@ -7,6 +7,7 @@ from collections.abc import Iterable
 from durable_streams_cluster.features.interface import Contribution, Feature, GatewayContext, NodeContext
 
 _REGISTERED: tuple[str, ...] = (
+    "durable_streams_cluster.features.console.wiring:FEATURE",
     "durable_streams_cluster.features.proxy.wiring:FEATURE",
     "durable_streams_cluster.features.state.wiring:FEATURE",
     "durable_streams_cluster.features.subscriptions.wiring:FEATURE",

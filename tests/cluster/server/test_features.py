@@ -19,6 +19,7 @@ TIMEOUT_S = 60
 
 # For each feature: a request to its route, and the status with and without the feature.
 PROBES = {
+    "console": ("GET", "/console/", 200, 404),
     "proxy": ("POST", "/v1/proxy", 401, 404),
     "state": ("GET", "/v1/stream/rows?view=state", 200, 400),
     "subscriptions": ("GET", "/v1/stream/__ds/subscriptions", 200, 404),
@@ -67,7 +68,7 @@ def check_routes(client: httpx.Client, *, removed: str, name: str) -> None:
         response = client.request(method, path.format(name=name))
         assert response.status_code == (absent if feature == removed else present), (feature, response.text)
     description = client.get("/openapi.json").text
-    assert {feature for feature, route in ROUTES.items() if f'"{route}"' not in description} == {removed}
+    assert {feature for feature, route in ROUTES.items() if f'"{route}"' not in description} == {removed} & set(ROUTES)
 
 
 def test_every_feature_package_is_registered_and_probed() -> None:

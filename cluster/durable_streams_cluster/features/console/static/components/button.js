@@ -1,0 +1,15 @@
+/** Buttons. */
+
+import { h } from "../lib/dom.js";
+import { icon as createIcon } from "./icon.js";
+
+/**
+ * Create a button. Further options, such as `onclick` and `disabled`, go to the element.
+ *
+ * @param {{label: string, icon?: string, variant?: "primary" | "danger" | "ghost", isIconOnly?: boolean}} options
+ */
+export function button({ label, icon, variant, isIconOnly = false, class: extraClass, ...props }) {
+  const classes = ["button", variant && `button-${variant}`, isIconOnly && "button-icon", extraClass];
+  const name = isIconOnly && { "aria-label": label, title: label };
+  return h("button", { type: "button", class: classes, ...name, ...props }, icon && createIcon(icon), !isIconOnly && label);
+}

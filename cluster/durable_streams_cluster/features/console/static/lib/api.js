@@ -1,0 +1,126 @@
+/** The client of the server's HTTP API. It sends the token only in the Authorization header. */
+
+import { encodePath, encodeQuery } from "./router.js";
+import { storedValue } from "./storage.js";
+
+const BASE_URL = new URL("../..", import.meta.url);
+const TRANSIENT_STATUSES = new Set([0, 408, 429, 502, 503, 504]);
+const MIN_BACKOFF_MS = 200;
+const MAX_BACKOFF_MS = 3000;
+
+/** The bearer token, or null. It belongs to this tab and is discarded when the tab closes. */
+export const token = storedValue("sessionStorage", "token");
+
+/** Dispatches `unauthorized`, with the {@link ApiError} as its `detail`, for each 401 response. */
+export const apiEvents = new EventTarget();
+
+/** A failed request. `status` is 0 if there was no response, and `field` names the offending parameter, if any. */
+export class ApiError extends Error {
+  constructor({ status, code, message, field = null, headers = new Headers() }) {
+    super(message);
+    Object.assign(this, { name: "ApiError", status, code, field, headers });
+  }
+
+  /** Whether a read may succeed if it is repeated. A write may already have been applied. */
+  get isTransient() {
+    return TRANSIENT_STATUSES.has(this.status);
+  }
+}
+
+/** Return the absolute URL of a route, such as `v1/whoami`, under the server's mount point. */
+export function apiUrl(route, query = {}) {
+  return `${BASE_URL}${route}${encodeQuery(query)}`;
+}
+
+/**
+ * Return the route of a stream.
+ *
+ * @throws {ApiError} The path has a dot segment. The browser would resolve it, and send the request to another route.
+ */
+export function streamPath(path) {
+  if (path.split("/").some((segment) => segment === "." || segment === "..")) {
+    throw new ApiError({ status: 400, code: "bad_request", message: 'A path must not have a "." or ".." segment.' });
+  }
+  return `v1/stream/${encodePath(path)}`;
+}
+
+/**
+ * Send one request. It is never retried.
+ *
+ * @param {string} route
+ * @param {{method?: string, query?: object, headers?: object, body?: BodyInit, json?: any, signal?: AbortSignal}} options
+ * @returns {Promise<Response>} A response with a 2xx status.
+ * @throws {ApiError}
+ */
+export async function request(route, { method = "GET", query, headers, body, json, signal } = {}) {
+  const init = { method, headers: new Headers(headers), body, signal, cache: "no-store" };
+  if (token.get()) init.headers.set("Authorization", `Bearer ${token.get()}`);
+  if (json !== undefined) {
+    init.headers.set("Content-Type", "application/json");
+    init.body = JSON.stringify(json);
+  }
+  const response = await overNetwork(fetch(apiUrl(route, query), init), signal);
+  if (response.ok) return response;
+  const error = await readError(response);
+  if (error.status === 401) apiEvents.dispatchEvent(new CustomEvent("unauthorized", { detail: error }));
+  throw error;
+}
+
+/** Send a request like {@link request}, and return its parsed JSON body. */
+export async function getJson(route, options = {}) {
+  const response = await request(route, options);
+  return JSON.parse(await overNetwork(response.text(), options.signal));
+}
+
+/** Await a step of a fetch, such as reading the body, and turn a broken connection into an {@link ApiError}. */
+export async function overNetwork(step, signal) {
+  try {
+    return await step;
+  } catch {
+    signal?.throwIfAborted();
+    throw new ApiError({ status: 0, code: "unreachable", message: "The server is not reachable." });
+  }
+}
+
+/** Call `read` until it succeeds or fails permanently. `onRetry` receives each transient error. Not for writes. */
+export async function withRetry(read, { signal, onRetry } = {}) {
+  for (let failures = 0; ; failures++) {
+    try {
+      return await read();
+    } catch (error) {
+      if (!error.isTransient) throw error;
+      onRetry?.(error);
+      await backOff(error, failures, signal);
+    }
+  }
+}
+
+/** Wait before the next attempt: as long as Retry-After says, or else exponentially longer, with jitter. */
+export function backOff(error, failures, signal) {
+  const requestedMs = Number(error.headers.get("Retry-After")) * 1000;
+  const backoffMs = Math.min(MIN_BACKOFF_MS * 2 ** failures, MAX_BACKOFF_MS) * (0.5 + Math.random() / 2);
+  return sleep(requestedMs || backoffMs, signal);
+}
+
+/** Resolve after a delay, or reject as soon as `signal` aborts. */
+export function sleep(delayMs, signal) {
+  return new Promise((resolve, reject) => {
+    signal?.throwIfAborted();
+    const timer = setTimeout(() => {
+      signal?.removeEventListener("abort", abort);
+      resolve();
+    }, delayMs);
+    function abort() {
+      clearTimeout(timer);
+      reject(signal.reason);
+    }
+    signal?.addEventListener("abort", abort, { once: true });
+  });
+}
+
+async function readError(response) {
+  const { status, headers } = response;
+  const body = await response.json().catch(() => null); // A HEAD response or a reverse proxy's page has no JSON.
+  const { code = "http_error", message = `The server responded with status ${status}.`, field } = body?.error ?? {};
+  return new ApiError({ status, code, message, field, headers });
+}

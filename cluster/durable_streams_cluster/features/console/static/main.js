@@ -1,0 +1,62 @@
+/** The entry point: chooses between the sign-in page and the console, and switches when the credentials change. */
+
+import { closeDialogs } from "./components/dialog.js";
+import { errorState, loadingState } from "./components/states.js";
+import { apiEvents, token } from "./lib/api.js";
+import { h, replace } from "./lib/dom.js";
+import { loadSession, session } from "./lib/session.js";
+import { applyTheme } from "./lib/theme.js";
+import { allowedSections } from "./routes.js";
+import { createLayout } from "./shell/layout.js";
+import { createSignInPage } from "./shell/sign-in.js";
+
+let screen = new AbortController();
+
+/** Stop all work of the current screen, and show the one that `create` returns for a new abort signal. */
+function show(create) {
+  screen.abort();
+  screen = new AbortController();
+  closeDialogs();
+  replace(document.getElementById("app"), create(screen.signal));
+  document.querySelector("[autofocus]")?.focus();
+}
+
+async function start() {
+  show(() => h("main", { class: "splash" }, loadingState()));
+  try {
+    await loadSession();
+  } catch (error) {
+    if (error.status === 401) showSignIn(error);
+    else show(() => h("main", { class: "splash" }, errorState(error, { onRetry: start })));
+    return;
+  }
+  if (session.isAnonymous && allowedSections().length === 0) showSignIn();
+  else showConsole();
+}
+
+function showConsole() {
+  show((signal) => {
+    apiEvents.addEventListener("unauthorized", (event) => showSignIn(event.detail), { signal });
+    return createLayout({ signal, onSignIn: () => showSignIn(null, start), onSignOut: signOut });
+  });
+}
+
+/** Ask for a token. The address stays, so a deep link opens afterwards. `error` is the 401 that led here, if any. */
+function showSignIn(error, onCancel) {
+  const notice = error && (token.get() ? `The token is no longer accepted: ${error.message}` : error.message);
+  token.set(null);
+  show(() => createSignInPage({ notice, onSignedIn: showConsole, onCancel }));
+}
+
+function signOut() {
+  token.set(null);
+  history.replaceState(null, "", "#/"); // The next user should not see which stream was open.
+  start();
+}
+
+// Leaving a view aborts its requests, which is not an error.
+addEventListener("unhandledrejection", (event) => {
+  if (event.reason?.name === "AbortError") event.preventDefault();
+});
+applyTheme();
+start();

@@ -1,0 +1,39 @@
+/**
+ * The sections of the console, in the order of the navigation.
+ *
+ * A view is a module that exports `render({root, path, query, signal})`. It appends its content to `root`, and stops
+ * all its work when `signal` aborts. `path` is the decoded part of the address after the section. The shell shows a
+ * spinner while `root` is empty, and an error state if `render` rejects.
+ */
+
+import { session } from "./lib/session.js";
+
+/** @type {{id: string, label: string, keys: string, isAllowed: () => boolean, view: (path: string) => object}[]} */
+export const SECTIONS = [
+  {
+    id: "streams",
+    label: "Streams",
+    keys: "g s",
+    isAllowed: () => ["list", "read", "create", "append", "delete"].some((operation) => session.canAny(operation)),
+    view: (path) => (path ? import("./views/stream/index.js") : import("./views/streams/index.js")),
+  },
+  {
+    id: "subscriptions",
+    label: "Subscriptions",
+    keys: "g u",
+    isAllowed: () => session.maySubscribe,
+    view: () => import("./views/subscriptions/index.js"),
+  },
+  {
+    id: "cluster",
+    label: "Cluster",
+    keys: "g c",
+    isAllowed: () => session.isAdmin,
+    view: () => import("./views/cluster/index.js"),
+  },
+];
+
+/** Return the sections that the caller may use. */
+export function allowedSections() {
+  return SECTIONS.filter((section) => section.isAllowed());
+}

@@ -1,0 +1,48 @@
+/** The main area, which renders the view for the current address. */
+
+import { closeDialogs } from "../components/dialog.js";
+import { pageHeader } from "../components/page.js";
+import { errorState, loadingState } from "../components/states.js";
+import { ApiError } from "../lib/api.js";
+import { h, replace } from "../lib/dom.js";
+import { currentRoute, href, onNavigate, refresh } from "../lib/router.js";
+import { SECTIONS, allowedSections } from "../routes.js";
+
+/** Create the main area. It follows the address until `signal` aborts. */
+export function createOutlet(signal) {
+  const outlet = h("main", { class: "outlet", tabindex: -1, autofocus: true });
+  let view = new AbortController();
+
+  function show() {
+    view.abort();
+    view = new AbortController();
+    closeDialogs();
+    const [home] = allowedSections();
+    if (home && !currentRoute().section) history.replaceState(null, "", href(home.id));
+    const root = h("div", { class: "view" });
+    replace(outlet, root, loadingState()); // The style sheet hides the spinner once the root has content.
+    outlet.scrollTop = 0;
+    outlet.focus();
+    render(root, currentRoute(), view.signal);
+  }
+
+  onNavigate(show, signal);
+  signal.addEventListener("abort", () => view.abort());
+  show();
+  return outlet;
+}
+
+async function render(root, { section: id, path, query }, signal) {
+  const section = SECTIONS.find((candidate) => candidate.id === id);
+  try {
+    if (id && !section) throw new ApiError({ status: 404, message: "The console has no page at this address." });
+    if (!section?.isAllowed()) throw new ApiError({ status: 403, message: "Your scopes do not allow this page." });
+    const view = await section.view(path);
+    signal.throwIfAborted();
+    await view.render({ root, path, query, signal });
+  } catch (error) {
+    if (signal.aborted) return;
+    if (!(error instanceof ApiError)) reportError(error);
+    replace(root, pageHeader({ title: section?.label ?? "Console" }), errorState(error, { onRetry: refresh }));
+  }
+}

@@ -1,0 +1,1 @@
+"""Browser tests of the web console. ``conftest.py`` has the fixtures."""
