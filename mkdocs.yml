@@ -78,6 +78,7 @@ nav:
       - tutorials/three-nodes.md
       - tutorials/ai-chat.md
   - Guides:
+      - guides/console.md
       - guides/cli.md
       - guides/python-sdk.md
       - guides/browsers.md

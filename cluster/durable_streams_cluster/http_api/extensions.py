@@ -133,8 +133,8 @@ class ExtensionHost(Protocol):
 ReadView = Callable[[str, ReadRequest], Awaitable[Response]]
 """The handler of ``GET <stream>?view=NAME``. It receives the stream path and a request that is already authorized."""
 
-ConsoleHandler = Callable[[bytes, Headers], Response]
-"""The handler of ``GET /console/NAME``. It receives the name and the headers of an unauthenticated request."""
+ConsoleHandler = Callable[[bytes, Headers], Response | None]
+"""The handler of ``GET /console/NAME``, which needs no credentials. It returns None if there is no such file."""
 
 
 @dataclass(frozen=True, kw_only=True)

@@ -6,7 +6,7 @@ from pathlib import Path
 from random import Random
 from typing import NamedTuple
 
-from durable_streams_cluster.http_api import caching, responses
+from durable_streams_cluster.http_api import caching
 from durable_streams_cluster.http_api.headers import Headers
 from durable_streams_cluster.http_api.responses import Response
 
@@ -54,13 +54,13 @@ class ConsoleSite:
             if path.suffix in _CONTENT_TYPES
         }
 
-    def respond(self, name: bytes, request_headers: Headers) -> Response:
-        """Return the file at the relative URL ``name``, or the page if ``name`` is empty."""
+    def respond(self, name: bytes, request_headers: Headers) -> Response | None:
+        """Return the file at the relative URL ``name``, or None if there is none. The empty name is the page."""
         if not name:
             return self._render_page()
         asset = self._assets.get(name)
         if asset is None:
-            return responses.problem(404, "not_found", "the console has no such file")
+            return None
         # File names have no version, so the browser must revalidate, or it would mix files from before an upgrade.
         headers = [*_SECURITY_HEADERS, (b"etag", asset.etag), (b"cache-control", b"no-cache")]
         if caching.matches(request_headers.get(b"if-none-match"), asset.etag):
