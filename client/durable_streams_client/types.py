@@ -433,7 +433,7 @@ class DeliveryFailure:
     """A failed attempt to deliver a wake to a webhook or a wake stream."""
 
     message: str
-    """It may name the webhook's host, so only the owner and administrators receive the details."""
+    """The cause. It may name the webhook's host, so only the owner and administrators receive the details."""
     time_ms: int
     """The time of the failure, in Unix milliseconds."""
 
@@ -466,7 +466,7 @@ class SubscriptionInfo:
     backlog: Backlog | None
     """None if the server does not report it."""
     last_error: DeliveryFailure | None
-    """Why the last delivery failed. None once a delivery succeeds or a worker claims the wake."""
+    """The last failed delivery. None once a delivery succeeds or a worker claims the wake."""
     holder: str | None
     """The worker that holds the lease."""
     generation: int

@@ -6,7 +6,7 @@ from durable_streams_proto.v1.peer_pb2 import LatencyHistogram, Traffic
 
 
 class TrafficSampler:
-    """Reader of the counters of one node or gateway. Clients compute rates from the difference of two samples."""
+    """Sampler of the counters of one node or gateway. Clients subtract two samples to compute a rate."""
 
     def __init__(self, metrics: Metrics, clock: Clock, run_id: int) -> None:
         """Initialize the sampler. ``run_id`` must differ after a restart, which resets the counters."""
