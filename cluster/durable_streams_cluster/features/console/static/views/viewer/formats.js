@@ -1,0 +1,42 @@
+/** Rendering of untrusted content as JSON, text or a hex dump. Content only ever becomes text nodes. */
+
+import { h } from "../../lib/dom.js";
+import { tokenize } from "./json.js";
+import { HEX_ROW_BYTES } from "./rows.js";
+
+/** Control characters, and the bidirectional controls that could make a row read differently from its bytes. */
+const INVISIBLE = /[\x00-\x08\x0b-\x1f\x7f\u202a-\u202e\u2066-\u2069]/g;
+const CONTROL_PICTURES = 0x2400;
+
+/** Return `text` as nodes, with a visible symbol for each control character and a mark on each match of `filter`. */
+export function renderText(text, filter = "") {
+  const visible = text.replace(INVISIBLE, (character) =>
+    character < " " ? String.fromCharCode(CONTROL_PICTURES + character.charCodeAt(0)) : "\ufffd",
+  );
+  if (!filter) return [visible];
+  const pattern = new RegExp(`(${filter.replace(/[\\^$.*+?()[\]{}|]/g, "\\$&")})`, "i");
+  return visible.split(pattern).map((part, index) => (index % 2 ? h("mark", {}, part) : part));
+}
+
+/** Return JSON text as nodes with syntax highlighting. */
+export function renderJson(json, filter = "") {
+  return Array.from(tokenize(json), ({ kind, text }) =>
+    kind === "other" ? renderText(text, filter) : h("span", { class: `syntax-${kind}` }, renderText(text, filter)),
+  ).flat();
+}
+
+/** Return up to 16 bytes as one line of a hex dump. `address` is the position of the first byte. */
+export function renderHex(bytes, address) {
+  const skipped = address % HEX_ROW_BYTES;
+  const cells = Array(HEX_ROW_BYTES).fill("  ");
+  let ascii = " ".repeat(skipped);
+  bytes.forEach((byte, index) => {
+    cells[skipped + index] = byte.toString(16).padStart(2, "0");
+    ascii += byte >= 0x20 && byte < 0x7f ? String.fromCharCode(byte) : ".";
+  });
+  return [
+    h("span", { class: "muted" }, (address - skipped).toString(16).padStart(8, "0")),
+    `  ${cells.slice(0, 8).join(" ")}  ${cells.slice(8).join(" ")}  `,
+    h("span", { class: "syntax-string" }, ascii),
+  ];
+}

@@ -1,0 +1,63 @@
+/** JSON as text. The viewer does not parse messages, because that would round large numbers and drop duplicate keys. */
+
+const [QUOTE, BACKSLASH, COMMA, OPEN_ARRAY, CLOSE_ARRAY, OPEN_OBJECT, CLOSE_OBJECT] = new TextEncoder().encode(
+  '"\\,[]{}',
+);
+/** The closing quote is optional, because the text may be cut off. */
+const TOKEN = /("(?:[^"\\]|\\.)*"?)(\s*:)?|(-?\d[\d.eE+-]*)|(true|false|null)|[{}[\],]|[^"\d{}[\],tfn-]+|[^]/g;
+const MAX_INDENT_LEVELS = 32;
+
+/**
+ * Yield the start and end index of each element of a JSON array.
+ *
+ * @param {Uint8Array} bytes Valid JSON in UTF-8.
+ * @returns {Generator<[number, number]>}
+ */
+export function* splitArray(bytes) {
+  let depth = 0;
+  let start = 0;
+  for (let index = 0; index < bytes.length; index++) {
+    const byte = bytes[index];
+    if (byte === QUOTE) {
+      while (++index < bytes.length && bytes[index] !== QUOTE) if (bytes[index] === BACKSLASH) index++;
+    } else if (byte === OPEN_ARRAY || byte === OPEN_OBJECT) {
+      if (++depth === 1) start = index + 1;
+    } else if (byte === CLOSE_ARRAY || byte === CLOSE_OBJECT) {
+      if (--depth === 0 && index > start) yield [start, index];
+    } else if (byte === COMMA && depth === 1) {
+      yield [start, index];
+      start = index + 1;
+    }
+  }
+}
+
+/**
+ * Split text into tokens for syntax highlighting. The tokens add up to the text, even if it is not JSON.
+ *
+ * @returns {Generator<{kind: "key" | "string" | "number" | "literal" | "other", text: string}>}
+ */
+export function* tokenize(json) {
+  for (const [text, string, colon, number, literal] of json.matchAll(TOKEN)) {
+    if (string) yield { kind: colon ? "key" : "string", text };
+    else yield { kind: number ? "number" : literal ? "literal" : "other", text };
+  }
+}
+
+/** Return JSON text with one member per line. */
+export function indent(json) {
+  const lineBreak = (depth) => `\n${"  ".repeat(Math.min(Math.max(depth, 0), MAX_INDENT_LEVELS))}`;
+  let result = "";
+  let depth = 0;
+  let isAfterOpening = false;
+  for (const token of tokenize(json)) {
+    const text = token.kind === "other" ? token.text.trim() : token.text;
+    if (!text) continue;
+    const isClosing = text === "}" || text === "]";
+    if (isClosing) depth--;
+    if (isClosing !== isAfterOpening) result += lineBreak(depth); // An empty object or array stays on one line.
+    isAfterOpening = text === "{" || text === "[";
+    if (isAfterOpening) depth++;
+    result += text + (text === "," ? lineBreak(depth) : token.kind === "key" ? " " : "");
+  }
+  return result;
+}
