@@ -1,0 +1,99 @@
+/** The stream page: a header with actions, the message viewer and the details panel. */
+
+import { button } from "../../components/button.js";
+import { badge, card, pageHeader } from "../../components/page.js";
+import { banner, emptyState } from "../../components/states.js";
+import { h, loadStyles, replace } from "../../lib/dom.js";
+import { poll } from "../../lib/poll.js";
+import { href, refresh } from "../../lib/router.js";
+import { session } from "../../lib/session.js";
+import { addShortcut } from "../../lib/shortcuts.js";
+import { openCreateDialog } from "../streams/create.js";
+import { folderBreadcrumbs, stateBadges } from "../streams/labels.js";
+import { describeStream } from "../streams/operations.js";
+import { createViewer } from "../viewer/viewer.js";
+import { ACTIONS } from "./actions.js";
+import { detailsPanel, region } from "./details.js";
+import { fetchAncestors } from "./lineage.js";
+
+await loadStyles(new URL("./stream.css", import.meta.url));
+
+const REFRESH_INTERVAL_MS = 2000;
+
+/** Render the page of the stream at `path`. */
+export async function render({ root, path, signal }) {
+  /** The latest description, or null once the stream is deleted. */
+  let stream = await describeStream(path, signal);
+  const breadcrumbs = folderBreadcrumbs(path);
+  if (stream === null) {
+    root.append(pageHeader({ title: path, breadcrumbs }), card({}, notFoundState(path)));
+    return;
+  }
+  const details = detailsPanel(await fetchAncestors(stream, signal));
+  const notice = h("div", { class: "stream-region" });
+  const header = region(() =>
+    pageHeader({
+      title: path,
+      breadcrumbs,
+      badges: stream ? stateBadges(stream) : [badge("Deleted", "danger")],
+      actions: ACTIONS.filter(isAvailable).map((action) =>
+        button({ label: action.label, icon: action.icon, variant: action.variant, onclick: () => run(action) }),
+      ),
+    }),
+  );
+
+  function isAvailable(action) {
+    return stream !== null && action.isAllowed(stream);
+  }
+
+  async function run(action) {
+    if (!isAvailable(action)) return;
+    await action.run(stream);
+    await reload().catch(onError);
+  }
+
+  function update() {
+    header.update(stream && stream.closed);
+    if (stream) details.update(stream);
+  }
+
+  async function reload() {
+    const latest = await describeStream(path, signal);
+    // A new stream at the same path has its own messages, content type and lineage.
+    if (latest && (stream === null || isRecreated(stream, latest))) return refresh();
+    stream = latest;
+    replace(notice);
+    update();
+  }
+
+  function onError(error) {
+    if (!signal.aborted) replace(notice, banner("warning", `The details may be out of date: ${error.message}`));
+  }
+
+  for (const action of ACTIONS.filter((action) => action.keys && isAvailable(action))) {
+    addShortcut({ keys: action.keys, description: action.label, run: () => run(action), signal });
+  }
+  const messages = session.can("read", path)
+    ? createViewer({ path, contentType: stream.contentType, signal })
+    : card({}, emptyState({ icon: "lock", title: "Messages are hidden", message: "Your token may not read them." }));
+  update();
+  root.append(header.element, notice, h("div", { class: "stream-body" }, messages, details.element));
+  poll(reload, { intervalMs: REFRESH_INTERVAL_MS, signal, onError });
+}
+
+function isRecreated(before, after) {
+  return Boolean(before.createdAt && after.createdAt) && before.createdAt !== after.createdAt;
+}
+
+function notFoundState(path) {
+  return emptyState(
+    { icon: "search", title: "Stream not found", message: "It was deleted, it has expired, or it never existed." },
+    h(
+      "div",
+      { class: "row" },
+      h("a", { class: "button", href: href("streams") }, "Back to streams"),
+      session.can("create", path) &&
+        button({ label: "Create this stream", variant: "primary", onclick: () => openCreateDialog(path) }),
+    ),
+  );
+}

@@ -1,0 +1,154 @@
+/** The stream list: a prefix search, one page of streams, and paging controls. */
+
+import { button } from "../../components/button.js";
+import { icon } from "../../components/icon.js";
+import { card, pageHeader } from "../../components/page.js";
+import { banner, errorState, loadingState } from "../../components/states.js";
+import { tabs } from "../../components/tabs.js";
+import { h, loadStyles, replace } from "../../lib/dom.js";
+import { poll } from "../../lib/poll.js";
+import { href, navigate, updateQuery } from "../../lib/router.js";
+import { session } from "../../lib/session.js";
+import { addShortcut } from "../../lib/shortcuts.js";
+import { openCreateDialog } from "./create.js";
+import { findListedStream } from "./operations.js";
+import { pager } from "./pager.js";
+import { fetchPage } from "./pages.js";
+import { isReadablePath, noStreamsState, restrictedState } from "./placeholders.js";
+import { streamTable } from "./table.js";
+
+await loadStyles(new URL("./streams.css", import.meta.url));
+
+const REFRESH_INTERVAL_MS = 3000;
+const TYPING_DELAY_MS = 150;
+
+/** Render the list at the position in the query parameters `prefix`, `after` and `view`. */
+export async function render({ root, query, signal }) {
+  const position = {
+    prefix: query.get("prefix") ?? (session.listPrefixes.length === 1 ? session.listPrefixes[0] : ""),
+    after: query.get("after") ?? "",
+    isGrouped: query.get("view") === "folders",
+  };
+  const results = resultsPanel({ onPage: (after) => move({ after }), signal });
+
+  function move(changes) {
+    const { prefix, after, isGrouped } = Object.assign(position, { after: "" }, changes);
+    updateQuery({ prefix: prefix || null, after: after || null, view: isGrouped ? "folders" : null });
+    results.show({ ...position });
+    root.scrollTop = 0;
+  }
+
+  const create = () => openCreateDialog(position.prefix);
+  const mayCreate = session.canAny("create");
+  if (mayCreate) addShortcut({ keys: "n", description: "New stream", run: create, signal });
+  const grouping = tabs({
+    label: "Grouping",
+    items: [
+      { id: "flat", label: "Flat" },
+      { id: "folders", label: "Folders" },
+    ],
+    selected: position.isGrouped ? "folders" : "flat",
+    onSelect: (id) => move({ isGrouped: id === "folders" }),
+  });
+  root.append(
+    pageHeader({
+      title: "Streams",
+      actions: mayCreate ? [button({ label: "New stream", icon: "plus", variant: "primary", onclick: create })] : [],
+    }),
+    h("div", { class: "toolbar" }, searchForm(position.prefix, (prefix) => move({ prefix }), signal), grouping),
+    results.element,
+  );
+  results.show({ ...position });
+}
+
+/** Return the prefix input. Enter opens the stream whose path was typed. */
+function searchForm(prefix, onPrefix, signal) {
+  let timer;
+  signal.addEventListener("abort", () => clearTimeout(timer));
+  const input = h("input", {
+    type: "search",
+    value: prefix,
+    placeholder: "Filter by path prefix",
+    "aria-label": "Path prefix",
+    autocomplete: "off",
+    spellcheck: "false",
+    oninput() {
+      clearTimeout(timer);
+      timer = setTimeout(() => onPrefix(input.value), TYPING_DELAY_MS);
+    },
+  });
+  addShortcut({ keys: "/", description: "Filter by prefix", run: () => input.focus(), signal });
+
+  async function onsubmit(event) {
+    event.preventDefault();
+    const path = input.value;
+    if (!isReadablePath(path)) return;
+    // The list reports a failed request itself.
+    const isStream = !session.canList(path) || (await findListedStream(path, signal).catch(() => null));
+    if (isStream) navigate(href("streams", path));
+  }
+
+  return h("form", { class: "streams-search", role: "search", onsubmit }, icon("search"), input, h("kbd", "/"));
+}
+
+/** Return the panel that shows the page at a position and keeps it current. */
+function resultsPanel({ onPage, signal: viewSignal }) {
+  const table = streamTable();
+  const tableCard = card({ isFlush: true }, table.element);
+  const paging = pager({ onSelect: onPage, signal: viewSignal });
+  const notice = h("div", { class: "streams-notice" });
+  const content = h("div", loadingState("Loading streams"));
+  let controller;
+
+  function setContent(node) {
+    if (content.firstChild !== node) replace(content, node);
+    content.ariaBusy = "false";
+  }
+
+  function show(position) {
+    controller?.abort();
+    controller = new AbortController();
+    const signal = AbortSignal.any([viewSignal, controller.signal]);
+    replace(notice);
+    if (!session.canList(position.prefix)) {
+      setContent(card({}, restrictedState(position.prefix)));
+      paging.update(position, undefined, "");
+      return;
+    }
+    content.ariaBusy = "true";
+    let hasLoaded = false;
+    let emptyCard;
+
+    async function refresh() {
+      const { entries, next } = await fetchPage(position, signal);
+      if (signal.aborted) return;
+      hasLoaded = true;
+      replace(notice);
+      table.setRows(entries);
+      setContent(entries.length > 0 ? tableCard : (emptyCard ??= card({}, noStreamsState(position))));
+      paging.update(position, next, summarize(entries));
+    }
+
+    function onError(error) {
+      if (hasLoaded) {
+        replace(notice, banner("warning", `This list may be out of date: ${error.message}`));
+        return;
+      }
+      setContent(card({}, errorState(error, { onRetry: () => show(position) })));
+      paging.update(position, undefined, "");
+    }
+
+    poll(refresh, { intervalMs: REFRESH_INTERVAL_MS, signal, onError });
+  }
+
+  return { element: h("div", { class: "stack streams-results" }, notice, content, paging.element), show };
+}
+
+function summarize(entries) {
+  const folders = entries.filter((entry) => entry.isFolder).length;
+  const counts = Object.entries({ folder: folders, stream: entries.length - folders });
+  return counts
+    .filter(([, count]) => count > 0)
+    .map(([noun, count]) => `${count} ${noun}${count === 1 ? "" : "s"}`)
+    .join(", ");
+}

@@ -1,0 +1,34 @@
+/** The labels that the stream list and the stream page share. */
+
+import { badge } from "../../components/page.js";
+import { formatDuration } from "../../lib/format.js";
+import { href } from "../../lib/router.js";
+import { session } from "../../lib/session.js";
+
+/**
+ * Return the badges for a stream's state.
+ * @param {import("./operations.js").Stream} stream
+ */
+export function stateBadges(stream) {
+  return [
+    stream.closed ? badge("Closed", "neutral") : badge("Open", "success"),
+    stream.leaseExpired && badge("Lease expired", "warning"),
+    stream.forkOffset && badge("Fork", "accent"),
+    stream.ttlSeconds !== undefined && badge(`TTL ${formatDuration(stream.ttlSeconds * 1000)}`, "neutral"),
+    stream.expiresAt && badge("Expires", "neutral"),
+  ].filter(Boolean);
+}
+
+/** Return the breadcrumbs of a path: the root, and each enclosing folder that the session may list. */
+export function folderBreadcrumbs(path) {
+  const breadcrumbs = [{ label: "Streams", href: href("streams") }];
+  let listed = "";
+  let prefix = "";
+  for (const segment of path.split("/").slice(0, -1)) {
+    prefix += `${segment}/`;
+    if (!session.canList(prefix)) continue;
+    breadcrumbs.push({ label: prefix.slice(listed.length, -1), href: href("streams", "", { prefix }) });
+    listed = prefix;
+  }
+  return breadcrumbs;
+}
