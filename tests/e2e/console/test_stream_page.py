@@ -149,7 +149,12 @@ def test_append_resubmitted_after_lost_response_is_stored_once(
 
 
 @pytest.mark.parametrize("language", ["curl", "Python"])
-@pytest.mark.parametrize("content_type", ["application/json", 'text/plain; a="\'$(exit 1)"'], ids=["json", "text"])
+@pytest.mark.parametrize(
+    ("deployment", "content_type"),
+    [("open", "application/json"), ("secured", 'text/plain; a="\'$(exit 1)"')],
+    ids=["open", "secured"],
+    indirect=["deployment"],
+)
 def test_copied_snippets_run_with_hostile_names(
     console: Console, deployment: Deployment, prefix: str, language: str, content_type: str
 ) -> None:
@@ -160,7 +165,7 @@ def test_copied_snippets_run_with_hostile_names(
     dialog = open_dialog(page, "Copy as code")
 
     def run(operation: str) -> str:
-        dialog.get_by_text(operation, exact=True).click()
+        dialog.get_by_role("tab", name=operation).click()
         return run_snippet(page, language, token)
 
     run("Append")

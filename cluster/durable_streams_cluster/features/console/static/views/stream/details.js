@@ -1,4 +1,4 @@
-/** The panel beside the messages: a stream's properties, metadata and fork lineage. */
+/** The details panel: a stream's properties, metadata and fork lineage. */
 
 import { codeBlock } from "../../components/copy.js";
 import { card, properties } from "../../components/page.js";
