@@ -1,0 +1,100 @@
+/** The page of one subscription: its state, its configuration and the backlog of each stream. */
+
+import { card, pageHeader, properties, stat } from "../../components/page.js";
+import { banner, emptyState } from "../../components/states.js";
+import { table } from "../../components/table.js";
+import { h } from "../../lib/dom.js";
+import { formatBytes, formatCount, formatDuration, formatTime } from "../../lib/format.js";
+import { keepUpdated } from "../../lib/live.js";
+import { patch } from "../../lib/patch.js";
+import { href } from "../../lib/router.js";
+import { session } from "../../lib/session.js";
+import {
+  MAX_ROWS,
+  SUBSCRIPTIONS_ROUTE,
+  TYPE_LABELS,
+  formatBacklogBytes,
+  formatBacklogStreams,
+  statusBadge,
+  truncationNote,
+} from "./subscription.js";
+
+const COLUMNS = [
+  { header: "Stream", cell: ({ path }) => streamLink(path) },
+  { header: "Linked by", cell: ({ link_type }) => (link_type === "explicit" ? "Path" : "Pattern") },
+  { header: "Acknowledged offset", class: "mono", cell: ({ acked_offset }) => acked_offset },
+  { header: "Backlog", align: "end", cell: ({ backlog_bytes }) => formatBytes(backlog_bytes) },
+];
+
+/** Render `#/subscriptions/<id>`. */
+export async function renderDetail({ root, path: id, signal }) {
+  const status = h("span", { role: "status" });
+  const problems = h("div", { class: "stack" });
+  const summary = h("div", { class: "grid" });
+  const configuration = h("div");
+  const streams = table({ label: "Streams", columns: COLUMNS, rowKey: ({ path }) => path });
+  const footer = h("div");
+
+  function update(subscription) {
+    patch(status, statusBadge(subscription));
+    patch(problems, ...problemBanners(subscription));
+    problems.hidden = !problems.hasChildNodes();
+    patch(summary, ...summaryStats(subscription));
+    patch(configuration, properties(configurationRows(subscription)));
+    streams.setRows(selectStreams(subscription.streams));
+    streams.element.hidden = subscription.streams.length === 0;
+    patch(footer, streamsFooter(subscription.streams.length));
+  }
+
+  const notice = await keepUpdated(`${SUBSCRIPTIONS_ROUTE}/${encodeURIComponent(id)}`, update, signal);
+  root.append(
+    pageHeader({ title: id, breadcrumbs: [{ label: "Subscriptions", href: href("subscriptions") }], badges: [status] }),
+    notice,
+    problems,
+    summary,
+    card({ title: "Configuration" }, configuration),
+    card({ title: "Streams", isFlush: true }, streams.element, footer),
+  );
+}
+
+function problemBanners({ status, last_error: error }) {
+  const suspension = "The credential was revoked or lost a scope. To resume, repeat the request that created it.";
+  return [
+    status === "suspended" && banner("warning", h("strong", {}, "Suspended. "), suspension),
+    error && banner("danger", h("strong", {}, `Last error, ${formatTime(error.time)}: `), error.message),
+  ];
+}
+
+function summaryStats({ backlog, holder, lease_ttl_ms, generation }) {
+  return [
+    stat({ label: "Backlog", value: formatBacklogBytes(backlog), hint: `In ${formatBacklogStreams(backlog)}` }),
+    stat({ label: "Lease holder", value: holder ?? "None", hint: `Lease TTL ${formatDuration(lease_ttl_ms)}` }),
+    stat({ label: "Generation", value: formatCount(generation), hint: "Increases with every wake" }),
+  ];
+}
+
+function configurationRows({ type, pattern, webhook, wake_stream, created_at, description }) {
+  return [
+    ["Type", TYPE_LABELS[type]],
+    ["Pattern", pattern && h("span", { class: "mono" }, pattern)],
+    ["Webhook URL", webhook?.url && h("span", { class: "mono" }, webhook.url)],
+    ["Wake stream", wake_stream && streamLink(wake_stream)],
+    ["Created", formatTime(created_at)],
+    ["Description", description],
+  ].filter(([, value]) => value);
+}
+
+/** Return the streams with the largest backlog, in the server's order, so that rows do not move as backlogs change. */
+function selectStreams(streams) {
+  const largest = new Set(streams.toSorted((a, b) => b.backlog_bytes - a.backlog_bytes).slice(0, MAX_ROWS));
+  return streams.filter((stream) => largest.has(stream));
+}
+
+function streamsFooter(count) {
+  if (count > 0) return truncationNote(count, "These streams have the largest backlog.");
+  return emptyState({ icon: "streams", title: "No streams", message: "No stream that you may list is linked yet." });
+}
+
+function streamLink(path) {
+  return session.can("read", path) ? h("a", { href: href("streams", path) }, path) : path;
+}

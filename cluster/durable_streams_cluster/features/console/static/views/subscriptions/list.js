@@ -1,0 +1,116 @@
+/** The list of subscriptions, with a filter. */
+
+import { codeBlock } from "../../components/copy.js";
+import { card, pageHeader } from "../../components/page.js";
+import { emptyState } from "../../components/states.js";
+import { table } from "../../components/table.js";
+import { apiUrl } from "../../lib/api.js";
+import { h } from "../../lib/dom.js";
+import { formatRelativeTime } from "../../lib/format.js";
+import { keepUpdated } from "../../lib/live.js";
+import { patch } from "../../lib/patch.js";
+import { href, updateQuery } from "../../lib/router.js";
+import { session } from "../../lib/session.js";
+import { addShortcut } from "../../lib/shortcuts.js";
+import {
+  MAX_ROWS,
+  SUBSCRIPTIONS_ROUTE,
+  TYPE_LABELS,
+  formatBacklogBytes,
+  formatBacklogStreams,
+  statusBadge,
+  truncationNote,
+} from "./subscription.js";
+
+const NONE = "–";
+
+const COLUMNS = [
+  { header: "Subscription", cell: ({ id }) => clipped(id) },
+  { header: "Status", cell: statusBadge },
+  { header: "Type", cell: ({ type }) => TYPE_LABELS[type] },
+  { header: "Pattern", class: "mono", cell: ({ pattern }) => clipped(pattern ?? NONE) },
+  { header: "Backlog", align: "end", cell: ({ backlog }) => backlogCell(backlog) },
+  { header: "Lease holder", cell: ({ holder }) => clipped(holder ?? NONE) },
+  { header: "Last error", cell: ({ last_error }) => errorCell(last_error) },
+];
+
+/** Render `#/subscriptions?filter=`. */
+export async function renderList({ root, query, signal }) {
+  let subscriptions = [];
+  const list = table({
+    label: "Subscriptions",
+    columns: COLUMNS,
+    rowKey: ({ id }) => id,
+    rowHref: ({ id }) => href("subscriptions", id),
+  });
+  const footer = h("div");
+  const empty = noSubscriptions();
+  const noMatches = emptyState({ icon: "search", title: "No matching subscriptions" });
+  const filter = h("input", {
+    class: "subscription-filter",
+    type: "search",
+    "aria-label": "Filter subscriptions",
+    placeholder: "Filter by ID, pattern or lease holder",
+    value: query.get("filter") ?? "",
+    oninput() {
+      updateQuery({ filter: filter.value || null });
+      show();
+    },
+  });
+
+  function show() {
+    const text = filter.value.toLowerCase();
+    const matches = subscriptions.filter(({ id, pattern, holder }) =>
+      [id, pattern, holder].some((value) => value?.toLowerCase().includes(text)),
+    );
+    list.setRows(matches.slice(0, MAX_ROWS));
+    list.element.hidden = matches.length === 0;
+    empty.hidden = subscriptions.length > 0;
+    noMatches.hidden = subscriptions.length === 0 || matches.length > 0;
+    patch(footer, truncationNote(matches.length, "Use the filter to find the others."));
+  }
+
+  function update(response) {
+    subscriptions = response.subscriptions;
+    show();
+  }
+
+  const notice = await keepUpdated(SUBSCRIPTIONS_ROUTE, update, signal);
+  addShortcut({ keys: "/", description: "Filter subscriptions", run: () => filter.focus(), signal });
+  root.append(
+    pageHeader({ title: "Subscriptions", actions: [filter] }),
+    notice,
+    card({ isFlush: true }, list.element, empty, noMatches, footer),
+  );
+}
+
+function clipped(text) {
+  return h("span", { class: "subscription-text truncate", title: text }, text);
+}
+
+function backlogCell(backlog) {
+  if (backlog.streams === 0) return NONE;
+  return [formatBacklogBytes(backlog), h("span", { class: "muted" }, ` in ${formatBacklogStreams(backlog)}`)];
+}
+
+function errorCell(error) {
+  if (!error) return NONE;
+  return [clipped(error.message), h("span", { class: "muted" }, formatRelativeTime(error.time))];
+}
+
+function noSubscriptions() {
+  const command = [
+    `curl -X PUT ${apiUrl(`${SUBSCRIPTIONS_ROUTE}/my-workers`)}`,
+    ...(session.isAuthEnabled ? ['-H "Authorization: Bearer $TOKEN"'] : []),
+    "-H 'Content-Type: application/json'",
+    `-d '{"type": "pull-wake", "pattern": "jobs/*", "wake_stream": "wakes"}'`,
+  ].join(" \\\n  ");
+  return emptyState(
+    {
+      icon: "subscriptions",
+      title: "No subscriptions yet",
+      message: "A subscription wakes a worker or calls a webhook when its streams have new data.",
+    },
+    codeBlock(command, { label: "Create a subscription" }),
+  );
+}

@@ -1,0 +1,124 @@
+"""The subscriptions view: backlog, lease holder and last error."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Any
+from urllib.parse import quote
+
+import pytest
+
+from tests.e2e.console.harness import HOSTILE, Console, Deployment, expect
+
+if TYPE_CHECKING:
+    from playwright.sync_api import Locator, Page
+
+pytestmark = pytest.mark.nightly(part="console")
+
+SUBSCRIPTIONS = "/v1/stream/__ds/subscriptions"
+
+
+def subscribe(deployment: Deployment, name: str, prefix: str, **fields: Any) -> str:
+    """Create a pull-wake subscription to ``PREFIXjobs/**``, and return its route."""
+    route = f"{SUBSCRIPTIONS}/{quote(name, safe='')}"
+    spec = {"type": "pull-wake", "pattern": f"{prefix}jobs/**", "wake_stream": f"{prefix}wakes", "lease_ttl_ms": 600_000}
+    deployment.http.put(route, json={**spec, **fields}).raise_for_status()
+    return route
+
+
+def add_work(deployment: Deployment, path: str, size: int) -> None:
+    headers = {"content-type": "text/plain"}
+    deployment.http.put(f"/v1/stream/{quote(path)}", headers=headers, content="x" * size).raise_for_status()
+
+
+def row(page: Page, text: str) -> Locator:
+    return page.get_by_role("row").filter(has_text=text)
+
+
+def test_follows_backlog_and_lease_without_moving_focus(console: Console, deployment: Deployment, prefix: str) -> None:
+    name = f"{prefix}workers"
+    route = subscribe(deployment, name, prefix)
+    page = console.open(deployment, "#/subscriptions")
+    expect(row(page, name)).to_contain_text("Caught up")
+    link = page.get_by_role("link", name=name)
+    link.focus()
+
+    add_work(deployment, f"{prefix}jobs/a", 100)
+    add_work(deployment, f"{prefix}jobs/b", 200)
+    expect(row(page, name)).to_contain_text("300 B in 2 streams")
+    deployment.http.post(f"{route}/claim", json={"worker": "worker-7"}).raise_for_status()
+    expect(row(page, name)).to_contain_text("worker-7")
+    expect(row(page, name)).to_contain_text("Leased")
+    expect(link).to_be_focused()
+    console.check_accessibility()
+
+    page.keyboard.press("Enter")
+    expect(page.get_by_role("heading", level=1)).to_have_text(name)
+    page.reload()
+    expect(row(page, f"{prefix}jobs/b")).to_contain_text("200 B")
+    expect(page.get_by_text("worker-7")).to_be_visible()
+    console.check_accessibility()
+
+
+def test_shows_last_error(console: Console, deployment: Deployment, prefix: str) -> None:
+    name = f"{prefix}workers"
+    subscribe(deployment, name, prefix, description="Resizes uploaded images")
+    deployment.http.post(f"/v1/stream/{prefix}wakes", headers={"stream-closed": "true"}).raise_for_status()
+    add_work(deployment, f"{prefix}jobs/a", 4000)
+
+    page = console.open(deployment, "#/subscriptions")
+    expect(row(page, name)).to_contain_text("Failing")
+    expect(row(page, name)).to_contain_text("wake stream rejected the event")
+    console.screenshot("subscriptions")
+
+    page.get_by_role("link", name=name).click()
+    expect(page.get_by_role("alert")).to_contain_text("wake stream rejected the event")
+    console.check_accessibility()
+    console.screenshot("subscription")
+
+
+def test_filter_is_part_of_the_address(console: Console, open_deployment: Deployment, prefix: str) -> None:
+    for name in ("billing", "search"):
+        subscribe(open_deployment, prefix + name, prefix)
+    page = console.open(open_deployment, "#/subscriptions")
+    page.keyboard.press("/")
+    page.keyboard.type(f"{prefix}bill")
+    expect(page.locator("tbody tr")).to_contain_text([f"{prefix}billing"])
+    page.reload()
+    expect(page.locator("tbody tr")).to_have_count(1)
+    page.get_by_label("Filter subscriptions").fill("nothing has this name")
+    expect(page.get_by_text("No matching subscriptions")).to_be_visible()
+
+
+def test_shows_markup_as_text(console: Console, deployment: Deployment, prefix: str) -> None:
+    name, path = prefix + HOSTILE, f"{prefix}jobs/{HOSTILE}"
+    route = subscribe(deployment, name, prefix, description=HOSTILE)
+    add_work(deployment, path, 1)
+    deployment.http.post(f"{route}/claim", json={"worker": HOSTILE}).raise_for_status()
+
+    page = console.open(deployment, "#/subscriptions")
+    expect(row(page, name).get_by_role("cell", name=HOSTILE, exact=True)).to_be_visible()
+    page.get_by_role("link", name=name).click()
+    expect(page.get_by_role("heading", level=1)).to_have_text(name)
+    expect(page.get_by_role("link", name=path)).to_be_visible()
+    expect(page.get_by_text(HOSTILE, exact=True)).to_have_count(2)
+
+
+def test_shows_only_what_the_token_allows(console: Console, secured_deployment: Deployment, prefix: str) -> None:
+    for team in ("ours", "theirs"):
+        subscribe(secured_deployment, prefix + team, f"{prefix}{team}/")
+
+    page = console.open(secured_deployment, "#/subscriptions", token=secured_deployment.token(f"all:{prefix}ours/"))
+    expect(page.locator("tbody .row-link")).to_have_text([f"{prefix}ours"])
+
+    page = console.open(secured_deployment, "#/subscriptions", token=secured_deployment.token("read:*"))
+    expect(page.get_by_role("alert")).to_contain_text("Permission denied")
+
+
+def test_explains_empty_list_and_unknown_subscription(console: Console, empty_deployment: Deployment) -> None:
+    page = console.open(empty_deployment, "#/subscriptions")
+    expect(page.get_by_text("No subscriptions yet")).to_be_visible()
+    console.check_accessibility()
+    console.screenshot("subscriptions-empty")
+
+    page = console.open(empty_deployment, "#/subscriptions/unknown")
+    expect(page.get_by_role("alert")).to_contain_text("Not found")
