@@ -1,14 +1,15 @@
 /** Tables whose rows are updated in place. */
 
 import { h } from "../lib/dom.js";
+import { patch } from "../lib/patch.js";
 
 const STEPS = { ArrowUp: -1, ArrowDown: 1 };
 
 /**
  * Create a table.
  *
- * `setRows` keeps the nodes of cells that look the same as before, so a refresh preserves the focus and the selection.
- * Such a cell also keeps its listeners, which therefore should depend only on the row's key.
+ * `setRows` updates the existing nodes of each row, so a refresh preserves the focus and the selection.
+ * The nodes also keep their listeners, which therefore should depend only on the row's key.
  *
  * @param {object} options
  * @param {string} options.label The accessible name.
@@ -38,7 +39,9 @@ export function table({ label, columns, rowHref, rowKey = (_row, index) => index
     rowsByKey = new Map();
     rows.forEach((row, index) => {
       const key = rowKey(row, index);
-      rowsByKey.set(key, updateCells(previous.get(key) ?? h("tr"), createCells(row)));
+      const element = previous.get(key) ?? h("tr");
+      patch(element, ...createCells(row));
+      rowsByKey.set(key, element);
     });
     for (const [key, element] of previous) {
       if (!rowsByKey.has(key)) element.remove();
@@ -59,20 +62,6 @@ export function moveRowFocus(container, step) {
   const links = [...container.querySelectorAll(".row-link")];
   const index = links.findIndex((link) => link.closest("tr").contains(document.activeElement));
   links[index < 0 ? 0 : index + step]?.focus();
-}
-
-function updateCells(row, cells) {
-  cells.forEach((cell, index) => {
-    const current = row.children[index];
-    if (!current) {
-      row.append(cell);
-    } else if (!current.isEqualNode(cell)) {
-      const hadFocus = current.contains(document.activeElement);
-      current.replaceWith(cell);
-      if (hadFocus) cell.querySelector("a, button")?.focus({ preventScroll: true });
-    }
-  });
-  return row;
 }
 
 function openRow(event) {
