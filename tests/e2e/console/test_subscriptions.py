@@ -20,7 +20,12 @@ SUBSCRIPTIONS = "/v1/stream/__ds/subscriptions"
 def subscribe(deployment: Deployment, name: str, prefix: str, **fields: Any) -> str:
     """Create a pull-wake subscription to ``PREFIXjobs/**``, and return its route."""
     route = f"{SUBSCRIPTIONS}/{quote(name, safe='')}"
-    spec = {"type": "pull-wake", "pattern": f"{prefix}jobs/**", "wake_stream": f"{prefix}wakes", "lease_ttl_ms": 600_000}
+    spec = {
+        "type": "pull-wake",
+        "pattern": f"{prefix}jobs/**",
+        "wake_stream": f"{prefix}wakes",
+        "lease_ttl_ms": 600_000,
+    }
     deployment.http.put(route, json={**spec, **fields}).raise_for_status()
     return route
 
@@ -61,8 +66,9 @@ def test_follows_backlog_and_lease_without_moving_focus(console: Console, deploy
 
 def test_shows_last_error(console: Console, deployment: Deployment, prefix: str) -> None:
     name = f"{prefix}workers"
+    closed_json = {"content-type": "application/json", "stream-closed": "true"}
+    deployment.http.put(f"/v1/stream/{prefix}wakes", headers=closed_json).raise_for_status()
     subscribe(deployment, name, prefix, description="Resizes uploaded images")
-    deployment.http.post(f"/v1/stream/{prefix}wakes", headers={"stream-closed": "true"}).raise_for_status()
     add_work(deployment, f"{prefix}jobs/a", 4000)
 
     page = console.open(deployment, "#/subscriptions")

@@ -12,7 +12,7 @@ const INTERVAL_MS = 2000;
 const TIMEOUT_MS = 10_000;
 
 /**
- * Fetch a JSON resource now and then repeatedly, and pass each response to `update`.
+ * Poll a JSON resource, and pass each response to `update`.
  *
  * If a later request fails, the view keeps its last data, and the returned element says how old the data is.
  * @param {string} route
