@@ -19,6 +19,7 @@ SUBSCRIPTIONS = "/v1/stream/__ds/subscriptions"
 
 def subscribe(deployment: Deployment, name: str, prefix: str, **fields: Any) -> str:
     """Create a pull-wake subscription to ``PREFIXjobs/**``, and return its route."""
+    deployment.http.put(f"/v1/stream/{prefix}wakes", headers={"content-type": "application/json"}).raise_for_status()
     route = f"{SUBSCRIPTIONS}/{quote(name, safe='')}"
     spec = {
         "type": "pull-wake",
@@ -66,18 +67,17 @@ def test_follows_backlog_and_lease_without_moving_focus(console: Console, deploy
 
 def test_shows_last_error(console: Console, deployment: Deployment, prefix: str) -> None:
     name = f"{prefix}workers"
-    closed_json = {"content-type": "application/json", "stream-closed": "true"}
-    deployment.http.put(f"/v1/stream/{prefix}wakes", headers=closed_json).raise_for_status()
     subscribe(deployment, name, prefix, description="Resizes uploaded images")
+    deployment.http.delete(f"/v1/stream/{prefix}wakes").raise_for_status()
     add_work(deployment, f"{prefix}jobs/a", 4000)
 
     page = console.open(deployment, "#/subscriptions")
     expect(row(page, name)).to_contain_text("Failing")
-    expect(row(page, name)).to_contain_text("wake stream rejected the event")
+    expect(row(page, name)).to_contain_text("wake stream does not exist")
     console.screenshot("subscriptions")
 
     page.get_by_role("link", name=name).click()
-    expect(page.get_by_role("alert")).to_contain_text("wake stream rejected the event")
+    expect(page.get_by_role("alert")).to_contain_text("wake stream does not exist")
     console.check_accessibility()
     console.screenshot("subscription")
 

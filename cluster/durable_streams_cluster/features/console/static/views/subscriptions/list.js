@@ -99,18 +99,16 @@ function errorCell(error) {
 }
 
 function noSubscriptions() {
-  const command = [
-    `curl -X PUT ${apiUrl(`${SUBSCRIPTIONS_ROUTE}/my-workers`)}`,
-    ...(session.isAuthEnabled ? ['-H "Authorization: Bearer $TOKEN"'] : []),
-    "-H 'Content-Type: application/json'",
-    `-d '{"type": "pull-wake", "pattern": "jobs/*", "wake_stream": "wakes"}'`,
-  ].join(" \\\n  ");
+  const authorization = session.isAuthEnabled ? ' -H "Authorization: Bearer $TOKEN"' : "";
+  const put = (route) => `curl -X PUT ${apiUrl(route)} \\\n  -H 'Content-Type: application/json'${authorization}`;
+  const spec = '{"type": "pull-wake", "pattern": "jobs/*", "wake_stream": "wakes"}';
+  const commands = `${put("v1/stream/wakes")}\n${put(`${SUBSCRIPTIONS_ROUTE}/my-workers`)} \\\n  -d '${spec}'`;
   return emptyState(
     {
       icon: "subscriptions",
       title: "No subscriptions yet",
       message: "A subscription wakes a worker or calls a webhook when its streams have new data.",
     },
-    codeBlock(command, { label: "Create a subscription" }),
+    codeBlock(commands, { label: "Create a subscription" }),
   );
 }
