@@ -62,6 +62,15 @@ def test_image_has_no_build_leftovers(container: Container) -> None:
     assert (data.st_uid, data.st_gid) == (10001, 10001)
 
 
+def test_image_contains_web_console(container: Container) -> None:
+    static = "durable_streams_cluster/features/console/static"
+    (installed,) = container.root.glob(f"opt/durable-streams/lib/python3.*/site-packages/{static}")
+    source = ROOT / "cluster" / static
+    assert {path.relative_to(installed) for path in installed.rglob("*")} == {
+        path.relative_to(source) for path in source.rglob("*")
+    }
+
+
 def test_cli_runs_as_non_root_user() -> None:
     container = run("buildah", "from", "--pull=never", build())
     try:

@@ -152,6 +152,7 @@ def test_wheel_contains_only_package_files(archives: dict[str, Path]) -> None:
     assert names == expected
     assert len(metadata_files) == 3
     assert {f"{package.split('/')[1]}/py.typed" for package in PACKAGES} <= names
+    assert "durable_streams_cluster/features/console/static/index.html" in names
 
 
 def test_sdist_contains_only_build_inputs(archives: dict[str, Path]) -> None:
@@ -213,7 +214,7 @@ def installed_version(venv: Path) -> str:
 
 
 def check_serves(server: Server) -> None:
-    """Check that a node starts, stores and returns a stream, and exits with code 0 on SIGTERM."""
+    """Check that a node starts, stores and returns a stream, serves the console, and exits with code 0 on SIGTERM."""
     open_url = urllib.request.build_opener(urllib.request.ProxyHandler({})).open
     text = {"Content-Type": "text/plain"}
     with running(server):
@@ -226,4 +227,6 @@ def check_serves(server: Server) -> None:
             assert response.status in {200, 204}
         with open_url(f"{stream}?offset=-1", timeout=30) as response:
             assert (response.status, response.read()) == (200, b"first")
+        with open_url(f"{server.url}/console/main.js", timeout=30) as response:
+            assert response.headers.get_content_type() == "text/javascript"
         assert server.stop() == 0

@@ -157,7 +157,10 @@ def format_response(exchange: Exchange) -> str:
     Headers that every response or every error must have are asserted and omitted.
     """
     length = exchange.header(b"content-length")
-    omitted = {*COMMON_HEADERS}
+    omitted = {*COMMON_HEADERS, h.SANDBOX}
+    if exchange.status == 200 and exchange.header(b"stream-next-offset") and exchange.body:
+        is_sse = exchange.header(b"content-type") == b"text/event-stream"
+        assert is_sse or h.SANDBOX in exchange.response_headers, "stream content is not sandboxed"
     if length is not None and exchange.method != "HEAD":
         assert int(length) == len(exchange.body), "Content-Length does not match the body"
         omitted.add((b"content-length", length))

@@ -9,11 +9,10 @@ from dataclasses import replace
 
 from durable_streams_client.cli.parser import CommandParser
 from durable_streams_cluster.cli.process import reports_config_errors, serve
-from durable_streams_cluster.cli.serve import EPILOG, add_settings, load, parse_strictly
+from durable_streams_cluster.cli.serve import EPILOG, add_settings, console_fields, load, parse_strictly
 from durable_streams_cluster.cli.workers import WorkerPool
 from durable_streams_cluster.common.limits import Limits
 from durable_streams_cluster.config.gateway import GatewayConfig
-from durable_streams_cluster.config.node import Addresses
 from durable_streams_cluster.config.schema import GATEWAY_SETTINGS, Address
 
 _DESCRIPTION = """\
@@ -63,7 +62,7 @@ def _serve(config: GatewayConfig, worker: int | None) -> int:
         await run_gateway(
             replace(config, limits=limits),
             stopping,
-            lambda addresses: on_ready(_ready_line(addresses)),
+            lambda addresses: on_ready(_ready_line(config, addresses.http, f"ops={addresses.ops}")),
             reuse_port=worker is not None,
         )
 
@@ -79,9 +78,9 @@ def _supervise(config: GatewayConfig, argv: Sequence[str]) -> int:
         try:
             lines = await workers.start(stopping)
             if not stopping.is_set():
-                ops = ",".join(line.partition(" ops=")[2] for line in lines)
+                ops = ",".join(line.partition(" ops=")[2].split()[0] for line in lines)
                 pids = ",".join(map(str, workers.pids()))
-                on_ready(f"ready http={workers.address} ops={ops} pids={pids}")
+                on_ready(_ready_line(config, workers.address, f"ops={ops}", f"pids={pids}"))
             await workers.watch(stopping)
         finally:
             await workers.stop()
@@ -89,5 +88,5 @@ def _supervise(config: GatewayConfig, argv: Sequence[str]) -> int:
     return serve(config.log, config.warnings, config.limits, main, has_store=False)
 
 
-def _ready_line(addresses: Addresses) -> str:
-    return f"ready http={addresses.http} ops={addresses.ops}"
+def _ready_line(config: GatewayConfig, http: Address, *fields: str) -> str:
+    return " ".join(["ready", f"http={http}", *fields, *console_fields(config, http)])

@@ -15,8 +15,17 @@ from durable_streams_client.cli.parser import CommandParser
 from durable_streams_cluster.cli.process import EXIT_OK, report, reports_config_errors, serve
 from durable_streams_cluster.common.errors import ConfigError, DataDirLocked
 from durable_streams_cluster.common.limits import Limits
+from durable_streams_cluster.config.gateway import GatewayConfig
 from durable_streams_cluster.config.node import Addresses, Config
-from durable_streams_cluster.config.schema import BY_KEY, ENV_PREFIX, LISTENERS, SETTINGS, Setting, reject_unknown_key
+from durable_streams_cluster.config.schema import (
+    BY_KEY,
+    ENV_PREFIX,
+    LISTENERS,
+    SETTINGS,
+    Address,
+    Setting,
+    reject_unknown_key,
+)
 
 EPILOG = """\
 Each setting can also be given as an environment variable (DURABLE_STREAMS_DATA_DIR=/data) or in the TOML file
@@ -25,6 +34,7 @@ Each setting can also be given as an environment variable (DURABLE_STREAMS_DATA_
 Many settings have no flag; durable-streams config check lists all node settings. For example:
   log.format, log.level  text or json; debug, info, warning or error (DURABLE_STREAMS_LOG_FORMAT=json)
   drain-timeout          how long in-flight requests may take to finish after SIGTERM (default 10s)
+  console                false switches off the web console at /console/
   traces                 true exports OpenTelemetry traces
   proxy.*                the durable proxy (docs/guides/proxy.md)
 
@@ -192,4 +202,14 @@ def ready_line(config: Config, addresses: Addresses) -> str:
         address = getattr(addresses, name)
         if address is not None:
             fields.append(f"{name}={address}")
+    fields += console_fields(config, addresses.http)
     return " ".join([*fields, f"node={config.node}", f"data={':memory:' if config.in_memory else config.data_dir}"])
+
+
+def console_fields(config: Config | GatewayConfig, http: Address) -> list[str]:
+    """Return the ready line's field with the URL of the web console, or no field if the console is off."""
+    if not config.has_console:
+        return []
+    address = Address("localhost", http.port) if http.is_wildcard else http
+    base_url = config.public_url or f"{'http' if config.tls is None else 'https'}://{address}"
+    return [f"console={base_url}/console/"]

@@ -67,6 +67,12 @@ COMMON: tuple[tuple[bytes, bytes], ...] = (
     (b"cross-origin-resource-policy", b"cross-origin"),
 )
 """The CORS and security headers of every response (PROTOCOL 12.7)."""
+SANDBOX = (b"content-security-policy", b"sandbox; default-src 'none'")
+"""The policy of every body whose content type comes from a client or an upstream server.
+
+Without it, an HTML or SVG stream could run scripts in the server's origin and read the web console's token. No type is
+exempt, because browsers treat a value such as ``text/plain; a=b, text/html`` as HTML.
+"""
 
 ENCODED = "encoded"
 """The error code for a request body with an unsupported coding."""

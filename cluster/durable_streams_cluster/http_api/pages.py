@@ -13,7 +13,7 @@ from durable_streams_cluster.api.interface import ListedStream, Listing, OffsetS
 from durable_streams_cluster.common.work_queue import WorkQueue
 from durable_streams_cluster.http_api import caching, responses
 from durable_streams_cluster.http_api.event_offsets import inject_offsets
-from durable_streams_cluster.http_api.headers import COMMON, format_sortable_time, format_time
+from durable_streams_cluster.http_api.headers import COMMON, SANDBOX, format_sortable_time, format_time
 from durable_streams_cluster.http_api.requests import ReadRequest
 from durable_streams_cluster.http_api.responses import Response
 
@@ -67,7 +67,7 @@ def response(
     ``cursor`` is given for long-polls. ``coding`` selects the ETag; the caller compresses the body.
     """
     from_now = request.at is OffsetSentinel.NOW
-    headers = [*COMMON, responses.next_offset(page.next)]
+    headers = [*COMMON, SANDBOX, responses.next_offset(page.next)]
     if page.up_to_date:
         headers.append(responses.UP_TO_DATE)
     if page.closed:

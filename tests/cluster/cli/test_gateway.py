@@ -100,7 +100,9 @@ class ReadyLine:
 
     def __init__(self, server: GatewayServer) -> None:
         assert server.process is not None
-        match = re.fullmatch(r"ready http=(\S+) ops=(\S+?)(?: pids=(\S+))?", server.process.ready_line)
+        match = re.fullmatch(
+            r"ready http=(\S+) ops=(\S+?)(?: pids=(\S+))? console=http://\1/console/", server.process.ready_line
+        )
         assert match, server.process.ready_line
         self.http = f"http://{match[1]}"
         self.ops = [f"http://{address}" for address in match[2].split(",")]

@@ -70,18 +70,31 @@ def test_signal_drains_and_exits_cleanly(number: int, capsys: pytest.CaptureFixt
     assert run("serve", "--node", "n7", "--data-dir", "/tmp/my data", node=node) == 0
     assert node.drained
     out, err = capsys.readouterr()
-    assert out == "ready http=127.0.0.1:1111 ops=[::1]:2222 node=n7 data=/tmp/my data\n"
+    addresses = "http=127.0.0.1:1111 ops=[::1]:2222 console=http://127.0.0.1:1111/console/"
+    assert out == f"ready {addresses} node=n7 data=/tmp/my data\n"
     assert f"draining; a second signal exits immediately signal={signal.Signals(number).name}" in err
 
 
 def test_ready_line_lists_every_listener() -> None:
     addresses = Addresses(*(Address("127.0.0.1", port) for port in (4437, 4438, 4439, 4440)))
-    config = Config.load({}, {}, None)
+    config = Config.load({}, {"DURABLE_STREAMS_CONSOLE": "false"}, None)
     assert serve.ready_line(config, addresses) == (
         "ready http=127.0.0.1:4437 grpc=127.0.0.1:4438 peer=127.0.0.1:4439 ops=127.0.0.1:4440 node=n1 data=./data"
     )
     memory = Config.load({"in-memory": "true"}, {}, None)
     assert serve.ready_line(memory, addresses).endswith(" node=n1 data=:memory:")
+
+
+@pytest.mark.parametrize(
+    ("host", "flags", "url"),
+    [
+        ("::1", {}, "http://[::1]:80/console/"),
+        ("::", {}, "http://localhost:80/console/"),
+        ("::", {"public-url": "https://example.com/streams/"}, "https://example.com/streams/console/"),
+    ],
+)
+def test_ready_line_has_console_url_that_a_browser_can_open(host: str, flags: dict[str, str], url: str) -> None:
+    assert f" console={url} " in serve.ready_line(Config.load(flags, {}, None), Addresses(Address(host, 80)))
 
 
 @pytest.mark.parametrize(

@@ -37,8 +37,8 @@ class ClusterConsole:
         if note:
             self._print(self._out, note)
 
-    def print_ready(self, plan: ClusterPlan, pids: Mapping[str, int], leader: str) -> None:
-        """Print the startup banner and the ready line. ``leader`` is empty if there is no leader."""
+    def print_ready(self, plan: ClusterPlan, pids: Mapping[str, int], leader: str, console_url: str) -> None:
+        """Print the startup banner and the ready line. ``leader`` and ``console_url`` are empty if there is none."""
         nodes = plan.nodes
         self._print(self._out, "")
         self._print(
@@ -56,6 +56,8 @@ class ClusterConsole:
                 f"  {node.url}  pid {pids[node.name]}",
                 (role, _HIGHLIGHT_STYLE),
             )
+        if console_url:
+            self._print(self._out, f"\nweb console:  {console_url}")
         first, second, third = (nodes * 3)[:3]
         curl, text = "curl -i", "-H 'Content-Type: text/plain'"
         self._print(self._out, "\ntry it in another terminal, on any node:")

@@ -61,6 +61,8 @@ class NodeProcess:
         self.is_ready = False
         self.was_ready = False
         """Whether the node has been ready before, so that the next start is a restart."""
+        self.console_url = ""
+        """The URL of the node's web console, from its ready line. Empty if the console is off."""
         self.exit_code: int | None = None
         """The exit code of the last process. A negative code is the negated signal number."""
 
@@ -104,7 +106,10 @@ class Supervisor:
             if exit_code is not None:
                 return exit_code
             await self._wait_for_change()
-        self._console.print_ready(self._plan, self.pids(), await self._find_leader())
+        leader = await self._find_leader()
+        # A console stops working with its node, and the banner suggests killing the leader.
+        host = next((child for child in self._children if child.node.name != leader), self._children[0])
+        self._console.print_ready(self._plan, self.pids(), leader, host.console_url)
         return None
 
     async def watch(self) -> None:
@@ -197,6 +202,7 @@ class Supervisor:
         async for line in _read_lines(process.stdout):
             if line.startswith("ready ") and not child.is_ready:
                 child.is_ready = True
+                child.console_url = match[1] if (match := re.search(r" console=(\S+)", line)) else ""
                 if child.was_ready:
                     self._console.print_restarted(child.node, process.pid)
                 child.was_ready = True

@@ -37,7 +37,7 @@ from durable_streams_cluster.http_api.extensions import (
     Route,
     Send,
 )
-from durable_streams_cluster.http_api.headers import COMMON
+from durable_streams_cluster.http_api.headers import COMMON, SANDBOX
 from durable_streams_cluster.streams.offsets import Offset
 from durable_streams_cluster.telemetry.metrics import Metrics
 
@@ -95,7 +95,7 @@ class PassthroughApi:
                 upstream.close()
                 raise
             relayed = relay.rename_reserved(upstream_headers, is_passthrough=True)
-            headers = [*COMMON, relay.SANDBOX, *relay.expose([*locations, *relayed])]
+            headers = [*COMMON, SANDBOX, *relay.expose([*locations, *relayed])]
             if response_id is None:  # No recorder takes over the slot, and the upstream connection stays in use.
                 with closing(upstream):
                     await relay.send_unrecorded(upstream, upstream.status, headers, request.send, self._max_bytes)

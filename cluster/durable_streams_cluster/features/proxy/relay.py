@@ -6,9 +6,6 @@ from durable_streams_cluster.egress.headers import RawHeaders
 from durable_streams_cluster.http_api.extensions import ResponseAborted, Send
 from durable_streams_cluster.http_api.responses import Header
 
-SANDBOX: Header = (b"content-security-policy", b"sandbox; default-src 'none'")
-"""The policy of a body with an upstream content type. Without it, upstream HTML could run scripts in our origin."""
-
 
 def rename_reserved(headers: RawHeaders, *, is_passthrough: bool = False) -> list[Header]:
     """Return upstream headers under the names that the client gets."""

@@ -29,7 +29,7 @@ from durable_streams_cluster.features.proxy.signed_urls import SignatureStatus
 from durable_streams_cluster.http_api import requests
 from durable_streams_cluster.http_api import responses as status
 from durable_streams_cluster.http_api.extensions import ExtensionHost, HttpApi, Message, Request, RequestRejected, Route
-from durable_streams_cluster.http_api.headers import COMMON
+from durable_streams_cluster.http_api.headers import COMMON, SANDBOX
 from durable_streams_cluster.http_api.requests import ReadMode
 from durable_streams_cluster.http_api.responses import CLOSED, Header, Response
 
@@ -159,7 +159,7 @@ class ProxyApi:
 
     async def _send_upstream_error(self, request: Request, upstream: UpstreamResponse, headers: RawHeaders) -> None:
         """Relay an unsuccessful response as a 502 (PROXY_PROTOCOL 4.1)."""
-        own_headers = [*COMMON, (b"content-type", _content_type(headers)), _NO_STORE, relay.SANDBOX]
+        own_headers = [*COMMON, (b"content-type", _content_type(headers)), _NO_STORE, SANDBOX]
         all_headers = [*own_headers, *_describe_upstream(upstream.status, headers)]
         await relay.send_unrecorded(upstream, 502, all_headers, request.send, self._max_bytes)
 

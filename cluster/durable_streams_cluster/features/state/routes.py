@@ -14,7 +14,7 @@ from durable_streams_cluster.common.limits import MIB
 from durable_streams_cluster.common.work_queue import SIZE_CLASS_LIMITS, WorkQueue
 from durable_streams_cluster.features.state.materialize import EventTooLargeError, MaterializedRows
 from durable_streams_cluster.http_api import caching, responses
-from durable_streams_cluster.http_api.headers import COMMON
+from durable_streams_cluster.http_api.headers import COMMON, SANDBOX
 from durable_streams_cluster.http_api.requests import ReadRequest
 from durable_streams_cluster.http_api.responses import Response
 from durable_streams_cluster.streams.json_mode import BATCH_BYTES
@@ -76,7 +76,7 @@ class StateView:
         body = b"[%b]" % b",".join(events)
         self._budget.check(len(body))
         offset = until if until is not None and until.position < page.next.position else page.next
-        headers = [*COMMON, responses.next_offset(offset), (b"cache-control", caching.NO_STORE)]
+        headers = [*COMMON, SANDBOX, responses.next_offset(offset), (b"cache-control", caching.NO_STORE)]
         if offset == page.next:
             headers += [responses.UP_TO_DATE] * page.up_to_date + [responses.CLOSED] * page.closed
         headers.append((b"content-type", page.content_type.encode()))

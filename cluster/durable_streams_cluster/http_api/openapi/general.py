@@ -58,7 +58,13 @@ SECTION = Section(
             name="getIntroduction",
             request="GET /",
             summary="Show a short introduction",
-            responses={200: Success("Commands to try.", content=_TEXT)},
+            responses={
+                200: Success("Commands to try.", content=_TEXT),
+                302: Success(
+                    "The client accepts `text/html`, and the web console is on.",
+                    [Header("Location", "The relative URL of the web console.")],
+                ),
+            },
         ),
         Operation(
             name="getOpenApi",

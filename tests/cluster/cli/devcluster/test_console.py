@@ -17,6 +17,8 @@ three nodes ready on this machine: acknowledged writes are on 2 of 3 nodes, so a
   n2  http://127.0.0.1:4447  pid 12  leader
   n3  http://127.0.0.1:4457  pid 13
 
+web console:  http://127.0.0.1:4437/console/
+
 try it in another terminal, on any node:
   curl -i -X PUT  http://127.0.0.1:4437/v1/stream/hello -H 'Content-Type: text/plain'
   curl -i -X POST http://127.0.0.1:4447/v1/stream/hello -H 'Content-Type: text/plain' -d 'first'
@@ -47,22 +49,23 @@ def console(out: io.StringIO) -> ClusterConsole:
 
 
 def test_banner(console: ClusterConsole, out: io.StringIO) -> None:
-    console.print_ready(THREE_NODES, PIDS, "n2")
+    console.print_ready(THREE_NODES, PIDS, "n2", "http://127.0.0.1:4437/console/")
     assert out.getvalue() == BANNER
 
 
 def test_single_node_banner(console: ClusterConsole, out: io.StringIO) -> None:
-    console.print_ready(plan_cluster(1, "d", 80), {"n1": 11}, "n1")
+    console.print_ready(plan_cluster(1, "d", 80), {"n1": 11}, "n1", "")
     output = out.getvalue()
     assert "one node ready on this machine: acknowledged writes survive kill -9 and power loss" in output
     assert "kill -9 11" not in output
+    assert "web console" not in output
     assert output.endswith(
         "\npress Ctrl-C to stop the node\nready http=127.0.0.1:80 ops=127.0.0.1:83 nodes=n1 pids=11 data=d\n"
     )
 
 
 def test_banner_without_leader_suggests_killing_first_node(console: ClusterConsole, out: io.StringIO) -> None:
-    console.print_ready(THREE_NODES, PIDS, "")
+    console.print_ready(THREE_NODES, PIDS, "", "")
     assert "kill a node to test failover:  kill -9 11" in out.getvalue()
     assert "  leader" not in out.getvalue()
 
