@@ -155,6 +155,7 @@ def test_all_panels_have_data_and_no_alert_fires(tmp_path: Path) -> None:
         wait_until(has_no_alerts, lambda: f"alerts on a healthy cluster: {monitor.alerts()}")
         absent = {name for name in metric_names(RULES) if not monitor.query(name)}
         assert absent <= OPTIONAL_METRICS | POSTGRES_METRICS
+        assert len(monitor.query("durable_streams_raft_term")) == cluster.nodes  # Panels use it to exclude gateways.
         for name in ("http_request", "grpc_call", "commit", "delivery"):
             assert monitor.query(f"sum(durable_streams_{name}_seconds_sum) > 0"), name
         time.sleep(SOAK_S)
@@ -190,6 +191,25 @@ def test_queries_filter_by_namespace_and_job() -> None:
     for _, expression in QUERIES:
         for selector in re.findall(r"durable_streams_\w+(\{[^}]*\})?", expression):
             assert selector.startswith('{namespace=~"$namespace",job=~"$job"'), expression
+
+
+@pytest.mark.parametrize(("title", "metric"), [("Appends", "appends"), ("Bytes appended", "append_bytes")])
+def test_append_through_gateway_is_counted_once(tmp_path: Path, title: str, metric: str) -> None:
+    values_by_series = {
+        f'durable_streams_{metric}_total{{job="streams",instance="gateway"}}': "0+4x20",
+        f'durable_streams_{metric}_total{{job="streams",instance="node"}}': "0+4x20",
+        'durable_streams_raft_term{job="streams",instance="node"}': "1+0x20",
+    }
+    query = substitute_variables(dict(QUERIES)[title])
+    case = {
+        "interval": "1s",
+        "input_series": [{"series": series, "values": values} for series, values in values_by_series.items()],
+        "promql_expr_test": [{"expr": f"round({query})", "eval_time": "20s", "exp_samples": [{"value": 4}]}],
+    }
+    path = tmp_path / "test.yml"
+    path.write_text(yaml.safe_dump({"evaluation_interval": "1s", "tests": [case]}))
+    result = subprocess.run(["promtool", "test", "rules", str(path)], capture_output=True, text=True, check=False)
+    assert result.returncode == 0, result.stdout + result.stderr
 
 
 @pytest.mark.parametrize("role", ["node", "gateway"])
