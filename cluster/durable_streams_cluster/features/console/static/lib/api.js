@@ -8,6 +8,9 @@ const TRANSIENT_STATUSES = new Set([0, 408, 429, 502, 503, 504]);
 const MIN_BACKOFF_MS = 200;
 const MAX_BACKOFF_MS = 3000;
 
+/** The prefix of internal streams, which a grant for all streams does not cover. */
+export const RESERVED_PREFIX = "__ds/";
+
 /** The bearer token, or null. It belongs to this tab and is discarded when the tab closes. */
 export const token = storedValue("sessionStorage", "token");
 
@@ -27,21 +30,30 @@ export class ApiError extends Error {
   }
 }
 
-/** Return the absolute URL of a route, such as `v1/whoami`, under the server's mount point. */
+/**
+ * Return the absolute URL of a route, such as `v1/whoami`, under the server's mount point.
+ *
+ * @throws {ApiError} The route has a dot segment. The browser would resolve it, and send the request to another route.
+ */
 export function apiUrl(route, query = {}) {
+  if (route.split("/").some((segment) => segment === "." || segment === "..")) {
+    throw invalidPath('A path must not have a "." or ".." segment.');
+  }
   return `${BASE_URL}${route}${encodeQuery(query)}`;
 }
 
 /**
  * Return the route of a stream.
  *
- * @throws {ApiError} The path has a dot segment. The browser would resolve it, and send the request to another route.
+ * @throws {ApiError} The path is reserved. Its route belongs to the subscription API.
  */
 export function streamPath(path) {
-  if (path.split("/").some((segment) => segment === "." || segment === "..")) {
-    throw new ApiError({ status: 400, code: "bad_request", message: 'A path must not have a "." or ".." segment.' });
-  }
+  if (path.startsWith(RESERVED_PREFIX)) throw invalidPath(`Paths under "${RESERVED_PREFIX}" are reserved.`);
   return `v1/stream/${encodePath(path)}`;
+}
+
+function invalidPath(message) {
+  return new ApiError({ status: 400, code: "bad_request", message });
 }
 
 /**

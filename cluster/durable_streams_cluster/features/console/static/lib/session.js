@@ -1,9 +1,6 @@
 /** The caller's permissions. Views use them to hide what is not allowed; only the server enforces them. */
 
-import { getJson } from "./api.js";
-
-/** The prefix of internal streams, which a grant for all streams does not cover. */
-const RESERVED_PREFIX = "__ds/";
+import { RESERVED_PREFIX, getJson } from "./api.js";
 
 /** The last response of `GET /v1/whoami`. */
 let caller = null;
