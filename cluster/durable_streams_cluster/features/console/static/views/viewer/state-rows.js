@@ -27,6 +27,8 @@ export class StateRows {
    */
   types = new Map();
   lastPage = null;
+  /** The rows whose value is not an object. The table shows such a value as one field, which is never merged. */
+  #nonObjectRows = new WeakSet();
   #rowCount = 0;
   #chars = 0;
   #reader;
@@ -63,11 +65,14 @@ export class StateRows {
 
   #apply({ type, key, value, headers }) {
     const rows = this.types.get(type) ?? new Map();
-    const fields = rows.get(key) ?? new Map();
-    if (rows.has(key)) this.#account(-1, type, key, fields);
+    const existing = rows.get(key);
+    if (existing) this.#account(-1, type, key, existing);
     if (headers.operation === "delete") {
       rows.delete(key);
     } else {
+      const isMerge = existing && isObject(value) && !this.#nonObjectRows.has(existing);
+      const fields = isMerge ? existing : new Map();
+      if (!isObject(value)) this.#nonObjectRows.add(fields);
       for (const [name, field] of Object.entries(isObject(value) ? value : { value: value ?? null })) {
         fields.set(name, JSON.stringify(field));
       }
