@@ -150,18 +150,18 @@ def delete_stream(view: StreamView, ref: StreamRef, meta: StreamMeta) -> tuple[b
         Whether the stream was only soft-deleted, and the writes.
     """
     assert not meta.deleted
-    uncount = PutGroup(view.group_state().count_stream(meta.path, -1))
+    decrement_count = PutGroup(view.group_state().count_stream(meta.path, -1))
     if meta.forks > 0:
         soft_deleted = replace(meta, deleted=True, expiry_due=None, user_metadata_bytes=0, leases=())
         drop_user_metadata = [PutUserMetadata(ref, None)] if meta.user_metadata_bytes else []
         return True, [
-            uncount,
+            decrement_count,
             *_unschedule_expiry(ref, meta),
             *drop_user_metadata,
             *leases.drop_all(ref, meta),
             *retention.put_meta_and_free(ref, soft_deleted),
         ]
-    writes = [uncount, *leases.drop_all(ref, meta)]
+    writes = [decrement_count, *leases.drop_all(ref, meta)]
     while True:
         writes += [*_unschedule_expiry(ref, meta), *compaction.drop_prefixes(ref, meta), DropStream(ref, meta)]
         if meta.parent is None:

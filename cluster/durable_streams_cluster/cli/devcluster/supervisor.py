@@ -107,7 +107,7 @@ class Supervisor:
                 return exit_code
             await self._wait_for_change()
         leader = await self._find_leader()
-        # A console stops working with its node, and the banner suggests killing the leader.
+        # Print the console URL of a follower. The banner suggests killing the leader, which would stop its console.
         host = next((child for child in self._children if child.node.name != leader), self._children[0])
         self._console.print_ready(self._plan, self.pids(), leader, host.console_url)
         return None

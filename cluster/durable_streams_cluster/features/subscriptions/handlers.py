@@ -33,7 +33,7 @@ from durable_streams_cluster.features.subscriptions.signing import Keyring
 MAX_LISTED_STREAMS = 10_000
 """Maximum number of streams that one ``SubscriptionInfo`` lists."""
 MAX_BACKLOG_LOOKUPS = 2_000
-"""Number of streams that one request looks up to measure backlogs. The subscriptions of a listing share it equally."""
+"""Maximum stream lookups per request to measure backlogs. A listing divides them among its subscriptions."""
 
 
 class LocalSubscriptions:

@@ -54,7 +54,7 @@ class Lease(msgspec.Struct, frozen=True, omit_defaults=True):
     wake: Wake | None = None
     """The active wake, or None if the subscription is idle."""
     last_error: DeliveryFailure | None = None
-    """The cause of the last delivery attempt's failure, or None if it did not fail."""
+    """The failure of the last delivery attempt, or None if it did not fail."""
     ended_by: str = ""
     """Idempotency key of the request that ended the last wake."""
 

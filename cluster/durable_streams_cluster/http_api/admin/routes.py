@@ -23,7 +23,7 @@ _ROUTES = {
 
 
 class ClusterAdmin(Protocol):
-    """The operations behind the routes: ``AdminService`` on a node, and ``RemoteAdmin`` on a gateway."""
+    """The operations that the routes call: ``AdminService`` on a node, and ``RemoteAdmin`` on a gateway."""
 
     async def status(self, *, members_only: bool) -> StatusResponse:
         """Return the members' status in bounded time. Raises ClusterError."""
