@@ -95,7 +95,7 @@ def test_shows_details_and_lineage(console: Console, deployment: Deployment, pre
 
     details = page.get_by_label("Stream details")
     expect(details.get_by_role("link")).to_have_text([f"{prefix}chat", f"{prefix}draft"])
-    for text in ("KiB", "Trip to Oslo", "without use", "without renewal"):
+    for text in ("KiB", "Trip to Oslo", "without a read or an append", "without renewal"):
         expect(details).to_contain_text(text)
     console.check_accessibility()
     console.screenshot("stream")

@@ -8,12 +8,16 @@
 
 import { session } from "./lib/session.js";
 
-/** @type {{id: string, label: string, keys: string, isAllowed: () => boolean, view: (path: string) => object}[]} */
+/**
+ * @type {{id: string, label: string, keys: string, requirement: string, isAllowed: () => boolean,
+ *   view: (path: string) => object}[]}
+ */
 export const SECTIONS = [
   {
     id: "streams",
     label: "Streams",
     keys: "g s",
+    requirement: "a scope on streams, such as list or read",
     isAllowed: () => ["list", "read", "create", "append", "delete"].some((operation) => session.canAny(operation)),
     view: (path) => (path ? import("./views/stream/index.js") : import("./views/streams/index.js")),
   },
@@ -21,6 +25,7 @@ export const SECTIONS = [
     id: "subscriptions",
     label: "Subscriptions",
     keys: "g u",
+    requirement: "the subscribe scope",
     isAllowed: () => session.maySubscribe,
     view: () => import("./views/subscriptions/index.js"),
   },
@@ -28,6 +33,7 @@ export const SECTIONS = [
     id: "cluster",
     label: "Cluster",
     keys: "g c",
+    requirement: "the admin scope",
     isAllowed: () => session.isAdmin,
     view: () => import("./views/cluster/index.js"),
   },

@@ -36,7 +36,10 @@ async function render(root, { section: id, path, query }, signal) {
   const section = SECTIONS.find((candidate) => candidate.id === id);
   try {
     if (id && !section) throw new ApiError({ status: 404, message: "The console has no page at this address." });
-    if (!section?.isAllowed()) throw new ApiError({ status: 403, message: "Your scopes do not allow this page." });
+    if (!section?.isAllowed()) {
+      const message = `This page needs a token with ${section?.requirement ?? "at least one scope"}.`;
+      throw new ApiError({ status: 403, message });
+    }
     const view = await section.view(path);
     signal.throwIfAborted();
     await view.render({ root, path, query, signal });

@@ -82,7 +82,7 @@ function offsetLabel(offset) {
 
 function describeExpiry({ ttlSeconds, expiresAt }) {
   if (ttlSeconds === undefined) return expiresAt ? formatTime(expiresAt) : "Never";
-  return `After ${formatDuration(ttlSeconds * 1000)} without use. Viewing the messages counts as use.`;
+  return `After ${formatDuration(ttlSeconds * 1000)} without a read or an append. This page reads the stream.`;
 }
 
 /** Indent JSON text. Numbers keep their digits in browsers that have `JSON.rawJSON`. */

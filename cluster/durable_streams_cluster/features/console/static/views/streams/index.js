@@ -1,8 +1,8 @@
 /** The stream list: a prefix search, one page of streams, and paging controls. */
 
 import { button } from "../../components/button.js";
-import { icon } from "../../components/icon.js";
 import { card, pageHeader } from "../../components/page.js";
+import { searchField } from "../../components/search.js";
 import { banner, errorState, loadingState } from "../../components/states.js";
 import { tabs } from "../../components/tabs.js";
 import { h, loadStyles, replace } from "../../lib/dom.js";
@@ -88,7 +88,7 @@ function searchForm(prefix, onPrefix, signal) {
     if (isStream) navigate(href("streams", path));
   }
 
-  return h("form", { class: "streams-search", role: "search", onsubmit }, icon("search"), input, h("kbd", "/"));
+  return h("form", { class: "streams-search", role: "search", onsubmit }, searchField(input));
 }
 
 /** Return the panel that shows the page at a position and keeps it current. */

@@ -21,7 +21,7 @@ import {
 
 const COLUMNS = [
   { header: "Stream", cell: ({ path }) => streamLink(path) },
-  { header: "Linked by", cell: ({ link_type }) => (link_type === "explicit" ? "Path" : "Pattern") },
+  { header: "Matched by", cell: ({ link_type }) => (link_type === "explicit" ? "Path" : "Pattern") },
   { header: "Acknowledged offset", class: "mono", cell: ({ acked_offset }) => acked_offset },
   { header: "Backlog", align: "end", cell: ({ backlog_bytes }) => formatBytes(backlog_bytes) },
 ];
@@ -96,5 +96,6 @@ function streamsFooter(count) {
 }
 
 function streamLink(path) {
-  return session.can("read", path) ? h("a", { href: href("streams", path) }, path) : path;
+  if (!session.can("read", path)) return h("span", { class: "mono" }, path);
+  return h("a", { class: "mono", href: href("streams", path) }, path);
 }

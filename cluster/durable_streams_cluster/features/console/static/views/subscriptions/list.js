@@ -2,6 +2,7 @@
 
 import { codeBlock } from "../../components/copy.js";
 import { card, pageHeader } from "../../components/page.js";
+import { searchField } from "../../components/search.js";
 import { emptyState } from "../../components/states.js";
 import { table } from "../../components/table.js";
 import { apiUrl } from "../../lib/api.js";
@@ -27,7 +28,7 @@ const NONE = "–";
 const COLUMNS = [
   { header: "Subscription", cell: ({ id }) => clipped(id) },
   { header: "Status", cell: statusBadge },
-  { header: "Type", cell: ({ type }) => TYPE_LABELS[type] },
+  { header: "Type", cell: ({ type }) => clipped(TYPE_LABELS[type]) },
   { header: "Pattern", class: "mono", cell: ({ pattern }) => clipped(pattern ?? NONE) },
   { header: "Backlog", align: "end", cell: ({ backlog }) => backlogCell(backlog) },
   { header: "Lease holder", cell: ({ holder }) => clipped(holder ?? NONE) },
@@ -47,7 +48,6 @@ export async function renderList({ root, query, signal }) {
   const empty = noSubscriptions();
   const noMatches = emptyState({ icon: "search", title: "No matching subscriptions" });
   const filter = h("input", {
-    class: "subscription-filter",
     type: "search",
     "aria-label": "Filter subscriptions",
     placeholder: "Filter by ID, pattern or lease holder",
@@ -78,7 +78,8 @@ export async function renderList({ root, query, signal }) {
   const notice = await keepUpdated(SUBSCRIPTIONS_ROUTE, update, signal);
   addShortcut({ keys: "/", description: "Filter subscriptions", run: () => filter.focus(), signal });
   root.append(
-    pageHeader({ title: "Subscriptions", actions: [filter] }),
+    pageHeader({ title: "Subscriptions" }),
+    h("div", { class: "toolbar" }, searchField(filter)),
     notice,
     card({ isFlush: true }, list.element, empty, noMatches, footer),
   );
@@ -99,7 +100,7 @@ function errorCell(error) {
 }
 
 function noSubscriptions() {
-  const authorization = session.isAuthEnabled ? ' -H "Authorization: Bearer $TOKEN"' : "";
+  const authorization = session.isAuthEnabled ? ' -H "Authorization: Bearer $DURABLE_STREAMS_TOKEN"' : "";
   const put = (route) => `curl -X PUT ${apiUrl(route)} \\\n  -H 'Content-Type: application/json'${authorization}`;
   const spec = '{"type": "pull-wake", "pattern": "jobs/*", "wake_stream": "wakes"}';
   const commands = `${put("v1/stream/wakes")}\n${put(`${SUBSCRIPTIONS_ROUTE}/my-workers`)} \\\n  -d '${spec}'`;

@@ -12,6 +12,8 @@ import { VirtualList } from "./virtual-list.js";
 const MAX_COLUMNS = 24;
 const MAX_TYPES = 200;
 const MAX_CELL_CHARS = 120;
+const MIN_COLUMN_CHARS = 6;
+const MAX_COLUMN_CHARS = 32;
 /** The columns are the fields of this many rows from the top. */
 const SAMPLE_ROWS = 200;
 
@@ -98,7 +100,14 @@ export class TablePane {
     const names = new Set();
     for (const { fields } of sample) for (const name of fields.keys()) if (names.size < MAX_COLUMNS) names.add(name);
     this.#columns = [...names];
-    this.#list.element.style.setProperty("--columns", names.size + 1);
+    const widths = [
+      columnChars(sample.map(({ name }) => name)),
+      ...this.#columns.map((name) => columnChars([name, ...sample.map(({ fields }) => fields.get(name) ?? "")])),
+    ];
+    const { style } = this.#list.element;
+    style.setProperty("--column-tracks", widths.map((chars) => `minmax(0, ${chars}fr)`).join(" "));
+    style.setProperty("--row-chars", widths.reduce((sum, chars) => sum + chars));
+    style.setProperty("--columns", widths.length);
     const renderHeader = (name) => h("div", { role: "columnheader" }, renderText(name.slice(0, MAX_CELL_CHARS)));
     replace(this.#header, ["Key", ...names].map(renderHeader));
   }
@@ -116,6 +125,12 @@ export class TablePane {
       this.#columns.map((column) => renderCell(fields.get(column))),
     );
   }
+}
+
+/** Return a column width, in characters, for these texts. It is rounded up so that live updates rarely change it. */
+function columnChars(texts) {
+  const longest = Math.max(MIN_COLUMN_CHARS, ...texts.map((text) => text.length));
+  return Math.min(MAX_COLUMN_CHARS, Math.ceil(longest / 4) * 4);
 }
 
 function openRow({ fields }) {
