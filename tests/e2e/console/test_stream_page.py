@@ -206,6 +206,6 @@ def test_prefix_token_sees_nothing_outside_its_prefix(
     create_stream(secured_deployment, f"{prefix}ann/copy", Stream_Forked_From=stream_url(f"{prefix}bob/plan"))
     token = secured_deployment.token(f"all:{prefix}ann/")
     page = console.open(secured_deployment, stream_link(f"{prefix}ann/copy"), token=token)
-    expect(page.get_by_text("A stream that your token may not list")).to_be_visible()
+    expect(page.get_by_text("A stream that your token cannot list")).to_be_visible()
     page.evaluate("(link) => (location.hash = link)", stream_link(f"{prefix}bob/plan"))
     expect(page.get_by_role("heading", name="Permission denied")).to_be_visible()

@@ -21,7 +21,7 @@ export async function fetchAncestors(stream, signal) {
   while (child.forkOffset) {
     const { forkedFrom: path, forkOffset } = child;
     if (ancestors.length === MAX_ANCESTORS) return [{ note: "Earlier sources" }, ...ancestors];
-    if (path === undefined) return [{ note: "A stream that your token may not list", forkOffset }, ...ancestors];
+    if (path === undefined) return [{ note: "A stream that your token cannot list", forkOffset }, ...ancestors];
     child = await findListedStream(path, signal);
     if (child === null) return [{ note: `${path} (deleted)`, forkOffset }, ...ancestors];
     ancestors.unshift({ path, forkOffset });

@@ -41,7 +41,7 @@ export function restrictedState(prefix) {
     ...[...paths].map((path) => [path, href("streams", path)]),
   ].slice(0, MAX_LINKS);
   const message = [
-    prefix ? `Your token may not list "${prefix}".` : "Your token cannot list all streams.",
+    prefix ? `Your token cannot list "${prefix}".` : "Your token cannot list all streams.",
     session.canAny("read") && "To open a stream, type its full path above and press Enter.",
     links.length > 0 && "You have access to:",
   ];
