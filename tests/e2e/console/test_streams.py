@@ -27,7 +27,8 @@ def listed_paths(page: Page) -> Locator:
 
 def test_filters_by_prefix_and_pages_in_both_directions(console: Console, deployment: Deployment, prefix: str) -> None:
     paths = [f"{prefix}logs/{number:02}" for number in range(PAGE_SIZE + 5)]
-    for path in [*paths, f"{prefix}other"]:
+    # "first" makes the unfiltered page differ, so that the test waits for the filter before it turns the page.
+    for path in [f"{prefix}first", *paths, f"{prefix}other"]:
         create_stream(deployment, path)
     page = console.open(deployment, "#/streams")
     expect(listed_paths(page).first).to_be_visible()
