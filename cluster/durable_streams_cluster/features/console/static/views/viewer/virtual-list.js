@@ -17,6 +17,8 @@ export class VirtualList {
   #rows = [];
   #nodes = new Map();
   #body;
+  /** Has the height of all rows, and contains the body. */
+  #track;
   #options;
   #selectedKey = null;
   #scrollTop = 0;
@@ -36,6 +38,7 @@ export class VirtualList {
     const { label, header, signal } = options;
     this.#options = options;
     this.#body = h("div", { class: "virtual-body", role: header ? "rowgroup" : "presentation" });
+    this.#track = h("div", { class: "virtual-track", role: "presentation" }, this.#body);
     this.element = h(
       "div",
       {
@@ -48,7 +51,7 @@ export class VirtualList {
         onkeydown: (event) => this.#handleKey(event),
       },
       header,
-      this.#body,
+      this.#track,
     );
     const observer = new ResizeObserver(() => this.setRows(this.#rows));
     observer.observe(this.element);
@@ -67,7 +70,7 @@ export class VirtualList {
   setRows(rows) {
     this.#handleScroll(); // The event for the user's latest scrolling may still be pending.
     this.#rows = rows;
-    this.#body.style.height = `${rows.length * ROW_HEIGHT_PX}px`;
+    this.#track.style.height = `${rows.length * ROW_HEIGHT_PX}px`;
     if (this.isPinned) this.element.scrollTop = this.element.scrollHeight;
     else if (this.#anchor) {
       const top = this.#indexOf(this.#anchor.key) * ROW_HEIGHT_PX + this.#anchor.hiddenPx;
