@@ -2,8 +2,8 @@
 
 import { backOff, sleep } from "../../lib/api.js";
 
-/** Delay between reads at the tail. It turns a fast stream into ten larger pages per second. */
-const POLL_DELAY_MS = 100;
+/** Delay between reads at the tail. It turns a fast stream into five larger pages per second. */
+const POLL_DELAY_MS = 200;
 /** A follower that has read this much without reaching the tail reloads the model instead. */
 const MAX_CATCH_UP_BYTES = 8 * 1024 * 1024;
 

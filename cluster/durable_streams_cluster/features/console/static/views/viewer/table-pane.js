@@ -35,14 +35,10 @@ export class TablePane {
    * @param {import("./reader.js").StreamReader} options.reader
    * @param {?string} options.type The row type to show, if the stream has it.
    * @param {AbortSignal} options.signal
-   * @param {() => void} options.onChange Called when the stream has new events.
    */
-  constructor({ reader, type, signal, onChange }) {
+  constructor({ reader, type, signal }) {
     this.#type = type;
-    this.model = new StateRows(reader, () => {
-      this.#rebuild();
-      onChange();
-    });
+    this.model = new StateRows(reader, () => this.#rebuild());
     this.#list = new VirtualList({
       label: "Rows",
       header: this.#header,

@@ -44,7 +44,6 @@ const SKIP_NOTICES = {
  * @param {string} options.path
  * @param {string} options.contentType
  * @param {AbortSignal} options.signal Stops the viewer and releases its connection.
- * @param {() => void} [options.onChange] Called when data arrives, and when the stream is closed or deleted.
  * @returns {HTMLElement}
  */
 export function createViewer(options) {
@@ -53,7 +52,6 @@ export function createViewer(options) {
 
 class Viewer {
   #signal;
-  #onChange;
   #reader;
   #isJson;
   #views;
@@ -75,11 +73,10 @@ class Viewer {
   #pauseButton = button({ label: "Pause", icon: "pause", onclick: () => this.#togglePause() });
   #latestButton = button({ label: "Latest", icon: "arrow-down", onclick: () => this.#jumpToLatest() });
 
-  constructor({ path, contentType, signal, onChange = () => {} }) {
+  constructor({ path, contentType, signal }) {
     const { query } = currentRoute();
     const mediaType = contentType.split(";")[0].trim().toLowerCase();
     this.#signal = signal;
-    this.#onChange = onChange;
     this.#reader = new StreamReader(path);
     this.#isJson = mediaType === "application/json";
     this.#views = ["json", "text", "hex"];
@@ -89,11 +86,11 @@ class Viewer {
       reader: this.#reader,
       isJson: this.#isJson,
       signal,
-      onChange: () => this.#handleMessages(),
+      onChange: () => this.#offerTable(),
       onLeaveEnd: () => this.#pausedBy || this.#setPausedBy("scroll"),
       onReachEnd: () => this.#pausedBy === "scroll" && this.#setPausedBy(null),
     });
-    this.#table = new TablePane({ reader: this.#reader, type: query.get("type"), signal, onChange });
+    this.#table = new TablePane({ reader: this.#reader, type: query.get("type"), signal });
     this.#filterInput.value = query.get("filter") ?? "";
 
     const controls = [this.#badge, this.#latestButton, this.#pauseButton];
@@ -131,12 +128,11 @@ class Viewer {
     addShortcut({ keys: "l", description: "Jump to the latest message", run: () => this.#jumpToLatest(), signal });
   }
 
-  #handleMessages() {
+  #offerTable() {
     if (this.#isJson && !this.#views.includes("table") && hasChangeEvents(this.#messages.model.lastPage)) {
       this.#views.push("table");
       this.#renderTabs();
     }
-    this.#onChange();
   }
 
   #selectView(view) {
@@ -200,10 +196,6 @@ class Viewer {
     if (status === this.#status && this.#pane.element.isConnected) return;
     this.#status = status;
     this.#error = error;
-    if (this.#hasEnded) this.#onChange();
-    if (status === "deleted" && this.#pane.model.lastPage) {
-      replace(this.#notice, banner("danger", "This stream was deleted or has expired."));
-    }
     this.#render();
   }
 
