@@ -59,6 +59,15 @@ def test_unknown_address_shows_not_found(console: Console, open_deployment: Depl
     expect(page.get_by_role("alert")).to_contain_text("Not found")
 
 
+def test_view_first_opened_during_outage_recovers(console: Console, empty_deployment: Deployment) -> None:
+    page = console.open(empty_deployment)
+    with empty_deployment.killed("n1"):
+        page.get_by_role("link", name="Cluster").click()
+        expect(page.get_by_text("The server is not reachable")).to_be_visible()
+    page.get_by_role("link", name="Cluster").click()
+    expect(page.get_by_role("cell", name="n1").first).to_be_visible()
+
+
 def test_sign_in_keeps_deep_link_and_token_stays_out_of_urls(console: Console, secured_deployment: Deployment) -> None:
     page, token, urls = console.page, secured_deployment.token(), []
     page.on("request", lambda request: urls.append(request.url))
@@ -88,7 +97,7 @@ def test_navigation_shows_only_what_token_allows(console: Console, secured_deplo
     expect(page.get_by_role("dialog")).to_contain_text("read+list:chats/")
 
 
-def test_anonymous_access_needs_no_token_and_revoked_token_is_asked_for_again(console: Console, tmp_path: Path) -> None:
+def test_anonymous_user_can_sign_in_and_revocation_reopens_prompt(console: Console, tmp_path: Path) -> None:
     auth_file = write_auth_file(tmp_path, '[anonymous]\nallow = ["read+list:public/"]\n')
     with running_server("--auth-file", str(auth_file), folder=tmp_path / "node") as server:
         page = console.page

@@ -43,7 +43,7 @@ function showConsole() {
 
 /** Ask for a token. The address stays, so a deep link opens afterwards. `error` is the 401 that led here, if any. */
 function showSignIn(error, onCancel) {
-  const notice = error && (token.get() ? `The token is no longer accepted: ${error.message}` : error.message);
+  const notice = error && token.get() && `The token is no longer accepted: ${error.message}`;
   token.set(null);
   show(() => createSignInPage({ notice, onSignedIn: showConsole, onCancel }));
 }

@@ -4,9 +4,16 @@
  * A view is a module that exports `render({root, path, query, signal})`. It appends its content to `root`, and stops
  * all its work when `signal` aborts. `path` is the decoded part of the address after the section. The shell shows a
  * spinner while `root` is empty, and an error state if `render` rejects.
+ *
+ * Views are imported eagerly. A browser never repeats a failed `import()`, so a view that was first opened while the
+ * server was down would stay broken until a reload.
  */
 
 import { session } from "./lib/session.js";
+import * as clusterView from "./views/cluster/index.js";
+import * as streamView from "./views/stream/index.js";
+import * as streamsView from "./views/streams/index.js";
+import * as subscriptionsView from "./views/subscriptions/index.js";
 
 /**
  * @type {{id: string, label: string, keys: string, requirement: string, isAllowed: () => boolean,
@@ -19,7 +26,7 @@ export const SECTIONS = [
     keys: "g s",
     requirement: "a scope on streams, such as list or read",
     isAllowed: () => ["list", "read", "create", "append", "delete"].some((operation) => session.canAny(operation)),
-    view: (path) => (path ? import("./views/stream/index.js") : import("./views/streams/index.js")),
+    view: (path) => (path ? streamView : streamsView),
   },
   {
     id: "subscriptions",
@@ -27,7 +34,7 @@ export const SECTIONS = [
     keys: "g u",
     requirement: "the subscribe scope",
     isAllowed: () => session.maySubscribe,
-    view: () => import("./views/subscriptions/index.js"),
+    view: () => subscriptionsView,
   },
   {
     id: "cluster",
@@ -35,7 +42,7 @@ export const SECTIONS = [
     keys: "g c",
     requirement: "the admin scope",
     isAllowed: () => session.isAdmin,
-    view: () => import("./views/cluster/index.js"),
+    view: () => clusterView,
   },
 ];
 

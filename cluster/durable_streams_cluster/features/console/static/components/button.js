@@ -11,5 +11,6 @@ import { icon as createIcon } from "./icon.js";
 export function button({ label, icon, variant, isIconOnly = false, class: extraClass, ...props }) {
   const classes = ["button", variant && `button-${variant}`, isIconOnly && "button-icon", extraClass];
   const name = isIconOnly && { "aria-label": label, title: label };
-  return h("button", { type: "button", class: classes, ...name, ...props }, icon && createIcon(icon), !isIconOnly && label);
+  const content = [icon && createIcon(icon), !isIconOnly && label];
+  return h("button", { type: "button", class: classes, ...name, ...props }, content);
 }

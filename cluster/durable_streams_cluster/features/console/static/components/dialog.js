@@ -21,7 +21,8 @@ export function openDialog({ title, body, submitLabel, isDanger = false, isWide 
   const titleId = uniqueId("dialog");
   const failure = h("div", { class: "dialog-error" });
   const cancel = button({ label: submitLabel ? "Cancel" : "Close", onclick: () => dialog.close() });
-  const submit = submitLabel && button({ label: submitLabel, type: "submit", variant: isDanger ? "danger" : "primary" });
+  const variant = isDanger ? "danger" : "primary";
+  const submit = submitLabel && button({ label: submitLabel, type: "submit", variant });
   const form = h(
     "form",
     { onsubmit },
@@ -29,7 +30,8 @@ export function openDialog({ title, body, submitLabel, isDanger = false, isWide 
     h("div", { class: "dialog-body stack" }, body, failure),
     h("div", { class: "dialog-actions" }, cancel, submit),
   );
-  const dialog = h("dialog", { class: ["dialog", isWide && "dialog-wide"], "aria-labelledby": titleId, oncancel }, form);
+  const classes = ["dialog", isWide && "dialog-wide"];
+  const dialog = h("dialog", { class: classes, "aria-labelledby": titleId, oncancel }, form);
   let result = null;
   let isPending = false;
 

@@ -5,7 +5,8 @@ import { h } from "../lib/dom.js";
 /**
  * Create the heading of a view, and set the title of the browser tab.
  *
- * @param {{title: string, subtitle?: any, breadcrumbs?: {label: string, href: string}[], badges?: any, actions?: any}} options
+ * @param {{title: string, subtitle?: any, breadcrumbs?: {label: string, href: string}[],
+ *   badges?: any, actions?: any}} options
  */
 export function pageHeader({ title, subtitle, breadcrumbs = [], badges, actions }) {
   const heading = h("h1", title);

@@ -7,7 +7,8 @@ const STEPS = { ArrowLeft: -1, ArrowRight: 1 };
 /**
  * Create a tab list. The arrow keys move the selection.
  *
- * @param {{label: string, items: {id: string, label: string}[], selected: string, onSelect: (id: string) => void}} options
+ * @param {{label: string, items: {id: string, label: string}[], selected: string,
+ *   onSelect: (id: string) => void}} options
  */
 export function tabs({ label, items, selected, onSelect }) {
   const buttons = items.map((item, index) =>

@@ -60,7 +60,8 @@ function invalidPath(message) {
  * Send one request. It is never retried.
  *
  * @param {string} route
- * @param {{method?: string, query?: object, headers?: object, body?: BodyInit, json?: any, signal?: AbortSignal}} options
+ * @param {{method?: string, query?: object, headers?: object, body?: BodyInit, json?: any,
+ *   signal?: AbortSignal}} options
  * @returns {Promise<Response>} A response with a 2xx status.
  * @throws {ApiError}
  */
@@ -91,19 +92,6 @@ export async function overNetwork(step, signal) {
   } catch {
     signal?.throwIfAborted();
     throw new ApiError({ status: 0, code: "unreachable", message: "The server is not reachable." });
-  }
-}
-
-/** Call `read` until it succeeds or fails permanently. `onRetry` receives each transient error. Not for writes. */
-export async function withRetry(read, { signal, onRetry } = {}) {
-  for (let failures = 0; ; failures++) {
-    try {
-      return await read();
-    } catch (error) {
-      if (!error.isTransient) throw error;
-      onRetry?.(error);
-      await backOff(error, failures, signal);
-    }
   }
 }
 

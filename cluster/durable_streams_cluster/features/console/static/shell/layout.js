@@ -5,7 +5,7 @@ import { icon } from "../components/icon.js";
 import { moveRowFocus } from "../components/table.js";
 import { token } from "../lib/api.js";
 import { h, replace } from "../lib/dom.js";
-import { currentRoute, href, navigate, onNavigate } from "../lib/router.js";
+import { currentRoute, href, navigate, onNavigate, refresh } from "../lib/router.js";
 import { session } from "../lib/session.js";
 import { addShortcut } from "../lib/shortcuts.js";
 import { currentTheme, cycleTheme } from "../lib/theme.js";
@@ -57,7 +57,8 @@ function createNavigation(signal) {
   const sections = allowedSections();
   const links = sections.map(({ id, label, keys }) => {
     addShortcut({ keys, description: `Go to ${label}`, run: () => navigate(href(id)), signal });
-    return h("a", { class: "sidebar-item", href: href(id) }, itemContent(id, label));
+    const onclick = () => location.hash === href(id) && refresh(); // The browser ignores a link to the same fragment.
+    return h("a", { class: "sidebar-item", href: href(id), onclick }, itemContent(id, label));
   });
 
   function markCurrent() {

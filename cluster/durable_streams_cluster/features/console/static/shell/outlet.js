@@ -23,7 +23,9 @@ export function createOutlet(signal) {
     replace(outlet, root, loadingState()); // The style sheet hides the spinner once the root has content.
     outlet.scrollTop = 0;
     outlet.focus();
-    render(root, currentRoute(), view.signal);
+    // The first view must find its root attached to the document.
+    const viewSignal = view.signal;
+    queueMicrotask(() => render(root, currentRoute(), viewSignal));
   }
 
   onNavigate(show, signal);
@@ -35,14 +37,13 @@ export function createOutlet(signal) {
 async function render(root, { section: id, path, query }, signal) {
   const section = SECTIONS.find((candidate) => candidate.id === id);
   try {
+    signal.throwIfAborted();
     if (id && !section) throw new ApiError({ status: 404, message: "The console has no page at this address." });
     if (!section?.isAllowed()) {
       const message = `This page needs a token with ${section?.requirement ?? "at least one scope"}.`;
       throw new ApiError({ status: 403, message });
     }
-    const view = await section.view(path);
-    signal.throwIfAborted();
-    await view.render({ root, path, query, signal });
+    await section.view(path).render({ root, path, query, signal });
   } catch (error) {
     if (signal.aborted) return;
     if (!(error instanceof ApiError)) reportError(error);
