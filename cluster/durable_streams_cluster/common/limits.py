@@ -121,6 +121,8 @@ MIN_CONNECTIONS = 64
 """Minimum connection limit. A node does not start if it cannot accept at least this number."""
 MAX_CONNECTIONS = 100_000
 """Upper bound of ``Limits.max_connections``."""
+MAX_SHARDS = 256
+"""Upper bound of the shard count. Stream IDs and offset generations are congruent to the shard number modulo this."""
 
 MAX_MEMBERS = 15
 """Maximum cluster size, including learners."""

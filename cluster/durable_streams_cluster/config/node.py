@@ -11,6 +11,7 @@ from durable_streams_cluster.common.limits import (
     KIB,
     MAX_APPEND_BYTES,
     MAX_CONNECTIONS,
+    MAX_SHARDS,
     MIB,
     MIN_CONNECTIONS,
     MIN_MEMORY_BUDGET,
@@ -102,6 +103,14 @@ class Config:
     """Whether HTTP caches may reuse pages that can be stale (``http_api.caching``)."""
     initial_cluster: tuple[Member, ...]
     join: tuple[Address, ...]
+    shards: int
+    """The number of shards in the deployment."""
+    shard: int
+    """The shard that this process serves. 0 if ``is_supervisor``."""
+    is_supervisor: bool
+    """Whether this process starts one child process per shard instead of serving a shard itself."""
+    directory: tuple[Address, ...]
+    """Peer addresses of the members of shard 0. The members of shard 0 do not need them."""
     auth_file: str | None
     """Path of the authorization policy (``auth.policy``)."""
     tls: TlsFiles | None
@@ -177,6 +186,7 @@ def _build(raw_values: dict[str, SettingValue], warnings: tuple[str, ...]) -> Co
     node = values.get("node", parse_node)
     in_memory = values.get("in-memory", parse_switch)
     initial, join = _parse_membership(values, node, in_memory)
+    shards, shard, directory = _parse_sharding(values, in_memory)
     data_dir = values.text("data-dir")
     if not data_dir:
         values.reject("data-dir", "must not be empty")
@@ -192,6 +202,10 @@ def _build(raw_values: dict[str, SettingValue], warnings: tuple[str, ...]) -> Co
         cache_all_pages=values.get("cache-all-pages", parse_switch),
         initial_cluster=initial,
         join=join,
+        shards=shards,
+        shard=shard or 0,
+        is_supervisor=shards > 1 and shard is None,
+        directory=directory,
         auth_file=values.text("auth-file") or None,
         tls=parse_tls(values, "tls.cert", "tls.key", "tls.client-ca"),
         peer_tls=_parse_peer_tls(values),
@@ -300,7 +314,7 @@ def _parse_advertise(values: Values, listen: ListenConfig) -> str:
 def _parse_membership(values: Values, node: NodeId, in_memory: bool) -> tuple[tuple[Member, ...], tuple[Address, ...]]:
     """Return the initial members of a new cluster, and the peer addresses of a running cluster to join."""
     members = values.get("initial-cluster", _parse_members)
-    join = values.get("join", lambda text: tuple(parse_address(item) for item in split_list(text)))
+    join = values.get("join", _parse_addresses)
     multi_node_key = next(
         (key for key, is_set in (("initial-cluster", len(members) > 1), ("join", bool(join))) if is_set), None
     )
@@ -314,6 +328,26 @@ def _parse_membership(values: Values, node: NodeId, in_memory: bool) -> tuple[tu
         names = ", ".join(member.node for member in members)
         values.reject("initial-cluster", f"must include this node, {node} (--node), but lists only {names}")
     return members, join
+
+
+def _parse_sharding(values: Values, in_memory: bool) -> tuple[int, int | None, tuple[Address, ...]]:
+    """Return the shard count, the shard of this process if one is set, and the peer addresses of shard 0."""
+    shards = values.get("shards", int_between(1, MAX_SHARDS))
+    shard = values.get("shard", int_between(0, MAX_SHARDS - 1)) if values.text("shard") else None
+    directory = values.get("directory", _parse_addresses)
+    if shard is not None and shard >= shards:
+        values.reject("shard", f"{shard} must be below --shards, which is {shards}; shards are numbered from 0")
+    if shards > 1 and in_memory:
+        values.reject("shards", "--in-memory supports only one shard: an in-memory node cannot reach other processes")
+    if directory and shards == 1:
+        values.reject("directory", "applies only to a sharded deployment; also set --shards and --shard")
+    if shard and not directory:
+        values.reject("directory", f"is required for shard {shard}; list the peer addresses of the members of shard 0")
+    return shards, shard, directory
+
+
+def _parse_addresses(text: str) -> tuple[Address, ...]:
+    return tuple(parse_address(item) for item in split_list(text))
 
 
 def parse_limits(values: Values) -> Limits:

@@ -146,6 +146,22 @@ SETTINGS: tuple[Setting, ...] = (
         "list",
     ),
     Setting("join", "", "HOST:PEERPORT,...", _MEMBERS, "peer addresses of a running cluster to join", "list"),
+    Setting("shards", "1", "N", _MEMBERS, "number of shards, each an independent Raft group; cannot be changed later"),
+    Setting(
+        "shard",
+        "",
+        "NUMBER",
+        _MEMBERS,
+        "the shard that this process serves, from 0; if unset, serve runs one process for each shard",
+    ),
+    Setting(
+        "directory",
+        "",
+        "HOST:PEERPORT,...",
+        _MEMBERS,
+        "peer addresses of the members of shard 0, where the shards find each other; required if --shard is above 0",
+        "list",
+    ),
     Setting("long-poll-timeout", "30s", "TIME", _LIMITS, "how long a long-poll read waits", "duration"),
     Setting(
         "sse-lifetime",

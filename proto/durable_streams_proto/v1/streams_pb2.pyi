@@ -92,6 +92,8 @@ Global___TopologyRequest: _TypeAlias = TopologyRequest  # noqa: Y015
 
 @_typing.final
 class TopologyResponse(_message.Message):
+    """In a sharded deployment, the fields up to `term` describe the shard of the responding node."""
+
     DESCRIPTOR: _descriptor.Descriptor
 
     CLUSTER_FIELD_NUMBER: _builtins.int
@@ -99,6 +101,9 @@ class TopologyResponse(_message.Message):
     NODES_FIELD_NUMBER: _builtins.int
     LEADER_FIELD_NUMBER: _builtins.int
     TERM_FIELD_NUMBER: _builtins.int
+    DEPLOYMENT_FIELD_NUMBER: _builtins.int
+    SHARD_FIELD_NUMBER: _builtins.int
+    SHARDS_FIELD_NUMBER: _builtins.int
     cluster: _builtins.str
     """The cluster ID, which never changes."""
     node: _builtins.str
@@ -107,9 +112,17 @@ class TopologyResponse(_message.Message):
     """Empty if no leader is known."""
     term: _builtins.int
     """The responding node's Raft term. Of two nodes that name different leaders, the one with the lower term is out of date."""
+    deployment: _builtins.str
+    """The deployment ID, which is the cluster ID of shard 0. Empty with one shard."""
+    shard: _builtins.int
+    """The shard of the responding node."""
     @_builtins.property
     def nodes(self) -> _containers.RepeatedCompositeFieldContainer[Global___Node]:
         """The nodes that clients can use: the responding node and the members that it is connected to."""
+
+    @_builtins.property
+    def shards(self) -> _containers.RepeatedCompositeFieldContainer[Global___Shard]:
+        """All shards, in the order of their numbers. Empty with one shard."""
 
     def __init__(
         self,
@@ -119,14 +132,90 @@ class TopologyResponse(_message.Message):
         nodes: _abc.Iterable[Global___Node] | None = ...,
         leader: _builtins.str = ...,
         term: _builtins.int = ...,
+        deployment: _builtins.str = ...,
+        shard: _builtins.int = ...,
+        shards: _abc.Iterable[Global___Shard] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["cluster", b"cluster", "leader", b"leader", "node", b"node", "nodes", b"nodes", "term", b"term"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["cluster", b"cluster", "deployment", b"deployment", "leader", b"leader", "node", b"node", "nodes", b"nodes", "shard", b"shard", "shards", b"shards", "term", b"term"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___TopologyResponse: _TypeAlias = TopologyResponse  # noqa: Y015
+
+@_typing.final
+class Shard(_message.Message):
+    """One Raft group of a sharded deployment. Any node serves any path, but the leader of the path's shard saves a hop."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    NUMBER_FIELD_NUMBER: _builtins.int
+    CLUSTER_FIELD_NUMBER: _builtins.int
+    SLOTS_FIELD_NUMBER: _builtins.int
+    NODES_FIELD_NUMBER: _builtins.int
+    LEADER_FIELD_NUMBER: _builtins.int
+    TERM_FIELD_NUMBER: _builtins.int
+    number: _builtins.int
+    cluster: _builtins.str
+    """The shard's cluster ID. Empty until the shard has registered in the directory."""
+    leader: _builtins.str
+    """Empty if the responding node knows no leader of this shard."""
+    term: _builtins.int
+    """The Raft term in which the responding node learned of `leader`."""
+    @_builtins.property
+    def slots(self) -> _containers.RepeatedCompositeFieldContainer[Global___SlotRange]:
+        """The slots that the shard owns. docs/design/sharding.md defines the slot of a path."""
+
+    @_builtins.property
+    def nodes(self) -> _containers.RepeatedCompositeFieldContainer[Global___Node]:
+        """The shard's members. Members of different shards that have the same name are on the same host."""
+
+    def __init__(
+        self,
+        *,
+        number: _builtins.int = ...,
+        cluster: _builtins.str = ...,
+        slots: _abc.Iterable[Global___SlotRange] | None = ...,
+        nodes: _abc.Iterable[Global___Node] | None = ...,
+        leader: _builtins.str = ...,
+        term: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["cluster", b"cluster", "leader", b"leader", "nodes", b"nodes", "number", b"number", "slots", b"slots", "term", b"term"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___Shard: _TypeAlias = Shard  # noqa: Y015
+
+@_typing.final
+class SlotRange(_message.Message):
+    """The slots from `start` up to, but excluding, `end`."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    START_FIELD_NUMBER: _builtins.int
+    END_FIELD_NUMBER: _builtins.int
+    EPOCH_FIELD_NUMBER: _builtins.int
+    start: _builtins.int
+    end: _builtins.int
+    epoch: _builtins.int
+    """Of two claims to a slot, the one with the higher epoch is newer."""
+    def __init__(
+        self,
+        *,
+        start: _builtins.int = ...,
+        end: _builtins.int = ...,
+        epoch: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["end", b"end", "epoch", b"epoch", "start", b"start"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___SlotRange: _TypeAlias = SlotRange  # noqa: Y015
 
 @_typing.final
 class Node(_message.Message):

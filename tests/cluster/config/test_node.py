@@ -280,6 +280,11 @@ UNAUTHENTICATED = {"allow-unauthenticated": "true"}
             "initial-cluster (flag --initial-cluster): must include this node, n1 (--node), but lists only n2",
         ),
         ({"join": "a:1", "initial-cluster": "n1=a:1"}, "join (flag --join): cannot be combined with --initial-cluster"),
+        ({"shards": "0"}, "shards (flag --shards): '0' is not a number from 1 to 256"),
+        ({"shard": "1"}, "shard (flag --shard): 1 must be below --shards, which is 1"),
+        ({"shards": "2", "in-memory": "true"}, "shards (flag --shards): --in-memory supports only one shard"),
+        ({"shards": "2", "shard": "1"}, "directory (default): is required for shard 1"),
+        ({"directory": "a:1"}, "directory (flag --directory): applies only to a sharded deployment"),
         ({"join": "a:1", "in-memory": "true"}, "join (flag --join): --in-memory supports only a single node"),
         (
             {"initial-cluster": "n1=a:1,n2=b:1", "in-memory": "true"},
@@ -381,6 +386,20 @@ def test_inflight_limit_fits_one_write_batch() -> None:
         replace(largest, max_inflight_bytes=MAX_INFLIGHT_BYTES + 1)
     with pytest.raises(AssertionError, match="space for others"):
         replace(largest, max_append_bytes=64 * MIB + 1)
+
+
+@pytest.mark.parametrize(
+    ("flags", "expected"),
+    [
+        ({}, (1, 0, False)),
+        ({"shards": "4"}, (4, 0, True)),
+        ({"shards": "4", "shard": "0"}, (4, 0, False)),
+        ({"shards": "4", "shard": "3", "directory": "a:1,b:1"}, (4, 3, False)),
+    ],
+)
+def test_shard_count_without_shard_selects_the_supervisor(flags: dict[str, str], expected: object) -> None:
+    config = load(flags)
+    assert (config.shards, config.shard, config.is_supervisor) == expected
 
 
 def test_disk_reserve_defaults_to_auto() -> None:
