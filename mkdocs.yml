@@ -104,6 +104,7 @@ nav:
       - operations/kubernetes.md
       - operations/security.md
       - operations/sizing.md
+      - operations/sharding.md
       - operations/monitoring.md
       - operations/postgres.md
       - operations/backup.md
@@ -143,6 +144,7 @@ nav:
       - design/consistency.md
       - design/time.md
       - design/membership.md
+      - design/sharding.md
       - design/storage.md
       - design/failure-handling.md
       - design/postgres-sync.md

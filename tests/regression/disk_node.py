@@ -6,6 +6,7 @@ from collections.abc import AsyncIterator
 from pathlib import Path
 from typing import Any
 
+from durable_streams_cluster.api.shards import SingleShardCalls
 from durable_streams_cluster.common.clock import SystemClock
 from durable_streams_cluster.common.limits import Limits
 from durable_streams_cluster.config.prefix_policies import Policies
@@ -28,7 +29,12 @@ class DiskNode:
         replica = make_single_replica(self.kv, Now(clock.monotonic_ms(), clock.wall_ms()))
         self.driver = new_driver(replica, self.kv, clock, metrics=metrics, on_fatal=self.fatal.append)
         self.streams = LocalStreamService(
-            self.driver.group, limits, policies=Policies({}), authenticator=None, validators=()
+            self.driver.group,
+            limits,
+            policies=Policies({}),
+            authenticator=None,
+            validators=(),
+            shards=SingleShardCalls(),
         )
         self.app = http_app(self.streams, limits, clock, metrics)
 

@@ -5,6 +5,7 @@ from collections.abc import Awaitable, Callable, Mapping, Sequence
 from random import Random
 from typing import TYPE_CHECKING, Any, TypeVar
 
+from durable_streams_cluster.api.shards import SingleShardCalls
 from durable_streams_cluster.common.errors import CorruptData
 from durable_streams_cluster.common.ids import NodeId
 from durable_streams_cluster.common.limits import Limits
@@ -206,7 +207,7 @@ class NodeProcess:
         self.driver.supervisor.report = self._report_task_error  # type: ignore[method-assign]
         self.driver.subscribe(node.track_feature_level)
         self.streams = LocalStreamService(
-            self.driver.group, LIMITS, policies=POLICIES, authenticator=None, validators=()
+            self.driver.group, LIMITS, policies=POLICIES, authenticator=None, validators=(), shards=SingleShardCalls()
         )
         self.app = http_app(self.streams, LIMITS, clock, self.metrics)
         compactor = StateCompactor(self.driver.group, POLICIES)

@@ -69,7 +69,7 @@ class SimWriteCall:
             raise _connection_error()
         return Metadata(
             (MAX_APPEND_BYTES_KEY, str(LIMITS.max_append_bytes)),
-            (LAST_STREAM_ID_KEY, str(self._process.streams.last_stream_id)),
+            (LAST_STREAM_ID_KEY, str(self._process.streams.last_stream_id(""))),
         )
 
     async def write(self, batch: pb.WriteRequestBatch) -> None:
@@ -107,7 +107,7 @@ async def _serve(process: NodeProcess, request: pb.WriteRequest) -> pb.WriteResp
     except ClusterError as error:
         result = encode_cluster_error(error)
     batch = codec.encode_write_responses([(request.request_id, result)])
-    batch.last_stream_id = streams.last_stream_id
+    batch.last_stream_id = streams.last_stream_id("")
     return batch
 
 

@@ -7,6 +7,7 @@ from typing import Any, TypeVar
 from unittest.mock import patch
 
 from durable_streams_cluster.api.interface import OffsetSentinel, Page, StreamInfo
+from durable_streams_cluster.api.shards import SingleShardCalls
 from durable_streams_cluster.common.clock import Clock
 from durable_streams_cluster.common.errors import StorageError
 from durable_streams_cluster.common.limits import Limits
@@ -159,7 +160,9 @@ def new_driver(replica: NodeReplica, kv: Kv, clock: Clock, **overrides: Any) -> 
 
 async def start_driver(driver: Driver) -> LocalStreamService:
     """Start a driver with the default limits and no policies, and return its stream service."""
-    streams = LocalStreamService(driver.group, Limits(), policies=Policies({}), authenticator=None, validators=())
+    streams = LocalStreamService(
+        driver.group, Limits(), policies=Policies({}), authenticator=None, validators=(), shards=SingleShardCalls()
+    )
     await driver.start(streams.expiry)
     return streams
 
@@ -178,7 +181,12 @@ class World:
             )
         self.disk: SimulatedDisk = self.driver._disk  # type: ignore[assignment]
         self.streams = LocalStreamService(
-            self.driver.group, limits, policies=Policies({}), authenticator=None, validators=()
+            self.driver.group,
+            limits,
+            policies=Policies({}),
+            authenticator=None,
+            validators=(),
+            shards=SingleShardCalls(),
         )
         self.app = http_app(self.streams, limits, clock, self.metrics)
 

@@ -5,6 +5,7 @@ A node implements it in ``service``, and a standalone gateway in ``gateway``.
 Modules:
     interface: The ``StreamService`` protocol and its result types.
     validation: Request rules that apply to both HTTP and gRPC.
+    shards: Calls between shards.
     future: The pending outcome of a write.
     watch: Change notifications for live readers.
     backpressure: Read backpressure, through a memory budget for unsent responses.

@@ -316,9 +316,8 @@ class StreamService(ReadSource, Protocol):
     stream are applied in call order, so the caller can pipeline them without waiting for results.
     """
 
-    @property
-    def last_stream_id(self) -> int:
-        """The highest stream ID known here. Streams that are created later have higher IDs."""
+    def last_stream_id(self, path: str) -> int:
+        """Return the highest stream ID known here for the shard of ``path``. Its later streams have higher IDs."""
         ...
 
     def create(self, command: Create) -> WriteFuture:

@@ -13,6 +13,7 @@ from google.protobuf.descriptor import ServiceDescriptor
 
 from durable_streams_client.transport.grpc.transport import GrpcTransport
 from durable_streams_cluster.api.interface import StreamService
+from durable_streams_cluster.api.shards import ShardCalls
 from durable_streams_cluster.auth.authenticator import Authenticator
 from durable_streams_cluster.common.clock import Clock
 from durable_streams_cluster.config.gateway import GatewayConfig
@@ -35,7 +36,7 @@ class Context(Generic[C, S]):
 
     Attributes:
         config: The configuration of this process.
-        streams: The stream service. It performs no authorization.
+        streams: The stream service, which reaches all shards. It performs no authorization.
         clock: The source of wall-clock and monotonic time.
         rng: A cryptographically secure random number generator.
         metrics: The metrics of this process.
@@ -54,9 +55,12 @@ class Context(Generic[C, S]):
 
 
 @dataclass(frozen=True, kw_only=True)
-class NodeContext(Context[Config, LocalStreamService]):
+class NodeContext(Context[Config, StreamService]):
     """Dependencies of a feature on a node that has joined its cluster."""
 
+    local: LocalStreamService
+    """The streams of this node's shard. With one shard, ``streams`` is the same object."""
+    shards: ShardCalls
     group: GroupHandle
     authenticator: Authenticator | None
     """Evaluates stored credentials against the current policy. None if authentication is disabled."""

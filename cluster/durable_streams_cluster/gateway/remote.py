@@ -86,9 +86,8 @@ class RemoteStreamService:
 
     # ---------------------------------------------------------------------------------------------------------- writes
 
-    @property
-    def last_stream_id(self) -> int:
-        """The highest stream ID that a node has reported to this gateway."""
+    def last_stream_id(self, path: str) -> int:
+        """Return the highest stream ID that a node has reported to this gateway."""
         return self._transport.last_stream_id
 
     def create(self, command: Create) -> WriteFuture:

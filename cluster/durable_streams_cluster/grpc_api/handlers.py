@@ -109,7 +109,7 @@ class StreamsHandlers:
     def last_stream_id(self) -> int:
         """The highest stream ID that this node has applied, or 0 until it has joined a cluster."""
         backend = self._backend.value
-        return backend.streams.last_stream_id if backend is not None else 0
+        return backend.streams.last_stream_id("") if backend is not None else 0
 
     def drain(self) -> None:
         """End all streaming calls after their pending replies. Their clients continue on another node."""

@@ -14,6 +14,7 @@ from durable_streams_cluster.admin.service import AdminBackend, AdminService
 from durable_streams_cluster.admin.status import StatusReporter
 from durable_streams_cluster.admin.traffic import TrafficSampler
 from durable_streams_cluster.api.backpressure import ResponseBudget
+from durable_streams_cluster.api.shards import SingleShardCalls
 from durable_streams_cluster.auth.authenticator import Authenticator
 from durable_streams_cluster.common.clock import SystemClock
 from durable_streams_cluster.common.errors import DiskUnresponsive
@@ -164,18 +165,22 @@ class NodeServices(Generic[F]):
             driver.subscribe(self._record_feature_level)
             self._record_feature_level(FeatureLevelApplied(driver.status().feature_level))
 
+        shards = SingleShardCalls()
         streams = self._streams = LocalStreamService(
             driver.group,
             config.limits,
             policies=config.policies,
             authenticator=authenticator,
             validators=APPEND_VALIDATORS,
+            shards=shards,
         )
         metrics.register(streams.leases.collect_metrics)
         features = self.features = build_node_features(
             NodeContext(
                 config=config,
                 streams=streams,
+                local=streams,
+                shards=shards,
                 group=driver.group,
                 authenticator=authenticator,
                 base_url=lambda: streams_url(self.frontend),

@@ -31,6 +31,7 @@ from durable_streams_cluster.api.interface import (
     Tail,
     format_stream_id,
 )
+from durable_streams_cluster.api.shards import ShardCalls
 from durable_streams_cluster.api.validation import BadRequest
 from durable_streams_cluster.api.watch import PathWatch
 from durable_streams_cluster.auth.authenticator import Authenticator
@@ -103,9 +104,11 @@ class LocalStreamService:
         policies: Policies,
         authenticator: Authenticator | None,
         validators: Sequence[AppendValidator],
+        shards: ShardCalls,
     ) -> None:
         """Create the service. ``authenticator`` supplies per-owner quotas; it is None if authentication is disabled."""
         self._group = group
+        self._shards = shards
         self._limits = limits
         self._policies = policies
         self.retention = RetentionManager(group, policies)
@@ -130,9 +133,8 @@ class LocalStreamService:
 
     # ------------------------------------------------------------------------------------------------------- writes
 
-    @property
-    def last_stream_id(self) -> int:
-        """The highest stream ID that this node has applied."""
+    def last_stream_id(self, path: str) -> int:
+        """Return the highest stream ID that this node has applied."""
         return self._view.group_state().next_stream_id - 1
 
     def create(self, command: Create) -> WriteFuture:

@@ -10,6 +10,7 @@ import pytest
 
 from durable_streams_cluster.admin.service import AdminService
 from durable_streams_cluster.api.backpressure import ResponseBudget
+from durable_streams_cluster.api.shards import SingleShardCalls
 from durable_streams_cluster.auth.authenticator import Authenticator
 from durable_streams_cluster.common.ids import NodeId
 from durable_streams_cluster.common.limits import KIB, GrpcLimits, Limits
@@ -134,7 +135,12 @@ async def grpc_node(
     if authenticator is not None:
         world.replace_streams(
             LocalStreamService(
-                world.driver.group, limits, policies=Policies({}), authenticator=authenticator, validators=()
+                world.driver.group,
+                limits,
+                policies=Policies({}),
+                authenticator=authenticator,
+                validators=(),
+                shards=SingleShardCalls(),
             )
         )
     backend = WriteOnce[StreamsBackend]()

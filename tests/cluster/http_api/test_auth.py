@@ -5,6 +5,7 @@ import json
 
 import pytest
 
+from durable_streams_cluster.api.shards import SingleShardCalls
 from durable_streams_cluster.auth.authenticator import Authenticator
 from durable_streams_cluster.auth.jwks import JwksCache
 from durable_streams_cluster.auth.policy import parse
@@ -36,7 +37,12 @@ class AuthenticatedApp:
         )
         world.replace_streams(
             LocalStreamService(
-                world.driver.group, world.limits, policies=Policies({}), authenticator=self.authenticator, validators=()
+                world.driver.group,
+                world.limits,
+                policies=Policies({}),
+                authenticator=self.authenticator,
+                validators=(),
+                shards=SingleShardCalls(),
             )
         )
         self.app = http_app(world.streams, world.limits, world.clock, Metrics(), authenticator=self.authenticator)

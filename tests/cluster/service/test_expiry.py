@@ -8,6 +8,7 @@ import asyncio
 import pytest
 
 from durable_streams_cluster.api.interface import OffsetSentinel, Page
+from durable_streams_cluster.api.shards import SingleShardCalls
 from durable_streams_cluster.common.limits import Limits
 from durable_streams_cluster.config.prefix_policies import Policies
 from durable_streams_cluster.replica.feature_level import ROLLBACK_WINDOW_MS
@@ -292,7 +293,9 @@ def test_follower_read_renews_many_ttls_in_one_batch() -> None:
 
     async def main() -> None:
         driver, followers = await start_leader()
-        streams = LocalStreamService(driver.group, Limits(), policies=Policies({}), authenticator=None, validators=())
+        streams = LocalStreamService(
+            driver.group, Limits(), policies=Policies({}), authenticator=None, validators=(), shards=SingleShardCalls()
+        )
         driver._ready_loop.start(streams.expiry)
         paths = [f"s{number}" for number in range(50)]
         await asyncio.gather(*(streams.create(create(path, ttl_s=3600)) for path in paths))

@@ -8,6 +8,7 @@ import grpc
 import pytest
 from msgspec.structs import replace
 
+from durable_streams_cluster.api.shards import SingleShardCalls
 from durable_streams_cluster.auth.authenticator import Authenticator
 from durable_streams_cluster.auth.jwks import JwksCache
 from durable_streams_cluster.auth.policy import parse
@@ -111,7 +112,12 @@ async def test_only_gateway_can_set_owner() -> None:
 def quota_service(world: World, policy: str = QUOTA_POLICY) -> LocalStreamService:
     """Return a new stream service. Like another node's, it knows nothing of the writes in flight through others."""
     return LocalStreamService(
-        world.driver.group, world.limits, policies=Policies({}), authenticator=make_authenticator(policy), validators=()
+        world.driver.group,
+        world.limits,
+        policies=Policies({}),
+        authenticator=make_authenticator(policy),
+        validators=(),
+        shards=SingleShardCalls(),
     )
 
 

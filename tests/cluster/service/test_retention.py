@@ -6,6 +6,7 @@ from dataclasses import replace
 import pytest
 
 from durable_streams_cluster.api.interface import OffsetGone, OffsetSentinel, Page, StreamInfo
+from durable_streams_cluster.api.shards import SingleShardCalls
 from durable_streams_cluster.common.limits import Limits
 from durable_streams_cluster.config.prefix_policies import parse_policies
 from durable_streams_cluster.replica.replica import Replica
@@ -34,7 +35,12 @@ async def with_policies(text: str, world: World | None = None) -> World:
     world = world or await start_node()
     world.replace_streams(
         LocalStreamService(
-            world.driver.group, world.limits, policies=parse_policies(text), authenticator=None, validators=()
+            world.driver.group,
+            world.limits,
+            policies=parse_policies(text),
+            authenticator=None,
+            validators=(),
+            shards=SingleShardCalls(),
         )
     )
     return world

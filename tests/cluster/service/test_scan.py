@@ -3,6 +3,7 @@
 import asyncio
 
 from durable_streams_cluster.api.future import WriteFuture
+from durable_streams_cluster.api.shards import SingleShardCalls
 from durable_streams_cluster.config.prefix_policies import parse_policies
 from durable_streams_cluster.service.local import LocalStreamService
 from durable_streams_cluster.service.scan import MAX_IN_FLIGHT
@@ -41,6 +42,7 @@ def test_trimming_limits_in_flight_proposals() -> None:
                 policies=parse_policies("logs/ retain-bytes=10"),
                 authenticator=None,
                 validators=(),
+                shards=SingleShardCalls(),
             )
         )
         for number in range(STREAM_COUNT):

@@ -107,7 +107,7 @@ def _on_node(context: NodeContext) -> Contribution:
     url = "" if config.public_url is None else config.public_url + paths.PREFIX[:-1].decode()
     components = SubscriptionComponents(
         context.group,
-        context.streams,
+        context.local,
         webhooks,
         context.authenticator,
         config.limits,

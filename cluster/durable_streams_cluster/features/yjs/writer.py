@@ -130,7 +130,7 @@ class UpdateWriter:
         deadline_ms = self._clock.monotonic_ms() + 1000 * RETRY_TIMEOUT_S
         unknown: ClusterError | None = None
         while True:
-            last_stream_id = self._streams.last_stream_id
+            last_stream_id = self._streams.last_stream_id(command.path)
             try:
                 outcome = await self._streams.append(command)
             except ClusterError as error:

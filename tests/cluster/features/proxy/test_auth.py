@@ -5,6 +5,7 @@ from unittest.mock import Mock
 
 import pytest
 
+from durable_streams_cluster.api.shards import SingleShardCalls
 from durable_streams_cluster.auth.authenticator import Authenticator
 from durable_streams_cluster.auth.jwks import JwksCache
 from durable_streams_cluster.auth.policy import parse
@@ -41,7 +42,12 @@ def make_process_with_quota(world: World, *responses: FakeResponse, limits: str)
     authenticator = make_authenticator(world, limits)
     world.replace_streams(
         LocalStreamService(
-            world.driver.group, world.limits, policies=Policies({}), authenticator=authenticator, validators=()
+            world.driver.group,
+            world.limits,
+            policies=Policies({}),
+            authenticator=authenticator,
+            validators=(),
+            shards=SingleShardCalls(),
         )
     )
     return ProxyProcess(world, *responses, authenticator=authenticator)

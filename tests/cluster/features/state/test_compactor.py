@@ -11,6 +11,7 @@ from msgspec.structs import replace
 
 from durable_streams_client.state.events import build_change
 from durable_streams_cluster.api.interface import OffsetGone, OffsetSentinel, Page, Since
+from durable_streams_cluster.api.shards import SingleShardCalls
 from durable_streams_cluster.api.validation import BadRequest
 from durable_streams_cluster.common.errors import Overloaded, StorageError, StorageFull
 from durable_streams_cluster.common.limits import Limits
@@ -40,7 +41,12 @@ class StateWorld(World):
         super().__init__(StallingKv(), Limits(), SimulatedClock(5_000))
         policies = parse_policies(policy)
         self.streams = local.LocalStreamService(
-            self.driver.group, self.limits, policies=policies, authenticator=None, validators=[validate_events]
+            self.driver.group,
+            self.limits,
+            policies=policies,
+            authenticator=None,
+            validators=[validate_events],
+            shards=SingleShardCalls(),
         )
         self.compactor = compactor.StateCompactor(self.driver.group, policies)
 

@@ -10,6 +10,7 @@ from typing import Any
 
 import pytest
 
+from durable_streams_cluster.api.shards import SingleShardCalls
 from durable_streams_cluster.auth.authenticator import Authenticator
 from durable_streams_cluster.auth.jwks import JwksCache
 from durable_streams_cluster.auth.policy import Policy, parse
@@ -56,7 +57,12 @@ class SecureNode(SubscriptionNode):
         )
         world.replace_streams(
             LocalStreamService(
-                world.driver.group, world.limits, policies=Policies({}), authenticator=auth, validators=()
+                world.driver.group,
+                world.limits,
+                policies=Policies({}),
+                authenticator=auth,
+                validators=(),
+                shards=SingleShardCalls(),
             )
         )
         super().__init__(world, seed, auth)

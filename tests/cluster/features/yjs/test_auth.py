@@ -5,6 +5,7 @@ from random import Random
 
 import pytest
 
+from durable_streams_cluster.api.shards import SingleShardCalls
 from durable_streams_cluster.config.node import Config
 from durable_streams_cluster.features.interface import NodeContext
 from durable_streams_cluster.features.yjs.wiring import FEATURE
@@ -25,6 +26,8 @@ class AuthenticatedYjsApp(AuthenticatedApp):
             authenticator=None,
             config=Config.from_arguments({"in-memory": True}),
             streams=world.streams,
+            local=world.streams,
+            shards=SingleShardCalls(),
             group=world.driver.group,
             base_url=str,
             clock=world.clock,

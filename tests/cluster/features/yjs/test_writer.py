@@ -26,11 +26,12 @@ UPDATE = b"\2\0\0"
 class FlakyStreamService:
     """A stream service whose first ``times`` appends raise ``error``."""
 
-    last_stream_id = 1
-
     def __init__(self, error: ClusterError, times: int) -> None:
         self._error, self._failures_left = error, times
         self.stored = list[bytes]()
+
+    def last_stream_id(self, _path: str) -> int:
+        return 1
 
     async def append(self, command: Append) -> Any:
         self._failures_left -= 1

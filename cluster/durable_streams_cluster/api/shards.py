@@ -1,0 +1,117 @@
+"""Calls between shards.
+
+A package declares each of its calls as a module-level ``Method``, registers the handler on every node, and calls it by
+shard number. The calling code is the same for one shard as for many.
+"""
+
+import asyncio
+from collections.abc import AsyncIterator, Awaitable, Callable
+from dataclasses import dataclass
+from typing import Any, Generic, Protocol, TypeVar
+
+from durable_streams_cluster.common.errors import OutcomeUnknown
+from durable_streams_proto.slots import SlotMap
+
+Request = TypeVar("Request")
+Response = TypeVar("Response")
+
+
+@dataclass(frozen=True)
+class Method(Generic[Request, Response]):
+    """A call that shards make to each other.
+
+    Attributes:
+        name: Identifies the method on the wire. It is unique and starts with the name of its package or feature.
+        request_type: A type that msgspec can encode and decode.
+        response_type: The same for the response, or for each item of a streamed response.
+    """
+
+    name: str
+    request_type: type[Request]
+    response_type: type[Response]
+
+
+class ShardCalls(Protocol):
+    """The calls of one node to the shards of its cluster, including its own."""
+
+    @property
+    def shard(self) -> int:
+        """The number of this node's shard."""
+        ...
+
+    @property
+    def slots(self) -> SlotMap:
+        """The assignment of slots to shards."""
+        ...
+
+    async def call(
+        self, shard: int, method: Method[Request, Response], request: Request, *, timeout_s: float
+    ) -> Response:
+        """Call the shard's leader if it is known, otherwise any member. A call that was sent is never retried.
+
+        A call to this node's shard runs on this node. A handler may therefore run on a follower, and must make its own
+        read barrier or proposal.
+
+        Raises:
+            Unavailable: The call was not sent.
+            OutcomeUnknown: The call was sent, but no response arrived within ``timeout_s``.
+            ClusterError, BadRequest: The handler raised it.
+        """
+        ...
+
+    def stream(self, shard: int, method: Method[Request, Response], request: Request) -> AsyncIterator[Response]:
+        """Call a streaming method. The handler is paused while the caller does not consume its responses.
+
+        Raises:
+            Unavailable: The connection was lost. The call is not resumed.
+            ClusterError, BadRequest: The handler raised it.
+        """
+        ...
+
+    def serve(self, method: Method[Request, Response], handler: Callable[[Request], Awaitable[Response]]) -> None:
+        """Register this node's handler for ``call``."""
+        ...
+
+    def serve_stream(
+        self, method: Method[Request, Response], handler: Callable[[Request], AsyncIterator[Response]]
+    ) -> None:
+        """Register this node's handler for ``stream``."""
+        ...
+
+
+class SingleShardCalls:
+    """The ``ShardCalls`` of a cluster with one shard. Every call runs on this node."""
+
+    shard = 0
+    slots = SlotMap.even(1)
+
+    def __init__(self) -> None:
+        self._handlers: dict[str, Callable[[Any], Awaitable[Any]]] = {}
+        self._stream_handlers: dict[str, Callable[[Any], AsyncIterator[Any]]] = {}
+
+    async def call(
+        self, shard: int, method: Method[Request, Response], request: Request, *, timeout_s: float
+    ) -> Response:
+        """Run the method's handler."""
+        assert shard == self.shard
+        try:
+            async with asyncio.timeout(timeout_s):
+                response: Response = await self._handlers[method.name](request)
+        except TimeoutError:
+            raise OutcomeUnknown(f"call {method.name} did not finish within {timeout_s:g} s") from None
+        return response
+
+    def stream(self, shard: int, method: Method[Request, Response], request: Request) -> AsyncIterator[Response]:
+        """Run the method's streaming handler."""
+        assert shard == self.shard
+        return self._stream_handlers[method.name](request)
+
+    def serve(self, method: Method[Request, Response], handler: Callable[[Request], Awaitable[Response]]) -> None:
+        """Register the handler for ``call``."""
+        self._handlers[method.name] = handler
+
+    def serve_stream(
+        self, method: Method[Request, Response], handler: Callable[[Request], AsyncIterator[Response]]
+    ) -> None:
+        """Register the handler for ``stream``."""
+        self._stream_handlers[method.name] = handler
