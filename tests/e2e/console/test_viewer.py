@@ -169,6 +169,8 @@ def test_text_and_hex_join_appends(console: Console, open_deployment: Deployment
     expect(viewer.rows).to_have_count(2)
     stream.append(b"\xa9 au lait\x00\n")
     expect(viewer.rows).to_have_text(["one", "café au lait␀"])
+    viewer.filter.fill("CAFÉ")
+    expect(viewer.rows).to_have_text(["café au lait␀"])
 
     viewer.select_view("Hex")
     expect(viewer.rows).to_have_text(

@@ -18,6 +18,8 @@ const SPACE = 0x20;
 const MAX_JOINED_BYTES = 64 * 1024;
 
 const decoder = new TextDecoder("utf-8", { ignoreBOM: true });
+/** The records of each JSON page. Every change of the filter needs them again. */
+const messagesByPage = new WeakMap();
 
 /**
  * @typedef {object} Record
@@ -48,7 +50,7 @@ export class RowIndex {
   #isJson;
   #format;
   #columns;
-  #filter;
+  #isMatch;
   /** The last record if the next page continues it, with the state from before it was added. */
   #incomplete = null;
 
@@ -63,7 +65,7 @@ export class RowIndex {
     this.#isJson = isJson;
     this.#format = format;
     this.#columns = columns;
-    this.#filter = filter.toLowerCase();
+    this.#isMatch = createMatcher(filter.toLowerCase());
   }
 
   /** Add the rows of the next page. */
@@ -77,7 +79,7 @@ export class RowIndex {
     for (const record of this.#isJson ? splitMessages(page) : this.#splitBytes(page)) {
       if (this.recordCount >= maxRecords) return omitFrom(record.key);
       this.recordCount++;
-      if (this.#filter && !decode(record).toLowerCase().includes(this.#filter)) continue;
+      if (!this.#isMatch(record)) continue;
       this.matchCount++;
       for (let start = record.start, end; start < record.end; start = end) {
         const key = record.key + start - record.start;
@@ -129,8 +131,34 @@ export class RowIndex {
   }
 }
 
-function* splitMessages({ bytes, key }) {
-  for (const [start, end] of splitArray(bytes)) yield { key: key + start, bytes, start, end, address: 0 };
+function splitMessages(page) {
+  if (!messagesByPage.has(page)) {
+    const { bytes, key } = page;
+    const records = [];
+    for (const [start, end] of splitArray(bytes)) {
+      records.push({ key: key + start, bytes, start, end, address: 0 });
+      if (records.length > MAX_ROWS_PER_PAGE) break;
+    }
+    messagesByPage.set(page, records);
+  }
+  return messagesByPage.get(page);
+}
+
+/** Return a function that tests whether a record contains the lowercase text `filter`, in any case. */
+function createMatcher(filter) {
+  if (!filter) return () => true;
+  if (/[^\0-\x7f]/.test(filter)) return (record) => decode(record).toLowerCase().includes(filter);
+  // Comparing bytes is several times faster than decoding every record.
+  const [lower, upper] = [filter, filter.toUpperCase()].map((text) => new TextEncoder().encode(text));
+  return ({ bytes, start, end }) => {
+    for (let index = start; index <= end - lower.length; index++) {
+      let count = 0;
+      while (bytes[index + count] === lower[count] || bytes[index + count] === upper[count]) {
+        if (++count === lower.length) return true;
+      }
+    }
+    return false;
+  };
 }
 
 function isContinuationByte(byte) {
