@@ -12,7 +12,7 @@ from msgspec.structs import replace
 from durable_streams_cluster.common.limits import MAX_FORK_DEPTH
 from durable_streams_cluster.streams import compaction, json_mode, leases, read, retention
 from durable_streams_cluster.streams.commands import Fork, ResolvedFork
-from durable_streams_cluster.streams.metadata import ForkParent, Generation, StreamMeta, StreamRef
+from durable_streams_cluster.streams.metadata import ForkParent, Generation, InheritedSegment, StreamMeta, StreamRef
 from durable_streams_cluster.streams.outcomes import ForkRejected, ForkUnresolved
 from durable_streams_cluster.streams.view import (
     DropStream,
@@ -138,6 +138,31 @@ def register_fork(ref: StreamRef, source: StreamMeta, point: ResolvedFork) -> tu
 def inherited_generations(source: StreamMeta, at: int) -> tuple[Generation, ...]:
     """Return the generations that a fork at byte position ``at`` shares with its source."""
     return tuple(generation for generation in source.generations if generation.start < at)
+
+
+def inherited_segments(
+    view: StreamView, ref: StreamRef, source: StreamMeta, at: int, *, is_remote_fork: bool
+) -> tuple[InheritedSegment, ...]:
+    """Return ``StreamMeta.inherited`` for a fork of ``source`` at byte position ``at``, without reading any record.
+
+    Args:
+        view: The view of the source's shard.
+        ref: The source.
+        source: The source's metadata.
+        at: The fork point.
+        is_remote_fork: Whether the fork is on another shard. It then needs all segments of the source, and otherwise
+            only those that the source cannot reach itself.
+    """
+    parts = list(source.inherited)
+    if is_remote_fork:
+        local: list[InheritedSegment] = []
+        for ancestor_ref, ancestor, end in read.local_ancestors(view, ref, source):
+            if ancestor.own_start < end:
+                local.append(InheritedSegment(ancestor_ref, ancestor.own_start, end))
+            if ancestor.compacted_prefix is not None:
+                local.append(InheritedSegment(ancestor_ref, 0, min(end, ancestor.own_start), ancestor.compacted_prefix))
+        parts += reversed(local)
+    return tuple(replace(part, hi=min(part.hi, at)) for part in parts if part.lo < at)
 
 
 def delete_stream(view: StreamView, ref: StreamRef, meta: StreamMeta) -> tuple[bool, list[Write]]:

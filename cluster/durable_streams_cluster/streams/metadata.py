@@ -80,6 +80,16 @@ class CompactedPrefix(msgspec.Struct, frozen=True, array_like=True):
     """The cluster time (ms) from which the age of the tombstones before ``tombstones_upto`` is measured."""
 
 
+class InheritedSegment(msgspec.Struct, frozen=True, array_like=True):
+    """The byte range ``lo`` to ``hi`` of a fork, which the ancestor ``ref`` stores. A pin keeps it immutable."""
+
+    ref: StreamRef
+    lo: int
+    hi: int
+    compacted_prefix: CompactedPrefix | None = None
+    """Set if the range is the ancestor's compacted prefix, and not its own records."""
+
+
 class Gap(msgspec.Struct, frozen=True, array_like=True):
     """A range of freed records that follows data which forks still need.
 
@@ -121,6 +131,7 @@ class StreamMeta(msgspec.Struct, frozen=True, array_like=True, gc=False):
     6. A fork has no compacted prefix. A compacted prefix ends after ``freed`` and before the tail.
     7. Only a stream with forks has gaps. They are sorted, disjoint and after ``freed``.
     8. Only an open stream that is not deleted has leases.
+    9. The segments in ``inherited`` are contiguous from position 0, and end at or before the fork point.
     """
 
     path: str
@@ -178,6 +189,11 @@ class StreamMeta(msgspec.Struct, frozen=True, array_like=True, gc=False):
     leases: tuple[Lease, ...] = ()
     lease_expired: bool = False
     """Whether the expiry of the stream lease closed the stream."""
+    inherited: tuple[InheritedSegment, ...] = ()
+    """The content up to the newest fork point at which the chain of ancestors leaves this shard, in order.
+
+    The chain cannot be followed past that point, so this also lists older ancestors that are on this shard again.
+    """
 
     @property
     def tail_offset(self) -> Offset:
@@ -200,6 +216,11 @@ class StreamMeta(msgspec.Struct, frozen=True, array_like=True, gc=False):
         if self.compacted_prefix is not None:
             return self.compacted_prefix.upto
         return self.parent.fork_position if self.parent is not None else 0
+
+    @property
+    def remote_upto(self) -> int:
+        """The byte position where the segments in ``inherited`` end, or 0."""
+        return self.inherited[-1].hi if self.inherited else 0
 
     @property
     def compacted_prefix_id(self) -> int:
@@ -257,6 +278,10 @@ class StreamMeta(msgspec.Struct, frozen=True, array_like=True, gc=False):
         edges = [max(self.freed, self.own_start) - 1, *(edge for gap in self.gaps for edge in (gap.after, gap.upto))]
         assert edges == sorted(set(edges)), self.gaps
         assert not self.leases or not (self.closed or self.deleted)
+        if self.inherited:
+            assert [part.lo for part in self.inherited] == [0, *(part.hi for part in self.inherited[:-1])]
+            assert self.parent is not None
+            assert self.remote_upto <= self.parent.fork_position
 
 
 @lru_cache(maxsize=256)  # Most streams use one of a few types.

@@ -6,7 +6,7 @@ from enum import Enum
 import msgspec
 
 from durable_streams_cluster.streams import compaction
-from durable_streams_cluster.streams.metadata import CompactedPrefix, StreamMeta, StreamRef
+from durable_streams_cluster.streams.metadata import CompactedPrefix, InheritedSegment, StreamMeta, StreamRef
 from durable_streams_cluster.streams.offsets import START, Offset
 from durable_streams_cluster.streams.view import Record, StreamView
 
@@ -39,23 +39,43 @@ class OffsetStatus(Enum):
 
 def segments(view: StreamView, ref: StreamRef, meta: StreamMeta) -> list[Segment]:
     """Return the segments that make up the stream's content, in order, including those of its ancestors."""
+    if meta.parent is None and meta.compacted_prefix is None:
+        return [Segment(ref, 0, meta.tail)] if meta.tail else []
     parts: list[Segment] = []
-    end = meta.tail
-    while True:
-        lo = meta.own_start
+    for ancestor_ref, ancestor, end in local_ancestors(view, ref, meta):
+        lo, prefix = ancestor.own_start, ancestor.compacted_prefix
         if lo < end:
-            parts.append(Segment(ref, lo, end))
-            end = lo
-        if meta.compacted_prefix is not None:
-            parts.append(Segment(compaction.prefix_ref(ref, meta.compacted_prefix), 0, end, meta.compacted_prefix))
-        if meta.parent is None or end == 0:
-            break
+            parts.append(Segment(ancestor_ref, lo, end))
+        if prefix is not None:
+            parts.append(Segment(compaction.prefix_ref(ancestor_ref, prefix), 0, min(lo, end), prefix))
+    parts.reverse()
+    return [*map(stored_segment, meta.inherited), *parts] if meta.inherited else parts
+
+
+def local_ancestors(view: StreamView, ref: StreamRef, meta: StreamMeta) -> Iterator[tuple[StreamRef, StreamMeta, int]]:
+    """Yield the stream and then its ancestors, each with the byte position up to which the stream has its content.
+
+    The walk stops at ``meta.remote_upto``, so it never leaves this shard.
+    """
+    end, remote_upto = meta.tail, meta.remote_upto
+    while True:
+        yield ref, meta, end
+        if meta.parent is None:
+            return
+        end = min(end, meta.parent.fork_position)
+        if end == remote_upto:
+            return
         ref = meta.parent.ref
         ancestor = view.meta(ref)
         assert ancestor is not None, "a stream with forks is never dropped"
         meta = ancestor
-    parts.reverse()
-    return parts
+
+
+def stored_segment(inherited: InheritedSegment) -> Segment:
+    """Return an inherited segment with the reference under which its records are stored."""
+    prefix = inherited.compacted_prefix
+    ref = inherited.ref if prefix is None else compaction.prefix_ref(inherited.ref, prefix)
+    return Segment(ref, inherited.lo, inherited.hi, prefix)
 
 
 def classify_offset(view: StreamView, ref: StreamRef, meta: StreamMeta, offset: Offset) -> OffsetStatus:

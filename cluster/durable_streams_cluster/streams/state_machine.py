@@ -157,6 +157,9 @@ def _create(view: StreamView, command: Create, stamp: Stamp) -> Applied:
         ttl_s=ttl_s,
         expires_at_ms=expires_at_ms,
         parent=parent,
+        inherited=forks.inherited_segments(view, parent.ref, source, parent.fork_position, is_remote_fork=False)
+        if source is not None and parent is not None
+        else (),
         head=source.head if source is not None else 0,
         appended_wall_ms=source.appended_wall_ms if source is not None else 0,
         max_bytes=command.max_bytes,

@@ -21,6 +21,7 @@ from durable_streams_cluster.streams.metadata import (
     ForkParent,
     Gap,
     Generation,
+    InheritedSegment,
     Lease,
     PrefixDraft,
     RequestedConfig,
@@ -66,6 +67,7 @@ META = StreamMeta(
     user_metadata_bytes=2,
     leases=(Lease(None, 5_000, 2_000, 3), Lease(c.LeaseHolder("p", 4), 1_000, 1_500, 0)),
     lease_expired=True,
+    inherited=(InheritedSegment(StreamRef(7, 9), 0, 8),),
 )
 COMMANDS = [
     c.Create("a/b", "text/plain", 60, None, True, b"\x00body", FORK),
@@ -156,9 +158,9 @@ STORED: dict[str, tuple[object, bytes, Decode]] = {
 }
 GOLDEN = {
     "meta": (
-        "01dc0020a3612f62aa746578742f706c61696e94c03cc093a67372632fc3a992020503cd03e8cd07d00c92920100920308c2c393a170"
+        "01dc0021a3612f62aa746578742f706c61696e94c03cc093a67372632fc3a992020503cd03e8cd07d00c92920100920308c2c393a170"
         "0405c402ff313cc094920709a67372632fc3a9080102c201cdf2300908cd03e8a8746f6b656e20c3a9960b0805cd038404cd03b6920c"
-        "06099192090acd07d00005029294c0cd1388cd07d0039492a17004cd03e8cd05dc00c3"
+        "06099192090acd07d00005029294c0cd1388cd07d0039492a17004cd03e8cd05dc00c391949207090008c0"
     ),
     "user metadata": "0194a77b2261223a317d0106c4102afb9b83f9314e5d029766197f539792",
     "producer": "019504050cc402342002",
