@@ -27,6 +27,7 @@ from durable_streams_cluster.streams.metadata import (
 from durable_streams_cluster.streams.offsets import Offset
 from durable_streams_cluster.streams.producers import ProducerState
 from durable_streams_cluster.streams.view import GroupState
+from durable_streams_proto import slots
 from tests.fuzz.assertions import assert_error_message
 from tests.fuzz.data_provider import DataProvider
 
@@ -163,7 +164,7 @@ def check_keys(data: bytes) -> None:
     first, last = keys.expiry_range(is_wall_clock, at_ms)
     assert at_ms == keys.MAX_U64 or first <= keys.expiry(is_wall_clock, at_ms, slot, epoch, stream_id) < last
     assert keys.decode_path(name.encode()) == name
-    assert keys.slot_of(name) < keys.SLOTS
+    assert slots.slot_of(name) <= slots.DIRECTORY_SLOT
     assert keys.parse_listing(keys.listing(name, epoch)) == (name, epoch)
     longer = name + provider.text().replace("\0", "") + "x"
     assert keys.listing(name, epoch) < keys.listing(longer, other_parts[1])
@@ -172,7 +173,7 @@ def check_keys(data: bytes) -> None:
 def draw_record_key(provider: DataProvider) -> tuple[int, int, int, int]:
     """Return a slot, an install epoch, a stream ID and a position."""
     return (
-        provider.integer(keys.SLOTS - 1),
+        provider.integer(slots.DIRECTORY_SLOT),
         provider.integer(2**32 - 1),
         1 + provider.integer(2**64 - 3),
         provider.integer(),

@@ -201,8 +201,8 @@ _ALL = (
         (
             *seeds.GENERIC_SEEDS,
             b"E" + bytes(8),
-            b"S" + bytes(14) + b"R" + bytes(8),
-            b"W" + bytes(22),
+            b"S" + bytes(18) + b"R" + bytes(8),
+            b"W" + bytes(26),
             bytes(8),
             b"a/\xc3\xa9",
         ),

@@ -28,6 +28,7 @@ _MODULES_BY_PACKAGE = {
     f"{CLUSTER}.http_api": "caching event_offsets event_source headers paths requests responses sse",
     f"{CLUSTER}.storage": "codecs keys kv memory raft_log snapshot stream_reader stream_store",
     f"{CLUSTER}.transport": "codec handshake send_queue",
+    PROTO: "slots",
     CLIENT: "errors types",
     f"{CLIENT}.cli": "admin_output argtypes",
     f"{CLIENT}.transport": "http.codec",

@@ -7,6 +7,7 @@ A command that the stream state machine rejects produces an ``Outcome``, never a
     │   └── OverQuota                      the write would exceed the owner's quota
     ├── StorageFull       retryable        the disk is almost full
     ├── Unavailable       retryable        there is no leader, or this node is starting
+    │   └── WrongShard                     the stream belongs to another shard
     ├── ShuttingDown      retryable        this node is draining
     ├── OutcomeUnknown    maybe_applied    the operation may or may not have been applied
     ├── Unauthenticated                    credentials are missing or invalid
@@ -68,6 +69,10 @@ class Unavailable(ClusterError):
     """The cluster cannot serve the request right now. Nothing was stored."""
 
     retryable = True
+
+
+class WrongShard(Unavailable):
+    """The request reached a shard that does not own the stream's slot. Nothing was stored."""
 
 
 class ShuttingDown(ClusterError):

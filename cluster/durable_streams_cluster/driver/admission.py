@@ -18,6 +18,7 @@ from durable_streams_cluster.common.errors import (
     OverQuota,
     StorageFull,
     Unavailable,
+    WrongShard,
 )
 from durable_streams_cluster.common.limits import MAX_COMMAND_BYTES, URGENT_HEADROOM, Limits
 from durable_streams_cluster.driver.disk_space import DISK_FULL_MESSAGE, DiskSpace, is_noop_write
@@ -34,7 +35,7 @@ from durable_streams_cluster.streams.commands import (
     consumes_disk_space,
     is_urgent,
 )
-from durable_streams_cluster.streams.outcomes import QuotaExceeded, RetryableRejection, WouldStoreData
+from durable_streams_cluster.streams.outcomes import QuotaExceeded, RetryableRejection, SlotNotOwned, WouldStoreData
 
 PendingWrite: TypeAlias = tuple[WriteFuture, int]
 """The driver's write token: the future of the outcome, and the admitted size in bytes."""
@@ -183,6 +184,8 @@ def refusal_to_error(rejection: RetryableRejection) -> ClusterError:
                 else f"storage quota exceeded: the stream's owner uses {used} of {limit} bytes"
             )
             return OverQuota(f"{violation}; delete streams to free up quota; nothing was stored", QUOTA_RETRY_AFTER_S)
+        case SlotNotOwned(slot, shard):
+            return WrongShard(f"the stream is in slot {slot}, which shard {shard} does not own; nothing was stored")
         case WouldStoreData():
             return StorageFull(DISK_FULL_MESSAGE)
         case _:

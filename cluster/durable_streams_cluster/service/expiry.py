@@ -21,11 +21,12 @@ from durable_streams_cluster.api.future import WriteFuture
 from durable_streams_cluster.common.errors import ClusterError, Overloaded, StorageError, Unavailable
 from durable_streams_cluster.common.ids import NodeId, Term
 from durable_streams_cluster.config.prefix_policies import Policies
+from durable_streams_cluster.driver.admission import refusal_to_error
 from durable_streams_cluster.driver.handle import GroupHandle
 from durable_streams_cluster.service.leases import LeaseManager
 from durable_streams_cluster.service.retention import COMMAND_OVERHEAD_BYTES
 from durable_streams_cluster.service.scan import STREAMS_PER_ROUND
-from durable_streams_cluster.streams import expiry
+from durable_streams_cluster.streams import expiry, ownership
 from durable_streams_cluster.streams.commands import (
     Append,
     Command,
@@ -151,6 +152,7 @@ class ExpiryManager:
 
         Raises:
             Unavailable: No leader is reachable.
+            WrongShard: The path belongs to another shard.
             StorageError: The store cannot be read.
         """
         if self._group.is_sole_voter:
@@ -188,10 +190,17 @@ class ExpiryManager:
         return self._group.term, self._group.leader
 
     def lookup_local(self, path: str) -> LookupResult:
-        """Look up the stream at ``path`` in the local state, which may be stale. May raise ``StorageError``."""
+        """Look up the stream at ``path`` in the local state, which may be stale.
+
+        Raises:
+            WrongShard: The path belongs to another shard.
+            StorageError: The store cannot be read.
+        """
         ref = self._view.find(path)
         meta = self._view.meta(ref) if ref is not None else None
         if ref is None or meta is None:
+            if (rejection := ownership.check_ownership(self._view, path)) is not None:
+                raise refusal_to_error(rejection)
             return NotFound()
         return SoftDeleted() if meta.deleted else (ref, meta)
 

@@ -20,8 +20,8 @@ Column family DATA:
 ``C``                                 membership (``codecs.encode_membership``), after the first change
 ``G``                                 applied index and term, cluster time, counters (``codecs.AppliedState``)
 ``O`` run_id:u64                      deduplication state of a proposer (``codecs.Session``)
-``L`` path 00 epoch:u32               slot:u16 id:u64; the listing index, ordered by path
-``S`` slot:u16 epoch:u32 0:u64 path   id:u64 of the stream at the path
+``L`` path 00 slot_epoch epoch:u32    slot number and id:u64; the listing index, ordered by path
+``S`` slot epoch:u32 0:u64 path       id:u64 of the stream at the path
 ``S`` slot epoch id:u64 ``M``         stream metadata (``codecs.encode_meta``)
 ``S`` slot epoch id ``N``             user metadata (``codecs.encode_user_metadata``)
 ``S`` slot epoch id ``O`` producer    final message of a writer lease; the stream lease has no producer
@@ -35,19 +35,20 @@ Column family DATA:
 
 The compacted prefix of a stream is stored under its own stream ID and has only ``R`` keys (``streams.compaction``).
 
+``slot`` is the slot number (u16) followed by ``slot_epoch`` (u32), the epoch of the slot's assignment to this shard.
+Slots do not move between shards, so the slot epoch is always 0 (docs/design/sharding.md#prepared-for-moving-slots).
+
 ``epoch`` is the install epoch. An incoming snapshot is written under a new epoch and becomes visible atomically when
 that epoch becomes the current one.
 """
 
 import struct
-from hashlib import blake2b
 from struct import Struct
 from typing import Any
 
 from durable_streams_cluster.common.errors import CorruptData
 from durable_streams_cluster.streams.metadata import StreamRef
-
-SLOTS = 16384
+from durable_streams_proto.slots import DIRECTORY_SLOT
 
 INSTANCE_ID = b"N"
 RECOVERED_IDENTITY = b"R"
@@ -57,11 +58,13 @@ MEMBERSHIP = b"C"
 INSTALL_EPOCHS = b"I"
 
 _ENTRY = Struct(">cQ")
-_STREAM = Struct(">cHIQ")
-_META = Struct(">cHIQc")
-_RECORD = Struct(">cHIQcQ")
-_EXPIRY = Struct(">cQHIQ")
-_LEASE = Struct(">cIHQ")
+# "4x" is the slot epoch, which is always 0.
+_STREAM = Struct(">cH4xIQ")
+_META = Struct(">cH4xIQc")
+_RECORD = Struct(">cH4xIQcQ")
+_EXPIRY = Struct(">cQH4xIQ")
+_LEASE = Struct(">cIH4xQ")
+_LISTING_SUFFIX = Struct(">c4xI")
 _LISTING_VALUE = Struct(">HQ")
 _U64 = Struct(">Q")
 _U32 = Struct(">I")
@@ -83,11 +86,6 @@ def decode_path(value: bytes) -> str:
         return value.decode()
     except UnicodeDecodeError:
         raise CorruptData(f"stored path is not valid UTF-8: {value[:64].hex()}") from None
-
-
-def slot_of(path: str) -> int:
-    """Return the hash slot of ``path``: BLAKE2b (8-byte digest, big-endian) modulo 16384. This must never change."""
-    return int.from_bytes(blake2b(path.encode(), digest_size=8).digest(), "big") % SLOTS
 
 
 def entry(index: int) -> bytes:
@@ -115,9 +113,9 @@ def with_epoch(key: bytes, epoch: int) -> bytes:
 def _epoch_offset(key: bytes) -> int | None:
     match key[:1]:
         case b"S":
-            return 3
+            return 7
         case b"W" | b"X":
-            return 11
+            return 15
         case b"A" | b"T":
             return 1
         case b"L":
@@ -198,7 +196,7 @@ def lease(slot: int, epoch: int, stream_id: int, producer_id: str) -> bytes:
 def lease_range(epoch: int, after: StreamRef | None) -> tuple[bytes, bytes]:
     """Return the half-open range of the lease index keys of all streams that sort after ``after``."""
     start = lease(after.slot, epoch, after.id + 1, "") if after is not None else lease(0, epoch, 0, "")
-    return start, lease(SLOTS, epoch, 0, "")
+    return start, lease(DIRECTORY_SLOT + 1, epoch, 0, "")
 
 
 def lease_ref(key: bytes) -> StreamRef:
@@ -241,12 +239,13 @@ def listing(stream_path: str, epoch: int) -> bytes:
 
     Paths never contain NUL, so the NUL terminator makes a path sort before every path that it is a prefix of.
     """
-    return b"L" + stream_path.encode() + b"\0" + _U32.pack(epoch)
+    return b"L" + stream_path.encode() + _LISTING_SUFFIX.pack(b"\0", epoch)
 
 
 def parse_listing(key: bytes) -> tuple[str, int]:
     """Return ``(path, epoch)`` of a listing index key, or raise ``CorruptData``."""
-    return decode_path(key[1:-5]), int(_unpack(_U32, key[-4:], "listing key")[0])
+    size = _LISTING_SUFFIX.size
+    return decode_path(key[1:-size]), int(_unpack(_LISTING_SUFFIX, key[-size:], "listing key")[1])
 
 
 def listing_range(prefix: str, after: str) -> tuple[bytes, bytes]:

@@ -15,6 +15,7 @@ from durable_streams_cluster.streams.producers import ProducerState
 from durable_streams_cluster.streams.usage import ZERO_USAGE, OwnerUsage
 from durable_streams_cluster.streams.user_metadata import UserMetadata
 from durable_streams_cluster.streams.view import GroupState, Record, RecordTime
+from durable_streams_proto import slots
 
 MAX_CACHE_ENTRIES = 20_000
 """Maximum entries per cache, except that of producers. Each takes about 1 KiB.
@@ -103,7 +104,7 @@ class StreamReader:
         """Return the hash slot of ``path``."""
         slot = self._slots.get(path)
         if slot is None:
-            slot = _cache_put(self._slots, path, keys.slot_of(path))
+            slot = _cache_put(self._slots, path, slots.slot_of(path))
         return slot
 
     def group_state(self) -> GroupState:

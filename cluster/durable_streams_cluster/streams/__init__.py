@@ -12,7 +12,8 @@ Modules:
     ``state_machine``, ``append``: command application.
     ``metadata``, ``user_metadata``, ``offsets``, ``generations``: per-stream state and offsets.
     ``producers``, ``leases``, ``forks``, ``expiry``, ``retention``, ``compaction``, ``usage``: rules by topic.
+    ``ownership``: the slots that this group serves as a shard.
     ``read``, ``seek``, ``json_mode``: also used by reads, which do not go through the log.
 
-This package may import only ``common``.
+This package may import only ``common`` and ``durable_streams_proto.slots``.
 """

@@ -10,6 +10,7 @@ from typing import TypeGuard
 import msgspec
 
 from durable_streams_cluster.streams.offsets import Offset
+from durable_streams_proto.slots import SlotRange
 
 
 class Stamp(msgspec.Struct, frozen=True, array_like=True):
@@ -254,6 +255,15 @@ class Compact(msgspec.Struct, frozen=True, array_like=True, tag=24):
     """ID of the compacted prefix that the draft was built from, or 0. The command is ignored if the ID is stale."""
 
 
+class AssignSlots(msgspec.Struct, frozen=True, array_like=True, tag=29):
+    """Make an empty group one shard of a cluster. Repeating the same assignment has no effect."""
+
+    shard: int
+    shard_count: int
+    ranges: tuple[SlotRange, ...]
+    """The slots of this shard."""
+
+
 Command = (
     Create
     | Append
@@ -267,6 +277,7 @@ Command = (
     | RescheduleExpiry
     | Trim
     | Compact
+    | AssignSlots
 )
 
 

@@ -75,9 +75,9 @@ def apply_part(view: StreamView, ref: StreamRef, meta: StreamMeta, command: Comp
     if not command.draft_id:
         if draft is not None:
             writes.append(drop_prefix(ref, draft))
-        state = view.group_state()
-        draft = PrefixDraft(state.next_stream_id)
-        writes.append(PutGroup(replace(state, next_stream_id=state.next_stream_id + 1)))
+        draft_id, state = view.group_state().allocate_stream_id()
+        draft = PrefixDraft(draft_id)
+        writes.append(PutGroup(state))
     elif draft is None or draft.id != command.draft_id:
         return ()
     draft_ref = prefix_ref(ref, draft)

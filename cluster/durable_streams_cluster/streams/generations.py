@@ -9,10 +9,10 @@ from durable_streams_cluster.streams.metadata import Generation, StreamMeta
 from durable_streams_cluster.streams.offsets import MAX_OFFSET_PART
 from durable_streams_cluster.streams.view import GroupState
 
-MAX_LOST_GENERATIONS = 10**12
+MAX_LOST_GENERATIONS = 10**13
 """Upper bound on the number of generations that lost log entries can have allocated.
 
-At 100,000 per second, reaching it would take four months.
+At 10,000 new generations per second, reaching it takes 45 days on one of several shards, whose numbers step by 256.
 """
 
 
@@ -24,24 +24,35 @@ def needs_new_generation(state: GroupState, meta: StreamMeta) -> bool:
 def start_generation(state: GroupState, meta: StreamMeta) -> tuple[StreamMeta, GroupState]:
     """Start a new generation on the stream, and return the updated stream metadata and group state.
 
-    Generations come from one counter per group, so no two streams start the same generation. An offset of one stream is
-    therefore never valid in another that did not inherit it.
+    Generations come from one counter per shard, and shards allocate disjoint numbers, so no two streams start the same
+    generation. An offset of one stream is therefore never valid in another that did not inherit it.
     """
     # Generations must be unique among all streams, not only between a fork and its source. Suppose that ``a`` and ``b``
     # share a generation, ``b`` is deleted, and a fork of ``a`` is created at its path. The old offsets of ``b`` would
     # then be valid in the fork.
-    generation = state.generation_floor + 1
+    generation = state.next_number(state.generation_floor)
     meta = replace(
         meta, awaits_first_append=False, generations=(*meta.generations, Generation(generation, start=meta.tail))
     )
     return meta, replace(state, generation_floor=generation)
 
 
+def raise_generation_floor(state: GroupState, generation: int) -> GroupState:
+    """Return the state in which all new generations are above ``generation``, which another shard allocated.
+
+    A fork must raise the floor to the newest generation that it inherits, because its offsets have to keep increasing.
+    """
+    return replace(state, generation_floor=max(state.generation_floor, generation))
+
+
 def skip_lost_generations(state: GroupState, jitter: int) -> GroupState:
     """Return the group state after an unsafe recovery, which restarts the cluster from a single data directory.
 
     No surviving stream has a generation above ``generation_floor``. Generations allocated by lost entries exceed that
-    floor by less than ``MAX_LOST_GENERATIONS``. The new floor is above both.
+    floor by less than ``MAX_LOST_GENERATIONS``. The new floor is above both. A lost fork may have raised the floor to
+    that of another shard, so the caller must first raise it to the highest floor of all shards.
+
+    One of several shards also skips stream IDs, because forks and pins on other shards may refer to lost streams.
 
     Args:
         state: The state in the surviving data directory.
@@ -49,10 +60,11 @@ def skip_lost_generations(state: GroupState, jitter: int) -> GroupState:
             directory, so that an offset from one is almost certainly invalid in the other.
 
     Raises:
-        ValueError: The generations are exhausted, which takes thousands of recoveries.
+        ValueError: The generations are exhausted, which takes hundreds of recoveries.
     """
     assert 0 <= jitter < MAX_LOST_GENERATIONS
     floor = state.generation_floor + 1 + MAX_LOST_GENERATIONS + jitter
     if floor + MAX_LOST_GENERATIONS > MAX_OFFSET_PART:
         raise ValueError(f"cannot recover: offset generations are exhausted at generation {state.generation_floor}")
-    return replace(state, generation_floor=floor, highest_lost_generation=floor)
+    next_stream_id = state.next_stream_id + (floor - state.generation_floor if state.shard_count > 1 else 0)
+    return replace(state, next_stream_id=next_stream_id, generation_floor=floor, highest_lost_generation=floor)

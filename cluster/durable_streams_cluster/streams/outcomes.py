@@ -53,6 +53,17 @@ class Updated(msgspec.Struct, frozen=True):
     """The stream still exists after a touch, expiry check, reschedule, trim or compaction."""
 
 
+class SlotsAssigned(msgspec.Struct, frozen=True):
+    """The group has the requested slots."""
+
+
+class SlotsConflict(msgspec.Struct, frozen=True):
+    """The group has a different assignment, which it keeps: it is shard number ``shard`` of ``shard_count``."""
+
+    shard: int
+    shard_count: int
+
+
 class NotFound(msgspec.Struct, frozen=True):
     """No stream exists at this path."""
 
@@ -168,6 +179,13 @@ class QuotaExceeded(RetryableRejection, frozen=True):
     limit: int
 
 
+class SlotNotOwned(RetryableRejection, frozen=True):
+    """The path is in ``slot``, which does not belong to ``shard``, the group that received the request."""
+
+    slot: int
+    shard: int
+
+
 class WouldStoreData(RetryableRejection, frozen=True):
     """The command has ``reject_unless_noop`` set, but would store data."""
 
@@ -196,4 +214,6 @@ Rejected = (
     | ForkSourceDeleted
     | ForkRejected
 )
-Outcome = Created | Appended | Deleted | MetadataReplaced | LeaseRenewed | Updated | Rejected
+Outcome = (
+    Created | Appended | Deleted | MetadataReplaced | LeaseRenewed | Updated | SlotsAssigned | SlotsConflict | Rejected
+)

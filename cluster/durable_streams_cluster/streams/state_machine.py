@@ -14,9 +14,10 @@ from collections.abc import Sequence
 import msgspec
 from msgspec.structs import replace
 
-from durable_streams_cluster.streams import append, compaction, expiry, forks, leases, retention, usage
+from durable_streams_cluster.streams import append, compaction, expiry, forks, leases, ownership, retention, usage
 from durable_streams_cluster.streams.commands import (
     Append,
+    AssignSlots,
     Command,
     Compact,
     ConditionalDelete,
@@ -86,6 +87,10 @@ class Applied(msgspec.Struct, frozen=True):
 
 def apply(view: StreamView, command: Command, stamp: Stamp) -> Applied:
     """Compute the effects of one command. The caller stores the writes."""
+    if isinstance(command, Create | RenewLease | Delete | ReplaceMetadata) and (
+        rejection := ownership.check_ownership(view, command.path)
+    ):
+        return Applied(rejection)
     match command:
         case Append():
             outcomes, writes = append.apply_appends(view, (command,), stamp)
@@ -110,6 +115,8 @@ def apply(view: StreamView, command: Command, stamp: Stamp) -> Applied:
             return _trim(view, command)
         case Compact():
             return _compact(view, command, stamp)
+        case AssignSlots():
+            return Applied(*ownership.assign_slots(view.group_state(), command))
 
 
 # ----------------------------------------------------------------------------------------------------------- create
@@ -142,8 +149,8 @@ def _create(view: StreamView, command: Create, stamp: Stamp) -> Applied:
         parent = candidate
         writes += forks.register_fork(source_ref, source, point)
     ttl_s, expires_at_ms = expiry.resolve_expiry(command, source)
-    state = view.group_state()
-    ref = StreamRef(view.slot_of(command.path), state.next_stream_id)
+    stream_id, state = view.group_state().allocate_stream_id()
+    ref = StreamRef(view.slot_of(command.path), stream_id)
     meta = StreamMeta(
         path=command.path,
         content_type=command.content_type or (source.content_type if source is not None else DEFAULT_CONTENT_TYPE),
@@ -186,7 +193,7 @@ def _create(view: StreamView, command: Create, stamp: Stamp) -> Applied:
     if due is not None:
         writes.append(MoveExpiry(ref, meta.path, wall=meta.ttl_s is None, old_due=None, new_due=due))
     writes += [
-        PutGroup(replace(state.count_stream(command.path, 1), next_stream_id=state.next_stream_id + 1)),
+        PutGroup(state.count_stream(command.path, 1)),
         PutPath(command.path, ref),
         PutMeta(ref, meta),
     ]

@@ -17,12 +17,17 @@ from durable_streams_cluster.streams.metadata import StreamMeta, StreamRef
 from durable_streams_cluster.streams.producers import ProducerState
 from durable_streams_cluster.streams.usage import OwnerUsage
 from durable_streams_cluster.streams.user_metadata import EMPTY, UserMetadata
+from durable_streams_proto.slots import DIRECTORY_SLOT, MAX_SHARDS, SlotRange
 
 
 class GroupState(msgspec.Struct, frozen=True, array_like=True):
-    """A Raft group's counters. Field order is the stored format: add fields only at the end and with a default."""
+    """A Raft group's counters and slots.
+
+    Field order is the stored format: add fields only at the end and with a default.
+    """
 
     next_stream_id: int = 1
+    """The lowest stream ID that may still be allocated."""
     generation_floor: int = 0
     """An upper bound on the generations of all streams, including deleted ones. New generations start above it."""
     highest_lost_generation: int = 0
@@ -34,6 +39,27 @@ class GroupState(msgspec.Struct, frozen=True, array_like=True):
     """The number of streams outside the reserved prefix. Soft-deleted streams do not count."""
     internal_streams: int = 0
     """The number of streams that features keep under the reserved prefix."""
+    shard: int = 0
+    shard_count: int = 1
+    slots: tuple[SlotRange, ...] = ()
+    """The slots of this shard, with their epochs (see ``ownership``). Empty if it is the only shard."""
+
+    def owns(self, slot: int) -> bool:
+        """Return whether this group serves the streams in ``slot``."""
+        if self.shard_count == 1 or slot == DIRECTORY_SLOT:
+            return self.shard == 0
+        return any(owned.start <= slot < owned.end for owned in self.slots)
+
+    def next_number(self, floor: int) -> int:
+        """Return the lowest number above ``floor`` that no other shard can allocate, for a stream ID or generation."""
+        if self.shard_count == 1:
+            return floor + 1
+        return floor + 1 + (self.shard - floor - 1) % MAX_SHARDS
+
+    def allocate_stream_id(self) -> "tuple[int, GroupState]":
+        """Return a stream ID that is unique among all shards, and the state after its allocation."""
+        stream_id = self.next_number(self.next_stream_id - 1)
+        return stream_id, replace(self, next_stream_id=stream_id + 1)
 
     def count_stream(self, path: str, change: int) -> "GroupState":
         """Return the state after the stream at ``path`` was created (``change`` is 1) or deleted (-1)."""

@@ -109,7 +109,7 @@ BAD_REQUESTS = st.builds(BadRequest, FIELDS, TEXTS, st.sampled_from(CODES))
 
 def test_strategies_cover_every_outcome_and_error_type() -> None:
     assert set(WRITE_REJECTIONS) == set(get_args(o.Rejected))
-    assert {*WRITE_REJECTIONS, *SUCCESSES, o.Updated} == set(get_args(o.Outcome))
+    assert {*WRITE_REJECTIONS, *SUCCESSES, o.Updated, o.SlotsAssigned, o.SlotsConflict} == set(get_args(o.Outcome))
     assert set(READ_REJECTIONS) == set(get_args(ReadRejected))
     # These errors reject the gateway's credentials, not its client's, so they are not passed through.
     auth_errors = {errors.Unauthenticated, errors.Forbidden}

@@ -33,6 +33,7 @@ from durable_streams_cluster.streams.producers import LeaseEnd, ProducerState
 from durable_streams_cluster.streams.usage import OwnerUsage
 from durable_streams_cluster.streams.user_metadata import UserMetadata
 from durable_streams_cluster.streams.view import GroupState, Record
+from durable_streams_proto.slots import SlotRange
 
 FORK = c.Fork("src/é", Offset(2, 5), 3)
 META = StreamMeta(
@@ -99,6 +100,7 @@ COMMANDS = [
     c.ReplaceMetadata("a/b", "{}", "9-0-5", c.AppendQuota(9, 10)),
     c.RenewLease("a/b", c.LeaseHolder("p", 4), 5_000, b"end", "text/plain", c.AppendQuota(9, 10), 9),
     c.ExpireLease("a/b", 9, c.LeaseHolder("p", 4), 2_000),
+    c.AssignSlots(1, 4, (SlotRange(5, 9, 1, 0),)),
 ]
 
 
@@ -164,7 +166,7 @@ GOLDEN = {
     ),
     "user metadata": "0194a77b2261223a317d0106c4102afb9b83f9314e5d029766197f539792",
     "producer": "019504050cc402342002",
-    "applied": "01950703cd04d2950a0300000006",
+    "applied": "01950703cd04d2980a0300000000019006",
     "hard state": "0100000000000000050f0de39e9203a26e31",
     "entry": "01020001000000000000000300000000000004d2000001977420dc009573a1bd64617461",
     "record": "0300000000000004d2000000000000162e626f6479",
@@ -192,6 +194,7 @@ GOLDEN = {
     "command 11 ReplaceMetadata": "019192920203951aa3612f62a27b7da5392d302d3592090a",
     "command 12 RenewLease": "019192920203981ba3612f6292a17004cd1388c403656e64aa746578742f706c61696e92090a09",
     "command 13 ExpireLease": "019192920203951ca3612f620992a17004cd07d0",
+    "command 14 AssignSlots": "019192920203941d0104919405090100",
 }
 
 

@@ -8,10 +8,11 @@ from hypothesis import strategies as st
 
 from durable_streams_cluster.common.errors import CorruptData
 from durable_streams_cluster.storage import keys
+from durable_streams_proto import slots
 
 U64 = st.integers(0, keys.MAX_U64)
 U32 = st.integers(0, 2**32 - 1)
-SLOT = st.integers(0, keys.SLOTS - 1)
+SLOT = st.integers(0, slots.DIRECTORY_SLOT)
 STREAM_ID = st.integers(1, keys.MAX_U64 - 1)
 PATH = st.text(st.characters(exclude_categories=["Cs"], exclude_characters="\0"), min_size=1, max_size=8)
 PRODUCER = st.text(st.characters(max_codepoint=255), min_size=1, max_size=4)
@@ -116,14 +117,6 @@ def test_value_encodings(number: int, slot: int) -> None:
     assert keys.listing_value(slot, number) == slot.to_bytes(2, "big") + number.to_bytes(8, "big")
 
 
-@pytest.mark.parametrize(
-    ("path", "slot"), [("s", 0x2EDE), ("a/b", 0xFA0), ("j", 0x2008), ("\u00e9t\u00e9", None), ("x" * 1024, None)]
-)
-def test_slot_of_path_is_stable(path: str, slot: int | None) -> None:
-    assert 0 <= keys.slot_of(path) < keys.SLOTS
-    assert slot is None or keys.slot_of(path) == slot, "existing data is stored under this slot"
-
-
 def test_keys_match_golden_bytes() -> None:
     """Changing these bytes changes the on-disk format."""
     actual = {
@@ -140,20 +133,20 @@ def test_keys_match_golden_bytes() -> None:
         "ttl": keys.expiry(False, 11, 5, 3, 7),
         "wall": keys.expiry(True, 11, 5, 3, 7),
     }
-    stream = "530005000000030000000000000007"
+    stream = "53000500000000000000030000000000000007"
     assert {kind: key.hex() for kind, key in actual.items()} == {
         "entry": "450000000000000002",
         "hard state": "48",
         "group": "47",
-        "listing": "4c612f620000000003",
-        "path": "530005000000030000000000000000612f62",
+        "listing": "4c612f62000000000000000003",
+        "path": "53000500000000000000030000000000000000612f62",
         "meta": stream + "4d",
         "producer": stream + "5070",
         "record": stream + "520000000000000009",
         "final message": stream + "4f70",
-        "lease": "54000000030005000000000000000770",
-        "ttl": "58000000000000000b0005000000030000000000000007",
-        "wall": "57000000000000000b0005000000030000000000000007",
+        "lease": "5400000003000500000000000000000000000770",
+        "ttl": "58000000000000000b000500000000000000030000000000000007",
+        "wall": "57000000000000000b000500000000000000030000000000000007",
     }
 
 

@@ -31,9 +31,10 @@ from durable_streams_cluster.streams.view import (
     Record,
     Write,
 )
+from durable_streams_proto import slots
 from tests.support.records import merged_record
 
-REF = StreamRef(keys.slot_of("s"), 1)
+REF = StreamRef(slots.slot_of("s"), 1)
 
 
 def meta(tail: int = 0, path: str = "s", producers: int = 0) -> StreamMeta:
@@ -453,7 +454,7 @@ def test_reads_are_correct_with_small_cache(monkeypatch: pytest.MonkeyPatch) -> 
     monkeypatch.setattr(stream_reader, "MAX_CACHE_ENTRIES", 2)
     monkeypatch.setattr(stream_reader, "MAX_PRODUCER_CACHE_BYTES", 2_000)
     harness = StoreHarness()
-    refs = [StreamRef(keys.slot_of(f"s{number}"), number) for number in range(1, 8)]
+    refs = [StreamRef(slots.slot_of(f"s{number}"), number) for number in range(1, 8)]
     for number, ref in enumerate(refs, 1):
         harness.stage(PutPath(f"s{number}", ref), PutMeta(ref, meta(0, f"s{number}")))
         harness.stage(PutProducer(ref, "p", ProducerState(0, number, 0)))

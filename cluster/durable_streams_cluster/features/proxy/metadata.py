@@ -2,8 +2,10 @@
 
 ::
 
-    __ds/proxy/ID         the response body, unmodified, with a stream lease
-    __ds/proxy/ID/about   two JSON messages: ``StartRecord``, and then ``EndRecord``, which closes the stream
+    __ds/proxy/ID           the response body, unmodified, with a stream lease
+    __ds/proxy/ID/-/about   two JSON messages: ``StartRecord``, and then ``EndRecord``, which closes the stream
+
+The ``-`` segment keeps both streams on one shard.
 
 The first process to close the metadata stream decides the outcome; later attempts find the stream closed. The recorder
 closes the body only afterwards. A closed body without an outcome was therefore closed by the expiry of its lease, and
@@ -86,7 +88,7 @@ def body_path(response_id: str) -> str:
 
 def metadata_path(response_id: str) -> str:
     """Return the path of a response's metadata stream."""
-    return f"{body_path(response_id)}/about"
+    return f"{body_path(response_id)}/-/about"
 
 
 class ResponseMetadataStore:

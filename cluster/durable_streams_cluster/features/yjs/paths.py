@@ -2,11 +2,12 @@
 
 ::
 
-    /v1/yjs/SERVICE/docs/DOC                    URL of the document
-    __ds/yjs/SERVICE/DOC                        stream of its updates
-    __ds/yjs/SERVICE/DOC/.awareness/ID/NAME     empty marker stream: the awareness stream NAME was created with PUT
+    /v1/yjs/SERVICE/docs/DOC                      URL of the document
+    __ds/yjs/SERVICE/DOC                          stream of its updates
+    __ds/yjs/SERVICE/DOC/-/.awareness/ID/NAME     empty marker stream: the awareness stream NAME was created with PUT
 
-ID is the stream ID of the document, so a recreated document shares no marker with its predecessor.
+ID is the stream ID of the document, so a recreated document shares no marker with its predecessor. The ``-`` segment
+keeps the markers on the shard of their document.
 """
 
 import re
@@ -52,7 +53,7 @@ class Document(msgspec.Struct, frozen=True):
     @property
     def awareness_prefix(self) -> str:
         """The common path prefix of the document's awareness markers."""
-        return f"{self.log_path}/.awareness/"
+        return f"{self.log_path}/-/.awareness/"
 
     def awareness_path(self, stream_id: str, name: str) -> str:
         """Return the path of an awareness stream's marker. ``stream_id`` is the document's, and ``name`` is valid."""

@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from durable_streams_cluster.storage import keys, stream_store
+from durable_streams_cluster.storage import stream_store
 from durable_streams_cluster.storage.kv import ColumnFamily, Delete, Put, ReclaimHint, WriteBatch
 from durable_streams_cluster.storage.rocksdb import reclaim
 from durable_streams_cluster.storage.rocksdb.store import RocksKv
@@ -17,6 +17,7 @@ from durable_streams_cluster.storage.stream_reader import StreamReader
 from durable_streams_cluster.storage.stream_store import StreamStore
 from durable_streams_cluster.streams import commands as c
 from durable_streams_cluster.streams import read, state_machine
+from durable_streams_proto import slots
 from tests.cluster.storage.crashes import list_wals
 from tests.cluster.storage.rocksdb.test_reclaim_on_disk import flush_and_wait
 
@@ -90,7 +91,7 @@ def test_reclaimable_ranges_are_never_touched_again(
     monkeypatch.setattr(stream_store, "MAX_POINT_DELETE_BYTES", 300)
     monkeypatch.setattr(stream_store, "MIN_RECLAIM_HINT_BYTES", 5)
     # Use only two slots, so that the streams' keys are adjacent.
-    monkeypatch.setattr(keys, "slot_of", lambda path: len(path) % 2)
+    monkeypatch.setattr(slots, "slot_of", lambda path: len(path) % 2)
     store = StreamStore(kv)
     generator, checker = CommandGenerator(rng_seed, store), ReclaimedRangeChecker()
     reclaims, wal = 0, list_wals(tmp_path / "kv")[-1]
