@@ -1,0 +1,120 @@
+"""The stream service of a whole deployment, which passes each request to the shard that owns its path."""
+
+from collections.abc import Sequence
+
+from durable_streams_cluster.api.future import WriteFuture
+from durable_streams_cluster.api.interface import (
+    Listing,
+    OffsetSentinel,
+    Page,
+    ReadRejected,
+    ReadStart,
+    StreamInfo,
+    StreamService,
+    Watch,
+)
+from durable_streams_cluster.routing.listing import merge_listings
+from durable_streams_cluster.streams.commands import Append, Create, Delete, RenewLease, ReplaceMetadata
+from durable_streams_cluster.streams.offsets import Offset
+from durable_streams_cluster.streams.outcomes import NotFound, SoftDeleted
+from durable_streams_proto.slots import SlotMap
+
+MAX_CACHED_PATHS = 16_384
+MAX_CACHED_PATH_CHARS = 256
+
+
+class _RouteCache(dict[str, StreamService]):
+    """The service for each recently used path. A hit costs neither a hash of the routing key nor a Python call."""
+
+    def __init__(self, slots: SlotMap, shards: Sequence[StreamService]) -> None:
+        super().__init__()
+        self._slots = slots
+        self._shards = shards
+
+    def __missing__(self, path: str) -> StreamService:
+        service = self._shards[self._slots.shard_of(path)]
+        if len(path) <= MAX_CACHED_PATH_CHARS:
+            if len(self) >= MAX_CACHED_PATHS:
+                self.clear()
+            self[path] = service
+        return service
+
+
+class Router:
+    """The ``StreamService`` over all shards.
+
+    A path always goes to the same service, so the router preserves the order of a caller's writes to a stream. It
+    queues nothing, so a shard that is down does not hold up the others.
+
+    Attributes:
+        slots: The assignment of slots to shards.
+        shards: The service of each shard, by shard number. On a node, that of its own shard is the local service.
+    """
+
+    def __init__(self, slots: SlotMap, shards: Sequence[StreamService]) -> None:
+        if len(shards) != slots.shard_count:
+            raise ValueError(f"cannot route to {slots.shard_count} shards with {len(shards)} stream services")
+        self.slots = slots
+        self.shards = shards
+        self._routes = _RouteCache(slots, shards)
+
+    def last_stream_id(self, path: str) -> int:
+        """Return the highest stream ID known here for the shard of ``path``."""
+        return self._routes[path].last_stream_id(path)
+
+    def create(self, command: Create) -> WriteFuture:
+        """Create a stream. A fork is created by its own shard, not by that of its source."""
+        return self._routes[command.path].create(command)
+
+    def append(self, command: Append) -> WriteFuture:
+        """Append to a stream, close it, or both."""
+        return self._routes[command.path].append(command)
+
+    def renew_lease(self, command: RenewLease) -> WriteFuture:
+        """Renew a writer lease, change its terms, or acquire a producer lease."""
+        return self._routes[command.path].renew_lease(command)
+
+    def delete(self, command: Delete) -> WriteFuture:
+        """Delete a stream."""
+        return self._routes[command.path].delete(command)
+
+    def replace_metadata(self, command: ReplaceMetadata) -> WriteFuture:
+        """Replace a stream's user metadata."""
+        return self._routes[command.path].replace_metadata(command)
+
+    async def head(self, path: str) -> StreamInfo | NotFound | SoftDeleted:
+        """Return a stream's metadata without renewing its TTL."""
+        return await self._routes[path].head(path)
+
+    async def list_streams(self, prefix: str, after: str, limit: int) -> Listing:
+        """Return up to ``limit`` streams whose paths start with ``prefix`` and sort after ``after``.
+
+        Raises:
+            ClusterError: A shard that may store such a stream did not respond.
+        """
+        has_routing_key = "/-/" in f"/{prefix}"
+        if has_routing_key or len(self.shards) == 1:
+            return await self._routes[prefix].list_streams(prefix, after, limit)
+        return await merge_listings(self.shards, prefix, after, limit)
+
+    async def read(
+        self,
+        path: str,
+        at: ReadStart,
+        max_bytes: int | None = None,
+        *,
+        limit: int | None = None,
+        linearizable: bool = True,
+    ) -> Page | ReadRejected:
+        """Read up to one page, starting at ``at``."""
+        return await self._routes[path].read(path, at, max_bytes, limit=limit, linearizable=linearizable)
+
+    def read_nowait(
+        self, path: str, at: Offset | OffsetSentinel, max_bytes: int | None = None
+    ) -> Page | ReadRejected | None:
+        """Return the result of a linearizable ``read`` if it is available without waiting, otherwise None."""
+        return self._routes[path].read_nowait(path, at, max_bytes)
+
+    def watch(self, path: str) -> Watch:
+        """Return a watch on the stream at ``path``."""
+        return self._routes[path].watch(path)
