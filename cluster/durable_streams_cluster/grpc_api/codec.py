@@ -30,6 +30,8 @@ from durable_streams_cluster.streams.outcomes import (
     LeaseRenewed,
     MetadataReplaced,
     Outcome,
+    SlotsAssigned,
+    SlotsConflict,
     Updated,
 )
 from durable_streams_proto.v1 import streams_pb2 as pb
@@ -277,8 +279,8 @@ def encode_outcome(outcome: Outcome) -> EncodedOutcome:
             return pb.ReplaceMetadataResponse(metadata_version=version)
         case LeaseRenewed(duration_ms):
             return pb.RenewLeaseResponse(duration_ms=duration_ms)
-        case Updated():
-            raise AssertionError("unexpected outcome: no RPC only renews a TTL")
+        case Updated() | SlotsAssigned() | SlotsConflict():
+            raise AssertionError("unexpected outcome: no RPC proposes a maintenance command")
         case _:
             return encode_write_rejection(outcome)
 

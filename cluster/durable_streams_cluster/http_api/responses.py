@@ -41,6 +41,8 @@ from durable_streams_cluster.streams.outcomes import (
     ProducerFenced,
     ProducerGap,
     SeqRegression,
+    SlotsAssigned,
+    SlotsConflict,
     SoftDeleted,
     StreamClosed,
     StreamFull,
@@ -253,7 +255,7 @@ def from_outcome(outcome: Outcome, location: bytes = b"", append: Append | None 
             return Response(204, [*COMMON, metadata_version(version)])
         case LeaseRenewed(duration_ms):
             return Response(204, [*COMMON, lease_duration(duration_ms)])
-        case Updated():
+        case Updated() | SlotsAssigned() | SlotsConflict():
             return Response(204, [*COMMON])
         case NotFound() | SoftDeleted():
             return _missing_stream(outcome, creating=append is None and bool(location))

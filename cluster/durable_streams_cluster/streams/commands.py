@@ -5,7 +5,7 @@ reaches the same result. Tags and field order are the stored format (``storage.c
 fields only at the end and with a default.
 """
 
-from typing import TypeGuard
+from typing import ClassVar, TypeGuard
 
 import msgspec
 
@@ -262,6 +262,8 @@ class AssignSlots(msgspec.Struct, frozen=True, array_like=True, tag=29):
     shard_count: int
     ranges: tuple[SlotRange, ...]
     """The slots of this shard."""
+    path: ClassVar[str] = ""
+    """Empty, because the command concerns no stream."""
 
 
 Command = (
