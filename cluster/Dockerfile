@@ -43,7 +43,7 @@ USER 10001:10001
 WORKDIR /data
 VOLUME /data
 # Node: http, grpc, peer, ops. Gateway: http, ops.
-EXPOSE 4437 4438 4439 4440 4537 4540
+EXPOSE 4437 4438 4439 4440 4537 4538 4540
 STOPSIGNAL SIGTERM
 ENTRYPOINT ["durable-streams"]
 CMD ["--help"]

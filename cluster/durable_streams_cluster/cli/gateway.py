@@ -1,4 +1,4 @@
-"""``durable-streams gateway``: serve HTTP in front of a remote cluster, with one or more worker processes."""
+"""``durable-streams gateway``: serve HTTP and gRPC in front of a remote cluster, with one or more worker processes."""
 
 import argparse
 import asyncio
@@ -17,6 +17,7 @@ from durable_streams_cluster.config.schema import GATEWAY_SETTINGS, Address
 
 _DESCRIPTION = """\
 Run a gateway, which serves the Durable Streams protocol over HTTP in front of a remote cluster.
+With --grpc, it also serves SDK clients that cannot reach the nodes.
 
 A gateway is stateless, so you can run any number of them behind a load balancer. It follows each stream from the
 cluster once, however many clients read it. Live reads survive membership and leadership changes.
@@ -25,9 +26,10 @@ _EXAMPLES = """\
 examples:
   durable-streams gateway --target 10.0.0.1:4438,10.0.0.2:4438,10.0.0.3:4438
   durable-streams gateway --target db:4438 --http 0.0.0.0:4537 --workers 4 --allow-unauthenticated
+  durable-streams gateway --target db:4438 --grpc 127.0.0.1:4538
 
-With --workers N, N processes share the --http port. Each has its own ops listener, on consecutive ports that start at
---ops.
+With --workers N, N processes share the --http and --grpc ports. Each has its own ops listener, on consecutive ports
+that start at --ops.
 
 """
 _BY_KEY = {setting.key: setting for setting in GATEWAY_SETTINGS}
@@ -62,25 +64,35 @@ def _serve(config: GatewayConfig, worker: int | None) -> int:
         await run_gateway(
             replace(config, limits=limits),
             stopping,
-            lambda addresses: on_ready(_ready_line(config, addresses.http, f"ops={addresses.ops}")),
+            lambda addresses: on_ready(_ready_line(config, addresses.http, addresses.grpc, f"ops={addresses.ops}")),
             reuse_port=worker is not None,
         )
 
     service = "durable-streams-gateway" if config.traces else ""
-    return serve(config.log, config.warnings, config.limits, main, has_store=False, service_name=service)
+    return serve(
+        config.log,
+        config.warnings,
+        config.limits,
+        main,
+        has_store=False,
+        relays_grpc=config.grpc is not None and config.auth_file is not None,
+        service_name=service,
+    )
 
 
 def _supervise(config: GatewayConfig, argv: Sequence[str]) -> int:
     async def main(_: Limits, stopping: asyncio.Event, on_ready: Callable[[str], None]) -> None:
         # -P keeps the current directory off sys.path, so that files there cannot shadow modules.
         program = (sys.executable, "-P", "-m", "durable_streams_cluster.cli.child", "gateway", *argv)
-        workers = WorkerPool(config.http, config.workers, program, config.limits.drain_timeout_s)
+        shared = {"http": config.http} if config.grpc is None else {"http": config.http, "grpc": config.grpc}
+        workers = WorkerPool(shared, config.workers, program, config.limits.drain_timeout_s)
         try:
             lines = await workers.start(stopping)
             if not stopping.is_set():
                 ops = ",".join(line.partition(" ops=")[2].split()[0] for line in lines)
                 pids = ",".join(map(str, workers.pids()))
-                on_ready(_ready_line(config, workers.address, f"ops={ops}", f"pids={pids}"))
+                bound = workers.addresses
+                on_ready(_ready_line(config, bound["http"], bound.get("grpc"), f"ops={ops}", f"pids={pids}"))
             await workers.watch(stopping)
         finally:
             await workers.stop()
@@ -88,5 +100,6 @@ def _supervise(config: GatewayConfig, argv: Sequence[str]) -> int:
     return serve(config.log, config.warnings, config.limits, main, has_store=False)
 
 
-def _ready_line(config: GatewayConfig, http: Address, *fields: str) -> str:
-    return " ".join(["ready", f"http={http}", *fields, *console_fields(config, http)])
+def _ready_line(config: GatewayConfig, http: Address, grpc: Address | None, *fields: str) -> str:
+    listeners = [f"http={http}"] if grpc is None else [f"http={http}", f"grpc={grpc}"]
+    return " ".join(["ready", *listeners, *fields, *console_fields(config, http)])

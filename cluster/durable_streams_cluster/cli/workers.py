@@ -1,4 +1,4 @@
-"""Supervision of gateway worker processes that share one port.
+"""Supervision of gateway worker processes that share their listen ports.
 
 As in ``devcluster.supervisor``, each worker's standard input is a pipe. It closes when this process exits for any
 reason, and the worker then stops.
@@ -10,7 +10,7 @@ import errno
 import logging
 import socket
 from asyncio.subprocess import PIPE, Process
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from typing import Any
 
 from durable_streams_cluster.common.errors import ConfigError, Unavailable
@@ -27,22 +27,30 @@ RESTART_DELAY_S = 1.0
 class WorkerPool:
     """A pool of numbered worker processes that run the same program. It runs on a single event loop."""
 
-    def __init__(self, address: Address, count: int, program: Sequence[str], drain_timeout_s: float = 10.0) -> None:
-        """Reserve the port for the workers.
+    def __init__(
+        self, addresses: Mapping[str, Address], count: int, program: Sequence[str], drain_timeout_s: float = 10.0
+    ) -> None:
+        """Reserve the ports for the workers.
 
         Args:
-            address: The address to share. Port 0 selects a free port.
+            addresses: The addresses to share, by setting name. Port 0 selects a free port.
             count: The number of workers.
-            program: The command to run. ``--http`` with the bound address and ``--worker`` with the worker's number are
-                appended.
+            program: The command to run. A flag for each bound address, such as ``--http``, and ``--worker`` with the
+                worker's number are appended.
             drain_timeout_s: Each worker's drain timeout, in seconds.
 
         Raises:
-            ConfigError: The address is in use or cannot be bound.
+            ConfigError: An address is in use or cannot be bound.
         """
-        self._port_reservation = _reserve_port(address)
-        self.address = Address(address.host, self._port_reservation.getsockname()[1])
-        self._program = [*program, "--http", str(self.address), "--worker"]
+        self.addresses: dict[str, Address] = {}
+        """The bound addresses, by setting name."""
+        with contextlib.ExitStack() as reservations:
+            for name, address in addresses.items():
+                reservation = reservations.enter_context(_reserve_port(name, address))
+                self.addresses[name] = Address(address.host, reservation.getsockname()[1])
+            self._port_reservations = reservations.pop_all()
+        flags = [word for name, address in self.addresses.items() for word in (f"--{name}", str(address))]
+        self._program = [*program, *flags, "--worker"]
         self._processes: dict[int, Process] = {}
         self._spawning: set[asyncio.Future[Process]] = set()
         self._monitors: dict[int, asyncio.Task[int]] = {}
@@ -119,7 +127,7 @@ class WorkerPool:
                 log.error("worker did not stop in time; killing it", extra={"fields": {"worker": number}})
                 process.kill()
             await process.wait()
-        self._port_reservation.close()
+        self._port_reservations.close()
 
     async def _start(self, number: int, *, monitor: bool = True) -> str:
         # Shield the spawn. Cancelling it halfway would leave an untracked process that is never reaped.
@@ -151,7 +159,7 @@ class WorkerPool:
         return code
 
 
-def _reserve_port(address: Address) -> socket.socket:
+def _reserve_port(name: str, address: Address) -> socket.socket:
     """Return a socket that reserves the port for the workers. It does not listen, so it gets no connections."""
     family = socket.AF_INET6 if ":" in address.host else socket.AF_INET
     bind_address = (address.host, address.port)
@@ -166,7 +174,7 @@ def _reserve_port(address: Address) -> socket.socket:
         reservation.bind(bind_address)
     except OSError as error:
         reason = "the address is in use" if error.errno == errno.EADDRINUSE else str(error.strerror or error)
-        raise ConfigError(f"http: cannot listen on {address}: {reason}") from error
+        raise ConfigError(f"{name}: cannot listen on {address}: {reason}") from error
     return reservation
 
 

@@ -38,6 +38,8 @@ class GatewayConfig:
     token: str | None
     workers: int
     http: Address
+    grpc: Address | None
+    """None if the gateway does not serve gRPC."""
     ops: Address
     public_url: str | None
     origins: frozenset[bytes] | None
@@ -65,17 +67,25 @@ class GatewayConfig:
     ) -> "GatewayConfig":
         """Resolve and validate all settings. ``argv_values`` is keyed by setting name. Raises ConfigError."""
         values = Values(resolve(GATEWAY_SETTINGS, argv_values, environ, file_text, file_name))
-        http, ops = parse_listeners(values, ("http", "ops"))
+        keys = ("http", "grpc", "ops") if values.text("grpc") else ("http", "ops")
+        listeners = dict(zip(keys, parse_listeners(values, keys), strict=True))
+        ops = listeners.pop("ops")
         workers = values.get("workers", int_between(1, MAX_WORKERS))
         if ops.port and ops.port + workers > 65536:
             values.reject("ops", f"{workers} workers need ports up to {ops.port + workers - 1}; the maximum is 65535")
-        if http.port and ops.port < http.port < ops.port + workers and http.host == ops.host:
-            values.reject("ops", f"{workers} workers need ports up to {ops.port + workers - 1}, which overlaps http")
+        for key, address in listeners.items():
+            if ops.port < address.port < ops.port + workers and address.host == ops.host:
+                last_port = ops.port + workers - 1
+                values.reject("ops", f"{workers} workers need ports up to {last_port}, which overlaps {key}")
+        target = values.get("target", _parse_target)
+        if (grpc := listeners.get("grpc")) is not None and str(grpc) in target:
+            values.reject("grpc", f"{grpc} is also a target; choose an address that no node uses")
         return GatewayConfig(
-            target=values.get("target", _parse_target),
+            target=target,
             token=_parse_token(values),
             workers=workers,
-            http=http,
+            http=listeners["http"],
+            grpc=grpc,
             ops=ops,
             public_url=values.get("public-url", parse_url),
             origins=values.get("cors-origins", parse_origins),

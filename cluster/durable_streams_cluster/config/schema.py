@@ -269,8 +269,15 @@ GATEWAY_SETTINGS: tuple[Setting, ...] = (
         "token sent to the nodes; if unset, one is signed with the auth-file's key",
         flag=False,
     ),
-    Setting("workers", "1", "N", _GATEWAY, "number of processes sharing --http; they use consecutive ports from --ops"),
+    Setting(
+        "workers",
+        "1",
+        "N",
+        _GATEWAY,
+        "number of processes sharing --http and --grpc; they use consecutive ports from --ops",
+    ),
     replace(BY_KEY["http"], default="127.0.0.1:4537"),
+    replace(BY_KEY["grpc"], default="", help="listen address for the SDK, such as 127.0.0.1:4538; off if unset"),
     replace(BY_KEY["ops"], default="127.0.0.1:4540"),
     *(
         BY_KEY[key]

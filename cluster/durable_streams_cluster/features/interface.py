@@ -43,6 +43,7 @@ class Context(Generic[C, S]):
         supervisor: Handles the errors of background work that is not in ``Contribution.tasks``.
         publish: Broadcast a payload on a topic to all other nodes and gateways. Messages bypass the Raft log and may be
             lost.
+        base_url: Return the URL prefix of streams on this process, or an empty string if it is unknown.
     """
 
     config: C
@@ -52,6 +53,7 @@ class Context(Generic[C, S]):
     metrics: Metrics
     supervisor: Supervisor
     publish: Callable[[str, bytes], None]
+    base_url: Callable[[], str]
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -64,8 +66,6 @@ class NodeContext(Context[Config, StreamService]):
     group: GroupHandle
     authenticator: Authenticator | None
     """Evaluates stored credentials against the current policy. None if authentication is disabled."""
-    base_url: Callable[[], str]
-    """Callback that returns the URL prefix of streams on this node, or an empty string if it is unknown."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -81,7 +81,7 @@ class Contribution:
 
     Attributes:
         http: Factories of HTTP handlers, for URL prefixes and for ``GET <stream>?view=NAME``.
-        rpc_handlers: Handlers of the methods of ``Feature.grpc_services``. Nodes only.
+        rpc_handlers: Handlers of the methods of ``Feature.grpc_services``.
         topics: Handlers of broadcast messages from other processes, by topic prefix.
         tasks: Coroutine functions that run from startup until they are cancelled, by name. The supervisor restarts a
             task that fails.

@@ -1,6 +1,7 @@
 """The stream service of a standalone gateway, implemented over the client SDK.
 
 - ``remote``: the service. It forwards each operation to a node.
+- ``topology``: the nodes and shards that the targets report.
 - ``admin``: cluster status and leadership transfer, which it forwards too.
 - ``convert``: conversions between the server's commands and outcomes and the SDK's types and errors.
 - ``tailer``: one upstream live read per stream, shared by all local readers.

@@ -4,7 +4,7 @@ import asyncio
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
 from functools import partial
-from typing import TYPE_CHECKING, TypeVar
+from typing import TYPE_CHECKING, Protocol, TypeVar
 
 from durable_streams_cluster.api import validation
 from durable_streams_cluster.api.backpressure import ResponseBudget
@@ -27,7 +27,6 @@ from durable_streams_cluster.grpc_api.errors import (
 )
 from durable_streams_cluster.grpc_api.follow import FollowCall, FollowRegistry
 from durable_streams_cluster.grpc_api.write import WriteCall, WriteOperation
-from durable_streams_cluster.membership.topology import TopologyPublisher
 from durable_streams_cluster.streams.commands import Append, Command, Create, Delete, RenewLease, ReplaceMetadata
 from durable_streams_cluster.streams.outcomes import Appended, StreamClosed, TypeMismatch
 from durable_streams_cluster.telemetry.metrics import LatencySampler, Metrics
@@ -46,12 +45,24 @@ T = TypeVar("T")
 StreamRequest = WriteOperation | pb.HeadRequest | pb.ReadRequest | pb.FollowStart | pb.ListRequest
 
 
+class TopologySource(Protocol):
+    """The source of the ``WatchTopology`` RPC."""
+
+    async def watch(self, send: Callable[[pb.TopologyResponse], Awaitable[None]]) -> None:
+        """Send the topology now and after every change. Raises ShuttingDown after :meth:`close`."""
+        ...
+
+    def close(self) -> None:
+        """End all watches."""
+        ...
+
+
 @dataclass(frozen=True, slots=True, kw_only=True)
 class StreamsBackend:
     """The services behind the ``Streams`` RPCs, available once the node has joined a cluster."""
 
     streams: StreamService
-    topology: TopologyPublisher
+    topology: TopologySource
 
 
 class StreamsHandlers:

@@ -94,8 +94,8 @@ class HealthService(HealthServicer):
             changed.set()
 
 
-def add_standard_services(server: grpc.aio.Server, servicer: HealthService, feature_services: Iterable[str]) -> None:
-    """Register the health and reflection services. ``feature_services`` are full service names."""
+def add_standard_services(server: grpc.aio.Server, servicer: HealthService, other_services: Iterable[str]) -> None:
+    """Register the health and reflection services. ``other_services`` are the full names, except for ``Streams``."""
     add_HealthServicer_to_server(servicer, server)
-    names = (STREAMS_SERVICE, ADMIN_SERVICE, *feature_services, health.SERVICE_NAME, reflection.SERVICE_NAME)
+    names = (STREAMS_SERVICE, *other_services, health.SERVICE_NAME, reflection.SERVICE_NAME)
     reflection.enable_server_reflection(names, server)

@@ -10,6 +10,7 @@ a loopback port. It does not interpret them, so TLS and client certificates stil
 import asyncio
 import contextlib
 import math
+import socket
 from collections.abc import Callable
 from typing import cast
 
@@ -55,9 +56,14 @@ class GrpcRelay:
         self._timer: asyncio.TimerHandle | None = None
         self._all_closed = asyncio.Event()
 
-    async def start(self, address: Address, server_port: int) -> int:
+    async def start(self, address: Address, server_port: int, *, reuse_port: bool = False) -> int:
         """Relay ``address`` to the loopback port ``server_port``, and return the bound port. Raises ConfigError."""
-        sockets = await listen("grpc", address.host, address.port, lambda _: None)
+        sockets = await listen(
+            "grpc",
+            address.host,
+            address.port,
+            lambda tcp: tcp.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEPORT, reuse_port),
+        )
         self._acceptors = [
             Acceptor(
                 "grpc",

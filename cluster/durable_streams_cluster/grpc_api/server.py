@@ -24,7 +24,7 @@ from durable_streams_cluster.grpc_api.auth import CallerFactory
 from durable_streams_cluster.grpc_api.disconnect import DisconnectInterceptor
 from durable_streams_cluster.grpc_api.extensions import RpcHandlers, add_feature_service
 from durable_streams_cluster.grpc_api.handlers import StreamsHandlers
-from durable_streams_cluster.grpc_api.health import HealthService, add_standard_services
+from durable_streams_cluster.grpc_api.health import ADMIN_SERVICE, HealthService, add_standard_services
 from durable_streams_cluster.grpc_api.limits import LimitsInterceptor
 from durable_streams_cluster.grpc_api.relay import LOOPBACK, GrpcRelay
 from durable_streams_cluster.grpc_api.runner import RpcRunner
@@ -41,7 +41,12 @@ SHUTDOWN_GRACE_S = 1.0
 
 
 async def bind(
-    server: grpc.aio.Server, name: str, address: Address, credentials: grpc.ServerCredentials | None = None
+    server: grpc.aio.Server,
+    name: str,
+    address: Address,
+    credentials: grpc.ServerCredentials | None = None,
+    *,
+    reuse_port: bool = False,
 ) -> int:
     """Bind every address that the host resolves to. gRPC on its own reports success if it binds any one of them.
 
@@ -50,6 +55,7 @@ async def bind(
         name: The listener's name, for error messages.
         address: The listen address. For port 0, the system picks a port, which is then used for all addresses.
         credentials: None disables TLS.
+        reuse_port: Whether other worker processes listen on the same address.
 
     Returns:
         The bound port.
@@ -64,7 +70,7 @@ async def bind(
         # Bind IPv4 first, so that port 0 is resolved there and then reused for the other addresses.
         for family, _, _, _, sockaddr in sorted(set(address_infos), key=lambda info: info[0]):
             try:
-                _probe_bind(family, sockaddr[0], port)
+                _probe_bind(family, sockaddr[0], port, reuse_port=reuse_port)
             except OSError as error:
                 if bound_count and error.errno in (errno.EADDRNOTAVAIL, errno.EAFNOSUPPORT):
                     continue  # /etc/hosts may map localhost to ::1 even on a machine without IPv6.
@@ -82,10 +88,11 @@ async def bind(
     return port
 
 
-def _probe_bind(family: int, host: object, port: int) -> None:
+def _probe_bind(family: int, host: object, port: int, *, reuse_port: bool) -> None:
     """Bind and close a probe socket to get a useful error. gRPC only prints the cause to standard error."""
     with socket.socket(family, socket.SOCK_STREAM) as probe:
         probe.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+        probe.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEPORT, reuse_port)
         if family == socket.AF_INET6:
             probe.setsockopt(socket.IPPROTO_IPV6, socket.IPV6_V6ONLY, 1)
         probe.bind((host, port))
@@ -113,7 +120,7 @@ def _certificate_configuration(pems: PemBundle) -> grpc.ServerCertificateConfigu
     return grpc.ssl_server_certificate_configuration([(pems.key, pems.certificate)], pems.ca)
 
 
-def channel_options(limits: GrpcLimits) -> list[tuple[str, int]]:
+def channel_options(limits: GrpcLimits, *, reuse_port: bool = False) -> list[tuple[str, int]]:
     """Return every server option that differs from gRPC's default."""
     return [
         # Pages are limited by their payload size. With many small appends, the message is several times larger.
@@ -135,7 +142,7 @@ def channel_options(limits: GrpcLimits) -> list[tuple[str, int]]:
         ("grpc.http2.bdp_probe", 0),
         ("grpc.http2.lookahead_bytes", MIB),
         # Enabled by default. A second process on the same port would get half of the connections instead of an error.
-        ("grpc.so_reuseport", 0),
+        ("grpc.so_reuseport", int(reuse_port)),
         # Allow frequent client keepalives. By default, a ping within five minutes of the previous one is a strike. The
         # third strike closes the connection with ENHANCE_YOUR_CALM, and clients then double their interval.
         ("grpc.http2.min_ping_interval_without_data_ms", int(limits.keepalive_s * 1000) // 10),
@@ -159,12 +166,13 @@ class GrpcServer:
         authenticator: Authenticates every call except health checks and reflection. None disables authentication.
         certificates: None disables TLS.
         streams: Handlers of the ``Streams`` service.
-        admin: Implementation of the ``Admin`` service.
+        admin: Implementation of the ``Admin`` service. None on a gateway, which does not serve it.
         feature_services: Services contributed by features; see ``extensions``.
         feature_handlers: Their handlers, resolved when the node joins a cluster.
         is_ready: Returns the result of ``/readyz``.
         limits: Connection and message limits.
         metrics: Receives call counts.
+        reuse_port: Whether other worker processes listen on the same address.
         sleep: Waits between readiness polls.
     """
 
@@ -175,12 +183,13 @@ class GrpcServer:
         authenticator: Authenticator | None,
         certificates: TlsReloader | None,
         streams: StreamsHandlers,
-        admin: AdminOperations,
+        admin: AdminOperations | None,
         feature_services: Sequence[ServiceDescriptor],
         feature_handlers: WriteOnce[RpcHandlers],
         is_ready: Callable[[], bool],
         limits: GrpcLimits,
         metrics: Metrics,
+        reuse_port: bool = False,
         sleep: Callable[[float], Awaitable[object]] = asyncio.sleep,
     ) -> None:
         self._address = address
@@ -190,6 +199,7 @@ class GrpcServer:
         self._feature_services = feature_services
         self._feature_handlers = feature_handlers
         self._limits = limits
+        self._reuse_port = reuse_port
         self._sleep = sleep
         self._supervisor = Supervisor(metrics)
         self._callers = CallerFactory(authenticator, SystemClock())
@@ -222,21 +232,28 @@ class GrpcServer:
         limits = (
             self._limits if self._relay is None else replace(self._limits, connections=2 * self._limits.connections)
         )
+        reuse_port = self._reuse_port and self._relay is None  # The port behind a relay belongs to one process.
         server = grpc.aio.server(
             interceptors=[DisconnectInterceptor(), call_limits],
-            options=channel_options(limits),
+            options=channel_options(limits, reuse_port=reuse_port),
             maximum_concurrent_rpcs=GRPC_CALLS,
         )
-        add_admin_service(server, self._admin, self._runner)
+        service_names = [service.full_name for service in features]
+        if self._admin is not None:
+            add_admin_service(server, self._admin, self._runner)
+            service_names.insert(0, ADMIN_SERVICE)
         add_streams_service(server, self.streams, self._runner)
         for service in features:
             add_feature_service(server, service, self._feature_handlers, self._runner)
-        add_standard_services(server, self.health, (service.full_name for service in features))
+        add_standard_services(server, self.health, service_names)
         credentials = server_credentials(self._certificates) if self._certificates is not None else None
-        port = await bind(server, "grpc", self._address if self._relay is None else Address(LOOPBACK, 0), credentials)
+        address = self._address if self._relay is None else Address(LOOPBACK, 0)
+        port = await bind(server, "grpc", address, credentials, reuse_port=reuse_port)
         self._server = server
         await server.start()
-        self.port = port if self._relay is None else await self._relay.start(self._address, port)
+        if self._relay is not None:
+            port = await self._relay.start(self._address, port, reuse_port=self._reuse_port)
+        self.port = port
         self._health_task = asyncio.create_task(self._supervisor.run("grpc-health", self._poll_health), name="health")
 
     async def stop(self, grace_s: float | None = None) -> None:

@@ -24,6 +24,8 @@ from durable_streams_cluster.admin.traffic import TrafficSampler
 from durable_streams_cluster.api.backpressure import ResponseBudget
 from durable_streams_cluster.common.clock import Clock, SystemClock
 from durable_streams_cluster.common.errors import ConfigError
+from durable_streams_cluster.common.limits import GrpcLimits
+from durable_streams_cluster.common.write_once import WriteOnce
 from durable_streams_cluster.config.gateway import GatewayConfig
 from durable_streams_cluster.config.node import Addresses
 from durable_streams_cluster.config.schema import Address
@@ -31,6 +33,10 @@ from durable_streams_cluster.features.interface import GatewayContext
 from durable_streams_cluster.gateway.admin import RemoteAdmin
 from durable_streams_cluster.gateway.broadcast import BroadcastClient
 from durable_streams_cluster.gateway.remote import RemoteStreamService
+from durable_streams_cluster.gateway.topology import GatewayTopology, TopologyWatcher
+from durable_streams_cluster.grpc_api.handlers import StreamsBackend, StreamsHandlers
+from durable_streams_cluster.grpc_api.server import SHUTDOWN_GRACE_S, GrpcServer
+from durable_streams_cluster.http_api import paths
 from durable_streams_cluster.http_api.admin.routes import build_admin_routes
 from durable_streams_cluster.http_api.app import HttpApp
 from durable_streams_cluster.http_api.extensions import HttpRoutes
@@ -38,12 +44,14 @@ from durable_streams_cluster.http_api.openapi.general import describe_ops
 from durable_streams_cluster.http_api.tracing import TracedApp
 from durable_streams_cluster.http_api.whoami import build_whoami_routes
 from durable_streams_cluster.http_server.server import HttpServer, connection_collector
-from durable_streams_cluster.server.features import build_gateway_features
+from durable_streams_cluster.server.features import GRPC_SERVICES, build_gateway_features
 from durable_streams_cluster.server.readiness import Readiness, build_ops_server
 from durable_streams_cluster.server.security import Reloader, Security
 from durable_streams_cluster.telemetry.metrics import Metrics
 from durable_streams_cluster.telemetry.supervisor import Supervisor, Task
 from durable_streams_cluster.telemetry.tracing import create_span_factory
+from durable_streams_cluster.transport.broadcast import Broadcaster
+from durable_streams_proto.v1.streams_pb2 import TopologyResponse
 
 log = logging.getLogger(__name__)
 
@@ -173,7 +181,11 @@ class Gateway:
         streams = self.streams = RemoteStreamService(transport, limits, metrics)
         self._security = security
         self.metrics.register(security.collect_metrics)
-        broadcasts = self._broadcasts = BroadcastClient(transport)
+        self._topology = TopologyWatcher(config.target, transport.watch_topology)
+        self._topology.on_report.append(self._on_topology)
+        broadcaster = self._broadcaster = Broadcaster(None)
+        self._broadcasts = BroadcastClient(transport)
+        broadcaster.subscribe(self._broadcasts, self._broadcasts.publish)
         features = self._features = build_gateway_features(
             GatewayContext(
                 config=config,
@@ -183,9 +195,11 @@ class Gateway:
                 rng=SystemRandom(),
                 metrics=self.metrics,
                 supervisor=self._supervisor,
-                publish=broadcasts.publish,
+                publish=partial(broadcaster.publish, self),
+                base_url=self._streams_url,
             )
         )
+        broadcaster.subscribe(self, features.deliver)
         admin_routes = partial(
             build_admin_routes,
             admin=RemoteAdmin(transport),
@@ -224,6 +238,30 @@ class Gateway:
             tls=security.client_certificates,
         )
         self._readiness = Readiness({"cluster": self._probe.check})
+        self._grpc_backend = WriteOnce[StreamsBackend]()
+        self._grpc_handlers = StreamsHandlers(
+            backend=self._grpc_backend,
+            broadcaster=broadcaster,
+            budget=app.budget,
+            limits=limits,
+            metrics=metrics,
+            span_factory=span_factory,
+        )
+        self.grpc: GrpcServer | None = None
+        if config.grpc is not None:
+            self.grpc = GrpcServer(
+                config.grpc,
+                authenticator=security.authenticator,
+                certificates=security.client_certificates,
+                streams=self._grpc_handlers,
+                admin=None,
+                feature_services=GRPC_SERVICES,
+                feature_handlers=self._grpc_backend.map(lambda _: features.rpc_handlers),
+                is_ready=self._readiness.is_ready,
+                limits=GrpcLimits.from_limits(limits),
+                metrics=metrics,
+                reuse_port=reuse_port,
+            )
         self.ops = build_ops_server(
             config.ops,
             readiness=self._readiness,
@@ -239,12 +277,17 @@ class Gateway:
         """Start the listeners and call ``on_ready`` once the cluster responds. Until then, requests get 503."""
         await self.ops.start()
         await self.http.start()
+        grpc = self._config.grpc
+        if grpc is not None and self.grpc is not None:
+            await self.grpc.start()
+            grpc = Address(grpc.host, self.grpc.port)
         tasks: dict[str, Task] = {
+            "topology": self._topology.run,
             "cluster-probe": self._probe.run,
             "file-reload": partial(
                 self._security.watch, self._supervisor, reloaders=[_build_tls_reloader(self._transport)]
             ),
-            "broadcast": partial(self._broadcasts.run, self._features.deliver),
+            "broadcast": partial(self._broadcasts.run, partial(self._broadcaster.publish, self._broadcasts)),
             **self._features.tasks,
         }
         self._tasks = [asyncio.create_task(self._supervisor.run(name, task), name=name) for name, task in tasks.items()]
@@ -255,7 +298,15 @@ class Gateway:
             log.warning("not serving requests yet", extra={"fields": {"reason": self._probe.check()[1]}})
             await self._probe.first_success.wait()
         http, ops = (Address(server.host, server.port) for server in (self.http, self.ops))
-        on_ready(Addresses(http=http, ops=ops))
+        on_ready(Addresses(http=http, grpc=grpc, ops=ops))
+
+    def _streams_url(self) -> str:
+        public_url = self._config.public_url
+        return "" if public_url is None else public_url.rstrip("/") + paths.PREFIX[:-1].decode()
+
+    def _on_topology(self, _report: TopologyResponse) -> None:
+        if self._grpc_backend.value is None:
+            self._grpc_backend.set(StreamsBackend(streams=self.streams, topology=GatewayTopology(self._topology)))
 
     async def stop(self) -> None:
         """Report not ready, end live reads with a control event, finish requests in flight, and close everything."""
@@ -265,8 +316,12 @@ class Gateway:
         draining = asyncio.ensure_future(self.http.drain(drain_timeout_s))
         await asyncio.sleep(0)  # Close the port before ending live reads; see ``NodeServices.drain``.
         self.app.drain()
+        self._grpc_handlers.drain()
+        listeners: list[asyncio.Future[bool] | asyncio.Future[None]] = [draining]
+        if self.grpc is not None:
+            listeners.append(asyncio.ensure_future(self.grpc.stop(reply_timeout_s + SHUTDOWN_GRACE_S)))
         await asyncio.wait(
-            [draining, asyncio.ensure_future(self._features.drain(reply_timeout_s))], timeout=reply_timeout_s
+            [*listeners, asyncio.ensure_future(self._features.drain(reply_timeout_s))], timeout=reply_timeout_s
         )
         for task in self._tasks:
             task.cancel()
@@ -277,7 +332,7 @@ class Gateway:
         await self._features.aclose()
         await self.streams.aclose()
         await self._transport.aclose()
-        await draining
+        await asyncio.gather(*listeners)
         await self.ops.stop()
 
 

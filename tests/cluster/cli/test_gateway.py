@@ -1,5 +1,6 @@
 """Tests for ``durable-streams gateway`` as a process: usage errors, workers that share a port, and shutdown."""
 
+import asyncio
 import contextlib
 import os
 import re
@@ -8,10 +9,14 @@ import socket
 from collections.abc import Iterator
 from pathlib import Path
 
+import grpc
 import httpx
 import pytest
 
+from durable_streams_client import Client
 from durable_streams_client.cli import main as command
+from durable_streams_proto.v1.streams_pb2 import TopologyRequest
+from durable_streams_proto.v1.streams_pb2_grpc import StreamsStub
 from tests.support.cluster_process import kill, wait_for_exit
 from tests.support.gateway_process import GatewayServer
 from tests.support.server_process import (
@@ -217,6 +222,26 @@ def test_workers_share_http_port(node: Server, tmp_path: Path) -> None:
 
         wait_until(both_served_requests, "one worker received no requests")
     wait_for_exit(ready.pids)
+
+
+@pytest.mark.parametrize("has_auth", [False, True])
+def test_workers_serve_the_sdk_on_one_grpc_port(has_auth: bool, node: Server, tmp_path: Path) -> None:
+    async def write_and_follow(target: str) -> None:
+        async with grpc.aio.insecure_channel(target) as channel:
+            topology = await StreamsStub(channel).WatchTopology(TopologyRequest()).read()
+        assert [field.name for field, _ in topology.ListFields()] == ["cluster", "node"]
+        async with Client(target) as client:
+            stream = client.stream(f"sdk-{has_auth}")
+            await stream.create(content_type="application/json")
+            async with stream.consume() as consumer:
+                await stream.append(1)
+                assert (await anext(consumer)).json() == [1]
+
+    (tmp_path / "auth.toml").write_text('[anonymous]\nallow = ["all:*"]')
+    auth = ["--auth-file", str(tmp_path / "auth.toml")] if has_auth else []
+    with running(make_gateway(node, tmp_path, "--workers", "2", "--grpc", ANY_PORT, *auth)) as server:
+        assert server.process is not None
+        asyncio.run(write_and_follow(server.process.ready_line.partition(" grpc=")[2].split()[0]))
 
 
 def test_workers_have_consecutive_ops_ports(node: Server, tmp_path: Path) -> None:

@@ -53,7 +53,7 @@ class World:
         for number, kind in enumerate(kinds):
             self.set_behavior(number, kind)
         program = [str(self.program), "-S", "-E", "-c", SCRIPT, str(folder)]
-        self.workers = WorkerPool(ANY_PORT, len(kinds), program, drain_timeout_s=0.1)
+        self.workers = WorkerPool({"http": ANY_PORT}, len(kinds), program, drain_timeout_s=0.1)
         self.stopping = asyncio.Event()
 
     def set_behavior(self, number: int, kind: str) -> None:
@@ -128,22 +128,24 @@ def logged_fields(caplog: pytest.LogCaptureFixture, message: str) -> list[dict[s
 
 def test_reserves_port_exclusively() -> None:
     async def main() -> None:
-        first = WorkerPool(ANY_PORT, 1, [])
-        assert first.address.port != 0
-        with pytest.raises(ConfigError, match=f"http: cannot listen on {first.address}: the address is in use"):
-            WorkerPool(first.address, 1, [])
+        first = WorkerPool({"http": ANY_PORT}, 1, [])
+        assert first.addresses["http"].port != 0
+        with pytest.raises(
+            ConfigError, match=f"http: cannot listen on {first.addresses['http']}: the address is in use"
+        ):
+            WorkerPool({"http": first.addresses["http"]}, 1, [])
         with pytest.raises(OSError, match="in use"):
-            socket.create_server((LOOPBACK, first.address.port))
+            socket.create_server((LOOPBACK, first.addresses["http"].port))
         with pytest.raises(ConnectionRefusedError):
-            socket.create_connection((LOOPBACK, first.address.port))
-        with socket.create_server((LOOPBACK, first.address.port), reuse_port=True) as listener:
+            socket.create_connection((LOOPBACK, first.addresses["http"].port))
+        with socket.create_server((LOOPBACK, first.addresses["http"].port), reuse_port=True) as listener:
             with pytest.raises(ConfigError):
-                WorkerPool(first.address, 1, [])
+                WorkerPool({"http": first.addresses["http"]}, 1, [])
             for _ in range(20):
-                socket.create_connection((LOOPBACK, first.address.port)).close()
+                socket.create_connection((LOOPBACK, first.addresses["http"].port)).close()
                 listener.accept()[0].close()
         await first.stop()
-        second = WorkerPool(first.address, 1, [])
+        second = WorkerPool({"http": first.addresses["http"]}, 1, [])
         await second.stop()
 
     run(main)
@@ -157,11 +159,11 @@ def test_rejects_unavailable_address() -> None:
                 socket.create_server((LOOPBACK, port), reuse_port=reuse),
                 pytest.raises(ConfigError, match="is in use"),
             ):
-                WorkerPool(Address(LOOPBACK, port), 1, [])
+                WorkerPool({"http": Address(LOOPBACK, port)}, 1, [])
         with pytest.raises(ConfigError, match=r"cannot listen on 192\.0\.2\.1:5"):
-            WorkerPool(Address("192.0.2.1", 5), 1, [])
+            WorkerPool({"http": Address("192.0.2.1", 5)}, 1, [])
         with pytest.raises(ConfigError, match=r"cannot listen on nowhere\.invalid:5"):
-            WorkerPool(Address("nowhere.invalid", 5), 1, [])
+            WorkerPool({"http": Address("nowhere.invalid", 5)}, 1, [])
 
     run(main)
 
@@ -173,7 +175,7 @@ def test_passes_address_and_number_to_each_worker(tmp_path: Path) -> None:
     async def main() -> None:
         async with open_world(tmp_path, "good", "good", "good") as world:
             lines = await world.workers.start(world.stopping)
-            http = world.workers.address
+            http = world.workers.addresses["http"]
             assert lines == [f"ready http={http} ops=127.0.0.1:{5000 + number}" for number in range(3)]
             assert len(set(world.workers.pids())) == 3
 

@@ -18,7 +18,7 @@ def test_defaults() -> None:
     config = load()
     assert (config.target, config.token, config.workers) == (("127.0.0.1:4438",), None, 1)
     assert (str(config.http), str(config.ops)) == ("127.0.0.1:4537", "127.0.0.1:4540")
-    assert (config.public_url, config.warnings) == (None, ())
+    assert (config.grpc, config.public_url, config.warnings) == (None, None, ())
     assert (config.limits.memory_budget, config.limits.max_append_bytes) == (256 * MIB, 16 * MIB)
     assert config.limits.max_append_bytes <= config.limits.max_inflight_bytes
 
@@ -28,6 +28,7 @@ def test_flag_environment_and_file_are_equivalent() -> None:
     overrides = {
         "memory-budget": "1GiB",
         "workers": "3",
+        "grpc": "127.0.0.1:4538",
         "token": "secret",
         "public-url": "http://a",
         "log.level": "debug",
@@ -91,6 +92,9 @@ def test_node_variables_cause_no_warning() -> None:
         ({"workers": "9" * 9999}, "is not a number"),
         ({"http": "127.0.0.1:9", "ops": "127.0.0.1:9"}, "ops (flag --ops): 127.0.0.1:9 is already used by http"),
         ({"workers": "4", "ops": "127.0.0.1:9", "http": "127.0.0.1:12"}, "ports up to 12, which overlaps http"),
+        ({"workers": "4", "ops": "127.0.0.1:9", "grpc": "127.0.0.1:12"}, "ports up to 12, which overlaps grpc"),
+        ({"grpc": "127.0.0.1:4438"}, "grpc (flag --grpc): 127.0.0.1:4438 is also a target"),
+        ({"grpc": "0.0.0.0:9"}, "grpc (flag --grpc): 0.0.0.0:9 can be reached by other machines"),
         ({"workers": "3", "ops": "127.0.0.1:65534"}, "3 workers need ports up to 65536"),
         ({"http": "0.0.0.0:9"}, "http (flag --http): 0.0.0.0:9 can be reached by other machines"),
         ({"ops": "0.0.0.0:9"}, "ops (flag --ops): 0.0.0.0:9 can be reached by other machines"),

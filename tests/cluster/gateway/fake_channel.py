@@ -185,6 +185,9 @@ class FakeStub:
 
         return FakeCall(self, "Follow", lambda call: self.handlers.follow(ANONYMOUS, lambda: receive(call), call.send))
 
+    def WatchTopology(self, *_: Any, **__: Any) -> FakeCall:  # noqa: N802
+        return FakeCall(self, "WatchTopology", lambda call: self.handlers.watch_topology(call.send))
+
     def Write(self, **_: Any) -> FakeCall:  # noqa: N802
         self.call_counts["Write"] += 1
         return FakeCall(self, "Write", lambda call: self.handlers.write(ANONYMOUS, call.receive, call.send))

@@ -77,22 +77,26 @@ class Deployment:
         self.upstream_url = upstream_url
         self.urls = {"node": f"http://{node.http}", "gateway": f"http://{gateway.http}"}
         self.http = httpx.AsyncClient(timeout=TIMEOUT_S, trust_env=False)
-        self.channel = grpc.aio.insecure_channel(str(node.grpc), [("grpc.enable_http_proxy", 0)])
+        self.channels = {
+            name: grpc.aio.insecure_channel(str(addresses.grpc), [("grpc.enable_http_proxy", 0)])
+            for name, addresses in (("node", node), ("gateway", gateway))
+        }
         self._tenant_ids = itertools.count()
 
     def set_policy(self, text: str) -> None:
         self.authenticator.set_policy(parse(text))
 
     def new_tenant(self, server: str) -> "Tenant":
-        return Tenant(self, self.urls[server], f"t{next(self._tenant_ids)}")
+        return Tenant(self, server, f"t{next(self._tenant_ids)}")
 
 
 class Tenant:
     """A principal with its own streams. Its requests return ``OK``, an HTTP error status or a gRPC error code."""
 
-    def __init__(self, deployment: Deployment, url: str, name: str) -> None:
+    def __init__(self, deployment: Deployment, server: str, name: str) -> None:
         self._deployment = deployment
-        self._url = url
+        self._url = deployment.urls[server]
+        self._channel = deployment.channels[server]
         self.name = name
         self.token = jwt.encode({"iss": "test", "aud": "streams", "sub": name, "exp": 1 << 35}, ISSUER_SECRET)
         self.stream = f"{name}/s"
@@ -154,7 +158,7 @@ class Tenant:
     async def rpc(self, name: str, **fields: Any) -> str:
         """Call ``SERVICE.METHOD`` with one request, and return the result of the first response."""
         method = descriptor_pool.Default().FindMethodByName(f"durable_streams.v1.{name}")
-        call: Any = self._deployment.channel.unary_stream(
+        call: Any = self._channel.unary_stream(
             f"/{method.containing_service.full_name}/{method.name}",
             response_deserializer=GetMessageClass(method.output_type).FromString,
         )(
@@ -197,16 +201,14 @@ async def running_deployment(directory: Path) -> AsyncIterator[Deployment]:
         path, clock, any_port = directory / "auth.toml", SystemClock(), f"{LOOPBACK}:0"
         path.write_text(auth_file())
         security = Security(str(path), None, clock=clock, supervisor=Supervisor(Metrics()))
-        flags = {"http": any_port, "ops": any_port, "auth-file": str(path)}
+        flags = {"http": any_port, "grpc": any_port, "ops": any_port, "auth-file": str(path)}
         environ = {
             "DURABLE_STREAMS_PROXY_SECRET": "p" * 32,
             "DURABLE_STREAMS_PROXY_ALLOW": upstream_url,
             "DURABLE_STREAMS_PROXY_ROUTES": f"echo={upstream_url}",
         }
         node_environ = {**environ, "DURABLE_STREAMS_PREFIXES": f"* max-bytes={MAX_BYTES}"}
-        node = await open_node(
-            Config.load({**flags, "grpc": any_port, "in-memory": "true"}, node_environ, None), security, Metrics()
-        )
+        node = await open_node(Config.load({**flags, "in-memory": "true"}, node_environ, None), security, Metrics())
         stack.push_async_callback(node.stop)
         ready: list[Addresses] = []
         await node.start(ready.append)
@@ -227,5 +229,6 @@ async def running_deployment(directory: Path) -> AsyncIterator[Deployment]:
         apps = {"node": node._services.value.app, "gateway": gateway.app}
         deployment = Deployment(security.authenticator, apps, ready[0], ready[1], upstream_url)
         stack.push_async_callback(deployment.http.aclose)
-        stack.push_async_callback(deployment.channel.close)
+        for channel in deployment.channels.values():
+            stack.push_async_callback(channel.close)
         yield deployment

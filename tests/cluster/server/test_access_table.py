@@ -328,8 +328,8 @@ PUBLIC_SERVICES = {
 }
 
 
-async def served_rpcs(deployment: Deployment) -> set[str]:
-    reflection: Any = ServerReflectionStub(deployment.channel)
+async def served_rpcs(deployment: Deployment, server: str) -> set[str]:
+    reflection: Any = ServerReflectionStub(deployment.channels[server])
     response = await reflection.ServerReflectionInfo(iter([ServerReflectionRequest(list_services="")])).read()
     names = {service.name for service in response.list_services_response.service} - PUBLIC_SERVICES
     services = map(descriptor_pool.Default().FindServiceByName, names)
@@ -406,9 +406,11 @@ async def test_every_http_route_enforces_every_check(server: str, tmp_path: Path
     assert not violations, "\n".join(violations)
 
 
+@pytest.mark.parametrize("server", ["node", "gateway"])
 @async_test
-async def test_every_rpc_enforces_every_check(tmp_path: Path) -> None:
+async def test_every_rpc_enforces_every_check(server: str, tmp_path: Path) -> None:
+    table = {name: row for name, row in RPCS.items() if server == "node" or not name.startswith("Admin.")}
     async with running_deployment(tmp_path) as deployment:
-        assert {name.split()[0] for name in RPCS} == await served_rpcs(deployment)
-        violations = await find_violations(deployment, "node", RPCS)
+        assert {name.split()[0] for name in table} == await served_rpcs(deployment, server)
+        violations = await find_violations(deployment, server, table)
     assert not violations, "\n".join(violations)

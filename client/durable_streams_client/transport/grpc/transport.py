@@ -222,6 +222,17 @@ class GrpcTransport:
             sender.cancel()
             call.cancel()
 
+    async def watch_topology(self, target: str) -> AsyncGenerator[pb.TopologyResponse, None]:
+        """Yield the topology that one node reports, until the call ends. Only gateways use this."""
+        call = self._stub(target).WatchTopology(pb.TopologyRequest(), metadata=self._metadata())
+        try:
+            async for report in call:
+                yield report
+        except grpc.aio.AioRpcError as error:
+            raise decode_status(target, error) from None
+        finally:
+            call.cancel()
+
     async def cluster_status(self, request: StatusRequest, timeout_s: float) -> StatusResponse:
         """Call ``Admin.Status``. Only gateways use this."""
         response: StatusResponse = await self._invoke(

@@ -127,7 +127,10 @@ def _on_node(context: NodeContext) -> Contribution:
 def _on_gateway(context: GatewayContext) -> Contribution:
     limits = context.config.limits
     api = RemoteSubscriptions(context.transport.subscriptions, limits.proposal_timeout_s + TIMEOUT_MARGIN_S)
-    return Contribution(http=[partial(http_routes, JsonHandler(api), context.rng)])
+    return Contribution(
+        http=[partial(http_routes, JsonHandler(api), context.rng)],
+        rpc_handlers=SubscriptionsServicer(api, context.base_url).handlers(),
+    )
 
 
 FEATURE = Feature(on_node=_on_node, on_gateway=_on_gateway, grpc_services=[SERVICE])

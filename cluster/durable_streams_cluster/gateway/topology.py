@@ -1,0 +1,121 @@
+"""The topology of the deployment as a gateway learns it, and the topology that it reports to its own clients."""
+
+import asyncio
+import logging
+from collections.abc import AsyncGenerator, Awaitable, Callable, Sequence
+from contextlib import aclosing
+from itertools import count
+
+from durable_streams_client.errors import DurableStreamError
+from durable_streams_cluster.common.errors import ShuttingDown
+from durable_streams_proto.v1 import streams_pb2 as pb
+
+log = logging.getLogger(__name__)
+
+RECONNECT_DELAY_S = 0.25
+"""Delay between the end of a ``WatchTopology`` call and the next call."""
+GATEWAY_NODE_NAME = "gateway"
+
+
+class TopologyWatcher:
+    """A watcher of the topology that each of the gateway's targets reports.
+
+    Args:
+        targets: The configured addresses.
+        watch: Calls ``WatchTopology`` on an address.
+    """
+
+    def __init__(
+        self, targets: Sequence[str], watch: Callable[[str], AsyncGenerator[pb.TopologyResponse, None]]
+    ) -> None:
+        self.targets = tuple(targets)
+        self._watch = watch
+        self.deployment = ""
+        """The deployment ID. Empty until a target has responded."""
+        self.last_error: DurableStreamError | None = None
+        """The reason why the last call failed."""
+        self.on_report: list[Callable[[pb.TopologyResponse], None]] = []
+        self._reports: dict[str, pb.TopologyResponse] = {}
+        """The latest report from each address that is connected."""
+        self._nodes: dict[int, list[str]] = {}
+        """The advertised addresses of each shard's nodes. They remain known while no address is connected."""
+
+    def members(self, shard: int) -> list[str]:
+        """Return the addresses that serve a shard: the targets, which forward if necessary, then the shard's nodes."""
+        return list(dict.fromkeys([*self.targets, *map(self.resolve, self._nodes.get(shard, ()))]))
+
+    def resolve(self, address: str) -> str:
+        """Return the target that reaches the node with this advertised address, or else the address itself."""
+        for target, report in self._reports.items():
+            if any(node.name == report.node and node.target == address for node in report.nodes):
+                return target
+        return address
+
+    async def run(self) -> None:
+        """Watch all targets until cancelled."""
+        async with asyncio.TaskGroup() as tasks:
+            for target in self.targets:
+                tasks.create_task(self._keep_watching(target))
+
+    async def _keep_watching(self, target: str) -> None:
+        for attempt in count():
+            await self._read_reports(target)
+            # While no target responds, every known node is a way back into the deployment.
+            others = [node for nodes in self._nodes.values() for node in nodes if node not in self.targets]
+            if others and not self._reports and target == self.targets[0]:
+                await self._read_reports(others[attempt % len(others)])
+            await asyncio.sleep(RECONNECT_DELAY_S)
+
+    async def _read_reports(self, address: str) -> None:
+        try:
+            async with aclosing(self._watch(address)) as reports:
+                async for report in reports:
+                    deployment = deployment_of(report)
+                    if deployment != self.deployment and address not in self.targets:
+                        return  # From this network, the advertised address reaches another deployment.
+                    if deployment != self.deployment:
+                        self.deployment, self._nodes = deployment, {}
+                    self._reports[address] = report
+                    self._update_nodes()
+                    for listener in self.on_report:
+                        listener(report)
+        except DurableStreamError as error:
+            self.last_error = error
+            log.debug("topology call failed; will reconnect", extra={"fields": {"error": str(error)}})
+        finally:
+            self._reports.pop(address, None)
+
+    def _update_nodes(self) -> None:
+        nodes: dict[int, list[str]] = {}
+        for report in self._reports.values():
+            for shard in report.shards or [pb.Shard(nodes=report.nodes)]:
+                nodes.setdefault(shard.number, []).extend(node.target for node in shard.nodes)
+        self._nodes.update(nodes)
+
+
+def deployment_of(report: pb.TopologyResponse) -> str:
+    """Return the deployment ID in a report. With one shard, it is the cluster ID."""
+    return report.deployment or report.cluster
+
+
+class GatewayTopology:
+    """Source of a gateway's ``WatchTopology`` RPC. It names no node, leader or shard, so clients stay here."""
+
+    def __init__(self, upstream: TopologyWatcher) -> None:
+        self._upstream = upstream
+        self._closed = asyncio.Event()
+
+    def current(self) -> pb.TopologyResponse:
+        """Return the topology."""
+        return pb.TopologyResponse(cluster=self._upstream.deployment, node=GATEWAY_NODE_NAME)
+
+    async def watch(self, send: Callable[[pb.TopologyResponse], Awaitable[None]]) -> None:
+        """Send the topology, which never changes. Raises ShuttingDown after :meth:`close`."""
+        if not self._closed.is_set():
+            await send(self.current())
+        await self._closed.wait()
+        raise ShuttingDown("this gateway is shutting down; retry on another gateway")
+
+    def close(self) -> None:
+        """End all watches."""
+        self._closed.set()
