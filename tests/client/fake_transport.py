@@ -13,8 +13,6 @@ from durable_streams_client.types import AppendRequest, AppendResult, HeadResult
 class FakeTransport:
     """A transport that records requests and lets the test supply the responses."""
 
-    last_stream_id = 0
-
     def __init__(self) -> None:
         self.appends: list[tuple[AppendRequest, asyncio.Future[AppendResult]]] = []
         self.timeouts: list[float] = []
@@ -26,6 +24,9 @@ class FakeTransport:
         """
         self.content_type = "text/plain"
         self.closed = False
+
+    def last_stream_id(self, path: str) -> int:
+        return 0
 
     def begin_append(self, request: AppendRequest, timeout_s: float) -> "asyncio.Future[AppendResult]":
         future: asyncio.Future[AppendResult] = asyncio.get_running_loop().create_future()

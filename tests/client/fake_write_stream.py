@@ -25,6 +25,7 @@ class FakeWriteStream:
         self.connected = asyncio.Event()
         self.cancelled = False
         self.last_stream_id = 0
+        self.last_stream_ids: list[int] = []
         self._responses: asyncio.Queue[Any] = asyncio.Queue()
 
     async def initial_metadata(self) -> Metadata:
@@ -52,7 +53,11 @@ class FakeWriteStream:
         """Respond to the latest request with this body."""
         request_id = next(request.request_id for request in reversed(self.requests) if request.append.body == body)
         response = pb.WriteResponse(request_id=request_id, **result)
-        self._responses.put_nowait(pb.WriteResponseBatch(responses=[response], last_stream_id=self.last_stream_id))
+        self._responses.put_nowait(
+            pb.WriteResponseBatch(
+                responses=[response], last_stream_id=self.last_stream_id, last_stream_ids=self.last_stream_ids
+            )
+        )
 
     def commit(self, body: bytes, *, duplicate: bool = False) -> None:
         self.respond(body, append=pb.AppendResponse(next_offset=body.decode(), duplicate=duplicate))

@@ -87,9 +87,8 @@ class Transport(Protocol):
         """The subscription operations."""
         ...
 
-    @property
-    def last_stream_id(self) -> int:
-        """The highest stream ID that a node has reported, or 0. Streams that are created later have higher IDs."""
+    def last_stream_id(self, path: str) -> int:
+        """Return the highest stream ID reported for the shard of ``path``, or 0. Its later streams have higher IDs."""
         ...
 
     def begin_append(self, request: AppendRequest, timeout_s: float) -> "asyncio.Future[AppendResult]":

@@ -88,7 +88,7 @@ class RemoteStreamService:
 
     def last_stream_id(self, path: str) -> int:
         """Return the highest stream ID that a node has reported to this gateway."""
-        return self._transport.last_stream_id
+        return self._transport.last_stream_id(path)
 
     def create(self, command: Create) -> WriteFuture:
         """Submit a create command to the cluster."""

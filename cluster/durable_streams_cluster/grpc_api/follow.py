@@ -72,12 +72,14 @@ class FollowRegistry:
     def drain(self) -> None:
         """End all calls, so that their clients continue on another node. New reads end after their first page."""
         self.is_draining = True
-        self.end_all()
-
-    def end_all(self) -> None:
-        """End all open calls."""
         for call in self.calls:
             call.end()
+
+    def end_affected(self, is_affected: Callable[[str], bool]) -> None:
+        """End the calls that read an affected path."""
+        for call in self.calls:
+            if any(map(is_affected, call.paths)):
+                call.end()
 
     def reauthenticate(self) -> None:
         """End all calls, spread over ``RECONNECT_JITTER_S``, so that their clients reconnect and authenticate again.
@@ -210,6 +212,11 @@ class FollowCall:
         self._error: BadRequest | ClusterError | None = None
         """The error that ended the call. None while it is open."""
         self._flush_deadline_s = float("inf")
+
+    @property
+    def paths(self) -> list[str]:
+        """The paths of the open reads."""
+        return [read.path for read in self._reads.values()]
 
     def end(self, error: BadRequest | ClusterError | None = None) -> None:
         """Stop all reads now, and fail the call after its queued messages. By default, the client may resume."""

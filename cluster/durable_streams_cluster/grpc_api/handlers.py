@@ -27,6 +27,7 @@ from durable_streams_cluster.grpc_api.errors import (
 )
 from durable_streams_cluster.grpc_api.follow import FollowCall, FollowRegistry
 from durable_streams_cluster.grpc_api.write import WriteCall, WriteOperation
+from durable_streams_cluster.routing.router import Router
 from durable_streams_cluster.streams.commands import Append, Command, Create, Delete, RenewLease, ReplaceMetadata
 from durable_streams_cluster.streams.outcomes import Appended, StreamClosed, TypeMismatch
 from durable_streams_cluster.telemetry.metrics import LatencySampler, Metrics
@@ -117,10 +118,13 @@ class StreamsHandlers:
         return self._limits.max_append_bytes
 
     @property
-    def last_stream_id(self) -> int:
-        """The highest stream ID that this node has applied, or 0 until it has joined a cluster."""
+    def last_stream_ids(self) -> list[int]:
+        """The highest known stream ID of each shard, or a single 0 until this node has joined a cluster."""
         backend = self._backend.value
-        return backend.streams.last_stream_id("") if backend is not None else 0
+        if backend is None:
+            return [0]
+        streams = backend.streams
+        return streams.last_stream_ids() if isinstance(streams, Router) else [streams.last_stream_id("")]
 
     def drain(self) -> None:
         """End all streaming calls after their pending replies. Their clients continue on another node."""

@@ -101,7 +101,7 @@ class _StreamsServicer(StreamsServicer):
             await context.send_initial_metadata(
                 (
                     (MAX_APPEND_BYTES_KEY, str(self._handlers.max_append_bytes)),
-                    (LAST_STREAM_ID_KEY, str(self._handlers.last_stream_id)),
+                    (LAST_STREAM_ID_KEY, ",".join(map(str, self._handlers.last_stream_ids))),
                 )
             )
             await self._handlers.write(caller, context.read, context.write)

@@ -46,8 +46,8 @@ class CommandHandler(Protocol):
         ...
 
     @property
-    def last_stream_id(self) -> int:
-        """The highest stream ID that this node has applied."""
+    def last_stream_ids(self) -> list[int]:
+        """The highest known stream ID of each shard."""
         ...
 
     def decode_nowait(self, request: WriteOperation, body_bytes: int) -> Command | None:
@@ -202,12 +202,19 @@ class WriteCall:
             while self._responses:  # Responses that arrive during a send are batched into the next message.
                 batch = encode_write_responses(self._responses[:MAX_BATCH_RESPONSES])
                 del self._responses[:MAX_BATCH_RESPONSES]
-                batch.last_stream_id = self._handler.last_stream_id
-                await self._send(batch)
+                await self._send(self._with_last_stream_ids(batch))
             self._has_capacity.set()
             if self._drain_notice_sent is False:
                 self._drain_notice_sent = True
-                await self._send(pb.WriteResponseBatch(draining=True, last_stream_id=self._handler.last_stream_id))
+                await self._send(self._with_last_stream_ids(pb.WriteResponseBatch(draining=True)))
+
+    def _with_last_stream_ids(self, batch: pb.WriteResponseBatch) -> pb.WriteResponseBatch:
+        stream_ids = self._handler.last_stream_ids
+        if len(stream_ids) == 1:
+            batch.last_stream_id = stream_ids[0]
+        else:
+            batch.last_stream_ids.extend(stream_ids)
+        return batch
 
 
 def body_size(operation: WriteOperation) -> int:

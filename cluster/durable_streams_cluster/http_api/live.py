@@ -114,10 +114,11 @@ class LiveReads:
         self._draining = True
         self.end()
 
-    def end(self) -> None:
-        """End all open live reads. Their clients reconnect, here or to another node."""
+    def end(self, is_affected: Callable[[str], bool] = lambda _path: True) -> None:
+        """End the open live reads of the affected paths. Their clients reconnect, here or to another node."""
         for reader in tuple(self._open_reads.values()):
-            reader.end()
+            if is_affected(reader.path):
+                reader.end()
 
     def reauthenticate(self) -> None:
         """End all live reads within ``RECONNECT_JITTER_S``, so that their clients reconnect and authenticate again."""
@@ -281,7 +282,7 @@ class LiveReads:
 
     def _open_reader(self, path: str, scope: Mapping[str, Any], receive: Receive, mode: str) -> "_Reader":
         mark_live_read(scope)
-        reader = _Reader(self._streams.watch(path), scope, receive, self._open_reads, self._metrics, mode)
+        reader = _Reader(path, self._streams.watch(path), scope, receive, self._open_reads, self._metrics, mode)
         reader.ended = self._draining
         return reader
 
@@ -291,6 +292,7 @@ class _Reader:
 
     def __init__(
         self,
+        path: str,
         watch: Watch,
         scope: Mapping[str, Any],
         receive: Receive,
@@ -298,6 +300,7 @@ class _Reader:
         metrics: Metrics,
         mode: str,
     ) -> None:
+        self.path = path
         self.watch = watch
         self.is_disconnected = False
         self.ended = False

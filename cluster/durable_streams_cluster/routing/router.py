@@ -62,6 +62,10 @@ class Router:
         """Return the highest stream ID known here for the shard of ``path``."""
         return self._routes[path].last_stream_id(path)
 
+    def last_stream_ids(self) -> list[int]:
+        """Return the highest stream ID known here for each shard."""
+        return [shard.last_stream_id("") for shard in self.shards]
+
     def create(self, command: Create) -> WriteFuture:
         """Create a stream. A fork is created by its own shard, not by that of its source."""
         return self._routes[command.path].create(command)

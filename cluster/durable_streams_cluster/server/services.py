@@ -165,7 +165,7 @@ class NodeServices(Generic[F]):
             driver.subscribe(self._record_feature_level)
             self._record_feature_level(FeatureLevelApplied(driver.status().feature_level))
 
-        shards = SingleShardCalls()
+        shards = self._shards = SingleShardCalls()
         streams = self._streams = LocalStreamService(
             driver.group,
             config.limits,
@@ -322,8 +322,13 @@ class NodeServices(Generic[F]):
                 log.warning("failed to record the feature level", extra={"fields": fields})
 
     def _end_live_reads(self) -> None:
-        self.app.live.end()
-        self._grpc_handlers.follow_registry.end_all()
+        """End the live reads that depend on the local replica. Those of other shards continue."""
+
+        def is_local(path: str) -> bool:
+            return self._shards.slots.shard_of(path) == self._shards.shard
+
+        self.app.live.end(is_local)
+        self._grpc_handlers.follow_registry.end_affected(is_local)
 
     def _check_leader(self) -> tuple[bool, str]:
         if self.driver.failure is not None:

@@ -1383,6 +1383,7 @@ class WriteResponseBatch(_message.Message):
     RESPONSES_FIELD_NUMBER: _builtins.int
     DRAINING_FIELD_NUMBER: _builtins.int
     LAST_STREAM_ID_FIELD_NUMBER: _builtins.int
+    LAST_STREAM_IDS_FIELD_NUMBER: _builtins.int
     draining: _builtins.bool
     """The server is about to end this call, like an HTTP/2 GOAWAY. Send further requests on a new call. Requests that were
     already sent still receive responses.
@@ -1391,16 +1392,23 @@ class WriteResponseBatch(_message.Message):
     """The highest stream ID that the node has applied. Streams that are created later have higher IDs."""
     @_builtins.property
     def responses(self) -> _containers.RepeatedCompositeFieldContainer[Global___WriteResponse]: ...
+    @_builtins.property
+    def last_stream_ids(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
+        """With several shards, this replaces `last_stream_id`: the highest known stream ID of each shard, by shard number. Use
+        that of the stream's shard. Of N shards, shard K owns the slots from K * 16384 / N, rounded down (see Shard.slots).
+        """
+
     def __init__(
         self,
         *,
         responses: _abc.Iterable[Global___WriteResponse] | None = ...,
         draining: _builtins.bool = ...,
         last_stream_id: _builtins.int = ...,
+        last_stream_ids: _abc.Iterable[_builtins.int] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["draining", b"draining", "last_stream_id", b"last_stream_id", "responses", b"responses"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["draining", b"draining", "last_stream_id", b"last_stream_id", "last_stream_ids", b"last_stream_ids", "responses", b"responses"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -184,7 +184,8 @@ class StreamsServicer(object):
         applied; resend them on a new call. The server sets `draining` before it ends the call this way.
 
         The server sends its initial metadata immediately. "ds-max-append-bytes" is the maximum size of a body. A message that
-        exceeds this size by more than 64 KiB fails the call. "ds-last-stream-id" is as in WriteResponseBatch.
+        exceeds this size by more than 64 KiB fails the call. "ds-last-stream-id" is as in WriteResponseBatch; with
+        several shards, it is `last_stream_ids`, separated by commas.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')

@@ -86,7 +86,8 @@ class StreamsStub:
     applied; resend them on a new call. The server sets `draining` before it ends the call this way.
 
     The server sends its initial metadata immediately. "ds-max-append-bytes" is the maximum size of a body. A message that
-    exceeds this size by more than 64 KiB fails the call. "ds-last-stream-id" is as in WriteResponseBatch.
+    exceeds this size by more than 64 KiB fails the call. "ds-last-stream-id" is as in WriteResponseBatch; with
+    several shards, it is `last_stream_ids`, separated by commas.
     """
     WatchTopology: _grpc.UnaryStreamMultiCallable[_streams_pb2.TopologyRequest, _streams_pb2.TopologyResponse]
     """Streams the cluster's nodes and leader: once at the start, then after every change. Any node serves any request, but
@@ -145,7 +146,8 @@ class StreamsAsyncStub(StreamsStub):
     applied; resend them on a new call. The server sets `draining` before it ends the call this way.
 
     The server sends its initial metadata immediately. "ds-max-append-bytes" is the maximum size of a body. A message that
-    exceeds this size by more than 64 KiB fails the call. "ds-last-stream-id" is as in WriteResponseBatch.
+    exceeds this size by more than 64 KiB fails the call. "ds-last-stream-id" is as in WriteResponseBatch; with
+    several shards, it is `last_stream_ids`, separated by commas.
     """
     WatchTopology: _aio.UnaryStreamMultiCallable[_streams_pb2.TopologyRequest, _streams_pb2.TopologyResponse]  # type: ignore[assignment]
     """Streams the cluster's nodes and leader: once at the start, then after every change. Any node serves any request, but
@@ -261,7 +263,8 @@ class StreamsServicer(metaclass=_abc_1.ABCMeta):
         applied; resend them on a new call. The server sets `draining` before it ends the call this way.
 
         The server sends its initial metadata immediately. "ds-max-append-bytes" is the maximum size of a body. A message that
-        exceeds this size by more than 64 KiB fails the call. "ds-last-stream-id" is as in WriteResponseBatch.
+        exceeds this size by more than 64 KiB fails the call. "ds-last-stream-id" is as in WriteResponseBatch; with
+        several shards, it is `last_stream_ids`, separated by commas.
         """
 
     @_abc_1.abstractmethod

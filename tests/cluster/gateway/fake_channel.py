@@ -91,7 +91,7 @@ class FakeCall:
         handlers = self._node.handlers
         return Metadata(
             (MAX_APPEND_BYTES_KEY, str(handlers.max_append_bytes)),
-            (LAST_STREAM_ID_KEY, str(handlers.last_stream_id)),
+            (LAST_STREAM_ID_KEY, ",".join(map(str, handlers.last_stream_ids))),
             (MAX_READS_KEY, "1"),
         )
 

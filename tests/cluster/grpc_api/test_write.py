@@ -141,7 +141,10 @@ def test_reports_deferred_validation_error() -> None:
     async def scenario() -> None:
         future = WriteFuture()
         handler = SimpleNamespace(
-            authorize=lambda *_: None, decode_nowait=lambda *_: Delete("s"), submit=lambda *_: future, last_stream_id=0
+            authorize=lambda *_: None,
+            decode_nowait=lambda *_: Delete("s"),
+            submit=lambda *_: future,
+            last_stream_ids=[0],
         )
         sent: list[pb.WriteResponseBatch] = []
 

@@ -127,10 +127,9 @@ class GrpcTransport:
 
     # ---------------------------------------------------------------------------------------------------------- writes
 
-    @property
-    def last_stream_id(self) -> int:
-        """The highest stream ID that the ``Write`` RPC has reported, or 0."""
-        return self._writer.last_stream_id
+    def last_stream_id(self, path: str) -> int:
+        """Return the highest stream ID that the ``Write`` RPC has reported for the shard of ``path``, or 0."""
+        return self._writer.last_stream_id(path)
 
     def begin_append(self, request: AppendRequest, timeout_s: float) -> "asyncio.Future[AppendResult]":
         """Queue an append on the ``Write`` RPC."""

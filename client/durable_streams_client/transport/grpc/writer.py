@@ -5,14 +5,14 @@ sent are resent, in order, on the next RPC. The others fail with ``OutcomeUnknow
 
 A stream that was recreated between two attempts rejects a producer's later batches as a sequence gap, but it would
 store the first batch again. Every attempt of a first batch therefore carries ``max_stream_id``, the highest stream ID
-that the writer knows of, and the value is frozen once an attempt has an unknown outcome.
+that the writer knows of on that shard, and the value is frozen once an attempt has an unknown outcome.
 """
 
 import asyncio
 import contextlib
 import sys
 from collections import deque
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from dataclasses import replace
 from typing import Any
 
@@ -26,12 +26,13 @@ from durable_streams_client.transport.grpc import codec
 from durable_streams_client.transport.grpc.codec import decode_status
 from durable_streams_client.transport.grpc.routing import MetadataProvider, Routes, StubFactory
 from durable_streams_client.types import AppendRequest, AppendResult, CreateRequest, RenewLeaseRequest
+from durable_streams_proto.slots import SlotMap
 from durable_streams_proto.v1 import streams_pb2 as pb
 
 MAX_APPEND_BYTES_KEY = "ds-max-append-bytes"
 """The metadata key under which the server reports its append size limit."""
 LAST_STREAM_ID_KEY = "ds-last-stream-id"
-"""The metadata key under which the server reports its highest stream ID."""
+"""The metadata key under which the server reports the highest stream ID of each shard."""
 MAX_PATH_LENGTH = 16 * 1024
 """A path length that exceeds every server's limit."""
 OVERHEAD_BYTES = 128
@@ -146,8 +147,9 @@ class Writer:
         self._unsent: deque[_Operation] = deque()
         self._held: dict[str, list[_Operation]] = {}
         """By path, the requests that wait for a first batch in flight. They would overtake its retry."""
-        self.last_stream_id = 0
-        """The highest stream ID that the current node has reported."""
+        self._last_stream_ids: Sequence[int] = (0,)
+        """The highest stream ID of each shard, as the current node has reported it."""
+        self._slots = SlotMap.even(1)
         self._last_request_id = 0
         self._wakeup = asyncio.Event()
         """Set when there may be requests to send."""
@@ -198,6 +200,12 @@ class Writer:
         if self._task is None:
             self._task = loop.create_task(self._run(), name="durable-streams-writer")
         return operation.future
+
+    def last_stream_id(self, path: str) -> int:
+        """Return the highest stream ID that the current node has reported for the shard of ``path``."""
+        if self._slots.shard_count != len(self._last_stream_ids):
+            self._slots = SlotMap.even(len(self._last_stream_ids))
+        return self._last_stream_ids[self._slots.shard_of(path)]
 
     def on_leader_change(self, target: str) -> None:
         """Switch to a new leader once the requests in flight have their responses."""
@@ -317,13 +325,13 @@ class Writer:
         return (
             operation.is_first_batch
             and not (operation.maybe_applied or operation.was_retried_after_not_found)
-            and operation.message.append.max_stream_id < self.last_stream_id
+            and operation.message.append.max_stream_id < self.last_stream_id(operation.path)
         )
 
     def _advance_max_stream_id(self, operation: _Operation) -> None:
         """Let a first batch reach every known stream. Never lower the ID, because the current node may be lagging."""
         append = operation.message.append
-        append.max_stream_id = max(append.max_stream_id, self.last_stream_id)
+        append.max_stream_id = max(append.max_stream_id, self.last_stream_id(operation.path))
 
     def _schedule_retry(self, operation: _Operation, after_s: float = 0.0) -> None:
         """Retry after a backoff of at least ``after_s`` seconds, together with other rejected operations."""
@@ -406,7 +414,7 @@ class Writer:
                     await call.read()  # The node rejected the call. This raises its status.
                     return False
             self._max_append_bytes = int(metadata[MAX_APPEND_BYTES_KEY])
-            self.last_stream_id = int(metadata.get(LAST_STREAM_ID_KEY, 0))
+            self._last_stream_ids = [int(text) for text in metadata.get(LAST_STREAM_ID_KEY, "0").split(",")]
             reader = asyncio.ensure_future(self._read_all(call))
             tasks += [
                 reader,
@@ -436,7 +444,7 @@ class Writer:
         now = asyncio.get_running_loop().time
         while isinstance(batch := await call.read(), pb.WriteResponseBatch):
             self._last_response_s, self._unresponsive_since_s = now(), 0.0
-            self.last_stream_id = batch.last_stream_id
+            self._last_stream_ids = tuple(batch.last_stream_ids) or (batch.last_stream_id,)
             for response in batch.responses:
                 self._on_response(response)
             if batch.draining:

@@ -65,9 +65,6 @@ class HttpTransport:
     Appends to a stream are sent one at a time, because requests on different connections could be reordered.
     """
 
-    last_stream_id = 0
-    """HTTP does not report stream IDs."""
-
     def __init__(
         self,
         url: str,
@@ -114,6 +111,10 @@ class HttpTransport:
         self.subscriptions = HttpSubscriptions(self._request)
 
     # ---------------------------------------------------------------------------------------------------------- writes
+
+    def last_stream_id(self, path: str) -> int:
+        """Return 0, because HTTP does not report stream IDs."""
+        return 0
 
     def begin_append(self, request: AppendRequest, timeout_s: float) -> "asyncio.Future[AppendResult]":
         """Start a POST, which waits for earlier appends to the same stream."""

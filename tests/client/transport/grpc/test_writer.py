@@ -10,6 +10,7 @@ from durable_streams_client import errors as e
 from durable_streams_client.transport.grpc.transport import create_metadata_provider
 from durable_streams_client.transport.grpc.writer import CONNECT_TIMEOUT_S, MAX_BATCH_BYTES, Writer
 from durable_streams_client.types import AppendResult, CreateRequest, DeleteRequest
+from durable_streams_proto.slots import SlotMap
 from durable_streams_proto.v1 import streams_pb2 as pb
 from tests.client.fake_transport import settle
 from tests.client.fake_write_stream import FakeCluster, run_script
@@ -121,6 +122,22 @@ def test_first_batch_is_retried_once_if_stream_is_newer_than_known() -> None:
         ]
         call.commit(b"1")
         await second
+
+    run_script(script)
+
+
+def test_first_batch_is_pinned_to_the_last_stream_id_of_its_own_shard() -> None:
+    async def script(cluster: FakeCluster) -> None:
+        first = cluster.send(b"0", 0)
+        await settle()
+        (call,) = cluster.calls
+        call.last_stream_ids = [2560, 2561, 2562, 2563]
+        call.last_stream_ids[SlotMap.even(4).shard_of("s")] = 7
+        call.reject(b"0", pb.Error.NOT_FOUND)
+        await settle()
+        assert [sent.append.max_stream_id for sent in call.requests] == [0, 7]
+        call.commit(b"0")
+        await first
 
     run_script(script)
 
