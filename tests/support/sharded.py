@@ -21,6 +21,7 @@ from durable_streams_cluster.auth.authenticator import Authenticator
 from durable_streams_cluster.common.errors import OutcomeUnknown, Unavailable
 from durable_streams_cluster.common.limits import Limits
 from durable_streams_cluster.config.prefix_policies import Policies
+from durable_streams_cluster.routing.assignment import assign_slots
 from durable_streams_cluster.routing.router import Router
 from durable_streams_cluster.service.local import AppendValidator, LocalStreamService
 from durable_streams_proto.slots import SlotMap
@@ -105,6 +106,7 @@ class ShardNode:
 
     async def start(self, *, background: bool) -> None:
         await self.world.driver.start(self.local.expiry)
+        await assign_slots(self.group, self.calls.shard, self.calls.slots)
         if background:
             self._tasks.append(asyncio.create_task(background_tasks(self.world).run()))
 

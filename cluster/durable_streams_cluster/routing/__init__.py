@@ -3,4 +3,5 @@
 Modules:
     router: The stream service over all shards.
     listing: The merge of the shards' listings.
+    assignment: The assignment of slots to a new shard, and the check of a node's settings against its data.
 """

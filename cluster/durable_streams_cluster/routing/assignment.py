@@ -1,0 +1,47 @@
+"""The assignment of slots to a new shard, and the check that a node's settings match its data."""
+
+import asyncio
+
+from durable_streams_cluster.common.errors import ClusterError, ConfigError
+from durable_streams_cluster.driver.handle import GroupHandle
+from durable_streams_cluster.service.retention import COMMAND_OVERHEAD_BYTES
+from durable_streams_cluster.streams.commands import AssignSlots
+from durable_streams_cluster.streams.view import GroupState
+from durable_streams_proto.slots import SlotMap
+
+RETRY_INTERVAL_S = 0.2
+
+
+def check_assignment(state: GroupState, shard: int, shard_count: int) -> bool:
+    """Return whether a group may serve as ``shard`` of ``shard_count``, or False if it first needs its slots.
+
+    Raises:
+        ConfigError: The group's data belongs to another shard number or shard count.
+    """
+    if (state.shard, state.shard_count) == (shard, shard_count):
+        return True
+    if state.shard_count == 1 and state.next_stream_id == 1:
+        return False
+    stored_flags = f"with --shards {state.shard_count} --shard {state.shard}"
+    stored, configured = _describe(state.shard, state.shard_count), _describe(shard, shard_count)
+    raise ConfigError(
+        f"this node's data was created as {stored}, but the node is configured as {configured}. The shard count and "
+        f"the shard number cannot be changed. Next step: start the node "
+        f"{stored_flags if state.shard_count > 1 else 'without --shards'}, or create a new cluster with empty data "
+        "directories"
+    )
+
+
+def _describe(shard: int, shard_count: int) -> str:
+    return f"shard {shard} of {shard_count}" if shard_count > 1 else "a cluster with one shard"
+
+
+async def assign_slots(group: GroupHandle, shard: int, slots: SlotMap) -> None:
+    """Return once the local replica has applied the shard's assignment. Raises ConfigError if it has another one."""
+    while not check_assignment(group.view.group_state(), shard, slots.shard_count):
+        try:
+            await group.propose(AssignSlots(shard, slots.shard_count, slots.ranges_of(shard)), COMMAND_OVERHEAD_BYTES)
+        except ClusterError as error:
+            if not (error.retryable or error.maybe_applied):
+                raise
+            await asyncio.sleep(RETRY_INTERVAL_S)
