@@ -35,7 +35,14 @@ from durable_streams_cluster.streams.commands import (
     consumes_disk_space,
     is_urgent,
 )
-from durable_streams_cluster.streams.outcomes import QuotaExceeded, RetryableRejection, SlotNotOwned, WouldStoreData
+from durable_streams_cluster.streams.outcomes import (
+    DeferredByHold,
+    ForkPending,
+    QuotaExceeded,
+    RetryableRejection,
+    SlotNotOwned,
+    WouldStoreData,
+)
 
 PendingWrite: TypeAlias = tuple[WriteFuture, int]
 """The driver's write token: the future of the outcome, and the admitted size in bytes."""
@@ -60,6 +67,14 @@ _REJECTIONS: Final[Mapping[RejectReason, Callable[[], ClusterError]]] = {
 
 class StaleForkPoint(Unavailable):
     """The fork point must be resolved again, because the source has changed. Nothing was stored."""
+
+
+class PathReserved(Unavailable):
+    """A fork whose source is on another shard is being created at the path. Nothing was stored."""
+
+
+class BackupInProgress(Unavailable):
+    """A backup holds the shard, so its pins cannot change. Nothing was stored."""
 
 
 class Admission:
@@ -186,6 +201,12 @@ def refusal_to_error(rejection: RetryableRejection) -> ClusterError:
             return OverQuota(f"{violation}; delete streams to free up quota; nothing was stored", QUOTA_RETRY_AFTER_S)
         case SlotNotOwned(slot, shard):
             return WrongShard(f"the stream is in slot {slot}, which shard {shard} does not own; nothing was stored")
+        case ForkPending(path, source):
+            return PathReserved(
+                f"{path!r} is being created as a fork and waits for the shard of {source!r}; nothing was stored"
+            )
+        case DeferredByHold():
+            return BackupInProgress("a backup is taking its checkpoints; nothing was stored")
         case WouldStoreData():
             return StorageFull(DISK_FULL_MESSAGE)
         case _:

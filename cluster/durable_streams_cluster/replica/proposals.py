@@ -13,8 +13,10 @@ from durable_streams_cluster.streams.commands import (
     Append,
     Command,
     Compact,
+    CompleteFork,
     Create,
     ExpireLease,
+    Pin,
     RenewLease,
     ReplaceMetadata,
 )
@@ -215,6 +217,8 @@ def estimate_size(command: Command) -> int:
         size += len(command.final_message or b"") if isinstance(command, RenewLease) else 0
     elif isinstance(command, ReplaceMetadata):
         size += len(command.user_metadata)
+    elif isinstance(command, Pin | CompleteFork):
+        size += len(msgspec.msgpack.encode(command))
     elif isinstance(command, Compact):
         size += sum(len(record.body) + COMPACTED_RECORD_OVERHEAD_BYTES for record in command.records)
     return size

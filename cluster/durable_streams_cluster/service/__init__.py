@@ -4,6 +4,8 @@
 - ``expiry``: TTLs and Expires-At times, which only the leader evaluates.
 - ``leases``: the expiry of writer leases, which also only the leader evaluates.
 - ``forks``: the search for the byte position at which a fork (a stream that branches off another) leaves its source.
+- ``fork_protocol``, ``fork_intents``, ``pins``, ``unpin_outbox``: forks whose source is on another shard.
+- ``backup_holds``: the pause of those forks while a backup takes its checkpoints.
 - ``quotas``: the lookup and early check of per-owner limits, which the state machine enforces.
 - ``held_writes``: writes that wait for a quota check or for validation, in arrival order.
 - ``watches``: the delivery of applied appends to live readers.

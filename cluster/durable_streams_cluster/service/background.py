@@ -59,7 +59,12 @@ class BackgroundTasks:
         self._streams = streams
         self._end_live_reads = end_live_reads
         self._tasks = tasks
-        self._leader_tasks = {"expiry": self.expire_streams, "retention": streams.retention.run_round, **leader_tasks}
+        self._leader_tasks = {
+            "expiry": self.expire_streams,
+            "retention": streams.retention.run_round,
+            **streams.leader_tasks,
+            **leader_tasks,
+        }
         self._expiry_cursors: dict[bool, ExpiryEntry | None] = {False: None, True: None}
         """For each expiry index, the entry after which the next round resumes, or None to start at the beginning.
 

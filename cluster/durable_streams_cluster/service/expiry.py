@@ -23,6 +23,7 @@ from durable_streams_cluster.common.ids import NodeId, Term
 from durable_streams_cluster.config.prefix_policies import Policies
 from durable_streams_cluster.driver.admission import refusal_to_error
 from durable_streams_cluster.driver.handle import GroupHandle
+from durable_streams_cluster.service.fork_intents import wait_for_intent
 from durable_streams_cluster.service.leases import LeaseManager
 from durable_streams_cluster.service.retention import COMMAND_OVERHEAD_BYTES
 from durable_streams_cluster.service.scan import STREAMS_PER_ROUND
@@ -34,6 +35,7 @@ from durable_streams_cluster.streams.commands import (
     Delete,
     Expire,
     ExpireLease,
+    Pin,
     RenewLease,
     ReplaceMetadata,
     Touch,
@@ -101,7 +103,7 @@ class ExpiryManager:
                     policy = self._policies.for_path(path)
                     command = replace(command, default_ttl_s=policy.ttl_s, max_bytes=policy.max_bytes)
                 return (*expirations, command)
-            case Delete(path=path) | ReplaceMetadata(path=path) | RenewLease(path=path):
+            case Delete(path=path) | ReplaceMetadata(path=path) | RenewLease(path=path) | Pin(path=path):
                 return (*self._expire_commands(path, cluster_ms), command)
             case Expire(path=path):
                 # The command may come from a former leader that did not know of later reads. Check the stream
@@ -146,6 +148,8 @@ class ExpiryManager:
     async def lookup(self, path: str, *, renew: bool = False) -> LookupResult:
         """Look up the stream at ``path`` linearizably, expiring it first if it is due.
 
+        If a fork is being created at the path across shards, the lookup waits for the outcome.
+
         Args:
             path: The stream's path.
             renew: Whether to restart the stream's TTL, if it has one.
@@ -172,7 +176,12 @@ class ExpiryManager:
                 return await self.lookup(path, renew=renew)
         elif has_deadline:
             await self._expire_or_renew(path, renew=renew)
-        return self.lookup_local(path)
+        result = self.lookup_local(path)
+        if type(result) is NotFound and self._view.intent(path) is not None:
+            await wait_for_intent(self._view, path)
+            if self._view.find(path) is not None:
+                return await self.lookup(path, renew=renew)
+        return result
 
     def lookup_nowait(self, path: str) -> LookupResult | None:
         """Return the result of ``lookup`` if it is available without waiting, otherwise None.
@@ -183,7 +192,8 @@ class ExpiryManager:
         if not self._group.is_sole_voter or self._has_deadline(path):
             return None
         self.require_leadership()
-        return self.lookup_local(path)
+        result = self.lookup_local(path)
+        return None if type(result) is NotFound and self._view.intent(path) is not None else result
 
     @property
     def _leadership(self) -> tuple[Term, NodeId | None]:

@@ -12,22 +12,28 @@ to the new stream wait in a queue until the fork has its outcome. All other requ
 A search runs in slices, between which other tasks run. Most searches finish in their first slice, so every fork first
 gets a probe of one slice. Only if that is not enough does it queue for a full search, which starts over. A cheap fork
 therefore never waits for a full search.
+
+If the source is on another shard, that shard searches when it receives the ``Pin``. Writes to the new stream wait in
+the same queue, also on nodes other than the one that proposed the intent.
 """
 
 import asyncio
 from collections import deque
 from collections.abc import Generator
 from dataclasses import dataclass, field
-from typing import NamedTuple
+from typing import NamedTuple, TypeVar
 
 from msgspec.structs import replace
 
 from durable_streams_cluster.api.future import WriteFuture
 from durable_streams_cluster.common.errors import Overloaded, StorageError, Unavailable
-from durable_streams_cluster.driver.admission import StaleForkPoint
+from durable_streams_cluster.driver.admission import PathReserved, StaleForkPoint
 from durable_streams_cluster.driver.handle import GroupHandle
-from durable_streams_cluster.streams import forks
-from durable_streams_cluster.streams.commands import Append, Create, Delete, RenewLease, ReplaceMetadata
+from durable_streams_cluster.service.fork_intents import IntentCoordinator, wait_for_intent
+from durable_streams_cluster.service.retention import COMMAND_OVERHEAD_BYTES
+from durable_streams_cluster.streams import forks, intents
+from durable_streams_cluster.streams.commands import Append, Create, Delete, Pin, RenewLease, ReplaceMetadata
+from durable_streams_cluster.streams.outcomes import IntentStored, Outcome
 
 MAX_PENDING_FORKS = 1_000
 """Maximum number of forks of one owner that wait to be resolved or applied."""
@@ -37,6 +43,7 @@ MAX_SEARCHES = 4
 """Maximum number of concurrent probes, and of concurrent full searches. Each holds one append in memory."""
 
 WriteCommand = Create | Append | Delete | RenewLease | ReplaceMetadata
+ForkCommand = TypeVar("ForkCommand", Create, Pin)
 
 
 class QueuedWrite(NamedTuple):
@@ -61,9 +68,10 @@ class _OwnerForks:
 class ForkResolver:
     """The resolver of fork points, with a queue of pending writes for each new fork."""
 
-    def __init__(self, group: GroupHandle, timeout_s: float) -> None:
+    def __init__(self, group: GroupHandle, coordinator: IntentCoordinator, timeout_s: float) -> None:
         """Create the resolver. A write that waits longer than ``timeout_s`` fails without being proposed."""
         self._group = group
+        self._coordinator = coordinator
         self._timeout_s = timeout_s
         self._probe_slots = asyncio.Semaphore(MAX_SEARCHES)
         self._search_slots = asyncio.Semaphore(MAX_SEARCHES)
@@ -73,7 +81,7 @@ class ForkResolver:
         """For the path of each pending fork, the queued writes in arrival order."""
 
     def enqueue_if_needed(self, command: WriteCommand, size: int) -> WriteFuture | None:
-        """Queue a write if it creates a fork at an offset, or if its path has such a fork pending.
+        """Queue a write if it creates a fork at an offset or across shards, or if its path has such a fork pending.
 
         Returns:
             The write's future, or None if the caller should propose the write itself.
@@ -88,21 +96,46 @@ class ForkResolver:
             if len(queue) >= MAX_QUEUED_WRITES:
                 raise Overloaded("too many writes are waiting for this fork to be created; nothing was stored")
             self._group.reserve(command, size)
-        elif isinstance(command, Create) and _has_fork_offset(command):
-            pending = self._owners.get(command.owner) or _OwnerForks()
-            if pending.count >= MAX_PENDING_FORKS:
-                raise Overloaded("too many forks are pending; nothing was created")
-            self._group.reserve(command, size)
-            self._owners[command.owner] = pending
-            pending.count += 1
+        elif self._is_slow_fork(command) or self._group.view.intent(command.path) is not None:
+            owner = command.owner if isinstance(command, Create) else None
+            self._admit(command, size, owner)
             queue = self.queues[command.path] = deque()
-            task = asyncio.ensure_future(self._drain_queue(command.path, command.owner))
+            task = asyncio.ensure_future(self._drain_queue(command.path, owner))
             self._tasks.add(task)
             task.add_done_callback(self._tasks.discard)
         else:
             return None
         queue.append(QueuedWrite(command, size, asyncio.get_running_loop().time(), WriteFuture()))
         return queue[-1].future
+
+    async def propose_pin(self, command: Pin) -> Outcome:
+        """Resolve the fork point of a ``Pin`` for a source on this shard, and return the command's final outcome."""
+        self._admit(command, COMMAND_OVERHEAD_BYTES, command.owner)
+        now_s, pending = asyncio.get_running_loop().time(), self._owners[command.owner]
+        try:
+            return await self._propose_fork(command, COMMAND_OVERHEAD_BYTES, now_s, pending)
+        finally:
+            self._finish(command.owner)
+
+    def _is_slow_fork(self, command: WriteCommand) -> bool:
+        """Return whether the command creates a fork that may take more than one proposal."""
+        if not isinstance(command, Create) or command.fork is None:
+            return False
+        return command.fork.offset is not None or intents.has_remote_source(self._group.view, command)
+
+    def _admit(self, command: WriteCommand | Pin, size: int, owner: str | None) -> None:
+        """Reserve the command's memory, and count it as a pending fork of its owner until ``_finish``."""
+        pending = self._owners.get(owner) or _OwnerForks()
+        if pending.count >= MAX_PENDING_FORKS:
+            raise Overloaded("too many forks are pending; nothing was created")
+        self._group.reserve(command, size)
+        self._owners[owner] = pending
+        pending.count += 1
+
+    def _finish(self, owner: str | None) -> None:
+        self._owners[owner].count -= 1
+        if not self._owners[owner].count:
+            del self._owners[owner]
 
     async def _drain_queue(self, path: str, owner: str | None) -> None:
         """Propose the writes queued for ``path`` in arrival order, then remove the queue."""
@@ -117,36 +150,49 @@ class ForkResolver:
             except Exception as error:
                 write.future.set_result(error)
         del self.queues[path]
-        pending.count -= 1
-        if not pending.count:
-            del self._owners[owner]
+        self._finish(owner)
 
     async def _propose(self, write: QueuedWrite, pending: _OwnerForks) -> None:
-        """Propose a write. If it is a fork at an offset, resolve it first and wait for its final outcome."""
+        """Propose a write. If it is a slow fork, wait for its final outcome."""
         command, size, queued_at_s, future = write
-        if not (isinstance(command, Create) and _has_fork_offset(command)):
-            self._group.release(size)  # propose() reserves this memory again.
-            self._check_timeout(queued_at_s)
-            self._group.propose(command, size).add_done_callback(future.set_result)
+        if isinstance(command, Create) and self._is_slow_fork(command):
+            outcome = await self._propose_fork(command, size, queued_at_s, pending)
+            if isinstance(outcome, IntentStored):
+                outcome = await self._coordinator.finish(command, size, outcome.pin)
+            future.set_result(outcome)
             return
+        try:
+            await wait_for_intent(self._group.view, command.path)
+        finally:
+            self._group.release(size)  # propose() reserves this memory again.
+        self._check_timeout(queued_at_s)
+        self._group.propose(command, size).add_done_callback(future.set_result)
+
+    async def _propose_fork(self, command: ForkCommand, size: int, queued_at_s: float, pending: _OwnerForks) -> Outcome:
+        """Resolve and propose a command whose memory is reserved, until the state machine does not ask for a retry."""
+        assert command.fork is not None
+        view = self._group.view
+        has_local_source = view.group_state().owns(view.slot_of(command.fork.source))
         while True:
             try:
-                resolved = await self._resolve(command, queued_at_s, pending)
+                for path in (command.path, command.fork.source):
+                    await wait_for_intent(view, path)
+                self._check_timeout(queued_at_s)
+                needs_search = has_local_source and command.fork.offset is not None
+                resolved = await self._resolve(command, queued_at_s, pending) if needs_search else command
             finally:
                 self._group.release(size)
             try:
-                future.set_result(await self._group.propose(resolved, size))
-            except StaleForkPoint:
-                # This replica has applied the rejection, so it has also applied the change to the source.
+                return await self._group.propose(resolved, size)
+            except (StaleForkPoint, PathReserved):
+                # This replica has applied the rejection, so it has also applied its cause.
                 self._group.reserve(command, size)
-            else:
-                return
 
     def _check_timeout(self, queued_at_s: float) -> None:
         if asyncio.get_running_loop().time() - queued_at_s > self._timeout_s:
             raise Unavailable("timed out waiting for a fork point to be resolved; nothing was stored")
 
-    async def _resolve(self, command: Create, queued_at_s: float, pending: _OwnerForks) -> Create:
+    async def _resolve(self, command: ForkCommand, queued_at_s: float, pending: _OwnerForks) -> ForkCommand:
         """Resolve a fork point with a probe, or else with a full search."""
         async with pending.probe_lock, self._probe_slots:
             self._check_timeout(queued_at_s)
@@ -160,26 +206,22 @@ class ForkResolver:
                     resolved = await _run_slice(search)
         return resolved
 
-    def _search(self, command: Create) -> Generator[None, None, Create]:
+    def _search(self, command: ForkCommand) -> Generator[None, None, ForkCommand]:
         """Return the command with its resolved fork point, or unchanged if it is likely to need none."""
         assert command.fork is not None
-        if self._group.view.find(command.path) is not None:
+        if isinstance(command, Create) and self._group.view.find(command.path) is not None:
             return command  # A repeated request is only compared with the existing stream.
         resolved_fork = yield from forks.resolve_fork_point(self._group.view, command.fork)
         return replace(command, resolved_fork=resolved_fork)
 
 
-async def _run_slice(search: Generator[None, None, Create]) -> Create | None:
+async def _run_slice(search: Generator[None, None, ForkCommand]) -> ForkCommand | None:
     """Run one slice of a search, then let other tasks run. Return the result, or None if the search is unfinished."""
     try:
         next(search)
     except StopIteration as stop:
-        resolved: Create = stop.value
+        resolved: ForkCommand = stop.value
         return resolved
     finally:
         await asyncio.sleep(0)  # Also after the last slice, which may have read a large append.
     return None
-
-
-def _has_fork_offset(command: Create) -> bool:
-    return command.fork is not None and command.fork.offset is not None

@@ -41,15 +41,20 @@ from durable_streams_cluster.common.work_queue import WorkQueue
 from durable_streams_cluster.config.prefix_policies import Policies, Policy
 from durable_streams_cluster.driver.handle import GroupHandle
 from durable_streams_cluster.replica.notifier import AppendedRecords
+from durable_streams_cluster.service.backup_holds import BackupHolds
 from durable_streams_cluster.service.expiry import ExpiryManager, LookupResult
+from durable_streams_cluster.service.fork_intents import IntentCoordinator
+from durable_streams_cluster.service.fork_protocol import ForkSteps
 from durable_streams_cluster.service.forks import ForkResolver, WriteCommand
 from durable_streams_cluster.service.held_writes import HeldWrites
 from durable_streams_cluster.service.leases import LeaseManager
 from durable_streams_cluster.service.page_cache import PageBounds, PageCache, PageKey
+from durable_streams_cluster.service.pins import PinManager
 from durable_streams_cluster.service.quotas import QuotaGate, attach_quota
 from durable_streams_cluster.service.retention import COMMAND_OVERHEAD_BYTES, RetentionManager
 from durable_streams_cluster.service.seeker import Seeker, SeekResult
 from durable_streams_cluster.service.stream_info import describe_listed_stream, describe_stream, estimate_row_bytes
+from durable_streams_cluster.service.unpin_outbox import UnpinOutbox
 from durable_streams_cluster.service.watches import LocalWatches
 from durable_streams_cluster.streams import read
 from durable_streams_cluster.streams.commands import Append, Create, Delete, RenewLease, ReplaceMetadata
@@ -58,6 +63,7 @@ from durable_streams_cluster.streams.offsets import MAX_OFFSET_PART, Offset
 from durable_streams_cluster.streams.outcomes import Deleted, NotFound, SoftDeleted
 from durable_streams_cluster.streams.seek import MessageCounter
 from durable_streams_cluster.streams.view import Record, limit_records
+from durable_streams_cluster.telemetry.supervisor import Task
 
 AFTER_RESERVED = f"{RESERVED_PREFIX}\U0010ffff"
 """A path that sorts after all internal streams. A listing skips those streams by resuming after this path."""
@@ -117,7 +123,19 @@ class LocalStreamService:
         self._validators = validators
         self._validating = HeldWrites(group)
         self._validation_slots = WorkQueue()
-        self._fork_resolver = ForkResolver(group, limits.proposal_timeout_s)
+        self.fork_steps = ForkSteps()
+        self._outbox = UnpinOutbox(group, shards, self.fork_steps)
+        coordinator = IntentCoordinator(group, shards, self._outbox, self.fork_steps)
+        self._fork_resolver = ForkResolver(group, coordinator, limits.proposal_timeout_s)
+        pins = PinManager(group, shards, self._fork_resolver, self._outbox, self.fork_steps)
+        self.leader_tasks: dict[str, Task] = {"backup-holds": BackupHolds(group, shards).expire_holds}
+        """The tasks of forks across shards, which the active leader must call periodically."""
+        if shards.slots.shard_count > 1:
+            self.leader_tasks |= {
+                "fork-intents": coordinator.finish_leftovers,
+                "unpin-outbox": self._outbox.deliver_all,
+                "pin-audit": pins.audit_pins,
+            }
         self._quota_gate = QuotaGate(group, self.expiry, self._propose)
         self._view = self._group.view
         self._authenticator = authenticator
@@ -183,7 +201,7 @@ class LocalStreamService:
             raise self._fail_node(error) from error
 
     def _propose(self, command: WriteCommand, size: int) -> WriteFuture:
-        if type(command) is Create or self._fork_resolver.queues:
+        if type(command) is Create or self._fork_resolver.queues or self._view.applied.group.intents:
             try:
                 queued = self._fork_resolver.enqueue_if_needed(command, size)
             except StorageError as error:
@@ -218,7 +236,7 @@ class LocalStreamService:
         future = self._submit(command, COMMAND_OVERHEAD_BYTES)
         if ref is not None:
             future.add_done_callback(lambda result: self.expiry.forget(ref) if isinstance(result, Deleted) else None)
-        return future
+        return self._outbox.deliver_after(future)
 
     # -------------------------------------------------------------------------------------------------------- reads
 

@@ -15,12 +15,12 @@ import msgspec
 from durable_streams_cluster.common.errors import CorruptData
 from durable_streams_cluster.common.ids import Index, Term
 from durable_streams_cluster.raft import Entry, EntryKind, HardState, Membership, entry_crc
-from durable_streams_cluster.streams.commands import Command
+from durable_streams_cluster.streams.commands import Command, Create, Unpin
 from durable_streams_cluster.streams.metadata import StreamMeta
 from durable_streams_cluster.streams.producers import ProducerState
 from durable_streams_cluster.streams.usage import OwnerUsage
 from durable_streams_cluster.streams.user_metadata import UserMetadata
-from durable_streams_cluster.streams.view import GroupState, Record
+from durable_streams_cluster.streams.view import ForkIntent, ForkPin, GroupState, Record
 
 FORMAT = 1
 _FORMAT_BYTE = bytes([FORMAT])
@@ -111,6 +111,14 @@ encode_usage: Callable[[OwnerUsage], bytes] = _encode
 decode_usage = _make_decoder(OwnerUsage, "owner usage")
 encode_producer: Callable[[ProducerState], bytes] = _encode
 decode_producer = _make_decoder(ProducerState, "producer state")
+encode_intent: Callable[[ForkIntent], bytes] = _encode
+decode_intent = _make_decoder(ForkIntent, "fork intent")
+encode_create: Callable[[Create], bytes] = _encode
+decode_create = _make_decoder(Create, "request of a fork intent")
+encode_pin: Callable[[ForkPin], bytes] = _encode
+decode_pin = _make_decoder(ForkPin, "pin")
+encode_unpin: Callable[[Unpin], bytes] = _encode
+decode_unpin = _make_decoder(Unpin, "outbox entry")
 encode_applied: Callable[[AppliedState], bytes] = _encode
 decode_applied = _make_decoder(AppliedState, "applied state")
 encode_session: Callable[[Session], bytes] = _encode

@@ -29,6 +29,11 @@ Column family DATA:
 ``S`` slot epoch id ``R`` end:u64     record: consecutive appends up to position ``end`` (``codecs.encode_record``)
 ``A`` epoch:u32 owner                 storage usage of an owner (``codecs.encode_usage``)
 ``T`` epoch:u32 slot id producer      empty; index of writer leases
+``F`` epoch:u32 slot path             intent of a fork whose source is on another shard (``codecs.encode_intent``)
+``J`` epoch:u32 slot id               the request of that intent (``codecs.encode_create``)
+``U`` epoch:u32 slot id               the Unpin of a removed fork or intent; the outbox (``codecs.encode_unpin``)
+``P`` epoch:u32 slot fork_id:u64      pin on a source in ``slot`` (``codecs.encode_pin``)
+``Q`` epoch:u32 at:u64 slot fork_id   empty; index of the pins to audit, by the cluster ms of their creation
 ``W`` due:u64 slot epoch id           path; expiry index of streams with Expires-At (Unix ms)
 ``X`` due:u64 slot epoch id           path; next expiry check of streams with a TTL (cluster ms)
 ====================================  =====================================================================
@@ -64,6 +69,8 @@ _META = Struct(">cH4xIQc")
 _RECORD = Struct(">cH4xIQcQ")
 _EXPIRY = Struct(">cQH4xIQ")
 _LEASE = Struct(">cIH4xQ")
+_SLOT = Struct(">cIH4x")
+_AUDIT = Struct(">cIQH4xQ")
 _LISTING_SUFFIX = Struct(">c4xI")
 _LISTING_VALUE = Struct(">HQ")
 _U64 = Struct(">Q")
@@ -116,7 +123,7 @@ def _epoch_offset(key: bytes) -> int | None:
             return 7
         case b"W" | b"X":
             return 15
-        case b"A" | b"T":
+        case b"A" | b"T" | b"F" | b"J" | b"U" | b"P" | b"Q":
             return 1
         case b"L":
             return len(key) - 4
@@ -202,6 +209,37 @@ def lease_range(epoch: int, after: StreamRef | None) -> tuple[bytes, bytes]:
 def lease_ref(key: bytes) -> StreamRef:
     """Return the stream in a lease index key, or raise ``CorruptData``."""
     return StreamRef(*_unpack(_LEASE, key[: _LEASE.size], "lease index key")[2:])
+
+
+def intent(slot: int, epoch: int, fork_path: str) -> bytes:
+    """Return the key of the intent that reserves a path."""
+    return _SLOT.pack(b"F", epoch, slot) + fork_path.encode()
+
+
+def intent_request(slot: int, epoch: int, fork_id: int) -> bytes:
+    """Return the key of an intent's request."""
+    return _SLOT.pack(b"J", epoch, slot) + _U64.pack(fork_id)
+
+
+def queued_unpin(slot: int, epoch: int, fork_id: int) -> bytes:
+    """Return the key of a fork's entry in the outbox."""
+    return _SLOT.pack(b"U", epoch, slot) + _U64.pack(fork_id)
+
+
+def pin(source_slot: int, epoch: int, fork_id: int) -> bytes:
+    """Return the key of a fork's pin."""
+    return _SLOT.pack(b"P", epoch, source_slot) + _U64.pack(fork_id)
+
+
+def audit(pinned_ms: int, source_slot: int, epoch: int, fork_id: int) -> bytes:
+    """Return the key of a pin in the audit index."""
+    return _AUDIT.pack(b"Q", epoch, pinned_ms, source_slot, fork_id)
+
+
+def parse_audit(key: bytes) -> tuple[int, int]:
+    """Return ``(source slot, fork ID)`` of an audit index key, or raise ``CorruptData``."""
+    _, _, _, source_slot, fork_id = _unpack(_AUDIT, key, "audit index key")
+    return int(source_slot), int(fork_id)
 
 
 def record(slot: int, epoch: int, stream_id: int, end: int) -> bytes:

@@ -6,15 +6,17 @@ from collections.abc import Callable, Iterator, Mapping
 from itertools import islice, starmap
 from typing import NamedTuple, TypeVar
 
+from durable_streams_cluster.common.errors import CorruptData
 from durable_streams_cluster.common.limits import MAX_ENTRY_BYTES, MIB
 from durable_streams_cluster.storage import codecs, keys
 from durable_streams_cluster.storage.codecs import AppliedState, InstallEpochs
 from durable_streams_cluster.storage.kv import ColumnFamily, KvView
+from durable_streams_cluster.streams.commands import Create, Unpin
 from durable_streams_cluster.streams.metadata import StreamMeta, StreamRef
 from durable_streams_cluster.streams.producers import ProducerState
 from durable_streams_cluster.streams.usage import ZERO_USAGE, OwnerUsage
 from durable_streams_cluster.streams.user_metadata import UserMetadata
-from durable_streams_cluster.streams.view import GroupState, Record, RecordTime
+from durable_streams_cluster.streams.view import ForkIntent, ForkPin, GroupState, Record, RecordTime
 from durable_streams_proto import slots
 
 MAX_CACHE_ENTRIES = 20_000
@@ -156,6 +158,50 @@ class StreamReader:
         """Return the stream of each of up to ``limit`` leases, sorted and starting after the stream ``after``."""
         start, end = keys.lease_range(self.epoch, after)
         return [keys.lease_ref(key) for key, _ in islice(self._kv.scan(_DATA, start, end), limit)]
+
+    def intent(self, path: str) -> ForkIntent | None:
+        """Return the intent that reserves ``path``, if any."""
+        if not self.applied.group.intents:
+            return None
+        value = self._kv.get(_DATA, keys.intent(self.slot_of(path), self.epoch, path))
+        return codecs.decode_intent(value) if value is not None else None
+
+    def intent_request(self, ref: StreamRef) -> Create:
+        """Return the command that stored an existing intent."""
+        return codecs.decode_create(self._kv.get(_DATA, keys.intent_request(ref.slot, self.epoch, ref.id)) or b"")
+
+    def pin(self, source_slot: int, fork_id: int) -> ForkPin | None:
+        """Return the pin of a fork on another shard, if any."""
+        value = self._kv.get(_DATA, keys.pin(source_slot, self.epoch, fork_id))
+        return codecs.decode_pin(value) if value is not None else None
+
+    def intents(self, after: ForkIntent | None, limit: int) -> list[ForkIntent]:
+        """Return up to ``limit`` intents, starting after ``after``."""
+        if not self.applied.group.intents:
+            return []
+        start = keys.intent(0, self.epoch, "")
+        if after is not None:
+            start = keys.intent(after.pin.fork_ref.slot, self.epoch, after.pin.fork_path) + b"\0"
+        pairs = self._kv.scan(_DATA, start, keys.intent(0, self.epoch + 1, ""))
+        return [codecs.decode_intent(value) for _, value in islice(pairs, limit)]
+
+    def queued_unpins(self, after: Unpin | None, limit: int) -> list[Unpin]:
+        """Return up to ``limit`` entries of the outbox, starting after ``after``."""
+        slot, fork_id = (after.fork_ref.slot, after.fork_ref.id + 1) if after is not None else (0, 0)
+        start, end = keys.queued_unpin(slot, self.epoch, fork_id), keys.queued_unpin(0, self.epoch + 1, 0)
+        return [codecs.decode_unpin(value) for _, value in islice(self._kv.scan(_DATA, start, end), limit)]
+
+    def unaudited_pins(self, before_ms: int, after: ForkPin | None, limit: int) -> list[ForkPin]:
+        """Return up to ``limit`` unaudited pins from before cluster time ``before_ms``, starting after ``after``."""
+        start, end = keys.audit(0, 0, self.epoch, 0), keys.audit(max(0, before_ms), 0, self.epoch, 0)
+        if after is not None:
+            start = keys.audit(after.pinned_ms, after.origin.parent.ref.slot, self.epoch, after.fork_ref.id + 1)
+        pins = []
+        for key, _ in islice(self._kv.scan(_DATA, start, end), limit):
+            if (pin := self.pin(*keys.parse_audit(key))) is None:
+                raise CorruptData(f"the audit index lists a pin that does not exist: {key.hex()}")
+            pins.append(pin)
+        return pins
 
     def usage(self, owner: str) -> OwnerUsage:
         """Return the storage usage of an owner."""

@@ -19,24 +19,34 @@ from durable_streams_cluster.storage import codecs, keys
 from durable_streams_cluster.storage.codecs import AppliedState, Session
 from durable_streams_cluster.storage.kv import ColumnFamily, KvView, WriteBatch
 from durable_streams_cluster.storage.stream_reader import StreamReader
+from durable_streams_cluster.streams.commands import Create
 from durable_streams_cluster.streams.metadata import Gap, StreamMeta, StreamRef
 from durable_streams_cluster.streams.producers import ProducerState
 from durable_streams_cluster.streams.usage import OwnerUsage, stream_usage
 from durable_streams_cluster.streams.user_metadata import UserMetadata
 from durable_streams_cluster.streams.view import (
+    DequeueUnpin,
+    DropIntent,
     DropLease,
+    DropPin,
     DropPrefix,
     DropRecords,
     DropStream,
+    ForkIntent,
+    ForkPin,
+    ForkWrite,
     GroupState,
     MoveExpiry,
     PutGroup,
+    PutIntent,
     PutLease,
     PutMeta,
     PutPath,
+    PutPin,
     PutProducer,
     PutRecord,
     PutUserMetadata,
+    QueueUnpin,
     Record,
     Write,
 )
@@ -77,6 +87,8 @@ class StreamStore:
         """The staged leases by stream and producer ID. Dropped ones are absent, because nothing reads them."""
         self._records: dict[StreamRef, list[Record]] = {}
         self._usages: dict[str, OwnerUsage] = {}
+        self._fork_values: dict[bytes, bytes | None] = {}
+        """The staged intents, pins and outbox entries by key. None marks a deletion."""
 
     # ------------------------------------------------------------------------------------------------- StreamView
 
@@ -109,6 +121,25 @@ class StreamStore:
         """Return the final message of an existing lease, which is empty if there is none."""
         staged = self._final_messages.get((ref, producer_id))
         return staged if staged is not None else self.committed.final_message(ref, producer_id)
+
+    def intent(self, path: str) -> ForkIntent | None:
+        """Return the intent that reserves ``path``, if any."""
+        if not self._applied.group.intents:
+            return None
+        value = self._fork_value(keys.intent(self.slot_of(path), self._epoch, path))
+        return codecs.decode_intent(value) if value is not None else None
+
+    def intent_request(self, ref: StreamRef) -> Create:
+        """Return the command that stored an existing intent."""
+        return codecs.decode_create(self._fork_value(keys.intent_request(ref.slot, self._epoch, ref.id)) or b"")
+
+    def pin(self, source_slot: int, fork_id: int) -> ForkPin | None:
+        """Return the pin of a fork on another shard, if any."""
+        value = self._fork_value(keys.pin(source_slot, self._epoch, fork_id))
+        return codecs.decode_pin(value) if value is not None else None
+
+    def _fork_value(self, key: bytes) -> bytes | None:
+        return self._fork_values[key] if key in self._fork_values else self._kv.get(_DATA, key)
 
     def usage(self, owner: str) -> OwnerUsage:
         """Return the storage usage of an owner."""
@@ -205,6 +236,13 @@ class StreamStore:
                 self._drop(batch, ref, meta)
             case PutRecord() | PutMeta() | PutProducer():
                 raise AssertionError("stage() handles the writes of an append")
+            case _:
+                for key, encoded in _encode_fork_write(write, self._epoch).items():
+                    self._fork_values[key] = encoded
+                    if encoded is None:
+                        batch.delete(_DATA, key)
+                    else:
+                        batch.put(_DATA, key, encoded)
 
     def sessions(self) -> dict[int, Session]:
         """Return the stored sessions, keyed by the proposer's run ID."""
@@ -262,6 +300,8 @@ class StreamStore:
         if committed.epoch != self._epoch:
             committed.switch_epoch(self._epoch)
         committed.applied = self._applied
+        if self._fork_values:
+            self._fork_values.clear()
         if self._metas or self._paths or self._producers or self._records:
             committed.update_caches(self._paths, self._metas, self._producers, self._usages)
             for staged in (self._paths, self._metas, self._user_metadata, self._producers, self._usages):
@@ -299,6 +339,29 @@ class StreamStore:
         staged = self._records.get(ref)
         if staged is not None:
             self._records[ref] = [record for record in staged if not after < record.end <= upto]
+
+
+def _encode_fork_write(write: ForkWrite, epoch: int) -> dict[bytes, bytes | None]:
+    """Return the new value of each key that a write changes. None marks a deletion."""
+    match write:
+        case PutIntent(intent, request):
+            ref = intent.pin.fork_ref
+            return {
+                keys.intent(ref.slot, epoch, request.path): codecs.encode_intent(intent),
+                keys.intent_request(ref.slot, epoch, ref.id): codecs.encode_create(request),
+            }
+        case DropIntent(ref, path):
+            return {keys.intent(ref.slot, epoch, path): None, keys.intent_request(ref.slot, epoch, ref.id): None}
+        case PutPin(pin) | DropPin(pin):
+            slot, fork_id, is_kept = pin.origin.parent.ref.slot, pin.fork_ref.id, isinstance(write, PutPin)
+            return {
+                keys.pin(slot, epoch, fork_id): codecs.encode_pin(pin) if is_kept else None,
+                keys.audit(pin.pinned_ms, slot, epoch, fork_id): b"" if is_kept and not pin.is_audited else None,
+            }
+        case QueueUnpin(unpin):
+            return {keys.queued_unpin(unpin.fork_ref.slot, epoch, unpin.fork_ref.id): codecs.encode_unpin(unpin)}
+        case DequeueUnpin(ref):
+            return {keys.queued_unpin(ref.slot, epoch, ref.id): None}
 
 
 def drop_stream(

@@ -10,7 +10,7 @@ from itertools import accumulate
 
 from msgspec.structs import replace
 
-from durable_streams_cluster.streams import leases, ownership, producers, retention, usage
+from durable_streams_cluster.streams import intents, leases, ownership, producers, retention, usage
 from durable_streams_cluster.streams.commands import Append, Producer, Stamp
 from durable_streams_cluster.streams.generations import needs_new_generation, start_generation
 from durable_streams_cluster.streams.metadata import ClosingBatch, StreamMeta, StreamRef, content_types_match
@@ -49,7 +49,8 @@ def apply_appends(
     ref = view.find(commands[0].path)
     meta = view.meta(ref) if ref is not None else None
     if ref is None or meta is None:
-        rejection = ownership.check_ownership(view, commands[0].path) or NotFound()
+        path = commands[0].path
+        rejection = ownership.check_ownership(view, path) or intents.check_path(view, path) or NotFound()
         return [rejection for _ in commands], []
     if meta.deleted:
         return [SoftDeleted() for _ in commands], []

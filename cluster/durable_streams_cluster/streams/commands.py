@@ -9,6 +9,9 @@ from typing import ClassVar, TypeGuard
 
 import msgspec
 
+from durable_streams_cluster.streams.metadata import Fork as Fork  # noqa: PLC0414 (re-export)
+from durable_streams_cluster.streams.metadata import ForkOrigin, StreamRef
+from durable_streams_cluster.streams.metadata import LeaseHolder as LeaseHolder  # noqa: PLC0414 (re-export)
 from durable_streams_cluster.streams.offsets import Offset
 from durable_streams_proto.slots import SlotRange
 
@@ -20,17 +23,6 @@ class Stamp(msgspec.Struct, frozen=True, array_like=True):
     """Cluster time in milliseconds; monotonic."""
     wall_ms: int
     """Unix milliseconds."""
-
-
-class Fork(msgspec.Struct, frozen=True, array_like=True):
-    """The fork headers of a PUT (PROTOCOL 4.2)."""
-
-    source: str
-    """Path of the source stream."""
-    offset: Offset | None
-    """The fork offset, or None for the source's tail at the time the command is applied."""
-    sub_offset: int
-    """Number of messages (JSON mode) or bytes to inherit after ``offset``."""
 
 
 class ResolvedFork(msgspec.Struct, frozen=True, array_like=True):
@@ -75,15 +67,11 @@ class LeaseTerms(msgspec.Struct, frozen=True, array_like=True):
     """The record that expiry appends, in stored form. Empty if there is none."""
 
 
-class LeaseHolder(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """The producer that holds a producer lease (see ``leases``)."""
-
-    producer_id: str
-    epoch: int
-
-
 class Create(msgspec.Struct, frozen=True, array_like=True, tag=1):
-    """Create a stream or a fork, or confirm that it exists with the same configuration."""
+    """Create a stream or a fork, or confirm that it exists with the same configuration.
+
+    If the fork's source is on another shard, the command only stores an intent (see ``intents``).
+    """
 
     path: str
     content_type: str | None
@@ -266,6 +254,80 @@ class AssignSlots(msgspec.Struct, frozen=True, array_like=True, tag=29):
     """Empty, because the command concerns no stream."""
 
 
+class Unpin(msgspec.Struct, frozen=True, array_like=True, tag=40):
+    """Remove the pin that the fork ``fork_ref`` has on the source at ``path``."""
+
+    path: str
+    fork_ref: StreamRef
+
+
+class Pin(msgspec.Struct, frozen=True, array_like=True, tag=41):
+    """Pin a source for a fork on another shard (see ``pins``). The last four fields are those of its ``Create``."""
+
+    fork_ref: StreamRef
+    fork_path: str
+    fork: Fork
+    content_type: str | None
+    owner: str | None
+    resolved_fork: ResolvedFork | None = None
+
+    @property
+    def path(self) -> str:
+        """The path of the source."""
+        return self.fork.source
+
+    @property
+    def unpin(self) -> Unpin:
+        """The command that undoes this one."""
+        return Unpin(self.path, self.fork_ref)
+
+
+class ConfirmPin(msgspec.Struct, frozen=True, array_like=True, tag=42):
+    """Mark a pin on the source at ``path`` as audited, if it is still the one that was stored at ``pinned_ms``."""
+
+    path: str
+    fork_ref: StreamRef
+    pinned_ms: int
+
+
+class ConfirmUnpin(msgspec.Struct, frozen=True, array_like=True, tag=43):
+    """Remove an ``Unpin`` from the outbox, because the source's shard has applied it."""
+
+    fork_ref: StreamRef
+    path: ClassVar[str] = ""
+
+
+class CompleteFork(msgspec.Struct, frozen=True, array_like=True, tag=44):
+    """Turn an intent into the fork, if the intent still exists. ``origin`` is the answer to its ``Pin``."""
+
+    path: str
+    fork_id: int
+    origin: ForkOrigin
+
+
+class AbortFork(msgspec.Struct, frozen=True, array_like=True, tag=45):
+    """Remove an intent if it still exists, and queue its ``Unpin``."""
+
+    path: str
+    fork_id: int
+
+
+class Hold(msgspec.Struct, frozen=True, array_like=True, tag=46):
+    """Defer ``Pin`` and ``Unpin`` for a backup (see ``holds``)."""
+
+    backup_id: str
+    path: ClassVar[str] = ""
+
+
+class Release(msgspec.Struct, frozen=True, array_like=True, tag=47):
+    """End a backup's hold."""
+
+    backup_id: str
+    since_ms: int | None
+    """The value that the ``Hold`` returned, or None if its outcome is unknown."""
+    path: ClassVar[str] = ""
+
+
 Command = (
     Create
     | Append
@@ -280,6 +342,14 @@ Command = (
     | Trim
     | Compact
     | AssignSlots
+    | Pin
+    | Unpin
+    | ConfirmPin
+    | ConfirmUnpin
+    | CompleteFork
+    | AbortFork
+    | Hold
+    | Release
 )
 
 
@@ -301,5 +371,7 @@ def is_urgent(command: Command) -> bool:
 
 
 def is_expensive_to_apply(command: Command) -> bool:
-    """Return whether applying a command may visit every ancestor in a stream's chain of forks."""
-    return isinstance(command, Delete | Expire | Trim) or (isinstance(command, Create) and command.fork is not None)
+    """Return whether applying a command may visit every ancestor of a fork, or store a large intent's body."""
+    if isinstance(command, Create):
+        return command.fork is not None
+    return isinstance(command, (Delete, Expire, Trim, Pin, Unpin, CompleteFork))

@@ -1,10 +1,10 @@
 """Expiry rules: a sliding TTL in cluster time, or a fixed expiry time in wall time (PROTOCOL 5.1, 4.2)."""
 
 from durable_streams_cluster.streams.commands import Create
-from durable_streams_cluster.streams.metadata import StreamMeta
+from durable_streams_cluster.streams.metadata import ForkOrigin, StreamMeta
 
 
-def resolve_expiry(command: Create, source: StreamMeta | None) -> tuple[int | None, int | None]:
+def resolve_expiry(command: Create, source: ForkOrigin | None) -> tuple[int | None, int | None]:
     """Return the ``(ttl_s, expires_at_ms)`` of a new stream.
 
     The request takes precedence over the fork's source (PROTOCOL 4.2, table), and the source over the prefix policy's

@@ -10,16 +10,34 @@ from collections.abc import Generator, Mapping
 from msgspec.structs import replace
 
 from durable_streams_cluster.common.limits import MAX_FORK_DEPTH
-from durable_streams_cluster.streams import compaction, json_mode, leases, read, retention
-from durable_streams_cluster.streams.commands import Fork, ResolvedFork
-from durable_streams_cluster.streams.metadata import ForkParent, Generation, InheritedSegment, StreamMeta, StreamRef
-from durable_streams_cluster.streams.outcomes import ForkRejected, ForkUnresolved
+from durable_streams_cluster.streams import compaction, intents, json_mode, leases, read, retention
+from durable_streams_cluster.streams.commands import Create, Fork, Pin, ResolvedFork, Unpin
+from durable_streams_cluster.streams.metadata import (
+    ForkOrigin,
+    ForkParent,
+    InheritedSegment,
+    StreamMeta,
+    StreamRef,
+    content_types_match,
+)
+from durable_streams_cluster.streams.outcomes import (
+    Deleted,
+    ForkRefusal,
+    ForkRejected,
+    ForkSourceDeleted,
+    ForkSourceMissing,
+    ForkUnresolved,
+    RetryableRejection,
+    TypeMismatch,
+    UnpinQueued,
+)
 from durable_streams_cluster.streams.view import (
     DropStream,
     MoveExpiry,
     PutGroup,
     PutMeta,
     PutUserMetadata,
+    QueueUnpin,
     StreamView,
     Write,
 )
@@ -116,15 +134,39 @@ def _find_sub_offset(body: bytes, count: int, *, is_json: bool) -> Generator[Non
     return PAST_END if inherited_bytes is None else inherited_bytes
 
 
-def build_fork_parent(ref: StreamRef, source: StreamMeta, at: int) -> ForkParent | ForkRejected:
-    """Return the parent reference for a fork at byte position ``at``, or a rejection if the fork is too deep."""
+def attach_fork(
+    view: StreamView, command: Create | Pin
+) -> tuple[ForkOrigin, tuple[Write, ...]] | ForkRefusal | RetryableRejection:
+    """Validate a fork of a source on this shard. Return what it inherits, and the writes that register it."""
+    assert command.fork is not None
+    ref = view.find(command.fork.source)
+    source = view.meta(ref) if ref is not None else None
+    if ref is None or source is None:
+        return intents.check_path(view, command.fork.source) or ForkSourceMissing()
+    if source.deleted:
+        return ForkSourceDeleted()
+    if command.content_type is not None and not content_types_match(command.content_type, source.content_type):
+        return TypeMismatch(expected=source.content_type)
+    point = check_fork_point(view, ref, source, command.fork, command.resolved_fork)
+    if not isinstance(point, ResolvedFork):
+        return point
     depth = 1 + (source.parent.depth if source.parent is not None else 0)
     if depth > MAX_FORK_DEPTH:
         return ForkRejected("Stream-Forked-From", f"exceeds the maximum fork depth of {MAX_FORK_DEPTH}")
-    return ForkParent(ref=ref, path=source.path, fork_position=at, depth=depth)
+    origin = ForkOrigin(
+        parent=ForkParent(ref=ref, path=source.path, fork_position=point.position, depth=depth),
+        content_type=source.content_type,
+        ttl_s=source.ttl_s,
+        expires_at_ms=source.expires_at_ms,
+        generations=tuple(generation for generation in source.generations if generation.start < point.position),
+        inherited=inherited_segments(view, ref, source, point.position, is_remote_fork=isinstance(command, Pin)),
+        head=source.head,
+        appended_wall_ms=source.appended_wall_ms,
+    )
+    return origin, _register_fork(ref, source, point)
 
 
-def register_fork(ref: StreamRef, source: StreamMeta, point: ResolvedFork) -> tuple[Write, ...]:
+def _register_fork(ref: StreamRef, source: StreamMeta, point: ResolvedFork) -> tuple[Write, ...]:
     """Return the writes that register a new fork at ``point`` with its source."""
     source = replace(source, forks=source.forks + 1, pinned_upto=source.pinned_upto if source.forks else 0)
     if point.position > max(source.pinned_upto, source.own_start, source.head):
@@ -133,11 +175,6 @@ def register_fork(ref: StreamRef, source: StreamMeta, point: ResolvedFork) -> tu
     if source.draft is None:
         return (PutMeta(ref, source),)
     return compaction.drop_prefix(ref, source.draft), PutMeta(ref, replace(source, draft=None))
-
-
-def inherited_generations(source: StreamMeta, at: int) -> tuple[Generation, ...]:
-    """Return the generations that a fork at byte position ``at`` shares with its source."""
-    return tuple(generation for generation in source.generations if generation.start < at)
 
 
 def inherited_segments(
@@ -165,40 +202,50 @@ def inherited_segments(
     return tuple(replace(part, hi=min(part.hi, at)) for part in parts if part.lo < at)
 
 
-def delete_stream(view: StreamView, ref: StreamRef, meta: StreamMeta) -> tuple[bool, list[Write]]:
-    """Delete a stream, or soft-delete it if it has forks.
-
-    A hard delete also drops each soft-deleted ancestor that has no other fork. The cascade follows one chain of
-    parents, so a command drops at most ``MAX_FORK_DEPTH`` + 1 streams.
-
-    Returns:
-        Whether the stream was only soft-deleted, and the writes.
-    """
+def delete_stream(view: StreamView, ref: StreamRef, meta: StreamMeta) -> tuple[Deleted, list[Write]]:
+    """Delete a stream, or soft-delete it if it has forks."""
     assert not meta.deleted
     decrement_count = PutGroup(view.group_state().count_stream(meta.path, -1))
     if meta.forks > 0:
         soft_deleted = replace(meta, deleted=True, expiry_due=None, user_metadata_bytes=0, leases=())
         drop_user_metadata = [PutUserMetadata(ref, None)] if meta.user_metadata_bytes else []
-        return True, [
+        return Deleted(soft=True), [
             decrement_count,
             *_unschedule_expiry(ref, meta),
             *drop_user_metadata,
             *leases.drop_all(ref, meta),
             *retention.put_meta_and_free(ref, soft_deleted),
         ]
-    writes = [decrement_count, *leases.drop_all(ref, meta)]
-    while True:
-        writes += [*_unschedule_expiry(ref, meta), *compaction.drop_prefixes(ref, meta), DropStream(ref, meta)]
-        if meta.parent is None:
-            break
-        ref = meta.parent.ref
-        parent = view.meta(ref)
-        assert parent is not None, "a stream with forks is never dropped"
-        if parent.forks > 1 or not parent.deleted:
-            writes += retention.put_meta_and_free(ref, replace(parent, forks=parent.forks - 1))
-            break
-        meta = parent
-    return False, writes
+    writes = [decrement_count, *leases.drop_all(ref, meta), *_drop(ref, meta)]
+    if meta.parent is None:
+        return Deleted(soft=False), writes
+    queued, source_writes = detach_fork(view, ref, meta.parent)
+    return queued or Deleted(soft=False), writes + source_writes
+
+
+def detach_fork(view: StreamView, ref: StreamRef, parent: ForkParent) -> tuple[UnpinQueued | None, list[Write]]:
+    """Remove the dropped fork ``ref`` from its source, and drop each soft-deleted ancestor that has no other fork.
+
+    The cascade follows one chain of parents, so it drops at most ``MAX_FORK_DEPTH`` streams. Where the chain leaves
+    this shard, it queues an ``Unpin``, which continues the cascade there.
+    """
+    writes: list[Write] = []
+    while view.group_state().owns(parent.ref.slot):
+        ref = parent.ref
+        source = view.meta(ref)
+        assert source is not None, "a stream with forks is never dropped"
+        if source.forks > 1 or not source.deleted:
+            return None, [*writes, *retention.put_meta_and_free(ref, replace(source, forks=source.forks - 1))]
+        writes += _drop(ref, source)
+        if source.parent is None:
+            return None, writes
+        parent = source.parent
+    unpin = Unpin(parent.path, ref)
+    return UnpinQueued(soft=False, unpin=unpin), [*writes, QueueUnpin(unpin)]
+
+
+def _drop(ref: StreamRef, meta: StreamMeta) -> list[Write]:
+    return [*_unschedule_expiry(ref, meta), *compaction.drop_prefixes(ref, meta), DropStream(ref, meta)]
 
 
 def _unschedule_expiry(ref: StreamRef, meta: StreamMeta) -> list[Write]:

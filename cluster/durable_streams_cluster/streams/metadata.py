@@ -7,7 +7,6 @@ from functools import lru_cache
 
 import msgspec
 
-from durable_streams_cluster.streams.commands import Fork, LeaseHolder
 from durable_streams_cluster.streams.offsets import START, Offset
 
 DEFAULT_CONTENT_TYPE = "application/octet-stream"
@@ -25,6 +24,17 @@ class Generation(msgspec.Struct, frozen=True, array_like=True):
 
     number: int
     start: int
+
+
+class Fork(msgspec.Struct, frozen=True, array_like=True):
+    """The fork headers of a PUT (PROTOCOL 4.2)."""
+
+    source: str
+    """Path of the source stream."""
+    offset: Offset | None
+    """The fork offset, or None for the source's tail at the time the command is applied."""
+    sub_offset: int
+    """Number of messages (JSON mode) or bytes to inherit after ``offset``."""
 
 
 class ForkParent(msgspec.Struct, frozen=True, array_like=True):
@@ -90,6 +100,19 @@ class InheritedSegment(msgspec.Struct, frozen=True, array_like=True):
     """Set if the range is the ancestor's compacted prefix, and not its own records."""
 
 
+class ForkOrigin(msgspec.Struct, frozen=True, array_like=True):
+    """Everything that a new fork takes from its source. The fields have the same meaning as in ``StreamMeta``."""
+
+    parent: ForkParent
+    content_type: str
+    ttl_s: int | None
+    expires_at_ms: int | None
+    generations: tuple[Generation, ...]
+    inherited: tuple[InheritedSegment, ...]
+    head: int
+    appended_wall_ms: int
+
+
 class Gap(msgspec.Struct, frozen=True, array_like=True):
     """A range of freed records that follows data which forks still need.
 
@@ -98,6 +121,13 @@ class Gap(msgspec.Struct, frozen=True, array_like=True):
 
     after: int
     upto: int
+
+
+class LeaseHolder(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    """The producer that holds a producer lease (see ``leases``)."""
+
+    producer_id: str
+    epoch: int
 
 
 class Lease(msgspec.Struct, frozen=True, array_like=True, gc=False):
@@ -154,6 +184,7 @@ class StreamMeta(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """Unix ms."""
     parent: ForkParent | None = None
     forks: int = 0
+    """The number of forks on this shard, plus one for each pin of a fork on another shard (see ``pins``)."""
     deleted: bool = False
     producer_bytes: int = 0
     """The size of the stream's producer states (``producers.state_size``)."""

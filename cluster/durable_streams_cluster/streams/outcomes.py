@@ -7,6 +7,8 @@ from typing import Literal
 
 import msgspec
 
+from durable_streams_cluster.streams.commands import Pin, Unpin
+from durable_streams_cluster.streams.metadata import ForkOrigin
 from durable_streams_cluster.streams.offsets import Offset
 
 
@@ -37,6 +39,12 @@ class Deleted(msgspec.Struct, frozen=True):
     soft: bool
 
 
+class UnpinQueued(Deleted, frozen=True):
+    """The deletion dropped a fork whose source is on another shard. Clients receive a plain ``Deleted``."""
+
+    unpin: Unpin
+
+
 class MetadataReplaced(msgspec.Struct, frozen=True):
     """The user metadata was replaced, and now has this version."""
 
@@ -50,7 +58,40 @@ class LeaseRenewed(msgspec.Struct, frozen=True):
 
 
 class Updated(msgspec.Struct, frozen=True):
-    """The stream still exists after a touch, expiry check, reschedule, trim or compaction."""
+    """An internal command, such as a touch, trim or compaction, was applied and has deleted no stream.
+
+    Its subclasses carry the results of the steps that span shards. No client receives one.
+    """
+
+
+class IntentStored(Updated, frozen=True):
+    """The fork's path is reserved. The proposer must send ``pin`` to the source's shard."""
+
+    pin: Pin
+
+
+class Pinned(Updated, frozen=True, tag=True):
+    """The source is pinned for the fork."""
+
+    origin: ForkOrigin
+
+
+class ForkAborted(Updated, frozen=True):
+    """The intent was aborted instead of completed, because the fork would exceed a limit."""
+
+    violation: "StreamFull | RetryableRejection"
+
+
+class Held(Updated, frozen=True):
+    """The backup holds the shard, since cluster time ``since_ms``."""
+
+    since_ms: int
+
+
+class Released(Updated, frozen=True):
+    """The backup no longer holds the shard. ``was_held`` is true if it did without interruption until now."""
+
+    was_held: bool
 
 
 class SlotsAssigned(msgspec.Struct, frozen=True):
@@ -84,7 +125,7 @@ class StreamClosed(msgspec.Struct, frozen=True):
     next_offset: Offset
 
 
-class TypeMismatch(msgspec.Struct, frozen=True):
+class TypeMismatch(msgspec.Struct, frozen=True, tag=True):
     """The body's content type does not match the stream's."""
 
     expected: str
@@ -149,15 +190,15 @@ class TooManyLeases(msgspec.Struct, frozen=True):
     limit: int
 
 
-class ForkSourceMissing(msgspec.Struct, frozen=True):
+class ForkSourceMissing(msgspec.Struct, frozen=True, tag=True):
     """No stream exists at the source's path."""
 
 
-class ForkSourceDeleted(msgspec.Struct, frozen=True):
+class ForkSourceDeleted(msgspec.Struct, frozen=True, tag=True):
     """The source is soft-deleted."""
 
 
-class ForkRejected(msgspec.Struct, frozen=True):
+class ForkRejected(msgspec.Struct, frozen=True, tag=True):
     """The fork point is invalid or the fork is too deep. ``rule`` describes the problem with ``field``."""
 
     field: str
@@ -194,6 +235,19 @@ class ForkUnresolved(RetryableRejection, frozen=True):
     """The fork needs a ``ResolvedFork`` for its current source, and the command has none."""
 
 
+class ForkPending(RetryableRejection, frozen=True):
+    """``path`` is reserved by the intent to fork ``source``, which is on another shard."""
+
+    path: str
+    source: str
+
+
+class DeferredByHold(RetryableRejection, frozen=True):
+    """The command would add or remove a pin while a backup holds the shard."""
+
+
+ForkRefusal = ForkSourceMissing | ForkSourceDeleted | TypeMismatch | ForkRejected
+"""The ways in which a source can refuse a fork. They have tags, because they are sent to other shards."""
 Rejected = (
     NotFound
     | SoftDeleted

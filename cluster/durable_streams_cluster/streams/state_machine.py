@@ -14,29 +14,48 @@ from collections.abc import Sequence
 import msgspec
 from msgspec.structs import replace
 
-from durable_streams_cluster.streams import append, compaction, expiry, forks, leases, ownership, retention, usage
+from durable_streams_cluster.streams import (
+    append,
+    compaction,
+    expiry,
+    forks,
+    holds,
+    intents,
+    leases,
+    ownership,
+    pins,
+    retention,
+    usage,
+)
 from durable_streams_cluster.streams.commands import (
+    AbortFork,
     Append,
     AssignSlots,
     Command,
     Compact,
+    CompleteFork,
     ConditionalDelete,
+    ConfirmPin,
+    ConfirmUnpin,
     Create,
     Delete,
     Expire,
     ExpireLease,
+    Hold,
+    Pin,
+    Release,
     RenewLease,
     ReplaceMetadata,
     RescheduleExpiry,
-    ResolvedFork,
     Stamp,
     Touch,
     Trim,
+    Unpin,
 )
-from durable_streams_cluster.streams.generations import start_generation
+from durable_streams_cluster.streams.generations import raise_generation_floor, start_generation
 from durable_streams_cluster.streams.metadata import (
     DEFAULT_CONTENT_TYPE,
-    ForkParent,
+    ForkOrigin,
     RequestedConfig,
     StreamMeta,
     StreamRef,
@@ -45,10 +64,7 @@ from durable_streams_cluster.streams.metadata import (
 from durable_streams_cluster.streams.outcomes import (
     ConfigMismatch,
     Created,
-    Deleted,
-    ForkRejected,
-    ForkSourceDeleted,
-    ForkSourceMissing,
+    ForkAborted,
     LeaseExpired,
     MetadataReplaced,
     MetadataVersionMismatch,
@@ -57,12 +73,13 @@ from durable_streams_cluster.streams.outcomes import (
     RetryableRejection,
     SoftDeleted,
     StreamFull,
-    TypeMismatch,
     Updated,
     WouldStoreData,
 )
 from durable_streams_cluster.streams.user_metadata import UserMetadata
 from durable_streams_cluster.streams.view import (
+    DequeueUnpin,
+    GroupState,
     MoveExpiry,
     PutGroup,
     PutLease,
@@ -88,7 +105,7 @@ class Applied(msgspec.Struct, frozen=True):
 def apply(view: StreamView, command: Command, stamp: Stamp) -> Applied:
     """Compute the effects of one command. The caller stores the writes."""
     if isinstance(command, Create | RenewLease | Delete | ReplaceMetadata) and (
-        rejection := ownership.check_ownership(view, command.path)
+        rejection := ownership.check_ownership(view, command.path) or intents.check_path(view, command.path)
     ):
         return Applied(rejection)
     match command:
@@ -117,6 +134,33 @@ def apply(view: StreamView, command: Command, stamp: Stamp) -> Applied:
             return _compact(view, command, stamp)
         case AssignSlots():
             return Applied(*ownership.assign_slots(view.group_state(), command))
+        case _:
+            return _apply_across_shards(view, command, stamp)
+
+
+def _apply_across_shards(
+    view: StreamView,
+    command: Pin | Unpin | ConfirmPin | ConfirmUnpin | CompleteFork | AbortFork | Hold | Release,
+    stamp: Stamp,
+) -> Applied:
+    # A shard that answered an Unpin for a slot of another would make the sender drop it from its outbox.
+    if isinstance(command, Pin | Unpin) and (rejection := ownership.check_ownership(view, command.path)):
+        return Applied(rejection)
+    match command:
+        case Pin():
+            return Applied(*pins.pin(view, command, stamp))
+        case Unpin():
+            return Applied(*pins.unpin(view, command))
+        case ConfirmPin():
+            return Applied(*pins.confirm_pin(view, command))
+        case ConfirmUnpin():
+            return Applied(Updated(), (DequeueUnpin(command.fork_ref),))
+        case CompleteFork() | AbortFork():
+            return _conclude_intent(view, command, stamp)
+        case Hold():
+            return Applied(*holds.hold(view.group_state(), command, stamp))
+        case Release():
+            return Applied(*holds.release(view.group_state(), command))
 
 
 # ----------------------------------------------------------------------------------------------------------- create
@@ -127,48 +171,52 @@ def _create(view: StreamView, command: Create, stamp: Stamp) -> Applied:
     existing = view.meta(ref) if ref is not None else None
     if ref is not None and existing is not None:
         return Applied(_compare_existing(view, ref, existing, command))
-    source = source_ref = None
-    if command.fork is not None:
-        source_ref = view.find(command.fork.source)
-        source = view.meta(source_ref) if source_ref is not None else None
-        if source is None or source_ref is None:
-            return Applied(ForkSourceMissing())
-        if source.deleted:
-            return Applied(ForkSourceDeleted())
-        if command.content_type is not None and not content_types_match(command.content_type, source.content_type):
-            return Applied(TypeMismatch(expected=source.content_type))
-    parent: ForkParent | None = None
-    writes: list[Write] = []
-    if command.fork is not None and source is not None and source_ref is not None:
-        point = forks.check_fork_point(view, source_ref, source, command.fork, command.resolved_fork)
-        if not isinstance(point, ResolvedFork):
-            return Applied(point)
-        candidate = forks.build_fork_parent(source_ref, source, point.position)
-        if isinstance(candidate, ForkRejected):
-            return Applied(candidate)
-        parent = candidate
-        writes += forks.register_fork(source_ref, source, point)
-    ttl_s, expires_at_ms = expiry.resolve_expiry(command, source)
     stream_id, state = view.group_state().allocate_stream_id()
     ref = StreamRef(view.slot_of(command.path), stream_id)
+    origin: ForkOrigin | None = None
+    writes: Sequence[Write] = ()
+    if intents.has_remote_source(view, command):
+        return Applied(*intents.store_intent(state, ref, command, stamp))
+    if command.fork is not None:
+        attached = forks.attach_fork(view, command)
+        if not isinstance(attached, tuple):
+            return Applied(attached)
+        origin, writes = attached
+    meta = _build_meta(command, origin, stamp)
+    if (rejection := _check_limits(view, command, meta)) is not None:
+        return Applied(rejection)
+    return _store_stream(state, ref, meta, command, stamp, writes)
+
+
+def _conclude_intent(view: StreamView, command: CompleteFork | AbortFork, stamp: Stamp) -> Applied:
+    """Complete or abort an intent. If another command has done either, report the fork if it exists."""
+    intent = view.intent(command.path)
+    if intent is None or intent.pin.fork_ref.id != command.fork_id:
+        _, existing = _find_target(view, command.path, command.fork_id)
+        return Applied(_created(existing, existed=True) if existing is not None else NotFound())
+    if isinstance(command, AbortFork):
+        return Applied(Updated(), intents.abort_intent(view.group_state(), intent))
+    request = view.intent_request(intent.pin.fork_ref)
+    meta = _build_meta(request, command.origin, stamp)
+    # The limits are checked only now: the size depends on the fork point, and an intent does not count as usage.
+    if (violation := _check_limits(view, request, meta)) is not None:
+        return Applied(ForkAborted(violation), intents.abort_intent(view.group_state(), intent))
+    state, removal = intents.remove_intent(view.group_state(), intent)
+    state = raise_generation_floor(state, meta.generation)
+    return _store_stream(state, intent.pin.fork_ref, meta, request, stamp, (removal,))
+
+
+def _build_meta(command: Create, origin: ForkOrigin | None, stamp: Stamp) -> StreamMeta:
+    """Return the metadata of a new stream before its first append."""
+    ttl_s, expires_at_ms = expiry.resolve_expiry(command, origin)
     meta = StreamMeta(
         path=command.path,
-        content_type=command.content_type or (source.content_type if source is not None else DEFAULT_CONTENT_TYPE),
+        content_type=command.content_type or (origin.content_type if origin is not None else DEFAULT_CONTENT_TYPE),
         requested=RequestedConfig(command.content_type, command.ttl_s, command.expires_at_ms, command.fork),
         created_at=stamp.cluster_ms,
         touched_at=stamp.cluster_ms,
-        tail=parent.fork_position if parent is not None else 0,
-        generations=forks.inherited_generations(source, parent.fork_position)
-        if source is not None and parent is not None
-        else (),
         ttl_s=ttl_s,
         expires_at_ms=expires_at_ms,
-        parent=parent,
-        inherited=forks.inherited_segments(view, parent.ref, source, parent.fork_position, is_remote_fork=False)
-        if source is not None and parent is not None
-        else (),
-        head=source.head if source is not None else 0,
-        appended_wall_ms=source.appended_wall_ms if source is not None else 0,
         max_bytes=command.max_bytes,
         owner=command.owner,
         owner_quota_at_creation_bytes=command.quota.max_bytes if command.quota is not None else None,
@@ -177,9 +225,26 @@ def _create(view: StreamView, command: Create, stamp: Stamp) -> Applied:
     )
     if command.lease is not None and not command.closed:
         meta = replace(meta, leases=(leases.build_stream_lease(command.lease, stamp),))
+    if origin is None:
+        return meta
+    return replace(
+        meta,
+        parent=origin.parent,
+        tail=origin.parent.fork_position,
+        generations=origin.generations,
+        inherited=origin.inherited,
+        head=origin.head,
+        appended_wall_ms=origin.appended_wall_ms,
+    )
+
+
+def _store_stream(
+    state: GroupState, ref: StreamRef, meta: StreamMeta, command: Create, stamp: Stamp, fork_writes: Sequence[Write]
+) -> Applied:
+    """Store a new stream with its initial content, together with ``fork_writes``."""
+    writes = list(fork_writes)
+    if command.lease is not None and meta.leases:
         writes.append(PutLease(ref, "", command.lease.final_message))
-    if (rejection := _check_limits(view, command, meta)) is not None:
-        return Applied(rejection)
     if command.body:
         meta, state = start_generation(state, meta)
         meta = replace(
@@ -308,8 +373,7 @@ def _delete(view: StreamView, command: Delete) -> Applied:
         return Applied(NotFound())
     if meta.deleted:
         return Applied(SoftDeleted())
-    soft, writes = forks.delete_stream(view, ref, meta)
-    return Applied(Deleted(soft=soft), writes, (meta.path,))
+    return Applied(*forks.delete_stream(view, ref, meta), (meta.path,))
 
 
 def _touch(view: StreamView, command: Touch, stamp: Stamp) -> Applied:
@@ -326,8 +390,7 @@ def _expire(view: StreamView, command: Expire) -> Applied:
         return Applied(NotFound())
     if meta.ttl_s is not None and meta.touched_at != command.touched_at:
         return Applied(Updated())
-    soft, writes = forks.delete_stream(view, ref, meta)
-    return Applied(Deleted(soft=soft), writes, (meta.path,))
+    return Applied(*forks.delete_stream(view, ref, meta), (meta.path,))
 
 
 def _reschedule_expiry(view: StreamView, command: RescheduleExpiry) -> Applied:

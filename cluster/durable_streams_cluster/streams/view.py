@@ -13,11 +13,38 @@ import msgspec
 from msgspec.structs import replace
 
 from durable_streams_cluster.common.limits import RESERVED_PREFIX
-from durable_streams_cluster.streams.metadata import StreamMeta, StreamRef
+from durable_streams_cluster.streams.commands import Create, Pin, Unpin
+from durable_streams_cluster.streams.metadata import ForkOrigin, StreamMeta, StreamRef
 from durable_streams_cluster.streams.producers import ProducerState
 from durable_streams_cluster.streams.usage import OwnerUsage
 from durable_streams_cluster.streams.user_metadata import EMPTY, UserMetadata
 from durable_streams_proto.slots import DIRECTORY_SLOT, MAX_SHARDS, SlotRange
+
+
+class BackupHold(msgspec.Struct, frozen=True, array_like=True):
+    """A backup's hold on the shard, which began at cluster time ``since_ms`` (see ``holds``)."""
+
+    backup_id: str
+    since_ms: int
+
+
+class ForkIntent(msgspec.Struct, frozen=True, array_like=True):
+    """The reservation of a path for a fork whose source is on another shard (see ``intents``)."""
+
+    pin: Pin
+    started_ms: int
+    """Cluster time, ms."""
+
+
+class ForkPin(msgspec.Struct, frozen=True, array_like=True):
+    """A source's record of a fork on another shard (see ``pins``)."""
+
+    fork_ref: StreamRef
+    fork_path: str
+    origin: ForkOrigin
+    pinned_ms: int
+    """Cluster time, ms."""
+    is_audited: bool = False
 
 
 class GroupState(msgspec.Struct, frozen=True, array_like=True):
@@ -43,6 +70,9 @@ class GroupState(msgspec.Struct, frozen=True, array_like=True):
     shard_count: int = 1
     slots: tuple[SlotRange, ...] = ()
     """The slots of this shard, with their epochs (see ``ownership``). Empty if it is the only shard."""
+    intents: int = 0
+    """The number of fork intents. While it is 0, no request needs to look for one."""
+    holds: tuple[BackupHold, ...] = ()
 
     def owns(self, slot: int) -> bool:
         """Return whether this group serves the streams in ``slot``."""
@@ -163,6 +193,18 @@ class StreamView(Protocol):
 
     def final_message(self, ref: StreamRef, producer_id: str) -> bytes:
         """Return the final message of the lease with this ``Lease.producer_id``. It is empty if there is none."""
+        ...
+
+    def intent(self, path: str) -> ForkIntent | None:
+        """Return the intent that reserves ``path``."""
+        ...
+
+    def intent_request(self, ref: StreamRef) -> Create:
+        """Return the command that stored an existing intent."""
+        ...
+
+    def pin(self, source_slot: int, fork_id: int) -> ForkPin | None:
+        """Return the pin of a fork on another shard."""
         ...
 
     def usage(self, owner: str) -> OwnerUsage:
@@ -321,6 +363,45 @@ class DropStream(msgspec.Struct, frozen=True):
     meta: StreamMeta
 
 
+class PutIntent(msgspec.Struct, frozen=True):
+    """Store an intent and its request."""
+
+    intent: ForkIntent
+    request: Create
+
+
+class DropIntent(msgspec.Struct, frozen=True):
+    """Delete an intent and its request."""
+
+    ref: StreamRef
+    path: str
+
+
+class PutPin(msgspec.Struct, frozen=True):
+    """Store a pin, and keep it in the audit index unless it is audited."""
+
+    pin: ForkPin
+
+
+class DropPin(msgspec.Struct, frozen=True):
+    """Delete a pin and its entry in the audit index."""
+
+    pin: ForkPin
+
+
+class QueueUnpin(msgspec.Struct, frozen=True):
+    """Add an ``Unpin`` to the outbox."""
+
+    unpin: Unpin
+
+
+class DequeueUnpin(msgspec.Struct, frozen=True):
+    """Delete a fork's ``Unpin`` from the outbox, if it is there."""
+
+    fork_ref: StreamRef
+
+
+ForkWrite = PutIntent | DropIntent | PutPin | DropPin | QueueUnpin | DequeueUnpin
 Write = (
     PutGroup
     | PutPath
@@ -334,4 +415,5 @@ Write = (
     | DropLease
     | MoveExpiry
     | DropStream
+    | ForkWrite
 )

@@ -18,6 +18,7 @@ from durable_streams_cluster.streams import commands as c
 from durable_streams_cluster.streams.metadata import (
     ClosingBatch,
     CompactedPrefix,
+    ForkOrigin,
     ForkParent,
     Gap,
     Generation,
@@ -32,7 +33,7 @@ from durable_streams_cluster.streams.offsets import Offset
 from durable_streams_cluster.streams.producers import LeaseEnd, ProducerState
 from durable_streams_cluster.streams.usage import OwnerUsage
 from durable_streams_cluster.streams.user_metadata import UserMetadata
-from durable_streams_cluster.streams.view import GroupState, Record
+from durable_streams_cluster.streams.view import BackupHold, ForkIntent, ForkPin, GroupState, Record
 from durable_streams_proto.slots import SlotRange
 
 FORK = c.Fork("src/é", Offset(2, 5), 3)
@@ -70,6 +71,9 @@ META = StreamMeta(
     lease_expired=True,
     inherited=(InheritedSegment(StreamRef(7, 9), 0, 8),),
 )
+FORK_REF = StreamRef(5, 257)
+PIN = c.Pin(FORK_REF, "a/b", FORK, "text/plain", "me", c.ResolvedFork(9, 8, 12))
+ORIGIN = ForkOrigin(ForkParent(StreamRef(7, 9), "s", 8, 1), "a/b", 60, None, (Generation(1, 0),), META.inherited, 2, 5)
 COMMANDS = [
     c.Create("a/b", "text/plain", 60, None, True, b"\x00body", FORK),
     c.Create(
@@ -101,6 +105,14 @@ COMMANDS = [
     c.RenewLease("a/b", c.LeaseHolder("p", 4), 5_000, b"end", "text/plain", c.AppendQuota(9, 10), 9),
     c.ExpireLease("a/b", 9, c.LeaseHolder("p", 4), 2_000),
     c.AssignSlots(1, 4, (SlotRange(5, 9, 1, 0),)),
+    PIN,
+    PIN.unpin,
+    c.ConfirmPin("s", FORK_REF, 900),
+    c.ConfirmUnpin(FORK_REF),
+    c.CompleteFork("a/b", 257, ORIGIN),
+    c.AbortFork("a/b", 257),
+    c.Hold("b"),
+    c.Release("b", 900),
 ]
 
 
@@ -115,6 +127,8 @@ MEMBERSHIP = Membership(
     (Member(NodeId("n1"), 7, "host:1"), Member(NodeId("n2"), 8, "", is_voter=False, auto_promote=True)), (9,)
 )
 USER_METADATA = UserMetadata.initial("{}", 5).replaced_by('{"a":1}', 6)
+STORED_PIN = ForkPin(FORK_REF, "a/b", ORIGIN, 900, is_audited=True)
+GROUP = GroupState(10, 3, intents=1, holds=(BackupHold("b", 900),))
 STORED: dict[str, tuple[object, bytes, Decode]] = {
     "meta": (META, codecs.encode_meta(META), codecs.decode_meta),
     "user metadata": (USER_METADATA, codecs.encode_user_metadata(USER_METADATA), codecs.decode_user_metadata),
@@ -124,8 +138,8 @@ STORED: dict[str, tuple[object, bytes, Decode]] = {
         codecs.decode_producer,
     ),
     "applied": (
-        AppliedState(7, 3, 1_234, GroupState(10, 3), 6),
-        codecs.encode_applied(AppliedState(7, 3, 1_234, GroupState(10, 3), 6)),
+        AppliedState(7, 3, 1_234, GROUP, 6),
+        codecs.encode_applied(AppliedState(7, 3, 1_234, GROUP, 6)),
         codecs.decode_applied,
     ),
     "hard state": (
@@ -149,6 +163,8 @@ STORED: dict[str, tuple[object, bytes, Decode]] = {
         lambda value: codecs.decode_record(9, value),
     ),
     "usage": (OwnerUsage(3, 1_234), codecs.encode_usage(OwnerUsage(3, 1_234)), codecs.decode_usage),
+    "intent": (ForkIntent(PIN, 900), codecs.encode_intent(ForkIntent(PIN, 900)), codecs.decode_intent),
+    "pin": (STORED_PIN, codecs.encode_pin(STORED_PIN), codecs.decode_pin),
     "membership": (MEMBERSHIP, codecs.encode_membership(MEMBERSHIP), codecs.decode_membership),
 } | {
     f"command {number} {type(command).__name__}": (
@@ -166,7 +182,7 @@ GOLDEN = {
     ),
     "user metadata": "0194a77b2261223a317d0106c4102afb9b83f9314e5d029766197f539792",
     "producer": "019504050cc402342002",
-    "applied": "01950703cd04d2980a0300000000019006",
+    "applied": "01950703cd04d29a0a03000000000190019192a162cd038406",
     "hard state": "0100000000000000050f0de39e9203a26e31",
     "entry": "01020001000000000000000300000000000004d2000001977420dc009573a1bd64617461",
     "record": "0300000000000004d2000000000000162e626f6479",
@@ -195,6 +211,20 @@ GOLDEN = {
     "command 12 RenewLease": "019192920203981ba3612f6292a17004cd1388c403656e64aa746578742f706c61696e92090a09",
     "command 13 ExpireLease": "019192920203951ca3612f620992a17004cd07d0",
     "command 14 AssignSlots": "019192920203941d0104919405090100",
+    "intent": "019297299205cd0101a3612f6293a67372632fc3a992020503aa746578742f706c61696ea26d659309080ccd0384",
+    "pin": "01959205cd0101a3612f629894920709a1730801a3612f623cc09192010091949207090008c00205cd0384c3",
+    "command 15 Pin": (
+        "01919292020397299205cd0101a3612f6293a67372632fc3a992020503aa746578742f706c61696ea26d659309080c"
+    ),
+    "command 16 Unpin": "0191929202039328a67372632fc3a99205cd0101",
+    "command 17 ConfirmPin": "019192920203942aa1739205cd0101cd0384",
+    "command 18 ConfirmUnpin": "019192920203922b9205cd0101",
+    "command 19 CompleteFork": (
+        "019192920203942ca3612f62cd01019894920709a1730801a3612f623cc09192010091949207090008c00205"
+    ),
+    "command 20 AbortFork": "019192920203932da3612f62cd0101",
+    "command 21 Hold": "019192920203922ea162",
+    "command 22 Release": "019192920203932fa162cd0384",
 }
 
 

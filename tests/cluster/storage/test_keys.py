@@ -130,6 +130,11 @@ def test_keys_match_golden_bytes() -> None:
         "record": keys.record(5, 3, 7, 9),
         "final message": keys.final_message(5, 3, 7, "p"),
         "lease": keys.lease(5, 3, 7, "p"),
+        "intent": keys.intent(5, 3, "a/b"),
+        "intent request": keys.intent_request(5, 3, 7),
+        "outbox": keys.queued_unpin(5, 3, 7),
+        "pin": keys.pin(5, 3, 7),
+        "audit": keys.audit(11, 5, 3, 7),
         "ttl": keys.expiry(False, 11, 5, 3, 7),
         "wall": keys.expiry(True, 11, 5, 3, 7),
     }
@@ -145,6 +150,11 @@ def test_keys_match_golden_bytes() -> None:
         "record": stream + "520000000000000009",
         "final message": stream + "4f70",
         "lease": "5400000003000500000000000000000000000770",
+        "intent": "4600000003000500000000612f62",
+        "intent request": "4a000000030005000000000000000000000007",
+        "outbox": "55000000030005000000000000000000000007",
+        "pin": "50000000030005000000000000000000000007",
+        "audit": "5100000003000000000000000b0005000000000000000000000007",
         "ttl": "58000000000000000b000500000000000000030000000000000007",
         "wall": "57000000000000000b000500000000000000030000000000000007",
     }

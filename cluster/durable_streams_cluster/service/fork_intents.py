@@ -1,0 +1,146 @@
+"""The completion of intents, which reserve the path of a fork while another shard pins its source.
+
+The node that proposed an intent finishes it. If that node fails, the leader does. Both may work on the same intent: the
+first ``CompleteFork`` or ``AbortFork`` in the log decides. An intent is aborted if the source's shard does not answer,
+so an outage of that shard blocks the path only for seconds.
+"""
+
+import asyncio
+import logging
+
+from durable_streams_cluster.api.shards import ShardCalls
+from durable_streams_cluster.common.errors import ClusterError, OutcomeUnknown, Unavailable
+from durable_streams_cluster.driver.admission import refusal_to_error
+from durable_streams_cluster.driver.handle import GroupHandle
+from durable_streams_cluster.service.fork_protocol import CALL_TIMEOUT_S, PIN, ForkStep, ForkSteps, PinOutcome, sweep
+from durable_streams_cluster.service.retention import COMMAND_OVERHEAD_BYTES
+from durable_streams_cluster.service.unpin_outbox import UnpinOutbox
+from durable_streams_cluster.streams.commands import AbortFork, CompleteFork, Create, Pin
+from durable_streams_cluster.streams.outcomes import (
+    Created,
+    ForkAborted,
+    ForkPending,
+    NotFound,
+    Outcome,
+    Pinned,
+    StreamFull,
+)
+from durable_streams_cluster.streams.view import ForkIntent, StreamView
+
+log = logging.getLogger(__name__)
+
+LEFTOVER_AGE_MS = 2_000
+"""The age at which the leader takes over an intent."""
+MAX_INTENT_WAIT_S = 10.0
+"""How long a request waits for the intent at its path. That is enough for the leader to abort a leftover one."""
+POLL_S = 0.02
+"""The interval at which a waiting request checks the intent."""
+PIN_RETRY_DELAY_S = 0.1
+
+
+async def wait_for_intent(view: StreamView, path: str) -> None:
+    """Wait until the intent that is now at ``path``, if any, has been completed or aborted.
+
+    Raises:
+        Unavailable: The intent remains after ``MAX_INTENT_WAIT_S``.
+        StorageError: The store cannot be read.
+    """
+    intent, loop = view.intent(path), asyncio.get_running_loop()
+    deadline_s = loop.time() + MAX_INTENT_WAIT_S
+    while intent is not None and view.intent(path) == intent:
+        if loop.time() >= deadline_s:
+            raise refusal_to_error(ForkPending(path, intent.pin.path))
+        await asyncio.sleep(POLL_S)
+
+
+class IntentCoordinator:
+    """The coordinator that takes an intent through Pin to Complete or Abort."""
+
+    def __init__(self, group: GroupHandle, shards: ShardCalls, outbox: UnpinOutbox, steps: ForkSteps) -> None:
+        self._group = group
+        self._shards = shards
+        self._outbox = outbox
+        self._steps = steps
+        self._own_intents: set[int] = set()
+        """The fork IDs of the intents that this node is finishing for their clients."""
+
+    async def finish(self, command: Create, size: int, pin: Pin) -> Outcome:
+        """Finish the intent that ``command`` has stored, and return the outcome for its client.
+
+        Raises:
+            ClusterError: The error is retryable only if the intent was aborted, so that no fork can appear later.
+        """
+        self._steps.report(ForkStep.INTENT_APPLIED)
+        self._own_intents.add(pin.fork_ref.id)
+        try:
+            answer: PinOutcome | ClusterError
+            try:
+                self._group.reserve(command, size)  # The request stays in memory during the call.
+            except ClusterError as error:
+                answer = error
+            else:
+                try:
+                    answer = await self._request_pin(pin)
+                finally:
+                    self._group.release(size)
+            result = await self._conclude(pin, answer)
+        finally:
+            self._own_intents.discard(pin.fork_ref.id)
+        if isinstance(result, ClusterError):
+            raise result
+        return result
+
+    async def finish_leftovers(self) -> None:
+        """Finish the intents that their proposers have not. The leader calls this periodically."""
+        await sweep(self._group.view.intents, lambda intent: self._source_shard(intent.pin), self._finish_leftover)
+
+    async def _finish_leftover(self, intent: ForkIntent) -> None:
+        pin = intent.pin
+        if pin.fork_ref.id in self._own_intents or self._group.cluster_time_ms() - intent.started_ms < LEFTOVER_AGE_MS:
+            return
+        result = await self._conclude(pin, await self._request_pin(pin))
+        fields = {"path": pin.fork_path, "source": pin.path, "result": type(result).__name__}
+        log.info("finished leftover fork intent", extra={"fields": fields})
+
+    async def _request_pin(self, pin: Pin) -> PinOutcome | ClusterError:
+        """Return the answer of the source's shard, or the error that explains why there is none."""
+        shard, loop = self._source_shard(pin), asyncio.get_running_loop()
+        deadline_s = loop.time() + CALL_TIMEOUT_S
+        while True:
+            try:
+                response = await self._shards.call(shard, PIN, pin, timeout_s=deadline_s - loop.time())
+            except ClusterError as error:
+                if not error.maybe_applied or loop.time() + 2 * PIN_RETRY_DELAY_S >= deadline_s:
+                    cause = "no response" if error.maybe_applied else str(error).removesuffix("; nothing was stored")
+                    return Unavailable(
+                        f"cannot fork {pin.path!r}: its shard {shard} is unavailable ({cause}); nothing was created"
+                    )
+                await asyncio.sleep(PIN_RETRY_DELAY_S)
+            else:
+                self._steps.report(ForkStep.PIN_ANSWERED)
+                return response.outcome
+
+    async def _conclude(self, pin: Pin, answer: PinOutcome | ClusterError) -> Outcome | ClusterError:
+        """Complete the intent if the source is pinned, and abort it otherwise. Return the result for the client.
+
+        Raises:
+            OutcomeUnknown: The intent may remain, in which case the leader finishes it.
+        """
+        path, fork_id = pin.fork_path, pin.fork_ref.id
+        is_pinned = isinstance(answer, Pinned)
+        command = CompleteFork(path, fork_id, answer.origin) if isinstance(answer, Pinned) else AbortFork(path, fork_id)
+        try:
+            outcome = await self._group.propose(command, COMMAND_OVERHEAD_BYTES)
+        except ClusterError as error:
+            raise OutcomeUnknown(f"the fork {path!r} may or may not be created: repeat the request") from error
+        self._steps.report(ForkStep.COMPLETE_APPLIED if is_pinned else ForkStep.ABORT_APPLIED)
+        if isinstance(outcome, NotFound):  # Another node has aborted the intent, or the fork is already deleted.
+            return OutcomeUnknown(f"the fork {path!r} may or may not have been created: repeat the request")
+        if isinstance(outcome, ForkAborted):  # A limit of this shard has refused the fork.
+            await self._outbox.try_deliver(pin.unpin)
+            violation = outcome.violation
+            return violation if isinstance(violation, StreamFull) else refusal_to_error(violation)
+        return outcome if isinstance(outcome, Created) else answer
+
+    def _source_shard(self, pin: Pin) -> int:
+        return self._shards.slots.shard_of(pin.path)
