@@ -11,6 +11,8 @@
 - ``watches``: the delivery of applied appends to live readers.
 - ``page_cache``: a cache of pages. A page holds the records that one read returns.
 - ``seeker``: the search for the start of a read by message count or by time.
+- ``inherited``: reads and searches of the data that a fork inherits from streams on other shards.
+- ``segment_server``: the other side of those queries, on the shard that stores the data.
 - ``retention``: trimming by size and age.
 - ``prefix_rewriter``: replacement of a stream's oldest records with compacted ones, for features that compact streams.
 - ``compaction_queue``: the scheduling of those compactions.

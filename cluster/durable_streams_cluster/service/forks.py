@@ -30,6 +30,7 @@ from durable_streams_cluster.common.errors import Overloaded, StorageError, Unav
 from durable_streams_cluster.driver.admission import PathReserved, StaleForkPoint
 from durable_streams_cluster.driver.handle import GroupHandle
 from durable_streams_cluster.service.fork_intents import IntentCoordinator, wait_for_intent
+from durable_streams_cluster.service.inherited import InheritedReader
 from durable_streams_cluster.service.retention import COMMAND_OVERHEAD_BYTES
 from durable_streams_cluster.streams import forks, intents
 from durable_streams_cluster.streams.commands import Append, Create, Delete, Pin, RenewLease, ReplaceMetadata
@@ -68,10 +69,13 @@ class _OwnerForks:
 class ForkResolver:
     """The resolver of fork points, with a queue of pending writes for each new fork."""
 
-    def __init__(self, group: GroupHandle, coordinator: IntentCoordinator, timeout_s: float) -> None:
+    def __init__(
+        self, group: GroupHandle, coordinator: IntentCoordinator, inherited: InheritedReader, timeout_s: float
+    ) -> None:
         """Create the resolver. A write that waits longer than ``timeout_s`` fails without being proposed."""
         self._group = group
         self._coordinator = coordinator
+        self._inherited = inherited
         self._timeout_s = timeout_s
         self._probe_slots = asyncio.Semaphore(MAX_SEARCHES)
         self._search_slots = asyncio.Semaphore(MAX_SEARCHES)
@@ -193,7 +197,12 @@ class ForkResolver:
             raise Unavailable("timed out waiting for a fork point to be resolved; nothing was stored")
 
     async def _resolve(self, command: ForkCommand, queued_at_s: float, pending: _OwnerForks) -> ForkCommand:
-        """Resolve a fork point with a probe, or else with a full search."""
+        """Resolve a fork point on the shard that stores it, or locally with a probe or else with a full search."""
+        assert command.fork is not None
+        remote = None if self._is_repeated(command) else await self._inherited.resolve_fork_point(command.fork)
+        if remote is not None:
+            self._check_timeout(queued_at_s)
+            return replace(command, resolved_fork=remote)
         async with pending.probe_lock, self._probe_slots:
             self._check_timeout(queued_at_s)
             # Discard an unfinished probe, so that a waiting fork holds no append in memory.
@@ -206,11 +215,15 @@ class ForkResolver:
                     resolved = await _run_slice(search)
         return resolved
 
+    def _is_repeated(self, command: ForkCommand) -> bool:
+        """Return whether the fork's path exists, so that the request is only compared with the existing stream."""
+        return isinstance(command, Create) and self._group.view.find(command.path) is not None
+
     def _search(self, command: ForkCommand) -> Generator[None, None, ForkCommand]:
         """Return the command with its resolved fork point, or unchanged if it is likely to need none."""
         assert command.fork is not None
-        if isinstance(command, Create) and self._group.view.find(command.path) is not None:
-            return command  # A repeated request is only compared with the existing stream.
+        if self._is_repeated(command):
+            return command
         resolved_fork = yield from forks.resolve_fork_point(self._group.view, command.fork)
         return replace(command, resolved_fork=resolved_fork)
 

@@ -11,8 +11,9 @@ prefix.
 """
 
 import asyncio
-from collections.abc import Callable, Generator, Iterator, Sequence
+from collections.abc import Callable, Generator, Iterable, Iterator, Sequence
 from functools import partial
+from itertools import chain, islice
 
 from msgspec.structs import replace
 
@@ -35,7 +36,7 @@ from durable_streams_cluster.api.shards import ShardCalls
 from durable_streams_cluster.api.validation import BadRequest
 from durable_streams_cluster.api.watch import PathWatch
 from durable_streams_cluster.auth.authenticator import Authenticator
-from durable_streams_cluster.common.errors import StorageError, Unavailable
+from durable_streams_cluster.common.errors import Overloaded, StorageError, Unavailable
 from durable_streams_cluster.common.limits import MAX_LISTING_BYTES, MIB, RESERVED_PREFIX, Limits
 from durable_streams_cluster.common.work_queue import WorkQueue
 from durable_streams_cluster.config.prefix_policies import Policies, Policy
@@ -47,12 +48,15 @@ from durable_streams_cluster.service.fork_intents import IntentCoordinator
 from durable_streams_cluster.service.fork_protocol import ForkSteps
 from durable_streams_cluster.service.forks import ForkResolver, WriteCommand
 from durable_streams_cluster.service.held_writes import HeldWrites
+from durable_streams_cluster.service.inherited import InheritedReader, InheritedRecords, SegmentLost
 from durable_streams_cluster.service.leases import LeaseManager
 from durable_streams_cluster.service.page_cache import PageBounds, PageCache, PageKey
 from durable_streams_cluster.service.pins import PinManager
 from durable_streams_cluster.service.quotas import QuotaGate, attach_quota
 from durable_streams_cluster.service.retention import COMMAND_OVERHEAD_BYTES, RetentionManager
-from durable_streams_cluster.service.seeker import Seeker, SeekResult
+from durable_streams_cluster.service.scan import is_stored_data_unchanged
+from durable_streams_cluster.service.seeker import MAX_ATTEMPTS, Seeker, SeekResult
+from durable_streams_cluster.service.segment_server import QUERY_SEGMENT, SegmentServer
 from durable_streams_cluster.service.stream_info import describe_listed_stream, describe_stream, estimate_row_bytes
 from durable_streams_cluster.service.unpin_outbox import UnpinOutbox
 from durable_streams_cluster.service.watches import LocalWatches
@@ -88,6 +92,9 @@ MAX_PAGE_BUILDS = 2
 MAX_PAGE_APPENDS = 50_000
 """Number of appends after which a page takes no further record. Encoding a page costs time for each append."""
 
+CRLF_WAIT_S = 1.0
+"""How long a page that starts with LF waits for another shard to tell whether the byte before it is CR."""
+
 AppendValidator = Callable[[Create | Append, Policy], Iterator[None]]
 """A check of a write against its stream's prefix policy. It raises ``BadRequest`` to reject the write.
 
@@ -117,7 +124,9 @@ class LocalStreamService:
         self._shards = shards
         self._limits = limits
         self._policies = policies
-        self.retention = RetentionManager(group, policies)
+        self.inherited = InheritedReader(group.view, shards)
+        shards.serve(QUERY_SEGMENT, SegmentServer(group, self._read_barrier).answer)
+        self.retention = RetentionManager(group, policies, self.inherited)
         self.leases = LeaseManager(group)
         self.expiry = ExpiryManager(group, policies, self.leases)
         self._validators = validators
@@ -126,7 +135,7 @@ class LocalStreamService:
         self.fork_steps = ForkSteps()
         self._outbox = UnpinOutbox(group, shards, self.fork_steps)
         coordinator = IntentCoordinator(group, shards, self._outbox, self.fork_steps)
-        self._fork_resolver = ForkResolver(group, coordinator, limits.proposal_timeout_s)
+        self._fork_resolver = ForkResolver(group, coordinator, self.inherited, limits.proposal_timeout_s)
         pins = PinManager(group, shards, self._fork_resolver, self._outbox, self.fork_steps)
         self.leader_tasks: dict[str, Task] = {"backup-holds": BackupHolds(group, shards).expire_holds}
         """The tasks of forks across shards, which the active leader must call periodically."""
@@ -141,7 +150,7 @@ class LocalStreamService:
         self._authenticator = authenticator
         self._pages = PageCache(PAGE_CACHE_BYTES)
         self._page_builds: dict[PageKey, asyncio.Future[Page]] = {}
-        self._seeker = Seeker(self._view, self.expiry.lookup_local)
+        self._seeker = Seeker(self._view, self.inherited, self.expiry.lookup_local)
         self._build_slots = WorkQueue(MAX_PAGE_BUILDS)
         # A write passes three stages in order: prefix policies, owner quotas and fork resolution. Each stage passes it
         # on or queues it. The chain omits the stages that this node is not configured for.
@@ -309,17 +318,76 @@ class LocalStreamService:
         try:
             lookup = await self.expiry.lookup(path, renew=True) if linearizable else self.expiry.lookup_local(path)
             bounds = PageBounds(min(max_bytes or MAX_OFFSET_PART, self._limits.max_read_bytes), limit)
+            if isinstance(lookup, tuple) and lookup[1].inherited:
+                return await self._read_across_shards(path, lookup, at, bounds)
             page: Page | ReadRejected | asyncio.Future[Page]
             if isinstance(at, Tail | Since):
                 found = await self._seeker.find(path, lookup, at, bounds)
                 if not isinstance(found, SeekResult):
                     return found
+                if found.meta.inherited:  # The stream was replaced during the search.
+                    return await self._read_across_shards(path, (found.ref, found.meta), at, bounds)
                 page = self._read_range(found.ref, found.meta, found.start, found.bounds)
             else:
                 page = self._read_local(lookup, at, bounds)
             return await asyncio.shield(page) if isinstance(page, asyncio.Future) else page
+        except SegmentLost as lost:
+            lookup = self.expiry.lookup_local(path)  # Deleting a fork releases its segments.
+            return OffsetGone(lost.end) if isinstance(lookup, tuple) else lookup
         except StorageError as error:
             raise self._fail_node(error) from error
+
+    async def _read_across_shards(
+        self, path: str, lookup: LookupResult, at: ReadStart, bounds: PageBounds
+    ) -> Page | ReadRejected:
+        """Read a fork that has segments on other shards. Start over if it is trimmed or deleted during a query."""
+        for _ in range(MAX_ATTEMPTS):
+            found = await self._find_start(path, lookup, at, bounds)
+            if not isinstance(found, SeekResult):
+                return found
+            ref, meta, start, page_bounds = found
+            async with self.inherited.load_records(
+                meta,
+                start.position,
+                meta.tail if page_bounds.end is None else page_bounds.end,
+                max_bytes=page_bounds.max_bytes,
+                max_appends=min(page_bounds.limit or MAX_PAGE_APPENDS, MAX_PAGE_APPENDS),
+            ) as inherited:
+                if is_stored_data_unchanged(self._view, ref, meta):
+                    build = self._read_range(ref, meta, start, page_bounds, inherited)
+                    page = await asyncio.shield(build) if isinstance(build, asyncio.Future) else build
+                    return await self._mark_inherited_cr(meta, page)
+            lookup = self.expiry.lookup_local(path)
+        raise Overloaded("cannot read inherited data: the stream was trimmed during every attempt")
+
+    async def _find_start(
+        self, path: str, lookup: LookupResult, at: ReadStart, bounds: PageBounds
+    ) -> SeekResult | ReadRejected:
+        """Resolve and validate the start of a read, querying other shards if necessary."""
+        if isinstance(at, Tail | Since):
+            return await self._seeker.find(path, lookup, at, bounds)
+        if not isinstance(lookup, tuple):
+            return lookup
+        ref, meta = lookup
+        if isinstance(at, OffsetSentinel):
+            return SeekResult(ref, meta, meta.tail_offset if at is OffsetSentinel.NOW else meta.head_offset, bounds)
+        status = await self.inherited.classify_offset(ref, meta, at)
+        if status is read.OffsetStatus.INSIDE_APPEND:
+            return BadOffset()
+        if status is read.OffsetStatus.GONE:
+            return OffsetGone(meta.head_offset)
+        return SeekResult(ref, meta, at, bounds)
+
+    async def _mark_inherited_cr(self, meta: StreamMeta, page: Page) -> Page:
+        """Return the page with ``after_cr`` set if it completes a CRLF whose CR is on another shard."""
+        if not (page.records and _may_follow_inherited_cr(meta, page.start.position, page.records[0])):
+            return page
+        try:
+            async with asyncio.timeout(CRLF_WAIT_S):
+                previous = await self.inherited.byte_at(meta, page.start.position - 1)
+        except (Unavailable, TimeoutError, SegmentLost):
+            return page  # Tailing must not depend on the other shard. At worst, SSE sends two line breaks for one.
+        return replace(page, after_cr=True, encoded={}) if previous == b"\r" else page
 
     def read_nowait(
         self, path: str, at: Offset | OffsetSentinel, max_bytes: int | None = None
@@ -327,7 +395,7 @@ class LocalStreamService:
         """Return the result of a linearizable ``read`` if it is available without waiting, otherwise None."""
         try:
             lookup = self.expiry.lookup_nowait(path)
-            if lookup is None:
+            if lookup is None or (isinstance(lookup, tuple) and lookup[1].inherited):
                 return None
             bounds = PageBounds(min(max_bytes or MAX_OFFSET_PART, self._limits.max_read_bytes))
             page = self._read_local(lookup, at, bounds)
@@ -359,11 +427,19 @@ class LocalStreamService:
         return self._read_range(ref, meta, start, bounds)
 
     def _read_range(
-        self, ref: StreamRef, meta: StreamMeta, start: Offset, bounds: PageBounds
+        self,
+        ref: StreamRef,
+        meta: StreamMeta,
+        start: Offset,
+        bounds: PageBounds,
+        inherited: InheritedRecords | None = None,
     ) -> "Page | asyncio.Future[Page]":
-        """Return the page at ``start``, which is an append boundary or beyond the tail."""
+        """Return the page at ``start``, which is an append boundary or beyond the tail.
+
+        ``inherited`` is required if the page starts before ``meta.remote_upto``.
+        """
         if start.position < (meta.tail if bounds.end is None else bounds.end):
-            return self._get_page(ref, meta, start, bounds)
+            return self._get_page(ref, meta, start, bounds, inherited)
         page = self._make_page(ref, meta, start, [], bounds.end)
         page.at_start = bounds.at_start
         return page
@@ -382,13 +458,15 @@ class LocalStreamService:
         position = records[0].start
         if position < meta.head or meta.tail - position > self._limits.max_read_bytes:
             return None
+        if meta.inherited and _may_follow_inherited_cr(meta, position, records[0]):
+            return None  # The readers fall back to ``read``, which can wait for the other shard.
         start = meta.offset_at(position)
         page = self._make_page(ref, meta, start, records)
         page.after_cr = records[0].body[:1] == b"\n" and self._follows_cr(ref, meta, start)
         return page
 
     def _get_page(
-        self, ref: StreamRef, meta: StreamMeta, start: Offset, bounds: PageBounds
+        self, ref: StreamRef, meta: StreamMeta, start: Offset, bounds: PageBounds, inherited: InheritedRecords | None
     ) -> "Page | asyncio.Future[Page]":
         """Return the page at ``start`` from the cache or build it. Concurrent readers share one build."""
         key = (ref, meta.compacted_prefix_id, start.position, meta.tail, meta.closed, bounds)
@@ -397,7 +475,7 @@ class LocalStreamService:
             return page
         build = self._page_builds.get(key)
         if build is None:
-            slices = self._build_page(ref, meta, start, bounds)
+            slices = self._build_page(ref, meta, start, bounds, inherited)
             try:
                 next(slices)
             except StopIteration as stop:  # The common case: the page fits into the first slice.
@@ -423,7 +501,7 @@ class LocalStreamService:
             del self._page_builds[key]
 
     def _build_page(
-        self, ref: StreamRef, meta: StreamMeta, start: Offset, bounds: PageBounds
+        self, ref: StreamRef, meta: StreamMeta, start: Offset, bounds: PageBounds, inherited: InheritedRecords | None
     ) -> Generator[None, None, Page]:
         """Build the page at ``start``, yielding after each slice of records. The generator returns the page."""
         records: list[Record] = []
@@ -433,7 +511,16 @@ class LocalStreamService:
         # paused.
         compacted_upto = read.compacted_upto(self._view, ref, meta)
         counter = MessageCounter(bounds.limit, is_json=meta.is_json) if bounds.limit is not None else None
-        for record in limit_records(read.records(self._view, ref, meta, start.position, bounds.end), bounds.max_bytes):
+        source: Iterable[Record]
+        if inherited is None:
+            source = read.records(self._view, ref, meta, start.position, bounds.end)
+        elif inherited.is_complete:
+            local = read.records(self._view, ref, meta, max(start.position, meta.remote_upto), bounds.end)
+            # Read the first local record now. That opens the snapshot, which must happen before the first yield.
+            source = chain(inherited.records, list(islice(local, 1)), local)
+        else:
+            source = inherited.records
+        for record in limit_records(source, bounds.max_bytes):
             page_starts_with_lf = not records and record.body[:1] == b"\n"
             if page_starts_with_lf:
                 after_cr = self._follows_cr(ref, meta, start)
@@ -478,10 +565,19 @@ class LocalStreamService:
         return page
 
     def _follows_cr(self, ref: StreamRef, meta: StreamMeta, at: Offset) -> bool:
-        """Return whether this is a text stream whose byte before ``at`` is a carriage return."""
-        if at.position <= meta.head or not media_type(meta.content_type).startswith("text/"):
+        """Return whether this is a text stream whose byte before ``at`` is a carriage return on this shard."""
+        if at.position <= max(meta.head, meta.remote_upto) or not _is_text(meta):
             return False
         return next(read.records(self._view, ref, meta, at.position - 1)).body[:1] == b"\r"
+
+
+def _is_text(meta: StreamMeta) -> bool:
+    return media_type(meta.content_type).startswith("text/")
+
+
+def _may_follow_inherited_cr(meta: StreamMeta, position: int, first: Record) -> bool:
+    """Return whether a text page at byte ``position`` starts with LF, and the byte before it is on another shard."""
+    return meta.head < position <= meta.remote_upto and first.body[:1] == b"\n" and _is_text(meta)
 
 
 def _retrieve_exception(build: asyncio.Future[Page]) -> None:

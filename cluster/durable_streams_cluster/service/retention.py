@@ -14,9 +14,10 @@ from collections import OrderedDict
 from itertools import islice
 
 from durable_streams_cluster.api.future import WriteFuture
-from durable_streams_cluster.common.errors import Overloaded, StorageError
+from durable_streams_cluster.common.errors import Overloaded, StorageError, Unavailable
 from durable_streams_cluster.config.prefix_policies import Policies
 from durable_streams_cluster.driver.handle import GroupHandle
+from durable_streams_cluster.service.inherited import InheritedReader, SegmentLost
 from durable_streams_cluster.service.scan import (
     STREAMS_PER_ROUND,
     ProposalLimiter,
@@ -34,6 +35,8 @@ A round also yields each time it reads an append from the store, because the app
 """
 MAX_CACHED_AGES = 20_000
 """Maximum number of streams for which the time of the oldest append is cached."""
+QUERY_WAIT_S = 1.0
+"""How long a round waits for another shard to find a trim position in the data that a fork inherits from it."""
 COMMAND_OVERHEAD_BYTES = 512
 """Estimated fixed memory overhead of a proposed command, in bytes, excluding any stream data that it carries."""
 
@@ -41,8 +44,11 @@ COMMAND_OVERHEAD_BYTES = 512
 class RetentionManager:
     """The manager that trims streams to the size and age limits of their prefix policies."""
 
-    def __init__(self, group: GroupHandle, policies: Policies) -> None:
+    def __init__(self, group: GroupHandle, policies: Policies, inherited: InheritedReader) -> None:
         self._group = group
+        self._inherited = inherited
+        self._can_query_shards = True
+        """False for the rest of a round after a failed query, so that a shard that is down delays it only once."""
         self._policies = policies
         self._trim_queue: dict[str, None] = {}
         """The paths of the streams that are queued for trimming. The dict serves as an ordered set."""
@@ -77,6 +83,7 @@ class RetentionManager:
         """
         if not self.is_enabled:
             return
+        self._can_query_shards = True
         proposals = ProposalLimiter()
         paths = dict.fromkeys([*islice(self._trim_queue, STREAMS_PER_ROUND), *self._scanner.next_batch()])
         for count, path in enumerate(paths, 1):
@@ -115,10 +122,27 @@ class RetentionManager:
         position = meta.head
         if policy.retain_bytes is not None:
             position = retention.trim_position_by_size(view, ref, meta, policy.retain_bytes)
+            target = meta.tail - policy.retain_bytes
+            if position < target < meta.remote_upto and retention.needs_trim(meta, policy.retain_bytes):
+                position = max(position, await self._last_inherited_boundary(meta, target))
+                if not is_stored_data_unchanged(view, ref, meta):
+                    return meta.head
         if policy.retain_age_s is not None:
             before_ms = self._group.cluster_time_ms() - policy.retain_age_s * 1000
             position = max(position, await self._trim_position_by_age(ref, meta, before_ms))
         return position
+
+    async def _last_inherited_boundary(self, meta: StreamMeta, position: int) -> int:
+        """Return the last append boundary at or before ``position``, or the head if its shard cannot tell."""
+        if self._can_query_shards:
+            try:
+                async with asyncio.timeout(QUERY_WAIT_S):
+                    return await self._inherited.last_boundary(meta, position)
+            except (Unavailable, TimeoutError):
+                self._can_query_shards = False
+            except SegmentLost:
+                pass
+        return meta.head
 
     async def _trim_position_by_age(self, ref: StreamRef, meta: StreamMeta, before_ms: int) -> int:
         """Return the trim position for appends older than cluster time ``before_ms``, or ``meta.head`` for no trim."""

@@ -4,12 +4,15 @@ import asyncio
 from collections.abc import Callable, Generator
 from typing import NamedTuple, cast
 
+from msgspec.structs import replace
+
 from durable_streams_cluster.api.interface import OffsetGone, ReadRejected, Since, Tail
 from durable_streams_cluster.api.validation import BadRequest
 from durable_streams_cluster.common.errors import Overloaded
 from durable_streams_cluster.common.limits import MIB
 from durable_streams_cluster.common.work_queue import WorkQueue
 from durable_streams_cluster.service.expiry import LookupResult
+from durable_streams_cluster.service.inherited import InheritedReader
 from durable_streams_cluster.service.page_cache import PageBounds
 from durable_streams_cluster.service.scan import is_stored_data_unchanged
 from durable_streams_cluster.storage.stream_reader import StreamReader
@@ -21,6 +24,7 @@ MAX_TAIL_BYTES = 16 * MIB
 """The most data that a ``Tail`` without ``before`` reaches back over, however few messages that is."""
 MAX_ATTEMPTS = 5
 """Number of times that a long search starts, if the stream is trimmed or compacted during each attempt."""
+_TRIMMED = "cannot find the start of the read: the stream was trimmed during every attempt"
 
 
 class SeekResult(NamedTuple):
@@ -32,14 +36,26 @@ class SeekResult(NamedTuple):
     bounds: PageBounds
 
 
+class _LocalResult(NamedTuple):
+    """The result of searching the segments on this shard."""
+
+    ref: StreamRef
+    meta: StreamMeta
+    found: seek.CountResult
+    """For a search by time, ``remaining`` is 1 if the stream has an append that is new enough, and otherwise 0."""
+
+
 class Seeker:
     """The scheduler of searches for the start of a read.
 
     A short search completes without yielding. Longer ones queue, and one of each size class runs at a time.
     """
 
-    def __init__(self, view: StreamReader, lookup_local: Callable[[str], LookupResult]) -> None:
+    def __init__(
+        self, view: StreamReader, inherited: InheritedReader, lookup_local: Callable[[str], LookupResult]
+    ) -> None:
         self._view = view
+        self._inherited = inherited
         self._lookup_local = lookup_local
         self._slots = WorkQueue()
 
@@ -51,14 +67,51 @@ class Seeker:
         Raises:
             BadRequest: ``at.before`` is not an append boundary of the stream.
             Overloaded: The stream's records changed during every attempt.
+            Unavailable, SegmentLost: The search needs a segment on another shard (see ``inherited``).
         """
+        for _ in range(MAX_ATTEMPTS):
+            local = await self._search_locally(path, lookup, at, bounds)
+            if not isinstance(local, _LocalResult):
+                return local
+            ref, meta, found = local
+            if not meta.inherited:
+                return _build_result(ref, meta, found.position, at, bounds)
+            result = await self._search_inherited(local, at, bounds)
+            if is_stored_data_unchanged(self._view, ref, meta):
+                return result
+            lookup = self._lookup_local(path)
+        raise Overloaded(_TRIMMED)
+
+    async def _search_inherited(
+        self, local: _LocalResult, at: Tail | Since, bounds: PageBounds
+    ) -> SeekResult | OffsetGone:
+        """Continue a search on other shards if necessary. It holds no slot, because they may be down."""
+        ref, meta, found = local
+        if isinstance(at, Tail) and at.before is not None:
+            status = await self._inherited.classify_offset(ref, meta, at.before)
+            if (gone := _check_before(meta, status)) is not None:
+                return gone
+        start = found.position
+        if meta.head < start == meta.remote_upto and found.remaining > 0:
+            if isinstance(at, Since):
+                start = await self._inherited.find_by_time(meta, at.unix_ms)
+            else:
+                end = meta.tail if at.before is None else at.before.position
+                start = await self._inherited.find_by_count(
+                    meta, found, end=end, max_bytes=_max_search_bytes(at, bounds)
+                )
+        return _build_result(ref, meta, start, at, bounds)
+
+    async def _search_locally(
+        self, path: str, lookup: LookupResult, at: Tail | Since, bounds: PageBounds
+    ) -> _LocalResult | ReadRejected:
         if not isinstance(lookup, tuple):
             return lookup
         try:
             # Discard a search that needs more than one slice, so that it holds no record while it waits for a slot.
             next(self._search(*lookup, at, bounds))
         except StopIteration as stop:
-            return cast("SeekResult | OffsetGone", stop.value)
+            return cast("_LocalResult | OffsetGone", stop.value)
         async with self._slots.slot(min(lookup[1].tail - lookup[1].head, _max_search_bytes(at, bounds))):
             for _ in range(MAX_ATTEMPTS):
                 await asyncio.sleep(0)
@@ -71,36 +124,43 @@ class Seeker:
                         next(search)
                         await asyncio.sleep(0)
                 except StopIteration as stop:
-                    return cast("SeekResult | OffsetGone", stop.value)
-        raise Overloaded("cannot find the start of the read: the stream was trimmed during every attempt")
+                    return cast("_LocalResult | OffsetGone", stop.value)
+        raise Overloaded(_TRIMMED)
 
     def _search(
         self, ref: StreamRef, meta: StreamMeta, at: Tail | Since, bounds: PageBounds
-    ) -> Generator[None, None, SeekResult | OffsetGone]:
-        limit, end = bounds.limit, None
+    ) -> Generator[None, None, _LocalResult | OffsetGone]:
+        local = replace(meta, head=meta.remote_upto) if meta.head < meta.remote_upto else meta
         if isinstance(at, Since):
-            start = yield from seek.find_by_time(self._view, ref, meta, at.unix_ms)
-        else:
-            count = at.count
-            if at.before is not None:
+            start = yield from seek.find_by_time(self._view, ref, local, at.unix_ms)
+            return _LocalResult(ref, meta, seek.CountResult(start, int(at.unix_ms <= meta.appended_wall_ms), 0))
+        count, end = at.count, meta.tail
+        if at.before is not None:
+            # A backward page must reach ``before``, so the limit removes its oldest messages and not its newest.
+            count, end = min(count, bounds.limit or count), at.before.position
+            if not read.is_boundary_remote(meta, end):
                 status = read.classify_offset(self._view, ref, meta, at.before)
-                if status is read.OffsetStatus.GONE:
-                    return OffsetGone(meta.head_offset)
-                if status is not read.OffsetStatus.BOUNDARY:
-                    raise BadRequest("before", "is not an offset of this stream; use one from an earlier response")
-                # A backward page must reach ``before``, so the limit removes its oldest messages and not its newest.
-                count, limit, end = min(count, limit or count), None, at.before.position
-            start = yield from seek.find_by_count(
-                self._view,
-                ref,
-                meta,
-                end=meta.tail if end is None else end,
-                count=count,
-                max_bytes=_max_search_bytes(at, bounds),
-            )
-        return SeekResult(
-            ref, meta, meta.offset_at(start), PageBounds(bounds.max_bytes, limit, end, start == meta.head)
-        )
+                if (gone := _check_before(meta, status)) is not None:
+                    return gone
+        max_bytes = _max_search_bytes(at, bounds)
+        found = yield from seek.find_by_count(self._view, ref, local, end=end, count=count, max_bytes=max_bytes)
+        return _LocalResult(ref, meta, found)
+
+
+def _check_before(meta: StreamMeta, status: read.OffsetStatus) -> OffsetGone | None:
+    """Return the rejection if the offset ``before`` is gone. Raise ``BadRequest`` if it is otherwise invalid."""
+    if status is read.OffsetStatus.GONE:
+        return OffsetGone(meta.head_offset)
+    if status is not read.OffsetStatus.BOUNDARY:
+        raise BadRequest("before", "is not an offset of this stream; use one from an earlier response")
+    return None
+
+
+def _build_result(ref: StreamRef, meta: StreamMeta, start: int, at: Tail | Since, bounds: PageBounds) -> SeekResult:
+    limit, end = bounds.limit, None
+    if isinstance(at, Tail) and at.before is not None:
+        limit, end = None, at.before.position
+    return SeekResult(ref, meta, meta.offset_at(start), PageBounds(bounds.max_bytes, limit, end, start == meta.head))
 
 
 def _max_search_bytes(at: Tail | Since, bounds: PageBounds) -> int:

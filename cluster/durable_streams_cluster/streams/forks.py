@@ -51,37 +51,59 @@ That is up to half a second. It is enough to reach every event in a 16 MiB appen
 takes three steps.
 """
 
-PAST_END, SCAN_LIMIT_EXCEEDED, NOT_A_BOUNDARY = -1, -2, -3
+PAST_END, SCAN_LIMIT_EXCEEDED, NOT_A_BOUNDARY, NOT_RETAINED = -1, -2, -3, -4
 """Error values of ``ResolvedFork.position``."""
 _REJECTIONS: Mapping[int, ForkRejected] = {
     PAST_END: ForkRejected(SUB_OFFSET_FIELD, "exceeds the append that follows the fork offset"),
     SCAN_LIMIT_EXCEEDED: ForkRejected(SUB_OFFSET_FIELD, "requires scanning too many JSON values in one append"),
     NOT_A_BOUNDARY: ForkRejected(OFFSET_FIELD, "is not at an append boundary of the source"),
+    NOT_RETAINED: ForkRejected(OFFSET_FIELD, "is not a valid offset of the source, or is no longer retained"),
 }
 
 
 def resolve_fork_point(view: StreamView, fork: Fork) -> Generator[None, None, ResolvedFork | None]:
-    """Look up a fork point in the source's records. Return None if the metadata alone rejects the fork.
+    """Look up a fork point in the source's records.
 
-    The generator yields periodically, so that the caller can let other tasks run. It does not use ``view`` after its
-    first yield.
+    Return None if the metadata alone rejects the fork, or if the records are on another shard. The generator yields
+    periodically, so that the caller can let other tasks run. It does not use ``view`` after its first yield.
     """
+    located = locate_fork_offset(view, fork)
+    if located is None:
+        return None
+    ref, source, start = located
+    if is_fork_point_remote(source, start, fork.sub_offset):
+        return None
+    return (yield from find_fork_point(view, ref, source, start, fork.sub_offset))
+
+
+def locate_fork_offset(view: StreamView, fork: Fork) -> tuple[StreamRef, StreamMeta, int] | None:
+    """Return the source and the byte position of the fork offset, or None if the metadata rejects the fork."""
     ref = view.find(fork.source)
     source = view.meta(ref) if ref is not None else None
     if ref is None or source is None or source.deleted:
         return None
     start = _check_offset(view, ref, source, fork)
-    if isinstance(start, ForkRejected):
-        return None
+    return None if isinstance(start, ForkRejected) else (ref, source, start)
+
+
+def is_fork_point_remote(source: StreamMeta, start: int, sub_offset: int) -> bool:
+    """Return whether finding the fork point requires records that the source inherits from another shard."""
+    return start < source.remote_upto if sub_offset else read.is_boundary_remote(source, start)
+
+
+def find_fork_point(
+    view: StreamView, ref: StreamRef, source: StreamMeta, start: int, sub_offset: int
+) -> Generator[None, None, ResolvedFork]:
+    """Return the fork point that is ``sub_offset`` messages or bytes after byte position ``start``."""
     if not read.is_boundary(view, ref, source, start):
         return ResolvedFork(ref.id, NOT_A_BOUNDARY)
-    if not fork.sub_offset:
+    if not sub_offset:
         may_share_record = max(source.own_start, source.head) < start < source.tail
         end = next(view.records_after(ref, start - 1, whole=True)).end if may_share_record else start
         return ResolvedFork(ref.id, start, end)
     record = next(read.records(view, ref, source, start))
     # Search only the next append, not the others that share its record.
-    size = yield from _find_sub_offset(record.appends[0], fork.sub_offset, is_json=source.is_json)
+    size = yield from _find_sub_offset(record.appends[0], sub_offset, is_json=source.is_json)
     return ResolvedFork(ref.id, size) if size < 0 else ResolvedFork(ref.id, start + size, record.end)
 
 
@@ -113,7 +135,7 @@ def _check_offset(view: StreamView, ref: StreamRef, source: StreamMeta, fork: Fo
             case read.OffsetStatus.BEYOND_TAIL:
                 return ForkRejected(OFFSET_FIELD, "is past the source's tail")
             case read.OffsetStatus.GONE:
-                return ForkRejected(OFFSET_FIELD, "is not a valid offset of the source, or is no longer retained")
+                return _REJECTIONS[NOT_RETAINED]
             case read.OffsetStatus.INSIDE_APPEND:
                 return _REJECTIONS[NOT_A_BOUNDARY]
     if (start or fork.sub_offset) and start < read.compacted_upto(view, ref, source):

@@ -283,6 +283,10 @@ class StreamMeta(msgspec.Struct, frozen=True, array_like=True, gc=False):
                 return Offset(generation.number, position)
         raise AssertionError("every position after 0 belongs to a generation")
 
+    def inherited_at(self, position: int) -> InheritedSegment:
+        """Return the segment that contains the byte at ``position``, which must be before ``remote_upto``."""
+        return next(segment for segment in self.inherited if position < segment.hi)
+
     def generation_starts(self, start: int, end: int) -> tuple[Offset, ...]:
         """Return the start offset of each generation that overlaps the byte range from ``start`` to ``end``."""
         starts = [

@@ -1,4 +1,8 @@
-"""Offset validation and record iteration across fork chains and compacted prefixes (PROTOCOL 4.2, 5.6, 8)."""
+"""Offset validation and record iteration across fork chains and compacted prefixes (PROTOCOL 4.2, 5.6, 8).
+
+These functions read only the local store. The records before ``StreamMeta.remote_upto`` are on other shards, and
+callers get them from ``service.inherited``.
+"""
 
 from collections.abc import Iterator
 from enum import Enum
@@ -49,7 +53,7 @@ def segments(view: StreamView, ref: StreamRef, meta: StreamMeta) -> list[Segment
         if prefix is not None:
             parts.append(Segment(compaction.prefix_ref(ancestor_ref, prefix), 0, min(lo, end), prefix))
     parts.reverse()
-    return [*map(stored_segment, meta.inherited), *parts] if meta.inherited else parts
+    return [*map(_stored_segment, meta.inherited), *parts] if meta.inherited else parts
 
 
 def local_ancestors(view: StreamView, ref: StreamRef, meta: StreamMeta) -> Iterator[tuple[StreamRef, StreamMeta, int]]:
@@ -71,7 +75,7 @@ def local_ancestors(view: StreamView, ref: StreamRef, meta: StreamMeta) -> Itera
         meta = ancestor
 
 
-def stored_segment(inherited: InheritedSegment) -> Segment:
+def _stored_segment(inherited: InheritedSegment) -> Segment:
     """Return an inherited segment with the reference under which its records are stored."""
     prefix = inherited.compacted_prefix
     ref = inherited.ref if prefix is None else compaction.prefix_ref(inherited.ref, prefix)
@@ -115,6 +119,7 @@ def is_boundary(view: StreamView, ref: StreamRef, meta: StreamMeta, position: in
     """Return whether an append of the stream, own or inherited, ends at byte ``position``."""
     if position in (0, meta.head, meta.tail):
         return True
+    assert not (meta.inherited and is_boundary_remote(meta, position)), "the records are on another shard"
     for segment in segments(view, ref, meta):
         if segment.lo < position <= segment.hi:
             return (
@@ -123,6 +128,14 @@ def is_boundary(view: StreamView, ref: StreamRef, meta: StreamMeta, position: in
                 or view.record_ends_at(segment.ref, position)
             )
     return False
+
+
+def is_boundary_remote(meta: StreamMeta, position: int) -> bool:
+    """Return whether only another shard can tell if an append ends at the retained byte ``position``."""
+    if not meta.head < position < meta.remote_upto:
+        return False
+    segment = meta.inherited_at(position)
+    return position != segment.lo and segment.compacted_prefix is None
 
 
 def compacted_upto(view: StreamView, ref: StreamRef, meta: StreamMeta) -> int:

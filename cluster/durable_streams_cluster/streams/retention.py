@@ -37,9 +37,12 @@ def max_tail(meta: StreamMeta) -> int:
 def trim(view: StreamView, ref: StreamRef, meta: StreamMeta, before: int) -> tuple[Write, ...]:
     """Return the writes that advance the head to ``before``.
 
-    Return no writes if ``before`` is not an append boundary after the head.
+    Return no writes if ``before`` is not an append boundary after the head. If the records there are on another
+    shard, the proposer has checked the boundary. Its result still holds, because those records are immutable.
     """
-    if not meta.head < before <= meta.tail or not read.is_boundary(view, ref, meta, before):
+    if not meta.head < before <= meta.tail:
+        return ()
+    if not (read.is_boundary_remote(meta, before) or read.is_boundary(view, ref, meta, before)):
         return ()
     return put_meta_and_free(ref, replace(meta, head=before))
 
@@ -84,10 +87,13 @@ def needs_trim(meta: StreamMeta, retain_bytes: int) -> bool:
 
 
 def trim_position_by_size(view: RetentionView, ref: StreamRef, meta: StreamMeta, retain_bytes: int) -> int:
-    """Return the trim position that retains at least ``retain_bytes``, or the head if trimming is not worthwhile."""
+    """Return the trim position that retains at least ``retain_bytes``, or the head if trimming is not worthwhile.
+
+    Inside a segment on another shard, the result is rounded down to the start of the segment.
+    """
     if not needs_trim(meta, retain_bytes):
         return meta.head
-    return max(meta.head, _last_boundary(view, ref, meta, meta.tail - retain_bytes))
+    return last_boundary(view, ref, meta, meta.tail - retain_bytes)
 
 
 def oldest_append_ms(view: RetentionView, ref: StreamRef, meta: StreamMeta) -> int | None:
@@ -126,19 +132,23 @@ def append_start(view: RetentionView, ref: StreamRef, meta: StreamMeta, end: int
     return _append_at(view, ref, meta, end - 1)[0]
 
 
-def _last_boundary(view: RetentionView, ref: StreamRef, meta: StreamMeta, position: int) -> int:
-    """Return the last append boundary at or before byte ``position``, including inherited ones, or 0."""
+def last_boundary(view: RetentionView, ref: StreamRef, meta: StreamMeta, position: int) -> int:
+    """Return the last append boundary at or before byte ``position`` that this shard knows, but at least the head."""
     for segment in reversed(read.segments(view, ref, meta)):
         if segment.hi <= position:
-            return segment.hi
+            return max(meta.head, segment.hi)
         if segment.lo < position:
-            end = view.last_end(segment.ref, position)
-            return end if end is not None and end > segment.lo else segment.lo
-    return 0
+            end = view.last_end(segment.ref, position) if segment.hi > meta.remote_upto else None
+            return max(meta.head, segment.lo, end or 0)
+    return meta.head
 
 
 def _append_at(view: RetentionView, ref: StreamRef, meta: StreamMeta, position: int) -> tuple[int, int, int]:
     """Return the start, end and cluster time (ms) of the append that contains the byte at ``position``."""
+    if position < meta.remote_upto:
+        # Cluster times of different shards are not comparable. The data ages, as a unit, from when it was inherited.
+        *_, (_, first_local, _) = read.local_ancestors(view, ref, meta)
+        return 0, meta.remote_upto, first_local.created_at
     for segment in read.segments(view, ref, meta):
         if segment.lo <= position < segment.hi:
             if segment.compacted_prefix is not None:  # A compacted prefix is trimmed as a unit.

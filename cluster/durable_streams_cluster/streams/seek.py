@@ -1,10 +1,12 @@
 """Searches for the position at which a read starts, by message count or by time, and the counting of messages.
 
 The searches are generators that yield after about two milliseconds of work. The caller must not resume a search if the
-stream has been trimmed, compacted or deleted in the meantime.
+stream has been trimmed, compacted or deleted in the meantime. They read only the local store, so the head must not be
+before ``StreamMeta.remote_upto``.
 """
 
 from collections.abc import Generator, Iterator, Sequence
+from typing import NamedTuple
 
 from durable_streams_cluster.common.limits import KIB
 from durable_streams_cluster.streams import json_mode, read
@@ -55,21 +57,30 @@ class MessageCounter:
         return record
 
 
+class CountResult(NamedTuple):
+    """The result of ``find_by_count``, from which a search of older segments can continue."""
+
+    position: int
+    remaining: int
+    """The number of messages that are still wanted. Zero or less means that the count is reached."""
+    size: int
+    """The size of the appends after ``position``, in bytes."""
+
+
 def find_by_count(
-    view: SeekView, ref: StreamRef, meta: StreamMeta, *, end: int, count: int, max_bytes: int
-) -> Generator[None, None, int]:
-    """Return the byte position at which the last ``count`` messages before the append boundary ``end`` start.
+    view: SeekView, ref: StreamRef, meta: StreamMeta, *, end: int, count: int, max_bytes: int, size: int = 0
+) -> Generator[None, None, CountResult]:
+    """Find the byte position at which the last ``count`` messages before the append boundary ``end`` start.
 
     The position is rounded down to an append boundary. If the appends exceed ``max_bytes``, the result covers the
-    newest ones that fit, but at least one.
+    newest ones that fit, but at least one. ``size`` is the part of ``max_bytes`` that newer segments have used.
     """
     if not count:
-        return end
+        return CountResult(end, 0, size)
     counter = MessageCounter(count, is_json=meta.is_json)
-    size = 0
     for append_end, append, is_compacted in _appends_before(view, ref, meta, end):
         if size and (counter.remaining <= 0 or size + len(append) > max_bytes):
-            return append_end
+            return CountResult(append_end, counter.remaining, size)
         size += len(append)
         if size < max_bytes:
             yield from counter.count(append)
@@ -77,8 +88,8 @@ def find_by_count(
             counter.remaining = 0
         # A compacted append is shorter than its range, so only the end of the previous one tells where it starts.
         if counter.remaining <= 0 and not is_compacted:
-            return append_end - len(append)
-    return meta.head
+            return CountResult(append_end - len(append), counter.remaining, size)
+    return CountResult(meta.head, counter.remaining, size)
 
 
 def _appends_before(view: SeekView, ref: StreamRef, meta: StreamMeta, end: int) -> Iterator[tuple[int, bytes, bool]]:

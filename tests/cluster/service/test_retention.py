@@ -320,7 +320,7 @@ def test_retries_trim_after_overload() -> None:
 def test_does_nothing_without_retention_policy() -> None:
     async def main() -> None:
         world = await with_policies("tmp/ ttl=5s")
-        idle = RetentionManager(world.driver.group, parse_policies("tmp/ ttl=5s"))
+        idle = RetentionManager(world.driver.group, parse_policies("tmp/ ttl=5s"), world.streams.inherited)
         idle.on_append("tmp/a")
         await idle.run_round()
         assert not idle._trim_queue

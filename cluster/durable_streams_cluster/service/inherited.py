@@ -1,0 +1,225 @@
+"""Access to the segments that a fork inherits from streams on other shards (``StreamMeta.inherited``).
+
+The fork's node sends a query for one segment to the shard that stores it (``segment_server``). Searches run there, so
+only the records of a page cross the network. A pinned segment is immutable, so cached answers never become stale.
+
+Every method that waits for another shard raises ``Unavailable`` if the shard does not answer, and ``SegmentLost`` if it
+no longer has the segment. The fork may be trimmed or deleted during the wait.
+"""
+
+import asyncio
+from collections import OrderedDict, defaultdict
+from collections.abc import AsyncIterator, Iterator
+from contextlib import asynccontextmanager
+from functools import partial
+from typing import NamedTuple
+
+from durable_streams_cluster.api.shards import ShardCalls
+from durable_streams_cluster.common.errors import ClusterError, Overloaded, Unavailable
+from durable_streams_cluster.common.limits import MIB
+from durable_streams_cluster.common.work_queue import WorkQueue
+from durable_streams_cluster.service.segment_server import (
+    QUERY_SEGMENT,
+    Answer,
+    FindBoundary,
+    FindByCount,
+    FindByTime,
+    FindForkPoint,
+    Operation,
+    Query,
+    ReadRecords,
+)
+from durable_streams_cluster.streams import forks, read
+from durable_streams_cluster.streams.commands import Fork, ResolvedFork
+from durable_streams_cluster.streams.metadata import InheritedSegment, StreamMeta, StreamRef
+from durable_streams_cluster.streams.offsets import Offset
+from durable_streams_cluster.streams.seek import CountResult
+from durable_streams_cluster.streams.view import Record, StreamView
+
+QUERY_TIMEOUT_S = 5.0
+"""Time limit of a query, including its wait for a slot."""
+MAX_QUERIES = 4
+"""Maximum number of queries in flight per shard and size class. A shard that is down blocks only its own slots."""
+CACHE_BYTES = 16 * MIB
+MAX_LOADED_BYTES = 64 * MIB
+"""Memory of the fetched records of all unfinished pages, above which further reads are rejected."""
+_ANSWER_OVERHEAD_BYTES = 1_024
+_RECORD_OVERHEAD_BYTES = 160
+_BOUNDARY_BYTES = 40
+
+
+class SegmentLost(Exception):
+    """An inherited segment no longer exists: the fork was deleted, or an unsafe recovery lost the ancestor's data.
+
+    Attributes:
+        end: The fork's offset at the end of the segment.
+    """
+
+    def __init__(self, end: Offset) -> None:
+        super().__init__(f"inherited data before offset {end} no longer exists")
+        self.end = end
+
+
+class InheritedRecords(NamedTuple):
+    """The fetched records with which a page starts."""
+
+    records: list[Record]
+    is_complete: bool
+    """Whether no inherited record follows them, so that the page can continue with local records."""
+
+
+class InheritedReader:
+    """The client side of segment queries, with a cache of their answers."""
+
+    def __init__(self, view: StreamView, shards: ShardCalls) -> None:
+        self._view = view
+        self._shards = shards
+        self._slots: defaultdict[int, WorkQueue] = defaultdict(partial(WorkQueue, MAX_QUERIES))
+        self._in_flight: dict[Query, asyncio.Task[Answer]] = {}
+        self._cache: OrderedDict[Query, tuple[Answer, int]] = OrderedDict()
+        self._cache_bytes = 0
+        self._loaded_bytes = 0
+
+    async def classify_offset(self, ref: StreamRef, meta: StreamMeta, offset: Offset) -> read.OffsetStatus:
+        """Classify an offset of any local stream. Only an offset inside an inherited segment needs a query.
+
+        An offset inside a lost segment is ``GONE``.
+        """
+        if not read.is_boundary_remote(meta, offset.position):
+            return read.classify_offset(self._view, ref, meta, offset)
+        if (status := read.classify_by_metadata(self._view, meta, offset)) is not None:
+            return status
+        try:
+            boundary = await self.last_boundary(meta, offset.position)
+        except SegmentLost:
+            return read.OffsetStatus.GONE
+        return read.OffsetStatus.BOUNDARY if boundary == offset.position else read.OffsetStatus.INSIDE_APPEND
+
+    async def last_boundary(self, meta: StreamMeta, position: int) -> int:
+        """Return the last append boundary at or before ``position``, a retained byte before ``meta.remote_upto``."""
+        return (await self._query(meta, meta.inherited_at(position), FindBoundary(position))).position
+
+    async def byte_at(self, meta: StreamMeta, position: int) -> bytes:
+        """Return the byte at ``position``, which is retained, before ``meta.remote_upto`` and not compacted."""
+        answer = await self._query(meta, meta.inherited_at(position), ReadRecords(position, position + 1, 1, 1))
+        return answer.records[0].body if answer.records else b""
+
+    @asynccontextmanager
+    async def load_records(
+        self, meta: StreamMeta, start: int, end: int, *, max_bytes: int, max_appends: int
+    ) -> AsyncIterator[InheritedRecords]:
+        """Fetch the inherited records that a page from byte ``start`` to at most ``end`` can hold.
+
+        They count towards ``MAX_LOADED_BYTES`` until the context ends, and may exceed the page's limits by one record.
+
+        Raises:
+            Overloaded: Other pages hold too much memory.
+        """
+        records: list[Record] = []
+        loaded_bytes, is_complete = 0, True
+        try:
+            for segment, low, high in _overlapping(meta, start, end):
+                if max_bytes <= 0 or max_appends <= 0:
+                    is_complete = False
+                    break
+                answer = await self._query(meta, segment, ReadRecords(low, high, max_bytes, max_appends))
+                if self._loaded_bytes - loaded_bytes > MAX_LOADED_BYTES:
+                    raise Overloaded("too many reads of data that forks inherit from other shards are in progress")
+                size = _memory_bytes(answer)
+                loaded_bytes += size
+                self._loaded_bytes += size
+                records += answer.records
+                if answer.position < high:
+                    is_complete = False
+                    break
+                max_bytes -= answer.size
+                max_appends -= answer.count
+            yield InheritedRecords(records, is_complete)
+        finally:
+            self._loaded_bytes -= loaded_bytes
+
+    async def find_by_count(self, meta: StreamMeta, local: CountResult, *, end: int, max_bytes: int) -> int:
+        """Continue ``seek.find_by_count`` in the inherited segments, given its result for the local ones."""
+        count, size = local.remaining, local.size
+        for segment, low, high in reversed(list(_overlapping(meta, meta.head, end))):
+            answer = await self._query(meta, segment, FindByCount(high, count, max_bytes, size))
+            count, size = answer.count, answer.size
+            if answer.position > low or count <= 0:
+                return answer.position
+        return meta.head
+
+    async def find_by_time(self, meta: StreamMeta, unix_ms: int) -> int:
+        """Continue ``seek.find_by_time`` in the inherited segments, if no local append is older than ``unix_ms``."""
+        for segment, low, _ in reversed(list(_overlapping(meta, meta.head, meta.tail))):
+            position = (await self._query(meta, segment, FindByTime(unix_ms))).position
+            if position > low:
+                return position
+        return meta.head
+
+    async def resolve_fork_point(self, fork: Fork) -> ResolvedFork | None:
+        """Resolve a fork point in a segment that the source inherits. Return None if it needs no such segment."""
+        located = forks.locate_fork_offset(self._view, fork)
+        if located is None:
+            return None
+        ref, source, start = located
+        if not forks.is_fork_point_remote(source, start, fork.sub_offset):
+            return None
+        try:
+            answer = await self._query(source, source.inherited_at(start), FindForkPoint(start, fork.sub_offset))
+        except SegmentLost:
+            return ResolvedFork(ref.id, forks.NOT_RETAINED)
+        return ResolvedFork(ref.id, answer.position)
+
+    async def _query(self, meta: StreamMeta, segment: InheritedSegment, operation: Operation) -> Answer:
+        """Return the answer from the cache or from the segment's shard. Concurrent callers share one query."""
+        end = meta.offset_at(segment.hi)
+        query = Query(segment, max(segment.lo, meta.head), end.generation, operation)
+        if (cached := self._cache.get(query)) is not None:
+            self._cache.move_to_end(query)
+            return cached[0]
+        task = self._in_flight.get(query)
+        if task is None:
+            task = self._in_flight[query] = asyncio.ensure_future(self._send(query))
+            task.add_done_callback(partial(self._finish, query))
+        answer = await asyncio.shield(task)
+        if answer.is_missing:
+            raise SegmentLost(end)
+        return answer
+
+    async def _send(self, query: Query) -> Answer:
+        shard = self._shards.slots.shard_of_slot(query.segment.ref.slot)
+        try:
+            async with asyncio.timeout(QUERY_TIMEOUT_S), self._slots[shard].slot(query.work_bytes):
+                return await self._shards.call(shard, QUERY_SEGMENT, query, timeout_s=QUERY_TIMEOUT_S)
+        except (ClusterError, TimeoutError) as error:  # A query stores nothing, so its outcome is never unknown.
+            cause = str(error) or f"no answer within {QUERY_TIMEOUT_S:g} s"
+            raise Unavailable(f"cannot read data that a fork inherits from shard {shard}: {cause}") from error
+
+    def _finish(self, query: Query, task: asyncio.Task[Answer]) -> None:
+        """Cache the answer, evicting the least recently used ones, unless it would take over half of the cache."""
+        del self._in_flight[query]
+        if task.cancelled() or task.exception() is not None:
+            return
+        answer = task.result()
+        size = _memory_bytes(answer)
+        if answer.is_missing or size > CACHE_BYTES // 2:
+            return
+        while self._cache_bytes + size > CACHE_BYTES:
+            self._cache_bytes -= self._cache.popitem(last=False)[1][1]
+        self._cache[query] = answer, size
+        self._cache_bytes += size
+
+
+def _overlapping(meta: StreamMeta, start: int, end: int) -> Iterator[tuple[InheritedSegment, int, int]]:
+    """Yield each inherited segment that overlaps the byte range from ``start`` to ``end``, with the overlap."""
+    for segment in meta.inherited:
+        low, high = max(segment.lo, start), min(segment.hi, end)
+        if low < high:
+            yield segment, low, high
+
+
+def _memory_bytes(answer: Answer) -> int:
+    if not answer.records:
+        return _ANSWER_OVERHEAD_BYTES
+    overhead_bytes = _RECORD_OVERHEAD_BYTES * len(answer.records) + _BOUNDARY_BYTES * answer.count
+    return _ANSWER_OVERHEAD_BYTES + overhead_bytes + answer.size

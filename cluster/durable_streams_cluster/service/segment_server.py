@@ -1,0 +1,191 @@
+"""Answers to the queries of other shards about segments that their forks inherit from this shard (see ``inherited``).
+
+A query names its stream by ID, because the stream may have been deleted or trimmed since the fork was created. Any
+replica that has the segment answers without a read barrier, because committed records never change.
+"""
+
+import asyncio
+from collections.abc import Awaitable, Callable, Generator
+from typing import assert_never, cast
+
+import msgspec
+from msgspec.structs import replace
+
+from durable_streams_cluster.api.shards import Method
+from durable_streams_cluster.common.errors import StorageError, Unavailable
+from durable_streams_cluster.common.work_queue import WorkQueue
+from durable_streams_cluster.driver.handle import GroupHandle
+from durable_streams_cluster.streams import forks, read, retention, seek
+from durable_streams_cluster.streams.metadata import InheritedSegment, StreamMeta, StreamRef
+from durable_streams_cluster.streams.view import Record, limit_records
+
+SLICE_RECORDS = 250
+"""Number of records that a query reads before it yields to the event loop; about two milliseconds of work."""
+MAX_RUNNING = 2
+"""Maximum number of queries per size class that run at the same time."""
+
+
+class ReadRecords(msgspec.Struct, frozen=True, array_like=True, tag=1):
+    """Read from byte ``start`` to ``end``, or until a limit is reached. The first append is always included."""
+
+    start: int
+    end: int
+    max_bytes: int
+    max_appends: int
+
+
+class FindBoundary(msgspec.Struct, frozen=True, array_like=True, tag=2):
+    """Find the last append boundary at or before byte ``position``."""
+
+    position: int
+
+
+class FindByCount(msgspec.Struct, frozen=True, array_like=True, tag=3):
+    """Run ``seek.find_by_count``."""
+
+    end: int
+    count: int
+    max_bytes: int
+    size: int
+
+
+class FindByTime(msgspec.Struct, frozen=True, array_like=True, tag=4):
+    """Run ``seek.find_by_time``."""
+
+    unix_ms: int
+
+
+class FindForkPoint(msgspec.Struct, frozen=True, array_like=True, tag=5):
+    """Run ``forks.find_fork_point``."""
+
+    start: int
+    sub_offset: int
+
+
+Operation = ReadRecords | FindBoundary | FindByCount | FindByTime | FindForkPoint
+
+
+class Query(msgspec.Struct, frozen=True, array_like=True):
+    """An operation on one inherited segment."""
+
+    segment: InheritedSegment
+    head: int
+    """The first byte position of the segment that the fork retains. Earlier records may be gone."""
+    generation: int
+    """The generation of the segment's last byte. After an unsafe recovery, other data may be at the same position."""
+    operation: Operation
+
+    @property
+    def work_bytes(self) -> int:
+        """An estimate of the data that the operation reads."""
+        match self.operation:
+            case ReadRecords(start=start, end=end, max_bytes=max_bytes):
+                return min(end - start, max_bytes)
+            case FindByCount(end=end, max_bytes=max_bytes):
+                return min(end - self.head, max_bytes)
+            case FindForkPoint(start=start, sub_offset=sub_offset) if sub_offset:
+                return self.segment.hi - start
+            case _:
+                return 0
+
+
+class Answer(msgspec.Struct, frozen=True, array_like=True):
+    """The result of a query."""
+
+    position: int = 0
+    """The byte position that a search found, or up to which ``records`` cover the segment."""
+    count: int = 0
+    """The number of appends in ``records``, or ``CountResult.remaining``."""
+    size: int = 0
+    """The size of ``records`` in bytes, or ``CountResult.size``."""
+    records: tuple[Record, ...] = ()
+    is_missing: bool = False
+    """Whether the shard does not have the segment, even after a read barrier."""
+
+
+QUERY_SEGMENT = Method("service.query_segment", Query, Answer)
+
+
+class SegmentServer:
+    """The handler of ``QUERY_SEGMENT``."""
+
+    def __init__(self, group: GroupHandle, read_barrier: Callable[[], Awaitable[None]]) -> None:
+        self._group = group
+        self._view = group.view
+        self._read_barrier = read_barrier
+        self._slots = WorkQueue(MAX_RUNNING)
+
+    async def answer(self, query: Query) -> Answer:
+        """Run a query in slices, between which other tasks run.
+
+        Raises:
+            Unavailable: This replica lacks the segment and cannot confirm that it is up to date.
+        """
+        try:
+            if self._find_segment(query) is None:
+                await self._read_barrier()
+            async with self._slots.slot(query.work_bytes):
+                steps = None
+                # Check before every slice: if the fork is deleted, its pin no longer protects the records.
+                while (meta := self._find_segment(query)) is not None:
+                    steps = steps or self._run(query.segment.ref, meta, query.operation)
+                    try:
+                        next(steps)
+                    except StopIteration as stop:
+                        return cast("Answer", stop.value)
+                    await asyncio.sleep(0)
+        except StorageError as error:
+            self._group.fail(error)
+            raise Unavailable("this node has failed and is stopping") from error
+        return Answer(is_missing=True)
+
+    def _find_segment(self, query: Query) -> StreamMeta | None:
+        """Return the ancestor's metadata with head and tail narrowed to the segment, or None if records are missing."""
+        segment, head = query.segment, query.head
+        meta = self._view.meta(segment.ref)
+        if meta is None or meta.tail < segment.hi or meta.offset_at(segment.hi).generation != query.generation:
+            return None
+        if segment.compacted_prefix is not None:
+            is_stored = meta.compacted_prefix_id == segment.compacted_prefix.id
+        else:
+            has_gap = any(gap.after < segment.hi and head < gap.upto for gap in meta.gaps)
+            is_stored = meta.dropped_upto <= head and not has_gap
+        return replace(meta, head=head, tail=segment.hi) if is_stored else None
+
+    def _run(self, ref: StreamRef, meta: StreamMeta, operation: Operation) -> Generator[None, None, Answer]:
+        view = self._view
+        match operation:
+            case ReadRecords():
+                return (yield from self._read_records(ref, meta, operation))
+            case FindBoundary(position=position):
+                return Answer(retention.last_boundary(view, ref, meta, position))
+            case FindByCount(end=end, count=count, max_bytes=max_bytes, size=size):
+                found = yield from seek.find_by_count(
+                    view, ref, meta, end=end, count=count, max_bytes=max_bytes, size=size
+                )
+                return Answer(found.position, found.remaining, found.size)
+            case FindByTime(unix_ms=unix_ms):
+                # The fork has an append that is new enough, even if the ancestor has none.
+                meta = replace(meta, appended_wall_ms=max(meta.appended_wall_ms, unix_ms))
+                return Answer((yield from seek.find_by_time(view, ref, meta, unix_ms)))
+            case FindForkPoint(start=start, sub_offset=sub_offset):
+                point = yield from forks.find_fork_point(view, ref, meta, start, sub_offset)
+                return Answer(point.position)
+            case _:
+                assert_never(operation)
+
+    def _read_records(self, ref: StreamRef, meta: StreamMeta, request: ReadRecords) -> Generator[None, None, Answer]:
+        records: list[Record] = []
+        position, count, size = request.start, 0, 0
+        for record in limit_records(read.records(self._view, ref, meta, position, request.end), request.max_bytes):
+            records.append(record)
+            position, count, size = record.end, count + len(record.boundaries) + 1, size + len(record.body)
+            if count >= request.max_appends:
+                break
+            if len(records) % SLICE_RECORDS == 0:
+                yield
+        # Compaction may have removed all records between the last one and the end of the range.
+        may_be_empty = position < request.end <= meta.own_start
+        if may_be_empty and next(read.records(self._view, ref, meta, position, request.end), None) is None:
+            position = request.end
+        return Answer(position, count, size, tuple(records))
