@@ -215,7 +215,16 @@ class NodeProcess:
         documents = DocumentCompactor(self.driver.group, merger, YJS_COMPACTION_BYTES, 1 << 20)
         rng = Random(node.random.getrandbits(62))
         subscription_feature = SubscriptionComponents(
-            self.driver.group, self.streams, SimWebhookClient(self), None, LIMITS, clock, rng, self.metrics
+            self.driver.group,
+            self.streams,
+            SimWebhookClient(self),
+            None,
+            LIMITS,
+            clock,
+            rng,
+            self.metrics,
+            router=self.streams,
+            shards=SingleShardCalls(),
         )
         self.subscriptions = JsonHandler(subscription_feature.api)
         self._background_tasks = BackgroundTasks(

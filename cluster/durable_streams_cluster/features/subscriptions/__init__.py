@@ -4,10 +4,13 @@ Each subscription is stored as a log of changes in a reserved stream.
 
 - ``errors``, ``model``, ``leases``, ``patterns``, ``validation``: values and rules, without I/O.
 - ``index``, ``service``, ``compactor``: the in-memory state, compare-and-append changes to it, and log compaction.
+- ``quota``: the limits on subscriptions and links, per owner and in total.
+- ``catalog``, ``watch_client``, ``watch_server``, ``wake_streams``, ``shard_calls``: streams on other shards.
 - ``pacer``: the bound on the work of all of these, and its fair division among owners.
 - ``dispatcher``, ``limiter``, ``webhooks``, ``signing``: the leader's delivery of wakes.
 - ``authorization``: the scopes that callers need, and suspension after revocation.
-- ``interface``: the typed API. ``handlers`` implements it on a node, and ``remote`` on a gateway.
+- ``interface``: the typed API. ``handlers`` implements it for one shard, ``forwarding`` for all shards, and ``remote``
+  on a gateway.
 - ``routes`` and ``schemas`` expose that API over HTTP, and ``servicer`` over gRPC. ``openapi`` describes the former.
 - ``wiring``: the feature's entry point.
 

@@ -14,6 +14,7 @@ from random import Random
 from typing import NamedTuple, Protocol
 
 from durable_streams_client.types import DeliveryFailure
+from durable_streams_cluster.api.interface import StreamService
 from durable_streams_cluster.api.validation import BadRequest
 from durable_streams_cluster.common.clock import Clock
 from durable_streams_cluster.common.errors import ClusterError
@@ -28,9 +29,9 @@ from durable_streams_cluster.features.subscriptions.leases import Lease, Wake
 from durable_streams_cluster.features.subscriptions.limiter import ConcurrencyLimiter, KeyLimit
 from durable_streams_cluster.features.subscriptions.model import Change, StreamProgress
 from durable_streams_cluster.features.subscriptions.pacer import Pacer
-from durable_streams_cluster.features.subscriptions.service import JSON, SubscriptionService
+from durable_streams_cluster.features.subscriptions.service import JSON, MAX_STREAMS_PER_WAKE, SubscriptionService
 from durable_streams_cluster.features.subscriptions.signing import DAY_MS, Keyring
-from durable_streams_cluster.service.local import LocalStreamService
+from durable_streams_cluster.features.subscriptions.wake_streams import WakeStreamRegistry
 from durable_streams_cluster.streams.commands import Append
 from durable_streams_cluster.streams.outcomes import Appended, NotFound, Outcome
 from durable_streams_cluster.telemetry.metrics import EXTERNAL_BUCKETS_S, Histogram, Metric, Metrics, counter, gauge
@@ -133,7 +134,8 @@ class WakeDispatcher:
         self,
         *,
         group: GroupHandle,
-        streams: LocalStreamService,
+        streams: StreamService,
+        wake_streams: WakeStreamRegistry,
         service: SubscriptionService,
         authorizer: SubscriptionAuthorizer,
         pacer: Pacer,
@@ -145,6 +147,7 @@ class WakeDispatcher:
     ) -> None:
         self._group = group
         self._streams = streams
+        self._wake_streams = wake_streams
         self._service = service
         self._index = service.index
         self._authorizer = authorizer
@@ -344,6 +347,7 @@ class WakeDispatcher:
         """Append a wake event to the wake stream, and schedule a retry if the stream rejects it."""
         wake_stream = subscription.checked_definition.spec.wake_stream
         assert wake_stream is not None
+        await self._wake_streams.register(subscription)
         event = schemas.encode_wake_event(subscription.id, path, lease.generation, self._clock.wall_ms())
         result: Outcome | BadRequest
         try:
@@ -379,6 +383,7 @@ class WakeDispatcher:
         try:
             async with self._limiter.acquire(*key_limits):
                 # Collect the work only now, so that a queued request holds no memory.
+                await self._service.watches.refresh(subscription, MAX_STREAMS_PER_WAKE)
                 await self._pacer.acquire(subscription.owner, self._service.count_work(subscription))
                 if not self._should_dispatch(subscription) or subscription.lease.wake != lease.wake:
                     return  # While this request was queued, its wake ended or leadership moved.

@@ -18,7 +18,7 @@ from durable_streams_client.types import (
     SubscriptionSpec,
 )
 from durable_streams_cluster.common.clock import Clock
-from durable_streams_cluster.common.errors import Unavailable
+from durable_streams_cluster.common.errors import ClusterError, Unavailable
 from durable_streams_cluster.common.text import quote_value
 from durable_streams_cluster.features.subscriptions import leases, validation
 from durable_streams_cluster.features.subscriptions.authorization import Subscriber, SubscriptionAuthorizer
@@ -29,6 +29,7 @@ from durable_streams_cluster.features.subscriptions.model import Definition
 from durable_streams_cluster.features.subscriptions.pacer import Pacer
 from durable_streams_cluster.features.subscriptions.service import SubscriptionService
 from durable_streams_cluster.features.subscriptions.signing import Keyring
+from durable_streams_cluster.features.subscriptions.wake_streams import WakeStreamRegistry
 
 MAX_LISTED_STREAMS = 10_000
 """Maximum number of streams that one ``SubscriptionInfo`` lists."""
@@ -37,7 +38,7 @@ MAX_BACKLOG_LOOKUPS = 2_000
 
 
 class LocalSubscriptions:
-    """Implementation of ``SubscriptionApi`` on the local replica."""
+    """Implementation of ``SubscriptionApi`` for the subscriptions of this node's shard."""
 
     def __init__(
         self,
@@ -46,6 +47,7 @@ class LocalSubscriptions:
         authorizer: SubscriptionAuthorizer,
         pacer: Pacer,
         keys: Keyring,
+        wake_streams: WakeStreamRegistry,
         is_webhook_allowed: Callable[[str], bool],
         max_path_bytes: int,
         clock: Clock,
@@ -54,6 +56,7 @@ class LocalSubscriptions:
         self._authorizer = authorizer
         self._pacer = pacer
         self._keys = keys
+        self._wake_streams = wake_streams
         self._is_webhook_allowed = is_webhook_allowed
         self._max_path_bytes = max_path_bytes
         self._clock = clock
@@ -81,7 +84,10 @@ class LocalSubscriptions:
         created = await self._service.create(name, canonical_spec, base_url, caller.name, caller.credential)
         if created:
             with errors_as_unknown_outcome():
-                return await self._describe(caller, await self._service.get(name)), True
+                subscription = await self._service.get(name)
+                with suppress(ClusterError):  # The dispatcher tries again before the first wake event.
+                    await self._wake_streams.register(subscription)
+                return await self._describe(caller, subscription), True
         subscription = await self._service.get(name)
         may_adopt = subscription.checked_definition.spec == canonical_spec and caller.owns(subscription)
         if may_adopt and (subscription.owner == caller.name or await self._authorizer.is_suspended(subscription)):
@@ -108,6 +114,7 @@ class LocalSubscriptions:
         if definition is None:
             raise SubscriptionError("CONFLICT", "the subscription was deleted during the request; retry it")
         await self._authorizer.check_may_access(caller, subscription)
+        await self._service.watches.flush([subscription])
         info = await self._summarize(caller, subscription, definition, MAX_BACKLOG_LOOKUPS)
         with_matches = pattern is not None and caller.may_list(pattern)
         streams: list[LinkedStream] = []
@@ -133,7 +140,7 @@ class LocalSubscriptions:
         subscription that one of them has just created.
         """
         caller, index = Subscriber(principal), self._service.index
-        await self._service.find("")
+        await self._service.read_barrier()
         await (index.catch_up_all() if caller.scopes.is_admin else index.catch_up_owner(caller.name))
         await self._pacer.acquire(caller.name, len(index.by_name) // 50)  # Sorting.
         visible = []
@@ -144,6 +151,7 @@ class LocalSubscriptions:
                 continue
             if await self._authorizer.covers(caller.scopes, subscription, caller.name):
                 visible.append((subscription, definition))
+        await self._service.watches.flush(subscription for subscription, _ in visible)
         summaries = []
         for subscription, definition in visible:
             await self._pacer.acquire(caller.name)

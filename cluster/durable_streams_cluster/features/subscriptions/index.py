@@ -4,28 +4,32 @@ Every node maintains the index from its local replica, so a new leader does not 
 through two stages. A shared queue finds the owners that a changed path may concern, with a few lookups by prefix. Each
 owner's own queue then reads logs, scans streams and matches patterns. An owner with large or many subscriptions
 therefore delays only itself.
+
+Streams on other shards reach the index as notices (``watch_client``). It keeps the state of such a stream only while
+the stream has pending work.
 """
 
 import asyncio
 from collections import Counter, OrderedDict
-from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Iterator
+from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Iterator, Mapping
 from functools import partial
 from itertools import islice
-from typing import Generic, TypeVar
+from typing import Generic, NamedTuple, TypeVar
 from weakref import WeakValueDictionary
 
 from msgspec.structs import replace
 
 from durable_streams_cluster.api.interface import Page
+from durable_streams_cluster.api.shards import ShardCalls
 from durable_streams_cluster.auth.scopes import Scopes
 from durable_streams_cluster.common.limits import RESERVED_PREFIX
 from durable_streams_cluster.driver.handle import GroupHandle
 from durable_streams_cluster.features.subscriptions import model
-from durable_streams_cluster.features.subscriptions.model import Change, Definition, Link, Subscription
+from durable_streams_cluster.features.subscriptions.model import Change, Definition, StreamState, Subscription
 from durable_streams_cluster.features.subscriptions.pacer import Pacer, match_units
 from durable_streams_cluster.features.subscriptions.patterns import Pattern, candidate_prefixes
 from durable_streams_cluster.service.local import LocalStreamService
-from durable_streams_cluster.streams.metadata import StreamMeta, StreamRef
+from durable_streams_cluster.streams.metadata import StreamRef
 from durable_streams_cluster.streams.offsets import START, Offset
 from durable_streams_cluster.telemetry.supervisor import RESTART_DELAY_S
 
@@ -41,10 +45,41 @@ _SHARED_WORK = RESERVED_PREFIX
 T = TypeVar("T")
 
 
+class Target(NamedTuple):
+    """A pattern or a single path that a subscription follows."""
+
+    text: str
+    is_pattern: bool
+
+
+class StreamObserver:
+    """A target of another shard's subscriptions. ``on_change`` receives each changed path that matches it."""
+
+    __slots__ = ("key", "on_change", "owner", "pattern")
+
+    def __init__(self, target: Target, owner: str | None, on_change: Callable[[str], None]) -> None:
+        self.pattern = Pattern(target.text) if target.is_pattern else None
+        self.key = target.text if self.pattern is None else f"{self.pattern.prefix}/"
+        self.owner = owner
+        self.on_change = on_change
+
+
 class IndexedSubscription(Subscription):
     """A subscription together with its log position and its pending streams."""
 
-    __slots__ = ("coverage_cache", "explicit_paths", "log_path", "offset", "owner", "pattern", "pending", "ref")
+    __slots__ = (
+        "__weakref__",
+        "coverage_cache",
+        "explicit_paths",
+        "log_path",
+        "offset",
+        "owner",
+        "pattern",
+        "pending",
+        "ref",
+        "remote_resets",
+        "remote_streams",
+    )
 
     def __init__(self, name: str, ref: StreamRef, owner: str | None) -> None:
         super().__init__(name)
@@ -60,6 +95,10 @@ class IndexedSubscription(Subscription):
         """Paths of the explicitly linked streams, as an ordered set."""
         self.pending: OrderedDict[str, None] = OrderedDict()
         """Paths of the streams with unacknowledged data, in order of discovery."""
+        self.remote_streams: dict[str, StreamState] = {}
+        """The last reported state of each pending stream that is on another shard."""
+        self.remote_resets = 0
+        """Number of times that ``remote_streams`` had to be rebuilt. It is incomplete until the next flush."""
         self.coverage_cache: dict[Scopes, bool] = {}
         """Cache of whether given scopes cover the subscription. A change of the links replaces the dictionary."""
 
@@ -68,6 +107,9 @@ class IndexedSubscription(Subscription):
         """The definition, for callers that know that the subscription has been fully created."""
         assert self.definition is not None
         return self.definition
+
+
+_Watcher = IndexedSubscription | StreamObserver
 
 
 class _UpdateQueue(Generic[T]):
@@ -129,10 +171,12 @@ class _UpdateQueue(Generic[T]):
 class SubscriptionIndex:
     """Index that follows the subscription logs and tracks which streams have pending work."""
 
-    def __init__(self, group: GroupHandle, streams: LocalStreamService, pacer: Pacer) -> None:
+    def __init__(self, group: GroupHandle, streams: LocalStreamService, shards: ShardCalls, pacer: Pacer) -> None:
         self._group = group
         self._view = group.view
         self._streams = streams
+        self._shards = shards
+        self._is_sharded = shards.slots.shard_count > 1
         self._pacer = pacer
         self.by_name: dict[str, IndexedSubscription] = {}
         """All subscriptions that have a log, including those whose creation is incomplete."""
@@ -140,8 +184,10 @@ class SubscriptionIndex:
         """The same subscriptions, by owner and name."""
         self.on_change: list[Callable[[IndexedSubscription], object]] = []
         """Callbacks to invoke with a subscription whenever it changes or is removed."""
-        self._watchers: dict[str, dict[str | None, dict[IndexedSubscription, None]]] = {}
-        """Subscriptions by key and owner. A key is an explicitly linked path, or a pattern's prefix plus ``/``."""
+        self.on_target: list[Callable[[IndexedSubscription, Target, bool], object]] = []
+        """Callbacks to invoke when a subscription starts (True) or stops (False) following a target."""
+        self._watchers: dict[str, dict[str | None, dict[_Watcher, None]]] = {}
+        """Watchers by key and owner. A key is an explicitly linked path, or a pattern's prefix plus ``/``."""
         self._shared_queue = _UpdateQueue[str | None](self._route, self._on_failure)
         """Changed paths. None requests a rebuild."""
         self._owner_queues: WeakValueDictionary[str | None, _UpdateQueue[str | IndexedSubscription]] = (
@@ -149,26 +195,27 @@ class SubscriptionIndex:
         )
         """Changed paths and subscriptions, by owner. A queue exists for as long as its task runs."""
         self._wake_streams: Counter[str] = Counter()
-        """Number of subscriptions that use each wake stream, by path."""
+        """Number of subscriptions that use each of this shard's wake streams, by path."""
         self._wakeup = asyncio.Event()
         self._has_failed = False
-        self._rebuild_count = 0
+        self.rebuild_count = 0
+        """Increases whenever changes may have gone unreported to the watchers."""
         self._schedule_rebuild()
         group.notifier.subscribe(self._on_changes)
         group.notifier.subscribe_to_resets(self._schedule_rebuild)
 
     def _on_changes(self, paths: Collection[str], _: object) -> None:
         for path in paths:
-            if self.by_name or path.startswith(LOG_PREFIX):
+            if self._watchers or path.startswith(LOG_PREFIX):
                 self._on_stream_changed(path)
 
     def _on_stream_changed(self, path: str) -> None:
-        if path.startswith(LOG_PREFIX) or (self.by_name and not path.startswith(RESERVED_PREFIX)):
+        if path.startswith(LOG_PREFIX) or (self._watchers and not path.startswith(RESERVED_PREFIX)):
             self._shared_queue.put(path)
             self._wakeup.set()
 
     def _schedule_rebuild(self) -> None:
-        self._rebuild_count += 1
+        self.rebuild_count += 1
         self._shared_queue.put(None)
         self._wakeup.set()
 
@@ -177,7 +224,8 @@ class SubscriptionIndex:
         self._has_failed = True
         self._wakeup.set()
 
-    def _scan_paths(self, prefix: str) -> Iterator[str]:
+    def scan_paths(self, prefix: str) -> Iterator[str]:
+        """Yield the paths on this shard that start with ``prefix``, in order. The caller paces the scan."""
         after = ""
         while paths := self._view.paths(prefix, after, SCAN_BATCH):
             yield from paths
@@ -213,8 +261,8 @@ class SubscriptionIndex:
 
     async def _catch_up(self, get_owners: Callable[[], list[str | None]]) -> None:
         rebuild_count = None
-        while rebuild_count != self._rebuild_count:  # A rebuild empties the index that the caller has waited for.
-            rebuild_count = self._rebuild_count
+        while rebuild_count != self.rebuild_count:  # A rebuild empties the index that the caller has waited for.
+            rebuild_count = self.rebuild_count
             await self._shared_queue.join()
             for owner in get_owners():
                 if (queue := self._owner_queues.get(owner)) is not None:
@@ -238,7 +286,7 @@ class SubscriptionIndex:
         for subscription in list(self.by_name.values()):
             await self._pacer.acquire(_SHARED_WORK)
             self._remove(subscription)
-        for path in self._scan_paths(LOG_PREFIX):
+        for path in self.scan_paths(LOG_PREFIX):
             await self._pacer.acquire(_SHARED_WORK)
             self._route_log(path)
 
@@ -270,7 +318,7 @@ class SubscriptionIndex:
         queue.put(item)
         queue.start()
 
-    def _find_watchers(self, path: str) -> list[dict[str | None, dict[IndexedSubscription, None]]]:
+    def _find_watchers(self, path: str) -> list[dict[str | None, dict[_Watcher, None]]]:
         keys = (path, *(f"{prefix}/" for prefix in candidate_prefixes(path)))
         return [self._watchers[key] for key in keys if key in self._watchers]
 
@@ -340,38 +388,44 @@ class SubscriptionIndex:
                 return changes, offset
 
     async def matching_paths(self, pattern: Pattern, owner: str | None) -> AsyncIterator[str]:
-        """Yield the paths of the streams that match a pattern. The scan counts as work of ``owner``."""
+        """Yield the paths of this shard's streams that match a pattern. The scan counts as work of ``owner``."""
         await self._pacer.acquire(owner, 10)  # Fetching the first batch.
-        for path in self._scan_paths(pattern.prefix):
+        for path in self.scan_paths(pattern.prefix):
             await self._pacer.acquire(owner, match_units(path))
             if pattern.matches(path) and not path.startswith(RESERVED_PREFIX):
                 yield path
 
     def _index_spec(self, subscription: IndexedSubscription) -> None:
         spec = subscription.checked_definition.spec
+        subscription.remote_resets += 1
         if spec.pattern is not None:
             subscription.pattern = Pattern(spec.pattern)
             self._watch(f"{subscription.pattern.prefix}/", subscription)
-        if spec.wake_stream is not None:
-            self._wake_streams[spec.wake_stream] += 1
-            self._on_stream_changed(spec.wake_stream)  # Patterns no longer match this stream, so re-evaluate it.
+            self._notify_target(subscription, Target(spec.pattern, is_pattern=True), is_followed=True)
+        if spec.wake_stream is not None and self.is_local(spec.wake_stream):
+            self.count_wake_stream(spec.wake_stream, 1)
+
+    def count_wake_stream(self, path: str, change: int) -> None:
+        """Record that one more (1) or one fewer (-1) subscription uses a path on this shard as its wake stream."""
+        self._wake_streams[path] += change
+        if not self._wake_streams[path]:
+            del self._wake_streams[path]
+        self._on_stream_changed(path)  # Patterns may have started or stopped matching it.
 
     def _unindex(self, subscription: IndexedSubscription) -> None:
         """Remove a subscription's pattern, links and wake stream from the index, and clear its definition."""
-        if subscription.pattern is not None:
-            self._unwatch(f"{subscription.pattern.prefix}/", subscription)
-        if (
-            subscription.definition is not None
-            and (wake_stream := subscription.definition.spec.wake_stream) is not None
-        ):
-            self._wake_streams[wake_stream] -= 1
-            if not self._wake_streams[wake_stream]:
-                del self._wake_streams[wake_stream]
-                self._on_stream_changed(wake_stream)
+        if subscription.definition is not None:
+            spec = subscription.definition.spec
+            if subscription.pattern is not None and spec.pattern is not None:
+                self._unwatch(f"{subscription.pattern.prefix}/", subscription)
+                self._notify_target(subscription, Target(spec.pattern, is_pattern=True), is_followed=False)
+            if spec.wake_stream is not None and self.is_local(spec.wake_stream):
+                self.count_wake_stream(spec.wake_stream, -1)
         subscription.links, subscription.definition, subscription.pattern = {}, None, None
         for path in list(subscription.explicit_paths):
             self._update_explicit_link(subscription, path)
         subscription.pending.clear()
+        subscription.remote_streams.clear()
 
     def _update_explicit_link(self, subscription: IndexedSubscription, path: str) -> None:
         """Update the index of explicit links for one subscription and path."""
@@ -386,59 +440,129 @@ class SubscriptionIndex:
         else:
             del subscription.explicit_paths[path]
             self._unwatch(path, subscription)
+        self._notify_target(subscription, Target(path, is_pattern=False), is_followed=is_explicit)
 
-    def _watch(self, key: str, subscription: IndexedSubscription) -> None:
-        self._watchers.setdefault(key, {}).setdefault(subscription.owner, {})[subscription] = None
+    def _watch(self, key: str, watcher: _Watcher) -> None:
+        self._watchers.setdefault(key, {}).setdefault(watcher.owner, {})[watcher] = None
 
-    def _unwatch(self, key: str, subscription: IndexedSubscription) -> None:
+    def _unwatch(self, key: str, watcher: _Watcher) -> None:
         by_owner = self._watchers[key]
-        del by_owner[subscription.owner][subscription]
-        if not by_owner[subscription.owner]:
-            del by_owner[subscription.owner]
+        del by_owner[watcher.owner][watcher]
+        if not by_owner[watcher.owner]:
+            del by_owner[watcher.owner]
         if not by_owner:
             del self._watchers[key]
 
+    def _find_owner_watchers(self, owner: str | None, path: str) -> list[_Watcher]:
+        return [watcher for watchers in self._find_watchers(path) for watcher in watchers.get(owner, ())]
+
     async def _refresh_stream(self, owner: str | None, path: str) -> None:
-        """Re-evaluate a changed stream for every subscription of ``owner`` that may cover it."""
-        for subscription in [entry for watchers in self._find_watchers(path) for entry in watchers.get(owner, ())]:
+        """Re-evaluate a changed stream for every watcher of ``owner`` that may cover it."""
+        for watcher in self._find_owner_watchers(owner, path):
             await self._pacer.acquire(owner)
-            is_affected = path in subscription.pending or self.covers(subscription, path)
-            if is_affected and self.refresh_pending(subscription, path):
-                self._notify(subscription)
+            if isinstance(watcher, StreamObserver):
+                if watcher.pattern is None or watcher.pattern.matches(path):
+                    watcher.on_change(path)
+            elif (path in watcher.pending or self.covers(watcher, path)) and self.refresh_pending(watcher, path):
+                self._notify(watcher)
+
+    def _notify_target(self, subscription: IndexedSubscription, target: Target, *, is_followed: bool) -> None:
+        for callback in self.on_target:
+            callback(subscription, target, is_followed)
 
     def _notify(self, subscription: IndexedSubscription) -> None:
         for callback in self.on_change:
             callback(subscription)
 
+    # -------------------------------------------------------------------------------------------------- other shards
+
+    def add_observer(self, observer: StreamObserver) -> None:
+        """Start reporting changes to an observer, through its owner's queue."""
+        self._watch(observer.key, observer)
+
+    def remove_observer(self, observer: StreamObserver) -> None:
+        """Stop reporting changes to an observer."""
+        self._unwatch(observer.key, observer)
+
+    async def apply_notice(self, owner: str | None, path: str, stream: StreamState | None, next_stream_id: int) -> None:
+        """Apply the state of a stream on another shard to the subscriptions of ``owner``.
+
+        ``stream`` is None if the stream does not exist. A cursor whose stream ID is at least ``next_stream_id`` belongs
+        to a stream that was created after that observation, and is kept.
+        """
+        await self._pacer.acquire(owner, match_units(path))
+        for watcher in self._find_owner_watchers(owner, path):
+            await self._pacer.acquire(owner)
+            if isinstance(watcher, StreamObserver):
+                continue
+            link = watcher.links.get(path)
+            if stream is not None:
+                watcher.remote_streams[path] = stream
+            else:
+                watcher.remote_streams.pop(path, None)
+                if link is not None and not link.explicit and link.stream_id < next_stream_id:
+                    del watcher.links[path]
+            if self.refresh_pending(watcher, path):
+                self._notify(watcher)
+
+    async def forget_shard(self, subscription: IndexedSubscription, shard: int) -> None:
+        """Withdraw the pending work on a shard that no longer reports changes. The cursors are kept."""
+        subscription.remote_resets += 1
+        for path in list(subscription.remote_streams):
+            await self._pacer.acquire(subscription.owner)
+            if self._shards.slots.shard_of(path) == shard:
+                subscription.remote_streams.pop(path, None)
+                self.refresh_pending(subscription, path)
+        self._notify(subscription)
+
     # ------------------------------------------------------------------------------------------------------- queries
+
+    def is_local(self, path: str) -> bool:
+        """Return whether a path belongs to this shard."""
+        return not self._is_sharded or self._shards.slots.shard_of(path) == self._shards.shard
+
+    def lookup(self, path: str, remote: Mapping[str, StreamState | None]) -> StreamState | None:
+        """Return a stream's state from the local replica, or from ``remote`` if it belongs to another shard."""
+        return self.lookup_local(path) if self.is_local(path) else remote.get(path)
+
+    def lookup_local(self, path: str) -> StreamState | None:
+        """Return the state of a stream on this shard, or None if it does not exist."""
+        stream = self._streams.expiry.lookup_local(path)
+        if not isinstance(stream, tuple):
+            return None
+        ref, meta = stream
+        fork_position = meta.parent.fork_position if meta.parent is not None else 0
+        return StreamState(ref.id, meta.head, meta.tail, fork_position, meta.generations, path in self._wake_streams)
 
     def contains(self, subscription: IndexedSubscription) -> bool:
         """Return whether a subscription is still the current one under its name."""
         return self.by_name.get(subscription.id) is subscription
 
-    def covers(self, subscription: IndexedSubscription, path: str) -> bool:
+    def covers(self, subscription: IndexedSubscription, path: str, stream: StreamState | None = None) -> bool:
         """Return whether a path is linked explicitly or by pattern. The stream does not have to exist."""
-        return path in subscription.explicit_paths or self.matches_pattern(subscription, path)
+        return path in subscription.explicit_paths or self.matches_pattern(subscription, path, stream)
 
-    def matches_pattern(self, subscription: IndexedSubscription, path: str) -> bool:
+    def matches_pattern(self, subscription: IndexedSubscription, path: str, stream: StreamState | None = None) -> bool:
         """Return whether the subscription's pattern matches a path.
 
-        Wake streams never match. Otherwise, two subscriptions to ``**`` would wake each other in an endless loop.
+        Wake streams never match. Otherwise, two subscriptions to ``**`` would wake each other in an endless loop. Only
+        ``stream`` can tell that a path on another shard is a wake stream.
         """
-        if subscription.pattern is None or path in self._wake_streams or path.startswith(RESERVED_PREFIX):
+        is_wake_stream = stream.is_wake_stream if stream is not None else path in self._wake_streams
+        if subscription.pattern is None or is_wake_stream or path.startswith(RESERVED_PREFIX):
             return False
         return subscription.pattern.matches(path)
 
     def refresh_pending(self, subscription: IndexedSubscription, path: str) -> bool:
         """Recompute whether a stream has pending work, and return whether that status changed."""
-        stream, link = self._streams.expiry.lookup_local(path), subscription.links.get(path)
-        if not isinstance(stream, tuple) and link is not None and not link.explicit:
+        stream, link = self.lookup(path, subscription.remote_streams), subscription.links.get(path)
+        if stream is None and link is not None and not link.explicit and self.is_local(path):
             del subscription.links[path]  # A stream that is recreated at this path starts unacknowledged.
         is_pending = (
-            isinstance(stream, tuple)
-            and stream[1].tail > acked_position(link, *stream)
-            and self.covers(subscription, path)
+            stream is not None and stream.tail > stream.acked_position(link) and self.covers(subscription, path, stream)
         )
+        if not is_pending:
+            subscription.remote_streams.pop(path, None)
         if is_pending == (path in subscription.pending):
             return False
         if is_pending:
@@ -457,17 +581,3 @@ class SubscriptionIndex:
             if not self.refresh_pending(subscription, path):
                 break
         return bool(subscription.pending)
-
-
-def acked_position(link: Link | None, ref: StreamRef, meta: StreamMeta) -> int:
-    """Return the byte position up to which a stream needs no processing.
-
-    This covers data that was acknowledged, predates the link, was inherited by a fork, or was trimmed by retention.
-    """
-    return max(meta.head, processed_position(link, ref, meta))
-
-
-def processed_position(link: Link | None, ref: StreamRef, meta: StreamMeta) -> int:
-    """Return ``acked_position`` as it would be without retention."""
-    start = meta.parent.fork_position if meta.parent is not None else 0
-    return max(start, link.acked) if link is not None and link.stream_id == ref.id else start

@@ -12,6 +12,8 @@ import msgspec
 from durable_streams_client.types import PendingStream
 from durable_streams_cluster.auth.credential_ref import CredentialRef
 from durable_streams_cluster.features.subscriptions.leases import Lease
+from durable_streams_cluster.streams.metadata import Generation
+from durable_streams_cluster.streams.offsets import START, Offset
 
 NEVER_ACKED = "-1"
 """The acknowledged offset of a stream in which nothing has been processed yet (PROTOCOL 8)."""
@@ -52,6 +54,54 @@ class Link(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """Acknowledged position, in bytes."""
     explicit: bool = False
     """Whether the stream was linked by its path rather than matched by the pattern."""
+    generation: int = 0
+    """Offset generation of the acknowledged position. The cursor never covers data of a later generation."""
+
+
+class StreamState(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    """The part of a stream's metadata that subscriptions need. Positions are in bytes."""
+
+    id: int
+    head: int
+    tail: int
+    fork_position: int
+    """The end of the inherited data, or 0 if the stream is not a fork."""
+    generations: tuple[Generation, ...]
+    is_wake_stream: bool
+
+    def offset_at(self, position: int) -> Offset:
+        """Return the offset of an append boundary."""
+        for generation in reversed(self.generations):
+            if generation.start < position:
+                return Offset(generation.number, position)
+        return START
+
+    def link_at(self, position: int, *, explicit: bool) -> Link:
+        """Return the link that acknowledges everything up to an append boundary."""
+        return Link(self.id, position, explicit, self.offset_at(position).generation)
+
+    def acked_position(self, link: Link | None) -> int:
+        """Return the position up to which the stream needs no processing.
+
+        This covers data that was acknowledged, predates the link, was inherited by a fork, or was trimmed by retention.
+        """
+        return max(self.head, self.processed_position(link))
+
+    def processed_position(self, link: Link | None) -> int:
+        """Return ``acked_position`` as it would be without retention.
+
+        A restore or an unsafe recovery can take the stream's shard back to before the cursor was stored. New data then
+        reuses acknowledged positions, and a new stream can reuse the ID. All such data is in a later generation than
+        the cursor's (``streams.generations``), so the cursor is clamped to the start of that generation.
+        """
+        if link is None or link.stream_id != self.id:
+            return self.fork_position
+        end = self.tail
+        for generation in reversed(self.generations):
+            if generation.number <= link.generation:
+                break
+            end = generation.start
+        return max(self.fork_position, min(link.acked, end))
 
 
 class StreamProgress(NamedTuple):

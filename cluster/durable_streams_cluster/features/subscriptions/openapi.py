@@ -65,7 +65,7 @@ _SUMMARY = {
         {
             "streams": explain(integer(), "The number of streams that have unacknowledged data."),
             "bytes": explain(integer(), "The size of that data."),
-            "truncated": explain(BOOLEAN, "Whether `bytes` is a lower bound, because there are too many streams."),
+            "truncated": explain(BOOLEAN, "Whether `bytes` is a lower bound, because not every stream was measured."),
         }
     ),
     "status": one_of("active", "failed", "suspended"),

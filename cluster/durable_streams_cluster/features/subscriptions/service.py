@@ -8,9 +8,8 @@ use different nodes.
 import asyncio
 import base64
 import logging
-from collections import Counter
-from collections.abc import AsyncGenerator, Awaitable, Callable, Iterable, Iterator, Sequence
-from contextlib import ExitStack, contextmanager
+from collections.abc import AsyncGenerator, Awaitable, Callable, Iterable, Mapping, Sequence
+from contextlib import ExitStack, aclosing
 from itertools import islice
 from random import Random
 from typing import TypeVar
@@ -22,18 +21,13 @@ from durable_streams_client.types import Backlog, LeaseRef, StreamAck
 from durable_streams_cluster.api.interface import Page
 from durable_streams_cluster.auth.credential_ref import CredentialRef
 from durable_streams_cluster.common.clock import Clock
-from durable_streams_cluster.common.errors import OutcomeUnknown
+from durable_streams_cluster.common.errors import OutcomeUnknown, Unavailable
 from durable_streams_cluster.common.text import quote_value
 from durable_streams_cluster.driver.handle import GroupHandle
 from durable_streams_cluster.features.subscriptions import leases, model
+from durable_streams_cluster.features.subscriptions.catalog import StreamCatalog
 from durable_streams_cluster.features.subscriptions.errors import SubscriptionError, errors_as_unknown_outcome
-from durable_streams_cluster.features.subscriptions.index import (
-    LOG_PREFIX,
-    IndexedSubscription,
-    SubscriptionIndex,
-    acked_position,
-    processed_position,
-)
+from durable_streams_cluster.features.subscriptions.index import LOG_PREFIX, IndexedSubscription, SubscriptionIndex
 from durable_streams_cluster.features.subscriptions.leases import Lease
 from durable_streams_cluster.features.subscriptions.model import (
     NEVER_ACKED,
@@ -42,29 +36,28 @@ from durable_streams_cluster.features.subscriptions.model import (
     Definition,
     Link,
     StreamProgress,
+    StreamState,
     encode,
 )
 from durable_streams_cluster.features.subscriptions.pacer import Pacer
-from durable_streams_cluster.features.subscriptions.patterns import Pattern
+from durable_streams_cluster.features.subscriptions.quota import SubscriptionQuota
+from durable_streams_cluster.features.subscriptions.watch_client import WatchClient
 from durable_streams_cluster.service.local import LocalStreamService
-from durable_streams_cluster.streams import offsets, read
+from durable_streams_cluster.streams import offsets
 from durable_streams_cluster.streams.commands import Append, ConditionalDelete, Create
 from durable_streams_cluster.streams.offsets import Offset
 from durable_streams_cluster.streams.outcomes import Appended, Created
+from durable_streams_cluster.streams.read import OffsetStatus
 
 JSON = "application/json"
-MAX_SUBSCRIPTIONS = 10_000
-"""Maximum number of subscriptions in a cluster."""
-MAX_SUBSCRIPTIONS_PER_OWNER = 1_000
-"""Maximum number of subscriptions of one principal, so that none can use up the cluster's limit."""
-MAX_EXPLICIT_LINKS_PER_OWNER = 50_000
-"""Maximum number of explicit links in all subscriptions of one principal."""
 MAX_EXPLICIT_LINKS = 10_000
 """Maximum number of explicit links per subscription. Every node keeps them in memory."""
 MAX_STREAMS_PER_WAKE = 1_000
 """Maximum number of streams handed to a worker at once. The remaining ones follow in later wakes."""
 MAX_PATH_BYTES_PER_WAKE = 128 * 1024
 """Maximum total size of their paths. The acknowledgement of a wake must fit into one request."""
+DESCRIBE_BATCH = 1_000
+"""Number of explicit links that a listing looks up at once."""
 MAX_ATTEMPTS = 50
 """Maximum number of compare-and-append attempts for one operation."""
 
@@ -88,9 +81,13 @@ class SubscriptionService:
 
     def __init__(
         self,
+        *,
         group: GroupHandle,
         streams: LocalStreamService,
         index: SubscriptionIndex,
+        catalog: StreamCatalog,
+        watches: WatchClient,
+        quota: SubscriptionQuota,
         pacer: Pacer,
         clock: Clock,
         rng: Random,
@@ -105,13 +102,13 @@ class SubscriptionService:
         self._group = group
         self._streams = streams
         self.index = index
+        self._catalog = catalog
+        self.watches = watches
+        self._quota = quota
         self._pacer = pacer
         self._clock = clock
         self._rng = rng
         self._locks: WeakValueDictionary[str, asyncio.Lock] = WeakValueDictionary()
-        self._creates_in_flight: Counter[str | None] = Counter()
-        self._links_in_flight: Counter[str | None] = Counter()
-        """Subscriptions and explicit links that this node is adding, by owner. They count against the limits."""
 
     def now_ms(self) -> int:
         """Return the cluster time in milliseconds."""
@@ -153,35 +150,11 @@ class SubscriptionService:
             # Read the offset before the next await. A later value could lie after the records of a concurrent create,
             # and this snapshot would then overwrite that subscription.
             offset = subscription.offset if subscription is not None else None
-            with self._reserve(owner, subscriptions=int(subscription is None), links=len(spec.streams)):
+            async with self._quota.reserve(owner, subscriptions=int(subscription is None), links=len(spec.streams)):
                 if await self._write_snapshot(LOG_PREFIX + name, offset, definition, owner):
                     await self.index.catch_up(name)
                     return True
         raise _conflict_error()
-
-    @contextmanager
-    def _reserve(self, owner: str | None, *, subscriptions: int = 0, links: int = 0) -> Iterator[None]:
-        """Check additions against the limits of the cluster and the owner, and count them until they are indexed."""
-        in_cluster = len(self.index.by_name) + self._creates_in_flight.total()
-        if subscriptions and in_cluster >= MAX_SUBSCRIPTIONS:
-            message = f"cluster has reached its limit of {MAX_SUBSCRIPTIONS} subscriptions"
-            raise SubscriptionError("TOO_MANY_SUBSCRIPTIONS", message)
-        if owner is not None:
-            owned = self.index.by_owner.get(owner, {}).values()
-            if subscriptions and len(owned) + self._creates_in_flight[owner] >= MAX_SUBSCRIPTIONS_PER_OWNER:
-                message = f"the owner has reached its limit of {MAX_SUBSCRIPTIONS_PER_OWNER} subscriptions"
-                raise SubscriptionError("TOO_MANY_SUBSCRIPTIONS", message)
-            linked = sum(len(subscription.explicit_paths) for subscription in owned) + self._links_in_flight[owner]
-            if links and linked + links > MAX_EXPLICIT_LINKS_PER_OWNER:
-                message = f"an owner can link at most {MAX_EXPLICIT_LINKS_PER_OWNER} streams explicitly; use patterns"
-                raise SubscriptionError("INVALID_REQUEST", message)
-        self._creates_in_flight += Counter({owner: subscriptions})
-        self._links_in_flight += Counter({owner: links})
-        try:
-            yield
-        finally:
-            self._creates_in_flight -= Counter({owner: subscriptions})
-            self._links_in_flight -= Counter({owner: links})
 
     async def _write_snapshot(
         self, log_path: str, offset: Offset | None, definition: Definition, owner: str | None
@@ -216,16 +189,16 @@ class SubscriptionService:
     async def _initial_links(self, spec: CanonicalSpec, owner: str | None) -> dict[str, Link | None]:
         """Link every covered stream at its tail, so that only later appends count as pending work."""
         await self._pacer.acquire(owner, len(spec.streams))
-        links: dict[str, Link | None] = {path: self._link_at_tail(path, explicit=True) for path in spec.streams}
+        remote = await self._catalog.describe_remote(spec.streams, owner)
+        links: dict[str, Link | None] = {
+            path: _link_at_tail(self.index.lookup(path, remote), explicit=True) for path in spec.streams
+        }
         if spec.pattern is not None:
-            async for path in self.index.matching_paths(Pattern(spec.pattern), owner):
-                if path not in links:
-                    links[path] = self._link_at_tail(path, explicit=False)
+            async with aclosing(self._catalog.scan(spec.pattern, owner)) as matches:
+                async for path, stream in matches:
+                    if path not in links:
+                        links[path] = _link_at_tail(stream, explicit=False)
         return links
-
-    def _link_at_tail(self, path: str, *, explicit: bool) -> Link:
-        stream = self._streams.expiry.lookup_local(path)
-        return Link(stream[0].id, stream[1].tail, explicit) if isinstance(stream, tuple) else Link(0, 0, explicit)
 
     async def delete(self, subscription: IndexedSubscription) -> None:
         """Delete exactly this subscription, and no later one with its name.
@@ -236,6 +209,7 @@ class SubscriptionService:
 
     async def link(self, name: str, paths: Sequence[str], owner: str | None, authorize: Authorize) -> None:
         """Link streams explicitly (PROTOCOL 6.4). A new link starts at the tail; an existing one keeps its cursor."""
+        remote = await self._catalog.describe_remote(paths, owner)
 
         def decide(subscription: IndexedSubscription) -> tuple[Change | None, None]:
             links: dict[str, Link | None] = {}
@@ -248,10 +222,11 @@ class SubscriptionService:
                     )
                 if link is not None and link.explicit:
                     continue
-                progress = self.get_progress(subscription, path) if self.index.covers(subscription, path) else None
-                links[path] = (
-                    self._link_at_tail(path, explicit=True) if progress is None else _to_explicit_link(link, progress)
-                )
+                stream = self.index.lookup(path, remote)
+                if self.index.covers(subscription, path, stream):
+                    links[path] = replace(link or Link(0, 0), explicit=True)
+                else:
+                    links[path] = _link_at_tail(stream, explicit=True)
             if len(subscription.explicit_paths) + len(links) > MAX_EXPLICIT_LINKS:
                 message = (
                     f"a subscription can link at most {MAX_EXPLICIT_LINKS} streams explicitly; "
@@ -260,7 +235,7 @@ class SubscriptionService:
                 raise SubscriptionError("INVALID_REQUEST", message)
             return Change(links=links) if links else None, None
 
-        with self._reserve(owner, links=len(paths)):
+        async with self._quota.reserve(owner, links=len(paths)):
             await self.update(name, decide, authorize=authorize, linearizable=True, stream_count=len(paths))
 
     async def unlink(self, name: str, paths: Sequence[str], authorize: Authorize) -> None:
@@ -272,7 +247,7 @@ class SubscriptionService:
                 link = subscription.links.get(path)
                 if link is not None and link.explicit:
                     links[path] = (
-                        Link(link.stream_id, link.acked) if self.index.matches_pattern(subscription, path) else None
+                        replace(link, explicit=False) if self.index.matches_pattern(subscription, path) else None
                     )
             return Change(links=links) if links else None, None
 
@@ -287,8 +262,13 @@ class SubscriptionService:
 
         Returns:
             The lease, the pending streams, and the lease TTL in milliseconds.
+
+        Raises:
+            Unavailable: No work was found, but a shard that may have some did not respond.
         """
-        wake_id = self.new_wake_id()
+        wake_id, flushed = self.new_wake_id(), self.index.by_name.get(name)
+        remote_resets = flushed.remote_resets if flushed is not None else 0
+        is_flushed = flushed is not None and await self.watches.flush([flushed], refresh=MAX_STREAMS_PER_WAKE)
 
         def decide(subscription: IndexedSubscription) -> tuple[Change | None, tuple[Lease, list[StreamProgress], int]]:
             spec = subscription.checked_definition.spec
@@ -297,16 +277,22 @@ class SubscriptionService:
                     "INVALID_REQUEST", "cannot claim a webhook subscription; claims require type pull-wake"
                 )
             has_pending, ttl_ms = self.index.has_pending(subscription), spec.lease_ttl_ms
-            lease = leases.claim(
-                subscription.lease,
-                worker,
-                wake_id,
-                self.now_ms(),
-                ttl_ms,
-                has_pending=has_pending,
-                idempotency_key=idempotency_key,
-                claimant=claimant,
-            )
+            is_complete = is_flushed and subscription is flushed and subscription.remote_resets == remote_resets
+            try:
+                lease = leases.claim(
+                    subscription.lease,
+                    worker,
+                    wake_id,
+                    self.now_ms(),
+                    ttl_ms,
+                    has_pending=has_pending,
+                    idempotency_key=idempotency_key,
+                    claimant=claimant,
+                )
+            except SubscriptionError as error:
+                if error.code == "NO_PENDING_WORK" and not is_complete and self.watches.is_watching(subscription):
+                    raise Unavailable("found no pending work, but not every shard has reported its streams") from None
+                raise
             return Change(lease=lease) if lease != subscription.lease else None, (
                 lease,
                 self.pending_streams(subscription),
@@ -332,15 +318,16 @@ class SubscriptionService:
         Returns:
             Whether the lease ended with work still pending. Until the next wake, a retry of that request succeeds.
         """
+        remote, remote_statuses = await self._catalog.check_remote_acks(acks, self._owner_of(lease.subscription))
 
         def decide(subscription: IndexedSubscription) -> tuple[Change | None, bool]:
             if idempotency_key and subscription.lease.ended_by == idempotency_key:
                 return None, self.index.has_pending(subscription)
             for generation in (token_generation, lease.generation):
                 leases.check_not_fenced(subscription.lease, generation, lease.wake_id)
-            links = self._links_for_acks(subscription, acks)
+            links = self._links_for_acks(subscription, acks, remote, remote_statuses)
             has_pending = any(path not in links for path in subscription.pending) or any(
-                map(self._has_unacked_data, links, links.values())
+                _has_unacked_data(self.index.lookup(path, remote), link) for path, link in links.items()
             )
             if done:
                 return Change(lease=leases.end_wake(subscription.lease, idempotency_key), links=links), has_pending
@@ -349,33 +336,38 @@ class SubscriptionService:
 
         return await self.update(lease.subscription, decide, authorize=authorize, stream_count=len(acks))
 
-    def _has_unacked_data(self, path: str, link: Link | None) -> bool:
-        stream = self._streams.expiry.lookup_local(path)
-        return isinstance(stream, tuple) and acked_position(link, *stream) < stream[1].tail
+    def _owner_of(self, name: str) -> str | None:
+        subscription = self.index.by_name.get(name)
+        return subscription.owner if subscription is not None else None
 
-    def _links_for_acks(self, subscription: IndexedSubscription, acks: Sequence[StreamAck]) -> dict[str, Link | None]:
+    def _links_for_acks(
+        self,
+        subscription: IndexedSubscription,
+        acks: Sequence[StreamAck],
+        remote: Mapping[str, StreamState | None],
+        remote_statuses: Mapping[StreamAck, OffsetStatus | None],
+    ) -> dict[str, Link | None]:
         """Return the links that the acks advance. Acks for deleted streams or earlier offsets are ignored."""
         links: dict[str, Link | None] = {}
         for ack in acks:
             path = ack.path.strip("/")
-            stream = self._streams.expiry.lookup_local(path)
-            if ack.offset == NEVER_ACKED or not isinstance(stream, tuple):
+            stream = self.index.lookup(path, remote)
+            if ack.offset == NEVER_ACKED or stream is None:
                 continue
-            ref, meta = stream
-            if not self.index.covers(subscription, path):
+            if not self.index.covers(subscription, path, stream):
                 continue  # The stream was unlinked after the wake was delivered. The other acks still apply.
             try:
                 offset = offsets.parse(ack.offset)
             except ValueError as error:
                 raise SubscriptionError("INVALID_OFFSET", f"{quote_value(path)}: {error}") from None
-            location = read.classify_offset(self._group.view, ref, meta, offset)
-            if location in (read.OffsetStatus.INSIDE_APPEND, read.OffsetStatus.BEYOND_TAIL):
+            status = remote_statuses[ack] if path in remote else self._catalog.classify_local(path, offset)
+            if status in (OffsetStatus.INSIDE_APPEND, OffsetStatus.BEYOND_TAIL):
                 raise SubscriptionError(
                     "INVALID_OFFSET", f"{quote_value(path)}: offset {offset} is not the end of an append"
                 )
             link = subscription.links.get(path)
-            if location is read.OffsetStatus.BOUNDARY and offset.position > acked_position(link, ref, meta):
-                links[path] = Link(ref.id, offset.position, link is not None and link.explicit)
+            if status is OffsetStatus.BOUNDARY and offset.position > stream.acked_position(link):
+                links[path] = stream.link_at(offset.position, explicit=link is not None and link.explicit)
         return links
 
     def links_for_completed_work(
@@ -385,15 +377,16 @@ class SubscriptionService:
         links: dict[str, Link | None] = {}
         for progress in work:
             path, completed = progress.path, progress.link
-            link, stream = subscription.links.get(path) or Link(0, 0), self._streams.expiry.lookup_local(path)
-            if (
-                not isinstance(stream, tuple)
-                or stream[0].id != completed.stream_id
-                or not self.index.covers(subscription, path)
-            ):
-                continue  # The stream was deleted, recreated or unlinked in the meantime.
-            if link.stream_id != completed.stream_id or link.acked < completed.acked:
-                links[path] = Link(completed.stream_id, completed.acked, link.explicit)
+            link = subscription.links.get(path) or Link(0, 0)
+            if not self.index.covers(subscription, path):
+                continue  # The stream was unlinked in the meantime.
+            # A stream on another shard may be unreachable by now. If it was deleted, its cursor is harmless.
+            if self.index.is_local(path):
+                stream = self.index.lookup_local(path)
+                if stream is None or stream.id != completed.stream_id:
+                    continue
+            if (link.generation, link.acked) < (completed.generation, completed.acked):
+                links[path] = replace(completed, explicit=link.explicit)
         return links
 
     # ---------------------------------------------------------------------------------------------------------- queries
@@ -408,57 +401,42 @@ class SubscriptionService:
         streams: list[StreamProgress] = []
         path_bytes = 0
         for path in islice(subscription.pending, MAX_STREAMS_PER_WAKE):
-            progress = self.get_progress(subscription, path)
-            if progress.is_pending:
+            stream = self.index.lookup(path, subscription.remote_streams)
+            progress = _get_progress(subscription, path, stream)
+            if stream is not None and progress.is_pending:
                 streams.append(progress)
-                self._log_trimmed_work(subscription, path)
+                _log_trimmed_work(subscription, path, stream)
                 path_bytes += len(path.encode())
             if path_bytes >= MAX_PATH_BYTES_PER_WAKE:
                 break
         return streams
-
-    def _log_trimmed_work(self, subscription: IndexedSubscription, path: str) -> None:
-        """Warn if a stream's pending work starts after data that retention removed before it was acknowledged."""
-        stream = self._streams.expiry.lookup_local(path)
-        if not isinstance(stream, tuple):
-            return
-        ref, meta = stream
-        skipped_bytes = meta.head - processed_position(subscription.links.get(path), ref, meta)
-        if skipped_bytes > 0:
-            fields = {"subscription": subscription.id, "stream": path, "skipped_bytes": skipped_bytes}
-            log.warning("unacknowledged data is no longer retained; skipping it", extra={"fields": fields})
-
-    def get_progress(self, subscription: IndexedSubscription, path: str) -> StreamProgress:
-        """Return the subscription's progress in one stream."""
-        stream, link = self._streams.expiry.lookup_local(path), subscription.links.get(path)
-        explicit = link is not None and link.explicit
-        if not isinstance(stream, tuple):
-            return StreamProgress(path, explicit, NEVER_ACKED, "", Link(0, 0, explicit))
-        ref, meta = stream
-        acked = acked_position(link, ref, meta)
-        offset = str(meta.offset_at(acked)) if acked else NEVER_ACKED
-        completed = Link(ref.id, meta.tail, explicit)
-        return StreamProgress(path, explicit, offset, str(meta.tail_offset), completed, max(0, meta.tail - acked))
 
     async def measure_backlog(self, subscription: IndexedSubscription, reader: str | None, max_streams: int) -> Backlog:
         """Return the unacknowledged data, from at most ``max_streams`` lookups. This counts as work of ``reader``."""
         streams, size_bytes = len(subscription.pending), 0
         for path in list(islice(subscription.pending, max_streams)):
             await self._pacer.acquire(reader)
-            size_bytes += self.get_progress(subscription, path).backlog_bytes
-        return Backlog(streams, size_bytes, truncated=streams > max_streams)
+            stream = self.index.lookup(path, subscription.remote_streams)
+            size_bytes += _get_progress(subscription, path, stream).backlog_bytes
+        is_truncated = streams > max_streams or not self.watches.is_synced(subscription)
+        return Backlog(streams, size_bytes, truncated=is_truncated)
 
     async def linked_streams(
         self, subscription: IndexedSubscription, reader: str | None, *, with_matches: bool
     ) -> AsyncGenerator[StreamProgress, None]:
         """Yield the explicit links and, optionally, the matches of the pattern. This counts as work of ``reader``."""
-        for path in list(subscription.explicit_paths):
-            await self._pacer.acquire(reader)
-            yield self.get_progress(subscription, path)
-        if with_matches and subscription.pattern is not None:
-            async for path in self.index.matching_paths(subscription.pattern, reader):
-                if path not in subscription.explicit_paths and self.index.covers(subscription, path):
-                    yield self.get_progress(subscription, path)
+        explicit_paths, definition = list(subscription.explicit_paths), subscription.definition
+        for start in range(0, len(explicit_paths), DESCRIBE_BATCH):
+            paths = explicit_paths[start : start + DESCRIBE_BATCH]
+            remote = await self._catalog.describe_remote(paths, reader)
+            for path in paths:
+                await self._pacer.acquire(reader)
+                yield _get_progress(subscription, path, self.index.lookup(path, remote))
+        if with_matches and definition is not None and definition.spec.pattern is not None:
+            async with aclosing(self._catalog.scan(definition.spec.pattern, reader)) as matches:
+                async for path, stream in matches:
+                    if path not in subscription.explicit_paths and self.index.covers(subscription, path, stream):
+                        yield _get_progress(subscription, path, stream)
 
     # ---------------------------------------------------------------------------------------------------------- changes
 
@@ -535,6 +513,11 @@ class SubscriptionService:
         page = await self._streams.read(subscription.log_path, offset, linearizable=False)
         return isinstance(page, Page) and bool(page.bodies) and model.decode(page.bodies[0])[0].write_id == write_id
 
+    async def read_barrier(self) -> None:
+        """Wait until the index knows every subscription whose creation was acknowledged before this call."""
+        await self._group.read_barrier()
+        await self.index.catch_up("")
+
     async def find(self, name: str) -> IndexedSubscription | None:
         """Return a subscription after a linearizable read, or None if it has no log. Its creation may be incomplete."""
         await self._streams.head(LOG_PREFIX + name)
@@ -564,9 +547,31 @@ def _append_command(log_path: str, change: Change, offset: Offset, write_id: str
     return Append(log_path, JSON, encode(change), False, None, None, offset, is_quota_exempt=not is_growth)
 
 
-def _to_explicit_link(link: Link | None, progress: StreamProgress) -> Link:
-    """Convert a pattern match into an explicit link with the same cursor."""
-    return Link(link.stream_id, link.acked, True) if link is not None else Link(progress.link.stream_id, 0, True)
+def _link_at_tail(stream: StreamState | None, *, explicit: bool) -> Link:
+    return stream.link_at(stream.tail, explicit=explicit) if stream is not None else Link(0, 0, explicit)
+
+
+def _has_unacked_data(stream: StreamState | None, link: Link | None) -> bool:
+    return stream is not None and stream.acked_position(link) < stream.tail
+
+
+def _get_progress(subscription: IndexedSubscription, path: str, stream: StreamState | None) -> StreamProgress:
+    link = subscription.links.get(path)
+    explicit = link is not None and link.explicit
+    if stream is None:
+        return StreamProgress(path, explicit, NEVER_ACKED, "", Link(0, 0, explicit))
+    acked, tail = stream.acked_position(link), stream.offset_at(stream.tail)
+    offset = str(stream.offset_at(acked)) if acked else NEVER_ACKED
+    completed = Link(stream.id, stream.tail, explicit, tail.generation)
+    return StreamProgress(path, explicit, offset, str(tail), completed, stream.tail - acked)
+
+
+def _log_trimmed_work(subscription: IndexedSubscription, path: str, stream: StreamState) -> None:
+    """Warn if a stream's pending work starts after data that retention removed before it was acknowledged."""
+    skipped_bytes = stream.head - stream.processed_position(subscription.links.get(path))
+    if skipped_bytes > 0:
+        fields = {"subscription": subscription.id, "stream": path, "skipped_bytes": skipped_bytes}
+        log.warning("unacknowledged data is no longer retained; skipping it", extra={"fields": fields})
 
 
 def _conflict_error() -> SubscriptionError:

@@ -3,6 +3,8 @@
 The keys are stored in a reserved stream, so all nodes share them and they survive restarts. A key is published a day
 before it starts signing and for a week after it stops. Receivers that cache the key set thus learn a new key in time,
 and can still verify earlier requests.
+
+The key stream is on shard 0. Every other shard stores a copy, so that it can sign and verify while shard 0 is down.
 """
 
 import asyncio
@@ -17,19 +19,22 @@ from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 from cryptography.hazmat.primitives.serialization import Encoding, PublicFormat
 
 from durable_streams_client.types import SigningKey
-from durable_streams_cluster.api.interface import Page, StreamService
-from durable_streams_cluster.common.errors import Unavailable
-from durable_streams_cluster.common.limits import RESERVED_PREFIX
+from durable_streams_cluster.api.interface import Page, ReadRejected, StreamService
+from durable_streams_cluster.common.errors import ClusterError, Unavailable
 from durable_streams_cluster.features.subscriptions.schemas import ALGORITHM, base64url, public_jwk
 from durable_streams_cluster.streams.commands import Append, Create
 from durable_streams_cluster.streams.offsets import START
+from durable_streams_proto.slots import SIGNING_KEY_STREAM
 
-KEY_STREAM = f"{RESERVED_PREFIX}signing-keys"
 JSON = "application/json"
 DAY_MS = 24 * 3_600_000
 ROTATION_MS = 90 * DAY_MS
 """Period during which one key is used for signing."""
 PUBLISH_BEFORE_MS, PUBLISH_AFTER_MS = DAY_MS, 7 * DAY_MS
+ROTATION_RETRY_MS = 60_000
+"""Time for which the cached key stays in use after a failed rotation."""
+COPY_INTERVAL_S = 3600.0
+"""Interval between updates of a shard's copy. It is far below ``PUBLISH_BEFORE_MS``."""
 
 
 class StoredKey(msgspec.Struct, frozen=True):
@@ -43,6 +48,10 @@ class StoredKey(msgspec.Struct, frozen=True):
 
 _encode = msgspec.json.Encoder().encode
 _decode = msgspec.json.Decoder(list[StoredKey]).decode
+
+
+def _decode_page(page: Page | ReadRejected) -> list[StoredKey]:
+    return _decode(page.content) if isinstance(page, Page) else []
 
 
 class Key:
@@ -96,14 +105,13 @@ class Keyring:
         """All keys read so far, oldest first."""
         self._offset = START
         self._lock = asyncio.Lock()
+        self._next_rotation_attempt_ms = 0
 
     async def current(self) -> Key:
         """Return the current signing key, and generate its successor if rotation is due."""
         if self._is_next_key_due():
             async with self._lock:
-                await self._read()
-                if self._is_next_key_due():
-                    await self._generate()
+                await self._rotate()
         now_ms = self._now_ms()
         return next((key for key in reversed(self._keys) if self._active_from_ms(key) <= now_ms), self._keys[0])
 
@@ -129,27 +137,59 @@ class Keyring:
                 await self._read()
         return self._cached(key_id)
 
+    async def keep_copy(self, path: str) -> None:
+        """Load the copy of the keys at ``path``, on this node's shard, and keep it up to date until cancelled."""
+        while True:
+            copied = _decode_page(await self._streams.read(path, START))
+            if not self._keys:
+                self._keys = [Key(stored) for stored in dict.fromkeys(copied)]
+            await self.current()
+            async with self._lock:
+                await self._read()
+            # Several nodes may append the same keys. Loading removes the duplicates.
+            if missing := [_encode(key.stored) for key in self._keys if key.stored not in copied]:
+                await self._streams.create(Create(path, JSON, None, None, False, b"", None))
+                await self._streams.append(Append(path, JSON, b",".join(missing), False, None, None))
+            await asyncio.sleep(COPY_INTERVAL_S)
+
+    async def _rotate(self) -> None:
+        if not self._is_next_key_due():
+            return  # The previous holder of the lock has done it.
+        try:
+            await self._read()
+            if self._is_next_key_due():
+                await self._generate()
+        except ClusterError:
+            if not self._keys:
+                raise
+            self._next_rotation_attempt_ms = self._now_ms() + ROTATION_RETRY_MS
+
     def _cached(self, key_id: str) -> Key | None:
         return next((key for key in self._keys if key.id == key_id), None)
 
     def _is_next_key_due(self) -> bool:
-        return not self._keys or self._keys[-1].stored.created_at_ms + ROTATION_MS - PUBLISH_BEFORE_MS <= self._now_ms()
+        if not self._keys:
+            return True
+        due_ms = self._keys[-1].stored.created_at_ms + ROTATION_MS - PUBLISH_BEFORE_MS
+        return max(due_ms, self._next_rotation_attempt_ms) <= self._now_ms()
 
     def _active_from_ms(self, key: Key) -> int:
         return key.stored.created_at_ms + (PUBLISH_BEFORE_MS if key is not self._keys[0] else 0)
 
     async def _read(self) -> None:
-        page = await self._streams.read(KEY_STREAM, self._offset)
+        page = await self._streams.read(SIGNING_KEY_STREAM, self._offset)
+        if self._offset == START:
+            self._keys = []  # Keys that came from the copy.
         if isinstance(page, Page):
-            self._keys += [Key(stored) for body in page.bodies for stored in _decode(b"[%b]" % body)]
+            self._keys += map(Key, _decode_page(page))
             self._offset = page.next
 
     async def _generate(self) -> None:
         """Append a new key. The append is conditional, so only one of several racing nodes succeeds."""
         record = _encode(StoredKey(self._random_bytes(32), self._now_ms()))
         if not self._keys:
-            await self._streams.create(Create(KEY_STREAM, JSON, None, None, False, b"", None))
-        await self._streams.append(Append(KEY_STREAM, JSON, record, False, None, None, self._offset))
+            await self._streams.create(Create(SIGNING_KEY_STREAM, JSON, None, None, False, b"", None))
+        await self._streams.append(Append(SIGNING_KEY_STREAM, JSON, record, False, None, None, self._offset))
         await self._read()
         if not self._keys:
             raise Unavailable("failed to read the cluster's webhook signing keys")

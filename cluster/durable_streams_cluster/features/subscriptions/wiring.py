@@ -4,6 +4,8 @@ from functools import partial
 from random import Random
 from typing import Protocol
 
+from durable_streams_cluster.api.interface import StreamService
+from durable_streams_cluster.api.shards import ShardCalls
 from durable_streams_cluster.auth.authenticator import Authenticator
 from durable_streams_cluster.common.clock import Clock
 from durable_streams_cluster.common.limits import Limits
@@ -11,15 +13,23 @@ from durable_streams_cluster.driver.handle import GroupHandle
 from durable_streams_cluster.features.interface import Contribution, Feature, GatewayContext, NodeContext
 from durable_streams_cluster.features.subscriptions import dispatcher, openapi
 from durable_streams_cluster.features.subscriptions.authorization import SubscriptionAuthorizer
+from durable_streams_cluster.features.subscriptions.catalog import StreamCatalog
 from durable_streams_cluster.features.subscriptions.compactor import SubscriptionLogCompactor
+from durable_streams_cluster.features.subscriptions.forwarding import ShardedSubscriptions
 from durable_streams_cluster.features.subscriptions.handlers import LocalSubscriptions
 from durable_streams_cluster.features.subscriptions.index import INDEX_TASK, SubscriptionIndex
+from durable_streams_cluster.features.subscriptions.interface import SubscriptionApi
 from durable_streams_cluster.features.subscriptions.pacer import Pacer
+from durable_streams_cluster.features.subscriptions.quota import SubscriptionQuota
 from durable_streams_cluster.features.subscriptions.remote import RemoteSubscriptions
 from durable_streams_cluster.features.subscriptions.routes import JsonHandler, SubscriptionRoutes
 from durable_streams_cluster.features.subscriptions.service import SubscriptionService
 from durable_streams_cluster.features.subscriptions.servicer import SERVICE, SubscriptionsServicer
+from durable_streams_cluster.features.subscriptions.shard_calls import local_path
 from durable_streams_cluster.features.subscriptions.signing import Keyring
+from durable_streams_cluster.features.subscriptions.wake_streams import AUDIT_TASK, WakeStreamRegistry
+from durable_streams_cluster.features.subscriptions.watch_client import WATCH_TASK, WatchClient
+from durable_streams_cluster.features.subscriptions.watch_server import WatchServer
 from durable_streams_cluster.features.subscriptions.webhooks import WebhookClient
 from durable_streams_cluster.gateway.remote import TIMEOUT_MARGIN_S
 from durable_streams_cluster.http_api import paths
@@ -51,20 +61,37 @@ class SubscriptionComponents:
         rng: Random,
         metrics: Metrics,
         *,
+        router: StreamService,
+        shards: ShardCalls,
         public_url: str = "",
     ) -> None:
         """Build the components.
 
-        ``rng`` must be cryptographically secure. ``public_url`` is the configured URL prefix of streams, if any.
+        ``streams`` serves this node's shard, and ``router`` all shards. ``rng`` must be cryptographically secure.
+        ``public_url`` is the configured URL prefix of streams, if any.
         """
         pacer = Pacer()
-        index = self.index = SubscriptionIndex(group, streams, pacer)
-        service = SubscriptionService(group, streams, index, pacer, clock, rng, public_url)
-        keys = Keyring(streams, clock.wall_ms, rng.randbytes)
+        index = self.index = SubscriptionIndex(group, streams, shards, pacer)
+        watches = WatchClient(shards, index, group.supervisor, rng)
+        wake_streams = WakeStreamRegistry(group, streams, shards, index, pacer)
+        service = SubscriptionService(
+            group=group,
+            streams=streams,
+            index=index,
+            catalog=StreamCatalog(group, streams, shards, index, pacer),
+            watches=watches,
+            quota=SubscriptionQuota(shards, index),
+            pacer=pacer,
+            clock=clock,
+            rng=rng,
+            public_url=public_url,
+        )
+        keys = Keyring(router, clock.wall_ms, rng.randbytes)
         authorizer = SubscriptionAuthorizer(authenticator, pacer)
         wake_dispatcher = dispatcher.WakeDispatcher(
             group=group,
-            streams=streams,
+            streams=router,
+            wake_streams=wake_streams,
             service=service,
             authorizer=authorizer,
             pacer=pacer,
@@ -76,11 +103,12 @@ class SubscriptionComponents:
         )
         if authenticator is not None:
             authenticator.on_change.append(wake_dispatcher.on_policy_change)
-        self.api = LocalSubscriptions(
+        self.api: SubscriptionApi = LocalSubscriptions(
             service=service,
             authorizer=authorizer,
             pacer=pacer,
             keys=keys,
+            wake_streams=wake_streams,
             is_webhook_allowed=sender.is_allowed,
             max_path_bytes=limits.max_path_bytes,
             clock=clock,
@@ -93,6 +121,16 @@ class SubscriptionComponents:
             "subscription-compaction": compactor.queue.run,
         }
         """Background tasks that run from node startup until they are cancelled."""
+        if shards.slots.shard_count > 1:
+            self.api = ShardedSubscriptions(self.api, shards, limits.max_path_bytes)
+            index.on_target.append(watches.on_target)
+            self.tasks |= {
+                WATCH_TASK: watches.run,
+                "subscription-watch-server": WatchServer(group, shards, index, pacer).run,
+                AUDIT_TASK: wake_streams.run,
+            }
+        if shards.shard != 0:
+            self.tasks["signing-key-copy"] = partial(keys.keep_copy, local_path(shards, "signing-key-copies"))
 
 
 def http_routes(handler: JsonHandler, rng: Random, host: ExtensionHost) -> HttpRoutes:
@@ -114,6 +152,8 @@ def _on_node(context: NodeContext) -> Contribution:
         context.clock,
         context.rng,
         context.metrics,
+        router=context.streams,
+        shards=context.shards,
         public_url=url,
     )
     return Contribution(

@@ -9,7 +9,8 @@ from random import Random
 from typing import Any
 
 from durable_streams_client.types import OnBehalfOf
-from durable_streams_cluster.api.interface import OffsetSentinel, Page, StreamInfo
+from durable_streams_cluster.api.interface import OffsetSentinel, Page, StreamInfo, StreamService
+from durable_streams_cluster.api.shards import ShardCalls, SingleShardCalls
 from durable_streams_cluster.auth.authenticator import Authenticator
 from durable_streams_cluster.auth.principal import UNRESTRICTED_PRINCIPAL
 from durable_streams_cluster.features.subscriptions.dispatcher import WebhookResponse
@@ -54,14 +55,24 @@ def make_request(
 class SubscriptionNode:
     """A node with the subscriptions feature, and a fake webhook whose response the test controls."""
 
-    def __init__(self, world: World, seed: int = 1, authenticator: Authenticator | None = None) -> None:
+    def __init__(
+        self,
+        world: World,
+        seed: int = 1,
+        authenticator: Authenticator | None = None,
+        router: StreamService | None = None,
+        shards: ShardCalls | None = None,
+    ) -> None:
         self.world = world
+        self.streams = router or world.streams
         self.deliveries: list[tuple[str, dict[str, str], dict[str, Any]]] = []
         """URL, headers and decoded body of each request that the webhook received."""
         self.webhook_handler: Callable[[dict[str, Any]], Awaitable[WebhookResponse]] = respond_done
         self._request_ids = count(100 * seed)
         dependencies = _FakeSender(self), authenticator, world.limits, world.clock, Random(seed), world.metrics
-        components = SubscriptionComponents(world.driver.group, world.streams, *dependencies)
+        components = SubscriptionComponents(
+            world.driver.group, world.streams, *dependencies, router=self.streams, shards=shards or SingleShardCalls()
+        )
         self.index, self.api = components.index, components.api
         self.handler = JsonHandler(self.api)
         self.tasks = [
@@ -102,21 +113,21 @@ class SubscriptionNode:
 
     async def write(self, path: str, *messages: int) -> None:
         """Create the stream if necessary, and append each message separately."""
-        await self.world.streams.create(Create(path, JSON, None, None, False, b"", None))
+        await self.streams.create(Create(path, JSON, None, None, False, b"", None))
         for message in messages:
-            await self.world.streams.append(Append(path, JSON, b"%d" % message, False, None, None))
+            await self.streams.append(Append(path, JSON, b"%d" % message, False, None, None))
 
     async def wake_events(self, path: str = "wake") -> list[Any]:
-        page = await self.world.streams.read(path, OffsetSentinel.START)
+        page = await self.streams.read(path, OffsetSentinel.START)
         assert isinstance(page, Page)
         return list(json.loads(page.content))
 
     async def signing_key(self) -> Key:
         """Return the key that currently signs worker tokens."""
-        return await Keyring(self.world.streams, self.world.clock.wall_ms, Random(9).randbytes).current()
+        return await Keyring(self.streams, self.world.clock.wall_ms, Random(9).randbytes).current()
 
     async def tail(self, path: str) -> str:
-        info = await self.world.streams.head(path)
+        info = await self.streams.head(path)
         assert isinstance(info, StreamInfo)
         return str(info.next_offset)
 

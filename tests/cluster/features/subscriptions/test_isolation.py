@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 
-from durable_streams_cluster.features.subscriptions import dispatcher, service
+from durable_streams_cluster.features.subscriptions import dispatcher, quota, service
 from durable_streams_cluster.features.subscriptions.dispatcher import WebhookResponse
 from durable_streams_cluster.features.subscriptions.patterns import Pattern
 from tests.cluster.features.subscriptions.harness import (
@@ -89,8 +89,8 @@ def test_slow_webhooks_do_not_delay_another_owner_on_the_same_host(monkeypatch: 
 
 
 def test_limits_per_owner_hold_for_concurrent_requests(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(service, "MAX_SUBSCRIPTIONS_PER_OWNER", 2)
-    monkeypatch.setattr(service, "MAX_EXPLICIT_LINKS_PER_OWNER", 3)
+    monkeypatch.setattr(quota, "MAX_SUBSCRIPTIONS_PER_OWNER", 2)
+    monkeypatch.setattr(quota, "MAX_EXPLICIT_LINKS_PER_OWNER", 3)
 
     async def main(node: SubscriptionNode) -> None:
         spec = webhook_spec(pattern="e/*")

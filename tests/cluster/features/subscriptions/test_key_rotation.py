@@ -3,7 +3,6 @@
 import asyncio
 from random import Random
 
-from durable_streams_cluster.features.subscriptions import signing
 from durable_streams_cluster.features.subscriptions.signing import (
     DAY_MS,
     PUBLISH_AFTER_MS,
@@ -11,6 +10,7 @@ from durable_streams_cluster.features.subscriptions.signing import (
     ROTATION_MS,
     Keyring,
 )
+from durable_streams_proto.slots import SIGNING_KEY_STREAM
 from tests.support.virtual_time_node import World, simulate, start_node
 
 START_MS = 1_750_000_000_000
@@ -90,4 +90,4 @@ def test_any_node_verifies_token() -> None:
 
 
 def test_key_stream_is_reserved() -> None:
-    assert signing.KEY_STREAM.startswith("__ds/")
+    assert SIGNING_KEY_STREAM.startswith("__ds/")

@@ -14,11 +14,13 @@ from durable_streams_cluster.features.subscriptions.model import (
     Change,
     Definition,
     Link,
+    StreamState,
     Subscription,
     decode,
     encode,
     snapshot_records,
 )
+from durable_streams_cluster.streams.metadata import Generation
 
 DEFINITION = Definition(
     CanonicalSpec("webhook", "a/*", webhook="https://worker.test/"),
@@ -73,7 +75,7 @@ def test_stored_format_is_stable() -> None:
         True,
         DEFINITION,
         Lease(2, Wake("w", 7, "Ada", 1), DeliveryFailure("no", 6)),
-        {"a/b": Link(3, 4, True), "c": None},
+        {"a/b": Link(3, 4, True, 8), "c": None},
         "me",
     )
     text = (
@@ -81,10 +83,27 @@ def test_stored_format_is_stable() -> None:
         b'"created_at_ms":5,"base_url":"http://here/v1/stream","credential":{"principal":"token a","fingerprint":"f"}},'
         b'"lease":{"generation":2,"wake":{"id":"w","due_ms":7,"holder":"Ada","attempts":1},'
         b'"last_error":{"message":"no","time_ms":6}},'
-        b'"links":{"a/b":[3,4,true],"c":null},"write_id":"me"}'
+        b'"links":{"a/b":[3,4,true,8],"c":null},"write_id":"me"}'
     )
     assert encode(change) == text
     assert decode(text + b"," + encode(Change(write_id="you"))) == [change, Change(write_id="you")]
+
+
+@pytest.mark.parametrize(
+    ("tail", "generations", "expected"),
+    [
+        pytest.param(90, [(5, 0)], 50, id="nothing lost"),
+        pytest.param(90, [(5, 0), (900, 70)], 50, id="restored to after the cursor"),
+        pytest.param(20, [(5, 0)], 20, id="restored to before the cursor"),
+        pytest.param(90, [(5, 0), (900, 20)], 20, id="acknowledged positions reused"),
+        pytest.param(90, [(900, 0)], 0, id="stream ID reused"),
+    ],
+)
+def test_cursor_covers_no_data_of_a_later_generation(
+    tail: int, generations: list[tuple[int, int]], expected: int
+) -> None:
+    stream = StreamState(7, 0, tail, 0, tuple(Generation(*generation) for generation in generations), False)
+    assert stream.acked_position(Link(7, 50, generation=5)) == expected
 
 
 def test_rejects_invalid_record() -> None:

@@ -1,0 +1,163 @@
+"""Lookups and scans of streams on all shards.
+
+Another shard answers after a read barrier. If it does not answer, the operation raises ``Unavailable``, so an
+unreachable shard never looks like missing streams.
+"""
+
+import heapq
+from collections.abc import AsyncGenerator, Sequence
+from contextlib import AsyncExitStack, aclosing, suppress
+
+import msgspec
+
+from durable_streams_client.types import StreamAck
+from durable_streams_cluster.api.shards import Method, ShardCalls
+from durable_streams_cluster.driver.handle import GroupHandle
+from durable_streams_cluster.features.subscriptions.index import SubscriptionIndex
+from durable_streams_cluster.features.subscriptions.model import StreamState
+from durable_streams_cluster.features.subscriptions.pacer import Pacer
+from durable_streams_cluster.features.subscriptions.patterns import Pattern
+from durable_streams_cluster.features.subscriptions.shard_calls import (
+    gather_or_cancel,
+    open_stream,
+    other_shards,
+    query,
+)
+from durable_streams_cluster.service.local import LocalStreamService
+from durable_streams_cluster.streams import offsets, read
+from durable_streams_cluster.streams.offsets import Offset
+from durable_streams_cluster.streams.read import OffsetStatus
+
+MATCHES_PER_RESPONSE = 200
+
+Match = tuple[str, StreamState]
+_Lookup = tuple[str, Offset | None]
+"""A path, and an offset to classify in its stream."""
+_Description = tuple[StreamState | None, OffsetStatus | None]
+
+
+class _Describe(msgspec.Struct, frozen=True):
+    lookups: list[_Lookup]
+    owner: str | None
+    """The principal whose share of the pacer does the work."""
+
+
+class _Scan(msgspec.Struct, frozen=True):
+    pattern: str
+    owner: str | None
+
+
+DESCRIBE = Method("subscriptions.describe", _Describe, list[_Description])
+SCAN = Method("subscriptions.scan", _Scan, list[Match])
+
+
+class StreamCatalog:
+    """Client and server of the ``describe`` and ``scan`` calls."""
+
+    def __init__(
+        self,
+        group: GroupHandle,
+        streams: LocalStreamService,
+        shards: ShardCalls,
+        index: SubscriptionIndex,
+        pacer: Pacer,
+    ) -> None:
+        self._group = group
+        self._streams = streams
+        self._shards = shards
+        self._index = index
+        self._pacer = pacer
+        shards.serve(DESCRIBE, self._serve_describe)
+        shards.serve_stream(SCAN, self._serve_scan)
+
+    async def describe_remote(self, paths: Sequence[str], owner: str | None) -> dict[str, StreamState | None]:
+        """Return the state of each path that belongs to another shard, or None if its stream does not exist."""
+        lookups: list[_Lookup] = [(path, None) for path in paths if not self._index.is_local(path)]
+        return {path: stream for (path, _), (stream, _) in (await self._describe(lookups, owner)).items()}
+
+    async def check_remote_acks(
+        self, acks: Sequence[StreamAck], owner: str | None
+    ) -> tuple[dict[str, StreamState | None], dict[StreamAck, OffsetStatus | None]]:
+        """Like ``describe_remote``, and also have each stream's shard classify the acknowledged offset."""
+        lookups: dict[StreamAck, _Lookup] = {}
+        for ack in acks:
+            if not self._index.is_local(path := ack.path.strip("/")):
+                lookups[ack] = path, None
+                with suppress(ValueError):  # The caller rejects a malformed offset.
+                    lookups[ack] = path, offsets.parse(ack.offset)
+        descriptions = await self._describe(list(lookups.values()), owner)
+        streams = {path: stream for (path, _), (stream, _) in descriptions.items()}
+        return streams, {ack: descriptions[lookup][1] for ack, lookup in lookups.items()}
+
+    def classify_local(self, path: str, offset: Offset) -> OffsetStatus | None:
+        """Classify an acknowledged offset of a stream on this shard. Return None if the stream does not exist."""
+        stream = self._streams.expiry.lookup_local(path)
+        if not isinstance(stream, tuple):
+            return None
+        ref, meta = stream
+        if offset.position <= meta.remote_upto:
+            # Inherited data is never pending, so the ancestor's shard need not confirm that an append ends here.
+            return read.classify_by_metadata(self._group.view, meta, offset) or OffsetStatus.BOUNDARY
+        return read.classify_offset(self._group.view, ref, meta, offset)
+
+    async def scan(self, pattern: str, owner: str | None) -> AsyncGenerator[Match, None]:
+        """Yield the streams of all shards that match a pattern, in path order. This includes wake streams."""
+        scans = [self._scan_remote(shard, _Scan(pattern, owner)) for shard in other_shards(self._shards)]
+        scans.append(self._scan_local(pattern, owner))
+        async with AsyncExitStack() as stack:
+            heads: list[tuple[str, int, StreamState]] = []
+
+            async def advance(source: int) -> None:
+                if (match := await anext(scans[source], None)) is not None:
+                    heapq.heappush(heads, (match[0], source, match[1]))
+
+            for source, scan in enumerate(scans):
+                await stack.enter_async_context(aclosing(scan))
+                await advance(source)
+            while heads:
+                path, source, stream = heapq.heappop(heads)
+                yield path, stream
+                await advance(source)
+
+    async def _describe(self, lookups: list[_Lookup], owner: str | None) -> dict[_Lookup, _Description]:
+        by_shard: dict[int, list[_Lookup]] = {}
+        for lookup in lookups:
+            by_shard.setdefault(self._shards.slots.shard_of(lookup[0]), []).append(lookup)
+        responses = await gather_or_cancel(
+            query(self._shards, shard, DESCRIBE, _Describe(batch, owner)) for shard, batch in by_shard.items()
+        )
+        return {
+            lookup: description
+            for batch, response in zip(by_shard.values(), responses, strict=True)
+            for lookup, description in zip(batch, response, strict=True)
+        }
+
+    async def _scan_local(self, pattern: str, owner: str | None) -> AsyncGenerator[Match, None]:
+        async for path in self._index.matching_paths(Pattern(pattern), owner):
+            if (stream := self._index.lookup_local(path)) is not None:
+                yield path, stream
+
+    async def _scan_remote(self, shard: int, request: _Scan) -> AsyncGenerator[Match, None]:
+        async with open_stream(self._shards, shard, SCAN, request) as responses:
+            async for matches in responses:
+                await self._pacer.acquire(request.owner, len(matches) // 4)
+                for match in matches:
+                    yield match
+
+    async def _serve_describe(self, request: _Describe) -> list[_Description]:
+        await self._group.read_barrier()
+        await self._pacer.acquire(request.owner, len(request.lookups))
+        return [
+            (self._index.lookup_local(path), self.classify_local(path, offset) if offset is not None else None)
+            for path, offset in request.lookups
+        ]
+
+    async def _serve_scan(self, request: _Scan) -> AsyncGenerator[list[Match], None]:
+        await self._group.read_barrier()
+        matches: list[Match] = []
+        async for match in self._scan_local(request.pattern, request.owner):
+            matches.append(match)
+            if len(matches) == MATCHES_PER_RESPONSE:
+                yield matches
+                matches = []
+        yield matches

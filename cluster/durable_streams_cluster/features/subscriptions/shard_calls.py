@@ -1,0 +1,63 @@
+"""Helpers for the parts of subscriptions that span shards."""
+
+import asyncio
+from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Iterable
+from contextlib import asynccontextmanager
+from itertools import count
+from typing import TypeVar
+
+from durable_streams_cluster.api.shards import Method, Request, Response, ShardCalls
+from durable_streams_cluster.common.errors import OutcomeUnknown, Unavailable
+from durable_streams_cluster.common.limits import RESERVED_PREFIX
+
+CALL_TIMEOUT_S = 10.0
+
+T = TypeVar("T")
+
+
+def other_shards(shards: ShardCalls) -> list[int]:
+    """Return the numbers of all shards except this node's."""
+    return [shard for shard in range(shards.slots.shard_count) if shard != shards.shard]
+
+
+def local_path(shards: ShardCalls, name: str) -> str:
+    """Return a reserved path that belongs to this node's shard. So does every path under its ``/-/``."""
+    paths = (f"{RESERVED_PREFIX}{name}/{number}" for number in count())
+    return next(path for path in paths if shards.slots.shard_of(path) == shards.shard)
+
+
+async def query(
+    shards: ShardCalls,
+    shard: int,
+    method: Method[Request, Response],
+    request: Request,
+    timeout_s: float = CALL_TIMEOUT_S,
+) -> Response:
+    """Call a method that changes nothing, so that a lost response is ``Unavailable`` instead of ``OutcomeUnknown``."""
+    try:
+        return await shards.call(shard, method, request, timeout_s=timeout_s)
+    except OutcomeUnknown as error:
+        raise Unavailable(f"shard {shard} did not respond: {error}") from error
+
+
+@asynccontextmanager
+async def open_stream(
+    shards: ShardCalls, shard: int, method: Method[Request, Response], request: Request
+) -> AsyncIterator[AsyncIterator[Response]]:
+    """Call a streaming method, and end the call on exit instead of leaving that to the garbage collector."""
+    responses = shards.stream(shard, method, request)
+    try:
+        yield responses
+    finally:
+        if isinstance(responses, AsyncGenerator):
+            await responses.aclose()
+
+
+async def gather_or_cancel(awaitables: Iterable[Awaitable[T]]) -> list[T]:
+    """Await everything concurrently. On the first error, cancel the rest and raise it."""
+    tasks = [asyncio.ensure_future(awaitable) for awaitable in awaitables]
+    try:
+        return await asyncio.gather(*tasks) if tasks else []
+    finally:
+        for task in tasks:
+            task.cancel()

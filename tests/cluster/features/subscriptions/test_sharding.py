@@ -1,0 +1,327 @@
+"""Subscriptions whose logs, streams and wake streams are on different shards."""
+
+import asyncio
+from collections.abc import Awaitable, Callable
+from itertools import count
+from typing import Any
+
+import pytest
+from msgspec.structs import replace
+
+from durable_streams_cluster.common.errors import Unavailable
+from durable_streams_cluster.features.subscriptions import quota, signing, wake_streams, watch_server
+from durable_streams_cluster.features.subscriptions.index import LOG_PREFIX, IndexedSubscription
+from durable_streams_cluster.features.subscriptions.model import Change, encode
+from durable_streams_cluster.streams.commands import Append, Create, Delete
+from tests.cluster.features.subscriptions.harness import JSON, SubscriptionNode, pull_spec, webhook_spec
+from tests.support.sharded import Deployment, running_shards
+from tests.support.virtual_time_node import simulate
+
+HOME = 1
+"""The shard of the subscription ``Cluster.name``."""
+RECONNECT_S = 20
+ADA: dict[str, Any] = {"scopes": ("all:a/",), "owner": "ada"}
+EVE: dict[str, Any] = {"scopes": ("all:e/",), "owner": "eve"}
+
+
+class Cluster:
+    """Three shards with the subscriptions feature. Requests go to shard 2 unless a test picks another node."""
+
+    def __init__(self, deployment: Deployment) -> None:
+        self.deployment = deployment
+        self._seeds = count(1)
+        self.nodes = [self._start(shard) for shard in range(3)]
+        self.name = self.name_on(HOME)
+        self.paths = [deployment.path_on(shard, "a/job") for shard in range(3)]
+        self.wake_stream = deployment.path_on(2, "wake")
+
+    def _start(self, shard: int) -> SubscriptionNode:
+        node = self.deployment.shards[shard]
+        return SubscriptionNode(node.world, next(self._seeds), router=node.router, shards=node.calls)
+
+    async def restart(self, shard: int) -> None:
+        self.nodes[shard].stop()
+        await self.deployment.restart(shard)
+        self.nodes[shard] = self._start(shard)
+
+    def name_on(self, shard: int, name: str = "sub") -> str:
+        return self.deployment.path_on(shard, LOG_PREFIX + name).removeprefix(LOG_PREFIX)
+
+    @property
+    def subscription(self) -> IndexedSubscription:
+        return self.nodes[HOME].index.by_name[self.name]
+
+    async def write(self, path: str, *messages: int) -> None:
+        """Write through the stream's own shard, which also works while that shard is cut off."""
+        await self.nodes[self.deployment.slots.shard_of(path)].write(path, *messages)
+
+    async def request(self, operation: str, body: Any = None, token: str = "") -> tuple[int, Any]:
+        return await self.nodes[2].request(operation, self.name, body, token)
+
+    async def subscribe(self, **overrides: Any) -> None:
+        await self.write(self.wake_stream)
+        spec = pull_spec(wake_stream=self.wake_stream, lease_ttl_ms=600_000, **overrides)
+        assert (await self.request("create", spec))[0] == 201
+
+    async def claim(self) -> Any:
+        return await self.nodes[2].claim(name=self.name)
+
+    async def ack(self, grant: Any, offsets: dict[str, str], **overrides: Any) -> tuple[int, Any]:
+        acks = [{"stream": path, "offset": offset} for path, offset in offsets.items()]
+        body = {"wake_id": grant["wake_id"], "generation": grant["generation"], "acks": acks, "done": True}
+        return await self.request("ack", body | overrides, grant["token"])
+
+    async def process(self) -> dict[str, str]:
+        """Claim and acknowledge the pending work. Return the offset at which it started in each stream."""
+        grant = await self.claim()
+        assert (await self.ack(grant, {stream["path"]: stream["tail_offset"] for stream in grant["streams"]}))[0] == 200
+        return {stream["path"]: stream["acked_offset"] for stream in grant["streams"]}
+
+    async def assert_idle(self) -> None:
+        _, response = await self.request("claim", {"worker": "Ada"})
+        assert response["error"]["code"] == "NO_PENDING_WORK"
+
+
+def run_cluster(main: Callable[[Cluster], Awaitable[None]]) -> None:
+    async def run() -> None:
+        async with running_shards(3) as deployment:
+            cluster = Cluster(deployment)
+            try:
+                await main(cluster)
+            finally:
+                for node in cluster.nodes:
+                    node.stop()
+            for shard in deployment.shards:
+                errors = shard.world.metrics.background_task_errors
+                assert not [name for (name, kind), number in errors.items() if kind == "failed" and number]
+
+    simulate(run)
+
+
+def test_claim_includes_every_acknowledged_append_after_the_starting_tails() -> None:
+    async def main(cluster: Cluster) -> None:
+        for path in cluster.paths:
+            await cluster.write(path, 1)
+        tails = {path: await cluster.nodes[0].tail(path) for path in cluster.paths}
+        await cluster.subscribe()
+        await cluster.assert_idle()
+        for path in cluster.paths:
+            await cluster.write(path, 22)
+        _, info = await cluster.request("read")
+        assert info["backlog"] == {"streams": 3, "bytes": 6, "truncated": False}
+        assert [stream["path"] for stream in info["streams"]] == sorted(cluster.paths)
+        assert await cluster.process() == tails
+        await cluster.assert_idle()
+        assert not cluster.subscription.remote_streams, "only pending streams take memory"
+        await cluster.write(cluster.paths[0], 3)
+        await asyncio.sleep(1)
+        assert (await cluster.nodes[0].wake_events(cluster.wake_stream))[-1]["stream"] == cluster.paths[0]
+
+    run_cluster(main)
+
+
+def test_webhook_acknowledges_streams_of_all_shards() -> None:
+    async def main(cluster: Cluster) -> None:
+        await cluster.request("create", webhook_spec())
+        for path in cluster.paths:
+            await cluster.write(path, 1)
+        await asyncio.sleep(5)
+        delivered = [stream["path"] for _, _, body in cluster.nodes[HOME].deliveries for stream in body["streams"]]
+        assert sorted(delivered) == sorted(cluster.paths)
+        tails = {path: await cluster.nodes[0].tail(path) for path in cluster.paths}
+        assert await cluster.nodes[0].acked_offsets(cluster.name) == tails
+
+    run_cluster(main)
+
+
+def test_links_and_unlinks_stream_on_another_shard() -> None:
+    async def main(cluster: Cluster) -> None:
+        path = cluster.deployment.path_on(0, "other")
+        await cluster.write(path, 1)
+        tail = await cluster.nodes[0].tail(path)
+        await cluster.subscribe()
+        await cluster.request("link", {"streams": [path]})
+        await cluster.write(path, 2)
+        assert await cluster.process() == {path: tail}
+        await cluster.write(path, 3)
+        await cluster.request("unlink", {"streams": [path]})
+        await cluster.assert_idle()
+
+    run_cluster(main)
+
+
+def test_rejections_survive_forwarding() -> None:
+    async def main(cluster: Cluster) -> None:
+        await cluster.subscribe()
+        path = cluster.paths[0]
+        await cluster.write(path, 1234)
+        grant = await cluster.claim()
+        tail = grant["streams"][0]["tail_offset"]
+        for offset in (f"{tail[:-1]}2", f"{tail[:-1]}9", "nonsense"):
+            assert (await cluster.ack(grant, {path: offset}))[1]["error"]["code"] == "INVALID_OFFSET"
+        assert (await cluster.ack(grant, {}, generation=10**30))[1]["error"]["code"] == "FENCED"
+        assert (await cluster.request("claim", {"worker": "Bob"}))[1]["error"]["current_holder"] == "Ada"
+        assert (await cluster.request("create", webhook_spec(lease_ttl_ms=10**30)))[0] == 400
+        assert (await cluster.nodes[0].request("read", cluster.name, **EVE))[0] == 403
+
+    run_cluster(main)
+
+
+def test_recreated_stream_starts_unacknowledged() -> None:
+    async def main(cluster: Cluster) -> None:
+        await cluster.subscribe()
+        path = cluster.paths[0]
+        await cluster.write(path, 1, 2)
+        await cluster.process()
+        await cluster.nodes[0].streams.delete(Delete(path))
+        await cluster.assert_idle()
+        assert not cluster.subscription.links
+        await cluster.write(path, 3)
+        assert await cluster.process() == {path: "-1"}
+
+    run_cluster(main)
+
+
+def test_unreachable_shard_delays_only_its_streams_and_keeps_their_cursors() -> None:
+    async def main(cluster: Cluster) -> None:
+        await cluster.subscribe()
+        await cluster.write(cluster.paths[0], 1)
+        await cluster.process()
+        acked = await cluster.nodes[0].tail(cluster.paths[0])
+        await cluster.write(cluster.paths[0], 2)
+        await asyncio.sleep(1)
+        cluster.deployment.cut(0)
+        await asyncio.sleep(RECONNECT_S)
+        for operation, name, body in (
+            ("claim", cluster.name, {"worker": "Ada"}),
+            ("read", cluster.name, None),
+            ("list", "", None),
+            ("create", cluster.name_on(HOME, "new"), webhook_spec()),
+        ):
+            with pytest.raises(Unavailable):
+                await cluster.nodes[2].request(operation, name, body)
+        await cluster.write(cluster.paths[2], 1)
+        assert await cluster.process() == {cluster.paths[2]: "-1"}
+        cluster.deployment.heal(0)
+        await asyncio.sleep(RECONNECT_S)
+        assert await cluster.process() == {cluster.paths[0]: acked}
+
+    run_cluster(main)
+
+
+def test_signs_tokens_after_restart_while_shard_0_is_down() -> None:
+    async def main(cluster: Cluster) -> None:
+        await cluster.subscribe()
+        await asyncio.sleep(5)
+        _, keys = await cluster.nodes[0].request("jwks")
+        cluster.deployment.cut(0)
+        await cluster.restart(HOME)
+        await asyncio.sleep(RECONNECT_S)
+        cluster.nodes[HOME].world.clock.wall_offset_ms += signing.ROTATION_MS  # A rotation is due, but cannot be made.
+        await cluster.write(cluster.paths[2], 1)
+        assert await cluster.process() == {cluster.paths[2]: "-1"}
+        assert (await cluster.nodes[HOME].request("jwks"))[1] == keys
+
+    run_cluster(main)
+
+
+def test_finds_appends_after_restart_of_the_streams_shard() -> None:
+    async def main(cluster: Cluster) -> None:
+        await cluster.subscribe()
+        await cluster.restart(0)
+        await cluster.write(cluster.paths[0], 1)
+        await asyncio.sleep(RECONNECT_S)
+        assert len(await cluster.nodes[0].wake_events(cluster.wake_stream)) == 1
+
+    run_cluster(main)
+
+
+def test_rescans_after_overflow(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(watch_server, "MAX_CHANGED_PATHS", 2)
+    monkeypatch.setattr(watch_server, "PATHS_PER_BATCH", 3)
+
+    async def main(cluster: Cluster) -> None:
+        await cluster.subscribe()
+        paths = [cluster.deployment.path_on(0, f"a/{number}") for number in range(20)]
+        streams = cluster.nodes[0].streams
+        await asyncio.gather(*(streams.create(Create(path, JSON, None, None, False, b"1", None)) for path in paths))
+        await asyncio.sleep(RECONNECT_S)
+        assert sorted(cluster.subscription.pending) == sorted(paths)
+
+    run_cluster(main)
+
+
+def test_pattern_skips_wake_stream_until_its_subscription_is_deleted() -> None:
+    async def main(cluster: Cluster) -> None:
+        await cluster.subscribe()
+        other, node = cluster.name_on(0), cluster.nodes[0]
+        await node.request("create", other, webhook_spec(pattern="*"))
+        await cluster.write(cluster.paths[0], 1)
+        await asyncio.sleep(1)
+        assert await node.wake_events(cluster.wake_stream)
+        cluster.deployment.cut(HOME)
+        await cluster.restart(2)
+        await asyncio.sleep(RECONNECT_S + wake_streams.AUDIT_INTERVAL_S)
+        assert not node.deliveries
+        cluster.deployment.heal(HOME)
+        await asyncio.sleep(RECONNECT_S)
+        assert not node.deliveries
+        await cluster.request("delete")
+        await asyncio.sleep(2 * wake_streams.AUDIT_INTERVAL_S)
+        assert [body["streams"][0]["path"] for _, _, body in node.deliveries] == [cluster.wake_stream]
+
+    run_cluster(main)
+
+
+def test_listing_and_limits_span_shards(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(quota, "MAX_SUBSCRIPTIONS_PER_OWNER", 2)
+
+    async def main(cluster: Cluster) -> None:
+        node, names = cluster.nodes[0], [cluster.name_on(shard) for shard in (2, 1, 0)]
+        responses = [await node.request("create", name, webhook_spec(), **ADA) for name in names]
+        assert [status for status, _ in responses[:2]] == [201, 201]
+        assert responses[2][1]["error"]["code"] == "TOO_MANY_SUBSCRIPTIONS"
+        assert (await node.request("create", names[2], webhook_spec(pattern="e/*"), **EVE))[0] == 201
+        assert [info["id"] for info in (await node.request("list"))[1]["subscriptions"]] == sorted(names)
+        assert [info["id"] for info in (await node.request("list", **ADA))[1]["subscriptions"]] == sorted(names[:2])
+
+    run_cluster(main)
+
+
+def test_scan_of_one_owner_does_not_delay_another(monkeypatch: pytest.MonkeyPatch) -> None:
+    async def main(cluster: Cluster) -> None:
+        index, node = cluster.nodes[0].index, cluster.nodes[HOME]
+        catch_up_owner = index.catch_up_owner
+
+        async def stall_eve(owner: str | None) -> None:
+            await (asyncio.sleep(3600) if owner == "eve" else catch_up_owner(owner))
+
+        monkeypatch.setattr(index, "catch_up_owner", stall_eve)
+        await node.request("create", cluster.name_on(HOME, "large"), webhook_spec(pattern="e/*"), **EVE)
+        await node.request("create", cluster.name, webhook_spec(), **ADA)
+        await cluster.write(cluster.paths[0], 1)
+        await asyncio.sleep(1)
+        assert [body["subscription_id"] for _, _, body in node.deliveries] == [cluster.name]
+        assert (await node.request("read", cluster.name_on(HOME, "large"), **EVE))[1]["backlog"]["truncated"]
+
+    run_cluster(main)
+
+
+def test_cursor_from_after_a_restored_checkpoint_skips_no_new_data() -> None:
+    async def main(cluster: Cluster) -> None:
+        await cluster.subscribe()
+        path = cluster.paths[0]
+        await cluster.write(path, 1)
+        await cluster.process()
+        # The cursor of a lost stream that had the same ID: its generation precedes the restore.
+        link = cluster.subscription.links[path]
+        change = Change(links={path: replace(link, acked=1000, generation=link.generation - 1)})
+        await cluster.nodes[HOME].streams.append(
+            Append(LOG_PREFIX + cluster.name, JSON, encode(change), False, None, None)
+        )
+        await cluster.restart(HOME)
+        await asyncio.sleep(RECONNECT_S)
+        assert await cluster.process() == {path: "-1"}
+        await cluster.assert_idle()
+
+    run_cluster(main)
