@@ -135,6 +135,9 @@ PEER_LANES = 3
 PEER_CONNECTIONS = 2 * PEER_LANES * MAX_PEERS
 """Connection limit of the peer listener. Doubled, because a peer may reconnect before its old connection times out."""
 
+MAX_INBOUND_LINKS = 2048
+"""Limit on the links that processes of other shards open on the peer port. Each opens one, preferably to the leader."""
+
 
 def transfer_time_s(size: int) -> float:
     """Return the time that a timeout must allow for transferring ``size`` bytes over a narrow link."""

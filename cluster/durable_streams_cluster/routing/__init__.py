@@ -2,6 +2,16 @@
 
 Modules:
     router: The stream service over all shards.
+    shard_client: The stream service of one remote shard.
+    connector: The choice of the member to connect to.
+    write_queue: The admission, order and timeouts of a shard client's writes.
+    read_coalescer: The sharing of identical concurrent reads.
+    tailer, tail_cache: One live read per stream, shared by all local readers.
+    calls: Calls between shards.
+    client_link, link_server: The two ends of a link.
+    endpoint: Batching, flow control and liveness detection, which both ends share.
+    messages: The messages of the link protocol.
+    channel, peer_link: The connection that a link runs on, and its implementation on the peer port.
     listing: The merge of the shards' listings.
     assignment: The assignment of slots to a new shard, and the check of a node's settings against its data.
 """

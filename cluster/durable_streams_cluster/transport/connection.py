@@ -1,7 +1,7 @@
 """A framed peer connection over TCP, with size limits and liveness detection.
 
 A frame is a four-byte big-endian length (of the rest of the frame), a one-byte kind, and the body. The dialer sends
-``HELLO`` or an RPC request first. The listener responds, or sends ``REJECTED`` and closes the connection.
+``HELLO``, ``LINK_HELLO`` or an RPC request first. The listener responds, or sends ``REJECTED`` and disconnects.
 
 Peers do not use gRPC: in Python, each gRPC message costs 50 µs and two wake-ups at each end, and a Raft round needs
 four messages (``docs/benchmarks.md``, "Peer transport").
@@ -24,6 +24,8 @@ HELLO, REJECTED, PAYLOAD, PING, PONG, PROGRESS = range(1, 7)
 """Frame kinds: handshake, rejection (the body is the reason), data, two keepalives, and slow transfer progress."""
 BOOTSTRAP_REQUEST, MEMBER_CHANGE_REQUEST, STATUS_REQUEST, RPC_RESPONSE = range(16, 20)
 """Frame kinds of one-shot RPCs: three requests and the response. The bodies are messages of peer.proto."""
+LINK_HELLO = 32
+"""Frame kind of the handshake of a link from another shard (``routing.peer_link``). ``PAYLOAD`` frames follow it."""
 
 MAX_HANDSHAKE_BYTES = 8 * KIB
 """Maximum frame body size until the handshake has succeeded."""
@@ -162,6 +164,11 @@ class Connection(asyncio.Protocol):
         else:
             self.transport.writelines(buffers)
 
+    def stop_keepalive(self) -> None:
+        """Stop detecting a dead peer."""
+        if self._timer is not None:
+            self._timer.cancel()
+
     def reject(self, reason: str) -> None:
         """Send the reason for a rejection, then close the connection."""
         self.write([encode_frame(REJECTED, reason.encode())])
@@ -222,8 +229,7 @@ class Connection(asyncio.Protocol):
 
     def connection_lost(self, exc: Exception | None) -> None:
         """Stop the keepalive timer and record why the connection closed."""
-        if self._timer is not None:
-            self._timer.cancel()
+        self.stop_keepalive()
         if not self.closed.done():
             self.closed_by_peer = exc is None or isinstance(exc, ConnectionError)
             self.closed.set_result(str(exc or "connection closed by peer"))

@@ -11,7 +11,7 @@ from google.protobuf.message import DecodeError
 
 from durable_streams_cluster.common.errors import Unavailable
 from durable_streams_cluster.common.ids import NodeId
-from durable_streams_cluster.common.limits import PEER_CONNECTIONS, PeerLimits, UnauthenticatedLimits
+from durable_streams_cluster.common.limits import MAX_INBOUND_LINKS, PEER_CONNECTIONS, PeerLimits, UnauthenticatedLimits
 from durable_streams_cluster.config.schema import Address, parse_address
 from durable_streams_cluster.net.listener import Acceptor, listen
 from durable_streams_cluster.net.tls import TlsReloader
@@ -20,6 +20,7 @@ from durable_streams_cluster.replica.bootstrap import BootstrapInfo
 from durable_streams_cluster.transport import connection as frames
 from durable_streams_cluster.transport.connection import (
     HELLO,
+    LINK_HELLO,
     PAYLOAD,
     PONG,
     PROGRESS,
@@ -66,6 +67,8 @@ MAX_LOGGED_REJECTIONS, LOG_WINDOW_S = 30, 60.0
 
 OnPayload = Callable[[NodeId, int, bytes], None]
 """Receives the sender, its instance ID and the payload, in order per connection. Must not block or raise."""
+OnLink = Callable[[Connection, bytes], Callable[[bytes], None]]
+"""Answers the handshake of a link, and returns the receiver of its payloads. Raises HandshakeError to reject it."""
 
 
 class PeerRpcHandler(Protocol):
@@ -118,6 +121,10 @@ class PeerListener:
         self._on_handshake = on_handshake
         self._acceptors: list[Acceptor] = []
         self._connections: set[_InboundConnection] = set()
+        self._links: set[_InboundConnection] = set()
+        """The connections of other shards. They have their own limit, so that they cannot displace this shard's."""
+        self.on_link: OnLink | None = None
+        """The handler of links. While it is None, they are rejected."""
         self._unauthenticated = UnauthenticatedPool(UnauthenticatedLimits(connections=PEER_CONNECTIONS))
         """The connections that have not sent a valid first frame."""
         self._established: dict[tuple[NodeId, Lane], tuple[PeerIdentity, _InboundConnection]] = {}
@@ -172,7 +179,7 @@ class PeerListener:
             acceptor.close()
             await acceptor.wait_for_pending()
         self._established.clear()
-        for connection in list(self._connections):
+        for connection in [*self._connections, *self._links]:
             connection.close("this node is stopping")
 
     def _free_slots(self) -> int:
@@ -206,6 +213,7 @@ class PeerListener:
         """Unregister a closed connection."""
         self._unauthenticated.discard(connection)
         self._connections.discard(connection)
+        self._links.discard(connection)
         if self._established.get(connection.key, (None, None))[1] is connection:
             del self._established[connection.key]
 
@@ -225,6 +233,22 @@ class PeerListener:
         if sender.address:
             self._on_handshake(sender)
         return True
+
+    def handle_link(self, connection: "_InboundConnection", hello: bytes) -> Callable[[bytes], None] | None:
+        """Hand a link to ``on_link`` and return the receiver of its payloads, or reject it and return None."""
+        if self.on_link is None or len(self._links) >= MAX_INBOUND_LINKS:
+            connection.reject("this node is starting or has one shard" if self.on_link is None else "too many links")
+            return None
+        try:
+            on_payload = self.on_link(connection, hello)
+        except HandshakeError as rejection:
+            self._record_rejection(connection.host, rejection)
+            connection.reject(str(rejection))
+            return None
+        self.on_first_frame(connection)
+        self._connections.discard(connection)
+        self._links.add(connection)
+        return on_payload
 
     def dispatch_payload(self, connection: "_InboundConnection", payload: bytes) -> None:
         """Dispatch a payload, unless a newer connection has replaced this one."""
@@ -285,6 +309,8 @@ class _InboundConnection(Connection):
         self._listener = listener
         self.key = NO_PEER
         """The peer and the lane, once the handshake has succeeded."""
+        self._on_link_payload: Callable[[bytes], None] | None = None
+        """The receiver of the payloads, if the connection is a link from another shard."""
         self._rpc_task: asyncio.Task[None] | None = None
         self._first_frame_timer: asyncio.TimerHandle | None = None
         self.host = ""
@@ -314,6 +340,9 @@ class _InboundConnection(Connection):
 
         The dialer's pings wait behind its payloads, so it would otherwise receive nothing during a long transfer.
         """
+        if self._on_link_payload is not None:  # A link reports its own progress.
+            super().data_received(data)
+            return
         was_established, continues_frame = self.key is not NO_PEER, self.decoder.has_partial_frame
         super().data_received(data)
         now_s, interval_s = self._last_received_s, self.limits.progress_interval_s
@@ -337,8 +366,13 @@ class _InboundConnection(Connection):
         """Handle a handshake or an RPC request as the first frame, and payloads after a handshake."""
         if self.key is not NO_PEER and kind == PAYLOAD:
             self._listener.dispatch_payload(self, body)
-        elif self.key is not NO_PEER or self._rpc_task is not None:
+        elif self._on_link_payload is not None and kind == PAYLOAD:
+            self._on_link_payload(body)
+        elif self.key is not NO_PEER or self._rpc_task is not None or self._on_link_payload is not None:
             raise ValueError(f"unexpected frame of kind {kind}")
+        elif kind == LINK_HELLO:
+            self._cancel_first_frame_timer()
+            self._on_link_payload = self._listener.handle_link(self, body)
         elif kind == HELLO:
             self._cancel_first_frame_timer()
             if self._listener.handle_handshake(self, decode_hello(body)):

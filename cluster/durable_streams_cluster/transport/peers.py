@@ -25,7 +25,7 @@ from durable_streams_cluster.telemetry.metrics import Metric, Metrics, counter, 
 from durable_streams_cluster.telemetry.supervisor import Supervisor
 from durable_streams_cluster.transport.dialer import Backoff, Dialer, DialerContext
 from durable_streams_cluster.transport.handshake import PeerIdentity, PeerValidator
-from durable_streams_cluster.transport.listener import OnPayload, PeerListener, PeerRpcHandler
+from durable_streams_cluster.transport.listener import OnLink, OnPayload, PeerListener, PeerRpcHandler
 from durable_streams_cluster.transport.send_queue import Lane
 from durable_streams_cluster.transport.transfers import TransferTracker
 
@@ -158,6 +158,10 @@ class TcpTransport:
         if self._dialer_context.identity.cluster_id:
             for dialer in self._dialers.values():
                 dialer.start()
+
+    def accept_links(self, on_link: OnLink) -> None:
+        """Hand the links that other shards open on the peer port to ``on_link``."""
+        self._listener.on_link = on_link
 
     def join_cluster(self, identity: PeerIdentity, addresses: Mapping[NodeId, Address]) -> None:
         """Set this node's identity after it has joined a cluster, then dial the other members and accept them."""

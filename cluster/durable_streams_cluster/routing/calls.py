@@ -1,0 +1,77 @@
+"""Calls between shards, carried by links."""
+
+import asyncio
+from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable
+from typing import Any
+
+import msgspec
+
+from durable_streams_cluster.api.shards import Method, Request, Response
+from durable_streams_cluster.common.errors import OutcomeUnknown, Unavailable
+from durable_streams_cluster.routing.messages import encode
+from durable_streams_cluster.routing.shard_client import ShardClient
+from durable_streams_proto.slots import SlotMap
+
+
+class RoutedShardCalls:
+    """The ``ShardCalls`` of a node of a sharded cluster, and the ``CallHandlers`` for the links that it accepts."""
+
+    def __init__(self, shard: int, slots: SlotMap, client_of: Callable[[int], ShardClient]) -> None:
+        """Create the calls of a node of ``shard``. ``client_of`` is only asked for the other shards."""
+        self.shard = shard
+        self.slots = slots
+        self._client_of = client_of
+        self._handlers: dict[str, tuple[type, Callable[[Any], Awaitable[Any]]]] = {}
+        self._stream_handlers: dict[str, tuple[type, Callable[[Any], AsyncIterator[Any]]]] = {}
+
+    async def call(
+        self, shard: int, method: Method[Request, Response], request: Request, *, timeout_s: float
+    ) -> Response:
+        """Call the shard's leader if it is known, otherwise any member. A call that was sent is never retried."""
+        if shard != self.shard:
+            return await self._client_of(shard).call(method, request, timeout_s=timeout_s)
+        try:
+            async with asyncio.timeout(timeout_s):
+                response: Response = await self._handlers[method.name][1](request)
+        except TimeoutError:
+            raise OutcomeUnknown(f"call {method.name} did not finish within {timeout_s:g} s") from None
+        return response
+
+    def stream(self, shard: int, method: Method[Request, Response], request: Request) -> AsyncIterator[Response]:
+        """Call a streaming method. The handler is paused while the caller does not consume its responses."""
+        if shard != self.shard:
+            return self._client_of(shard).stream(method, request)
+        return self._stream_handlers[method.name][1](request)
+
+    def serve(self, method: Method[Request, Response], handler: Callable[[Request], Awaitable[Response]]) -> None:
+        """Register this node's handler for ``call``."""
+        self._handlers[method.name] = method.request_type, handler
+
+    def serve_stream(
+        self, method: Method[Request, Response], handler: Callable[[Request], AsyncIterator[Response]]
+    ) -> None:
+        """Register this node's handler for ``stream``."""
+        self._stream_handlers[method.name] = method.request_type, handler
+
+    async def handle_call(self, method: str, request: bytes) -> bytes:
+        """Execute another shard's call and return its response."""
+        if method not in self._handlers:
+            raise self._unknown_method(method)
+        request_type, handler = self._handlers[method]
+        return encode(await handler(msgspec.msgpack.decode(request, type=request_type)))
+
+    async def handle_stream(self, method: str, request: bytes) -> AsyncGenerator[bytes, None]:
+        """Execute another shard's streaming call and yield its responses."""
+        if method not in self._stream_handlers:
+            raise self._unknown_method(method)
+        request_type, handler = self._stream_handlers[method]
+        responses = handler(msgspec.msgpack.decode(request, type=request_type))
+        try:
+            async for response in responses:
+                yield encode(response)
+        finally:
+            if isinstance(responses, AsyncGenerator):
+                await responses.aclose()
+
+    def _unknown_method(self, method: str) -> Unavailable:
+        return Unavailable(f"shard {self.shard} has no handler for {method}; it is starting or runs an older version")

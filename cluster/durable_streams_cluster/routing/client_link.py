@@ -1,0 +1,225 @@
+"""The client end of one link. It matches responses to requests; ``shard_client`` decides what to send where."""
+
+import asyncio
+from collections.abc import AsyncGenerator, Callable
+from contextlib import suppress
+from functools import partial
+from typing import Any, Protocol
+
+import msgspec
+
+from durable_streams_cluster.api.future import WriteResult
+from durable_streams_cluster.api.interface import Page, ReadRejected
+from durable_streams_cluster.api.validation import TOO_LARGE, BadRequest
+from durable_streams_cluster.common.errors import OutcomeUnknown, Unavailable
+from durable_streams_cluster.routing.channel import Channel
+from durable_streams_cluster.routing.endpoint import MAX_MESSAGE_BYTES, TICK_S, Endpoint
+from durable_streams_cluster.routing.messages import (
+    ITEM_OVERHEAD_BYTES,
+    STREAM_WINDOW_BYTES,
+    Call,
+    Cancel,
+    Credit,
+    Draining,
+    Follow,
+    FollowPage,
+    Hello,
+    Item,
+    Reply,
+    Request,
+    ServerMessage,
+    ShardStatus,
+    WriteReply,
+    WritesEnded,
+    decode_result,
+    encode,
+)
+from durable_streams_cluster.streams.offsets import Offset
+
+SUSPECT_AFTER_S = 1.5
+"""Silence after which the client sends no further write on a link, and looks for a new leader."""
+DEAD_AFTER_S = 5.0
+"""Silence after which a link is closed, leaving its writes with unknown outcomes. It is longer than an election."""
+
+_decoder = msgspec.msgpack.Decoder(list[ServerMessage])
+
+OnFollowEnd = Callable[[Exception | ReadRejected | None], None]
+"""Receives the reason for the end of a live read: None if the stream is closed."""
+
+
+class Interrupted(Unavailable):
+    """A read has ended because its link can no longer serve it. Another link may."""
+
+
+class LinkObserver(Protocol):
+    """The owner of client links."""
+
+    def on_link_changed(self, link: "ClientLink") -> None:
+        """Handle a change in the link's status, or its drain, silence or closure."""
+        ...
+
+    def on_write_result(self, write_id: int, result: WriteResult) -> None:
+        """Handle the result of a write."""
+        ...
+
+
+class _OpenRequest(msgspec.Struct):
+    """A request that has no reply yet."""
+
+    on_reply: Callable[[Any], object]
+    """Receives the result or the exception."""
+    on_item: Callable[[Any], object] | None = None
+    """Receives the pages of a live read, or the items of a streaming call."""
+    call: Call | None = None
+
+
+class ClientLink(Endpoint[ServerMessage]):
+    """A connection to one member of a shard.
+
+    Attributes:
+        address: The address that was dialed.
+        status: The member's latest status, or None until the first one arrives.
+        is_draining: Whether the member has asked the client to leave.
+        have_writes_ended: Whether the member has promised that the unanswered writes were not submitted.
+        is_suspect: Whether the member has been silent for ``SUSPECT_AFTER_S``.
+    """
+
+    def __init__(self, channel: Channel, address: str, shard: int, observer: LinkObserver) -> None:
+        super().__init__(channel, _decoder, DEAD_AFTER_S)
+        self.address = address
+        self.status: ShardStatus | None = None
+        self.is_draining = self.have_writes_ended = self.is_suspect = False
+        self._shard = shard
+        self._observer = observer
+        self._requests: dict[int, _OpenRequest] = {}
+        self._last_request_id = 0
+        self._has_greeted = asyncio.Event()
+        self.send_urgent(encode(Hello(shard)))
+
+    @property
+    def is_usable(self) -> bool:
+        """Whether the member serves new requests, as far as the client knows."""
+        return self.close_reason is None and not self.is_draining and bool(self.status and self.status.is_available)
+
+    @property
+    def has_requests(self) -> bool:
+        """Whether a request other than a write is open."""
+        return bool(self._requests)
+
+    async def start(self) -> None:
+        """Wait for the member's first status, or for the link to close."""
+        self._channel.start(self)
+        await self._has_greeted.wait()
+
+    # -------------------------------------------------------------------------------------------------------- requests
+
+    async def request(self, build: Callable[[int], Request]) -> Any:
+        """Send the request that ``build`` returns for a new ID, and return its result or raise its error.
+
+        Raises:
+            Interrupted: The request is a read, and the link was lost or abandoned.
+            OutcomeUnknown: The request is a call, and the link was lost.
+        """
+        future: asyncio.Future[Any] = self._loop.create_future()
+        request_id = self._open(build, lambda result: None if future.done() else future.set_result(result))
+        try:
+            result = await future
+        finally:
+            self._cancel(request_id)
+        if isinstance(result, Exception):
+            raise result
+        return result
+
+    def follow(
+        self, path: str, at: Offset | None, on_page: Callable[[Page], None], on_end: OnFollowEnd
+    ) -> Callable[[], None]:
+        """Start a live read at ``at``, or at the tail if that is None. Return the function that cancels it."""
+        return partial(self._cancel, self._open(lambda request_id: Follow(request_id, path, at), on_end, on_page))
+
+    async def stream(self, method: str, request: bytes) -> AsyncGenerator[bytes, None]:
+        """Yield the responses of a streaming call. Raises the handler's error, or Unavailable if the link is lost."""
+        received: asyncio.Queue[bytes | Exception | None] = asyncio.Queue()
+        request_id = self._open(lambda new: Call(new, method, request, True), received.put_nowait, received.put_nowait)
+        consumed_bytes = 0
+        try:
+            while isinstance(response := await received.get(), bytes):
+                consumed_bytes += len(response) + ITEM_OVERHEAD_BYTES
+                if consumed_bytes >= STREAM_WINDOW_BYTES // 4:
+                    self.send(encode(Credit(request_id, consumed_bytes)), request_id)
+                    consumed_bytes = 0
+                yield response
+        finally:
+            self._cancel(request_id)
+        if response is not None:
+            raise response
+
+    def interrupt(self, reason: str, *, streaming_calls: bool) -> None:
+        """End all reads and live reads with ``Interrupted``, and the streaming calls too if requested."""
+        for request_id, request in tuple(self._requests.items()):
+            is_affected = request.call is None or (streaming_calls and request.call.is_streaming)
+            if is_affected and request_id in self._requests:
+                self._cancel(request_id)
+                request.on_reply(Interrupted(f"lost the link to shard {self._shard} at {self.address}: {reason}"))
+
+    def _open(
+        self,
+        build: Callable[[int], Request],
+        on_reply: Callable[[Any], object],
+        on_item: Callable[[Any], object] | None = None,
+    ) -> int:
+        if self.close_reason is not None:
+            raise Interrupted(f"lost the link to shard {self._shard} at {self.address}: {self.close_reason}")
+        self._last_request_id += 1
+        request = build(self._last_request_id)
+        message = encode(request)
+        if len(message) > MAX_MESSAGE_BYTES:
+            raise BadRequest("request", f"is larger than {MAX_MESSAGE_BYTES} bytes", TOO_LARGE)
+        self._requests[request.id] = _OpenRequest(on_reply, on_item, request if isinstance(request, Call) else None)
+        self.send(message, request.id)
+        return request.id
+
+    def _cancel(self, request_id: int) -> None:
+        with suppress(KeyError):
+            del self._requests[request_id]
+            self.send(encode(Cancel(request_id)), request_id)
+
+    # -------------------------------------------------------------------------------------------------- endpoint hooks
+
+    def on_messages(self, messages: list[ServerMessage]) -> None:
+        """Pass each response to its request. Responses to cancelled requests are ignored."""
+        if self.is_suspect:
+            self.is_suspect = False
+            self._observer.on_link_changed(self)
+        for message in messages:
+            if type(message) is WriteReply:
+                self._observer.on_write_result(message.id, decode_result(message.kind, message.body))
+            elif type(message) is FollowPage or type(message) is Item:
+                request = self._requests.get(message.id)
+                if request is not None and request.on_item is not None:
+                    request.on_item(message.page if isinstance(message, FollowPage) else message.body)
+            elif type(message) is Reply:
+                result = decode_result(message.kind, message.body)
+                if (request := self._requests.pop(message.id, None)) is not None:
+                    request.on_reply(result)
+            else:
+                self.status = message if isinstance(message, ShardStatus) else self.status
+                self.is_draining |= isinstance(message, Draining)
+                self.have_writes_ended |= isinstance(message, WritesEnded)
+                self._has_greeted.set()
+                self._observer.on_link_changed(self)
+
+    def on_tick(self) -> None:
+        """Report a member that has become silent."""
+        if not self.is_suspect and self.silent_ticks * TICK_S > SUSPECT_AFTER_S:
+            self.is_suspect = True
+            self._observer.on_link_changed(self)
+
+    def on_link_closed(self, reason: str) -> None:
+        """Fail the open requests."""
+        self._has_greeted.set()
+        self._observer.on_link_changed(self)
+        self.interrupt(reason, streaming_calls=True)
+        requests, self._requests = self._requests, {}
+        for request in requests.values():
+            problem = f"lost the link to shard {self._shard} at {self.address}: {reason}"
+            request.on_reply(OutcomeUnknown(f"{problem}; the call may or may not have taken effect"))

@@ -1,0 +1,265 @@
+"""One end of a link: batching, fragmentation, flow control and liveness detection on top of a ``Channel``.
+
+A frame is a header and a payload. The header holds the frame's kind, and the number of payload bytes that the sender
+has received since its last frame. The payload is empty, a batch of small messages, or a fragment of one large message.
+
+Messages are sent in three classes, so that a large page or append does not delay the others:
+
+* *Urgent* messages, such as heartbeats and the results of writes, ignore the window.
+* *Small* messages wait only if the window is exceeded by far.
+* *Bulk* messages are sent in fragments while the window is open. A small message overtakes them, unless one of them has
+  the same ordering key.
+
+Under normal load, the messages of one event loop iteration share one frame.
+"""
+
+import asyncio
+import logging
+import struct
+from collections import Counter, deque
+from collections.abc import Hashable
+from typing import Any, Generic, TypeVar
+
+import msgspec
+
+from durable_streams_cluster.common.limits import KIB, MAX_COMMAND_BYTES, MIB
+from durable_streams_cluster.routing.channel import Channel
+
+log = logging.getLogger(__name__)
+
+TICK_S = 0.25
+"""Interval of the timer that sends keepalives. Timeouts count ticks, so a stall of this process does not end a link."""
+FRAME_BYTES = 32 * KIB
+"""Size of a fragment, and the size at which a batch is full. The narrowest supported link carries it in 0.5 s."""
+WINDOW_BYTES = 256 * KIB
+"""Bulk messages wait while this many bytes are unacknowledged, and small messages at twice as many."""
+MAX_UNACKNOWLEDGED_BYTES = 16 * MIB
+"""The link is closed if urgent messages raise the unacknowledged bytes above this limit."""
+MAX_BACKLOG_BYTES = MIB
+"""``has_capacity`` is false while this many bytes of a class are queued."""
+MAX_MESSAGE_BYTES = MAX_COMMAND_BYTES + 4 * MIB
+"""Maximum size of a message. It fits the largest command, and a page that holds the largest append."""
+
+_BATCH, _FRAGMENT, _LAST_FRAGMENT, _ACKNOWLEDGEMENT = range(1, 5)
+_HEADER = struct.Struct("!BI")
+_ARRAY_HEADER = struct.Struct("!BH")
+_MSGPACK_ARRAY16 = 0xDC
+
+MessageT = TypeVar("MessageT")
+
+
+class Endpoint(Generic[MessageT]):
+    """Base class of both ends of a link. Subclasses handle the messages, and send them already encoded.
+
+    Attributes:
+        close_reason: Why the link has closed, or None while it is open.
+        silent_ticks: The number of ticks since the last frame arrived.
+    """
+
+    def __init__(self, channel: Channel, decoder: "msgspec.msgpack.Decoder[Any]", timeout_s: float) -> None:
+        """Initialize the endpoint. ``decoder`` decodes a list of messages.
+
+        The link closes if the other end sends nothing, or acknowledges none of the queued messages, for ``timeout_s``.
+        """
+        self._channel = channel
+        self._decode = decoder.decode
+        self._timeout_s = timeout_s
+        self._loop = asyncio.get_running_loop()
+        self._timer = self._loop.call_later(TICK_S, self._tick)
+        self.close_reason: str | None = None
+        self.silent_ticks = 0
+        self._blocked_ticks = 0
+        self._has_sent_since_tick = False
+        self._is_flush_scheduled = False
+        self._urgent: list[bytes] = []
+        self._urgent_bytes = 0
+        self._queue: deque[tuple[bytes, Hashable]] = deque()
+        """Messages and their ordering keys. A bulk message leaves it for ``_bulk`` after all earlier small messages."""
+        self._bulk: deque[tuple[bytes, Hashable]] = deque()
+        self._bulk_keys: Counter[Hashable] = Counter()
+        self._bulk_position = 0
+        """The bytes of the first bulk message that have been sent."""
+        self._small_bytes = self._bulk_bytes = 0
+        """The queued bytes of each class."""
+        self._unacknowledged_bytes = 0
+        self._bytes_to_acknowledge = 0
+        self._fragments: list[bytes | memoryview] = []
+        self._fragment_bytes = 0
+
+    # -------------------------------------------------------------------------------------------------- subclass hooks
+
+    def on_messages(self, messages: list[MessageT]) -> None:
+        """Handle received messages. An exception closes the link."""
+        raise NotImplementedError
+
+    def on_tick(self) -> None:
+        """Do periodic work, every ``TICK_S`` seconds."""
+
+    def on_flushed(self, backlog_bytes: int) -> None:
+        """Handle a possible change in the number of queued bytes."""
+
+    def on_link_closed(self, reason: str) -> None:
+        """Release everything that depends on the link. It is called once."""
+
+    # --------------------------------------------------------------------------------------------------------- sending
+
+    def send(self, message: bytes, key: Hashable) -> None:
+        """Queue a message. Those with the same ``key`` arrive in order. The caller bounds the backlog."""
+        self._queue.append((message, key))
+        if len(message) > FRAME_BYTES:
+            self._bulk_bytes += len(message)
+        else:
+            self._small_bytes += len(message)
+        if not self._is_flush_scheduled:
+            self._is_flush_scheduled = True
+            self._loop.call_soon(self._flush)
+
+    def send_urgent(self, message: bytes) -> None:
+        """Queue a small message that overtakes all but the earlier urgent ones."""
+        self._urgent.append(message)
+        self._urgent_bytes += len(message)
+        if self._urgent_bytes >= FRAME_BYTES:
+            self._send_batch(self._urgent)
+            self._urgent, self._urgent_bytes = [], 0
+        elif not self._is_flush_scheduled:
+            self._is_flush_scheduled = True
+            self._loop.call_soon(self._flush)
+
+    def is_bulk(self, size: int, key: Hashable) -> bool:
+        """Return whether a message of this size and ordering key would queue with the bulk messages."""
+        return size > FRAME_BYTES or key in self._bulk_keys
+
+    def has_capacity(self, size: int, key: Hashable) -> bool:
+        """Return whether the backlog is short enough to add a message of about ``size`` bytes."""
+        is_bulk = size > FRAME_BYTES or key in self._bulk_keys
+        return (self._bulk_bytes if is_bulk else self._small_bytes) < MAX_BACKLOG_BYTES
+
+    def close(self, reason: str) -> None:
+        """Send the urgent messages, drop the others, and close the link."""
+        if self.close_reason is not None:
+            return
+        if self._urgent:
+            self._send_batch(self._urgent)
+        self.close_reason = reason
+        self._timer.cancel()
+        for buffer in (self._urgent, self._queue, self._bulk, self._fragments):
+            buffer.clear()
+        self._channel.close()
+        self.on_link_closed(reason)
+
+    def _flush(self) -> None:
+        self._is_flush_scheduled = False
+        queue, bulk_keys = self._queue, self._bulk_keys
+        batch, size = self._urgent, self._urgent_bytes
+        self._urgent, self._urgent_bytes = [], 0
+        while self.close_reason is None:
+            while queue and size < FRAME_BYTES and self._unacknowledged_bytes < 2 * WINDOW_BYTES:
+                message, key = entry = queue.popleft()
+                length = len(message)
+                if length <= FRAME_BYTES:
+                    self._small_bytes -= length
+                    if key not in bulk_keys:
+                        batch.append(message)
+                        size += length
+                        continue
+                    self._bulk_bytes += length
+                self._bulk.append(entry)
+                bulk_keys[key] += 1
+            if batch:
+                self._send_batch(batch)
+            # If small messages alone keep the window closed, alternate with them, so that bulk messages do not starve.
+            if self._bulk and (self._unacknowledged_bytes < WINDOW_BYTES or (batch and queue)):
+                self._send_fragment()
+            elif not (batch and queue):
+                self.on_flushed(self._small_bytes + self._bulk_bytes)
+                return
+            batch, size = [], 0
+
+    def _send_batch(self, messages: list[bytes]) -> None:
+        self._send_frame(_BATCH, _ARRAY_HEADER.pack(_MSGPACK_ARRAY16, len(messages)) + b"".join(messages))
+
+    def _send_fragment(self) -> None:
+        message, key = self._bulk[0]
+        fragment = message[self._bulk_position : self._bulk_position + FRAME_BYTES]
+        self._bulk_position += len(fragment)
+        is_last = self._bulk_position == len(message)
+        if is_last:
+            self._bulk.popleft()
+            self._bulk_position = 0
+            self._bulk_bytes -= len(message)
+            self._bulk_keys[key] -= 1
+            if not self._bulk_keys[key]:
+                del self._bulk_keys[key]
+        self._send_frame(_LAST_FRAGMENT if is_last else _FRAGMENT, fragment)
+
+    def _send_frame(self, kind: int, payload: bytes) -> None:
+        header = _HEADER.pack(kind, self._bytes_to_acknowledge)
+        self._bytes_to_acknowledge = 0
+        self._unacknowledged_bytes += len(payload)
+        self._has_sent_since_tick = True
+        self._channel.send(header + payload)
+
+    # ------------------------------------------------------------------------------------------------------- receiving
+
+    def on_frame(self, frame: bytes) -> None:
+        """Handle a frame from the channel."""
+        if self.close_reason is not None:
+            return
+        self.silent_ticks = 0
+        try:
+            kind, acknowledged_bytes = _HEADER.unpack_from(frame)
+            if acknowledged_bytes:
+                self._blocked_ticks = 0
+                self._unacknowledged_bytes -= acknowledged_bytes
+                if (self._queue or self._bulk) and not self._is_flush_scheduled:
+                    self._is_flush_scheduled = True
+                    self._loop.call_soon(self._flush)
+            if not 0 <= self._unacknowledged_bytes <= MAX_UNACKNOWLEDGED_BYTES:
+                self.close(f"protocol error: {self._unacknowledged_bytes} bytes are unacknowledged")
+                return
+            payload = memoryview(frame)[_HEADER.size :]
+            self._bytes_to_acknowledge += len(payload)
+            if self._bytes_to_acknowledge >= WINDOW_BYTES // 4:
+                self._send_frame(_ACKNOWLEDGEMENT, b"")
+            messages = self._decode(payload) if kind == _BATCH else self._reassemble(kind, payload)
+        except (ValueError, struct.error, msgspec.DecodeError, RecursionError) as error:
+            self.close(f"protocol error: {error}")
+            return
+        try:
+            self.on_messages(messages)
+        except Exception as error:  # Closing the link gives every request a result.
+            log.exception("failed to handle a link message")
+            self.close(f"{type(error).__name__}: {error}")
+
+    def on_closed(self, reason: str) -> None:
+        """Handle the end of the channel."""
+        self.close(reason)
+
+    def _reassemble(self, kind: int, payload: memoryview) -> list[MessageT]:
+        """Return the message that a frame other than a batch completes, if any."""
+        if kind == _ACKNOWLEDGEMENT:
+            return []
+        self._fragment_bytes += len(payload)
+        if kind not in (_FRAGMENT, _LAST_FRAGMENT) or (kind == _FRAGMENT and len(payload) < FRAME_BYTES):
+            raise ValueError(f"invalid frame of kind {kind}")
+        if self._fragment_bytes > MAX_MESSAGE_BYTES:
+            raise ValueError(f"message is larger than {MAX_MESSAGE_BYTES} bytes")
+        self._fragments.append(payload)
+        if kind == _FRAGMENT:
+            return []
+        data = b"".join([_ARRAY_HEADER.pack(_MSGPACK_ARRAY16, 1), *self._fragments])
+        self._fragments, self._fragment_bytes = [], 0
+        messages: list[MessageT] = self._decode(data)
+        return messages
+
+    def _tick(self) -> None:
+        self._timer = self._loop.call_later(TICK_S, self._tick)
+        self.silent_ticks += 1
+        self._blocked_ticks = self._blocked_ticks + 1 if self._queue or self._bulk else 0
+        if max(self.silent_ticks, self._blocked_ticks) * TICK_S > self._timeout_s:
+            self.close(f"no response for {self._timeout_s:g} s")
+            return
+        if not self._has_sent_since_tick:
+            self._send_frame(_ACKNOWLEDGEMENT, b"")
+        self._has_sent_since_tick = False
+        self.on_tick()

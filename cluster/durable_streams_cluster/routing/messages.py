@@ -1,0 +1,262 @@
+"""The messages of the link protocol, and their encoding. This module performs no I/O.
+
+The client sends ``Hello`` first, and the server answers with its ``ShardStatus``. The client then numbers its writes
+and, separately, its other requests. Responses carry those numbers and may arrive in any order.
+
+Tags and field order are the wire format: never reuse a tag, and add fields only at the end and with a default.
+"""
+
+from typing import Any, get_args
+
+import msgspec
+
+from durable_streams_cluster.api.interface import (
+    Listing,
+    OffsetSentinel,
+    Page,
+    ReadRejected,
+    ReadStart,
+    Since,
+    StreamInfo,
+    Tail,
+)
+from durable_streams_cluster.api.validation import BadRequest
+from durable_streams_cluster.common.errors import (
+    ClusterError,
+    Forbidden,
+    OutcomeUnknown,
+    Overloaded,
+    OverQuota,
+    ShuttingDown,
+    StorageFull,
+    Unauthenticated,
+    Unavailable,
+)
+from durable_streams_cluster.common.limits import MIB
+from durable_streams_cluster.streams.commands import (
+    Append,
+    ConditionalDelete,
+    Create,
+    Delete,
+    RenewLease,
+    ReplaceMetadata,
+)
+from durable_streams_cluster.streams.offsets import Offset
+from durable_streams_cluster.streams.outcomes import Outcome
+
+STREAM_WINDOW_BYTES = MIB
+"""The server pauses a streaming call while the items that the caller has not consumed cost this much."""
+ITEM_OVERHEAD_BYTES = 128
+"""The cost of an item of a streaming call, in addition to its size."""
+
+WriteCommand = Create | Append | RenewLease | Delete | ConditionalDelete | ReplaceMetadata
+
+
+class _Message(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    """Base class that sets the encoding options."""
+
+
+# ---------------------------------------------------------------------------------------------------- client to server
+
+
+class Hello(_Message, frozen=True, tag=1):
+    """The first message. It names the shard whose status the client needs."""
+
+    shard: int
+
+
+class Write(_Message, frozen=True, tag=2):
+    """A command to submit. The response is a ``WriteReply``."""
+
+    id: int
+    command: WriteCommand
+    traceparent: str = ""
+
+
+class Read(_Message, frozen=True, tag=3):
+    """A linearizable read of one page. Exactly one of ``at``, ``tail`` and ``since`` is set."""
+
+    id: int
+    path: str
+    max_bytes: int | None
+    limit: int | None
+    at: Offset | OffsetSentinel | None = None
+    tail: Tail | None = None
+    since: Since | None = None
+
+    @classmethod
+    def create(cls, request_id: int, path: str, start: ReadStart, max_bytes: int | None, limit: int | None) -> "Read":
+        """Return the request for a read from ``start``."""
+        if isinstance(start, Tail):
+            return cls(request_id, path, max_bytes, limit, tail=start)
+        if isinstance(start, Since):
+            return cls(request_id, path, max_bytes, limit, since=start)
+        return cls(request_id, path, max_bytes, limit, at=start)
+
+    @property
+    def start(self) -> ReadStart:
+        """The position at which the read starts."""
+        return self.at or self.tail or self.since or OffsetSentinel.START
+
+
+class Head(_Message, frozen=True, tag=4):
+    """A request for a stream's metadata."""
+
+    id: int
+    path: str
+
+
+class ListStreams(_Message, frozen=True, tag=5):
+    """A request for one page of a listing."""
+
+    id: int
+    prefix: str
+    after: str
+    limit: int
+
+
+class Follow(_Message, frozen=True, tag=6):
+    """A live read from ``at``, or from the tail if that is None. ``FollowPage`` messages precede the ``Reply``."""
+
+    id: int
+    path: str
+    at: Offset | None
+
+
+class Call(_Message, frozen=True, tag=7):
+    """A call of a ``Method``. If it is a streaming call, ``Item`` messages precede the ``Reply``."""
+
+    id: int
+    method: str
+    body: bytes
+    is_streaming: bool
+
+
+class Credit(_Message, frozen=True, tag=8):
+    """A report that the caller has consumed items of a streaming call that cost ``cost_bytes``."""
+
+    id: int
+    cost_bytes: int
+
+
+class Cancel(_Message, frozen=True, tag=9):
+    """The withdrawal of a request other than a write."""
+
+    id: int
+
+
+Request = Read | Head | ListStreams | Follow | Call
+ClientMessage = Hello | Write | Request | Credit | Cancel
+
+# ---------------------------------------------------------------------------------------------------- server to client
+
+
+class ShardStatus(_Message, frozen=True, tag=32):
+    """A member's view of its shard. The server sends it again whenever it changes."""
+
+    is_leader: bool
+    leader: str
+    """The leader's address, for the dialer of the link's carrier. Empty if the address is unknown."""
+    last_stream_id: int
+    is_available: bool = True
+    """Whether the member knows a leader and serves requests."""
+    term: int = 0
+    """The Raft term, which tells the newer of two statuses."""
+
+
+class WriteReply(_Message, frozen=True, tag=33):
+    """The result of a write; see ``encode_result``."""
+
+    id: int
+    kind: str
+    body: bytes
+
+
+class Reply(_Message, frozen=True, tag=34):
+    """The result of any other request, which ends it; see ``encode_result``."""
+
+    id: int
+    kind: str
+    body: bytes
+
+
+class FollowPage(_Message, frozen=True, tag=35):
+    """The next page of a live read."""
+
+    id: int
+    page: Page
+
+
+class Item(_Message, frozen=True, tag=36):
+    """The next response of a streaming call."""
+
+    id: int
+    body: bytes
+
+
+class Draining(_Message, frozen=True, tag=37):
+    """A request that the client move to another link. The server still answers the writes and calls in flight."""
+
+
+class WritesEnded(_Message, frozen=True, tag=38):
+    """A promise that every write without a reply so far was not submitted and never will be, so it may be resent."""
+
+
+ServerMessage = ShardStatus | WriteReply | Reply | FollowPage | Item | Draining | WritesEnded
+
+# ------------------------------------------------------------------------------------------------------------- results
+
+
+class _Failure(_Message, frozen=True):
+    """An exception, as its class name and the arguments of its constructor."""
+
+    name: str
+    arguments: tuple[str | int, ...]
+
+
+encode = msgspec.msgpack.Encoder().encode
+
+_RESULT_TYPES = (*get_args(Outcome), *get_args(ReadRejected), Page, StreamInfo, Listing, bytes, type(None), _Failure)
+_RESULT_DECODERS = {kind.__name__: msgspec.msgpack.Decoder(kind).decode for kind in _RESULT_TYPES}
+_ERROR_TYPES: dict[str, Any] = {
+    kind.__name__: kind
+    for kind in (BadRequest, Forbidden, OutcomeUnknown, Overloaded, OverQuota, ShuttingDown, StorageFull, Unavailable)
+}
+
+
+def encode_result(result: object) -> tuple[str, bytes]:
+    """Return the type name and the encoding of an outcome, a read result, a call's response or an exception.
+
+    An exception must be a ``ClusterError`` or a ``BadRequest``. It arrives as its closest base class in ``common``.
+    """
+    if isinstance(result, ClusterError | BadRequest):
+        result = _to_failure(result)
+    elif type(result) is Page and result.encoded:
+        result = msgspec.structs.replace(result, encoded={})
+    return type(result).__name__, encode(result)
+
+
+def decode_result(kind: str, body: bytes) -> Any:
+    """Return the value or the exception that ``encode_result`` encoded. Raises if the encoding is invalid."""
+    result = _RESULT_DECODERS[kind](body)
+    if type(result) is not _Failure:
+        return result
+    if result.name == Unauthenticated.__name__:
+        return Unauthenticated(str(result.arguments[0]), has_credentials=bool(result.arguments[1]))
+    return _ERROR_TYPES[result.name](*result.arguments)
+
+
+def _to_failure(error: ClusterError | BadRequest) -> _Failure:
+    default = OutcomeUnknown if isinstance(error, ClusterError) and error.maybe_applied else Unavailable
+    name = next((kind for kind in type(error).__mro__ if kind in _ERROR_TYPES.values()), default).__name__
+    match error:
+        case BadRequest():
+            return _Failure(name, (error.field, error.rule, error.code))
+        case Overloaded() | StorageFull():
+            return _Failure(name, (str(error), error.retry_after_s))
+        case Forbidden():
+            return _Failure(name, (str(error), error.required_scope))
+        case Unauthenticated():
+            return _Failure(Unauthenticated.__name__, (str(error), int(error.has_credentials)))
+        case _:
+            return _Failure(name, (str(error),))

@@ -1,0 +1,160 @@
+"""The carrier of links between nodes: a connection to the peer port, with the peer transport's framing and TLS.
+
+Both ends send their deployment ID and the shard that the link is for. Addresses are reused, so without this check a
+write could reach another deployment or shard. A process that does not know its deployment ID yet sends none, and
+accepts any.
+"""
+
+import asyncio
+from collections.abc import Callable
+from functools import partial
+
+from durable_streams_cluster.common.limits import PeerLimits
+from durable_streams_cluster.config.schema import parse_address
+from durable_streams_cluster.net.tls import TlsReloader
+from durable_streams_cluster.routing.channel import MAX_FRAME_BYTES, Channel, Receiver
+from durable_streams_cluster.transport.connection import (
+    LINK_HELLO,
+    PAYLOAD,
+    REJECTED,
+    Connection,
+    decode_hello,
+    dial,
+    encode_frame,
+    encode_hello,
+)
+from durable_streams_cluster.transport.handshake import HandshakeError, RejectionReason, is_valid_cluster_id
+
+DEPLOYMENT, SHARD = "ds-deployment", "ds-shard"
+CLOSE_TIMEOUT_S = 1.0
+"""Time after which a closed connection drops the frames that its peer has not read."""
+
+
+class PeerChannel:
+    """A ``Channel`` on a peer connection that has completed the link handshake.
+
+    Attributes:
+        deployment_id: The deployment ID of the other end. Empty if that process does not know it yet.
+    """
+
+    def __init__(self, connection: Connection, deployment_id: str) -> None:
+        self._connection = connection
+        self.deployment_id = deployment_id
+        self._early_frames: list[bytes] = []
+        self.on_frame: Callable[[bytes], None] = self._early_frames.append
+        connection.decoder.max_bytes = MAX_FRAME_BYTES
+        connection.stop_keepalive()  # The link is more patient, because closing it leaves writes without an outcome.
+
+    def start(self, receiver: Receiver) -> None:
+        """Deliver the incoming frames to ``receiver``."""
+        self.on_frame = receiver.on_frame
+        for frame in self._early_frames:
+            receiver.on_frame(frame)
+        self._early_frames.clear()
+        self._connection.closed.add_done_callback(lambda closed: receiver.on_closed(closed.result()))
+
+    def send(self, frame: bytes) -> None:
+        """Write a frame without blocking."""
+        transport = self._connection.transport
+        if not transport.is_closing():
+            transport.write(encode_frame(PAYLOAD, frame))
+
+    def close(self) -> None:
+        """Close the connection after the buffered frames."""
+        if not self._connection.closed.done():
+            self._connection.close("link closed", abort=False)
+            asyncio.get_running_loop().call_later(CLOSE_TIMEOUT_S, self._connection.transport.abort)
+
+
+class PeerLinkAcceptor:
+    """The peer listener's handler for link handshakes; see ``transport.listener.OnLink``."""
+
+    def __init__(self, shard: int, deployment_id: Callable[[], str], accept: Callable[[Channel], object]) -> None:
+        """Create the handler for a node of ``shard``. ``accept`` serves each channel."""
+        self._shard = shard
+        self._deployment_id = deployment_id
+        self._accept = accept
+
+    def __call__(self, connection: Connection, hello: bytes) -> Callable[[bytes], None]:
+        """Complete the handshake, and return the receiver of the connection's payloads. Raises HandshakeError."""
+        deployment_id = self._deployment_id()
+        remote_deployment_id = _check_hello(hello, self._shard, deployment_id)
+        connection.write([_build_hello(self._shard, deployment_id)])
+        channel = PeerChannel(connection, remote_deployment_id)
+        self._accept(channel)
+        return channel.on_frame
+
+
+class PeerLinkDialer:
+    """The ``Dialer`` for the peer addresses of one shard."""
+
+    def __init__(
+        self, shard: int, deployment_id: Callable[[], str], limits: PeerLimits, certificates: TlsReloader | None
+    ) -> None:
+        """Create the dialer. If ``certificates`` is None, mutual TLS is disabled."""
+        self._shard = shard
+        self._deployment_id = deployment_id
+        self._limits = limits
+        self._certificates = certificates
+
+    async def __call__(self, address: str) -> PeerChannel:
+        """Connect and complete the handshake. Raises ConnectionError."""
+        deployment_id, timeout_s = self._deployment_id(), self._limits.handshake_timeout_s
+        factory = partial(_OutboundConnection, self._limits, self._shard, deployment_id)
+        try:
+            connection = await dial(parse_address(address), timeout_s, factory, self._certificates)
+        except (OSError, ValueError) as error:
+            raise ConnectionError(str(error) or "connect timed out") from error
+        try:
+            connection.write([_build_hello(self._shard, deployment_id)])
+            await connection.is_decided.wait()  # The connection's keepalive bounds the wait.
+        except asyncio.CancelledError:
+            connection.close("dial cancelled")
+            raise
+        if connection.channel is None:
+            raise ConnectionError(connection.closed.result())
+        return connection.channel
+
+
+class _OutboundConnection(Connection):
+    """The dialer's end of a link connection."""
+
+    def __init__(self, limits: PeerLimits, shard: int, deployment_id: str) -> None:
+        super().__init__(limits)
+        self._shard = shard
+        self._deployment_id = deployment_id
+        self.channel: PeerChannel | None = None
+        self.is_decided = asyncio.Event()
+        """Set when the handshake has succeeded or the connection has closed."""
+        self.closed.add_done_callback(lambda _: self.is_decided.set())
+
+    def on_frame(self, kind: int, body: bytes) -> None:
+        if kind == PAYLOAD and self.channel is not None:
+            self.channel.on_frame(body)
+        elif kind == REJECTED:
+            self.close(f"handshake rejected: {body.decode('ascii', 'replace')}")
+        elif kind == LINK_HELLO and self.channel is None:
+            try:
+                self.channel = PeerChannel(self, _check_hello(body, self._shard, self._deployment_id))
+            except HandshakeError as error:
+                self.close(f"invalid handshake response: {error}")
+            self.is_decided.set()
+        else:
+            raise ValueError(f"unexpected frame of kind {kind}")
+
+
+def _build_hello(shard: int, deployment_id: str) -> bytes:
+    return encode_frame(LINK_HELLO, encode_hello([(DEPLOYMENT, deployment_id), (SHARD, str(shard))]))
+
+
+def _check_hello(hello: bytes, shard: int, deployment_id: str) -> str:
+    """Return the deployment ID in the other end's handshake. Raises HandshakeError unless the handshake matches."""
+    fields = dict(decode_hello(hello))
+    remote_id = fields.get(DEPLOYMENT, "")
+    if remote_id and not is_valid_cluster_id(remote_id):
+        raise HandshakeError(RejectionReason.MALFORMED, "link handshake has an invalid deployment ID")
+    if remote_id and deployment_id and remote_id != deployment_id:
+        raise HandshakeError(RejectionReason.CLUSTER, f"this node belongs to deployment {deployment_id}")
+    if fields.get(SHARD) != str(shard):
+        raise HandshakeError(RejectionReason.TARGET, f"this node serves shard {shard}")
+    return remote_id

@@ -1,0 +1,297 @@
+"""One remote shard as a ``StreamService``.
+
+The client keeps one link to the shard, preferably to its leader (``connector``). When it changes links, reads and live
+reads move at once. Writes and calls that are in flight stay on the old link until they have a result (``write_queue``).
+
+Every read that reaches the shard is linearizable, so a change of members never moves a reader backwards. Other reads
+are served from the stream's tail cache if possible (``tailer``).
+"""
+
+import asyncio
+from collections.abc import AsyncGenerator, Callable, Sequence
+from contextlib import aclosing, suppress
+from typing import Any, TypeVar
+
+import msgspec
+
+from durable_streams_cluster.api.future import WriteFuture
+from durable_streams_cluster.api.interface import Listing, OffsetSentinel, Page, ReadRejected, ReadStart, StreamInfo
+from durable_streams_cluster.api.shards import Method
+from durable_streams_cluster.api.watch import PathWatch
+from durable_streams_cluster.common.errors import OutcomeUnknown, ShuttingDown, Unavailable
+from durable_streams_cluster.common.limits import Limits
+from durable_streams_cluster.routing.channel import Dialer
+from durable_streams_cluster.routing.client_link import ClientLink, Interrupted, OnFollowEnd
+from durable_streams_cluster.routing.connector import Connector
+from durable_streams_cluster.routing.endpoint import TICK_S
+from durable_streams_cluster.routing.messages import Call, Head, ListStreams, Read, Request, ShardStatus, encode
+from durable_streams_cluster.routing.read_coalescer import ReadCoalescer, ReadKey
+from durable_streams_cluster.routing.tailer import TailerPool
+from durable_streams_cluster.routing.write_queue import QUEUE_TIMEOUT_S, WriteQueue
+from durable_streams_cluster.streams.commands import Append, Create, Delete, RenewLease, ReplaceMetadata
+from durable_streams_cluster.streams.offsets import Offset
+from durable_streams_cluster.streams.outcomes import NotFound, SoftDeleted
+from durable_streams_cluster.telemetry.metrics import Metrics
+
+TAIL_CACHE_BUDGET_DIVISOR = 8
+"""The tail caches of a process may use 1/N of the memory budget, where N is this number."""
+
+_CLOSED = "this process is shutting down"
+
+RequestT = TypeVar("RequestT")
+ResponseT = TypeVar("ResponseT")
+
+
+class ShardClient:
+    """The ``StreamService`` of a shard that runs in other processes.
+
+    Attributes:
+        tailers: The live reads, one for each watched stream.
+    """
+
+    def __init__(
+        self,
+        shard: int,
+        members: Callable[[], Sequence[str]],
+        dial: Dialer,
+        limits: Limits,
+        metrics: Metrics,
+        *,
+        cache_bytes: int | None = None,
+        traceparent: Callable[[], str] | None = None,
+    ) -> None:
+        """Create the client. It connects on ``start`` or on first use.
+
+        Args:
+            shard: The shard's number.
+            members: Returns the addresses to dial if the leader is unknown or unreachable.
+            dial: The carrier.
+            limits: The limits on the writes in flight to this shard, and their timeouts.
+            metrics: The metrics of this process.
+            cache_bytes: The budget of the tail caches. The default is the budget of the whole process.
+            traceparent: Returns the W3C ``traceparent`` of the current span, if tracing is enabled.
+        """
+        self._shard = shard
+        self._writes = WriteQueue(shard, limits, metrics.commit_sampler, self.start)
+        self._writes.traceparent = traceparent
+        self.on_write_result = self._writes.complete
+        self._connector = Connector(shard, members, dial, self)
+        self._reads = ReadCoalescer(self._read_upstream)
+        cache_bytes = limits.memory_budget // TAIL_CACHE_BUDGET_DIVISOR if cache_bytes is None else cache_bytes
+        self.tailers = TailerPool(self._follow, cache_bytes, metrics.delivery_sampler)
+        self._links: dict[ClientLink, None] = {}
+        """The connector's link, and its predecessors that still have writes or calls in flight."""
+        self._link: ClientLink | None = None
+        """The connector's link while it is usable."""
+        self._link_changed = asyncio.Event()
+        self._timer: asyncio.TimerHandle | None = None
+        self._is_closed = False
+
+    def start(self) -> None:
+        """Connect to the shard, and stay connected until ``aclose``. This method is idempotent."""
+        if self._is_closed:
+            self._writes.fail_queued(_CLOSED)
+        elif self._timer is None:
+            self._timer = asyncio.get_running_loop().call_later(TICK_S, self._tick)
+            self._connector.improve()
+
+    async def aclose(self) -> None:
+        """Close all links, and fail the pending requests."""
+        self._is_closed = True
+        if self._timer is not None:
+            self._timer.cancel()
+        self.tailers.close()
+        await self._connector.aclose()
+        for link in tuple(self._links):
+            link.close(_CLOSED)
+        self._writes.fail_queued(_CLOSED)
+        self._link_changed.set()
+
+    @property
+    def is_connected(self) -> bool:
+        """Whether a member that knows a leader serves this client."""
+        return self._link is not None
+
+    @property
+    def status(self) -> ShardStatus | None:
+        """The latest status of the member that serves or last served this client."""
+        return self._connector.link.status if self._connector.link is not None else None
+
+    @property
+    def problem(self) -> str:
+        """The reason why the shard is unavailable, if it is."""
+        return f"shard {self._shard} is unavailable: {self._connector.last_error}"
+
+    @property
+    def inflight_bytes(self) -> int:
+        """The size of the pending writes, including their estimated overhead."""
+        return self._writes.inflight_bytes
+
+    @property
+    def pending_writes(self) -> int:
+        """The number of writes that are queued or in flight."""
+        return len(self._writes)
+
+    # ---------------------------------------------------------------------------------------------------------- writes
+
+    def last_stream_id(self, path: str) -> int:
+        """Return the highest stream ID that the shard has reported."""
+        return status.last_stream_id if (status := self.status) is not None else 0
+
+    def create(self, command: Create) -> WriteFuture:
+        """Create a stream, or confirm that it exists with the same configuration."""
+        return self._writes.submit(command)
+
+    def append(self, command: Append) -> WriteFuture:
+        """Append to a stream, close it, or both."""
+        return self._writes.submit(command)
+
+    def renew_lease(self, command: RenewLease) -> WriteFuture:
+        """Renew a writer lease. A heartbeat shares neither a queue nor a limit with other writes."""
+        return self._writes.submit(command)
+
+    def delete(self, command: Delete) -> WriteFuture:
+        """Delete a stream."""
+        return self._writes.submit(command)
+
+    def replace_metadata(self, command: ReplaceMetadata) -> WriteFuture:
+        """Replace a stream's user metadata."""
+        return self._writes.submit(command)
+
+    # ----------------------------------------------------------------------------------------------------------- reads
+
+    async def head(self, path: str) -> StreamInfo | NotFound | SoftDeleted:
+        """Return a stream's metadata without renewing its TTL."""
+        info: StreamInfo | NotFound | SoftDeleted = await self._query(lambda new: Head(new, path), _now_s())
+        return info
+
+    async def list_streams(self, prefix: str, after: str, limit: int) -> Listing:
+        """Return up to ``limit`` streams whose paths start with ``prefix`` and sort after ``after``."""
+        listing: Listing = await self._query(lambda new: ListStreams(new, prefix, after, limit), _now_s())
+        return listing
+
+    async def read(
+        self,
+        path: str,
+        at: ReadStart,
+        max_bytes: int | None = None,
+        *,
+        limit: int | None = None,
+        linearizable: bool = True,
+    ) -> Page | ReadRejected:
+        """Read a page from the shard, or from the tail cache if the read need not be linearizable."""
+        if not linearizable and isinstance(at, Offset) and (tailer := self.tailers.get(path)) is not None:
+            if tailer.error is not None:
+                raise Unavailable(str(tailer.error))
+            page = tailer.cache.get(at, max_bytes)
+            # The cache does not count messages, so only its empty page is known to be within a limit.
+            if page is not None and (limit is None or not page.records):
+                return page
+        return await self._reads.read((path, at, max_bytes, limit))
+
+    def read_nowait(
+        self, path: str, at: Offset | OffsetSentinel, max_bytes: int | None = None
+    ) -> Page | ReadRejected | None:
+        """Return None, because a linearizable read needs a round trip."""
+        return None
+
+    def watch(self, path: str) -> PathWatch:
+        """Return a watch on the stream. Entering it starts the stream's tailer if none is running."""
+        return PathWatch(self.tailers, path)
+
+    async def _read_upstream(self, key: ReadKey, arrived_s: float) -> Page | ReadRejected:
+        result: Page | ReadRejected = await self._query(lambda new: Read.create(new, *key), arrived_s)
+        if isinstance(result, Page):
+            self.tailers.observe(key[0], result)
+        return result
+
+    async def _query(self, build: Callable[[int], Request], arrived_s: float) -> Any:
+        """Return the result of a request that has no effect, repeating it whenever the link changes."""
+        while True:
+            link = await self._wait_for_link(arrived_s + QUEUE_TIMEOUT_S)
+            with suppress(Interrupted):
+                return await link.request(build)
+
+    def _follow(
+        self, path: str, at: Offset | None, on_page: Callable[[Page], None], on_end: OnFollowEnd
+    ) -> Callable[[], None]:
+        self.start()
+        if self._link is None:
+            raise Interrupted(self.problem)
+        return self._link.follow(path, at, on_page, on_end)
+
+    # ----------------------------------------------------------------------------------------------------------- calls
+
+    async def call(self, method: Method[RequestT, ResponseT], request: RequestT, *, timeout_s: float) -> ResponseT:
+        """Send a call once, and return its response. See ``ShardCalls.call`` for the errors."""
+        now_s, body = _now_s(), encode(request)
+        link = await self._wait_for_link(now_s + min(timeout_s, QUEUE_TIMEOUT_S))
+        try:
+            async with asyncio.timeout_at(now_s + timeout_s):
+                response: bytes = await link.request(lambda new: Call(new, method.name, body, False))
+        except TimeoutError:
+            raise OutcomeUnknown(f"shard {self._shard} did not answer {method.name} within {timeout_s:g} s") from None
+        return msgspec.msgpack.decode(response, type=method.response_type)
+
+    async def stream(self, method: Method[RequestT, ResponseT], request: RequestT) -> AsyncGenerator[ResponseT, None]:
+        """Yield the responses to a streaming call. See ``ShardCalls.stream`` for the errors."""
+        link = await self._wait_for_link(_now_s() + QUEUE_TIMEOUT_S)
+        async with aclosing(link.stream(method.name, encode(request))) as responses:
+            async for response in responses:
+                yield msgspec.msgpack.decode(response, type=method.response_type)
+
+    # ----------------------------------------------------------------------------------------------------------- links
+
+    def on_link_changed(self, link: ClientLink) -> None:
+        """Direct new requests to the best link, and end those that ``link`` can no longer serve."""
+        best = self._connector.link
+        if link is best and link.close_reason is None:
+            self._links[link] = None
+        elif link not in self._links:
+            return
+        previous, self._link = self._link, best if best is not None and best.is_usable else None
+        self._writes.set_link(self._link if self._link is not None and not self._link.is_suspect else None)
+        if link.have_writes_ended:
+            self._writes.resend_writes_of(link)
+        if link.close_reason is not None:
+            del self._links[link]
+            self._writes.fail_writes_of(link)
+        if self._link is not previous:
+            self._link_changed.set()
+            if previous is not None:
+                previous.interrupt(previous.close_reason or "the member cannot serve it", streaming_calls=False)
+            if self._link is not None:
+                self.tailers.resume()
+        self._connector.improve()
+
+    async def _wait_for_link(self, deadline_s: float) -> ClientLink:
+        self.start()
+        while self._link is None:
+            if self._is_closed:
+                raise ShuttingDown(_CLOSED)
+            self._link_changed.clear()
+            try:
+                async with asyncio.timeout_at(deadline_s):
+                    await self._link_changed.wait()
+            except TimeoutError:
+                raise Unavailable(self.problem) from None
+        return self._link
+
+    def _tick(self) -> None:
+        self._timer = asyncio.get_running_loop().call_later(TICK_S, self._tick)
+        self._connector.improve()
+        # Fail a write at the last tick before its deadline, so that it never waits longer than promised.
+        self._writes.expire(_now_s() + TICK_S, self.problem)
+        for link in tuple(self._links):
+            if link is self._link:
+                continue
+            # A streaming call cannot be resumed, so it stays with its member for as long as that member works.
+            if not link.is_usable or link.is_suspect:
+                link.interrupt("the member cannot serve it", streaming_calls=True)
+            is_needed = link is self._connector.link and not link.is_draining
+            if not (is_needed or link.has_requests or self._writes.has_writes_on(link)):
+                link.close("the client has moved to another member")
+
+
+def _now_s() -> float:
+    return asyncio.get_running_loop().time()

@@ -1,0 +1,203 @@
+"""The writes of a shard client: admission, order across links, and timeouts.
+
+Invariant: all unanswered writes to one path are on one link, or have not been sent. A write therefore waits in the
+queue while an earlier write to its path is queued, or in flight on a link that the client is leaving. Only lease
+heartbeats are exempt. A write is resent only if the server has promised that it was not submitted. The server then
+submits no later write of that link either.
+"""
+
+import asyncio
+from collections.abc import Callable
+from operator import attrgetter
+
+from durable_streams_cluster.api.future import WriteFuture, WriteResult
+from durable_streams_cluster.api.validation import TOO_LARGE, BadRequest
+from durable_streams_cluster.common.errors import OutcomeUnknown, Overloaded, Unavailable
+from durable_streams_cluster.common.limits import MAX_COMMAND_BYTES, MIN_TRANSFER_BYTES_PER_S, URGENT_HEADROOM, Limits
+from durable_streams_cluster.routing.client_link import ClientLink
+from durable_streams_cluster.routing.messages import Write, WriteCommand, encode
+from durable_streams_cluster.streams.commands import RenewLease
+from durable_streams_cluster.telemetry.metrics import LatencySampler
+
+QUEUE_TIMEOUT_S = 5.0
+"""Time for which a request waits for a usable link before it fails with a retryable error."""
+TIMEOUT_MARGIN_S = 3.0
+"""Time that a sent write waits beyond the proposal timeout, so that the server's more precise error can arrive."""
+HEARTBEAT_TIMEOUT_S = 1.5
+"""Time after which a heartbeat fails, so that the writer can send another one before its lease expires."""
+WRITE_OVERHEAD_BYTES = 1024
+"""Estimated memory of a write, in addition to its encoded command."""
+
+
+class _PendingWrite(WriteFuture, eq=False, kw_only=True):
+    """A write that has no result yet. It is its own future, which saves an allocation."""
+
+    id: int
+    path: str
+    message: bytes
+    is_heartbeat: bool
+    submitted_s: float
+    link: ClientLink | None = None
+    """The link that the write was sent on, or None while it is queued."""
+    transfer_bytes: int = 0
+    """The bytes of this write and of those that were in flight before it, which extend its timeout."""
+
+
+class WriteQueue:
+    """The pending writes to one shard. None of them has a task, an asyncio future or a timer.
+
+    Attributes:
+        inflight_bytes: The size of the pending writes, including their estimated overhead.
+        traceparent: Returns the W3C ``traceparent`` of the caller's span. None if tracing is disabled.
+    """
+
+    def __init__(self, shard: int, limits: Limits, sampler: LatencySampler, on_queued: Callable[[], None]) -> None:
+        """Create an empty queue. ``on_queued`` is called for each write that cannot be sent at once."""
+        self._shard = shard
+        self._limits = limits
+        self._sampler = sampler
+        self._on_queued = on_queued
+        self._writes: dict[int, _PendingWrite] = {}
+        self._queued: dict[int, _PendingWrite] = {}
+        """The writes that have not been sent, in order."""
+        self._link: ClientLink | None = None
+        """The link for new writes."""
+        self._leaving: dict[str, int] = {}
+        """For each path, the number of ordered writes that are in flight on other links than ``_link``."""
+        self._queued_paths: set[str] = set()
+        """The paths of the queued writes, and possibly of some that have timed out."""
+        self._last_id = 0
+        self._now: Callable[[], float] = lambda: asyncio.get_running_loop().time()
+        self._is_dispatch_scheduled = False
+        self.inflight_bytes = 0
+        self.traceparent: Callable[[], str] | None = None
+
+    def __len__(self) -> int:
+        return len(self._writes)
+
+    def submit(self, command: WriteCommand) -> WriteFuture:
+        """Send a write, or queue it. Raises Overloaded if too many writes or bytes are pending."""
+        self._last_id = write_id = self._last_id + 1
+        message = encode(Write(write_id, command, self.traceparent() if self.traceparent is not None else ""))
+        size, limits, path = len(message) + WRITE_OVERHEAD_BYTES, self._limits, command.path
+        is_heartbeat = type(command) is RenewLease and command.is_heartbeat
+        if self.inflight_bytes + size > limits.max_inflight_bytes or len(self._writes) >= limits.max_pending_proposals:
+            self._check_overload(is_heartbeat=is_heartbeat)
+        if size > MAX_COMMAND_BYTES:
+            raise BadRequest("body", f"needs {size} bytes, but the limit is {MAX_COMMAND_BYTES} bytes", TOO_LARGE)
+        write = self._writes[write_id] = _PendingWrite(
+            id=write_id, path=path, message=message, is_heartbeat=is_heartbeat, submitted_s=self._now()
+        )
+        self.inflight_bytes += size
+        write.transfer_bytes = self.inflight_bytes - len(self._writes) * WRITE_OVERHEAD_BYTES
+        link = self._link
+        if link is not None and is_heartbeat:
+            write.link = link
+            link.send_urgent(message)
+        elif link is not None and path not in self._leaving and path not in self._queued_paths:
+            write.link = link
+            link.send(message, path)
+        else:
+            self._queued[write_id] = write
+            self._queued_paths.add(path)
+            self._on_queued()
+        if self._sampler.skip:
+            self._sampler.skip -= 1
+        else:
+            write.add_done_callback(self._sampler.start())
+        return write
+
+    def complete(self, write_id: int, result: WriteResult) -> None:
+        """Deliver the result of a write, unless it has timed out."""
+        write = self._writes.pop(write_id, None)
+        if write is None:
+            return
+        self.inflight_bytes -= len(write.message) + WRITE_OVERHEAD_BYTES
+        if write.link is None:
+            del self._queued[write_id]
+        elif write.link is not self._link and not write.is_heartbeat:
+            self._leaving[write.path] -= 1
+            if not self._leaving[write.path]:
+                del self._leaving[write.path]
+                self._schedule_dispatch()
+        write.message, write.link = b"", None
+        write.set_result(result)
+
+    def set_link(self, link: ClientLink | None) -> None:
+        """Send the queued and the future writes on ``link``, or queue them if it is None."""
+        if link is not self._link:
+            self._link, self._now = link, asyncio.get_running_loop().time
+            self._count_leaving()
+            self._dispatch()
+
+    def has_writes_on(self, link: ClientLink) -> bool:
+        """Return whether a write is in flight on ``link``."""
+        return any(write.link is link for write in self._writes.values())
+
+    def resend_writes_of(self, link: ClientLink) -> None:
+        """Queue the unanswered writes of a link again, after its server has promised never to submit them."""
+        returned = [write for write in self._writes.values() if write.link is link]
+        for write in returned:
+            write.link = None
+        self._queued = {write.id: write for write in sorted([*returned, *self._queued.values()], key=attrgetter("id"))}
+        self._count_leaving()
+        self._dispatch()
+
+    def fail_writes_of(self, link: ClientLink) -> None:
+        """Report an unknown outcome for the unanswered writes of a closed link."""
+        problem = f"lost the link to shard {self._shard} at {link.address}: {link.close_reason}"
+        for write in [write for write in self._writes.values() if write.link is link]:
+            self.complete(write.id, OutcomeUnknown(f"{problem}; the write may or may not have been stored"))
+
+    def fail_queued(self, problem: str) -> None:
+        """Fail all writes that have not been sent."""
+        for write_id in tuple(self._queued):
+            self.complete(write_id, Unavailable(f"{problem}; nothing was stored"))
+
+    def expire(self, now_s: float, problem: str) -> None:
+        """Fail the writes that have timed out by ``now_s``. ``problem`` says why there is no usable link."""
+        limits = self._limits
+        for write in [write for write in self._writes.values() if now_s - write.submitted_s >= HEARTBEAT_TIMEOUT_S]:
+            age_s = now_s - write.submitted_s
+            if write.link is None:
+                if write.is_heartbeat or age_s >= QUEUE_TIMEOUT_S:
+                    cause = problem if self._link is None else "an earlier write to the stream has no outcome yet"
+                    self.complete(write.id, Unavailable(f"{cause}; nothing was stored"))
+                continue
+            transfer_s = min(write.transfer_bytes / MIN_TRANSFER_BYTES_PER_S, limits.max_proposal_wait_s)
+            if write.is_heartbeat or age_s >= limits.proposal_timeout_s + TIMEOUT_MARGIN_S + transfer_s:
+                cause = f"no response from shard {self._shard} within {age_s:.1f} s"
+                self.complete(write.id, OutcomeUnknown(f"{cause}; the write may or may not have been stored"))
+        self._dispatch()
+
+    def _check_overload(self, *, is_heartbeat: bool) -> None:
+        """Raise Overloaded for a write that exceeds the limits, unless it is the only one or a heartbeat."""
+        allowed_writes = URGENT_HEADROOM * self._limits.max_pending_proposals if is_heartbeat else 1
+        if len(self._writes) >= allowed_writes:
+            raise Overloaded(f"too many writes are in flight to shard {self._shard}; nothing was stored")
+
+    def _count_leaving(self) -> None:
+        self._leaving = {}
+        for write in self._writes.values():
+            if write.link is not None and write.link is not self._link and not write.is_heartbeat:
+                self._leaving[write.path] = self._leaving.get(write.path, 0) + 1
+
+    def _schedule_dispatch(self) -> None:
+        if self._queued and not self._is_dispatch_scheduled:
+            self._is_dispatch_scheduled = True
+            asyncio.get_running_loop().call_soon(self._dispatch)
+
+    def _dispatch(self) -> None:
+        """Send the queued writes that no earlier write holds back."""
+        self._is_dispatch_scheduled = False
+        if (link := self._link) is not None:
+            for write in tuple(self._queued.values()):
+                if write.is_heartbeat:
+                    link.send_urgent(write.message)
+                elif write.path in self._leaving:
+                    continue
+                else:
+                    link.send(write.message, write.path)
+                write.link = link
+                del self._queued[write.id]
+        self._queued_paths = {write.path for write in self._queued.values()}

@@ -1,0 +1,389 @@
+"""Tests of a shard client and link servers together: order, failover, draining, flow control and calls."""
+
+import asyncio
+from collections.abc import AsyncIterator
+from contextlib import aclosing
+from dataclasses import replace
+from typing import Any
+from unittest.mock import Mock
+
+import pytest
+
+from durable_streams_cluster.api.future import WriteFuture
+from durable_streams_cluster.api.interface import OffsetSentinel, Page, Since, StreamInfo, StreamService, Tail
+from durable_streams_cluster.api.shards import Method
+from durable_streams_cluster.api.validation import BadRequest
+from durable_streams_cluster.common.errors import OutcomeUnknown, Overloaded, OverQuota, ShuttingDown, Unavailable
+from durable_streams_cluster.common.limits import KIB, MIB, Limits
+from durable_streams_cluster.routing.client_link import DEAD_AFTER_S
+from durable_streams_cluster.routing.endpoint import MAX_BACKLOG_BYTES
+from durable_streams_cluster.routing.messages import STREAM_WINDOW_BYTES
+from durable_streams_cluster.routing.write_queue import QUEUE_TIMEOUT_S
+from durable_streams_cluster.streams.commands import Append, ConditionalDelete, Delete, RenewLease, ReplaceMetadata
+from durable_streams_cluster.streams.offsets import Offset
+from durable_streams_cluster.streams.outcomes import Appended, Deleted, LeaseNotHeld, MetadataReplaced, NotFound
+from tests.cluster.routing.link_fixture import MEMBERS, LinkFixture, run_with_link
+from tests.support.virtual_time_node import append, content, create, settle, stream_exists
+
+START = OffsetSentinel.START
+ECHO = Method("test.echo", str, str)
+CHUNKS = Method("test.chunks", int, bytes)
+
+
+def now_s() -> float:
+    return asyncio.get_running_loop().time()
+
+
+async def follow(streams: StreamService, path: str, received: bytearray) -> None:
+    """Read a stream until it is closed, as the HTTP API does: without timeouts, which would hide lost notifications."""
+    at: Offset | OffsetSentinel = START
+    with streams.watch(path) as watch:
+        while True:
+            page = await streams.read(path, at, linearizable=at is START)
+            assert isinstance(page, Page)
+            received += page.content
+            at = page.next
+            if page.closed:
+                return
+            if page.up_to_date:
+                assert await watch.wait(1e6)
+
+
+# --- Requests.
+
+
+def test_results_equal_those_of_the_local_service() -> None:
+    async def script(link: LinkFixture) -> None:
+        client, local = link.client, link.world.streams
+        for body in (b"one", bytes(100 * KIB), b"three"):
+            assert isinstance(await client.append(append("s", body)), Appended)
+        assert isinstance(await client.replace_metadata(ReplaceMetadata("s", "{}")), MetadataReplaced)
+        assert await client.renew_lease(RenewLease("s")) == LeaseNotHeld()
+        starts: list[Any] = [START, OffsetSentinel.NOW, Offset(1, 3), Offset(1, 1), Tail(1), Since(0)]
+        for at in starts:
+            assert await client.read("s", at, limit=2) == await local.read("s", at, limit=2)
+        assert await client.head("s") == await local.head("s")
+        assert await client.list_streams("", "", 5) == await local.list_streams("", "", 5)
+        await client.create(create("t"))
+        assert client.last_stream_id("t") == local.last_stream_id("t")
+        assert await client.delete(ConditionalDelete("s", 77)) == NotFound()
+        assert await client.delete(Delete("s")) == Deleted(soft=False)
+        assert await client.head("s") == await client.read("s", START) == NotFound()
+
+    run_with_link(script)
+
+
+@pytest.mark.parametrize("error", [OverQuota("full", 60), BadRequest("body", "is wrong", "code"), Unavailable("no")])
+def test_errors_keep_their_type_and_fields(error: Exception) -> None:
+    async def script(link: LinkFixture) -> None:
+        link.world.streams.append = Mock(side_effect=error)  # type: ignore[method-assign]
+        with pytest.raises(type(error)) as raised:
+            await link.client.append(append("s"))
+        assert (str(raised.value), vars(raised.value)) == (str(error), vars(error))
+
+    run_with_link(script)
+
+
+def test_writes_of_one_iteration_share_a_frame_and_need_no_task() -> None:
+    async def script(link: LinkFixture) -> None:
+        channel, tasks = link.channels["a"], asyncio.all_tasks()
+        frames = channel.sent_frames, channel.other.sent_frames
+        futures = [link.client.append(append("s")) for _ in range(100)]
+        await settle()
+        assert asyncio.all_tasks() == tasks
+        assert {type(await future) for future in futures} == {Appended}
+        assert (channel.sent_frames, channel.other.sent_frames) == (frames[0] + 1, frames[1] + 1)
+
+    run_with_link(script)
+
+
+def test_rejects_writes_over_the_limit_but_not_heartbeats() -> None:
+    async def script(link: LinkFixture) -> None:
+        futures = [link.client.append(append("s")) for _ in range(4)]
+        with pytest.raises(Overloaded, match="nothing was stored"):
+            link.client.append(append("s"))
+        assert await link.client.renew_lease(RenewLease("s")) == LeaseNotHeld()
+        await asyncio.gather(*futures)
+
+    run_with_link(script, replace(Limits(), max_pending_proposals=4))
+
+
+# --- Failover.
+
+
+def test_prefers_the_leader_and_rarely_retries_an_unreachable_one() -> None:
+    async def script(link: LinkFixture) -> None:
+        assert (link.dialed, link.connected) == (["c", "a"], ["a"])
+        link.unreachable.add("b")
+        link.elect("b")
+        await asyncio.sleep(120)
+        assert isinstance(await link.client.append(append("s")), Appended)
+        assert link.dialed.count("b") < 15
+        link.unreachable.clear()
+        await asyncio.sleep(31)
+        assert link.connected == ["b"]
+
+    run_with_link(script)
+
+
+def test_leader_change_holds_back_only_the_streams_with_writes_in_flight() -> None:
+    async def script(link: LinkFixture) -> None:
+        await link.client.create(create("t"))
+        link.channels["a"].delay_s = 2
+        first = link.client.append(append("s", b"1"))
+        link.elect("b")
+        await asyncio.sleep(0.5)
+        second = link.client.append(append("s", b"2"))
+        await link.client.append(append("t"))
+        assert await content(link.world, "s") == b""
+        await asyncio.gather(first, second)
+        assert await content(link.world, "s") == b"12"
+        await asyncio.sleep(3)
+        assert link.connected == ["b"]
+
+    run_with_link(script)
+
+
+@pytest.mark.parametrize("delay_s", [0, 0.1, 0.7])
+def test_drain_neither_fails_nor_reorders_writes(delay_s: float) -> None:
+    """With the longest delay, the member stops submitting writes while some are on their way."""
+
+    async def script(link: LinkFixture) -> None:
+        link.channels["a"].delay_s = link.channels["a"].other.delay_s = delay_s
+        futures = []
+        for number in range(200):
+            futures.append(link.client.append(append("s", b"%d." % number)))
+            if number == 20:
+                link.servers["a"].drain()
+            await asyncio.sleep(0.01)
+        await asyncio.gather(*futures)
+        assert await content(link.world, "s") == b"".join(b"%d." % number for number in range(200))
+
+    run_with_link(script)
+
+
+def test_write_that_a_stopping_node_refuses_is_resent_before_later_ones() -> None:
+    async def script(link: LinkFixture) -> None:
+        submit, refusals = link.world.streams.append, [b"2"]
+
+        def refuse_once(command: Append) -> WriteFuture:
+            if command.body in refusals:
+                refusals.clear()
+                raise ShuttingDown("this node is shutting down")
+            return submit(command)
+
+        link.world.streams.append = refuse_once  # type: ignore[method-assign]
+        await asyncio.gather(*(link.client.append(append("s", body)) for body in (b"1", b"2", b"3")))
+        assert await content(link.world, "s") == b"123"
+
+    run_with_link(script)
+
+
+def test_never_resends_a_write_with_unknown_outcome() -> None:
+    async def script(link: LinkFixture) -> None:
+        link.channels["a"].other.delay_s = 1
+        lost = link.client.append(append("s", b"1"))
+        await asyncio.sleep(0.5)
+        link.channels["a"].sever()
+        with pytest.raises(OutcomeUnknown):
+            await lost
+        await link.client.append(append("s", b"2"))
+        assert await content(link.world, "s") == b"12"
+
+    run_with_link(script)
+
+
+def test_leaves_a_frozen_member_as_soon_as_another_one_leads() -> None:
+    async def script(link: LinkFixture) -> None:
+        await link.client.create(create("t"))
+        link.channels["a"].freeze()
+        link.unreachable.add("a")
+        link.elect("b")
+        started_s, stuck = now_s(), link.client.append(append("s"))
+        assert isinstance(await link.client.head("s"), StreamInfo)
+        assert isinstance(await link.client.append(append("t")), Appended)
+        assert now_s() - started_s < 3
+        with pytest.raises(OutcomeUnknown):
+            await stuck
+        assert now_s() - started_s <= DEAD_AFTER_S + 0.5
+
+    run_with_link(script)
+
+
+def test_short_pause_of_the_leader_fails_nothing() -> None:
+    async def script(link: LinkFixture) -> None:
+        channel = link.channels["a"]
+        channel.freeze()
+        link.unreachable.add("a")
+        futures = []
+        for body in (b"1", b"2", b"3"):
+            futures.append(link.client.append(append("s", body)))
+            await asyncio.sleep(1.2)
+        channel.thaw()
+        await asyncio.gather(*futures)
+        assert (await content(link.world, "s"), link.connected) == (b"123", ["a"])
+
+    run_with_link(script)
+
+
+@pytest.mark.parametrize("fault", ["unreachable", "leaderless"])
+def test_requests_for_an_unavailable_shard_fail_after_the_queue_timeout(fault: str) -> None:
+    async def script(link: LinkFixture) -> None:
+        if fault == "unreachable":
+            link.unreachable.update(MEMBERS)
+            link.channels["a"].sever()
+        link.elect("")
+        await asyncio.sleep(0.5)
+        client, started_s = link.client, now_s()
+        requests = [client.append(append("s")), client.head("s"), client.read("s", START), client.read("s", START)]
+        requests.append(link.calls.call(1, ECHO, "", timeout_s=60))
+        errors = await asyncio.gather(*requests, return_exceptions=True)
+        assert all(isinstance(error, Unavailable) and "shard 1 is unavailable" in str(error) for error in errors)
+        assert QUEUE_TIMEOUT_S - 1 < now_s() - started_s < QUEUE_TIMEOUT_S + 0.01
+        queued = client.append(append("s", b"later"))
+        link.unreachable.clear()
+        link.elect("c")
+        await queued
+        assert await content(link.world, "s") == b"later"
+
+    run_with_link(script)
+
+
+# --- Live reads.
+
+
+def test_live_reader_misses_nothing_across_failovers() -> None:
+    async def script(link: LinkFixture) -> None:
+        received, expected = bytearray(), b""
+        reader = asyncio.create_task(follow(link.client, "s", received))
+        for step in range(60):
+            body = bytes([step]) * (100 * KIB if step % 7 == 0 else 3)
+            await link.world.streams.append(append("s", body))
+            expected += body
+            leader = link.leader_of["a"]
+            if step % 10 == 5:
+                (link.channels[leader].sever if step % 20 == 5 else link.channels[leader].freeze)()
+                link.elect(MEMBERS[(MEMBERS.index(leader) + 1) % 3])
+            await asyncio.sleep(0.3 * (step % 3))
+        await link.world.streams.append(Append("s", None, b"", True, None, None))
+        await reader
+        assert received == expected
+
+    run_with_link(script)
+
+
+def test_live_reader_renews_the_ttl_on_every_member() -> None:
+    async def script(link: LinkFixture) -> None:
+        await link.client.create(create("t", ttl_s=4))
+        with link.client.watch("t"):
+            for leader in MEMBERS:
+                link.elect(leader)
+                await asyncio.sleep(10)
+            assert await stream_exists(link.world, "t")
+        await asyncio.sleep(10)
+        assert not await stream_exists(link.world, "t")
+
+    run_with_link(script)
+
+
+# --- Flow control.
+
+
+def test_large_append_on_a_narrow_link_delays_only_its_own_stream() -> None:
+    async def script(link: LinkFixture) -> None:
+        await link.client.create(create("t"))
+        link.channels["a"].bytes_per_s = 256 * KIB
+        started_s = now_s()
+        futures = [link.client.append(append("s", body)) for body in (bytes(16 * MIB), b"after")]
+        await asyncio.sleep(5)
+        assert await link.client.renew_lease(RenewLease("s")) == LeaseNotHeld()
+        assert isinstance(await link.client.append(append("t")), Appended)
+        assert now_s() - started_s < 8
+        outcomes: Any = await asyncio.gather(*futures)
+        assert [outcome.next_offset.position for outcome in outcomes] == [16 * MIB, 16 * MIB + 5]
+
+    run_with_link(script)
+
+
+def test_large_pages_on_a_narrow_link_are_bounded_and_delay_nothing_small() -> None:
+    async def script(link: LinkFixture) -> None:
+        paths, received = [f"large{number}" for number in range(10)], bytearray()
+        for path in paths:
+            await link.world.streams.create(create(path))
+            await link.world.streams.append(append(path, bytes(MIB)))
+        reader = asyncio.create_task(follow(link.client, "s", received))
+        link.channels["a"].other.bytes_per_s = 256 * KIB
+        reads = asyncio.gather(*(link.client.read(path, START) for path in paths))
+        for count in range(1, 6):
+            await link.client.append(append("s"))
+            await asyncio.sleep(2)
+            assert len(received) == count
+            assert 0 < link.budget.unsent_bytes <= MAX_BACKLOG_BYTES + MIB + KIB
+        assert all(isinstance(page, Page) and page.size == MIB for page in await reads)
+        reader.cancel()
+
+    run_with_link(script)
+
+
+# --- Calls.
+
+
+def test_call_returns_the_response_or_the_error_and_is_never_repeated() -> None:
+    async def script(link: LinkFixture) -> None:
+        requests = []
+
+        async def echo(request: str) -> str:
+            requests.append(request)
+            if request == "invalid":
+                raise BadRequest("request", "is invalid")
+            await asyncio.sleep(2)
+            return request
+
+        with pytest.raises(Unavailable, match="no handler"):
+            await link.calls.call(1, ECHO, "early", timeout_s=5)
+        link.handlers.serve(ECHO, echo)
+        with pytest.raises(BadRequest):
+            await link.calls.call(1, ECHO, "invalid", timeout_s=5)
+        with pytest.raises(OutcomeUnknown):
+            await link.calls.call(1, ECHO, "slow", timeout_s=1)
+        link.elect("b")
+        assert await link.calls.call(1, ECHO, "moved", timeout_s=5) == "moved"
+        asyncio.get_running_loop().call_later(1, link.channels["b"].sever)
+        with pytest.raises(OutcomeUnknown):
+            await link.calls.call(1, ECHO, "lost", timeout_s=5)
+        assert requests == ["invalid", "slow", "moved", "lost"]
+
+    run_with_link(script)
+
+
+@pytest.mark.parametrize("ending", ["complete", "cancel", "sever", "drain"])
+def test_streaming_call_has_backpressure_and_survives_a_leader_change(ending: str) -> None:
+    async def script(link: LinkFixture) -> None:
+        produced, finished = [], asyncio.Event()
+
+        async def chunks(count: int) -> AsyncIterator[bytes]:
+            try:
+                for number in range(count):
+                    produced.append(number)
+                    yield bytes([number]) * (64 * KIB if number % 2 else 1)
+            finally:
+                finished.set()
+
+        link.handlers.serve_stream(CHUNKS, chunks)
+        async with aclosing(link.client.stream(CHUNKS, 100)) as responses:
+            assert await anext(responses) == b"\0"
+            link.elect("b")
+            await asyncio.sleep(10)
+            assert len(produced) <= 2 * STREAM_WINDOW_BYTES // (64 * KIB)
+            if ending == "complete":
+                assert [response[0] async for response in responses] == list(range(1, 100))
+            elif ending != "cancel":
+                (link.channels["a"].sever if ending == "sever" else link.servers["a"].drain)()
+                await asyncio.sleep(1)
+                with pytest.raises(Unavailable):
+                    _ = [response async for response in responses]
+        await finished.wait()
+        await asyncio.sleep(1)
+        assert link.connected == ["b"]
+
+    run_with_link(script)
