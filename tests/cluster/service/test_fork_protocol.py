@@ -1,0 +1,314 @@
+"""Forks whose source is on another shard, through the stream services of several shards."""
+
+import asyncio
+from collections.abc import Awaitable, Callable
+from typing import Any
+
+import pytest
+from msgspec.structs import replace
+
+from durable_streams_cluster.api.interface import StreamInfo
+from durable_streams_cluster.common.errors import ClusterError, OverQuota, Unavailable, WrongShard
+from durable_streams_cluster.service.backup_holds import HOLD, MAX_HOLD_MS, RELEASE
+from durable_streams_cluster.service.fork_protocol import AUDIT, PIN, AuditRequest, ForkStep
+from durable_streams_cluster.streams.commands import Create, Delete, Fork, Hold, LeaseTerms, Quota, Release
+from durable_streams_cluster.streams.offsets import START, Offset
+from durable_streams_cluster.streams.outcomes import (
+    Appended,
+    Created,
+    Deleted,
+    ForkSourceDeleted,
+    ForkSourceMissing,
+    NotFound,
+    SoftDeleted,
+)
+from tests.support.sharded import Deployment, running_shards
+from tests.support.virtual_time_node import append, create, simulate
+
+AUDIT_WAIT_S = 8
+
+
+@pytest.fixture(autouse=True)
+def _audit_early(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("durable_streams_cluster.service.pins.AUDIT_DELAY_MS", 5_000)
+
+
+class Family:
+    """A source on shard 0 with two appends, and the path of its fork on shard 1."""
+
+    def __init__(self, deployment: Deployment) -> None:
+        self.deployment = deployment
+        self.source, self.path = deployment.path_on(0, "source"), deployment.path_on(1, "fork")
+        self.fork = create(self.path, fork=Fork(self.source, None, 0))
+
+    def streams(self, shard: int) -> Any:
+        return self.deployment.shards[shard].local
+
+    async def fork_count(self) -> int:
+        (source,) = (await self.streams(0).list_streams(self.source, "", 1)).streams
+        return source.fork_count
+
+    async def call(self, shard: int, method: Any, request: Any) -> Any:
+        return await self.deployment.shards[2].calls.call(shard, method, request, timeout_s=5)
+
+    def assert_idle(self) -> None:
+        for node in self.deployment.shards:
+            assert node.group.view.intents(None, 1) == node.group.view.queued_unpins(None, 1) == []
+            admission = node.world.driver.admission
+            assert (admission.inflight_bytes, admission.pending_writes) == (0, 0)
+
+
+def run(test: Callable[[Family], Awaitable[None]], *, background: bool = True) -> None:
+    async def main() -> None:
+        async with running_shards(3, background=background) as deployment:
+            family = Family(deployment)
+            await family.streams(0).create(replace(create(family.source, ttl_s=3600), body=b"abc"))
+            await family.streams(0).append(append(family.source, b"def"))
+            await test(family)
+
+    simulate(main)
+
+
+@pytest.mark.parametrize(
+    ("position", "sub_offset", "changes"),
+    [
+        (None, 0, {}),
+        (0, 0, {}),
+        (3, 0, {"content_type": None}),
+        (3, 2, {"closed": True}),
+        (3, 9, {}),
+        (2, 0, {}),
+        (7, 0, {}),
+        (None, 0, {"content_type": "application/json"}),
+        (None, 0, {"ttl_s": 5, "user_metadata": '{"a":1}', "lease": LeaseTerms(5_000, b"end")}),
+        (None, 0, {"body": b"xy", "max_bytes": 7}),
+    ],
+)
+def test_outcomes_match_those_of_local_fork(position: int | None, sub_offset: int, changes: dict[str, Any]) -> None:
+    async def test(family: Family) -> None:
+        source = await family.streams(0).head(family.source)
+        offset = None if position is None else Offset(source.next_offset.generation, position) if position else START
+        command = replace(family.fork, fork=Fork(family.source, offset, sub_offset), **changes)
+
+        async def observe(shard: int) -> list[object]:
+            streams, path = family.streams(shard), family.deployment.path_on(shard, "fork")
+            requests = (command, command, replace(command, ttl_s=77))
+            outcomes = [await streams.create(replace(request, path=path)) for request in requests]
+            rows = (await streams.list_streams(path, "", 1)).streams
+            varying = {"path": "", "metadata_version": "", "created_at_ms": 0}
+            return [*outcomes, *(replace(row, **varying) for row in rows)]
+
+        assert await observe(1) == await observe(0)
+
+    run(test, background=False)
+
+
+def test_refuses_fork_of_deleted_or_expired_source() -> None:
+    async def test(family: Family) -> None:
+        expired = family.deployment.path_on(0, "expired")
+        await family.streams(0).create(create(expired, ttl_s=1))
+        await family.streams(0).create(replace(family.fork, path=family.deployment.path_on(0, "sibling")))
+        await family.streams(0).delete(Delete(family.source))
+        await asyncio.sleep(5)
+        assert await family.streams(1).create(family.fork) == ForkSourceDeleted()
+        assert await family.streams(1).create(create(family.path, fork=Fork(expired, None, 0))) == ForkSourceMissing()
+
+    run(test, background=False)
+
+
+def test_requests_for_the_path_wait_for_the_fork_in_order() -> None:
+    async def test(family: Family) -> None:
+        streams = family.streams(1)
+        disk = family.deployment.shards[0].world.disk
+        disk.hold = True
+        writes = [streams.create(family.fork), streams.append(append(family.path)), streams.create(family.fork)]
+        await asyncio.sleep(0.5)
+        head = asyncio.ensure_future(streams.head(family.path))
+        assert streams.read_nowait(family.path, START) is None
+        await asyncio.sleep(0.5)
+        disk.release()
+        created, appended, repeated = [await write for write in writes]
+        assert (created.existed, appended.next_offset.position, repeated.existed) == (False, 7, True)
+        assert isinstance(await head, StreamInfo)
+        assert await family.fork_count() == 1
+        family.assert_idle()
+
+    run(test)
+
+
+def test_leader_finishes_intent_of_failed_proposer_while_writes_wait() -> None:
+    async def test(family: Family) -> None:
+        await family.deployment.shards[1].group.propose(replace(family.fork, body=b"g"), 0)
+        appended = await family.streams(1).append(append(family.path))
+        assert isinstance(appended, Appended)
+        assert appended.next_offset.position == 8
+        family.assert_idle()
+
+    run(test)
+
+
+def test_stuck_intent_is_explained() -> None:
+    async def test(family: Family) -> None:
+        await family.deployment.shards[1].group.propose(family.fork, 0)
+        for request in (family.streams(1).head(family.path), family.streams(1).delete(Delete(family.path))):
+            with pytest.raises(Unavailable, match=f"waits for the shard of '{family.source}'"):
+                await request
+
+    run(test, background=False)
+
+
+@pytest.mark.parametrize("fault", ["unreachable", "unresponsive"])
+def test_unavailable_source_refuses_fork_and_frees_its_path(fault: str) -> None:
+    async def test(family: Family) -> None:
+        disk = family.deployment.shards[0].world.disk
+        if fault == "unreachable":
+            family.deployment.cut(0)
+        else:
+            disk.hold = True
+        with pytest.raises(Unavailable, match=r"shard 0 is unavailable.*nothing was created"):
+            await family.streams(1).create(family.fork)
+        assert isinstance(await family.streams(1).create(create(family.path)), Created)
+        family.deployment.heal(0)
+        disk.release()
+        await asyncio.sleep(10)
+        assert await family.fork_count() == 0
+        family.assert_idle()
+
+    run(test)
+
+
+def test_fork_over_quota_leaves_no_pin() -> None:
+    async def test(family: Family) -> None:
+        with pytest.raises(OverQuota):
+            await family.streams(1).create(replace(family.fork, owner="me", quota=Quota(0, None)))
+        assert await family.fork_count() == 0
+        family.assert_idle()
+
+    run(test, background=False)
+
+
+def test_delete_of_last_fork_cascades_across_shards_before_it_is_answered() -> None:
+    async def test(family: Family) -> None:
+        leaf = family.deployment.path_on(2, "leaf")
+        await family.streams(1).create(family.fork)
+        await family.streams(2).create(create(leaf, fork=Fork(family.path, None, 0)))
+        for shard, path in enumerate((family.source, family.path)):
+            assert await family.streams(shard).delete(Delete(path)) == Deleted(soft=True)
+        assert await family.streams(2).delete(Delete(leaf)) == Deleted(soft=False)
+        assert await family.streams(0).head(family.source) == await family.streams(1).head(family.path) == NotFound()
+        family.assert_idle()
+
+    run(test, background=False)
+
+
+def test_unavailable_shard_delays_only_its_own_unpins(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("durable_streams_cluster.service.fork_protocol.SWEEP_BATCH_SIZE", 2)
+
+    async def test(family: Family) -> None:
+        deployment, other = family.deployment, family.deployment.path_on(2, "source")
+        await family.streams(2).create(create(other))
+        paths = [deployment.path_on(1, f"fork{number}") for number in range(8)]
+        for path, source in zip(paths, [family.source, other] * 4, strict=True):
+            await family.streams(1).create(create(path, fork=Fork(source, None, 0)))
+        await family.streams(2).delete(Delete(other))
+        deployment.cut(0)
+        deployment.cut(2)
+        for path in paths:
+            assert await family.streams(1).delete(Delete(path)) == Deleted(soft=False)
+        assert await family.streams(2).head(other) == SoftDeleted()
+        deployment.heal(2)
+        await asyncio.sleep(20)
+        assert (await family.streams(2).head(other), await family.fork_count()) == (NotFound(), 4)
+        deployment.heal(0)
+        await asyncio.sleep(20)
+        assert await family.fork_count() == 0
+
+    run(test)
+
+
+def test_audit_removes_delayed_pin_but_only_after_an_answer() -> None:
+    async def test(family: Family) -> None:
+        await family.streams(1).create(replace(family.fork, path=family.deployment.path_on(1, "kept")))
+        pin = (await family.deployment.shards[1].group.propose(family.fork, 0)).pin
+        await family.streams(1).delete(Delete(family.path))
+        await family.call(0, PIN, pin)
+        family.deployment.cut(1)
+        await asyncio.sleep(AUDIT_WAIT_S)
+        assert await family.fork_count() == 2
+        family.deployment.heal(1)
+        await asyncio.sleep(15)
+        assert await family.fork_count() == 1
+        assert family.deployment.shards[0].group.view.unaudited_pins(2**62, None, 1) == []
+
+    run(test)
+
+
+def test_audit_counts_intents_and_is_answered_only_by_the_owner() -> None:
+    async def test(family: Family) -> None:
+        pin = (await family.deployment.shards[1].group.propose(family.fork, 0)).pin
+        assert await family.call(1, AUDIT, AuditRequest(pin.fork_ref, family.path))
+        with pytest.raises(WrongShard):
+            await family.call(2, AUDIT, AuditRequest(pin.fork_ref, family.path))
+
+    run(test, background=False)
+
+
+def test_fork_waits_for_short_hold() -> None:
+    async def test(family: Family) -> None:
+        held = await family.call(0, HOLD, Hold("backup"))
+        forked = family.streams(1).create(family.fork)
+        await asyncio.sleep(1)
+        assert await family.fork_count() == 0
+        assert (await family.call(0, RELEASE, Release("backup", held.since_ms))).was_held
+        assert isinstance(await forked, Created)
+
+    run(test)
+
+
+def test_abandoned_hold_refuses_forks_until_it_expires() -> None:
+    async def test(family: Family) -> None:
+        held = await family.call(0, HOLD, Hold("backup"))
+        with pytest.raises(Unavailable, match="a backup is taking its checkpoints"):
+            await family.streams(1).create(family.fork)
+        await asyncio.sleep(MAX_HOLD_MS / 1000)
+        assert isinstance(await family.streams(1).create(family.fork), Created)
+        assert not (await family.call(0, RELEASE, Release("backup", held.since_ms))).was_held
+
+    run(test)
+
+
+@pytest.mark.parametrize("step", ForkStep)
+def test_recovers_from_crash_after_each_step(step: ForkStep) -> None:
+    async def test(family: Family) -> None:
+        deployment, restarts = family.deployment, list[asyncio.Task[None]]()
+
+        def crash_after_step(shard: int) -> None:
+            def listen(reported: ForkStep) -> None:
+                if reported is step and not restarts:
+                    deployment.shards[shard].world.driver._ready_loop.stop()
+                    restarts.append(asyncio.ensure_future(deployment.restart(shard)))
+
+            family.streams(shard).fork_steps.listener = listen
+
+        async def repeat(method: str, command: Create | Delete) -> object:
+            while True:
+                try:
+                    async with asyncio.timeout(20):
+                        return await getattr(family.streams(1), method)(command)
+                except (ClusterError, TimeoutError):
+                    await asyncio.sleep(1)
+
+        crash_after_step(0)
+        crash_after_step(1)
+        await repeat("create", replace(family.fork, content_type="application/json"))
+        assert (await repeat("create", replace(family.fork, body=b"g"))).next_offset.position == 7
+        await asyncio.sleep(AUDIT_WAIT_S)
+        assert await family.fork_count() == 1
+        await family.streams(0).delete(Delete(family.source))
+        await repeat("delete", Delete(family.path))
+        await asyncio.sleep(15)
+        assert restarts
+        assert await family.streams(0).head(family.source) == NotFound()
+        family.assert_idle()
+
+    run(test)
