@@ -279,7 +279,7 @@ class Backlog(_message.Message):
     """The number of streams that have unacknowledged data."""
     size_bytes: _builtins.int
     truncated: _builtins.bool
-    """Whether there were too many streams to measure them all, so that `size_bytes` is a lower bound."""
+    """Whether `size_bytes` is a lower bound, because there were too many streams or a shard has not reported its own."""
     def __init__(
         self,
         *,
