@@ -12,6 +12,7 @@ Modules:
     endpoint: Batching, flow control and liveness detection, which both ends share.
     messages: The messages of the link protocol.
     channel, peer_link: The connection that a link runs on, and its implementation on the peer port.
+    broadcast_relay: The relay of broadcast messages to the other shards.
     listing: The merge of the shards' listings.
     assignment: The assignment of slots to a new shard, and the check of a node's settings against its data.
 """

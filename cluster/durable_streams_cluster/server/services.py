@@ -40,6 +40,7 @@ from durable_streams_cluster.replica.effects import ReplicaEvent
 from durable_streams_cluster.replica.feature_level import FeatureLevelApplied
 from durable_streams_cluster.replica.identity import ReplicaIdentity
 from durable_streams_cluster.replica.replica import Replica
+from durable_streams_cluster.routing.broadcast_relay import BroadcastRelay
 from durable_streams_cluster.server.features import APPEND_VALIDATORS, GRPC_SERVICES, build_node_features
 from durable_streams_cluster.server.readiness import Readiness, check_disk, check_leader, check_promoted
 from durable_streams_cluster.server.security import Security
@@ -196,7 +197,11 @@ class NodeServices(Generic[F]):
             driver.group,
             streams,
             end_live_reads=self._end_live_reads,
-            tasks={"driver": driver.run_maintenance, **features.tasks},
+            tasks={
+                "driver": driver.run_maintenance,
+                "broadcast-relay": BroadcastRelay(broadcaster, shards).run,
+                **features.tasks,
+            },
             leader_tasks=features.leader_tasks,
         )
 

@@ -7,6 +7,7 @@
 - ``fork_protocol``, ``fork_intents``, ``pins``, ``unpin_outbox``: forks whose source is on another shard.
 - ``backup_holds``: the pause of those forks while a backup takes its checkpoints.
 - ``quotas``: the lookup and early check of per-owner limits, which the state machine enforces.
+- ``remote_usage``: the exchange of per-owner usage with the other shards.
 - ``held_writes``: writes that wait for a quota check or for validation, in arrival order.
 - ``watches``: the delivery of applied appends to live readers.
 - ``page_cache``: a cache of pages. A page holds the records that one read returns.

@@ -78,6 +78,7 @@ class BackgroundTasks:
                 "isolation-monitor": self._monitor_isolation,
                 "lag-monitor": self._monitor_lag,
                 "writer-leases": self._streams.leases.run,
+                "remote-usage": self._streams.remote_usage.run,
                 **{name: partial(self._run_on_leader, task) for name, task in self._leader_tasks.items()},
                 **self._tasks,
             }

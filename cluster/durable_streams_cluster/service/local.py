@@ -53,6 +53,7 @@ from durable_streams_cluster.service.leases import LeaseManager
 from durable_streams_cluster.service.page_cache import PageBounds, PageCache, PageKey
 from durable_streams_cluster.service.pins import PinManager
 from durable_streams_cluster.service.quotas import QuotaGate, attach_quota
+from durable_streams_cluster.service.remote_usage import WATCH_USAGE, RemoteUsage, UsageReporter
 from durable_streams_cluster.service.retention import COMMAND_OVERHEAD_BYTES, RetentionManager
 from durable_streams_cluster.service.scan import is_stored_data_unchanged
 from durable_streams_cluster.service.seeker import MAX_ATTEMPTS, Seeker, SeekResult
@@ -148,6 +149,8 @@ class LocalStreamService:
         self._quota_gate = QuotaGate(group, self.expiry, self._propose)
         self._view = self._group.view
         self._authenticator = authenticator
+        self.remote_usage = RemoteUsage(shards, lambda: authenticator is not None and authenticator.has_owner_quotas)
+        shards.serve_stream(WATCH_USAGE, UsageReporter(group).watch)
         self._pages = PageCache(PAGE_CACHE_BYTES)
         self._page_builds: dict[PageKey, asyncio.Future[Page]] = {}
         self._seeker = Seeker(self._view, self.inherited, self.expiry.lookup_local)
@@ -204,7 +207,7 @@ class LocalStreamService:
             if authenticator is None or not (authenticator.has_owner_quotas or self._quota_gate.held.last_by_path):
                 return self._propose(command, size)
             if not isinstance(command, Delete):
-                command = attach_quota(command, self._view, authenticator)
+                command = attach_quota(command, self._view, authenticator, self.remote_usage)
             return self._quota_gate.submit(command, size)
         except StorageError as error:
             raise self._fail_node(error) from error

@@ -19,6 +19,7 @@ from durable_streams_cluster.driver.handle import GroupHandle
 from durable_streams_cluster.service.expiry import ExpiryManager
 from durable_streams_cluster.service.forks import WriteCommand
 from durable_streams_cluster.service.held_writes import HeldWrites
+from durable_streams_cluster.service.remote_usage import RemoteUsage
 from durable_streams_cluster.streams import producers, state_machine, usage
 from durable_streams_cluster.streams.commands import (
     Append,
@@ -35,7 +36,10 @@ from durable_streams_cluster.streams.view import StreamView
 
 
 def attach_quota(
-    command: Create | Append | RenewLease | ReplaceMetadata, view: StreamView, authenticator: Authenticator
+    command: Create | Append | RenewLease | ReplaceMetadata,
+    view: StreamView,
+    authenticator: Authenticator,
+    remote_usage: RemoteUsage,
 ) -> WriteCommand:
     """Return the command with the quota that the state machine must enforce for it.
 
@@ -50,16 +54,19 @@ def attach_quota(
     if isinstance(command, Create):
         if command.owner is None:
             return command
-        limits = authenticator.limits_for(command.owner)
-        return replace(command, quota=Quota(limits.streams, limits.stored_bytes))
+        limits, remote = authenticator.limits_for(command.owner), remote_usage.of(command.owner)
+        return replace(command, quota=Quota(limits.streams, limits.stored_bytes, remote.streams, remote.stored_bytes))
     if type(command) is Append and (
         command.is_quota_exempt or (command.close and command.path.startswith(RESERVED_PREFIX))
     ):
         return command
     ref = view.find(command.path)
     meta = view.meta(ref) if ref is not None else None
-    max_bytes = authenticator.limits_for(meta.owner).stored_bytes if meta and meta.owner is not None else None
-    return replace(command, quota=AppendQuota(ref.id if ref is not None else 0, max_bytes))
+    stream_id = ref.id if ref is not None else 0
+    if meta is None or meta.owner is None:
+        return replace(command, quota=AppendQuota(stream_id, None))
+    max_bytes = authenticator.limits_for(meta.owner).stored_bytes
+    return replace(command, quota=AppendQuota(stream_id, max_bytes, remote_usage.of(meta.owner).stored_bytes))
 
 
 class QuotaGate:
@@ -131,7 +138,8 @@ class QuotaGate:
                 size = len(command.body) + (producers.state_size(command.producer.id) if command.producer else 0)
             else:
                 size = len(command.user_metadata)
-            fits = command.quota.max_bytes is None or used.stored_bytes + size <= command.quota.max_bytes
+            used_bytes = used.stored_bytes + command.quota.remote_bytes
+            fits = command.quota.max_bytes is None or used_bytes + size <= command.quota.max_bytes
         if fits:
             return None
         # A dry run tells a write that needs space from a duplicate or another no-op. The time does not affect that.

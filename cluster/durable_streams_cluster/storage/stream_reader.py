@@ -101,6 +101,8 @@ class StreamReader:
         self.applied = codecs.decode_applied(value) if value is not None else AppliedState()
         self.on_lease_stored: Callable[[StreamRef], None] | None = None
         """Called after a commit for each stream that has a new lease, or one with new terms."""
+        self.usage_watchers: dict[object, set[str]] = {}
+        """Sets to which a commit adds each owner whose usage it changed, by a key that the watcher chooses."""
 
     def slot_of(self, path: str) -> int:
         """Return the hash slot of ``path``."""
@@ -346,6 +348,8 @@ class StreamReader:
         for owner, usage in usages.items():
             self._usages.pop(owner, None)
             _cache_put(self._usages, owner, usage)
+            for changed in self.usage_watchers.values():
+                changed.add(owner)
 
     def has_ttl_streams(self) -> bool:
         """Return whether any stream may have a TTL, which requires cluster time to advance."""

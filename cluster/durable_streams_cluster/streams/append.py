@@ -153,7 +153,7 @@ def _check_append(
         return None
     if producer is not None and state is None:
         size += producers.state_size(producer.id)
-    used = view.usage(meta.owner).stored_bytes + added_bytes
+    used = view.usage(meta.owner).stored_bytes + added_bytes + usage.remote_bytes(command.quota, ref)
     return QuotaExceeded("bytes", used, limit) if used + size > limit else None
 
 

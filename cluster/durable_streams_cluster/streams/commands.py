@@ -49,6 +49,15 @@ class Quota(msgspec.Struct, frozen=True, array_like=True):
 
     max_streams: int | None
     max_bytes: int | None
+    remote_streams: int = 0
+    """The owner's streams on other shards, as far as the proposing node knew."""
+    remote_bytes: int = 0
+    """The owner's stored bytes on other shards, as far as the proposing node knew."""
+
+    @property
+    def max_local_bytes(self) -> int | None:
+        """The part of ``max_bytes`` that other shards do not use."""
+        return None if self.max_bytes is None else max(0, self.max_bytes - self.remote_bytes)
 
 
 class AppendQuota(msgspec.Struct, frozen=True, array_like=True, gc=False):
@@ -57,6 +66,8 @@ class AppendQuota(msgspec.Struct, frozen=True, array_like=True, gc=False):
     stream_id: int
     """ID of the stream that the node found at the path, or 0. The append may be applied to a different stream."""
     max_bytes: int | None
+    remote_bytes: int = 0
+    """Same meaning as ``Quota.remote_bytes``."""
 
 
 class LeaseTerms(msgspec.Struct, frozen=True, array_like=True):

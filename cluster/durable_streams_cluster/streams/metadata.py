@@ -207,7 +207,7 @@ class StreamMeta(msgspec.Struct, frozen=True, array_like=True, gc=False):
     gaps: tuple[Gap, ...] = ()
     """Ranges that were freed although forks still need earlier data."""
     owner_quota_at_creation_bytes: int | None = None
-    """The owner's storage quota when the stream was created (see ``usage.append_limit``)."""
+    """The owner's storage quota on this shard when the stream was created (see ``usage.append_limit``)."""
     appended_wall_ms: int = 0
     """Wall time of the newest append with data in Unix ms, or 0 if there is none. It never decreases.
 

@@ -219,7 +219,7 @@ def _build_meta(command: Create, origin: ForkOrigin | None, stamp: Stamp) -> Str
         expires_at_ms=expires_at_ms,
         max_bytes=command.max_bytes,
         owner=command.owner,
-        owner_quota_at_creation_bytes=command.quota.max_bytes if command.quota is not None else None,
+        owner_quota_at_creation_bytes=command.quota.max_local_bytes if command.quota is not None else None,
         created_wall_ms=stamp.wall_ms,
         user_metadata_bytes=len(command.user_metadata or ""),
     )

@@ -2,7 +2,8 @@
 
 An owner's usage is the sum over the metadata of its streams. It is updated incrementally with that metadata and is
 never recomputed. Commands carry the quota, and the state machine compares it with the usage. A quota therefore holds
-exactly, whichever writes are in flight on whichever nodes.
+exactly, whichever writes are in flight on whichever nodes of this shard. The usage on other shards also comes with the
+command, and is about a second old (``service.remote_usage``).
 """
 
 from collections.abc import Callable
@@ -57,6 +58,8 @@ def check_create(quota: Quota, usage: OwnerUsage, size_bytes: int) -> QuotaExcee
 
     Every stream counts as at least one byte here, so an owner at the storage quota cannot create even an empty one.
     """
+    if quota.remote_streams:
+        usage += OwnerUsage(quota.remote_streams, quota.remote_bytes)
     if quota.max_streams is not None and usage.streams >= quota.max_streams:
         return QuotaExceeded("streams", usage.streams, quota.max_streams)
     if quota.max_bytes is not None and usage.stored_bytes + max(1, size_bytes) > quota.max_bytes:
@@ -71,8 +74,16 @@ def check_growth(
     limit = append_limit(quota, ref, meta) if quota is not None else None
     if added_bytes <= 0 or limit is None or meta.owner is None:
         return None
-    used = usage_of(meta.owner).stored_bytes
+    used = usage_of(meta.owner).stored_bytes + remote_bytes(quota, ref)
     return QuotaExceeded("bytes", used, limit) if used + added_bytes > limit else None
+
+
+def remote_bytes(quota: AppendQuota | None, ref: StreamRef) -> int:
+    """Return the bytes on other shards that count against ``append_limit``.
+
+    The quota that was recorded at creation already excludes them.
+    """
+    return quota.remote_bytes if quota is not None and quota.stream_id == ref.id else 0
 
 
 def append_limit(quota: AppendQuota, ref: StreamRef, meta: StreamMeta) -> int | None:

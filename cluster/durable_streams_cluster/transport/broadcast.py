@@ -66,6 +66,8 @@ class Broadcaster:
 
     def __init__(self, send_to_peers: Callable[[bytes], None] | None) -> None:
         """``send_to_peers`` is None on a node that cannot have peers."""
+        self.relay: Subscriber | None = None
+        """Sends a message that was published on this node to the other shards."""
         self._subscribers: dict[object, Subscriber] = {}
         self._outbound = (
             None if send_to_peers is None else Batcher(lambda batch: send_to_peers(BROADCAST_PREFIX + _encode(batch)))
@@ -80,12 +82,18 @@ class Broadcaster:
         self._subscribers.pop(key, None)
 
     def publish(self, key: object, topic: str, payload: bytes) -> None:
-        """Send a message to all peers and to every subscriber except the one registered under ``key``."""
+        """Send a message to all other nodes and to every subscriber except the one registered under ``key``."""
         if (size := message_size(topic, payload)) > MAX_MESSAGE_BYTES:
             log.warning(
                 "dropped oversized broadcast", extra={"fields": {"bytes": size, "max_bytes": MAX_MESSAGE_BYTES}}
             )
             return
+        self.publish_in_shard(key, topic, payload)
+        if self.relay is not None:
+            self.relay(topic, payload)
+
+    def publish_in_shard(self, key: object, topic: str, payload: bytes) -> None:
+        """Like ``publish``, for a message from another shard, which must not be relayed again."""
         self._deliver(key, topic, payload)
         if self._outbound is not None:
             self._outbound.add(topic, payload)

@@ -1,0 +1,59 @@
+"""The relay of broadcast messages between shards."""
+
+import asyncio
+
+from durable_streams_cluster.routing.broadcast_relay import BroadcastRelay
+from durable_streams_cluster.transport.broadcast import MAX_BATCH_BYTES, Broadcaster
+from tests.support.sharded import ShardNode, running_shards
+from tests.support.virtual_time_node import simulate
+
+
+class RelayedNode:
+    """A node's broadcaster and relay, with what its subscribers and its peers have received."""
+
+    def __init__(self, node: ShardNode) -> None:
+        self.received, self.sent_to_peers = list[bytes](), list[bytes]()
+        self.broadcaster = Broadcaster(self.sent_to_peers.append)
+        self.broadcaster.subscribe(self, lambda _topic, payload: self.received.append(payload))
+        self._task = asyncio.create_task(BroadcastRelay(self.broadcaster, node.calls).run())
+
+    def publish(self, payload: bytes) -> None:
+        self.broadcaster.publish(self, "topic", payload)
+
+
+def test_other_shards_and_their_peers_receive_each_message_once() -> None:
+    async def main() -> None:
+        async with running_shards(3) as deployment:
+            nodes = [RelayedNode(node) for node in deployment.shards]
+            nodes[1].publish(b"a")
+            nodes[1].publish(b"b")
+            await asyncio.sleep(1)
+            assert [node.received for node in nodes] == [[b"a", b"b"], [], [b"a", b"b"]]
+            assert [len(node.sent_to_peers) for node in nodes] == [1, 1, 1]
+
+    simulate(main)
+
+
+def test_unreachable_shard_delays_no_other() -> None:
+    async def main() -> None:
+        async with running_shards(3) as deployment:
+            nodes = [RelayedNode(node) for node in deployment.shards]
+            deployment.cut(0)
+            for payload in (b"a", b"b"):
+                nodes[1].publish(payload)
+                await asyncio.sleep(0.2)
+            assert [node.received for node in nodes] == [[], [], [b"a", b"b"]]
+
+    simulate(main)
+
+
+def test_drops_messages_when_queue_is_full() -> None:
+    async def main() -> None:
+        async with running_shards(2) as deployment:
+            sender, receiver = map(RelayedNode, deployment.shards)
+            for _ in range(10):
+                sender.publish(bytes(MAX_BATCH_BYTES // 4))
+            await asyncio.sleep(1)
+            assert len(receiver.received) == 4
+
+    simulate(main)
