@@ -172,7 +172,7 @@ class Admin:
         raise _unreachable_error(failures)
 
     async def usage(self) -> list[OwnerUsage]:
-        """Return the storage used by each stream owner, according to one node.
+        """Return the storage used by each stream owner, according to one node of each shard.
 
         Returns:
             One entry per owner, in descending order of stored bytes. Streams have owners only if the cluster has

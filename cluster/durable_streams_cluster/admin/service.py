@@ -7,6 +7,7 @@ from msgspec.structs import replace
 
 from durable_streams_cluster.admin.checkpoint import CheckpointService, ReadFn, SendFn
 from durable_streams_cluster.admin.status import StatusReporter
+from durable_streams_cluster.admin.usage import UsageLister
 from durable_streams_cluster.common.errors import Unavailable
 from durable_streams_cluster.common.write_once import WriteOnce
 from durable_streams_cluster.membership.endpoint import PeerEndpoint
@@ -22,6 +23,7 @@ class AdminBackend:
     """The services behind the Admin API, available once the node has joined a cluster."""
 
     status: StatusReporter
+    usage: UsageLister
     checkpoints: CheckpointService | None
     """None if the node does not support backups."""
 
@@ -63,9 +65,9 @@ class AdminService:
             return await self._add_member(self._peers, request)
         return await self._peers.change_membership(request_from_wire(request), request.cluster, forwarded=False)
 
-    def usage(self, request: UsageRequest) -> UsageResponse:
+    async def usage(self, request: UsageRequest) -> UsageResponse:
         """Return the storage used by each stream owner."""
-        return self._joined.status.usage(request.after)
+        return await self._joined.usage.list_owners(request.after)
 
     async def checkpoint(self, read: ReadFn, send: SendFn) -> None:
         """Create a checkpoint and send the requested files."""

@@ -12,14 +12,11 @@ from durable_streams_cluster.raft import Member, Role
 from durable_streams_cluster.storage.identity import StoredIdentity
 from durable_streams_cluster.transport.interface import PeerRpc
 from durable_streams_cluster.transport.rpc_codec import members_to_wire
-from durable_streams_proto.v1.admin_pb2 import MemberStatus, OwnerUsage, StatusResponse, UsageResponse
+from durable_streams_proto.v1.admin_pb2 import MemberStatus, StatusResponse
 from durable_streams_proto.v1.peer_pb2 import FollowerProgress, NodeStatusResponse, Traffic
 
 READ_BARRIER_TIMEOUT_S = 1.0
 """Timeout of the read barrier before a status report. If it expires, the reported membership may be stale."""
-
-USAGE_PAGE_SIZE = 1000
-"""Page size of the ``Usage`` RPC; see admin.proto."""
 
 _ROLES: Mapping[Role, "NodeStatusResponse.Role.ValueType"] = {
     Role.FOLLOWER: NodeStatusResponse.FOLLOWER,
@@ -126,14 +123,6 @@ class StatusReporter:
             next((report for report in latest_term_reports if report.role == NodeStatusResponse.LEADER), None),
         )
         return response
-
-    def usage(self, after: str) -> UsageResponse:
-        """Return the storage usage of the owners that sort after ``after``, according to the local replica."""
-        page = self._driver.group.view.list_usage(after, USAGE_PAGE_SIZE)
-        owners = [
-            OwnerUsage(owner=name, streams=usage.streams, stored_bytes=usage.stored_bytes) for name, usage in page
-        ]
-        return UsageResponse(owners=owners)
 
     async def _confirm_with_leader(self) -> bool:
         try:

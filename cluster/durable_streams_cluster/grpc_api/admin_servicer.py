@@ -36,8 +36,8 @@ class AdminOperations(Protocol):
         """Change the membership in bounded time. Raises ValueError if the request is invalid."""
         ...
 
-    def usage(self, request: UsageRequest) -> UsageResponse:
-        """Return the storage used by each owner. Raises Unavailable before the node has joined a cluster."""
+    async def usage(self, request: UsageRequest) -> UsageResponse:
+        """Return the storage used by each owner. Raises Unavailable if a shard cannot report it."""
         ...
 
     async def checkpoint(self, read: ReadFn, send: SendFn) -> None:
@@ -77,10 +77,7 @@ class _AdminServicer(AdminServicer):
         return DiagnoseResponse(files=await self._run("Diagnose", context, self._operations.diagnose))
 
     async def Usage(self, request: UsageRequest, context: Context) -> UsageResponse:  # noqa: N802
-        async def usage() -> UsageResponse:
-            return self._operations.usage(request)
-
-        return await self._run("Usage", context, usage)
+        return await self._run("Usage", context, lambda: self._operations.usage(request))
 
     async def Checkpoint(self, request_iterator: object, context: Context) -> None:  # type: ignore[override]  # noqa: N802
         async def checkpoint() -> None:

@@ -13,6 +13,7 @@ from durable_streams_cluster.admin.checkpoint import CheckpointService
 from durable_streams_cluster.admin.service import AdminBackend, AdminService
 from durable_streams_cluster.admin.status import StatusReporter
 from durable_streams_cluster.admin.traffic import TrafficSampler
+from durable_streams_cluster.admin.usage import UsageLister
 from durable_streams_cluster.api.backpressure import ResponseBudget
 from durable_streams_cluster.api.shards import SingleShardCalls
 from durable_streams_cluster.auth.authenticator import Authenticator
@@ -255,7 +256,9 @@ class NodeServices(Generic[F]):
             )
             if isinstance(kv, RocksKv):
                 checkpoints = CheckpointService(Path(config.data_dir), kv, driver, stored_identity)
-        self.admin_backend = AdminBackend(status=status, checkpoints=checkpoints)
+        self.admin_backend = AdminBackend(
+            status=status, usage=UsageLister(driver.group.view, shards), checkpoints=checkpoints
+        )
 
         metrics.register(DriverCollector(driver, kv=kv, clock=clock, cluster=stored_identity.cluster).collect)
         readiness.checks.update(

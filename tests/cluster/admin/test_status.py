@@ -3,8 +3,6 @@
 import asyncio
 from random import Random
 
-from msgspec.structs import replace
-
 from durable_streams_cluster.admin.status import READ_BARRIER_TIMEOUT_S, ReadinessStatus, StatusReporter
 from durable_streams_cluster.common.ids import NodeId
 from durable_streams_cluster.common.version import __version__
@@ -15,7 +13,7 @@ from durable_streams_cluster.replica.replica import Replica
 from durable_streams_cluster.storage.identity import StoredIdentity
 from durable_streams_cluster.storage.memory import MemoryKv
 from durable_streams_proto.v1.peer_pb2 import FollowerProgress, NodeStatusResponse, Traffic
-from tests.support.virtual_time_node import SimulatedClock, append, create, new_driver, simulate, start_node
+from tests.support.virtual_time_node import SimulatedClock, create, new_driver, simulate, start_node
 
 MEMBERS = tuple(Member(NodeId(f"n{number}"), number, f"h{number}:4439", is_voter=number < 4) for number in range(1, 5))
 STORED_IDENTITY = StoredIdentity(NodeId("n1"), 1, "c-1", MEMBERS, bootstrapped=True)
@@ -63,22 +61,6 @@ def leader_status(name: str, term: int, committed: int, **match: int) -> NodeSta
         last_index=99,
         followers=followers,
     )
-
-
-def test_reports_usage_by_owner() -> None:
-    async def scenario() -> None:
-        world = await start_node()
-        for path, owner in (("a", "x"), ("b", "x"), ("c", "y"), ("d", None)):
-            await world.streams.create(replace(create(path), owner=owner))
-        await world.streams.append(append("b", b"1234"))
-        reporter = StatusReporter(
-            stored_identity=STORED_IDENTITY, driver=world.driver, readiness=lambda: READY, traffic=Traffic, rpc=None
-        )
-        usages = [(usage.owner, usage.streams, usage.stored_bytes) for usage in reporter.usage("").owners]
-        assert usages == [("x", 2, 4), ("y", 1, 0)]
-        assert [usage.owner for usage in reporter.usage("x").owners] == ["y"]
-
-    simulate(scenario)
 
 
 def test_single_node_reports_own_status() -> None:

@@ -39,7 +39,7 @@ from tests.support.virtual_time_node import World, append, create, simulate
 CONFIG = Config.from_arguments(
     {
         "in-memory": True,
-        "yjs-compaction-threshold": 1500,
+        "yjs.compaction-threshold": 1500,
         "prefixes": "rooms/ compact-state=2KiB validate-state-events=on",
     }
 )
