@@ -5,6 +5,7 @@ The server and the SDK must agree on it, and slots are part of the stored keys, 
 
 from bisect import bisect_right
 from collections.abc import Iterable
+from dataclasses import dataclass
 from hashlib import blake2b
 from itertools import pairwise
 from typing import NamedTuple
@@ -48,6 +49,7 @@ class SlotRange(NamedTuple):
     """The version of this assignment. It is 0 for the assignment that was made when the cluster was created."""
 
 
+@dataclass(init=False, unsafe_hash=True)
 class SlotMap:
     """An immutable assignment of all slots to shards.
 
@@ -58,7 +60,7 @@ class SlotMap:
         ValueError: The ranges have a gap or an overlap, or a shard number is out of range.
     """
 
-    __slots__ = ("_ranges", "_shard_count", "_starts")
+    _ranges: tuple[SlotRange, ...]
 
     def __init__(self, ranges: Iterable[SlotRange]) -> None:
         self._ranges = tuple(ranges)
@@ -101,12 +103,3 @@ class SlotMap:
     def shard_of(self, path: str) -> int:
         """Return the shard that stores the stream at ``path``."""
         return 0 if self._shard_count == 1 else self.shard_of_slot(slot_of(path))
-
-    def __eq__(self, other: object) -> bool:
-        return isinstance(other, SlotMap) and self._ranges == other._ranges
-
-    def __hash__(self) -> int:
-        return hash(self._ranges)
-
-    def __repr__(self) -> str:
-        return f"SlotMap({list(self._ranges)!r})"

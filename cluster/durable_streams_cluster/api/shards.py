@@ -32,7 +32,7 @@ class Method(Generic[Request, Response]):
 
 
 class ShardCalls(Protocol):
-    """The calls of one node to the shards of its cluster, including its own."""
+    """A node's calls to the shards of its cluster, including its own."""
 
     @property
     def shard(self) -> int:
