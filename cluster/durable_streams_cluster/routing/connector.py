@@ -72,7 +72,8 @@ class Connector:
             return
         max_backoff_s = MAX_LEADER_BACKOFF_S if rank is _Rank.FOLLOWER else MAX_BACKOFF_S
         candidates = [self._hint] if self._hint else []
-        if rank is not _Rank.FOLLOWER or not candidates:
+        # If the leader's advertised address has failed, one of the configured addresses may still reach the leader.
+        if rank is not _Rank.FOLLOWER or not candidates or self._hint in self._history:
             candidates += self._members()
         due: dict[str, float] = {}
         for address in candidates:

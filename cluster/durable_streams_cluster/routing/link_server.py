@@ -15,7 +15,7 @@ from durable_streams_cluster.api.future import WriteFuture, WriteResult
 from durable_streams_cluster.api.interface import OffsetSentinel, Page, ReadRejected, StreamService
 from durable_streams_cluster.api.validation import BadRequest
 from durable_streams_cluster.common.errors import ClusterError, OutcomeUnknown, Overloaded, ShuttingDown, Unavailable
-from durable_streams_cluster.common.limits import Limits
+from durable_streams_cluster.common.limits import MIB, Limits
 from durable_streams_cluster.routing.channel import Channel
 from durable_streams_cluster.routing.endpoint import MAX_MESSAGE_BYTES, Endpoint
 from durable_streams_cluster.routing.messages import (
@@ -52,6 +52,8 @@ log = logging.getLogger(__name__)
 
 MAX_REQUESTS = 40_000
 """Maximum number of open reads, live reads and calls per link. The node's admission control bounds the writes."""
+MAX_SMALL_REPLY_BYTES = 16 * MIB
+"""Limit on the queued small replies of a link. Unlike pages, they do not wait for capacity."""
 DRAIN_TIMEOUT_S = 0.5
 """Time for which a draining link still submits writes, which the client sent before it saw the notice."""
 CLOSE_TIMEOUT_S = 1.0
@@ -311,6 +313,8 @@ class ServerLink(Endpoint[ClientMessage]):
             internal_error = (OutcomeUnknown if is_call else Unavailable)("internal error in the shard's server")
             reply = encode(Reply(request.id, *encode_result(_to_reportable(error, internal_error))))
         self.send(reply, request.id)
+        if self._small_bytes > MAX_SMALL_REPLY_BYTES:
+            self.close("the client does not read its replies")
 
     async def _execute(self, request: Request) -> bytes:
         """Execute a request, and return its reply as soon as the link has the capacity for it."""

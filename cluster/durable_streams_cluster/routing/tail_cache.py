@@ -52,9 +52,11 @@ class TailCache:
                 # up to date.
                 self._pages[-1] = replace(self._pages[-1], up_to_date=False, encoded={})
             self._pages.append(page)
-            self.size += page.size
+            for record in page.records:  # ``Page.size`` costs three calls, and this runs for every live append.
+                self.size += len(record.body)
             if len(self._pages) > MAX_PAGES:
-                self.size -= self._pages.popleft().size
+                for record in self._pages.popleft().records:
+                    self.size -= len(record.body)
         elif self._pages and page.closed:
             self._pages[-1] = replace(self._pages[-1], closed=True, up_to_date=True, encoded={})
         return previous is None or bool(page.records) or page.closed

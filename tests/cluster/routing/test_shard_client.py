@@ -23,6 +23,7 @@ from durable_streams_cluster.streams.commands import Append, ConditionalDelete, 
 from durable_streams_cluster.streams.offsets import Offset
 from durable_streams_cluster.streams.outcomes import Appended, Deleted, LeaseNotHeld, MetadataReplaced, NotFound
 from tests.cluster.routing.link_fixture import MEMBERS, LinkFixture, run_with_link
+from tests.support.link import memory_pipe
 from tests.support.virtual_time_node import append, content, create, settle, stream_exists
 
 START = OffsetSentinel.START
@@ -385,5 +386,33 @@ def test_streaming_call_has_backpressure_and_survives_a_leader_change(ending: st
         await finished.wait()
         await asyncio.sleep(1)
         assert link.connected == ["b"]
+
+    run_with_link(script)
+
+
+# --- Invalid input.
+
+
+@pytest.mark.parametrize(
+    "frame",
+    [
+        b"",
+        b"\x09\0\0\0\0",
+        b"\x04\xff\xff\xff\xff",
+        b"\x02\0\0\0\0short fragment",
+        b"\x03\0\0\0\0\xc1",
+        b"\x01\0\0\0\0\x91\x93\x04\x01\xa1\xff",
+        b"\x01\0\0\0\0\x91\x93\x02\x01\x93\x04\xa1s\x01",
+    ],
+    ids=["empty", "unknown kind", "false ack", "short fragment", "not msgpack", "invalid UTF-8", "internal command"],
+)
+def test_invalid_frame_closes_only_its_link(frame: bytes) -> None:
+    async def script(link: LinkFixture) -> None:
+        attacker, server_end = memory_pipe()
+        accepted = link.servers["a"].accept(server_end, link.world.streams)
+        attacker.send(frame)
+        await accepted.wait_closed()
+        assert str(accepted.close_reason).startswith("protocol error")
+        assert isinstance(await link.client.append(append("s")), Appended)
 
     run_with_link(script)
