@@ -94,7 +94,7 @@ MAX_PAGE_APPENDS = 50_000
 """Number of appends after which a page takes no further record. Encoding a page costs time for each append."""
 
 CRLF_WAIT_S = 1.0
-"""How long a page that starts with LF waits for another shard to tell whether the byte before it is CR."""
+"""Time limit for fetching the byte before a page that starts with LF from another shard, to check for CR."""
 
 AppendValidator = Callable[[Create | Append, Policy], Iterator[None]]
 """A check of a write against its stream's prefix policy. It raises ``BadRequest`` to reject the write.

@@ -36,7 +36,7 @@ A round also yields each time it reads an append from the store, because the app
 MAX_CACHED_AGES = 20_000
 """Maximum number of streams for which the time of the oldest append is cached."""
 QUERY_WAIT_S = 1.0
-"""How long a round waits for another shard to find a trim position in the data that a fork inherits from it."""
+"""Time limit for another shard to find a trim position in the data that a fork inherits from it."""
 COMMAND_OVERHEAD_BYTES = 512
 """Estimated fixed memory overhead of a proposed command, in bytes, excluding any stream data that it carries."""
 
