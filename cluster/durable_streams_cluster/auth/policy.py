@@ -28,6 +28,7 @@ Example::
     requests-per-second = 1000
 """
 
+import re
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
 from functools import cached_property
@@ -64,6 +65,9 @@ DOT_SEGMENTS = frozenset((".", ".."))
 RESERVED_ROOT_SEGMENTS = frozenset((RESERVED_PREFIX.strip("/"), "yjs"))
 """Subjects that are forbidden as the first path segment. Full access to ``__ds/`` makes a principal a gateway."""
 MAX_SIGNING_KEYS = 16
+
+# The decoder quotes keys and values in its errors. One that is long enough may be a secret in the wrong place.
+_POSSIBLE_SECRET = re.compile(r"""(?<=unknown field )`.{32,}?`(?= - at |$)|['"].{32,}['"]""", re.DOTALL)
 
 _ScopeList = Annotated[tuple[str, ...], Meta(max_length=1000)]
 _Rate = Annotated[float, Meta(gt=0)]
@@ -219,7 +223,7 @@ def parse(text: str) -> Policy:
     try:
         file = msgspec.toml.decode(text, type=_File)
     except msgspec.DecodeError as error:
-        raise ValueError(str(error)) from None
+        raise ValueError(_POSSIBLE_SECRET.sub("<redacted>", str(error))) from None
     except RecursionError:
         raise ValueError("TOML is nested too deeply") from None
     default_limits = _parse_limits(file.limits)
