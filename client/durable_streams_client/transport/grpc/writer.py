@@ -414,7 +414,7 @@ class Writer:
                     await call.read()  # The node rejected the call. This raises its status.
                     return False
             self._max_append_bytes = int(metadata[MAX_APPEND_BYTES_KEY])
-            self._last_stream_ids = [int(text) for text in metadata.get(LAST_STREAM_ID_KEY, "0").split(",")]
+            self._last_stream_ids = [int(text) for text in str(metadata.get(LAST_STREAM_ID_KEY, 0)).split(",")]
             reader = asyncio.ensure_future(self._read_all(call))
             tasks += [
                 reader,
