@@ -131,6 +131,9 @@ nightly-e2e: node $(VENV)/.nightly ## SDK, gateway, proxy, webhooks, backups and
 	@$(REQUIRE) faketime=faketime
 	$(NIGHTLY)
 
+nightly-sharding: node ## Several shards on real processes: the official suite, every feature, and a shard that is down
+	$(NIGHTLY)
+
 nightly-browser: node ## Example applications, AI frontends, Yjs and Durable State with the JavaScript clients
 	@$(REQUIRE) chromium=chromium nginx=nginx-light openssl=openssl $(POSTGRES)
 	$(NIGHTLY)

@@ -1,6 +1,7 @@
 """A local cluster run by ``durable-streams cluster up`` on free loopback ports."""
 
 import contextlib
+import itertools
 import os
 import re
 import signal
@@ -10,6 +11,8 @@ import urllib.request
 from collections.abc import Iterator
 from pathlib import Path
 
+from durable_streams_cluster.config.host import shard_ports
+from durable_streams_proto.slots import SlotMap
 from tests.support.server_process import LOOPBACK, Process, Server, free_ports, reserve_port, running, wait_until
 
 PORT_STRIDE, PORTS_PER_NODE = 10, 4
@@ -18,11 +21,12 @@ PORT_STRIDE, PORTS_PER_NODE = 10, 4
 class LocalCluster(Server):
     """A ``cluster up`` supervisor with a fixed data directory and base port."""
 
-    def __init__(self, folder: Path, nodes: int = 3, **settings: str) -> None:
+    def __init__(self, folder: Path, nodes: int = 3, *, shards: int = 1, **settings: str) -> None:
         """Configure the cluster. ``settings`` apply to all nodes, for example ``long_poll_timeout="500ms"``."""
         super().__init__(folder, **settings)
         self.nodes = nodes
-        self.base_port = free_base_port(nodes)
+        self.shards = shards
+        self.base_port = free_base_port(nodes, shards=shards)
 
     @property
     def names(self) -> list[str]:
@@ -44,46 +48,72 @@ class LocalCluster(Server):
 
     def command(self) -> list[str]:
         options = ["--data-dir", str(self.folder / "data"), "--base-port", str(self.base_port)]
+        if self.shards > 1:
+            options += ["--shards", str(self.shards)]
         command = [sys.executable, "-m", "durable_streams_client.cli", "cluster", "up"]
         return [*command, "--nodes", str(self.nodes), *options]
 
+    def label(self, name: str, shard: int) -> str:
+        """Return the name of a process in ``pids`` and in the output: ``n1``, or ``n1/s2`` with several shards."""
+        return name if self.shards == 1 else f"{name}/s{shard}"
+
+    def address(self, name: str, listener: str, shard: int = 0) -> str:
+        """Return ``HOST:PORT`` of the ``grpc``, ``peer`` or ``ops`` listener that only this process has."""
+        first_port = self.base_port + PORT_STRIDE * self.names.index(name)
+        ports = shard_ports(first_port + 2, first_port + 3, shard)
+        return f"{LOOPBACK}:{first_port + 1 if self.shards == 1 and listener == 'grpc' else ports[listener]}"
+
+    def path_on(self, shard: int, prefix: str = "stream") -> str:
+        """Return a stream path that starts with ``prefix`` and belongs to ``shard``."""
+        slots = SlotMap.even(self.shards)
+        return next(path for number in itertools.count() if slots.shard_of(path := f"{prefix}-{number}") == shard)
+
+    def shard_pids(self, shard: int) -> dict[str, int]:
+        """Return the process ID of each member of a shard when the cluster started, by node name."""
+        return {name: self.pids[self.label(name, shard)] for name in self.names}
+
     @property
     def pids(self) -> dict[str, int]:
-        """The process ID of each node when the cluster started."""
+        """The ID of each process when the cluster started, by label."""
         assert self.process is not None
         match = re.search(r" pids=(\S+) ", self.process.ready_line)
         assert match, self.process.ready_line
-        return dict(zip(self.names, map(int, match[1].split(",")), strict=True))
+        labels = [self.label(name, shard) for name in self.names for shard in range(self.shards)]
+        return dict(zip(labels, map(int, match[1].split(",")), strict=True))
 
-    def leader(self) -> str:
+    def leader(self, shard: int = 0) -> str:
         """Wait for a leader and return its name. A stalled machine can leave a ready cluster briefly without one."""
         leaders: list[str] = []
 
         def has_leader() -> bool:
-            leaders.extend(self._leaders())
+            leaders.extend(self._leaders(shard))
             return bool(leaders)
 
         wait_until(has_leader, "no leader was elected")
         return leaders[0]
 
-    def _leaders(self) -> list[str]:
+    def _leaders(self, shard: int) -> list[str]:
         leaders = []
-        for number, name in enumerate(self.names):
-            port = self.base_port + PORT_STRIDE * number + 3
+        for name in self.names:
+            ops = self.address(name, "ops", shard)
             with (
                 contextlib.suppress(OSError),
-                urllib.request.urlopen(f"http://{LOOPBACK}:{port}/readyz?verbose", timeout=10) as response,
+                urllib.request.urlopen(f"http://{ops}/readyz?verbose", timeout=10) as response,
             ):
                 if b"leader: leader in term" in response.read():
                     leaders.append(name)
         return leaders
 
 
-def free_base_port(nodes: int, ports_per_node: int = PORTS_PER_NODE) -> int:
+def free_base_port(nodes: int, ports_per_node: int = PORTS_PER_NODE, *, shards: int = 1) -> int:
     """Reserve the ports of ``nodes`` nodes and return the first."""
     for _ in range(200):
         base = free_ports(1)[0]
         ports = [base + PORT_STRIDE * node + index for node in range(nodes) for index in range(ports_per_node)]
+        if shards > 1:
+            firsts = ports[::ports_per_node]
+            own = (shard_ports(first + 2, first + 3, shard) for first in firsts for shard in range(shards))
+            ports = sorted({*ports, *(port for of_shard in own for port in of_shard.values())})
         if all(map(reserve_port, ports[1:])):
             return base
     raise AssertionError("no free block of loopback ports")
@@ -108,11 +138,13 @@ def is_running(pid: int) -> bool:
 
 
 @contextlib.contextmanager
-def running_cluster(nodes: int = 3, folder: Path | None = None, **settings: str) -> Iterator[LocalCluster]:
+def running_cluster(
+    nodes: int = 3, folder: Path | None = None, *, shards: int = 1, **settings: str
+) -> Iterator[LocalCluster]:
     """Run a cluster for the duration of the block, and leave no process running."""
     with contextlib.ExitStack() as stack:
         directory = folder or Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="durable-streams-")))
-        cluster = stack.enter_context(running(LocalCluster(directory, nodes, **settings)))
+        cluster = stack.enter_context(running(LocalCluster(directory, nodes, shards=shards, **settings)))
         assert isinstance(cluster, LocalCluster)
         yield cluster
 

@@ -4,7 +4,8 @@
 - ``serve`` (with ``config check``), ``gateway``, ``devcluster`` (``cluster up``), ``secure``, ``recover``, ``restore``
   (with ``admin verify``): the commands.
 - ``process``: signals, exit codes, the ready line and the open-file limit.
-- ``workers``: supervises gateway processes that share a port. ``child``: runs a command until standard input closes.
+- ``workers``: supervises the processes of ``gateway --workers`` and ``serve --shards``, which share ports.
+- ``child``: runs a command until standard input closes.
 
 This is the top layer: it may import any server package and the SDK. It is the only server package that reads the
 command line or the environment, or writes to standard output.

@@ -1,8 +1,8 @@
 """A wrapper that runs a ``durable-streams`` command as a child process and stops it when standard input closes.
 
 The parent holds the other end of the pipe, so the pipe closes however the parent exits. This is the only way to detect
-a ``kill -9`` of the parent that works on every Unix. ``cluster up``, ``gateway --workers`` and
-``durable_streams_client.testing`` start their processes this way.
+a ``kill -9`` of the parent that works on every Unix. ``cluster up``, ``gateway --workers``,
+``serve --shards`` and ``durable_streams_client.testing`` start their processes this way.
 """
 
 import os
@@ -14,6 +14,12 @@ from durable_streams_client.cli.main import main as run_command
 
 GRACE_PERIOD_S = 20.0
 """The time that the command gets to drain after the parent has exited."""
+
+
+def child_command(*arguments: str) -> tuple[str, ...]:
+    """Return the program and arguments that run a ``durable-streams`` command in this wrapper."""
+    # -P keeps the current directory off sys.path, so that files there cannot shadow modules.
+    return (sys.executable, "-P", "-m", "durable_streams_cluster.cli.child", *arguments)
 
 
 def main() -> int:

@@ -3,14 +3,14 @@
 import argparse
 import asyncio
 import os
-import sys
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
 
 from durable_streams_client.cli.parser import CommandParser
+from durable_streams_cluster.cli.child import child_command
 from durable_streams_cluster.cli.process import reports_config_errors, serve
 from durable_streams_cluster.cli.serve import EPILOG, add_settings, console_fields, load, parse_strictly
-from durable_streams_cluster.cli.workers import WorkerPool
+from durable_streams_cluster.cli.workers import WorkerPool, join_field
 from durable_streams_cluster.common.limits import Limits
 from durable_streams_cluster.config.gateway import GatewayConfig
 from durable_streams_cluster.config.schema import GATEWAY_SETTINGS, Address
@@ -82,18 +82,16 @@ def _serve(config: GatewayConfig, worker: int | None) -> int:
 
 def _supervise(config: GatewayConfig, argv: Sequence[str]) -> int:
     async def main(_: Limits, stopping: asyncio.Event, on_ready: Callable[[str], None]) -> None:
-        # -P keeps the current directory off sys.path, so that files there cannot shadow modules.
-        program = (sys.executable, "-P", "-m", "durable_streams_cluster.cli.child", "gateway", *argv)
         shared = {"http": config.http} if config.grpc is None else {"http": config.http, "grpc": config.grpc}
-        workers = WorkerPool(shared, config.workers, program, config.limits.drain_timeout_s)
+        workers = WorkerPool(shared, config.workers, child_command("gateway", *argv), config.limits.drain_timeout_s)
         try:
             lines = await workers.start(stopping)
             if not stopping.is_set():
-                ops = ",".join(line.partition(" ops=")[2].split()[0] for line in lines)
+                ops = join_field(lines, "ops")
                 pids = ",".join(map(str, workers.pids()))
                 bound = workers.addresses
                 on_ready(_ready_line(config, bound["http"], bound.get("grpc"), f"ops={ops}", f"pids={pids}"))
-            await workers.watch(stopping)
+            await stopping.wait()
         finally:
             await workers.stop()
 

@@ -64,6 +64,7 @@ def serve(
     has_store: bool,
     relays_grpc: bool = False,
     service_name: str = "",
+    log_fields: Mapping[str, object] | None = None,
 ) -> int:
     """Run ``main`` on a new event loop until SIGTERM or SIGINT, and return the exit code.
 
@@ -75,8 +76,9 @@ def serve(
         has_store: Whether the server has an on-disk store, which needs file descriptors.
         relays_grpc: Whether the server has a gRPC listener with authentication, which needs further descriptors.
         service_name: The service name in traces. Empty disables tracing.
+        log_fields: Fields for every log line, which distinguish processes that share a log.
     """
-    logs.configure(log_config.format, log_config.level)
+    logs.configure(log_config.format, log_config.level, fields=log_fields)
     for warning in warnings:
         _log.warning("configuration warning", extra={"fields": {"detail": warning}})
     loop_factory = _loop_factory()

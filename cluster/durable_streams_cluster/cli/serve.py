@@ -9,13 +9,16 @@ from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
-from typing import TypeVar
+from typing import NoReturn, TypeVar
 
 from durable_streams_client.cli.parser import CommandParser
-from durable_streams_cluster.cli.process import EXIT_OK, report, reports_config_errors, serve
+from durable_streams_cluster.cli.child import child_command
+from durable_streams_cluster.cli.process import EXIT_FAULT, EXIT_OK, report, reports_config_errors, serve
+from durable_streams_cluster.cli.workers import WorkerPool, join_field
 from durable_streams_cluster.common.errors import ConfigError, DataDirLocked
 from durable_streams_cluster.common.limits import Limits
 from durable_streams_cluster.config.gateway import GatewayConfig
+from durable_streams_cluster.config.host import shard_config
 from durable_streams_cluster.config.node import Addresses, Config
 from durable_streams_cluster.config.schema import (
     BY_KEY,
@@ -26,6 +29,7 @@ from durable_streams_cluster.config.schema import (
     Setting,
     reject_unknown_key,
 )
+from durable_streams_cluster.storage.data_dir import check_shard_count, shard_directory
 
 EPILOG = """\
 Each setting can also be given as an environment variable (DURABLE_STREAMS_DATA_DIR=/data) or in the TOML file
@@ -49,6 +53,10 @@ examples:
   durable-streams serve --data-dir ./other --base-port 5000             # a second node, on ports 5000 to 5003
   durable-streams serve --in-memory --http 127.0.0.1:0
   durable-streams serve --http 0.0.0.0:4437 --allow-unauthenticated     # inside a container
+  durable-streams serve --shards 4                                      # one process for each shard
+
+With --shards N, N processes share the --http and --grpc ports, --memory-budget and the connection limits. Shard K also
+listens on the ports of --peer and --ops plus 200*K, and for gRPC on its peer port plus 2.
 
 """
 _CHECK_EXAMPLES = """\
@@ -85,12 +93,19 @@ def _add_node_options(parser: CommandParser) -> None:
         "available only as a flag",
     )
     add_settings(parser, SETTINGS)
+    parser.add_argument("--worker", type=int, help=argparse.SUPPRESS)  # The shard; set by the supervising process.
 
 
 def load_node_config(parser: CommandParser, argv: Sequence[str], environ: Mapping[str, str]) -> Config:
     """Build a node's configuration from the flags, the environment and the file. Raises ConfigError."""
     options = parse_strictly(parser, argv, BY_KEY)
-    return load(options, environ, BY_KEY, partial(Config.load, base_port=options.base_port))
+    config = load(options, environ, BY_KEY, partial(Config.load, base_port=options.base_port))
+    if not config.is_supervisor:
+        return config
+    # The supervisor derives a shard's configuration too, to report an error before it starts any process.
+    shard = options.worker or 0
+    derived = shard_config(config, shard, str(shard_directory(Path(config.data_dir), shard, config.shards)))
+    return config if options.worker is None else derived
 
 
 @reports_config_errors
@@ -105,6 +120,10 @@ def _check(parser: CommandParser, argv: list[str], environ: Mapping[str, str]) -
 @reports_config_errors
 def _serve(parser: CommandParser, argv: list[str], environ: Mapping[str, str]) -> int:
     config = load_node_config(parser, argv, environ)
+    return _supervise_shards(config, argv) if config.is_supervisor else _serve_node(config)
+
+
+def _serve_node(config: Config) -> int:
     # gRPC's C core logs to standard error, ignoring the log format. This must be set before gRPC is imported.
     os.environ.setdefault("GRPC_VERBOSITY", "ERROR")
     # Not at the top, because `config check` works in the base install. Not inside `serve`, which would report a
@@ -119,10 +138,7 @@ def _serve(parser: CommandParser, argv: list[str], environ: Mapping[str, str]) -
             advice = "Next step: stop that process, or give this node its own --data-dir and --base-port"
             raise DataDirLocked(f"{error}. {advice}") from error
         except ConfigError as error:
-            if getattr(error.__cause__, "errno", None) != errno.EADDRINUSE:
-                raise
-            advice = "Next step: stop the process that uses it, or choose other ports with --base-port"
-            raise ConfigError(f"{error}. {advice}") from error
+            _raise_with_port_advice(error)
 
     service = "durable-streams" if config.traces else ""
     return serve(
@@ -133,7 +149,44 @@ def _serve(parser: CommandParser, argv: list[str], environ: Mapping[str, str]) -
         has_store=not config.in_memory,
         relays_grpc=config.auth_file is not None,
         service_name=service,
+        log_fields={"local_shard": config.shard} if config.shards > 1 else None,
     )
+
+
+def _supervise_shards(config: Config, argv: Sequence[str]) -> int:
+    check_shard_count(Path(config.data_dir), config.shards)
+    is_clean = True
+
+    async def main(_: Limits, stopping: asyncio.Event, on_ready: Callable[[str], None]) -> None:
+        nonlocal is_clean
+        shared = {"http": config.listen.http, "grpc": config.listen.grpc}
+        program = child_command("serve", *argv)
+        try:
+            workers = WorkerPool(shared, config.shards, program, config.limits.drain_timeout_s, role="shard")
+        except ConfigError as error:
+            _raise_with_port_advice(error)
+        try:
+            lines = await workers.start(stopping)
+            if not stopping.is_set():
+                fields = [f"{name}={address}" for name, address in workers.addresses.items()]
+                fields += [f"{name}={join_field(lines, name)}" for name in ("peer", "ops")]
+                fields += [f"shards={config.shards}", f"pids={','.join(map(str, workers.pids()))}"]
+                on_ready(_format_ready_line(config, fields, workers.addresses["http"]))
+            await stopping.wait()
+        finally:
+            is_clean = await workers.stop()
+
+    # The supervisor serves no connections, so the open-file limit need not cover them.
+    limits = replace(config.limits, max_connections=0)
+    return serve(config.log, config.warnings, limits, main, has_store=False) or (EXIT_OK if is_clean else EXIT_FAULT)
+
+
+def _raise_with_port_advice(error: ConfigError) -> NoReturn:
+    """Raise ``error`` again, with the next step if its cause is a port that is in use."""
+    if getattr(error.__cause__, "errno", None) != errno.EADDRINUSE:
+        raise error
+    advice = "Next step: stop the process that uses it, or choose other ports with --base-port"
+    raise ConfigError(f"{error}. {advice}") from error
 
 
 def parse_strictly(
@@ -196,14 +249,15 @@ def load(
 
 
 def ready_line(config: Config, addresses: Addresses) -> str:
-    """Return the line that announces readiness. ``data=`` comes last because its value may contain spaces."""
-    fields = ["ready"]
-    for name in LISTENERS:
-        address = getattr(addresses, name)
-        if address is not None:
-            fields.append(f"{name}={address}")
-    fields += console_fields(config, addresses.http)
-    return " ".join([*fields, f"node={config.node}", f"data={':memory:' if config.in_memory else config.data_dir}"])
+    """Return the line that announces readiness."""
+    fields = [f"{name}={address}" for name in LISTENERS if (address := getattr(addresses, name)) is not None]
+    return _format_ready_line(config, fields, addresses.http)
+
+
+def _format_ready_line(config: Config, fields: Sequence[str], http: Address) -> str:
+    # ``data=`` comes last because its value may contain spaces.
+    data = ":memory:" if config.in_memory else config.data_dir
+    return " ".join(["ready", *fields, *console_fields(config, http), f"node={config.node}", f"data={data}"])
 
 
 def console_fields(config: Config | GatewayConfig, http: Address) -> list[str]:

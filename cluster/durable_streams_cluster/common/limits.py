@@ -87,6 +87,11 @@ class MemoryShares:
             inflight_bytes=min(budget // 12, MAX_INFLIGHT_BYTES),
         )
 
+    @staticmethod
+    def min_budget(append_bytes: int) -> int:
+        """Return the smallest budget that allows an append of ``append_bytes`` bytes to be in flight."""
+        return max(12 * append_bytes, MIN_MEMORY_BUDGET)
+
 
 RESERVED_PREFIX = "__ds/"
 """Path prefix of internal streams, which clients cannot access (PROTOCOL 6)."""
@@ -220,6 +225,8 @@ class Limits:
     """Time that in-flight requests get to finish after shutdown starts. Remaining connections are then closed."""
     disk_reserve: int = 0
     """Free bytes on disk below which appends are rejected. 0 lets ``DiskPlan`` derive it from the disk size."""
+    stores_per_disk: int = 1
+    """Number of stores that share the disk and its reserve: one for each shard of ``serve --shards``."""
 
     def __post_init__(self) -> None:
         assert 0 < self.max_append_bytes <= self.max_inflight_bytes, "one append must fit in the in-flight limit"
@@ -295,10 +302,12 @@ class DiskPlan:
     def for_disk(cls, limits: Limits, disk_size: int) -> "DiskPlan":
         """Return the budget for a file system of ``disk_size`` bytes."""
         reserve = limits.disk_reserve or min(DISK_RESERVE_BYTES, disk_size // 8)
-        flush_bytes = max(MIB, min(MemoryShares.from_budget(limits.memory_budget).flush_bytes, reserve // 8))
-        inflight = min(limits.max_inflight_bytes, max(limits.max_append_bytes, reserve // 8))
+        # All stores on a disk see the same free space. Each keeps the whole reserve free, but uses only its share.
+        share = reserve // limits.stores_per_disk
+        flush_bytes = max(MIB, min(MemoryShares.from_budget(limits.memory_budget).flush_bytes, share // 8))
+        inflight = min(limits.max_inflight_bytes, max(limits.max_append_bytes, share // 8))
         unflushed = 4 * flush_bytes + 2 * inflight
-        return cls(reserve, flush_bytes, inflight, min(unflushed + 16 * MIB, disk_size // 4))
+        return cls(reserve, flush_bytes, inflight, min(unflushed + 16 * MIB, disk_size // 4 // limits.stores_per_disk))
 
     def __post_init__(self) -> None:
         assert self.reserve >= 8 * self.flush_bytes or self.flush_bytes == MIB, "memtables must fit into the reserve"

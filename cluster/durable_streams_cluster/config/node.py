@@ -61,6 +61,8 @@ class ListenConfig:
     grpc: Address
     peer: Address
     ops: Address
+    shared_grpc: Address | None = None
+    """A second gRPC address. If it is set, the processes of this host's shards share it and ``http``."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -156,6 +158,11 @@ class Config:
         """Validate settings passed from Python, keyed by name and typed as in the TOML file. Raises ConfigError."""
         values = resolve_arguments(SETTINGS, arguments)
         return _build(values, ())
+
+    def override(self, settings: Mapping[str, object], source: str) -> "Config":
+        """Return a configuration in which ``settings``, keyed by name, have new values. Raises ConfigError."""
+        values = {value.key: value for value in self.raw_values}
+        return _build(values | {key: SettingValue(key, str(value), source) for key, value in settings.items()}, ())
 
     def to_toml(self) -> str:
         """Return the effective settings as TOML that :meth:`load` accepts, with each source in a comment."""

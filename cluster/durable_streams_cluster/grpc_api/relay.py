@@ -56,7 +56,7 @@ class GrpcRelay:
         self._timer: asyncio.TimerHandle | None = None
         self._all_closed = asyncio.Event()
 
-    async def start(self, address: Address, server_port: int, *, reuse_port: bool = False) -> int:
+    async def listen(self, address: Address, server_port: int, *, reuse_port: bool = False) -> int:
         """Relay ``address`` to the loopback port ``server_port``, and return the bound port. Raises ConfigError."""
         sockets = await listen(
             "grpc",
@@ -64,7 +64,7 @@ class GrpcRelay:
             address.port,
             lambda tcp: tcp.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEPORT, reuse_port),
         )
-        self._acceptors = [
+        acceptors = [
             Acceptor(
                 "grpc",
                 listener,
@@ -75,9 +75,11 @@ class GrpcRelay:
             )
             for listener in sockets
         ]
-        for acceptor in self._acceptors:
+        for acceptor in acceptors:
             acceptor.start()
-        self._sweep()
+        self._acceptors += acceptors
+        if self._timer is None:
+            self._sweep()
         port: int = sockets[0].getsockname()[1]
         return port
 

@@ -173,6 +173,7 @@ class GrpcServer:
         limits: Connection and message limits.
         metrics: Receives call counts.
         reuse_port: Whether other worker processes listen on the same address.
+        shared_address: A second address, on which other processes listen too. Both count against the same limits.
         sleep: Waits between readiness polls.
     """
 
@@ -190,6 +191,7 @@ class GrpcServer:
         limits: GrpcLimits,
         metrics: Metrics,
         reuse_port: bool = False,
+        shared_address: Address | None = None,
         sleep: Callable[[float], Awaitable[object]] = asyncio.sleep,
     ) -> None:
         self._address = address
@@ -200,6 +202,7 @@ class GrpcServer:
         self._feature_handlers = feature_handlers
         self._limits = limits
         self._reuse_port = reuse_port
+        self._shared_address = shared_address
         self._sleep = sleep
         self._supervisor = Supervisor(metrics)
         self._callers = CallerFactory(authenticator, SystemClock())
@@ -233,9 +236,10 @@ class GrpcServer:
             self._limits if self._relay is None else replace(self._limits, connections=2 * self._limits.connections)
         )
         reuse_port = self._reuse_port and self._relay is None  # The port behind a relay belongs to one process.
+        shared_address = self._shared_address if self._relay is None else None
         server = grpc.aio.server(
             interceptors=[DisconnectInterceptor(), call_limits],
-            options=channel_options(limits, reuse_port=reuse_port),
+            options=channel_options(limits, reuse_port=reuse_port or shared_address is not None),
             maximum_concurrent_rpcs=GRPC_CALLS,
         )
         service_names = [service.full_name for service in features]
@@ -249,10 +253,14 @@ class GrpcServer:
         credentials = server_credentials(self._certificates) if self._certificates is not None else None
         address = self._address if self._relay is None else Address(LOOPBACK, 0)
         port = await bind(server, "grpc", address, credentials, reuse_port=reuse_port)
+        if shared_address is not None:
+            await bind(server, "grpc", shared_address, credentials, reuse_port=True)
         self._server = server
         await server.start()
         if self._relay is not None:
-            port = await self._relay.start(self._address, port, reuse_port=self._reuse_port)
+            if self._shared_address is not None:
+                await self._relay.listen(self._shared_address, port, reuse_port=True)
+            port = await self._relay.listen(self._address, port, reuse_port=self._reuse_port)
         self.port = port
         self._health_task = asyncio.create_task(self._supervisor.run("grpc-health", self._poll_health), name="health")
 

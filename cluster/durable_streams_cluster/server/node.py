@@ -331,6 +331,7 @@ class Node:
             origins=config.origins,
             metrics=self._metrics,
             unauthenticated=self._security.unauthenticated_limits(config.limits),
+            reuse_port=config.listen.shared_grpc is not None,
             tls=self._security.client_certificates,
         )
         self._metrics.register(connection_collector(server, self._ops))

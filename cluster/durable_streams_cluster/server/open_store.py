@@ -14,6 +14,7 @@ from durable_streams_cluster.raft import Member
 from durable_streams_cluster.replica.bootstrap import derive_cluster_id
 from durable_streams_cluster.storage import keys, quarantine
 from durable_streams_cluster.storage.ballast import stat_disk
+from durable_streams_cluster.storage.data_dir import check_shard_count
 from durable_streams_cluster.storage.identity import IdentityFile, StoredIdentity, read_recovered_identity
 from durable_streams_cluster.storage.kv import ColumnFamily, Kv, WriteBatch
 from durable_streams_cluster.storage.rocksdb.store import RocksKv
@@ -49,6 +50,7 @@ def open_directory(config: Config) -> OpenDataDir:
     """
     path = Path(config.data_dir)
     file = IdentityFile(path)
+    check_shard_count(path, 1)  # One process has one store, whatever the number of shards in the deployment.
     quarantine.check_not_marked(path)
     config, kv = open_store(config)
     try:

@@ -383,6 +383,7 @@ def build_grpc_server(
         is_ready=readiness.is_ready,
         limits=GrpcLimits.from_limits(config.limits),
         metrics=metrics,
+        shared_address=config.listen.shared_grpc,
     )
 
 

@@ -13,6 +13,8 @@
     DIR/inspect/       scratch copy for a trial recovery; see ``rocksdb.open``
     DIR/restoring/     staging area of a restore in progress
     DIR/checkpoint/    temporary checkpoint of a backup (``RocksKv.create_checkpoint``) or restore; removed at startup
+
+``serve --shards N`` keeps one such directory for each shard, in ``DIR/shard-K-of-N``.
 """
 
 import contextlib
@@ -20,13 +22,14 @@ import errno
 import fcntl
 import json
 import os
+import re
 import shutil
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Final, Self
 
 from durable_streams_client._fsync import full_fsync
-from durable_streams_cluster.common.errors import CorruptData, DataDirLocked, StorageError
+from durable_streams_cluster.common.errors import ConfigError, CorruptData, DataDirLocked, StorageError
 from durable_streams_cluster.raft import FEATURE_LEVEL
 from durable_streams_cluster.storage import io_errors
 
@@ -40,6 +43,7 @@ RESTORE_DIR: Final = "restoring"
 METADATA_FILES: Final = ("format", "identity", "synced-batch")
 """The files that a data directory needs in addition to the RocksDB database."""
 
+_SHARD_DIR: Final = re.compile(r"shard-[0-9]+-of-([0-9]+)")
 _COMMENT: Final = "Data directory of a durable-streams-cluster node. Do not edit."
 
 
@@ -136,6 +140,33 @@ class DataDir:
                 "newer one. If no other version has used this directory, the file is corrupt: restore the directory "
                 "from a backup or, in a cluster, empty the directory so that the node rejoins."
             )
+
+
+def shard_directory(root: Path, shard: int, shards: int) -> Path:
+    """Return the data directory of one shard of a host. Its name records the shard count."""
+    return root / f"shard-{shard}-of-{shards}"
+
+
+def is_shard_directory(path: Path) -> bool:
+    """Return whether ``path`` has a name that :func:`shard_directory` returns."""
+    return _SHARD_DIR.fullmatch(path.name) is not None
+
+
+def check_shard_count(root: Path, shards: int) -> None:
+    """Raise ConfigError if ``root`` holds the data of a host with another shard count. This creates nothing."""
+    try:
+        names = [entry.name for entry in root.iterdir()]
+    except OSError:  # The directory is new. If it is unusable instead, opening it reports the cause.
+        return
+    counts = {int(match[1]) for name in names if (match := _SHARD_DIR.fullmatch(name))}
+    if any(name in METADATA_FILES for name in names):
+        counts.add(1)
+    if others := counts - {shards}:
+        stored = max(others)
+        raise ConfigError(
+            f"{root} holds data that was created with --shards {stored}, not {shards}, and the shard count cannot be "
+            f"changed. Next step: start with --shards {stored}, or use an empty --data-dir"
+        )
 
 
 def record_feature_level(directory: Path, level: int) -> None:

@@ -1,4 +1,4 @@
-"""Tests for the gateway's worker pool: port sharing, startup, restarts and shutdown."""
+"""Tests for the worker pool: port sharing, startup, restarts and shutdown."""
 
 import asyncio
 import contextlib
@@ -94,12 +94,7 @@ async def open_world(folder: Path, *kinds: str) -> AsyncIterator[World]:
 async def supervised(world: World) -> AsyncIterator[None]:
     """Start all workers and restart any that exit."""
     await world.workers.start(world.stopping)
-    watching = asyncio.ensure_future(world.workers.watch(world.stopping))
-    try:
-        yield
-    finally:
-        world.stopping.set()
-        await watching
+    yield
 
 
 def run(test: Callable[[], Awaitable[None]]) -> None:

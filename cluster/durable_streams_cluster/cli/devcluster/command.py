@@ -7,31 +7,36 @@ import os
 import signal
 import socket
 import sys
-from collections.abc import Mapping, Sequence
+from collections.abc import Mapping
 from pathlib import Path
 
 from durable_streams_client.cli.parser import CommandParser
+from durable_streams_cluster.cli.child import child_command
 from durable_streams_cluster.cli.devcluster.console import ClusterConsole
-from durable_streams_cluster.cli.devcluster.plan import LOOPBACK, ClusterPlan, LocalNode, plan_cluster
+from durable_streams_cluster.cli.devcluster.plan import LOOPBACK, ClusterPlan, plan_cluster
 from durable_streams_cluster.cli.devcluster.supervisor import Supervisor
 from durable_streams_cluster.cli.process import EXIT_FAULT, EXIT_OK, EXIT_USAGE, reports_config_errors
 from durable_streams_cluster.common.errors import ConfigError, StorageError
 from durable_streams_cluster.config.schema import ENV_PREFIX, LISTENERS
+from durable_streams_cluster.storage.data_dir import check_shard_count, is_shard_directory, shard_directory
 from durable_streams_cluster.storage.identity import IdentityFile
 
 _DESCRIPTION = """\
-Run a cluster in this terminal, with one process per node. Each log line is prefixed with its node's name.
+Run a cluster in this terminal, with one process per node and shard. Each log line is prefixed with its node's name.
 A node that exits stays down until you press Enter. Ctrl-C stops all nodes gracefully; a second Ctrl-C kills them.
 """
 _EPILOG = """\
 Node i (from 0) listens on 127.0.0.1 at ports BASE+10i (http), +1 (grpc), +2 (peer) and +3 (ops). The nodes keep their
 data in DIR/n1, DIR/n2 and so on, and reuse it when started again with the same DIR.
+With --shards, each node runs one process for each shard K, labeled n1/sK. They share the node's http and grpc ports,
+and each listens at BASE+10i+200K +2 (peer), +3 (ops) and +4 (its own grpc).
 All nodes read settings from the environment: DURABLE_STREAMS_LOG_LEVEL=debug, DURABLE_STREAMS_CONFIG=all.toml.
 `durable-streams serve --help` describes the settings.
 
 examples:
   durable-streams cluster up
   durable-streams cluster up --nodes 5 --base-port 5000 --data-dir /tmp/five
+  durable-streams cluster up --nodes 3 --shards 4
 
 exit codes: 0 clean shutdown, 1 node failure, 2 usage error, port in use or incompatible data directory
 """
@@ -41,16 +46,17 @@ def configure(parser: CommandParser) -> None:
     """Define ``cluster up``."""
     parser.define(_up, _DESCRIPTION, _EPILOG)
     parser.add_argument("--nodes", type=int, default=3, metavar="N", help="number of nodes: 1, 3 or 5 (default 3)")
+    parser.add_argument("--shards", type=int, metavar="N", help="number of shards; cannot be changed later (default 1)")
     parser.add_argument("--data-dir", metavar="DIR", help="parent of the data directories (default ./data)")
     parser.add_argument("--base-port", type=int, default=4437, metavar="PORT", help="the first port (default 4437)")
 
 
 @reports_config_errors
 def _up(parser: CommandParser, argv: list[str], environ: Mapping[str, str]) -> int:
+    parser.set_defaults(shards=environ.get(f"{ENV_PREFIX}SHARDS") or 1)
     options = parser.parse_args(argv)
-    plan = plan_cluster(
-        options.nodes, options.data_dir or environ.get(f"{ENV_PREFIX}DATA_DIR") or "./data", options.base_port
-    )
+    data_dir = options.data_dir or environ.get(f"{ENV_PREFIX}DATA_DIR") or "./data"
+    plan = plan_cluster(options.nodes, data_dir, options.base_port, options.shards)
     _check_data_dirs(plan)
     _check_ports(plan)
     console = ClusterConsole([node.name for node in plan.nodes], sys.stdout, sys.stderr)
@@ -67,35 +73,45 @@ def _up(parser: CommandParser, argv: list[str], environ: Mapping[str, str]) -> i
 
 
 def _check_data_dirs(plan: ClusterPlan) -> None:
-    """Reject a plan that omits a member of the existing cluster. Additional nodes are fine: they join it."""
-    names = [node.name for node in plan.nodes]
-    for identity_path in sorted(Path(plan.data_dir).glob("*/identity")):
+    """Reject a plan that changes the shard count or omits an existing member. Additional nodes are fine: they join."""
+    names, root = [node.name for node in plan.nodes], Path(plan.data_dir)
+    for node in plan.nodes:
+        check_shard_count(Path(node.data_dir), plan.shards)
+    pattern = "*/identity" if plan.shards == 1 else f"{shard_directory(Path('*'), 0, plan.shards)}/identity"
+    for identity_path in sorted(root.glob(pattern)):
+        directory = root / identity_path.relative_to(root).parts[0]
+        if is_shard_directory(directory):  # It belongs to a standalone ``serve --shards``.
+            continue
         try:
             identity = IdentityFile(identity_path.parent).read()
         except StorageError as error:
             raise ConfigError(str(error)) from error
         if identity is not None and identity.bootstrapped and identity.node not in names:
             raise ConfigError(
-                f"{identity_path.parent} belongs to a member of the cluster in {plan.data_dir}, but --nodes "
+                f"{directory} belongs to a member of the cluster in {plan.data_dir}, but --nodes "
                 f"{len(names)} would not start it. Next step: set --nodes to the cluster's size, or use another "
                 f"--data-dir. If {identity.node} was removed from the cluster (durable-streams admin remove), move or "
-                f"delete {identity_path.parent}"
+                f"delete {directory}"
             )
 
 
 def _check_ports(plan: ClusterPlan) -> None:
     """Raise a ConfigError that lists every port of the plan that is in use."""
     in_use = []
-    for node in plan.nodes:
-        for listener in LISTENERS:
-            with socket.socket() as probe:
-                probe.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)  # The servers set this too.
-                try:
-                    probe.bind((LOOPBACK, node.port(listener)))
-                except OSError as error:
-                    if error.errno != errno.EADDRINUSE:
-                        raise ConfigError(f"cannot listen on {node.address(listener)}: {error.strerror}") from error
-                    in_use.append(f"{node.address(listener)} ({node.name} {listener})")
+    users = {
+        node.port(listener): f"{node.label} {listener}"
+        for node in (*plan.processes, *plan.nodes)  # A shared port is reported under the node's name.
+        for listener in LISTENERS
+    }
+    for port, user in sorted(users.items()):
+        with socket.socket() as probe:
+            probe.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)  # The servers set this too.
+            try:
+                probe.bind((LOOPBACK, port))
+            except OSError as error:
+                if error.errno != errno.EADDRINUSE:
+                    raise ConfigError(f"cannot listen on {LOOPBACK}:{port}: {error.strerror}") from error
+                in_use.append(f"{LOOPBACK}:{port} ({user})")
     if in_use:
         verb = "is" if len(in_use) == 1 else "are"
         raise ConfigError(
@@ -106,7 +122,8 @@ def _check_ports(plan: ClusterPlan) -> None:
 
 def _standalone_data_notice(plan: ClusterPlan) -> str:
     """Return a notice if the directory holds the data of a standalone ``serve``, which also defaults to ./data."""
-    if (Path(plan.data_dir) / "identity").exists():
+    root = Path(plan.data_dir)
+    if (root / "identity").exists() or any(map(is_shard_directory, root.glob("*"))):
         return f"note: {plan.data_dir} also holds the data of a standalone node; this cluster does not use it"
     return ""
 
@@ -114,13 +131,8 @@ def _standalone_data_notice(plan: ClusterPlan) -> str:
 # --- Running the cluster
 
 
-def _node_command(plan: ClusterPlan, node: LocalNode) -> Sequence[str]:
-    # -P keeps the current directory off sys.path, so that files there cannot shadow modules.
-    return (sys.executable, "-P", "-m", "durable_streams_cluster.cli.child", *plan.arguments(node))
-
-
 async def _run(plan: ClusterPlan, console: ClusterConsole) -> int:
-    supervisor = Supervisor(plan, lambda node: _node_command(plan, node), console)
+    supervisor = Supervisor(plan, lambda node: child_command(*plan.arguments(node)), console)
     stopping = asyncio.Event()
     _install_signal_handlers(supervisor, console, stopping)
     console.print_starting(plan, _standalone_data_notice(plan))

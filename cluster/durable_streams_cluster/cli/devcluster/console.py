@@ -33,27 +33,34 @@ class ClusterConsole:
 
     def print_starting(self, plan: ClusterPlan, note: str = "") -> None:
         """Announce the start of the cluster, before the first log line."""
-        self._print(self._out, f"starting {SIZE_LABELS[len(plan.nodes)]}, data in {plan.data_dir}/ ...")
+        self._print(self._out, f"starting {_describe_size(plan)}, data in {plan.data_dir}/ ...")
         if note:
             self._print(self._out, note)
 
-    def print_ready(self, plan: ClusterPlan, pids: Mapping[str, int], leader: str, console_url: str) -> None:
-        """Print the startup banner and the ready line. ``leader`` and ``console_url`` are empty if there is none."""
+    def print_ready(self, plan: ClusterPlan, pids: Mapping[str, int], leaders: Sequence[str], console_url: str) -> None:
+        """Print the startup banner and the ready line.
+
+        Args:
+            plan: The cluster.
+            pids: The ID of each running process, by label.
+            leaders: The label of each shard's leader. Empty for a shard that has none.
+            console_url: Empty if the web console is off.
+        """
         nodes = plan.nodes
         self._print(self._out, "")
         self._print(
             self._out,
-            (f"{SIZE_LABELS[len(nodes)]} ready on this machine", _HIGHLIGHT_STYLE),
+            (f"{_describe_size(plan)} ready on this machine", _HIGHLIGHT_STYLE),
             f": {_describe_durability(plan)}",
         )
         self._print(self._out, "")
-        for node in nodes:
-            role = "  leader" if node.name == leader else ""
+        for node in plan.processes:
+            role = "  leader" if node.label in leaders else ""
             self._print(
                 self._out,
                 "  ",
-                self._styled_name(node.name),
-                f"  {node.url}  pid {pids[node.name]}",
+                self._styled_name(node.label),
+                f"  {node.url}  pid {pids[node.label]}",
                 (role, _HIGHLIGHT_STYLE),
             )
         if console_url:
@@ -65,7 +72,8 @@ class ClusterConsole:
         self._print(self._out, f"  {curl} -X POST {second.url}/v1/stream/hello {text} -d 'first'")
         self._print(self._out, f"  {curl} '{third.url}/v1/stream/hello?offset=-1'")
         if len(nodes) > 1:
-            label, victim = ("the leader", leader) if leader in pids else ("a node", first.name)
+            leader = "the leader" if plan.shards == 1 else "the leader of shard 0"
+            label, victim = (leader, leaders[0]) if leaders[0] in pids else ("a node", plan.processes[0].label)
             self._print(self._out, f"\nkill {label} to test failover:  kill -9 {pids[victim]}")
         self._print(
             self._out, "press Ctrl-C to stop all nodes" if len(nodes) > 1 else "\npress Ctrl-C to stop the node"
@@ -100,21 +108,21 @@ class ClusterConsole:
     def print_restarted(self, node: LocalNode, pid: int) -> None:
         """Report that a restarted node is ready."""
         self._print(
-            self._out, self._styled_name(node.name), (" restarted", _HIGHLIGHT_STYLE), f": {node.url}, pid {pid}"
+            self._out, self._styled_name(node.label), (" restarted", _HIGHLIGHT_STYLE), f": {node.url}, pid {pid}"
         )
 
     def print_exited(
         self, plan: ClusterPlan, node: LocalNode, code: int, running: Sequence[str], *, can_restart: bool
     ) -> None:
-        """Report a node's unexpected exit, its effect on the quorum, and how to restart the node."""
+        """Report an unexpected exit, its effect on the quorum of the ``running`` members, and how to restart."""
         self._print(
             self._out,
-            self._styled_name(node.name),
+            self._styled_name(node.label),
             (f" {describe_exit(code)}", _ERROR_STYLE),
-            f"; {_describe_quorum(plan, running)}",
+            f"; {_describe_quorum(plan, node.shard, running)}",
         )
         if can_restart:
-            self._print(self._out, f"press Enter to restart {node.name}")
+            self._print(self._out, f"press Enter to restart {node.label}")
         else:
             self._print(self._out, f"to restart it: durable-streams {' '.join(plan.arguments(node))}")
 
@@ -131,7 +139,7 @@ class ClusterConsole:
     # --- Output
 
     def _styled_name(self, text: str, name: str | None = None) -> Segment:
-        return text, self._styles.get(name or text, "")
+        return text, self._styles.get((name or text).partition("/")[0], "")  # All shards of a node have its color.
 
     def _print(self, console: Console, *parts: Segment) -> None:
         try:
@@ -141,11 +149,17 @@ class ClusterConsole:
 
 
 def ready_line(plan: ClusterPlan, pids: Mapping[str, int]) -> str:
-    """Return the ready line. Lists are in node order, and ``data=`` comes last because it may contain spaces."""
-    fields = ["ready"]
-    fields += [f"{listener}={','.join(node.address(listener) for node in plan.nodes)}" for listener in ("http", "ops")]
+    """Return the ready line.
+
+    Lists are in node order. ``ops`` and ``pids`` have an entry for each shard of each node. ``data=`` comes last
+    because it may contain spaces.
+    """
+    fields = ["ready", f"http={','.join(node.address('http') for node in plan.nodes)}"]
+    fields.append(f"ops={','.join(node.address('ops') for node in plan.processes)}")
     fields.append(f"nodes={','.join(node.name for node in plan.nodes)}")
-    fields.append(f"pids={','.join(str(pids.get(node.name, '')) for node in plan.nodes)}")
+    if plan.shards > 1:
+        fields.append(f"shards={plan.shards}")
+    fields.append(f"pids={','.join(str(pids.get(node.label, '')) for node in plan.processes)}")
     return " ".join([*fields, f"data={plan.data_dir}"])
 
 
@@ -161,6 +175,10 @@ def describe_exit(code: int) -> str:
     return descriptions.get(code, f"failed (exit code {code}): see its last log line")
 
 
+def _describe_size(plan: ClusterPlan) -> str:
+    return SIZE_LABELS[len(plan.nodes)] + (f" with {plan.shards} shards" if plan.shards > 1 else "")
+
+
 def _describe_durability(plan: ClusterPlan) -> str:
     count = len(plan.nodes)
     if count == 1:
@@ -169,14 +187,15 @@ def _describe_durability(plan: ClusterPlan) -> str:
     return f"acknowledged writes are on {plan.quorum} of {count} nodes, so {tolerated} can fail"
 
 
-def _describe_quorum(plan: ClusterPlan, running: Sequence[str]) -> str:
+def _describe_quorum(plan: ClusterPlan, shard: int | None, running: Sequence[str]) -> str:
     count = len(plan.nodes)
+    scope, effect = ("", "requests will time out") if shard is None else (f" shard {shard}", "its streams get 503")
     if not running:
-        return "no node is running, but no acknowledged write is lost"
+        return f"no node is running{scope}, but no acknowledged write is lost"
     names, verb = (_join_names(running), "are") if len(running) > 1 else (running[0], "is")
     if len(running) >= plan.quorum:
-        return f"{names} {verb} still running: {len(running)} of {count} is a quorum"
-    return f"only {names} {verb} running: {len(running)} of {count} is not a quorum, so requests will time out"
+        return f"{names} {verb} still running{scope}: {len(running)} of {count} is a quorum"
+    return f"only {names} {verb} running{scope}: {len(running)} of {count} is not a quorum, so {effect}"
 
 
 def _join_names(names: Sequence[str]) -> str:

@@ -4,7 +4,7 @@ Each child's standard input is a pipe that is never written to. The pipe closes 
 ``kill -9``, and the child then stops (see ``cli.child``). Each child runs in its own session, so that Ctrl-C reaches
 only this process, which stops the children.
 
-The supervisor finds the leader by polling each node's ``/readyz?verbose``.
+The supervisor finds each shard's leader by polling every process's ``/readyz?verbose``.
 """
 
 import asyncio
@@ -15,7 +15,6 @@ from collections.abc import AsyncIterator, Callable, Iterable, Sequence
 
 from durable_streams_cluster.cli.devcluster.console import ClusterConsole
 from durable_streams_cluster.cli.devcluster.plan import LOOPBACK, ClusterPlan, LocalNode
-from durable_streams_cluster.common.ids import NodeId
 
 STOP_TIMEOUT_S = 20.0
 """The time that a node gets to stop: 10 seconds to drain requests, 2 or 3 for its disk and peers, and a margin."""
@@ -24,20 +23,20 @@ PROBE_INTERVAL_S = 0.5
 MAX_LINE_BYTES = 64 * 1024
 """Log lines longer than this many bytes are split."""
 PROBE_TIMEOUT_S = 1.0
-_LEADER_PATTERN = re.compile(rb"\bleader in term (\d+), led by (\S+)$", re.MULTILINE)
+_LEADER_PATTERN = re.compile(rb"\bleader in term (\d+), led by \S+$", re.MULTILINE)
 _REQUEST = b"GET /readyz?verbose HTTP/1.1\r\nHost: localhost\r\nConnection: close\r\n\r\n"
 
 
-async def find_leader(nodes: Iterable[LocalNode]) -> NodeId | None:
-    """Return the name of the leader among ``nodes``, or None if there is none or it did not respond."""
+async def find_leader(nodes: Iterable[LocalNode]) -> str | None:
+    """Return the label of the leader among one shard's ``nodes``, or None if there is none or it did not respond."""
     claims = await asyncio.gather(*(_probe_leader(node) for node in nodes))
     # Two nodes can briefly both claim leadership. The one with the higher term is the leader.
     newest = max((claim for claim in claims if claim is not None), default=None)
     return newest[1] if newest is not None else None
 
 
-async def _probe_leader(node: LocalNode) -> tuple[int, NodeId] | None:
-    """Return the node's term and name if it reports that it is the leader, otherwise None."""
+async def _probe_leader(node: LocalNode) -> tuple[int, str] | None:
+    """Return the node's term and label if it reports that it is the leader, otherwise None."""
     try:
         async with asyncio.timeout(PROBE_TIMEOUT_S):
             reader, writer = await asyncio.open_connection(LOOPBACK, node.port("ops"))
@@ -49,7 +48,7 @@ async def _probe_leader(node: LocalNode) -> tuple[int, NodeId] | None:
     except (OSError, TimeoutError):
         return None
     match = _LEADER_PATTERN.search(response.replace(b"\r", b""))
-    return (int(match[1]), NodeId(match[2].decode())) if match else None
+    return (int(match[1]), node.label) if match else None
 
 
 class NodeProcess:
@@ -87,7 +86,7 @@ class Supervisor:
         self._plan = plan
         self._command = command
         self._console = console
-        self._children = [NodeProcess(node) for node in plan.nodes]
+        self._children = [NodeProcess(node) for node in plan.processes]
         self._changed = asyncio.Event()
         self._tasks: set[asyncio.Task[None]] = set()
         self._restart_lock = asyncio.Lock()
@@ -106,21 +105,22 @@ class Supervisor:
             if exit_code is not None:
                 return exit_code
             await self._wait_for_change()
-        leader = await self._find_leader()
+        leaders = await self._find_leaders()
         # Print the console URL of a follower. The banner suggests killing the leader, which would stop its console.
-        host = next((child for child in self._children if child.node.name != leader), self._children[0])
-        self._console.print_ready(self._plan, self.pids(), leader, host.console_url)
+        host = next((child for child in self._children if child.node.label not in leaders), self._children[0])
+        self._console.print_ready(self._plan, self.pids(), leaders, host.console_url)
         return None
 
     async def watch(self) -> None:
         """Report leader changes until no node is running and none can be restarted."""
-        last_leader = await self._find_leader()
+        last_leaders = await self._find_leaders()
         while self.can_restart or any(child.is_running for child in self._children):
-            leader = await self._find_leader()
-            pids = self.pids()  # The leader may have exited since it was probed.
-            if leader != last_leader and leader in pids:
-                self._console.print_new_leader(leader, pids[leader])
-                last_leader = leader
+            leaders = await self._find_leaders()
+            pids = self.pids()  # A leader may have exited since it was probed.
+            for shard, leader in enumerate(leaders):
+                if leader != last_leaders[shard] and leader in pids:
+                    self._console.print_new_leader(leader, pids[leader])
+                    last_leaders[shard] = leader
             with contextlib.suppress(TimeoutError):
                 await asyncio.wait_for(self._wait_for_change(), PROBE_INTERVAL_S)
         self._console.print_all_exited()
@@ -157,13 +157,13 @@ class Supervisor:
         self._is_stopping = True
         running = [child for child in self._children if child.is_running]
         for child in running:
-            self._console.print_killed(child.node.name)
+            self._console.print_killed(child.node.label)
             self._signal(child, force=True)
         self._is_clean = self._is_clean and not running
 
     def pids(self) -> dict[str, int]:
-        """Return the process ID of each running node, by name."""
-        return {child.node.name: child.pid for child in self._children if child.is_running}
+        """Return the process ID of each running process, by label."""
+        return {child.node.label: child.pid for child in self._children if child.is_running}
 
     # --- Individual processes
 
@@ -191,9 +191,9 @@ class Supervisor:
         child.process, child.is_ready, child.exit_code = None, False, code
         if self._is_stopping:
             self._is_clean = self._is_clean and code <= 0
-            self._console.print_stopped(child.node.name, code)
+            self._console.print_stopped(child.node.label, code)
         else:
-            running = [other.node.name for other in self._children if other.is_running]
+            running = [other.node.name for other in self._members(child.node.shard) if other.is_running]
             self._console.print_exited(self._plan, child.node, code, running, can_restart=self.can_restart)
         self._notify_change()
 
@@ -211,7 +211,7 @@ class Supervisor:
     async def _relay_log(self, child: NodeProcess, process: Process) -> None:
         assert process.stderr is not None
         async for line in _read_lines(process.stderr):
-            self._console.print_log(child.node.name, line)
+            self._console.print_log(child.node.label, line)
 
     def _signal(self, child: NodeProcess, *, force: bool) -> None:
         if child.process is not None:
@@ -230,8 +230,14 @@ class Supervisor:
         await self._changed.wait()
         self._changed.clear()
 
-    async def _find_leader(self) -> str:
-        return await find_leader(child.node for child in self._children if child.is_ready) or ""
+    def _members(self, shard: int | None) -> list[NodeProcess]:
+        return [child for child in self._children if child.node.shard == shard]
+
+    async def _find_leaders(self) -> list[str]:
+        """Return the label of each shard's leader, or an empty string for a shard that has none."""
+        groups = [self._members(group[0].shard) for group in self._plan.groups]
+        searches = (find_leader(child.node for child in group if child.is_ready) for group in groups)
+        return [leader or "" for leader in await asyncio.gather(*searches)]
 
 
 async def _read_lines(stream: asyncio.StreamReader) -> AsyncIterator[str]:

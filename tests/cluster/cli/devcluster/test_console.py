@@ -49,12 +49,12 @@ def console(out: io.StringIO) -> ClusterConsole:
 
 
 def test_banner(console: ClusterConsole, out: io.StringIO) -> None:
-    console.print_ready(THREE_NODES, PIDS, "n2", "http://127.0.0.1:4437/console/")
+    console.print_ready(THREE_NODES, PIDS, ["n2"], "http://127.0.0.1:4437/console/")
     assert out.getvalue() == BANNER
 
 
 def test_single_node_banner(console: ClusterConsole, out: io.StringIO) -> None:
-    console.print_ready(plan_cluster(1, "d", 80), {"n1": 11}, "n1", "")
+    console.print_ready(plan_cluster(1, "d", 80), {"n1": 11}, ["n1"], "")
     output = out.getvalue()
     assert "one node ready on this machine: acknowledged writes survive kill -9 and power loss" in output
     assert "kill -9 11" not in output
@@ -65,7 +65,7 @@ def test_single_node_banner(console: ClusterConsole, out: io.StringIO) -> None:
 
 
 def test_banner_without_leader_suggests_killing_first_node(console: ClusterConsole, out: io.StringIO) -> None:
-    console.print_ready(THREE_NODES, PIDS, "", "")
+    console.print_ready(THREE_NODES, PIDS, [""], "")
     assert "kill a node to test failover:  kill -9 11" in out.getvalue()
     assert "  leader" not in out.getvalue()
 

@@ -1,0 +1,1 @@
+"""Tests of clusters with several shards, on real processes."""
