@@ -29,6 +29,7 @@ _COMPUTED_CODES: Mapping[tuple[str, str], Collection[str]] = {
     ("http_server.connection", "code"): (),
     ("gateway.convert", "error.code"): (),
     ("features.proxy.routes", "error_code"): (),
+    ("features.subscriptions.forwarding", "error.code"): (),
     ("features.subscriptions.remote", "reason.code"): (),
     ("features.subscriptions.servicer", "code"): (),
     # `blocks` runs this translation.
