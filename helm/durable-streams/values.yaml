@@ -51,9 +51,13 @@ serviceAccount:
   # -- ServiceAccount annotations.
   annotations: {}
 
+# -- Number of shards (docs/operations/sharding.md). Each is a StatefulSet of `nodes.replicas` pods. Cannot be changed
+# after installation.
+shards: 1
+
 nodes:
-  # -- Number of nodes: 1, 3 or 5. New nodes join automatically. Before scaling down, run `admin remove` for each
-  # departing node.
+  # -- Number of nodes in each shard: 1, 3 or 5. New nodes join automatically. Before scaling down, run `admin remove`
+  # for each departing node.
   replicas: 3
   # -- Set to the new replica count to confirm that the departing nodes were removed with `admin remove`. Reset to 0
   # before scaling up.
@@ -96,9 +100,9 @@ nodes:
     retentionPolicy:
       whenDeleted: Retain
       whenScaled: Retain
-  # -- Pod anti-affinity that keeps nodes on separate hosts: soft, hard or none.
+  # -- Pod anti-affinity that keeps the nodes of a shard on separate hosts: soft, hard or none.
   antiAffinity: soft
-  # -- Topology key across which node pods are spread, on a best-effort basis. Empty disables the constraint.
+  # -- Topology key across which the pods of a shard are spread, on a best-effort basis. Empty disables the constraint.
   topologyKey: topology.kubernetes.io/zone
   # -- Affinity for node pods. Overrides `antiAffinity`.
   affinity: {}
@@ -121,7 +125,7 @@ nodes:
   startupProbe:
     # -- Number of failed startup probes, 10 seconds apart, before a restart. It must allow enough time for log replay.
     failureThreshold: 90
-  # -- PodDisruptionBudget of the nodes. With three nodes, a value above 1 allows loss of quorum.
+  # -- PodDisruptionBudget of each shard. With three nodes, a value above 1 allows loss of quorum.
   maxUnavailable: 1
   service:
     # -- Type of the Service that SDK clients connect to.
@@ -143,8 +147,8 @@ backup:
   keep: 14
   # -- Maximum read rate per second, to limit the impact on the node's disk.
   rate: 50MiB
-  # -- Backup to restore into the first node's volume: `latest` or a backup ID. Use only with `helm template`; see
-  # docs/operations/kubernetes.md.
+  # -- Backup to restore into the volume of each shard's first node: `latest` or a backup ID. Use only with
+  # `helm template`; see docs/operations/kubernetes.md.
   restore: ""
   # -- Additional environment variables, such as AWS_ENDPOINT_URL, AWS_REGION, AWS_ACCESS_KEY_ID and
   # AWS_SECRET_ACCESS_KEY.
@@ -161,6 +165,8 @@ gateway:
   replicas: 2
   # -- Settings of `durable-streams gateway`, named as in its TOML file.
   config: {}
+  # -- Also serve gRPC on port 4538 of the gateways' Service, for SDK clients that cannot reach the nodes.
+  grpc: false
   # -- Serve HTTPS on the gateways, using `tls.existingSecret`. The ingress must then use HTTPS for its backend.
   tls: false
   # -- External base URL. Set it if the ingress rewrites the host or the path.
@@ -292,7 +298,7 @@ networkPolicy:
   # -- NetworkPolicy `from` entries for the nodes' gRPC and HTTP ports. The release's own pods are always allowed. Empty
   # allows all.
   clients: []
-  # -- NetworkPolicy `from` entries for the gateways' HTTP port. Empty allows all.
+  # -- NetworkPolicy `from` entries for the gateways' HTTP and gRPC ports. Empty allows all.
   web: []
   # -- NetworkPolicy `from` entries for the ops port (metrics and probes). Empty allows all.
   monitoring: []

@@ -87,6 +87,11 @@ def find_one(objects: Iterable[Object], kind: str, name: str = "") -> Object:
     return matches[0]
 
 
+def find_all(objects: Iterable[Object], kind: str) -> list[Object]:
+    """Return the objects of this kind, ordered by name."""
+    return sorted((manifest for manifest in objects if manifest["kind"] == kind), key=lambda m: m["metadata"]["name"])
+
+
 def to_golden(objects: Iterable[Object]) -> str:
     """Serialize objects in a stable order for golden files, abbreviating content copied from files/."""
     ordered = sorted(map(_abbreviate, objects), key=lambda manifest: (manifest["kind"], manifest["metadata"]["name"]))

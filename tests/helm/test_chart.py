@@ -21,7 +21,7 @@ from durable_streams_cluster.config.gateway import GatewayConfig
 from durable_streams_cluster.config.node import Config
 from durable_streams_cluster.config.schema import GATEWAY_SETTINGS, SETTINGS
 from tests.helm import tools
-from tests.helm.rendering import CHART, MINIMAL_VALUES, HelmError, Object, find_one, helm, render, to_golden
+from tests.helm.rendering import CHART, MINIMAL_VALUES, HelmError, Object, find_all, find_one, helm, render, to_golden
 
 pytestmark = pytest.mark.integration
 
@@ -151,17 +151,12 @@ def test_named_ports_exist() -> None:
 def test_rendered_configs_load() -> None:
     for values in VALUES:
         objects = render(values=values)
-        fullname = find_one(objects, "StatefulSet")["metadata"]["name"]
-        node = find_one(objects, "ConfigMap", f"{fullname}-nodes")["data"]["durable-streams.toml"]
-        members = find_one(objects, "ConfigMap", f"{fullname}-members")["data"]["initial-cluster"]
-        environment = {
-            "DURABLE_STREAMS_NODE": f"{fullname}-0",
-            "DURABLE_STREAMS_ADVERTISE": f"{fullname}-0.{fullname}-nodes.ns.svc.cluster.local",
-            "DURABLE_STREAMS_INITIAL_CLUSTER": members,
-        }
-        config = Config.load({}, environment | secret_environment(objects), node)
-        assert all(warning.startswith("cors-origins: ") for warning in config.warnings)
-        assert len(config.initial_cluster) == find_one(objects, "StatefulSet")["spec"]["replicas"]
+        stateful_sets = find_all(objects, "StatefulSet")
+        for shard, stateful_set in enumerate(stateful_sets):
+            config = load_node_config(objects, stateful_set)
+            assert all(warning.startswith("cors-origins: ") for warning in config.warnings)
+            assert len(config.initial_cluster) == stateful_set["spec"]["replicas"]
+            assert (config.shards, config.shard, config.is_supervisor) == (len(stateful_sets), shard, False)
         gateways = [
             manifest
             for manifest in objects
@@ -183,9 +178,27 @@ def test_postgres_connector_loads_its_config_and_can_reach_the_nodes() -> None:
     assert {"podSelector": labels} in rule["from"]
 
 
+def load_node_config(objects: list[Object], stateful_set: Object) -> Config:
+    """Load the configuration of a StatefulSet's first pod, resolving its variables as Kubernetes does."""
+    pod, name = stateful_set["spec"]["template"]["spec"], f"{stateful_set['metadata']['name']}-0"
+    fields = {"metadata.name": name, "spec.nodeName": "worker-1.example.com"}
+    environment = {}
+    for variable in pod["containers"][0]["env"]:
+        match variable.get("valueFrom"):
+            case {"fieldRef": {"fieldPath": path}}:
+                value = fields[path]
+            case {"configMapKeyRef": reference}:
+                value = find_one(objects, "ConfigMap", reference["name"])["data"][reference["key"]]
+            case _:
+                value = variable["value"].replace("$(DURABLE_STREAMS_NODE)", name)
+        environment[variable["name"]] = value
+    (config_map,) = (volume["configMap"]["name"] for volume in pod["volumes"] if volume["name"] == "config")
+    return Config.load({}, environment, find_one(objects, "ConfigMap", config_map)["data"]["durable-streams.toml"])
+
+
 def secret_environment(objects: list[Object]) -> dict[str, str]:
     """Return the node container's variables that point into Secrets, and check that those paths are mounted."""
-    (container,) = find_one(objects, "StatefulSet")["spec"]["template"]["spec"]["containers"]
+    (container,) = find_all(objects, "StatefulSet")[0]["spec"]["template"]["spec"]["containers"]
     variables = {env["name"]: env["value"] for env in container["env"] if env["name"].endswith(("_AUTH_FILE", "_CA"))}
     folders = [mount["mountPath"] for mount in container["volumeMounts"]]
     assert all(any(value.startswith(f"{folder}/") for folder in folders) for value in variables.values())
@@ -234,6 +247,9 @@ INVALID_VALUES = {
     "auth.existingSecret=tokens": ("mutually exclusive",),
     "auth.allowUnauthenticated=false,auth.existingSecret=tokens": ("requires tls.existingSecret",),
     "gateway.tls=true": ("gateway.tls requires tls.existingSecret",),
+    "shards=0": ("shards",),
+    "shards=257": ("shards",),
+    "nodes.config.shards=2": ("shards",),
     "nodes.replicas=2": ("replicas",),
     "nodes.replicas=4": ("replicas",),
     "nodes.replica=3": ("replica",),
@@ -392,6 +408,8 @@ def test_notes_show_next_steps_and_warnings() -> None:
     assert "WARNING: single node" in notes("nodes.replicas=1")
     assert "WARNING: single node" not in text
     assert "port-forward service/rel-durable-streams 4437" in notes("gateway.enabled=false")
+    assert "shard" not in text
+    assert "2 shards, each with 3 nodes" in notes("shards=2")
     assert "every pod in this Kubernetes cluster" in notes("networkPolicy.enabled=false")
 
 

@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 
 from tests.helm.api_server import fake_api_server
-from tests.helm.rendering import CHART, MINIMAL_VALUES, HelmError, find_one, helm, render
+from tests.helm.rendering import CHART, MINIMAL_VALUES, HelmError, find_all, helm, render
 from tests.helm.test_chart import all_helm_majors
 
 pytestmark = pytest.mark.integration
@@ -17,30 +17,39 @@ NAMESPACE_PATH = "/api/v1/namespaces/ns"
 
 
 def upgrade(
-    major: int, folder: Path, running: int | None, *settings: str, ready: str = "", claims: tuple[int, ...] = ()
+    major: int,
+    folder: Path,
+    running: int | None,
+    *settings: str,
+    ready: str = "",
+    claims: tuple[int, ...] = (),
+    shards: int = 1,
 ) -> str:
-    """Render against a fake cluster with ``running`` replicas, or with no StatefulSet if it is None.
+    """Render against a fake cluster of ``shards`` shards with ``running`` replicas, or no StatefulSet if it is None.
 
-    ``ready`` has one character per pod: ``+`` for ready and ``-`` for not ready.
+    ``ready`` has one character per pod of the last shard: ``+`` for ready and ``-`` for not ready.
+    ``claims`` has the ordinals of the claims that exist in every shard.
     """
-    stateful_set = copy.deepcopy(find_one(render(), "StatefulSet"))
-    owner = {"meta.helm.sh/release-name": "rel", "meta.helm.sh/release-namespace": "ns"}
-    stateful_set["metadata"] |= {"namespace": "ns", "annotations": owner}
-    stateful_set["spec"]["replicas"] = running
-    path = f"/apis/apps/v1/namespaces/ns/statefulsets/{stateful_set['metadata']['name']}"
-    objects: dict[str, Any] = {} if running is None else {path: stateful_set}
+    objects: dict[str, Any] = {}
+    for stateful_set in copy.deepcopy(find_all(render(settings={"shards": str(shards)}), "StatefulSet")):
+        name = stateful_set["metadata"]["name"]
+        owner = {"meta.helm.sh/release-name": "rel", "meta.helm.sh/release-namespace": "ns"}
+        stateful_set["metadata"] |= {"namespace": "ns", "annotations": owner}
+        stateful_set["spec"]["replicas"] = running
+        if running is not None:
+            objects[f"/apis/apps/v1/namespaces/ns/statefulsets/{name}"] = stateful_set
+        for ordinal in claims:
+            metadata = stateful_set["spec"]["volumeClaimTemplates"][0]["metadata"] | {"name": f"data-{name}-{ordinal}"}
+            claim = {"apiVersion": "v1", "kind": "PersistentVolumeClaim", "metadata": metadata}
+            objects[f"{NAMESPACE_PATH}/persistentvolumeclaims/{metadata['name']}"] = claim
     for ordinal, sign in enumerate(ready):
         conditions = [{"type": "PodScheduled", "status": "True"}, {"type": "Ready", "status": str(sign == "+")}]
-        objects[f"{NAMESPACE_PATH}/pods/{NAME}-{ordinal}"] = {
+        objects[f"{NAMESPACE_PATH}/pods/{name}-{ordinal}"] = {
             "apiVersion": "v1",
             "kind": "Pod",
-            "metadata": {"name": f"{NAME}-{ordinal}"},
+            "metadata": {"name": f"{name}-{ordinal}"},
             "status": {"conditions": conditions},
         }
-    for ordinal in claims:
-        name = f"data-{NAME}-{ordinal}"
-        claim = {"apiVersion": "v1", "kind": "PersistentVolumeClaim", "metadata": {"name": name}}
-        objects[f"{NAMESPACE_PATH}/persistentvolumeclaims/{name}"] = claim
     arguments = [word for item in (*map("=".join, MINIMAL_VALUES.items()), *settings) for word in ("--set", item)]
     arguments += ["--namespace", "ns", "--dry-run=server", "--disable-openapi-validation"]
     with fake_api_server(objects, folder) as config:
@@ -112,3 +121,28 @@ def test_leftover_claims_of_larger_cluster_require_confirmation(major: int, tmp_
     with pytest.raises(HelmError, match=r"data-rel-durable-streams-1 exists: an earlier installation had more nodes"):
         upgrade(major, tmp_path, None, "nodes.replicas=1", claims=(0, 1, 2))
     upgrade(major, tmp_path, None, "nodes.replicas=1", "nodes.confirmScaleDownTo=1", claims=(0, 1, 2))
+
+
+@all_helm_majors
+@pytest.mark.parametrize(("before", "after"), [(1, 2), (2, 1), (2, 3)])
+@pytest.mark.parametrize(("running", "claims"), [(3, ()), (None, (0, 1, 2))], ids=["upgrade", "reinstall"])
+def test_rejects_another_shard_count(
+    major: int, tmp_path: Path, before: int, after: int, running: int | None, claims: tuple[int, ...]
+) -> None:
+    with pytest.raises(HelmError, match=rf"cannot change shards from {before} to {after}: .* Set shards={before}"):
+        upgrade(major, tmp_path, running, f"shards={after}", claims=claims, shards=before)
+    upgrade(major, tmp_path, running, f"shards={before}", claims=claims, shards=before)
+
+
+@all_helm_majors
+def test_unconfirmed_scale_down_lists_remove_commands_of_every_shard(major: int, tmp_path: Path) -> None:
+    with pytest.raises(HelmError) as raised:
+        upgrade(major, tmp_path, 5, "shards=2", shards=2)
+    for shard, name in enumerate((NAME, f"{NAME}-s1")):
+        assert f"exec -n ns {name}-0 -- durable-streams admin remove {name}-4 --shard {shard}" in str(raised.value)
+
+
+@all_helm_majors
+def test_rejects_upgrade_that_would_lose_the_quorum_of_one_shard(major: int, tmp_path: Path) -> None:
+    with pytest.raises(HelmError, match=f"{NAME}-s1-0 is not ready, so restarting {NAME}-s1-1"):
+        upgrade(major, tmp_path, 3, "shards=2", ready="-++", shards=2)

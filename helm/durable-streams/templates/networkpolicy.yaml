@@ -57,7 +57,7 @@ spec:
       {{- include "ds.gatewaySelectorLabels" $ | nindent 6 }}
   policyTypes: [Ingress]
   ingress:
-    - ports: [{port: http}]
+    - ports: [{port: http}{{ if $.Values.gateway.grpc }}, {port: grpc}{{ end }}]
       {{- with .web }}
       from:
         {{- toYaml . | nindent 8 }}

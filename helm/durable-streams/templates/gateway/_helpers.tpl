@@ -7,6 +7,7 @@ app.kubernetes.io/component: gateway
 {{- $host := .Values.bindHost -}}
 {{- $managed := dict "allow-unauthenticated" .Values.auth.allowUnauthenticated -}}
 {{- $_ := set $managed "http" (printf "%s:4537" $host) -}}
+{{- if .Values.gateway.grpc }}{{ $_ := set $managed "grpc" (printf "%s:4538" $host) }}{{ end -}}
 {{- $_ := set $managed "ops" (printf "%s:4540" $host) -}}
 {{- $_ := set $managed "target" (printf "%s.%s.svc.%s:4438" (include "ds.fullname" .) .Release.Namespace .Values.clusterDomain) -}}
 {{- $_ := set $managed "drain-timeout" (printf "%ds" (int .Values.gateway.drainSeconds)) -}}

@@ -50,6 +50,9 @@ spec:
           {{- end }}
           ports:
             - {name: http, containerPort: 4537}
+            {{- if .Values.gateway.grpc }}
+            - {name: grpc, containerPort: 4538}
+            {{- end }}
             - {name: ops, containerPort: 4540}
           {{- include "ds.gatewayLifecycle" . | nindent 10 }}
           securityContext:

@@ -16,4 +16,7 @@ spec:
     {{- include "ds.gatewaySelectorLabels" . | nindent 4 }}
   ports:
     - {name: http, port: {{ .Values.gateway.service.port }}, targetPort: http, appProtocol: {{ ternary "https" "http" .Values.gateway.tls }}}
+    {{- if .Values.gateway.grpc }}
+    - {name: grpc, port: 4538, targetPort: grpc, appProtocol: {{ ternary "https" "kubernetes.io/h2c" .Values.gateway.tls }}}
+    {{- end }}
 {{- end }}

@@ -39,7 +39,8 @@ containers:
       {{- include "ds.secretMounts" $ | nindent 6 }}
 volumes:
   - name: tmp
-    emptyDir: {sizeLimit: 1Gi}
+    {{- /* A backup spools one file per shard at a time. */}}
+    emptyDir: {sizeLimit: {{ int $.Values.shards }}Gi}
   {{- with .claim }}
   - name: data
     persistentVolumeClaim: {claimName: {{ . | quote }}}

@@ -1,31 +1,52 @@
-{{/* Reject changes that would lose quorum: unconfirmed scale-downs, restarts while nodes are down, and leftover volumes. */}}
+{{/* Reject changes that would lose data or quorum: another shard count, unconfirmed scale-downs, restarts while nodes are down, and leftover volumes. */}}
 {{- define "ds.validateNodes" -}}
-{{- $running := lookup "apps/v1" "StatefulSet" .Release.Namespace (include "ds.fullname" .) -}}
+{{- include "ds.validateShardCount" . -}}
 {{- if and (int .Values.nodes.confirmScaleDownTo) (gt (int .Values.nodes.replicas) (int .Values.nodes.confirmScaleDownTo)) -}}
 {{- fail (printf "nodes.confirmScaleDownTo is still %d from an earlier scale-down, and would silently approve the next one; set nodes.confirmScaleDownTo=0" (int .Values.nodes.confirmScaleDownTo)) -}}
 {{- end -}}
+{{- include "ds.validateScaleDown" . -}}
+{{- range $shard := until (int .Values.shards) -}}
+{{- with set (pick $ "Values" "Release" "Chart") "shard" $shard -}}
+{{- $running := lookup "apps/v1" "StatefulSet" .Release.Namespace (include "ds.shardName" .) -}}
 {{- if $running -}}
-{{- include "ds.validateScaleDown" (dict "root" . "current" (int $running.spec.replicas)) -}}
 {{- include "ds.validateRollingUpdate" (dict "root" . "current" (int $running.spec.replicas)) -}}
 {{- else if and (not .Values.backup.restore) (ne (int .Values.nodes.replicas) (int .Values.nodes.confirmScaleDownTo)) -}}
-{{- $claim := printf "data-%s-%d" (include "ds.fullname" .) (int .Values.nodes.replicas) -}}
+{{- $claim := printf "data-%s-%d" (include "ds.shardName" .) (int .Values.nodes.replicas) -}}
 {{- if lookup "v1" "PersistentVolumeClaim" .Release.Namespace $claim -}}
 {{- fail (printf "PersistentVolumeClaim %s exists: an earlier installation had more nodes. Nodes that were not removed with `admin remove` still count toward quorum, so set nodes.replicas to the earlier count. If they were removed, set nodes.confirmScaleDownTo=%d. To start from scratch, first delete all claims of that installation" $claim (int .Values.nodes.replicas)) -}}
+{{- end -}}
+{{- end -}}
+{{- end -}}
+{{- end -}}
+{{- end -}}
+
+{{/* The count decides which shard stores a stream. Volumes outlive the StatefulSets, so they are checked too. */}}
+{{- define "ds.validateShardCount" -}}
+{{- $name := include "ds.fullname" . -}}
+{{- with or (lookup "apps/v1" "StatefulSet" .Release.Namespace $name) (lookup "v1" "PersistentVolumeClaim" .Release.Namespace (printf "data-%s-0" $name)) -}}
+{{- $current := dig "metadata" "labels" "durable-streams/shard-count" "1" . | int -}}
+{{- if ne $current (int $.Values.shards) -}}
+{{- fail (printf "cannot change shards from %d to %d: the shard count is fixed when the cluster is created, and %s %s already exists. Set shards=%d. For another count, install a new release and copy the streams to it. To start from scratch, first uninstall this release and delete its claims" $current (int $.Values.shards) .kind .metadata.name $current) -}}
 {{- end -}}
 {{- end -}}
 {{- end -}}
 
 {{/* A deleted pod still counts toward quorum, so its member must be removed first. */}}
 {{- define "ds.validateScaleDown" -}}
-{{- $root := .root -}}
-{{- $desired := int $root.Values.nodes.replicas -}}
-{{- if and (lt $desired .current) (ne $desired (int $root.Values.nodes.confirmScaleDownTo)) -}}
-{{- $name := include "ds.fullname" $root -}}
+{{- $desired := int .Values.nodes.replicas -}}
+{{- $largest := 0 -}}
 {{- $commands := list -}}
-{{- range $ordinal := untilStep (sub .current 1 | int) (sub $desired 1 | int) -1 -}}
-{{- $commands = append $commands (printf "  kubectl exec -n %s %s-0 -- durable-streams admin remove %s-%d" $root.Release.Namespace $name $name $ordinal) -}}
+{{- range $shard := until (int .Values.shards) -}}
+{{- $name := include "ds.shardName" (set (pick $ "Values" "Release" "Chart") "shard" $shard) -}}
+{{- $current := dig "spec" "replicas" 0 (lookup "apps/v1" "StatefulSet" $.Release.Namespace $name) | int -}}
+{{- $shardFlag := eq (int $.Values.shards) 1 | ternary "" (printf " --shard %d" $shard) -}}
+{{- $largest = max $largest $current -}}
+{{- range $ordinal := untilStep (sub $current 1 | int) (sub $desired 1 | int) -1 -}}
+{{- $commands = append $commands (printf "  kubectl exec -n %s %s-0 -- durable-streams admin remove %s-%d%s" $.Release.Namespace $name $name $ordinal $shardFlag) -}}
 {{- end -}}
-{{- fail (printf "cannot scale down from %d to %d nodes: deleted pods would still count toward quorum. First remove them from the cluster, one at a time:\n\n%s\n\nThen retry with --set nodes.confirmScaleDownTo=%d. (If the cluster never bootstrapped, uninstall the release, delete its claims and reinstall instead.)" .current $desired (join "\n" $commands) $desired) -}}
+{{- end -}}
+{{- if and $commands (ne $desired (int .Values.nodes.confirmScaleDownTo)) -}}
+{{- fail (printf "cannot scale down from %d to %d nodes: deleted pods would still count toward quorum. First remove them from the cluster, one at a time:\n\n%s\n\nThen retry with --set nodes.confirmScaleDownTo=%d. (If the cluster never bootstrapped, uninstall the release, delete its claims and reinstall instead.)" $largest $desired (join "\n" $commands) $desired) -}}
 {{- end -}}
 {{- end -}}
 
@@ -35,7 +56,7 @@
 {{- $tolerated := div (sub .current 1) 2 | int -}}
 {{- $down := list -}}
 {{- range $ordinal := until .current -}}
-{{- $name := printf "%s-%d" (include "ds.fullname" $root) $ordinal -}}
+{{- $name := printf "%s-%d" (include "ds.shardName" $root) $ordinal -}}
 {{- $ready := false -}}
 {{- range dig "status" "conditions" list (lookup "v1" "Pod" $root.Release.Namespace $name) -}}
 {{- if and (eq .type "Ready") (eq .status "True") }}{{ $ready = true }}{{ end -}}

@@ -13,11 +13,11 @@
 {{- include "ds.toml" (dict "config" .Values.nodes.config "managed" $managed) -}}
 {{- end -}}
 
-{{/* NAME=HOST:PORT of every node. An empty node bootstraps a cluster with them, or joins theirs if it exists. */}}
+{{/* NAME=HOST:PORT of every node of a shard. An empty node bootstraps a cluster with them, or joins theirs if it exists. */}}
 {{- define "ds.initialCluster" -}}
 {{- $members := list -}}
 {{- range $ordinal := until (int .Values.nodes.replicas) -}}
-{{- $pod := printf "%s-%d" (include "ds.fullname" $) $ordinal -}}
+{{- $pod := printf "%s-%d" (include "ds.shardName" $) $ordinal -}}
 {{- $members = append $members (printf "%s=%s.%s:4439" $pod $pod (include "ds.nodeDomain" $)) -}}
 {{- end -}}
 {{- join "," $members -}}
@@ -30,8 +30,9 @@
 - {name: http, port: 4437, targetPort: http, appProtocol: {{ empty $tls | ternary "http" "https" }}}
 {{- end -}}
 
+{{/* Keeps the nodes of one shard apart. Nodes of different shards may share a host. */}}
 {{- define "ds.nodeAffinity" -}}
-{{- $term := dict "topologyKey" "kubernetes.io/hostname" "labelSelector" (dict "matchLabels" (include "ds.nodeSelectorLabels" . | fromYaml)) -}}
+{{- $term := dict "topologyKey" "kubernetes.io/hostname" "labelSelector" (dict "matchLabels" (include "ds.shardSelectorLabels" . | fromYaml)) -}}
 {{- if .Values.nodes.affinity -}}
 {{- toYaml .Values.nodes.affinity -}}
 {{- else if eq .Values.nodes.antiAffinity "hard" -}}

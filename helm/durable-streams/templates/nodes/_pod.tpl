@@ -14,7 +14,7 @@ topologySpreadConstraints:
     whenUnsatisfiable: ScheduleAnyway
     labelSelector:
       matchLabels:
-        {{- include "ds.nodeSelectorLabels" $ | nindent 8 }}
+        {{- include "ds.shardSelectorLabels" $ | nindent 8 }}
 {{- end }}
 {{- end -}}
 
@@ -33,8 +33,9 @@ env:
   - name: DURABLE_STREAMS_INITIAL_CLUSTER
     valueFrom:
       configMapKeyRef:
-        name: "{{ include "ds.fullname" . }}-members"
+        name: "{{ include "ds.shardName" . }}-members"
         key: initial-cluster
+  {{- include "ds.shardEnv" . | nindent 2 }}
   {{- include "ds.secretEnv" . | nindent 2 }}
   {{- with .Values.nodes.extraEnv }}
   {{- toYaml . | nindent 2 }}

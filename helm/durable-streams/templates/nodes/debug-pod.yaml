@@ -1,17 +1,21 @@
 {{- if .Values.nodes.debugPod.enabled }}
-{{- range $ordinal := until (int .Values.nodes.replicas) }}
-{{- $claim := printf "data-%s-%d" (include "ds.fullname" $) $ordinal }}
+{{- range $shard := until (int .Values.shards) }}
+{{- $context := set (pick $ "Values" "Release" "Chart") "shard" $shard }}
+{{- range $ordinal := until (int $.Values.nodes.replicas) }}
+{{- $claim := printf "data-%s-%d" (include "ds.shardName" $context) $ordinal }}
 ---
 # Mounts a node's volume for offline recovery. See "Recover from the loss of a majority" in docs/operations/kubernetes.md.
 apiVersion: v1
 kind: Pod
 metadata:
-  name: "{{ include "ds.fullname" $ }}-debug-{{ $ordinal }}"
+  name: "{{ include "ds.shardName" $context }}-debug-{{ $ordinal }}"
   namespace: {{ $.Release.Namespace | quote }}
   labels:
     {{- include "ds.jobLabels" $ | nindent 4 }}
     app.kubernetes.io/component: debug
+    {{- include "ds.shardLabels" $context | nindent 4 }}
 spec:
   {{- include "ds.maintenancePod" (dict "root" $ "resources" $.Values.nodes.resources "run" "exec sleep 1d" "claim" $claim) | nindent 2 }}
+{{- end }}
 {{- end }}
 {{- end }}

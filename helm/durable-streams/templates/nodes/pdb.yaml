@@ -1,12 +1,16 @@
+{{- range $shard := until (int .Values.shards) }}
+{{- with set (pick $ "Values" "Release" "Chart") "shard" $shard }}
+---
 apiVersion: policy/v1
 kind: PodDisruptionBudget
 metadata:
-  name: "{{ include "ds.fullname" . }}"
+  name: "{{ include "ds.shardName" . }}"
   labels:
-    {{- include "ds.labels" . | nindent 4 }}
-    app.kubernetes.io/component: node
+    {{- include "ds.shardObjectLabels" . | nindent 4 }}
 spec:
   maxUnavailable: {{ .Values.nodes.maxUnavailable }}
   selector:
     matchLabels:
-      {{- include "ds.nodeSelectorLabels" . | nindent 6 }}
+      {{- include "ds.shardSelectorLabels" . | nindent 6 }}
+{{- end }}
+{{- end }}

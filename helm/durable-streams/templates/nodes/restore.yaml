@@ -1,8 +1,12 @@
-{{- with .Values.backup.restore }}
-{{- $node := printf "%s-0" (include "ds.fullname" $) }}
-{{- $backupFlag := eq . "latest" | ternary "" (printf " --backup %s" .) }}
-{{- $run := printf "exec durable-streams admin restore \"$BACKUP_REPOSITORY\" /data --node %s%s" $node $backupFlag }}
-# Restores a backup into the first node's volume; the other nodes then join it.
+{{- with $backup := .Values.backup.restore }}
+{{- range $shard := until (int $.Values.shards) }}
+{{- $context := set (pick $ "Values" "Release" "Chart") "shard" $shard }}
+{{- $node := printf "%s-0" (include "ds.shardName" $context) }}
+{{- $backupFlag := eq $backup "latest" | ternary "" (printf " --backup %s" $backup) }}
+{{- $shardFlag := eq (int $.Values.shards) 1 | ternary "" (printf " --shards %d --shard %d" (int $.Values.shards) $shard) }}
+{{- $run := printf "exec durable-streams admin restore \"$BACKUP_REPOSITORY\" /data --node %s%s%s" $node $shardFlag $backupFlag }}
+---
+# Restores a shard into the volume of its first node; the other nodes then join it.
 # See "Restore a backup" in docs/operations/kubernetes.md.
 apiVersion: v1
 kind: PersistentVolumeClaim
@@ -10,7 +14,7 @@ metadata:
   name: "data-{{ $node }}"
   namespace: {{ $.Release.Namespace | quote }}
   labels:
-    {{- include "ds.nodeSelectorLabels" $ | nindent 4 }}
+    {{- include "ds.shardSelectorLabels" $context | nindent 4 }}
   annotations:
     helm.sh/resource-policy: keep
     {{- with $.Values.nodes.persistence.annotations }}
@@ -22,7 +26,7 @@ spec:
 apiVersion: batch/v1
 kind: Job
 metadata:
-  name: "{{ include "ds.fullname" $ | trunc 55 | trimSuffix "-" }}-restore"
+  name: "{{ include "ds.shardName" $context }}-restore"
   namespace: {{ $.Release.Namespace | quote }}
   labels:
     {{- include "ds.labels" $ | nindent 4 }}
@@ -36,4 +40,5 @@ spec:
         {{- include "ds.jobLabels" $ | nindent 8 }}
     spec:
       {{- include "ds.maintenancePod" (dict "root" $ "resources" $.Values.nodes.resources "run" $run "claim" (printf "data-%s" $node)) | nindent 6 }}
+{{- end }}
 {{- end }}

@@ -1,10 +1,12 @@
+{{- range $shard := until (int .Values.shards) }}
+{{- with set (pick $ "Values" "Release" "Chart") "shard" $shard }}
+---
 apiVersion: apps/v1
 kind: StatefulSet
 metadata:
-  name: "{{ include "ds.fullname" . }}"
+  name: "{{ include "ds.shardName" . }}"
   labels:
-    {{- include "ds.labels" . | nindent 4 }}
-    app.kubernetes.io/component: node
+    {{- include "ds.shardObjectLabels" . | nindent 4 }}
 spec:
   replicas: {{ .Values.nodes.replicas }}
   serviceName: "{{ include "ds.headlessServiceName" . }}"
@@ -19,14 +21,14 @@ spec:
     {{- toYaml .Values.nodes.persistence.retentionPolicy | nindent 4 }}
   selector:
     matchLabels:
-      {{- include "ds.nodeSelectorLabels" . | nindent 6 }}
+      {{- include "ds.shardSelectorLabels" . | nindent 6 }}
   template:
     metadata:
       labels:
         {{- with .Values.nodes.podLabels }}
         {{- toYaml . | nindent 8 }}
         {{- end }}
-        {{- include "ds.nodeSelectorLabels" . | nindent 8 }}
+        {{- include "ds.shardSelectorLabels" . | nindent 8 }}
       annotations:
         {{- with .Values.nodes.podAnnotations }}
         {{- toYaml . | nindent 8 }}
@@ -60,10 +62,12 @@ spec:
     - metadata:
         name: data
         labels:
-          {{- include "ds.nodeSelectorLabels" . | nindent 10 }}
+          {{- include "ds.shardSelectorLabels" . | nindent 10 }}
         {{- with .Values.nodes.persistence.annotations }}
         annotations:
           {{- toYaml . | nindent 10 }}
         {{- end }}
       spec:
         {{- include "ds.claimSpec" .Values.nodes.persistence | nindent 8 }}
+{{- end }}
+{{- end }}

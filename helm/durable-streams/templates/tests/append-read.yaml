@@ -37,6 +37,10 @@ spec:
           durable-streams append $stream "through the gateway, " --target "$GATEWAY_URL"
           durable-streams append $stream "and to the nodes" --target "$NODES"
           text=$(durable-streams read $stream --target "$GATEWAY_URL")
+          {{- if gt (int .Values.shards) 1 }}
+          # Listing fails unless every shard answers.
+          durable-streams list helm-test/ --target "$GATEWAY_URL"
+          {{- end }}
           durable-streams delete $stream --target "$NODES"
           test "$text" = "through the gateway, and to the nodes"
           echo "read: $text"
