@@ -25,6 +25,9 @@ class FakeTransport:
         self.content_type = "text/plain"
         self.closed = False
 
+    def shard_of(self, path: str) -> int:
+        return 0
+
     def last_stream_id(self, path: str) -> int:
         return 0
 

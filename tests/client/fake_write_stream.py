@@ -18,19 +18,20 @@ from tests.support.virtual_time_node import simulate
 class FakeWriteStream:
     """One ``Write`` stream to a fake node."""
 
-    def __init__(self, node: str) -> None:
+    def __init__(self, node: str, shard_count: int = 1) -> None:
         self.node = node
         self.requests: list[pb.WriteRequest] = []
         self.messages = 0
         self.connected = asyncio.Event()
         self.cancelled = False
         self.last_stream_id = 0
-        self.last_stream_ids: list[int] = []
+        self.last_stream_ids = [0] * shard_count if shard_count > 1 else []
         self._responses: asyncio.Queue[Any] = asyncio.Queue()
 
     async def initial_metadata(self) -> Metadata:
         await self.connected.wait()
-        return Metadata(("ds-max-append-bytes", str(MAX_BATCH_BYTES + 1)))
+        stream_ids = ",".join(map(str, self.last_stream_ids or [self.last_stream_id]))
+        return Metadata(("ds-max-append-bytes", str(MAX_BATCH_BYTES + 1)), ("ds-last-stream-id", stream_ids))
 
     async def write(self, requests: pb.WriteRequestBatch) -> None:
         self.messages += 1
@@ -81,6 +82,7 @@ class FakeCluster:
     def __init__(self, *names: str) -> None:
         self.calls: list[FakeWriteStream] = []
         self.connects = True
+        self.shard_count = 1
         self._call_opened: asyncio.Future[None] | None = None
         self.routes = Routes(names)
         self.writer = Writer(self.routes, self._stub, tuple, lambda: 0.5)  # type: ignore[arg-type]
@@ -89,7 +91,7 @@ class FakeCluster:
         class Stub:
             @staticmethod
             def Write(metadata: object) -> FakeWriteStream:  # noqa: N802
-                call = FakeWriteStream(node)
+                call = FakeWriteStream(node, self.shard_count)
                 if self.connects:
                     call.connected.set()
                 self.calls.append(call)

@@ -25,6 +25,7 @@ from durable_streams_client.errors import (
     SequenceGapError,
 )
 from durable_streams_client.streams.lease import LeaseKeeper, StreamLease
+from durable_streams_client.transport.send_window import SendWindow
 from durable_streams_client.transport.session import Session
 from durable_streams_client.types import AppendRequest, AppendResult, LeaseHolder, ProducerBatch, WriterLease, is_json
 
@@ -189,6 +190,8 @@ class Producer:
         self._has_committed = False
         self._linger: asyncio.TimerHandle | None = None
         """The timer of ``linger_s``, while the accumulated records are lingering."""
+        self._window: SendWindow | None = None
+        """The window of the latest slot request. It changes once if the client learns that there are several shards."""
         self._has_requested_slot = False
         self._changed = asyncio.Event()
         self._failure: DurableStreamError | None = None
@@ -465,7 +468,7 @@ class Producer:
         self._request_slot()
 
     def _request_slot(self) -> None:
-        """Queue for a slot in the client's send window if a partial batch is due. Records accumulate meanwhile."""
+        """Queue for a slot in the shard's send window if a partial batch is due. Records accumulate meanwhile."""
         if self._has_requested_slot or not self._is_partial_batch_due:
             return
         try:
@@ -474,7 +477,8 @@ class Producer:
             self._fail(error)
         else:
             self._has_requested_slot = True
-            self._session.send_window.request(self._send_partial_batch)
+            self._window = self._session.send_window(self._stream.path)
+            self._window.request(self._send_partial_batch)
 
     def _send_partial_batch(self) -> bool:
         self._has_requested_slot = False
@@ -575,7 +579,8 @@ class Producer:
         if self._unacknowledged:
             self._send_queued()
         else:
-            self._session.send_window.release(self._send_partial_batch)
+            if self._window is not None:
+                self._window.release(self._send_partial_batch)
             self._request_slot()
         self._changed.set()
 

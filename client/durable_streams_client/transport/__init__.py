@@ -1,7 +1,7 @@
 """The transports that connect the SDK to a cluster.
 
 - ``base``: the ``Transport`` interface, which ``grpc`` and ``http`` implement.
-- ``send_window``: the limit on partial batches in flight, which a client's producers share.
+- ``send_window``: the limit on partial batches in flight, which a client's producers share per shard.
 - ``session``: the transport and default timeout that a client shares with its handles.
 - ``tls``: TLS settings.
 

@@ -87,12 +87,16 @@ class Transport(Protocol):
         """The subscription operations."""
         ...
 
+    def shard_of(self, path: str) -> int:
+        """Return the shard that stores the stream at ``path``, or 0 if the transport knows of only one."""
+        ...
+
     def last_stream_id(self, path: str) -> int:
         """Return the highest stream ID reported for the shard of ``path``, or 0. Its later streams have higher IDs."""
         ...
 
     def begin_append(self, request: AppendRequest, timeout_s: float) -> "asyncio.Future[AppendResult]":
-        """Start an append, a close, or both, without waiting. Appends are sent in call order."""
+        """Start an append, a close, or both, without waiting. A stream's appends are sent in call order."""
         ...
 
     def create(self, request: CreateRequest, timeout_s: float) -> Awaitable[CreateResult]:

@@ -1,4 +1,4 @@
-"""Round-robin scheduling of the partial batches of all producers of one client.
+"""Round-robin scheduling of the partial batches of one client's producers on one shard.
 
 A batch cannot grow once it is sent. If hundreds of producers all had a batch in the queue of a saturated node, a record
 would wait for that queue twice: first for its producer's previous batch, then for its own. The window moves the queue

@@ -2,6 +2,7 @@
 
 import asyncio
 import os
+from collections import defaultdict
 from typing import Protocol
 
 from durable_streams_client.errors import ClientClosedError
@@ -23,8 +24,7 @@ class Session:
         self._pid = os.getpid()
         self._loop: asyncio.AbstractEventLoop | None = None
         self._closed = False
-        self.send_window = SendWindow()
-        """The window that this client's producers share."""
+        self._send_windows: defaultdict[int, SendWindow] = defaultdict(SendWindow)
 
     @property
     def transport(self) -> Transport:
@@ -47,6 +47,10 @@ class Session:
             self._loop = loop
         elif self._loop is not loop:
             raise ClientClosedError(f"this client was used on another event loop; {ONE_CLIENT_PER_LOOP}")
+
+    def send_window(self, path: str) -> SendWindow:
+        """Return the window that this client's producers share on the shard of ``path``."""
+        return self._send_windows[self._transport.shard_of(path)]
 
     def timeout(self, timeout_s: float | None = None) -> float:
         """Return ``timeout_s``, or the default if it is None. Zero is a valid timeout."""

@@ -99,7 +99,7 @@ def run_over_grpc(call: Call, *results: object) -> tuple[object, list[str]]:
     async def main() -> object:
         transport, loop = GrpcTransport(["a:1", "b:1"]), asyncio.get_running_loop()
         transport.subscriptions._channel = channel.to  # type: ignore[assignment]
-        loop.call_later(5, lambda: transport._routes.set_stale(channel.targets[:1], loop.time()))
+        loop.call_later(5, lambda: transport._table.default.set_stale(channel.targets[:1], loop.time()))
         async with make_client(transport) as client:
             return (await asyncio.gather(call(client), return_exceptions=True))[0]
 

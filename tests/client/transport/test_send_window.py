@@ -44,6 +44,20 @@ def test_waiting_producers_take_turns_and_keep_collecting_records() -> None:
     simulate(main)
 
 
+def test_full_window_does_not_delay_other_shards(monkeypatch: pytest.MonkeyPatch) -> None:
+    async def main() -> None:
+        fake = FakeTransport()
+        monkeypatch.setattr(fake, "shard_of", lambda path: int(path == "elsewhere"))
+        client = make_client(fake)
+        for path in (*map(str, range(WINDOW_BATCHES + 1)), "elsewhere"):
+            await client.stream(path, content_type="text/plain").producer().append("a")
+        await settle()
+        assert len(fake.appends) == WINDOW_BATCHES + 1
+        assert "elsewhere" in {request.path for request, _ in fake.appends}
+
+    simulate(main)
+
+
 def test_stalled_batches_lose_their_slots() -> None:
     async def main() -> None:
         fake = FakeTransport()

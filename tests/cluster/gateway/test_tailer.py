@@ -466,7 +466,7 @@ def test_tailer_survives_unexpected_failure(failure: Any, caplog: pytest.LogCapt
 def test_live_read_leaves_stale_node() -> None:
     async def script(gateway: GatewayFixture) -> None:
         readers = await start_readers(gateway)
-        gateway.transport._routes.set_stale(["node:1"], asyncio.get_running_loop().time())
+        gateway.transport._table.default.set_stale(["node:1"], asyncio.get_running_loop().time())
         await asyncio.sleep(1)
         assert gateway.node.call_counts["Follow"] > 1
         await stop_readers(*readers)

@@ -376,7 +376,7 @@ def test_transport_uses_all_configured_targets() -> None:
     async def main() -> None:
         loaded = config(target="a:1,b:2")
         transport = GrpcTransport(loaded.target, loaded.token)
-        assert sorted(transport._routes._targets) == ["a:1", "b:2"]
+        assert sorted(transport._table.default._targets) == ["a:1", "b:2"]
         await transport.aclose()
 
     run(main)

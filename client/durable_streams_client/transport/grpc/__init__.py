@@ -1,9 +1,10 @@
 """The gRPC transport.
 
 - ``transport``: channels, reads and retries.
-- ``writer``: pipelined writes on one ``Write`` RPC.
-- ``follower``: live reads on one ``Follow`` RPC per node.
+- ``writer``: pipelined writes on one ``Write`` RPC per shard.
+- ``follower``: live reads on one ``Follow`` RPC per shard and node.
 - ``subscriptions``: the ``Subscriptions`` service.
-- ``routing``: node discovery and node selection.
+- ``routing``: the choice of a shard and a node.
+- ``discovery``: the watch on the cluster's nodes, shards and leaders.
 - ``codec``: protobuf conversion and error mapping.
 """

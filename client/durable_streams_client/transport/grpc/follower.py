@@ -1,4 +1,4 @@
-"""Live reads, multiplexed on one ``Follow`` call per node.
+"""Live reads, multiplexed on one ``Follow`` call per shard and node.
 
 The client always reads from the call, so a slow consumer delays no other. Flow control is per read instead: the node
 sends at most ``WINDOW_BYTES`` plus one page that the consumer has not taken.
@@ -15,7 +15,7 @@ import grpc
 
 from durable_streams_client import errors
 from durable_streams_client.transport.grpc import codec
-from durable_streams_client.transport.grpc.routing import MetadataProvider, Routes, StubFactory
+from durable_streams_client.transport.grpc.routing import MetadataProvider, Routes, RoutingTable, StubFactory
 from durable_streams_client.types import UNBOUNDED, Offset, Page, ReadBounds
 from durable_streams_proto.v1 import streams_pb2 as pb
 
@@ -38,10 +38,10 @@ OnEnd = Callable[[Exception | None], None]
 class Follower:
     """The live reads of one client."""
 
-    def __init__(self, routes: Routes, stub: StubFactory, metadata: MetadataProvider) -> None:
-        self._routes, self._stub, self._metadata = routes, stub, metadata
+    def __init__(self, table: RoutingTable, stub: StubFactory, metadata: MetadataProvider) -> None:
+        self._table, self._stub, self._metadata = table, stub, metadata
         self._calls: dict[object, _Call] = {}
-        """The call for new reads, by target and metadata. A read never uses an older token than the current one."""
+        """The call for new reads, by routes, target and metadata. A read never starts with an outdated token."""
         self._running: dict[asyncio.Task[None], _Call] = {}
 
     def start(
@@ -67,10 +67,11 @@ class Follower:
             if len(offset) > len(path):
                 raise errors.BadRequestError("offset is too long", "offset")
             raise errors.BadRequestError("path is too long", "path", "path_too_long")
-        key = target, metadata = self._routes.choose(_now()), self._metadata()
+        routes = self._table.routes_for(path)
+        key = _, target, metadata = routes, routes.choose(_now()), self._metadata()
         call = self._calls.get(key)
         if call is None or call.has_ended:
-            call = self._calls[key] = _Call(self._routes, target, self._stub(target).Follow(metadata=metadata))
+            call = self._calls[key] = _Call(routes, target, self._stub(target).Follow(metadata=metadata))
             self._running[call.task] = call
             call.task.add_done_callback(partial(self._forget, key))
         return call.start(start, on_page, on_end)
@@ -78,7 +79,7 @@ class Follower:
     async def follow(
         self, path: str, offset: Offset, max_bytes: int, bounds: ReadBounds = UNBOUNDED
     ) -> AsyncGenerator[Page, None]:
-        """Yield the pages of one live read."""
+        """Yield the pages of one live read. Between two pages, it moves to the stream's shard if that saves a hop."""
         items: asyncio.Queue[Page | Exception | None] = asyncio.Queue()
 
         def on_page(page: Page) -> None:
@@ -90,12 +91,18 @@ class Follower:
             while isinstance(item := await items.get(), Page):
                 if items.empty():
                     read.resume()
+                    if self._table.slots.shard_count > 1 and self._should_move(read, path, item):
+                        read.cancel()
+                        read = self.start(path, item.next_offset, max_bytes, on_page, items.put_nowait, bounds)
                 yield item
                 del item  # Do not hold the page in memory while waiting for the next one.
         finally:
             read.cancel()
         if item is not None:
             raise item
+
+    def _should_move(self, read: "LiveRead", path: str, page: Page) -> bool:
+        return not page.closed and self._table.routes_for(path).has_better_reader(read.target, _now())
 
     def retire_calls(self) -> None:
         """Start later reads on new calls. Open reads continue."""
@@ -125,6 +132,11 @@ class LiveRead:
         self._received_bytes = 0
         """The cost of the received pages that has not been returned as credit."""
 
+    @property
+    def target(self) -> str:
+        """The node that serves the read."""
+        return self._call.target
+
     def pause(self) -> None:
         """Stop returning credit. Pages still arrive until the window is used up."""
         self._is_paused = True
@@ -151,7 +163,7 @@ class _Call:
     """One ``Follow`` call. It ends with its last read."""
 
     def __init__(self, routes: Routes, target: str, rpc: Any) -> None:
-        self._routes, self._target, self._rpc = routes, target, rpc
+        self._routes, self.target, self._rpc = routes, target, rpc
         self._reads: dict[int, LiveRead] = {}
         self._read_ids = count(1)
         self._requests: deque[pb.FollowRequest] = deque()
@@ -188,14 +200,14 @@ class _Call:
         self.task.cancel()
 
     async def _run(self) -> None:
-        create_error: Callable[[], Exception] = partial(errors.UnavailableError, f"{self._target} ended the call")
+        create_error: Callable[[], Exception] = partial(errors.UnavailableError, f"{self.target} ended the call")
         try:
-            async with self._routes.interrupt_if_stale(self._target):
+            async with self._routes.interrupt_if_stale(self.target):
                 await self._exchange()
         except grpc.aio.AioRpcError as error:
             # gRPC replaces the status with INTERNAL if the call fails during a write.
             if error.code() is not grpc.StatusCode.INTERNAL:
-                create_error = partial(codec.decode_status, self._target, error)
+                create_error = partial(codec.decode_status, self.target, error)
             self._mark_if_unavailable(create_error())
         except errors.UnavailableError as error:  # The node is stale.
             create_error = partial(errors.UnavailableError, str(error))
@@ -233,7 +245,7 @@ class _Call:
         return batch
 
     async def _dispatch(self, batch: pb.FollowResponseBatch) -> None:
-        self._routes.mark_healthy(self._target)
+        self._routes.mark_healthy(self.target)
         for index, response in enumerate(batch.responses, 1):
             read_id = response.read_id
             if (read := self._reads.get(read_id)) is not None:  # Otherwise it was cancelled.
@@ -262,7 +274,7 @@ class _Call:
 
     def _mark_if_unavailable(self, error: Exception) -> None:
         if isinstance(error, errors.UnavailableError):
-            self._routes.mark_failed(self._target, _now())
+            self._routes.mark_failed(self.target, _now())
 
 
 def _now() -> float:

@@ -1,26 +1,17 @@
-"""Node selection and discovery.
+"""Node selection.
 
-``Routes`` chooses the node for each call. ``NodeDiscovery`` adds the cluster's other nodes and tracks the leader.
-
-Discovery watches every node, because a node that is cut off from its peers, or frozen, cannot tell that it was
-replaced. Such a node is *stale*: another one reports a leader that it does not know. Calls to it would wait until they
-time out, so they are interrupted and continue elsewhere. Silence alone is no such evidence: the link may be slow.
-
-From the client's network, a node's advertised address may reach a different server, even one in another cluster.
-Discovery therefore probes each new address and uses it only if the expected node of the expected cluster responds.
+``Routes`` chooses the node for each call to one shard. ``RoutingTable`` finds the ``Routes`` of a path. Any node serves
+any path, so a poor choice costs only a hop. ``discovery`` keeps both up to date.
 """
 
 import asyncio
 from collections.abc import AsyncIterator, Callable, Collection, Sequence
 from contextlib import asynccontextmanager
-from random import SystemRandom
+from itertools import chain
 from typing import TYPE_CHECKING
 
-import grpc
-
-from durable_streams_client._internal.retry import Backoff
 from durable_streams_client.errors import OutcomeUnknownError, UnavailableError
-from durable_streams_proto.v1 import streams_pb2 as pb
+from durable_streams_proto.slots import SlotMap
 
 if TYPE_CHECKING:
     from durable_streams_proto.v1.streams_pb2_grpc import StreamsAsyncStub
@@ -29,14 +20,6 @@ FAILURE_COOLDOWN_S = 3.0
 """The time for which a failed node is skipped, if there is another one."""
 STALE_GRACE_S = 0.5
 """The time for which calls to a stale node continue. After an election, a healthy node is stale for a moment too."""
-DISCOVERY_DELAY_S = 0.5
-"""The delay before discovery starts, so that short-lived clients skip it."""
-PROBE_TIMEOUT_S = 2.5
-"""The time within which a node must send its first topology."""
-PROBE_INTERVAL_S = 60.0
-"""The minimum time between two probes of one address."""
-MAX_PROBES = 16
-"""The maximum number of addresses probed within ``PROBE_INTERVAL_S``. It exceeds the maximum cluster size."""
 
 StubFactory = Callable[[str], "StreamsAsyncStub"]
 """A function that returns the stub for a target."""
@@ -45,7 +28,7 @@ MetadataProvider = Callable[[], tuple[tuple[str, str], ...]]
 
 
 class Routes:
-    """The known nodes of a cluster, their recent failures, and the leader.
+    """The nodes through which one shard can be reached, their recent failures, and the shard's leader.
 
     Calls go to the same node until it fails, which keeps writes to a stream in order. Clients start at different nodes
     to spread the load.
@@ -56,6 +39,7 @@ class Routes:
         assert targets
         first %= len(targets)
         self._targets = [*targets[first:], *targets[:first]]
+        self._members: Sequence[str] = ()
         self._failed_at_s: dict[str, float] = {}
         self._stale_since_s: dict[str, float] = {}
         self._interruptible_blocks: dict[asyncio.Timeout, str] = {}
@@ -68,13 +52,29 @@ class Routes:
         if target not in self._targets:
             self._targets.append(target)
 
+    def copy_targets(self) -> "Routes":
+        """Return new routes that have the same targets in the same order, and know nothing else about them."""
+        return Routes(self._targets)
+
+    def set_members(self, targets: Sequence[str]) -> None:
+        """Prefer these targets, in this order, because they belong to the shard. The others need a hop to reach it."""
+        self._members = targets
+
+    def has_better_reader(self, target: str, now_s: float) -> bool:
+        """Return whether ``target`` is outside the shard, although one of the shard's members is usable."""
+        return target not in self._members and any(self._is_usable(member, now_s) for member in self._members)
+
+    def has_better_writer(self, target: str, now_s: float) -> bool:
+        """Return whether the leader is usable and is not ``target``."""
+        return self.leader is not None and self.leader != target and self._is_usable(self.leader, now_s)
+
     def choose_for_writes(self, now_s: float) -> str:
         """Return the leader if it is known and usable. Otherwise choose as for reads."""
         return self.leader if self.leader is not None and self._is_usable(self.leader, now_s) else self.choose(now_s)
 
     def choose(self, now_s: float) -> str:
-        """Return the first usable target, or else the one with the oldest failure. Stale targets come last."""
-        for target in self._targets:
+        """Return the first usable member or target, or else the one with the oldest failure. Stale ones come last."""
+        for target in chain(self._members, self._targets):
             if self._is_usable(target, now_s):
                 return target
         return min(self._targets, key=lambda target: (target in self._stale_since_s, self._failed_at_s.get(target, 0)))
@@ -132,176 +132,40 @@ class Routes:
         self._failed_at_s.pop(target, None)
 
 
-class NodeDiscovery:
-    """A watcher of the cluster topology that keeps a client's routes up to date."""
+class RoutingTable:
+    """The routes to each shard that the client has used.
 
-    def __init__(
-        self,
-        seeds: Sequence[str],
-        routes: Routes,
-        stub: StubFactory,
-        metadata: MetadataProvider,
-        on_leader: Callable[[str], None],
-    ) -> None:
-        """Configure discovery without starting it.
+    Each shard has its own record of failures. A node that reports one shard as unavailable still serves the others.
 
-        Args:
-            seeds: The targets that the user configured.
-            routes: Receives the discovered targets.
-            stub: Returns the stub for a target.
-            metadata: Returns the metadata for a call.
-            on_leader: Called with the leader's target whenever it changes.
-        """
-        self._seeds = tuple(seeds)
-        self._routes, self._stub, self._metadata, self._on_leader = routes, stub, metadata, on_leader
-        self._cluster = ""
-        self._targets: dict[str, str] = {}
-        """The verified target of each node, by node name."""
-        self._probed_at_s: dict[str, float] = {}
-        """The time of the last identity probe of each target that has not passed one."""
-        self._probing: set[str] = set()
-        """The targets whose first response is awaited."""
-        self._watches: dict[str, asyncio.Task[None]] = {}
-        self._reports: dict[str, pb.TopologyResponse] = {}
-        """The latest topology from each verified target that is connected."""
-        self._start_timer: asyncio.TimerHandle | None = None
+    Attributes:
+        default: The routes for calls that concern no single stream, and for all calls while only one shard is known.
+        shards: The routes of the shards in use, by shard number. It stays empty with one shard.
+        slots: The assignment of slots to shards.
+        on_new_shard: Called after a shard has been added to ``shards``.
+    """
 
-    def start(self) -> None:
-        """Start discovery unless it is already running."""
-        if self._start_timer is None:
-            self._start_timer = asyncio.get_running_loop().call_later(DISCOVERY_DELAY_S, self._watch_seeds)
+    def __init__(self, seeds: Sequence[str], first: int = 0) -> None:
+        """Start with one shard. See ``Routes`` for the arguments."""
+        self.default = Routes(seeds, first)
+        self.shards: dict[int, Routes] = {}
+        self.slots = SlotMap.even(1)
+        self.on_new_shard: Callable[[], None] = lambda: None
 
-    async def aclose(self) -> None:
-        """Stop discovery."""
-        if self._start_timer is not None:
-            self._start_timer.cancel()
-        tasks = list(self._watches.values())
-        for task in tasks:
-            task.cancel()
-        if tasks:
-            await asyncio.wait(tasks)
+    def set_slots(self, slots: SlotMap) -> None:
+        """Adopt the first map that has several shards. Slots never move, so a path keeps its routes from then on."""
+        if self.slots.shard_count == 1:
+            self.slots = slots
 
-    def _watch_seeds(self) -> None:
-        for seed in dict.fromkeys(self._seeds):
-            self._start_watch(seed)
+    def routes_for(self, path: str) -> Routes:
+        """Return the routes to the shard that stores the stream at ``path``."""
+        if self.slots.shard_count == 1:
+            return self.default
+        shard = self.slots.shard_of(path)
+        if shard not in self.shards:
+            self.shards[shard] = self.default.copy_targets()
+            self.on_new_shard()
+        return self.shards[shard]
 
-    def _start_watch(self, target: str) -> None:
-        self._probing.add(target)
-        self._watches[target] = asyncio.get_running_loop().create_task(
-            self._watch(target), name="durable-streams-topology"
-        )
-
-    async def _watch(self, target: str) -> None:
-        """Watch a target, and reconnect for as long as it may belong to the cluster."""
-        backoff = Backoff(SystemRandom().random)
-        while True:
-            try:
-                await self._read_reports(target, backoff)
-            except grpc.aio.AioRpcError as error:
-                if error.code() is grpc.StatusCode.UNAVAILABLE:
-                    self._routes.mark_failed(target, _now())
-            except UnavailableError:
-                pass  # The token provider failed.
-            self._reports.pop(target, None)
-            self._probing.discard(target)
-            self._update()
-            if not self._should_reconnect(target):
-                del self._watches[target]
-                return
-            await asyncio.sleep(backoff.next_delay_s())
-
-    def _should_reconnect(self, target: str) -> bool:
-        if target in self._seeds:
-            return True
-        # While no node responds, every known node is a way back into the cluster.
-        return target in self._targets.values() and (not self._reports or target in self._advertised())
-
-    async def _read_reports(self, target: str, backoff: Backoff) -> None:
-        """Apply the responses of one ``WatchTopology`` call, until it ends or the wrong node responds."""
-        call = self._stub(target).WatchTopology(pb.TopologyRequest(), metadata=self._metadata())
-        timer = asyncio.get_running_loop().call_later(PROBE_TIMEOUT_S, self._on_silence, target)
-        try:
-            async for report in call:
-                timer.cancel()
-                if not self._verify(target, report):
-                    return
-                backoff.reset()
-                self._reports[target] = report
-                self._probing.discard(target)
-                self._update()
-        finally:
-            timer.cancel()
-            call.cancel()
-
-    def _on_silence(self, target: str) -> None:
-        """Stop waiting for a target's first response, and give up on it unless it is a seed or was verified before."""
-        self._probing.discard(target)
-        if target not in self._seeds and target not in self._targets.values():
-            self._watches.pop(target).cancel()
-        self._update()
-
-    def _verify(self, target: str, report: pb.TopologyResponse) -> bool:
-        """Return whether the expected node of the expected cluster responded. If so, add the target to the routes."""
-        self._cluster = self._cluster or report.cluster
-        if report.cluster != self._cluster:
-            return False
-        if target not in self._seeds:
-            if self._targets.get(report.node) != target and self._advertised().get(target) != report.node:
-                return False
-            self._probed_at_s.pop(target, None)
-        if self._targets.get(report.node) not in self._seeds or target in self._seeds:
-            self._targets[report.node] = target
-        self._routes.add(self._targets[report.node])
-        return True
-
-    def _advertised(self) -> dict[str, str]:
-        """Return the node name for each address that some node advertises."""
-        return {node.target: node.name for report in self._reports.values() for node in report.nodes}
-
-    def _update(self) -> None:
-        """Derive the leader and the stale nodes from the reports, and probe new addresses."""
-        # Wait for the seeds, so that a node reachable through a seed is not also dialed at its advertised address.
-        if self._probing.isdisjoint(self._seeds):
-            for target, name in self._advertised().items():
-                if target not in self._watches and self._targets.get(name) not in self._seeds:
-                    self._probe(target)
-        newest = max(filter(self._has_live_leader, self._reports.values()), key=_recency, default=None)
-        stale = [target for target, report in self._reports.items() if newest and _is_stale(report, newest)]
-        self._routes.set_stale(stale, _now())
-        leader = self._targets.get(newest.leader) if newest is not None else None
-        if leader is not None and leader != self._routes.leader:
-            self._on_leader(leader)
-        self._routes.leader = leader
-
-    def _has_live_leader(self, report: pb.TopologyResponse) -> bool:
-        """Return whether a report names a leader, other than one that has since disconnected or stepped down."""
-        target = self._targets.get(report.leader)
-        if target is None:
-            return bool(report.leader)
-        own = self._reports.get(target)
-        return own is not None and (own.leader == report.leader or own.term < report.term)
-
-    def _probe(self, target: str) -> None:
-        now_s = _now()
-        self._probed_at_s = {
-            address: probed_s for address, probed_s in self._probed_at_s.items() if now_s - probed_s < PROBE_INTERVAL_S
-        }
-        if target not in self._probed_at_s and len(self._probed_at_s) < MAX_PROBES:
-            self._probed_at_s[target] = now_s
-            self._start_watch(target)
-
-
-def _recency(report: pb.TopologyResponse) -> tuple[int, bool]:
-    return report.term, report.node == report.leader
-
-
-def _is_stale(report: pb.TopologyResponse, newest: pb.TopologyResponse) -> bool:
-    """Return whether the node that sent ``report`` cannot serve, although the node that sent ``newest`` can."""
-    if not report.leader or report.term < newest.term:
-        return True
-    # A frozen follower never withdraws its report, but the leader stops listing it.
-    return newest.node == newest.leader and all(node.name != report.node for node in newest.nodes)
-
-
-def _now() -> float:
-    return asyncio.get_running_loop().time()
+    def all_routes(self) -> list[Routes]:
+        """Return the default routes and those of each shard in use."""
+        return [self.default, *self.shards.values()]

@@ -1,4 +1,4 @@
-"""The gRPC transport: one channel per node, reads from any node that responds, and writes through ``writer``."""
+"""The gRPC transport: one channel per node, reads from the stream's shard, and writes through ``writer``."""
 
 import asyncio
 from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Sequence
@@ -16,10 +16,11 @@ from durable_streams_client.errors import DurableStreamError
 from durable_streams_client.transport.advice import find_advice
 from durable_streams_client.transport.grpc import codec
 from durable_streams_client.transport.grpc.codec import decode_status
+from durable_streams_client.transport.grpc.discovery import NodeDiscovery
 from durable_streams_client.transport.grpc.follower import Follower
-from durable_streams_client.transport.grpc.routing import MetadataProvider, NodeDiscovery, Routes
+from durable_streams_client.transport.grpc.routing import MetadataProvider, Routes, RoutingTable
 from durable_streams_client.transport.grpc.subscriptions import GrpcSubscriptions
-from durable_streams_client.transport.grpc.writer import Writer
+from durable_streams_client.transport.grpc.writer import Writer, WriterPool
 from durable_streams_client.transport.tls import Tls
 from durable_streams_client.types import (
     UNBOUNDED,
@@ -111,52 +112,57 @@ class GrpcTransport:
         self._seeds = tuple(targets)
         self._tls = tls
         self._tls_files = tls.read() if tls is not None else None
-        self._routes = Routes(targets, RANDOM.randrange(len(targets)))
+        self._table = RoutingTable(targets, RANDOM.randrange(len(targets)))
         self._channels: dict[str, grpc.aio.Channel] = {}
         self._retired_channels: list[grpc.aio.Channel] = []
         """Channels from before the last TLS reload. They may still carry calls."""
-        self._writer = Writer(
-            self._routes, self._stub, self._metadata, RANDOM.random, retry_on_overload=retry_on_overload
-        )
-        self.follower = Follower(self._routes, self._stub, self._metadata)
-        self._discovery = NodeDiscovery(
-            targets, self._routes, self._stub, self._metadata, self._writer.on_leader_change
-        )
+        self._writers = WriterPool(self._table, self._create_writer)
+        self.follower = Follower(self._table, self._stub, self._metadata)
+        self._discovery = NodeDiscovery(targets, self._table, self._stub, self._metadata, RANDOM.random)
         self._closed = asyncio.Event()
         self.subscriptions = GrpcSubscriptions(self._channel, self._invoke)
 
+    def shard_of(self, path: str) -> int:
+        """Return the shard that stores the stream at ``path``, or 0 until a node has reported several shards."""
+        return self._table.slots.shard_of(path)
+
     # ---------------------------------------------------------------------------------------------------------- writes
+
+    def _create_writer(self, routes: Routes) -> Writer:
+        return Writer(routes, self._stub, self._metadata, RANDOM.random, retry_on_overload=self._retry_on_overload)
 
     def last_stream_id(self, path: str) -> int:
         """Return the highest stream ID that the ``Write`` RPC has reported for the shard of ``path``, or 0."""
-        return self._writer.last_stream_id(path)
+        return self._writers.writer_for(path).last_stream_id(path)
 
     def begin_append(self, request: AppendRequest, timeout_s: float) -> "asyncio.Future[AppendResult]":
         """Queue an append on the ``Write`` RPC."""
-        return self._writer.send(request, timeout_s)
+        return self._writers.writer_for(request.path).send(request, timeout_s)
 
     def create(self, request: CreateRequest, timeout_s: float) -> "asyncio.Future[CreateResult]":
-        """Queue a create on the ``Write`` RPC, in order with all other writes."""
-        return self._writer.send(request, timeout_s)
+        """Queue a create on the ``Write`` RPC, in order with the stream's other writes."""
+        return self._writers.writer_for(request.path).send(request, timeout_s)
 
     def delete(self, path: str, timeout_s: float) -> "asyncio.Future[bool]":
-        """Queue a delete on the ``Write`` RPC, in order with all other writes."""
-        return self._writer.send(DeleteRequest(path), timeout_s)
+        """Queue a delete on the ``Write`` RPC, in order with the stream's other writes."""
+        return self._writers.writer_for(path).send(DeleteRequest(path), timeout_s)
 
     def replace_metadata(self, request: ReplaceMetadataRequest, timeout_s: float) -> "asyncio.Future[str]":
-        """Queue a metadata replacement on the ``Write`` RPC, in order with all other writes."""
-        return self._writer.send(request, timeout_s)
+        """Queue a metadata replacement on the ``Write`` RPC, in order with the stream's other writes."""
+        return self._writers.writer_for(request.path).send(request, timeout_s)
 
     def renew_lease(self, request: RenewLeaseRequest, timeout_s: float) -> Awaitable[RenewLeaseResult]:
         """Call ``RenewLease`` for a heartbeat. Queue any other renewal on the ``Write`` RPC, in order."""
         if request.is_heartbeat:
             return self._send_heartbeat(request, timeout_s)
-        return self._writer.send(request, timeout_s)
+        return self._writers.writer_for(request.path).send(request, timeout_s)
 
     async def _send_heartbeat(self, request: RenewLeaseRequest, timeout_s: float) -> RenewLeaseResult:
         # A heartbeat stores nothing, so the retry rules of a read apply.
         message = codec.encode_renew_lease(request)
-        response = await self._invoke(lambda target: self._stub(target).RenewLease, message, timeout_s)
+        response = await self._invoke(
+            lambda target: self._stub(target).RenewLease, message, timeout_s, path=request.path
+        )
         return RenewLeaseResult(response.duration_ms)
 
     # ----------------------------------------------------------------------------------------------------------- reads
@@ -164,7 +170,7 @@ class GrpcTransport:
     async def head(self, path: str, timeout_s: float) -> HeadResult:
         """Call ``Head``."""
         return codec.decode_head(
-            await self._invoke(lambda target: self._stub(target).Head, pb.HeadRequest(path=path), timeout_s)
+            await self._invoke(lambda target: self._stub(target).Head, pb.HeadRequest(path=path), timeout_s, path=path)
         )
 
     async def list_streams(self, prefix: str, after: str, limit: int, timeout_s: float) -> Listing:
@@ -185,7 +191,9 @@ class GrpcTransport:
             limit=bounds.limit,
             before=bounds.before,
         )
-        return codec.decode_page(await self._invoke(lambda target: self._stub(target).Read, request, timeout_s))
+        return codec.decode_page(
+            await self._invoke(lambda target: self._stub(target).Read, request, timeout_s, path=path)
+        )
 
     def follow(
         self, path: str, offset: Offset, max_bytes: int, bounds: ReadBounds = UNBOUNDED
@@ -195,7 +203,7 @@ class GrpcTransport:
 
     async def broadcast(self, outgoing: AsyncIterator[Broadcasts]) -> AsyncGenerator[Broadcasts, None]:
         """Exchange ephemeral broadcasts with a node until the call ends. Only gateways use this."""
-        target = self._routes.choose(_now())
+        target = self._table.default.choose(_now())
         call = self._stub(target).Broadcast(metadata=self._metadata())
 
         async def send_all() -> None:
@@ -213,10 +221,10 @@ class GrpcTransport:
         try:
             batches = aiter(call)
             while (batch := await self._receive(target, batches)) is not None:
-                self._routes.mark_healthy(target)
+                self._table.default.mark_healthy(target)
                 yield [(message.topic, message.payload) for message in batch.messages]
         except grpc.aio.AioRpcError as error:
-            raise self._handle_rpc_error(target, error) from None
+            raise self._handle_rpc_error(self._table.default, target, error) from None
         finally:
             sender.cancel()
             call.cancel()
@@ -248,44 +256,51 @@ class GrpcTransport:
 
     async def _receive(self, target: str, messages: AsyncIterator[T]) -> T | None:
         """Return the next message of a streaming call, or None at its end."""
-        async with self._routes.interrupt_if_stale(target):
+        async with self._table.default.interrupt_if_stale(target):
             return await anext(messages, None)
 
     async def _invoke(
-        self, method: Callable[[str], Any], request: object, timeout_s: float, kind: RequestKind = RequestKind.READ
+        self,
+        method: Callable[[str], Any],
+        request: object,
+        timeout_s: float,
+        kind: RequestKind = RequestKind.READ,
+        *,
+        path: str | None = None,
     ) -> Any:
         """Call a unary RPC on one node after another, until one responds or the retry rules forbid another attempt.
 
-        ``method`` returns the stub's method for a target.
+        ``method`` returns the stub's method for a target. A call with a ``path`` prefers the nodes of its shard.
         """
         deadline_s = _now() + timeout_s
         retries = RetryState(kind, deadline_s, RANDOM.random, retry_on_overload=self._retry_on_overload)
         while True:
             started_s = _now()
+            routes = self._table.default if path is None else self._table.routes_for(path)
             try:
-                return await self._attempt(method, request, deadline_s, is_write=kind is not RequestKind.READ)
+                return await self._attempt(routes, method, request, deadline_s, is_write=kind is not RequestKind.READ)
             except DurableStreamError as error:
                 delay_s = retries.on_failure(error, started_s, _now())
             with suppress(TimeoutError):
                 await asyncio.wait_for(self._closed.wait(), delay_s)
 
     async def _attempt(
-        self, method: Callable[[str], Any], request: object, deadline_s: float, *, is_write: bool
+        self, routes: Routes, method: Callable[[str], Any], request: object, deadline_s: float, *, is_write: bool
     ) -> Any:
-        target = self._routes.choose(_now())
+        target = routes.choose(_now())
         call, metadata = method(target), self._metadata()
         timeout_s = min(ATTEMPT_TIMEOUT_S, max(deadline_s - _now(), 0.001))
         try:
-            async with self._routes.interrupt_if_stale(target, is_write=is_write):
+            async with routes.interrupt_if_stale(target, is_write=is_write):
                 response = await call(request, timeout=timeout_s, metadata=metadata)
         except grpc.aio.AioRpcError as error:
-            raise self._handle_rpc_error(target, error, is_write=is_write) from None
+            raise self._handle_rpc_error(routes, target, error, is_write=is_write) from None
         except asyncio.CancelledError:
             if is_write and self._closed.is_set():
                 message = "the client was closed; the request may or may not have taken effect"
                 raise errors.OutcomeUnknownError(message) from None
             raise self._cancellation_error() from None
-        self._routes.mark_healthy(target)
+        routes.mark_healthy(target)
         return response
 
     def _cancellation_error(self) -> BaseException:
@@ -293,12 +308,12 @@ class GrpcTransport:
         return errors.ClientClosedError("this client was closed") if self._closed.is_set() else asyncio.CancelledError()
 
     def _handle_rpc_error(
-        self, target: str, error: grpc.aio.AioRpcError, *, is_write: bool = False
+        self, routes: Routes, target: str, error: grpc.aio.AioRpcError, *, is_write: bool = False
     ) -> DurableStreamError:
         """Return the exception for a failed call, and mark the node as failed if it is unavailable."""
         failure = decode_status(target, error, is_write=is_write)
         if isinstance(failure, errors.UnavailableError | errors.OutcomeUnknownError):
-            self._routes.mark_failed(target, _now())
+            routes.mark_failed(target, _now())
         return failure
 
     # -------------------------------------------------------------------------------------------------------- channels
@@ -353,10 +368,10 @@ class GrpcTransport:
         return True
 
     async def aclose(self) -> None:
-        """Stop the live reads, the writer and discovery, and close all channels."""
+        """Stop the live reads, the writers and discovery, and close all channels."""
         self._closed.set()
         await self.follower.aclose()
-        await self._writer.aclose()
+        await self._writers.aclose()
         await self._discovery.aclose()
         channels, self._channels, self._retired_channels = [*self._retired_channels, *self._channels.values()], {}, []
         for channel in channels:

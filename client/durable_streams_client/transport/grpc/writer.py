@@ -1,4 +1,4 @@
-"""Pipelined writes on one bidirectional streaming ``Write`` RPC, to one node at a time.
+"""Pipelined writes on one bidirectional streaming ``Write`` RPC per shard, to one node at a time.
 
 An operation is pending until it has an outcome. When the RPC fails, producer batches and operations that were never
 sent are resent, in order, on the next RPC. The others fail with ``OutcomeUnknownError`` (see ``_internal.retry``).
@@ -6,6 +6,9 @@ sent are resent, in order, on the next RPC. The others fail with ``OutcomeUnknow
 A stream that was recreated between two attempts rejects a producer's later batches as a sequence gap, but it would
 store the first batch again. Every attempt of a first batch therefore carries ``max_stream_id``, the highest stream ID
 that the writer knows of on that shard, and the value is frozen once an attempt has an unknown outcome.
+
+A stream's pending writes always belong to one ``Writer``, which changes nodes only when it has nothing in flight or its
+RPC has ended. Together, these two rules keep the writes in order.
 """
 
 import asyncio
@@ -19,12 +22,12 @@ from typing import Any
 import grpc
 
 from durable_streams_client import errors
-from durable_streams_client._internal.retry import Backoff, has_time_to_retry, to_unknown_outcome
+from durable_streams_client._internal.retry import SLOW_ATTEMPT_S, Backoff, has_time_to_retry, to_unknown_outcome
 from durable_streams_client.errors import DurableStreamError
 from durable_streams_client.transport.advice import with_advice
 from durable_streams_client.transport.grpc import codec
 from durable_streams_client.transport.grpc.codec import decode_status
-from durable_streams_client.transport.grpc.routing import MetadataProvider, Routes, StubFactory
+from durable_streams_client.transport.grpc.routing import MetadataProvider, Routes, RoutingTable, StubFactory
 from durable_streams_client.types import AppendRequest, AppendResult, CreateRequest, RenewLeaseRequest
 from durable_streams_proto.slots import SlotMap
 from durable_streams_proto.v1 import streams_pb2 as pb
@@ -61,6 +64,7 @@ class _Operation:
     __slots__ = (
         "body_bytes",
         "deadline_s",
+        "fork_source",
         "future",
         "has_waited_for_first_batch",
         "in_flight",
@@ -92,6 +96,7 @@ class _Operation:
             # An oversized message would fail the RPC, and every request on it.
             raise errors.BadRequestError(f"path is longer than {MAX_PATH_LENGTH} characters", "path", "path_too_long")
         self.request_id, self.path = request_id, request.path
+        self.fork_source = fork.source if fork is not None else None
         self.timeout_s, self.deadline_s = timeout_s, loop.time() + timeout_s
         self.timer: asyncio.Handle | None = None
         self.future: asyncio.Future[Any] = loop.create_future()
@@ -126,8 +131,54 @@ def _payload_size(request: codec.WriteRequest) -> int:
     return len(request.final_message or b"") if isinstance(request, RenewLeaseRequest) else 0
 
 
+class WriterPool:
+    """The writers of one client, one for each shard in use, so that a slow shard delays no other.
+
+    A single writer takes all paths until its node reports several shards. A node does so when it accepts the RPC, so
+    that writer normally hands over its operations before it has sent any. Gateways report the shard count too.
+    """
+
+    def __init__(self, table: RoutingTable, create_writer: Callable[[Routes], "Writer"]) -> None:
+        self._table, self._create_writer = table, create_writer
+        self._initial: Writer | None = create_writer(table.default)
+        """The writer for all paths, until it has handed over its operations."""
+        self._initial.on_sharded = self._split
+        self._writers: dict[Routes, Writer] = {}
+        self._closed = False
+
+    def writer_for(self, path: str) -> "Writer":
+        """Return the writer of the stream at ``path``. Raises ClientClosedError if the pool is closed."""
+        if self._closed:
+            raise errors.ClientClosedError("this client was closed")
+        if self._initial is not None:
+            return self._initial
+        routes = self._table.routes_for(path)
+        if routes not in self._writers:
+            self._writers[routes] = self._create_writer(routes)
+        return self._writers[routes]
+
+    async def aclose(self) -> None:
+        """Cancel all RPCs and fail all pending operations."""
+        self._closed = True
+        if self._initial is not None:
+            self._initial.on_sharded = None
+            await self._initial.aclose()
+        await asyncio.gather(*(writer.aclose() for writer in self._writers.values()))
+
+    def _split(self, slots: SlotMap, operations: list[_Operation]) -> None:
+        self._table.set_slots(slots)
+        self._initial = None
+        for operation in operations:
+            self.writer_for(operation.path).enqueue(operation)
+
+
 class Writer:
-    """The sender of all of a client's writes, which batches, retries and fails over."""
+    """The sender of the writes to one shard, which batches, retries and fails over.
+
+    Attributes:
+        on_sharded: If set, the writer stops once its node reports several shards and nothing is in flight. It passes
+            the slot map and its pending operations, in order, to this function.
+    """
 
     def __init__(
         self,
@@ -139,6 +190,7 @@ class Writer:
         retry_on_overload: bool = True,
     ) -> None:
         """Initialize the writer. The RPC starts with the first request."""
+        self.on_sharded: Callable[[SlotMap, list[_Operation]], None] | None = None
         self._retry_on_overload = retry_on_overload
         self._routes = routes
         self._stub = stub
@@ -150,6 +202,7 @@ class Writer:
         self._last_stream_ids: Sequence[int] = (0,)
         """The highest stream ID of each shard, as the current node has reported it."""
         self._slots = SlotMap.even(1)
+        """The slot map that selects an entry of ``_last_stream_ids``."""
         self._last_request_id = 0
         self._wakeup = asyncio.Event()
         """Set when there may be requests to send."""
@@ -164,8 +217,6 @@ class Writer:
         """Whether the RPC is draining: nothing more is sent, and it is cancelled once no request is in flight."""
         self._is_planned_switch = False
         """Whether the drain is planned, as after a leader change, so that the node does not count as failed."""
-        self._target: str | None = None
-        """The node that the current RPC is connected to."""
         self._disconnect = asyncio.Event()
         """Set to cancel the current RPC now."""
         self._last_response_s = 0.0
@@ -188,30 +239,32 @@ class Writer:
         """
         if self._closed:
             raise errors.ClientClosedError("this client was closed")
+        operation = _Operation(self._last_request_id + 1, request, timeout_s, asyncio.get_running_loop())
+        self.enqueue(operation)
+        return operation.future
+
+    def enqueue(self, operation: _Operation) -> None:
+        """Queue a new operation, or one from another writer. Its request ID must exceed those of all earlier ones."""
         loop = asyncio.get_running_loop()
-        self._last_request_id = request_id = self._last_request_id + 1
-        operation = self._pending[request_id] = _Operation(request_id, request, timeout_s, loop)
-        if timeout_s < TIMER_DELAY_S:
-            operation.timer = loop.call_later(timeout_s, self._on_timeout, operation)
+        self._last_request_id = operation.request_id
+        self._pending[operation.request_id] = operation
+        if operation.timeout_s < TIMER_DELAY_S or operation.timer is not None:
+            operation.timer = loop.call_at(operation.deadline_s, self._on_timeout, operation)
         elif self._timer_sweep is None:
             self._timer_sweep = loop.call_later(TIMER_DELAY_S, self._start_timers)
         self._unsent.append(operation)
         self._wakeup.set()
         if self._task is None:
             self._task = loop.create_task(self._run(), name="durable-streams-writer")
-        return operation.future
 
     def last_stream_id(self, path: str) -> int:
         """Return the highest stream ID that the current node has reported for the shard of ``path``."""
-        if self._slots.shard_count != len(self._last_stream_ids):
-            self._slots = SlotMap.even(len(self._last_stream_ids))
         return self._last_stream_ids[self._slots.shard_of(path)]
 
-    def on_leader_change(self, target: str) -> None:
-        """Switch to a new leader once the requests in flight have their responses."""
-        if self._target is not None and self._target != target:
-            self._is_draining = self._is_planned_switch = True
-            self._disconnect_if_drained()
+    def _set_last_stream_ids(self, stream_ids: Sequence[int]) -> None:
+        self._last_stream_ids = stream_ids
+        if self._slots.shard_count != len(stream_ids):
+            self._slots = SlotMap.even(len(stream_ids))
 
     async def aclose(self) -> None:
         """Cancel the RPC and fail all pending operations."""
@@ -292,12 +345,7 @@ class Writer:
         """Retry or fail an operation that the node has answered with an error."""
         match outcome:
             case errors.UnavailableError():
-                self._is_draining, self._last_error = True, str(outcome)
-                now = asyncio.get_running_loop().time()
-                if not (
-                    operation.maybe_applied or has_time_to_retry(now - operation.sent_s, operation.deadline_s - now)
-                ):
-                    self._complete(operation, outcome)  # Otherwise it is resent, in order, on the next RPC.
+                self._on_unavailable(operation, outcome)
             case errors.StorageFullError():
                 self._complete(operation, outcome)
             case errors.OverloadedError() if not self._retry_on_overload:
@@ -315,6 +363,22 @@ class Writer:
             case _:
                 self._backoff.reset()
                 self._complete(operation, outcome)
+
+    def _on_unavailable(self, operation: _Operation, outcome: errors.UnavailableError) -> None:
+        self._last_error = str(outcome)
+        now_s = asyncio.get_running_loop().time()
+        attempt_s = now_s - operation.sent_s
+        if not (operation.maybe_applied or has_time_to_retry(attempt_s, operation.deadline_s - now_s)):
+            self._complete(operation, outcome)
+        # A fork also waits for the shard of its source. An outage there must not pause the writes to this shard.
+        if attempt_s >= SLOW_ATTEMPT_S and self._has_remote_source(operation):
+            self._requeue([operation])
+        else:
+            self._is_draining = True  # A pending operation is resent, in order, on the next RPC.
+
+    def _has_remote_source(self, operation: _Operation) -> bool:
+        source = operation.fork_source
+        return source is not None and self._slots.shard_of(source) != self._slots.shard_of(operation.path)
 
     def _should_retry_not_found(self, operation: _Operation) -> bool:
         """Return whether to retry a first batch that may have been rejected for an outdated ``max_stream_id``.
@@ -353,9 +417,9 @@ class Writer:
         self._requeue(operations)
 
     def _requeue(self, operations: list[_Operation]) -> None:
-        for operation in operations:
-            operation.is_backing_off = False
         remaining = [pending for pending in operations if pending.request_id in self._pending]
+        for operation in remaining:
+            operation.is_backing_off = False
         self._unsent = deque(sorted([*remaining, *self._unsent], key=lambda pending: pending.request_id))
         self._wakeup.set()
 
@@ -375,7 +439,7 @@ class Writer:
             while not self._unsent:
                 self._wakeup.clear()
                 await self._wakeup.wait()
-            target = self._target = self._routes.choose_for_writes(now())
+            target = self._routes.choose_for_writes(now())
             self._is_draining = self._is_planned_switch = False
             self._disconnect.clear()
             self._last_response_s = started_s = now()
@@ -392,13 +456,24 @@ class Writer:
                 self._last_error = f"{target}: no connection within {CONNECT_TIMEOUT_S:g} s"
             except errors.UnavailableError as error:  # The node is stale, or the token provider failed.
                 self._last_error = str(error)
-            self._target = None
             self._on_stream_end(ended_cleanly=ended_cleanly)
+            if self.on_sharded is not None and self._slots.shard_count > 1:
+                self.on_sharded(self._slots, self._take_pending())
+                return
             if self._is_planned_switch:
                 continue
             self._routes.mark_failed(target, now())
             if self._is_draining or self._last_response_s == started_s:
                 await asyncio.sleep(self._backoff.next_delay_s())
+
+    def _take_pending(self) -> list[_Operation]:
+        """Remove and return all operations. None is in flight. Their retry delays end."""
+        operations, self._pending = list(self._pending.values()), {}
+        for operation in operations:
+            operation.is_backing_off = False
+            if operation.timer is not None:
+                operation.timer.cancel()
+        return operations
 
     async def _run_stream(self, target: str) -> bool:
         """Run one ``Write`` RPC until it ends, drains or times out.
@@ -414,12 +489,12 @@ class Writer:
                     await call.read()  # The node rejected the call. This raises its status.
                     return False
             self._max_append_bytes = int(metadata[MAX_APPEND_BYTES_KEY])
-            self._last_stream_ids = [int(text) for text in str(metadata.get(LAST_STREAM_ID_KEY, 0)).split(",")]
+            self._set_last_stream_ids([int(text) for text in str(metadata.get(LAST_STREAM_ID_KEY, 0)).split(",")])
             reader = asyncio.ensure_future(self._read_all(call))
             tasks += [
                 reader,
                 asyncio.ensure_future(self._disconnect.wait()),
-                asyncio.ensure_future(self._send_all(call)),
+                asyncio.ensure_future(self._send_all(call, target)),
             ]
             await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
             if reader.done():
@@ -444,14 +519,14 @@ class Writer:
         now = asyncio.get_running_loop().time
         while isinstance(batch := await call.read(), pb.WriteResponseBatch):
             self._last_response_s, self._unresponsive_since_s = now(), 0.0
-            self._last_stream_ids = tuple(batch.last_stream_ids) or (batch.last_stream_id,)
+            self._set_last_stream_ids(tuple(batch.last_stream_ids) or (batch.last_stream_id,))
             for response in batch.responses:
                 self._on_response(response)
             if batch.draining:
                 self._is_draining = self._is_planned_switch = True
             self._disconnect_if_drained()
 
-    async def _send_all(self, call: Any) -> None:
+    async def _send_all(self, call: Any, target: str) -> None:
         """Send batches until a write fails, then give the reader time to receive the call's status."""
         now = asyncio.get_running_loop().time
         with contextlib.suppress(grpc.aio.AioRpcError, asyncio.InvalidStateError):
@@ -459,9 +534,17 @@ class Writer:
                 if not self._unsent or self._is_draining or self._retry_timer is not None:
                     self._wakeup.clear()
                     await self._wakeup.wait()
+                elif self._should_switch(target, now()):
+                    self._is_draining = self._is_planned_switch = True
+                    self._disconnect_if_drained()
                 elif batch := self._next_batch(now()):
                     await call.write(pb.WriteRequestBatch(requests=batch))
         await asyncio.sleep(CONNECT_TIMEOUT_S)
+
+    def _should_switch(self, target: str, now_s: float) -> bool:
+        """Return whether further requests belong to the writers of their shards, or should go to a new leader."""
+        must_hand_over = self.on_sharded is not None and self._slots.shard_count > 1
+        return must_hand_over or self._routes.has_better_writer(target, now_s)
 
     def _next_batch(self, now_s: float) -> list[pb.WriteRequest]:
         batch: list[pb.WriteRequest] = []

@@ -112,6 +112,10 @@ class HttpTransport:
 
     # ---------------------------------------------------------------------------------------------------------- writes
 
+    def shard_of(self, path: str) -> int:
+        """Return 0, because HTTP does not report shards."""
+        return 0
+
     def last_stream_id(self, path: str) -> int:
         """Return 0, because HTTP does not report stream IDs."""
         return 0

@@ -15,7 +15,7 @@ pytestmark = pytest.mark.integration
 
 async def wait_for_leader_route(transport: GrpcTransport, leader: str) -> None:
     async with asyncio.timeout(20):
-        while transport._routes.leader != leader:  # noqa: ASYNC110  # There is no event to wait for.
+        while transport._table.default.leader != leader:  # noqa: ASYNC110  # There is no event to wait for.
             await asyncio.sleep(0.01)
 
 
@@ -31,9 +31,8 @@ def test_discovers_cluster_from_one_seed(tmp_path: Path) -> None:
                 await stream.create(content_type="text/plain", body="1 ")
                 await wait_for_leader_route(client.session.transport, targets[leader])
                 await stream.append("2 ")
-                assert client.session.transport._writer._target == targets[leader]
                 kill(cluster.pids[seed])
-                await stream.append("3")
+                await stream.append("3")  # It would have an unknown outcome if the writer were still on the seed.
                 assert (await stream.read()).data == b"1 2 3"
 
     asyncio.run(main())

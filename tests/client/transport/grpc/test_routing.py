@@ -9,15 +9,13 @@ import pytest
 from grpc.aio import AioRpcError, Metadata
 
 from durable_streams_client.errors import UnavailableError
-from durable_streams_client.transport.grpc.routing import (
+from durable_streams_client.transport.grpc.discovery import (
     DISCOVERY_DELAY_S,
-    FAILURE_COOLDOWN_S,
     PROBE_INTERVAL_S,
     PROBE_TIMEOUT_S,
-    STALE_GRACE_S,
     NodeDiscovery,
-    Routes,
 )
+from durable_streams_client.transport.grpc.routing import FAILURE_COOLDOWN_S, STALE_GRACE_S, Routes, RoutingTable
 from durable_streams_proto.v1 import streams_pb2 as pb
 from tests.client.fake_transport import settle
 from tests.support.virtual_time_node import simulate
@@ -60,14 +58,14 @@ class World:
     def __init__(self, *seeds: str) -> None:
         self.first_responses: dict[str, pb.TopologyResponse | grpc.StatusCode] = {}
         self.calls: list[FakeWatch] = []
-        self.leaders: list[str] = []
-        self.routes = Routes(seeds)
-        self.discovery = NodeDiscovery(seeds, self.routes, self._stub, tuple, self.leaders.append)
+        self.table = RoutingTable(seeds)
+        self.routes = self.table.default
+        self.discovery = NodeDiscovery(seeds, self.table, self._stub, tuple, lambda: 0.5)
 
     def _stub(self, target: str) -> Any:
         class Stub:
             @staticmethod
-            def WatchTopology(request: object, metadata: object) -> FakeWatch:  # noqa: N802
+            def WatchTopology(request: object, **options: object) -> FakeWatch:  # noqa: N802
                 call = FakeWatch(target)
                 if (first := self.first_responses.get(target)) is not None:
                     call.responses.put_nowait(first)
@@ -113,7 +111,7 @@ def test_probes_advertised_nodes_before_use() -> None:
         await settle()
         # n1 is reached only through the seed address.
         assert sorted(world.called_targets[1:]) == ["10.0.0.2:1", "10.0.0.3:1"]
-        assert world.leaders == ["10.0.0.2:1"]
+        assert world.routes.leader == "10.0.0.2:1"
         assert world.routes.choose_for_writes(0) == "10.0.0.2:1"
         assert world.routes.choose(0) == "db:1"
         world.routes.mark_failed("db:1", 0)
@@ -121,7 +119,7 @@ def test_probes_advertised_nodes_before_use() -> None:
         # A leader change triggers no new probes.
         call.responses.put_nowait(make_topology("n1", "n1", term=2, **TARGETS))
         await settle()
-        assert world.leaders == ["10.0.0.2:1", "db:1"]
+        assert world.routes.leader == "db:1"
         assert len(world.calls) == 3
 
     run_script(script, "db:1")
@@ -137,7 +135,7 @@ def test_ignores_target_with_wrong_identity() -> None:
         call.responses.put_nowait(make_topology("n1", "n2", **TARGETS))
         await settle()
         assert sorted(world.called_targets[1:]) == ["10.0.0.2:1", "10.0.0.3:1"]
-        assert world.leaders == []
+        assert world.routes.leader is None
         world.routes.mark_failed("db:1", 0)
         assert world.routes.choose(0.1) == "db:1", "no other target may have been added"
         # The target is probed again later, because the mismatch may have been caught during a change.
@@ -146,7 +144,7 @@ def test_ignores_target_with_wrong_identity() -> None:
         call.responses.put_nowait(make_topology("n1", "n3", **TARGETS))
         call.responses.put_nowait(make_topology("n1", "n2", **TARGETS))
         await settle()
-        assert world.leaders == ["10.0.0.2:1"]
+        assert world.routes.leader == "10.0.0.2:1"
 
     run_script(script, "db:1")
 
@@ -160,7 +158,7 @@ def test_probe_times_out() -> None:
         await asyncio.sleep(PROBE_TIMEOUT_S)
         await settle()
         assert all(probe.cancelled for probe in world.calls[1:])
-        assert world.leaders == []
+        assert world.routes.leader is None
 
     run_script(script, "db:1")
 
@@ -178,7 +176,7 @@ def test_prefers_seeds_to_advertised_addresses() -> None:
         await asyncio.sleep(PROBE_TIMEOUT_S)
         await settle()
         assert world.called_targets == ["a:1", "b:1", "down:1", TARGETS["n3"]]
-        assert world.leaders == [TARGETS["n3"]]
+        assert world.routes.leader == TARGETS["n3"]
 
     run_script(script, "a:1", "b:1", "down:1")
 
@@ -192,7 +190,7 @@ def test_follows_address_change() -> None:
         world.first_responses["10.0.0.22:1"] = make_topology("n2", "n2", n2="10.0.0.22:1")
         call.responses.put_nowait(make_topology("n1", "n2", n1=TARGETS["n1"], n2="10.0.0.22:1"))
         await settle()
-        assert world.leaders == [TARGETS["n2"], "10.0.0.22:1"]
+        assert world.routes.leader == "10.0.0.22:1"
 
     run_script(script, "db:1")
 
@@ -228,7 +226,7 @@ def test_leaves_leader_that_was_replaced(reports: list[pb.TopologyResponse]) -> 
             watches[report.node].responses.put_nowait(report)
         with pytest.raises(UnavailableError):
             await asyncio.wait_for(call, 2 * STALE_GRACE_S)
-        assert world.leaders == [TARGETS["n1"], TARGETS["n2"]]
+        assert world.routes.leader == TARGETS["n2"]
         assert world.routes.choose(0) != TARGETS["n1"]
 
     run_script(script, *TARGETS.values())

@@ -5,7 +5,7 @@ import asyncio
 import pytest
 
 from durable_streams_client import errors as e
-from durable_streams_client.transport.grpc.routing import STALE_GRACE_S
+from durable_streams_client.transport.grpc.routing import FAILURE_COOLDOWN_S, STALE_GRACE_S
 from durable_streams_client.transport.grpc.writer import Writer
 from durable_streams_proto.v1 import streams_pb2 as pb
 from tests.client.fake_transport import settle
@@ -18,7 +18,6 @@ def test_switches_to_leader_after_draining() -> None:
         await settle()
         (old,) = cluster.calls
         cluster.routes.leader = "b"
-        cluster.writer.on_leader_change("b")
         second = cluster.send(b"2")
         await settle()
         assert (old.bodies, len(cluster.calls)) == ([b"1"], 1), "nothing may be sent while the old stream drains"
@@ -28,12 +27,25 @@ def test_switches_to_leader_after_draining() -> None:
         assert [call.node for call in cluster.calls] == ["a", "b"], "a planned switch must not back off"
         cluster.calls[1].commit(b"2")
         assert not (await second).resent
-        cluster.writer.on_leader_change("b")
         third = cluster.send(b"3")
         await settle()
         cluster.calls[1].commit(b"3")
         await third
         assert cluster.routes.choose(0) == "a", "the old node must not count as failed"
+
+    run_script(script)
+
+
+def test_returns_to_leader_after_its_cooldown() -> None:
+    async def script(cluster: FakeCluster) -> None:
+        cluster.routes.leader = "b"
+        cluster.routes.mark_failed("b", asyncio.get_running_loop().time())
+        for body in (b"1", b"2"):
+            sent = cluster.send(body)
+            (await cluster.next_call()).commit(body)
+            await sent
+            await asyncio.sleep(FAILURE_COOLDOWN_S)
+        assert [(call.node, call.bodies) for call in cluster.calls] == [("a", [b"1"]), ("b", [b"2"])]
 
     run_script(script)
 
@@ -79,7 +91,6 @@ def test_leaves_stale_node_without_waiting_for_its_responses() -> None:
         started_s = now()
         cluster.routes.set_stale(["a"], started_s)
         cluster.routes.leader = "c"
-        cluster.writer.on_leader_change("c")
         later = cluster.send(b"q")
         call = await cluster.next_call()
         assert (call.node, call.bodies) == ("c", [b"1", b"q"])
