@@ -27,6 +27,7 @@ from durable_streams_cluster.streams import json_mode, offsets
 from durable_streams_cluster.streams.commands import Append
 from durable_streams_cluster.streams.metadata import is_json
 from durable_streams_cluster.streams.offsets import Offset
+from durable_streams_proto.slots import DIRECTORY_STREAM
 
 INVALID_JSON = "invalid_json"
 """Error code for a body that is not valid in JSON mode. It is reported only for an open JSON stream."""
@@ -96,7 +97,7 @@ def validate_path(path: str, field: str, max_bytes: int, *, by_gateway: bool = F
         raise BadRequest(field, "has an empty segment: no '//' and no '/' at the end")
     if "." in segments or ".." in segments:
         raise BadRequest(field, "has a '.' or '..' segment")
-    if segments[0] == "__ds" and not by_gateway:
+    if segments[0] == "__ds" and (not by_gateway or path == DIRECTORY_STREAM):
         raise BadRequest(field, "begins with __ds, which is reserved for control APIs", "not_found")
     return path
 

@@ -11,13 +11,14 @@ from durable_streams_cluster.driver.removal import Removal
 from durable_streams_cluster.driver.wall_clock import NodeClock
 from durable_streams_cluster.driver.write_tracing import WriteTracer
 from durable_streams_cluster.replica.read_barrier import ReadBarrier
-from durable_streams_cluster.streams.commands import Command
+from durable_streams_cluster.streams.commands import AssignSlots, Command
 from durable_streams_cluster.telemetry.metrics import Metrics
 from durable_streams_cluster.telemetry.supervisor import Supervisor
 
 ISOLATION_TICKS = 300
 """After this many ticks without a leader, a node assumes that it is partitioned and that other nodes can serve."""
 _FAILED = "this node has failed and is stopping"
+_AWAITING_SLOTS = "this shard is starting and has no slots yet"
 
 
 class GroupHandle:
@@ -28,6 +29,8 @@ class GroupHandle:
         notifier: Reports which streams changed in ``view``.
         supervisor: Handles the errors of background work.
         metrics: The metrics of this node.
+        is_awaiting_slots: Whether the group is a shard that may not serve yet. It then refuses reads and every command
+            except ``AssignSlots``, because a group without an assignment would act as the owner of all slots.
     """
 
     def __init__(
@@ -46,6 +49,7 @@ class GroupHandle:
         self.notifier = ready_loop.notifier
         self.supervisor = supervisor
         self.metrics = metrics
+        self.is_awaiting_slots = False
         self._replica = replica
         self._ready_loop = ready_loop
         self._admission = admission
@@ -67,12 +71,14 @@ class GroupHandle:
             Overloaded: Too much is in flight, or the store is stalled.
             StorageFull: The disk is almost full and the command would consume space.
             ShuttingDown: The node is draining.
-            Unavailable: The node has failed or was removed from the cluster.
+            Unavailable: The node has failed, was removed from the cluster, or awaits its slots.
         """
         ready_loop = self._ready_loop
         if ready_loop.failure is not None or ready_loop.is_draining or self._removal.is_removed:
             self._check_available()  # Raises unless the node is only draining.
             raise ShuttingDown("this node is shutting down")
+        if self.is_awaiting_slots and type(command) is not AssignSlots:
+            raise Unavailable(_AWAITING_SLOTS)
         try:
             command = self._admission.admit(command, size)
         except StorageError as error:
@@ -100,6 +106,8 @@ class GroupHandle:
             Unavailable: No leader responded, or this node has failed or was removed.
         """
         self._check_available()
+        if self.is_awaiting_slots:
+            raise Unavailable(_AWAITING_SLOTS)
         future: asyncio.Future[None] = asyncio.get_running_loop().create_future()
         self._replica.read(ReadBarrier(future, self._clock.monotonic_ms(), path, renews))
         self._ready_loop.schedule_reads()
@@ -123,8 +131,8 @@ class GroupHandle:
 
     @property
     def is_active_leader(self) -> bool:
-        """Whether this node is the leader and ``view`` includes everything committed in earlier terms."""
-        return self._replica.is_active_leader
+        """Whether this node is the leader, may serve, and has applied everything committed in earlier terms."""
+        return self._replica.is_active_leader and not self.is_awaiting_slots
 
     @property
     def is_sole_voter(self) -> bool:

@@ -2,6 +2,7 @@
 
 import asyncio
 from collections.abc import Awaitable, Callable, Mapping
+from typing import Protocol
 
 from durable_streams_cluster.common.errors import ShuttingDown
 from durable_streams_cluster.common.ids import NodeId
@@ -16,6 +17,18 @@ POLL_INTERVAL_S = 2.0
 TOPOLOGY_EVENTS = (BecameLeader, LeaderChanged, MembershipChanged, SteppedDown)
 
 
+class DeploymentView(Protocol):
+    """A node's view of all shards."""
+
+    def describe(self) -> pb.TopologyResponse:
+        """Return the fields of the topology that describe the deployment."""
+        ...
+
+    def subscribe(self, listener: Callable[[], None]) -> None:
+        """Call ``listener`` whenever the result of ``describe`` may have changed because of another shard."""
+        ...
+
+
 class TopologyPublisher:
     """Source of the ``WatchTopology`` RPC: this node's view of the cluster, sent again whenever it changes.
 
@@ -24,6 +37,7 @@ class TopologyPublisher:
         client_address: Its advertised gRPC address.
         driver: Provides the membership and the leader.
         peer_client_addresses: Returns the gRPC addresses of the connected peers.
+        deployment: None with one shard.
     """
 
     def __init__(
@@ -33,6 +47,7 @@ class TopologyPublisher:
         client_address: str,
         driver: Driver,
         peer_client_addresses: Callable[[], Mapping[NodeId, str]],
+        deployment: DeploymentView | None = None,
     ) -> None:
         self._stored_identity = stored_identity
         self._client_address = client_address
@@ -40,20 +55,26 @@ class TopologyPublisher:
         self._peer_client_addresses = peer_client_addresses
         self._waiters: set[asyncio.Future[None]] = set()
         self._is_closed = False
+        self._deployment = deployment
         driver.subscribe(self._on_event)
+        if deployment is not None:
+            deployment.subscribe(self._wake_waiters)
 
     def current(self) -> pb.TopologyResponse:
         """Return this node's current view of the cluster."""
         status = self._driver.status()
         addresses = {**self._peer_client_addresses(), self._stored_identity.node: self._client_address}
         nodes = [pb.Node(name=node, target=addresses[node]) for node in status.membership.nodes if node in addresses]
-        return pb.TopologyResponse(
+        topology = pb.TopologyResponse(
             cluster=self._stored_identity.cluster,
             node=self._stored_identity.node,
             nodes=nodes,
             leader=status.leader or "",
             term=status.term,
         )
+        if self._deployment is not None:
+            topology.MergeFrom(self._deployment.describe())
+        return topology
 
     async def watch(self, send: Callable[[pb.TopologyResponse], Awaitable[None]]) -> None:
         """Send the topology now and after every change. Raises ShuttingDown after :meth:`close`."""

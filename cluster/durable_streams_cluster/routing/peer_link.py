@@ -1,8 +1,8 @@
 """The carrier of links between nodes: a connection to the peer port, with the peer transport's framing and TLS.
 
 Both ends send their deployment ID and the shard that the link is for. Addresses are reused, so without this check a
-write could reach another deployment or shard. A process that does not know its deployment ID yet sends none, and
-accepts any.
+write could reach another deployment or shard. A node that does not know its deployment ID yet dials without one,
+to fetch the directory, but accepts no link.
 """
 
 import asyncio
@@ -78,6 +78,8 @@ class PeerLinkAcceptor:
     def __call__(self, connection: Connection, hello: bytes) -> Callable[[bytes], None]:
         """Complete the handshake, and return the receiver of the connection's payloads. Raises HandshakeError."""
         deployment_id = self._deployment_id()
+        if not deployment_id:
+            raise HandshakeError(RejectionReason.CLUSTER, "this node's shard has not registered yet")
         remote_deployment_id = _check_hello(hello, self._shard, deployment_id)
         connection.write([_build_hello(self._shard, deployment_id)])
         channel = PeerChannel(connection, remote_deployment_id)

@@ -59,6 +59,7 @@ class ShardClient:
         *,
         cache_bytes: int | None = None,
         traceparent: Callable[[], str] | None = None,
+        on_status_change: Callable[[], None] = lambda: None,
     ) -> None:
         """Create the client. It connects on ``start`` or on first use.
 
@@ -70,8 +71,11 @@ class ShardClient:
             metrics: The metrics of this process.
             cache_bytes: The budget of the tail caches. The default is the budget of the whole process.
             traceparent: Returns the W3C ``traceparent`` of the current span, if tracing is enabled.
+            on_status_change: Called when ``is_connected``, the leader or the term may have changed.
         """
         self._shard = shard
+        self._on_status_change = on_status_change
+        self._reported: tuple[bool, str, int] | None = None
         self._writes = WriteQueue(shard, limits, metrics.commit_sampler, self.start)
         self._writes.traceparent = traceparent
         self.on_write_result = self._writes.complete
@@ -262,6 +266,11 @@ class ShardClient:
                 previous.interrupt(previous.close_reason or "the member cannot serve it", streaming_calls=False)
             if self._link is not None:
                 self.tailers.resume()
+        if (status := self.status) is not None and (
+            now := (self.is_connected, status.leader, status.term)
+        ) != self._reported:
+            self._reported = now
+            self._on_status_change()
         self._connector.improve()
 
     async def _wait_for_link(self, deadline_s: float) -> ClientLink:

@@ -59,7 +59,7 @@ async def run_node(config: Config, stopping: asyncio.Event, on_ready: Callable[[
         on_ready: Called once, with the bound addresses, when the node serves requests.
 
     Raises:
-        ConfigError: An address is in use, or a configured file is invalid.
+        ConfigError: An address is in use, a configured file is invalid, or the deployment refuses the shard.
         StorageError: The store failed to open, or failed later. Writes in flight may or may not be stored.
         DiskUnresponsive: The store could not be closed; see ``close_store``.
     """
@@ -150,6 +150,7 @@ class Node:
         self._store = store
         self._clock = SystemClock()
         self._failed = asyncio.Event()
+        self._failure: BaseException | None = None
         self._security_task: asyncio.Task[None] | None = None
         self._services = WriteOnce[NodeServices[HttpServer]]()
         self._readiness = Readiness({"cluster": self._check_cluster})
@@ -195,8 +196,9 @@ class Node:
         self._security_task = asyncio.create_task(self._security.watch(Supervisor(self._metrics)), name="security")
         await self._ops.start()
         await self._grpc.start()
-        peering = Peering(self._peers, await self._join(self._peers)) if self._peers is not None else None
-        if peering is not None:
+        peering = None
+        if self._peers is not None:
+            peering = Peering(self._peers, await self._join(self._peers), self._security.peer_certificates)
             self._stored_identity = peering.joined.stored_identity
         kv = await self._create_store() if isinstance(self._store, open_store.CorruptStore) else self._store
 
@@ -216,7 +218,7 @@ class Node:
             readiness=self._readiness,
             clock=self._clock,
             metrics=self._metrics,
-            on_fatal=lambda _: self._failed.set(),
+            on_fatal=self._fail,
         )
         self._services.set(services)
         await services.start()
@@ -244,10 +246,9 @@ class Node:
             await asyncio.wait(waiters, return_when=asyncio.FIRST_COMPLETED)
         for waiter in waiters:
             waiter.cancel()
-        services = self._services.value
-        if services is not None and services.driver.failure is not None:
+        if self._failure is not None:
             starting.cancel()
-            raise services.driver.failure
+            raise self._failure
         if starting.done():
             starting.result()
         else:
@@ -268,6 +269,10 @@ class Node:
             await self._peers.stop()
         kv = None if isinstance(self._store, open_store.CorruptStore) else self._store
         await close_store(self._services.value, kv)
+
+    def _fail(self, error: BaseException) -> None:
+        self._failure = self._failure or error
+        self._failed.set()
 
     async def _join(self, peers: PeerEndpoint) -> JoinResult:
         """Bootstrap or join a cluster. With a corrupt store, rejoin the previous cluster and quarantine the store."""

@@ -12,6 +12,7 @@ from durable_streams_cluster.common.limits import DiskPlan
 from durable_streams_cluster.config.node import Config
 from durable_streams_cluster.raft import Member
 from durable_streams_cluster.replica.bootstrap import derive_cluster_id
+from durable_streams_cluster.routing.assignment import check_assignment
 from durable_streams_cluster.storage import keys, quarantine
 from durable_streams_cluster.storage.ballast import stat_disk
 from durable_streams_cluster.storage.data_dir import check_shard_count
@@ -151,6 +152,7 @@ def load_identity(config: Config, kv: Kv, file: IdentityFile) -> StoredIdentity:
 
     Raises:
         ConfigError: The directory is in the middle of a multi-node bootstrap, but the node is configured without peers.
+            Or the data belongs to another shard number or shard count.
         CorruptData: The identity file or the store is missing, or they belong to different directories.
     """
     stored_identity = file.open(config.node, SystemRandom().getrandbits)
@@ -176,6 +178,7 @@ def load_identity(config: Config, kv: Kv, file: IdentityFile) -> StoredIdentity:
             f"{config.data_dir} belongs to a member of cluster {stored_identity.cluster}, but its store is empty. "
             "Next step: restore the store, or also delete the file 'identity' so that the node rejoins its cluster"
         )
+    check_assignment(StreamStore(kv).committed.group_state(), config.shard, config.shards)
     names = [member.node for member in config.initial_cluster]
     if (
         len(stored_identity.initial_members) > 1

@@ -15,7 +15,8 @@ from durable_streams_cluster.admin.status import StatusReporter
 from durable_streams_cluster.admin.traffic import TrafficSampler
 from durable_streams_cluster.admin.usage import UsageLister
 from durable_streams_cluster.api.backpressure import ResponseBudget
-from durable_streams_cluster.api.shards import SingleShardCalls
+from durable_streams_cluster.api.interface import StreamService
+from durable_streams_cluster.api.shards import ShardCalls, SingleShardCalls
 from durable_streams_cluster.auth.authenticator import Authenticator
 from durable_streams_cluster.common.clock import SystemClock
 from durable_streams_cluster.common.errors import DiskUnresponsive
@@ -36,15 +37,19 @@ from durable_streams_cluster.membership.endpoint import PeerEndpoint
 from durable_streams_cluster.membership.join import JoinResult
 from durable_streams_cluster.membership.manager import MembershipManager
 from durable_streams_cluster.membership.topology import TopologyPublisher
+from durable_streams_cluster.net.tls import TlsReloader
 from durable_streams_cluster.replica.cluster_time import Now
 from durable_streams_cluster.replica.effects import ReplicaEvent
 from durable_streams_cluster.replica.feature_level import FeatureLevelApplied
 from durable_streams_cluster.replica.identity import ReplicaIdentity
 from durable_streams_cluster.replica.replica import Replica
+from durable_streams_cluster.routing.assignment import check_assignment
 from durable_streams_cluster.routing.broadcast_relay import BroadcastRelay
+from durable_streams_cluster.routing.sharded_node import ShardedNode
 from durable_streams_cluster.server.features import APPEND_VALIDATORS, GRPC_SERVICES, build_node_features
 from durable_streams_cluster.server.readiness import Readiness, check_disk, check_leader, check_promoted
 from durable_streams_cluster.server.security import Security
+from durable_streams_cluster.server.sharding import build_sharded_node
 from durable_streams_cluster.service.background import BackgroundTasks
 from durable_streams_cluster.service.local import LocalStreamService
 from durable_streams_cluster.storage import data_dir
@@ -88,10 +93,11 @@ F = TypeVar("F", bound=HttpFrontend)
 
 
 class Peering(NamedTuple):
-    """The peer listener of a node and the outcome of its bootstrap or join."""
+    """The peer listener of a node, the outcome of its bootstrap or join, and its certificates for mutual TLS."""
 
     endpoint: PeerEndpoint
     joined: JoinResult
+    certificates: TlsReloader | None
 
 
 class NodeServices(Generic[F]):
@@ -167,21 +173,46 @@ class NodeServices(Generic[F]):
             driver.subscribe(self._record_feature_level)
             self._record_feature_level(FeatureLevelApplied(driver.status().feature_level))
 
-        shards = self._shards = SingleShardCalls()
-        streams = self._streams = LocalStreamService(
-            driver.group,
-            config.limits,
-            policies=config.policies,
-            authenticator=authenticator,
-            validators=APPEND_VALIDATORS,
-            shards=shards,
-        )
-        metrics.register(streams.leases.collect_metrics)
+        def build_local(shards: ShardCalls) -> LocalStreamService:
+            return LocalStreamService(
+                driver.group,
+                config.limits,
+                policies=config.policies,
+                authenticator=authenticator,
+                validators=APPEND_VALIDATORS,
+                shards=shards,
+            )
+
+        sharded: ShardedNode | None = None
+        shards: ShardCalls
+        streams: StreamService
+        if config.shards == 1:
+            shards = SingleShardCalls()
+            streams = local = build_local(shards)
+        else:
+            assert peering is not None, "only a node with a peer listener can be sharded"
+            sharded = build_sharded_node(
+                config=config,
+                driver=driver,
+                joined=peering.joined,
+                transport=peering.endpoint.transport,
+                certificates=peering.certificates,
+                client_address=client_address,
+                build_local=build_local,
+                budget=grpc_handlers.budget,
+                metrics=metrics,
+                span_factory=grpc_handlers.span_factory,
+                on_fatal=on_fatal,
+            )
+            shards, streams, local = sharded.calls, sharded.router, sharded.local
+            readiness.checks["shard"] = sharded.check_assigned
+        self._sharded, self._shards, self._local = sharded, shards, local
+        metrics.register(local.leases.collect_metrics)
         features = self.features = build_node_features(
             NodeContext(
                 config=config,
                 streams=streams,
-                local=streams,
+                local=local,
                 shards=shards,
                 group=driver.group,
                 authenticator=authenticator,
@@ -196,11 +227,12 @@ class NodeServices(Generic[F]):
         broadcaster.subscribe(self, features.deliver)
         self._background = BackgroundTasks(
             driver.group,
-            streams,
+            local,
             end_live_reads=self._end_live_reads,
             tasks={
                 "driver": driver.run_maintenance,
                 "broadcast-relay": BroadcastRelay(broadcaster, shards).run,
+                **({"sharding": sharded.run} if sharded is not None else {}),
                 **features.tasks,
             },
             leader_tasks=features.leader_tasks,
@@ -231,6 +263,7 @@ class NodeServices(Generic[F]):
                 client_address=client_address,
                 driver=driver,
                 peer_client_addresses=lambda: endpoint.transport.client_addresses if endpoint is not None else {},
+                deployment=sharded,
             ),
         )
 
@@ -270,21 +303,35 @@ class NodeServices(Generic[F]):
         )
 
     async def start(self) -> None:
-        """Replay the log and accept HTTP requests. Return once there is a leader and the replica has caught up."""
+        """Replay the log and accept HTTP requests. Return once there is a leader and the replica has caught up.
+
+        Raises:
+            ConfigError: The HTTP address is unavailable, or the cluster has another shard number or shard count.
+        """
         if self.membership is not None:
             self.membership.start()
-        await self.driver.start(self._streams.expiry)
+        await self.driver.start(self._local.expiry)
         # The wait for a leader is unbounded. Meanwhile, requests must time out and freed disk space must be noticed.
         self._background_task = asyncio.create_task(self._background.run(), name="background")
         await self.frontend.start()
         try:
             async with asyncio.timeout(SLOW_START_S):
-                await self.driver.wait_until_serving()
+                await self._wait_until_serving()
         except TimeoutError:
             if not self.driver.status().removal_notice:
-                log.warning("not serving requests yet", extra={"fields": {"reason": self._check_leader()[1]}})
-            await self.driver.wait_until_serving()
+                has_leader, reason = self._check_leader()
+                if has_leader and self._sharded is not None:
+                    reason = self._sharded.check_assigned()[1]
+                log.warning("not serving requests yet", extra={"fields": {"reason": reason}})
+            await self._wait_until_serving()
+        # A node that has just joined learns only now which shard its cluster is.
+        check_assignment(self.driver.group.view.group_state(), self._config.shard, self._config.shards)
         self._has_caught_up = True
+
+    async def _wait_until_serving(self) -> None:
+        if self._sharded is not None:
+            await self._sharded.wait_until_assigned()
+        await self.driver.wait_until_serving()
 
     async def drain(self) -> None:
         """Transfer leadership, end live reads, and finish the requests in flight within the drain timeout."""
@@ -295,6 +342,8 @@ class NodeServices(Generic[F]):
 
         await self.driver.transfer_leadership()
         self.driver.begin_shutdown()
+        if self._sharded is not None:
+            self._sharded.drain()
         healthy = self.driver.failure is None
         # Without a quorum, requests would outlast the deadline. Send them an error before their connections close.
         budget_s = remaining_s()
@@ -317,6 +366,8 @@ class NodeServices(Generic[F]):
         fail_waiting.cancel()
         if self._background_task is not None:
             self._background_task.cancel()
+        if self._sharded is not None:
+            await self._sharded.aclose(remaining_s() if healthy else 0)
         await self.features.aclose()
         await self.frontend.stop()
 

@@ -5,6 +5,7 @@
     DIR/lock           locked with flock while the store is open; holds the owner's PID for operators
     DIR/format         JSON: the data format version
     DIR/identity       the node, instance ID and cluster; see ``identity``
+    DIR/directory      on a sharded node, its copy of the deployment's directory; see ``routing.directory_cache``
     DIR/synced-batch   sequence number of the last synced batch; see ``rocksdb.wal_recovery``
     DIR/ballast        space reserved for a full disk; see ``ballast``
     DIR/db/            RocksDB's files

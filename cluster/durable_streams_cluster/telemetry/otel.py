@@ -47,6 +47,12 @@ class SpanFactory:
         """Start a child span of ``parent``."""
         return self._tracer.start_span(name, trace.set_span_in_context(parent))
 
+    def current_traceparent(self) -> str:
+        """Return the W3C ``traceparent`` of the current span, or an empty string if there is none."""
+        carrier: dict[str, str] = {}
+        _propagator.inject(carrier)
+        return carrier.get("traceparent", "")
+
     @contextlib.contextmanager
     def use_parent(self, parent: Span | str) -> Iterator[None]:
         """Make ``parent``, a span or a remote ``traceparent`` value, the parent of spans started in the block."""

@@ -7,6 +7,7 @@ from durable_streams_cluster.common.ids import NodeId
 from durable_streams_cluster.config.schema import Address
 from durable_streams_cluster.replica.bootstrap import BootstrapInfo
 from durable_streams_cluster.transport.handshake import PeerIdentity
+from durable_streams_cluster.transport.listener import OnLink
 from durable_streams_cluster.transport.rpc_codec import MembershipRequest
 from durable_streams_cluster.transport.send_queue import Lane
 from durable_streams_proto.v1.peer_pb2 import MemberChangeResponse, NodeStatusResponse
@@ -48,6 +49,15 @@ class PeerTransport(Transport, Protocol):
     @property
     def client_addresses(self) -> Mapping[NodeId, str]:
         """The client addresses that peers with an inbound connection have advertised."""
+        ...
+
+    @property
+    def connected_peers(self) -> Collection[PeerIdentity]:
+        """The handshakes of the peers with an inbound Raft connection."""
+        ...
+
+    def accept_links(self, on_link: OnLink) -> None:
+        """Hand the links that other shards open on the peer port to ``on_link``."""
         ...
 
     async def start(self) -> None:

@@ -149,6 +149,11 @@ class PeerListener:
         """The client addresses that the connected peers have advertised."""
         return {sender.node: sender.client_address for sender, _ in self._established.values() if sender.client_address}
 
+    @property
+    def connected_peers(self) -> list[PeerIdentity]:
+        """The handshakes of the peers with an inbound Raft connection."""
+        return [sender for (_, lane), (sender, _) in self._established.items() if lane is Lane.RAFT]
+
     def source_ip(self, node: NodeId) -> str | None:
         """Return the IP address from which a validated peer is connected, or None if it is not connected."""
         established = self._established.get((node, Lane.RAFT))

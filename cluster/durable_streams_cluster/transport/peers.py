@@ -273,6 +273,11 @@ class TcpTransport:
         """The client addresses that peers with an inbound connection have advertised."""
         return self._listener.client_addresses
 
+    @property
+    def connected_peers(self) -> Collection[PeerIdentity]:
+        """The handshakes of the peers with an inbound Raft connection."""
+        return self._listener.connected_peers
+
     def is_connected(self, node: NodeId) -> bool:
         """Return whether the Raft connection to ``node`` is open."""
         return (node, Lane.RAFT) in self._dialers and self._dialers[node, Lane.RAFT].is_connected

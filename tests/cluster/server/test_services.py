@@ -74,7 +74,9 @@ def build(
         kv=kv,
         stored_identity=STORED_IDENTITY,
         authenticator=None,
-        peering=Peering(endpoint, JoinResult(stored_identity=STORED_IDENTITY, address="n1:1", members={}, seeds=())),
+        peering=Peering(
+            endpoint, JoinResult(stored_identity=STORED_IDENTITY, address="n1:1", members={}, seeds=()), None
+        ),
         broadcaster=Broadcaster(None),
         grpc_handlers=unjoined_handlers(),
         admin=Mock(),

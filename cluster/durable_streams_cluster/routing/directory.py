@@ -1,0 +1,88 @@
+"""The directory of a sharded deployment, and the rules for changing it. This module performs no I/O.
+
+The field names are the JSON keys in the directory stream and in each node's copy, and must not change.
+"""
+
+import msgspec
+from msgspec.structs import replace
+
+from durable_streams_cluster.common.errors import ConfigError
+from durable_streams_proto.slots import SlotMap, SlotRange
+
+
+class ShardMember(msgspec.Struct, frozen=True):
+    """A member of a shard, with the ``HOST:PORT`` of its listeners. An address is empty until it is known."""
+
+    node: str
+    peer_address: str
+    client_address: str
+
+
+class ShardEntry(msgspec.Struct, frozen=True):
+    """The cluster that serves a shard.
+
+    Attributes:
+        cluster: Its cluster ID. Empty until the shard has registered.
+        members: Its voters and learners.
+        predecessor: The cluster that it replaced after an unsafe recovery, if any.
+    """
+
+    cluster: str = ""
+    members: tuple[ShardMember, ...] = ()
+    predecessor: str = ""
+
+
+class Directory(msgspec.Struct, frozen=True):
+    """The shards of a deployment, by number, and their slots.
+
+    Attributes:
+        deployment: The deployment ID, which is the cluster ID that shard 0 had when it created the directory.
+    """
+
+    deployment: str
+    slots: tuple[SlotRange, ...]
+    shards: tuple[ShardEntry, ...]
+
+
+class Registration(msgspec.Struct, frozen=True):
+    """A cluster's claim to serve as ``shard`` of ``shard_count``."""
+
+    shard: int
+    shard_count: int
+    entry: ShardEntry
+
+
+def create_directory(cluster: str, shard_count: int) -> Directory:
+    """Return the directory of a new deployment whose shard 0 has the ID ``cluster``. No shard is registered."""
+    return Directory(cluster, SlotMap.even(shard_count).ranges, (ShardEntry(),) * shard_count)
+
+
+def lists_cluster(directory: Directory, shard: int, cluster: str) -> bool:
+    """Return whether ``cluster`` is registered as ``shard``."""
+    return shard < len(directory.shards) and directory.shards[shard].cluster == cluster
+
+
+def apply_registration(directory: Directory, registration: Registration) -> Directory:
+    """Return the directory with the shard's entry replaced.
+
+    Raises:
+        ConfigError: The shard count differs, the shard belongs to another cluster, or the cluster is another shard.
+    """
+    shard, entry, shards = registration.shard, registration.entry, directory.shards
+    refusal = f"cannot register cluster {entry.cluster} as shard {shard} of deployment {directory.deployment}"
+    if registration.shard_count != len(shards):
+        raise ConfigError(
+            f"{refusal}: the deployment has {len(shards)} shards, not {registration.shard_count}. "
+            f"Next step: start this node with --shards {len(shards)}, or correct --directory"
+        )
+    for number, other in enumerate(shards):
+        if other.cluster == entry.cluster and number != shard:
+            raise ConfigError(f"{refusal}: it is shard {number}. Next step: start this node with --shard {number}")
+    current = shards[shard]
+    if current.cluster not in ("", entry.cluster, entry.predecessor):
+        addresses = ",".join(member.peer_address for member in current.members)
+        raise ConfigError(
+            f"{refusal}: cluster {current.cluster} serves that shard. Next step: correct --shard or --directory, or "
+            f"start this node with an empty data directory and --join {addresses}"
+        )
+    return replace(directory, shards=(*shards[:shard], entry, *shards[shard + 1 :]))

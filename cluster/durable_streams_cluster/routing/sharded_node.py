@@ -1,0 +1,264 @@
+"""The parts that a node has only in a sharded deployment: its router, its links and its view of the directory."""
+
+import asyncio
+from collections.abc import Callable, Mapping, Sequence
+from functools import partial
+
+from durable_streams_cluster.api.backpressure import ResponseBudget
+from durable_streams_cluster.api.interface import StreamService
+from durable_streams_cluster.api.shards import ShardCalls
+from durable_streams_cluster.common.errors import ConfigError
+from durable_streams_cluster.common.ids import NodeId
+from durable_streams_cluster.common.limits import Limits
+from durable_streams_cluster.driver.driver import Driver
+from durable_streams_cluster.routing.assignment import RETRY_INTERVAL_S, assign_slots, check_assignment
+from durable_streams_cluster.routing.calls import RoutedShardCalls
+from durable_streams_cluster.routing.channel import Channel, Dialer
+from durable_streams_cluster.routing.directory import ShardMember
+from durable_streams_cluster.routing.directory_cache import DirectoryCache
+from durable_streams_cluster.routing.directory_client import DirectoryClient
+from durable_streams_cluster.routing.directory_service import DirectoryService
+from durable_streams_cluster.routing.link_server import LinkServer, UseTraceParent
+from durable_streams_cluster.routing.messages import ShardStatus
+from durable_streams_cluster.routing.router import Router
+from durable_streams_cluster.routing.shard_client import TAIL_CACHE_BUDGET_DIVISOR, ShardClient
+from durable_streams_cluster.service.local import LocalStreamService
+from durable_streams_cluster.telemetry.metrics import Metrics
+from durable_streams_proto.slots import SlotMap
+from durable_streams_proto.v1 import streams_pb2 as pb
+
+DRAIN_POLL_S = 0.02
+
+
+class ShardedNode:
+    """The connection of one member of a shard to the rest of its deployment.
+
+    It opens no socket and no file itself, so it also runs on a simulated network.
+
+    Args:
+        shard: The number of this node's shard.
+        shard_count: The number of shards.
+        seeds: Peer addresses of shard 0, which are dialed in addition to those in the directory.
+        cluster: The cluster ID of this node's shard.
+        driver: The driver of the local replica, which must not have started.
+        build_local: Builds the stream service of the local replica.
+        connected_members: Returns this node and the members of its shard that it is connected to, by name.
+        create_dialer: Returns the carrier of the links to a shard. It gets the shard and a source of the deployment ID.
+        cache: Keeps the directory across restarts.
+        limits: The limits of each link.
+        budget: The budget for responses that have not been sent yet.
+        metrics: The metrics of this process.
+        on_fatal: Called if the node's configuration contradicts the deployment. The node must stop.
+        traceparent: See ``ShardClient``.
+        use_trace_parent: See ``LinkServer``.
+
+    Attributes:
+        calls: The calls to all shards.
+        local: The streams of this node's shard.
+        router: The streams of all shards.
+        clients: The client of each other shard.
+        directory: This node's view of the directory.
+    """
+
+    def __init__(
+        self,
+        *,
+        shard: int,
+        shard_count: int,
+        seeds: Sequence[str],
+        cluster: str,
+        driver: Driver,
+        build_local: Callable[[ShardCalls], LocalStreamService],
+        connected_members: Callable[[], Mapping[NodeId, ShardMember]],
+        create_dialer: Callable[[int, Callable[[], str]], Dialer],
+        cache: DirectoryCache,
+        limits: Limits,
+        budget: ResponseBudget,
+        metrics: Metrics,
+        on_fatal: Callable[[ConfigError], None],
+        traceparent: Callable[[], str] | None = None,
+        use_trace_parent: UseTraceParent | None = None,
+    ) -> None:
+        self.shard = shard
+        self._seeds = seeds
+        self._driver = driver
+        self._group = driver.group
+        self._connected_members = connected_members
+        self._on_fatal = on_fatal
+        self._listeners: list[Callable[[], None]] = []
+        slots = self._slots = SlotMap.even(shard_count)
+        self.clients: dict[int, ShardClient] = {}
+        self.calls = RoutedShardCalls(shard, slots, self.clients.__getitem__)
+        self.local = build_local(self.calls)
+        self.directory = DirectoryClient(
+            shards=self.calls,
+            cluster=cluster,
+            cache=cache,
+            is_recovered=self._is_recovered,
+            members=self._members_to_register,
+            on_change=self._notify,
+            on_refused=on_fatal,
+        )
+        if shard == 0:
+            DirectoryService(self.local, self.calls, cluster)
+        services: list[StreamService] = [self.local] * shard_count
+        for other in range(shard_count):
+            if other != shard:
+                services[other] = self.clients[other] = ShardClient(
+                    other,
+                    partial(self._peer_addresses, other),
+                    create_dialer(other, lambda: self.directory.deployment_id),
+                    limits,
+                    metrics,
+                    cache_bytes=limits.memory_budget // TAIL_CACHE_BUDGET_DIVISOR // (shard_count - 1),
+                    traceparent=traceparent,
+                    on_status_change=self._notify,
+                )
+        self.router = Router(slots, services)
+        self._links = LinkServer(lambda _: self._link_status(), limits, budget, metrics, use_trace_parent)
+        self._may_serve = asyncio.Event()
+        self._group.is_awaiting_slots = True
+        self._serve_if_entitled()
+
+    # ------------------------------------------------------------------------------------------------------- lifecycle
+
+    async def run(self) -> None:
+        """Connect to the other shards, take this shard's slots and follow the directory, until cancelled."""
+        for client in self.clients.values():
+            client.start()
+        await self._driver.supervisor.run_all(
+            {
+                "slot-assignment": self._take_slots,
+                "directory-watch": self.directory.follow,
+                "directory-cache": self.directory.keep_cached,
+                "directory-registration": self.directory.keep_registered,
+            }
+        )
+
+    async def wait_until_assigned(self) -> None:
+        """Wait until this node may serve its shard's slots. It routes to the other shards in the meantime."""
+        await self._may_serve.wait()
+
+    def check_assigned(self) -> tuple[bool, str]:
+        """Return the result of the readiness check of this node's own shard."""
+        name = f"shard {self.shard} of {self._slots.shard_count}"
+        if self._may_serve.is_set():
+            return True, name
+        if self.shard == 0 or self.directory.current is not None:
+            return False, f"waiting for the slots of {name} to be committed"
+        return False, (
+            f"waiting to register as {name} ({self.directory.problem}). "
+            "Next step: if this persists, check that shard 0 runs and that --directory lists its peer addresses"
+        )
+
+    def accept(self, channel: Channel) -> None:
+        """Serve a link that a node of another shard has opened."""
+        self._links.accept(channel, self.local, self.calls)
+
+    def drain(self) -> None:
+        """Ask the nodes of other shards to move their links to another member."""
+        self._links.drain()
+
+    async def aclose(self, timeout_s: float) -> None:
+        """Wait up to ``timeout_s`` for the results of the writes to other shards, and then close all links."""
+        loop = asyncio.get_running_loop()
+        deadline_s = loop.time() + timeout_s
+        await self._links.aclose()
+        while any(client.pending_writes for client in self.clients.values()) and loop.time() < deadline_s:  # noqa: ASYNC110
+            await asyncio.sleep(DRAIN_POLL_S)
+        await asyncio.gather(*(client.aclose() for client in self.clients.values()))
+
+    # ------------------------------------------------------------------------------------------------------ assignment
+
+    @property
+    def _is_recovered(self) -> bool:
+        return self._group.view.group_state().highest_lost_generation > 0
+
+    async def _take_slots(self) -> None:
+        """Commit the shard's assignment if it has none.
+
+        A shard registers first, so that a cluster that the directory refuses never serves. Shard 0 cannot, because the
+        directory is in one of its slots.
+        """
+        try:
+            while not self._serve_if_entitled():
+                if self.shard == 0 or self.directory.current is not None:
+                    await assign_slots(self._group, self.shard, self._slots)
+                else:
+                    await asyncio.sleep(RETRY_INTERVAL_S)
+        except ConfigError as error:
+            self._on_fatal(error)
+
+    def _serve_if_entitled(self) -> bool:
+        """Start to serve the shard's slots if this node's cluster is entitled to them. Raises ConfigError."""
+        is_assigned = check_assignment(self._group.view.group_state(), self.shard, self._slots.shard_count)
+        # The assignment implies a registration, unless the data was inherited from another cluster.
+        if is_assigned and (self.shard == 0 or self.directory.current is not None or not self._is_recovered):
+            self._group.is_awaiting_slots = False
+            self._may_serve.set()
+        return self._may_serve.is_set()
+
+    # -------------------------------------------------------------------------------------------------------- topology
+
+    def subscribe(self, listener: Callable[[], None]) -> None:
+        """Call ``listener`` whenever the result of ``describe`` may have changed because of another shard."""
+        self._listeners.append(listener)
+
+    def describe(self) -> pb.TopologyResponse:
+        """Return the fields of the topology that describe the deployment."""
+        topology = pb.TopologyResponse(deployment=self.directory.deployment_id, shard=self.shard)
+        directory = self.directory.current
+        for number in range(self._slots.shard_count):
+            members = self._members() if number == self.shard else self.directory.members_of(number)
+            leader, term = self._leader_of(number)
+            topology.shards.add(
+                number=number,
+                cluster=directory.shards[number].cluster if directory is not None else "",
+                slots=[pb.SlotRange(start=r.start, end=r.end, epoch=r.epoch) for r in self._slots.ranges_of(number)],
+                nodes=[pb.Node(name=m.node, target=m.client_address) for m in members if m.client_address],
+                leader=leader,
+                term=term,
+            )
+        return topology
+
+    def _leader_of(self, shard: int) -> tuple[str, int]:
+        """Return the name of the shard's leader, or an empty string if it is unknown, and the term."""
+        if shard == self.shard:
+            return self._group.leader or "", self._group.term
+        client = self.clients[shard]
+        if (status := client.status) is None:
+            return "", 0
+        members = self.directory.members_of(shard) if client.is_connected else ()
+        return next((member.node for member in members if member.peer_address == status.leader), ""), status.term
+
+    def _notify(self) -> None:
+        for listener in self._listeners:
+            listener()
+
+    def _peer_addresses(self, shard: int) -> list[str]:
+        registered = [member.peer_address for member in self.directory.members_of(shard) if member.peer_address]
+        return list(dict.fromkeys([*registered, *self._seeds])) if shard == 0 else registered
+
+    def _members(self) -> list[ShardMember]:
+        """Return the members of this shard. One that is not connected keeps its registered description."""
+        known = {member.node: member for member in self.directory.members_of(self.shard)}
+        known |= self._connected_members().items()
+        return [
+            known.get(member.node) or ShardMember(member.node, member.address, "")
+            for member in self._driver.status().membership.members
+        ]
+
+    def _members_to_register(self) -> list[ShardMember] | None:
+        return self._members() if self._driver.status().is_active_leader else None
+
+    def _link_status(self) -> ShardStatus:
+        group = self._group
+        leader = self._connected_members().get(group.leader) if group.leader is not None else None
+        return ShardStatus(
+            is_leader=group.is_leader,
+            leader=leader.peer_address if leader is not None else "",
+            last_stream_id=self.local.last_stream_id(""),
+            is_available=group.leader is not None
+            and not (group.is_awaiting_slots or group.is_isolated or group.has_failed),
+            term=group.term,
+        )
