@@ -6,7 +6,7 @@ import sys
 import time
 
 from tests.simulation import runner
-from tests.simulation.world import Result, run
+from tests.simulation.runner import FIRST_SHARDED_SEED, Result, run
 
 
 def main() -> int:
@@ -14,14 +14,19 @@ def main() -> int:
     parser.add_argument("--seed", type=int, help="replay this seed and print its trace")
     parser.add_argument("--seeds", type=int, default=200, help="number of seeds to run (default %(default)s)")
     parser.add_argument("--from", dest="first", default="0", help="first seed, or 'commit' to derive it from HEAD")
+    parser.add_argument("--shards", action="store_true", help=f"run sharded seeds: add {FIRST_SHARDED_SEED} to --from")
     parser.add_argument("--processes", type=int, help="number of worker processes (default: one per core)")
     parser.add_argument("--first-failure", action="store_true", help="stop at the first seed with a violation")
     args = parser.parse_args()
     if args.seed is not None:
         return replay(args.seed)
     first = seed_from_commit() if args.first == "commit" else int(args.first)
+    first += FIRST_SHARDED_SEED if args.shards else 0
     print(f"seeds {first} to {first + args.seeds - 1}", flush=True)
-    summary, started_at, last_report_at = runner.Summary(), time.monotonic(), time.monotonic()
+    summary = runner.Summary(
+        runner.REQUIRED_SHARDED_COVERAGE if first >= FIRST_SHARDED_SEED else runner.REQUIRED_COVERAGE
+    )
+    started_at = last_report_at = time.monotonic()
     for result in runner.run_seeds(range(first, first + args.seeds), args.processes):
         summary.add(result)
         if result.violations:

@@ -14,7 +14,7 @@ from tests.simulation.faults import FAULTS, FaultInjector, fault
 from tests.simulation.node import BrokenConnection, Node, NodeProcess
 
 if TYPE_CHECKING:
-    from tests.simulation.world import World
+    from tests.simulation.cluster import Cluster
 
 __all__ = ["FAULTS"]
 
@@ -24,9 +24,9 @@ REQUEST_TIMEOUT_S = 10.0
 """Timeout of an operator's membership request."""
 
 
-async def request_conf_change(world: "World", request: MembershipRequest) -> bool:
+async def request_conf_change(cluster: "Cluster", request: MembershipRequest) -> bool:
     """Send a membership change to a random node, as an operator would. Return whether it was confirmed."""
-    process = world.faults.random.choice(world.nodes).serving
+    process = cluster.faults.random.choice(cluster.nodes).serving
     if process is None:
         return False
 
@@ -35,36 +35,40 @@ async def request_conf_change(world: "World", request: MembershipRequest) -> boo
 
     with contextlib.suppress(BrokenConnection, TimeoutError, ClusterError):
         reply = await asyncio.wait_for(process.request(lambda: change(process), 0.001, 0.001), REQUEST_TIMEOUT_S)
-        world.log_event("operator", f"{request}: {reply.result} {reply.message}")
+        cluster.log_event("operator", f"{request}: {reply.result} {reply.message}")
         return bool(reply.result == MemberChangeResponse.DONE)
     return False
 
 
 def add_node(faults: FaultInjector) -> Node:
     """Start a node with a new name that joins through a random subset of the existing nodes."""
-    world = faults.world
-    contacts = faults.random.sample(world.nodes, faults.random.randint(1, len(world.nodes)))
-    node = world.add_node([contact.address for contact in contacts])
-    world.start(node)
+    cluster = faults.cluster
+    contacts = faults.random.sample(cluster.nodes, faults.random.randint(1, len(cluster.nodes)))
+    node = cluster.add_node([contact.address for contact in contacts])
+    cluster.start(node)
     return node
 
 
 @fault(6)
 async def cluster_resize(faults: FaultInjector) -> None:
     """Add an empty node, or remove a member (possibly the leader) and stop it shortly afterwards."""
-    world, random, can_grow = faults.world, faults.random, len(faults.world.nodes) < MAX_NODES - 1
-    if can_grow and random.random() < (0.5 if len(world.nodes) > MIN_NODES else 1.0):
-        world.coverage["node added"] += 1
+    cluster, random, can_grow = faults.cluster, faults.random, len(faults.cluster.nodes) < MAX_NODES - 1
+    if can_grow and random.random() < (0.5 if len(cluster.nodes) > MIN_NODES else 1.0):
+        cluster.coverage["node added"] += 1
         add_node(faults)
         return
     node = faults.pick_node()
-    if not world.can_lose(node):
+    if not cluster.can_lose(node):
         return  # An operator would first check that the other members are healthy.
-    world.leaving.add(node.name)
+    cluster.leaving.add(node.name)
     for _ in range(4):
-        if node in world.nodes and len(world.nodes) > MIN_NODES and await request_conf_change(world, Remove(node.name)):
-            world.coverage["node removed"] += 1
-            faults.schedule_undo(random.uniform(0.0, 2.0), lambda: world.retire(node))
+        if (
+            node in cluster.nodes
+            and len(cluster.nodes) > MIN_NODES
+            and await request_conf_change(cluster, Remove(node.name))
+        ):
+            cluster.coverage["node removed"] += 1
+            faults.schedule_undo(random.uniform(0.0, 2.0), lambda: cluster.retire(node))
             return
         await asyncio.sleep(random.uniform(0.2, 1.0))
 
@@ -72,25 +76,25 @@ async def cluster_resize(faults: FaultInjector) -> None:
 @fault(3)
 async def replace_node(faults: FaultInjector) -> None:
     """Destroy a node permanently, add a new one, and remove the old one from the membership."""
-    world, node = faults.world, faults.pick_node()
-    if len(world.nodes) >= MAX_NODES or not world.can_lose(node):
+    cluster, node = faults.cluster, faults.pick_node()
+    if len(cluster.nodes) >= MAX_NODES or not cluster.can_lose(node):
         return
     crash_and_wipe(faults, node)
     add_node(faults)
     for _ in range(10):
         await asyncio.sleep(faults.random.uniform(0.2, 1.5))
-        if node not in world.nodes or node.process is not None:
+        if node not in cluster.nodes or node.process is not None:
             return  # Another fault has retired or restarted the node.
-        if await request_conf_change(world, Remove(node.name)):
-            world.coverage["node replaced"] += 1
-            world.retire(node)
+        if await request_conf_change(cluster, Remove(node.name)):
+            cluster.coverage["node replaced"] += 1
+            cluster.retire(node)
             return
 
 
 def crash_and_wipe(faults: FaultInjector, node: Node) -> None:
     """Crash the node and erase its data directory."""
-    faults.world.crash(node, power_loss=faults.random.random() < 0.5)
-    faults.world.log_event(node.name, "disk wiped")
+    faults.cluster.crash(node, power_loss=faults.random.random() < 0.5)
+    faults.cluster.log_event(node.name, "disk wiped")
     node.wipe()
 
 
@@ -98,57 +102,57 @@ def crash_and_wipe(faults: FaultInjector, node: Node) -> None:
 async def wiped_disk(faults: FaultInjector) -> None:
     """Restart a node with an empty data directory."""
     node = faults.pick_node()
-    if faults.world.can_lose(node):
+    if faults.cluster.can_lose(node):
         crash_and_wipe(faults, node)
-        await faults.undo_after(faults.random.uniform(0.05, 2.0), lambda: faults.world.start(node))
+        await faults.undo_after(faults.random.uniform(0.05, 2.0), lambda: faults.cluster.start(node))
 
 
 @fault(3)
 async def corrupt_disk(faults: FaultInjector) -> None:
     """Restart a node with one stored value corrupted."""
-    world, node = faults.world, faults.pick_node()
-    if not world.can_lose(node):
+    cluster, node = faults.cluster, faults.pick_node()
+    if not cluster.can_lose(node):
         return
-    world.crash(node, power_loss=faults.random.random() < 0.5)
+    cluster.crash(node, power_loss=faults.random.random() < 0.5)
     if node.identity is not None and node.identity.bootstrapped and node.disk.corrupt():
-        world.log_event(node.name, f"disk corrupted: {node.disk.corrupt_keys}")
-    await faults.undo_after(faults.random.uniform(0.05, 1.0), lambda: world.start(node))
+        cluster.log_event(node.name, f"disk corrupted: {node.disk.corrupt_keys}")
+    await faults.undo_after(faults.random.uniform(0.05, 1.0), lambda: cluster.start(node))
 
 
 @fault(1)
 async def new_address(faults: FaultInjector) -> None:
     """Restart a node on a new peer address. Only one node moves at a time, so that it can announce the change."""
-    world, node = faults.world, faults.pick_node()
-    if world.moving or not all(other.identity is not None and other.identity.bootstrapped for other in world.nodes):
+    cluster, node = faults.cluster, faults.pick_node()
+    if cluster.moving or not all(other.identity is not None and other.identity.bootstrapped for other in cluster.nodes):
         return
-    world.moving = True
-    world.crash(node)
+    cluster.moving = True
+    cluster.crash(node)
     address = parse_address(node.address)
     node.address = str(Address(address.host, address.port + 1))
-    await faults.undo_after(faults.random.uniform(0.05, 1.0), lambda: world.start(node))
+    await faults.undo_after(faults.random.uniform(0.05, 1.0), lambda: cluster.start(node))
     await asyncio.sleep(10)
-    world.moving = False
+    cluster.moving = False
 
 
 @fault(6)
 async def broken_snapshot(faults: FaultInjector) -> None:
     """Force a snapshot transfer, then reset its connection or crash its sender or receiver."""
-    world, random, node = faults.world, faults.random, faults.pick_node()
+    cluster, random, node = faults.cluster, faults.random, faults.pick_node()
     log_compaction.RETAINED_LOG_BYTES = min(1_500, log_compaction.RETAINED_LOG_BYTES)  # Restored after the run.
     await asyncio.sleep(random.uniform(0.1, 1.0))
-    if len(world.nodes) < MAX_NODES - 1:
+    if len(cluster.nodes) < MAX_NODES - 1:
         add_node(faults)
-    elif world.can_lose(node):
+    elif cluster.can_lose(node):
         crash_and_wipe(faults, node)
-        faults.schedule_undo(0.1, lambda: world.start(node))
+        faults.schedule_undo(0.1, lambda: cluster.start(node))
     with contextlib.suppress(TimeoutError):
-        link = await asyncio.wait_for(world.observer.next_chunk(), 10)
+        link = await asyncio.wait_for(cluster.observer.next_chunk(), 10)
         await asyncio.sleep(random.choice((0.0, 0.01, 0.2)) * random.random())
-        sender, receiver = (world.node_by_name(name) for name in link)
-        world.coverage["snapshot interrupted"] += 1
+        sender, receiver = (cluster.node_by_name(name) for name in link)
+        cluster.coverage["snapshot interrupted"] += 1
         match random.randrange(3):
             case 0:
-                world.network.reset(link)
+                cluster.network.reset(link)
             case 1:
                 _crash_and_restart(faults, sender)
             case _:
@@ -156,6 +160,6 @@ async def broken_snapshot(faults: FaultInjector) -> None:
 
 
 def _crash_and_restart(faults: FaultInjector, node: Node) -> None:
-    world = faults.world
-    world.crash(node, power_loss=faults.random.random() < 0.5)
-    faults.schedule_undo(faults.random.uniform(0.02, 1.0), lambda: world.start(node))
+    cluster = faults.cluster
+    cluster.crash(node, power_loss=faults.random.random() < 0.5)
+    faults.schedule_undo(faults.random.uniform(0.02, 1.0), lambda: cluster.start(node))

@@ -5,9 +5,8 @@ from collections.abc import Awaitable, Callable
 from random import Random
 from typing import TYPE_CHECKING, Any
 
-from durable_streams_cluster.api.interface import BadOffset, OffsetGone, OffsetSentinel, Page
+from durable_streams_cluster.api.interface import BadOffset, OffsetGone, OffsetSentinel, Page, StreamService
 from durable_streams_cluster.common.errors import ClusterError, OutcomeUnknown
-from durable_streams_cluster.service.local import LocalStreamService
 from durable_streams_cluster.streams import outcomes
 from durable_streams_cluster.streams.commands import Append, Create, Delete, Fork, Producer
 from durable_streams_cluster.streams.offsets import Offset, parse
@@ -17,7 +16,7 @@ from tests.support.history.records import START, Op, line
 if TYPE_CHECKING:
     from tests.simulation.world import World
 
-StreamCall = Callable[[LocalStreamService], Awaitable[Any]]
+StreamCall = Callable[[StreamService], Awaitable[Any]]
 TEXT = "text/plain"
 PLAIN_PATHS = tuple(f"s{number}" for number in range(5))
 RECREATED_PATHS = ("again0", "again1")
@@ -71,6 +70,9 @@ class Client:
             await self.world.clients_enabled.wait()
             await self.random.choices(operations, weights)[0]()
 
+    async def finish(self) -> None:
+        """Make the checks that the history does not cover, after all faults are healed and ``run`` has returned."""
+
     # ------------------------------------------------------------------------------------------------------ requests
 
     def pick_process(self) -> NodeProcess | None:
@@ -84,7 +86,7 @@ class Client:
         if process is None:
             raise ConnectionRefusedError
         response_delay_s = self.random.uniform(0.0001, 0.001)
-        response = process.request(lambda: call(process.streams), 0.0003 + delay_s, response_delay_s)
+        response = process.request(lambda: call(process.router), 0.0003 + delay_s, response_delay_s)
         timer = self.world.loop.call_later(self.timeout_s, _time_out, response)
         try:
             return await response

@@ -11,7 +11,7 @@ from tests.simulation.network import Link
 from tests.simulation.node import BrokenConnection, Node
 
 if TYPE_CHECKING:
-    from tests.simulation.world import World
+    from tests.simulation.cluster import Cluster
 
 Fault = Callable[["FaultInjector"], Awaitable[None]]
 FAULTS: dict[str, tuple[Fault, int]] = {}
@@ -22,9 +22,9 @@ fault or its module, changes the run of every seed.
 """
 
 
-def fault(weight: int) -> Callable[[Fault], Fault]:
+def fault(weight: int, registry: dict[str, tuple[Fault, int]] = FAULTS) -> Callable[[Fault], Fault]:
     def register(inject: Fault) -> Fault:
-        FAULTS[inject.__name__.replace("_", " ")] = inject, weight
+        registry[inject.__name__.replace("_", " ")] = inject, weight
         return inject
 
     return register
@@ -33,13 +33,12 @@ def fault(weight: int) -> Callable[[Fault], Fault]:
 class FaultInjector:
     """Injector that starts random, possibly overlapping faults until ``stop`` is called."""
 
-    def __init__(self, world: "World", random: Random, kinds: dict[str, tuple[Fault, int]]) -> None:
-        self.world, self.random = world, random
+    def __init__(self, cluster: "Cluster", random: Random) -> None:
+        self.cluster, self.random = cluster, random
         self.mean_interval_s = random.choice((0.5, 0.8, 1.2))
         self.silent = random.random() < 0.4
         """Whether partitions drop messages silently, without breaking connections."""
-        names = list(kinds)
-        self.enabled = sorted(random.sample(names, random.randint(3, len(names) // 2 + 2)))
+        self._kinds: dict[str, tuple[Fault, int]] = {}
         self.count = 0
         self.in_election_fault = False
         """Whether an election fault is in progress. The fault phase waits for it to finish."""
@@ -47,17 +46,22 @@ class FaultInjector:
         self._running: list[asyncio.Task[None]] = []
         self.stopped = False
 
+    def enable_some(self, kinds: dict[str, tuple[Fault, int]], *, max_count: int) -> None:
+        """Enable a random subset of ``kinds``, with at least three of them."""
+        for name in sorted(self.random.sample(list(kinds), self.random.randint(3, max_count))):
+            self._kinds[name] = kinds[name]
+
     async def run(self) -> None:
-        weights = [FAULTS[name][1] for name in self.enabled]
+        weights = [weight for _, weight in self._kinds.values()]
         while not self.stopped:
             await asyncio.sleep(self.random.expovariate(1 / self.mean_interval_s))
             if self.stopped:
                 return
-            name = self.random.choices(self.enabled, weights)[0]
+            name = self.random.choices(list(self._kinds), weights)[0]
             self.count += 1
-            self.world.coverage[name] += 1
-            self.world.log_event("fault", name)
-            self._running.append(asyncio.ensure_future(FAULTS[name][0](self)))
+            self.cluster.coverage[name] += 1
+            self.cluster.log_event("fault", f"{name} (shard {self.cluster.shard})")
+            self._running.append(asyncio.ensure_future(self._kinds[name][0](self)))
 
     def stop(self) -> None:
         """Stop injecting faults and undo the active ones."""
@@ -95,7 +99,7 @@ class FaultInjector:
         self._running.append(asyncio.ensure_future(self.undo_after(seconds, undo)))
 
     def block_for(self, links: list[Link], seconds: float) -> None:
-        network = self.world.network
+        network = self.cluster.network
         for link in links:
             network.block(link, silent=self.silent)
         self.schedule_undo(seconds, lambda: [network.unblock(link, silent=self.silent) for link in links] and None)
@@ -111,7 +115,7 @@ class FaultInjector:
 
     def isolate(self, nodes: list[Node]) -> Callable[[], None]:
         """Cut all links of these nodes, including those between them. Return a function that restores the links."""
-        network, names = self.world.network, [node.name for node in self.world.nodes]
+        network, names = self.cluster.network, [node.name for node in self.cluster.nodes]
         isolated = {node.name for node in nodes}
         links = [(a, b) for a in names for b in names if a != b and isolated & {a, b}]
         for link in links:
@@ -121,8 +125,8 @@ class FaultInjector:
     async def wait_for_leader(self) -> Node | None:
         """Wait for the next election and return the leader, or None after 5 seconds."""
         with contextlib.suppress(TimeoutError):
-            await asyncio.wait_for(self.world.observer.next_leader(), 5)
-            return self.world.leader
+            await asyncio.wait_for(self.cluster.observer.next_leader(), 5)
+            return self.cluster.leader
         return None
 
     def random_duration_s(self) -> float:
@@ -130,39 +134,39 @@ class FaultInjector:
 
     def pick_node(self) -> Node:
         """Return the leader with probability 0.5, and otherwise a random node."""
-        leader = self.world.leader
-        return leader if leader is not None and self.random.random() < 0.5 else self.random.choice(self.world.nodes)
+        leader = self.cluster.leader
+        return leader if leader is not None and self.random.random() < 0.5 else self.random.choice(self.cluster.nodes)
 
     def block(self, links: list[Link]) -> None:
         self.block_for(links, self.random_duration_s())
 
     def others(self, node: Node) -> list[Node]:
-        return [other for other in self.world.nodes if other is not node]
+        return [other for other in self.cluster.nodes if other is not node]
 
 
 @fault(3)
 async def kill(faults: FaultInjector) -> None:
     """Kill a process with SIGKILL and restart it. Its unsynced writes survive in the page cache."""
     node = faults.pick_node()
-    faults.world.crash(node)
-    await faults.undo_after(faults.random.uniform(0.01, 2), lambda: faults.world.start(node))
+    faults.cluster.crash(node)
+    await faults.undo_after(faults.random.uniform(0.01, 2), lambda: faults.cluster.start(node))
 
 
 @fault(3)
 async def power_cut(faults: FaultInjector) -> None:
     node = faults.pick_node()
-    faults.world.crash(node, power_loss=True)
-    await faults.undo_after(faults.random.uniform(0.1, 3), lambda: faults.world.start(node))
+    faults.cluster.crash(node, power_loss=True)
+    await faults.undo_after(faults.random.uniform(0.1, 3), lambda: faults.cluster.start(node))
 
 
 @fault(1)
 async def power_cut_all_nodes(faults: FaultInjector) -> None:
-    nodes = faults.world.nodes
+    nodes = faults.cluster.nodes
     for node in nodes:
-        faults.world.crash(node, power_loss=True)
+        faults.cluster.crash(node, power_loss=True)
     await asyncio.gather(
         *(
-            faults.undo_after(faults.random.uniform(0.1, 1), lambda node=node: faults.world.start(node))
+            faults.undo_after(faults.random.uniform(0.1, 1), lambda node=node: faults.cluster.start(node))
             for node in nodes
         )  # type: ignore[misc]
     )
@@ -175,16 +179,16 @@ async def terminate(faults: FaultInjector) -> None:
     process = node.process
     if process is None or process.paused or not process.is_serving:
         return
-    if node is faults.world.leader:
-        faults.world.pipeline_until_s = faults.world.loop.now_s + 0.5
+    if node is faults.cluster.leader:
+        faults.cluster.world.pipeline_until_s = faults.cluster.loop.now_s + 0.5
         await asyncio.sleep(faults.random.uniform(0.0, 0.1))
         if node.process is not process:
             return
     with contextlib.suppress(BrokenConnection, TimeoutError):
         await asyncio.wait_for(process.request(process.stop, 0.0, 0.0), timeout=12)
     if node.process is process:
-        faults.world.crash(node)
-        await faults.undo_after(faults.random.uniform(0.05, 1), lambda: faults.world.start(node))
+        faults.cluster.crash(node)
+        await faults.undo_after(faults.random.uniform(0.05, 1), lambda: faults.cluster.start(node))
 
 
 @fault(2)
@@ -193,13 +197,13 @@ async def pause(faults: FaultInjector) -> None:
     if process is None or process.paused:
         return
     process.paused = True
-    await faults.undo_after(faults.random_duration_s(), lambda: faults.world.loop.resume(process))
+    await faults.undo_after(faults.random_duration_s(), lambda: faults.cluster.loop.resume(process))
 
 
 @fault(3)
 async def partition(faults: FaultInjector) -> None:
     """Split the nodes into two groups that cannot communicate."""
-    random, nodes = faults.random, faults.world.nodes
+    random, nodes = faults.random, faults.cluster.nodes
     side = {faults.pick_node().name, *(node.name for node in nodes if random.random() < 0.3)}
     names = [node.name for node in nodes]
     faults.block([(a, b) for a in names for b in names if (a in side) != (b in side)])
@@ -228,8 +232,8 @@ async def reset_connections(faults: FaultInjector) -> None:
     node = faults.pick_node()
     for other in faults.others(node):
         if faults.random.random() < 0.7:
-            faults.world.network.reset((node.name, other.name))
-            faults.world.network.reset((other.name, node.name))
+            faults.cluster.network.reset((node.name, other.name))
+            faults.cluster.network.reset((other.name, node.name))
 
 
 @fault(2)
@@ -237,7 +241,7 @@ async def clog_link(faults: FaultInjector) -> None:
     """Add latency to one link."""
     node = faults.pick_node()
     other = faults.random.choice(faults.others(node))
-    slow, link = faults.world.network.extra_latency_s, (node.name, other.name)
+    slow, link = faults.cluster.network.extra_latency_s, (node.name, other.name)
     slow[link] = faults.random.choice((0.05, 0.3, 1.5))
     await faults.undo_after(faults.random_duration_s(), lambda: slow.pop(link, None) and None)
 
@@ -245,7 +249,7 @@ async def clog_link(faults: FaultInjector) -> None:
 @fault(2)
 async def narrow_links(faults: FaultInjector) -> None:
     """Limit the bandwidth between one node and all others. The rates are low because the appends are tiny."""
-    node, rates = faults.pick_node(), faults.world.network.bytes_per_s
+    node, rates = faults.pick_node(), faults.cluster.network.bytes_per_s
     links = [link for other in faults.others(node) for link in ((node.name, other.name), (other.name, node.name))]
     rates.update(dict.fromkeys(links, faults.random.choice((2_000, 8_000, 30_000))))
     await faults.undo_after(2 * faults.random_duration_s(), lambda: [rates.pop(link, None) for link in links] and None)
@@ -261,7 +265,7 @@ async def slow_disk(faults: FaultInjector) -> None:
 @fault(2)
 async def stalled_disk(faults: FaultInjector) -> None:
     """Keep a node's fsyncs from completing, preferably the leader's."""
-    disk = (faults.world.leader or faults.pick_node()).disk
+    disk = (faults.cluster.leader or faults.pick_node()).disk
     disk.stalled += 1
     await faults.undo_after(
         faults.random.choice((0.3, 1.5, 4.5, 4.5)), lambda: setattr(disk, "stalled", disk.stalled - 1)

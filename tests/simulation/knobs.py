@@ -10,7 +10,7 @@ from durable_streams_cluster.features.subscriptions import model as subscription
 from durable_streams_cluster.features.yjs import merge_worker
 from durable_streams_cluster.raft import progress
 from durable_streams_cluster.replica import conf_change, feature_level, forwarding, log_compaction, proposer, snapshots
-from durable_streams_cluster.service import prefix_rewriter
+from durable_streams_cluster.service import backup_holds, pins, prefix_rewriter
 from durable_streams_cluster.streams import compaction as stream_compaction
 from durable_streams_cluster.transport import codec
 
@@ -48,6 +48,11 @@ KNOBS: tuple[tuple[Any, str, tuple[int, ...]], ...] = (
     (stream_compaction, "TOMBSTONE_RETENTION_MS", (0, 2_000, 10**9)),
 )
 """Module, name and candidate values of each production constant that a seed may override."""
+SHARDING_KNOBS: tuple[tuple[Any, str, tuple[int, ...]], ...] = (
+    (pins, "AUDIT_DELAY_MS", (0, 0, 1_000, 4_000)),
+    (backup_holds, "MAX_HOLD_MS", (1_000, 3_000)),
+)
+"""The same for the constants that only sharded seeds override."""
 
 
 def randomize_knobs(random: Random) -> None:

@@ -47,7 +47,8 @@ class LiveReader:
 
     async def follow(self, process: NodeProcess) -> None:
         """Follow the stream in the node's process as the live read handler does: watch, read, wait."""
-        streams = process.streams
+        streams = process.router
+        is_local = process.node.cluster is self.world.cluster_of(self.path)
         deadline_s = self.world.loop.now_s + CONNECTION_S
         may_have_data, woken = True, False
         with streams.watch(self.path) as watch:
@@ -57,7 +58,8 @@ class LiveReader:
                 if not isinstance(page, Page):
                     may_have_data = woken = await watch.wait(0.5)
                     continue
-                if page.bodies and not may_have_data and not watch.has_changed:
+                # A read from another shard can overtake the notification.
+                if is_local and page.bodies and not may_have_data and not watch.has_changed:
                     self.world.violations.append(f"{self.path} grew on {process.node.name} without waking {self.name}")
                 if page.bodies or page.closed:
                     self.deliver(b"".join(page.bodies), str(page.next), closed=page.closed)

@@ -6,6 +6,7 @@ process never run (SIGKILL), and a process with a fast clock has fast timers.
 """
 
 import asyncio
+import contextlib
 import heapq
 from contextvars import Context, ContextVar, copy_context
 from typing import Any, Protocol
@@ -34,7 +35,10 @@ class VirtualLoop(asyncio.BaseEventLoop):
         """Heap of timers. Timers with the same deadline fire in the order in which they were scheduled."""
         self._timer_seq = 0
         self.set_exception_handler(self._record_failure)
-        self.set_task_factory(_create_task)
+        self._tasks: dict[asyncio.Task[Any], None] = {}
+        """The unfinished tasks. Collecting one of a dead process would run its cleanup code at an arbitrary time."""
+        self._prune_at = 0
+        self.set_task_factory(self._create_task)
         self.failures: list[BaseException] = []
         """Unhandled exceptions that were reported to the loop."""
 
@@ -90,7 +94,18 @@ class VirtualLoop(asyncio.BaseEventLoop):
                 process.deferred.append(handle)
 
     def discard_pending(self) -> None:
-        """Discard all pending callbacks and timers."""
+        """Discard all unfinished tasks, callbacks and timers."""
+        asyncio._set_running_loop(self)  # Cleanup code may need it.
+        try:
+            while self._tasks:
+                coroutine: Any = self._tasks.popitem()[0].get_coro()
+                while (
+                    getattr(coroutine, "cr_frame", None) is not None
+                ):  # Each call ends at the next ``await`` in cleanup code.
+                    with contextlib.suppress(Exception, asyncio.CancelledError):
+                        coroutine.close()
+        finally:
+            asyncio._set_running_loop(None)
         self._ready.clear()
         self._timers.clear()
 
@@ -103,11 +118,14 @@ class VirtualLoop(asyncio.BaseEventLoop):
     def _timer_handle_cancelled(self, handle: asyncio.TimerHandle) -> None:
         pass
 
-
-def _create_task(loop: asyncio.AbstractEventLoop, coroutine: Any, **options: Any) -> asyncio.Task[Any]:
-    task: asyncio.Task[Any] = asyncio.Task(coroutine, loop=loop, **options)
-    task._log_destroy_pending = False  # type: ignore[attr-defined]  # A process may be killed at any time.
-    return task
+    def _create_task(self, loop: asyncio.AbstractEventLoop, coroutine: Any, **options: Any) -> asyncio.Task[Any]:
+        task: asyncio.Task[Any] = asyncio.Task(coroutine, loop=loop, **options)
+        task._log_destroy_pending = False  # type: ignore[attr-defined]  # A process may be killed at any time.
+        self._tasks[task] = None
+        if len(self._tasks) >= self._prune_at:
+            self._tasks = {task: None for task in self._tasks if not task.done()}
+            self._prune_at = 2 * len(self._tasks) + 100
+        return task
 
 
 def context_of(process: Process | None) -> Context:

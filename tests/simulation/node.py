@@ -5,7 +5,8 @@ from collections.abc import Awaitable, Callable, Mapping, Sequence
 from random import Random
 from typing import TYPE_CHECKING, Any, TypeVar
 
-from durable_streams_cluster.api.shards import SingleShardCalls
+from durable_streams_cluster.api.interface import StreamService
+from durable_streams_cluster.api.shards import ShardCalls, SingleShardCalls
 from durable_streams_cluster.common.errors import CorruptData
 from durable_streams_cluster.common.ids import NodeId
 from durable_streams_cluster.common.limits import Limits
@@ -43,7 +44,7 @@ from tests.simulation.webhooks import SimWebhookClient
 from tests.support.http_stack import http_app
 
 if TYPE_CHECKING:
-    from tests.simulation.world import World
+    from tests.simulation.cluster import Cluster
 
 WALL_START_MS = 1_750_000_000_000
 LIMITS = Limits(proposal_timeout_s=6.0, drain_timeout_s=3.0)
@@ -150,7 +151,10 @@ class NodeProcess:
         """Whether the node has joined a cluster and serves clients. The attributes below exist only then."""
         self.replica: Replica
         self.driver: Driver
+        self.shards: ShardCalls
         self.streams: LocalStreamService
+        self.router: StreamService
+        """The streams of all shards."""
         self.subscriptions: JsonHandler
         self.app: HttpApp
 
@@ -173,15 +177,24 @@ class NodeProcess:
         try:
             self._serve(joined)
         except CorruptData as error:
-            node.world.node_failed(self, error)
+            node.cluster.node_failed(self, error)
             return
         await self.driver.start(self.streams.expiry)
+        await self._run_services()
+
+    async def _run_services(self) -> None:
         self.is_serving = True
         await self._background_tasks.run()
 
+    def _build_shard_calls(self) -> ShardCalls:
+        return SingleShardCalls()
+
+    def _build_router(self) -> StreamService:
+        return self.streams
+
     def _serve(self, joined: JoinResult) -> None:
         node, clock, stored_identity = self.node, self._clock, joined.stored_identity
-        node.world.observer.on_start(node)
+        node.cluster.observer.on_start(node)
         kv = node.disk.open()
         run_id = node.random.getrandbits(62) + 1
         identity = ReplicaIdentity(
@@ -206,10 +219,12 @@ class NodeProcess:
         )
         self.driver.supervisor.report = self._report_task_error  # type: ignore[method-assign]
         self.driver.subscribe(node.track_feature_level)
+        self.shards = self._build_shard_calls()
         self.streams = LocalStreamService(
-            self.driver.group, LIMITS, policies=POLICIES, authenticator=None, validators=(), shards=SingleShardCalls()
+            self.driver.group, LIMITS, policies=POLICIES, authenticator=None, validators=(), shards=self.shards
         )
-        self.app = http_app(self.streams, LIMITS, clock, self.metrics)
+        self.router = self._build_router()
+        self.app = http_app(self.router, LIMITS, clock, self.metrics)
         compactor = StateCompactor(self.driver.group, POLICIES)
         merger = InlineMerger(lambda: node.random.uniform(0.001, 0.1))
         documents = DocumentCompactor(self.driver.group, merger, YJS_COMPACTION_BYTES, 1 << 20)
@@ -223,8 +238,8 @@ class NodeProcess:
             clock,
             rng,
             self.metrics,
-            router=self.streams,
-            shards=SingleShardCalls(),
+            router=self.router,
+            shards=self.shards,
         )
         self.subscriptions = JsonHandler(subscription_feature.api)
         self._background_tasks = BackgroundTasks(
@@ -264,8 +279,8 @@ class NodeProcess:
         assert self._step_count[1] < BUSY_LOOP_STEPS, f"busy loop: {BUSY_LOOP_STEPS} steps in 100 ms"
         effects = self._step(now, **arguments)
         if effects.events:
-            self.node.world.observer.on_events(self, effects.events)
-        self.node.world.observer.on_send(self.node, effects.outbox)
+            self.node.cluster.observer.on_events(self, effects.events)
+        self.node.cluster.observer.on_send(self.node, effects.outbox)
         return effects
 
     def _verified_idle_ms(self, monotonic_ms: int, *, syncing: bool) -> int | None:
@@ -295,7 +310,7 @@ class NodeProcess:
             self.node.world.violations.append(f"task {name} failed on {self.node.name}: {error!r}")
 
     def _on_fatal(self, error: BaseException) -> None:
-        self.node.world.node_failed(self, error)
+        self.node.cluster.node_failed(self, error)
 
     # ------------------------------------------------------------------------------------------------------ requests
 
@@ -349,23 +364,26 @@ class NodeProcess:
 
     async def stop(self) -> None:
         """Handle SIGTERM, mirroring ``Node.stop``. Ignore a signal that arrives after the faults were healed."""
-        if self.node.world.faults.stopped or not self.is_serving:
+        if self.node.cluster.faults.stopped or not self.is_serving:
             return
         self.stopping = True
         was_leader = self.replica.core.role is Role.LEADER
         await self.driver.transfer_leadership()
         self.node.world.coverage["shutdown transfer"] += was_leader and self.replica.core.role is not Role.LEADER
-        self.app.drain()
-        self.draining = True
+        self._drain()
         if self.driver.failure is None:
             await self.driver.drain()
+
+    def _drain(self) -> None:
+        self.app.drain()
+        self.draining = True
 
 
 class Node:
     """A simulated machine, with the state that survives restarts of its process."""
 
-    def __init__(self, world: "World", name: NodeId, random: Random) -> None:
-        self.world, self.name, self.random = world, name, random
+    def __init__(self, cluster: "Cluster", name: NodeId, random: Random) -> None:
+        self.world, self.cluster, self.name, self.random = cluster.world, cluster, name, random
         self.address = str(Address(name, 1))
         """Address of the peer listener."""
         self.initial: Mapping[NodeId, str] = {}
@@ -384,7 +402,9 @@ class Node:
         """Number of ticks added to the election timeout."""
         self.wall_skew_ms = 0
         self.process: NodeProcess | None = None
-        self.disk = NodeDisk(Random(random.getrandbits(62)), lambda number, batch: world.observer.on_write(self, batch))
+        self.disk = NodeDisk(
+            Random(random.getrandbits(62)), lambda number, batch: cluster.observer.on_write(self, batch)
+        )
 
     @property
     def serving(self) -> NodeProcess | None:
@@ -399,7 +419,7 @@ class Node:
     def election_jitter(self, below: int) -> int:
         """Return a random number less than ``below`` for the election timeout. Low jitter provokes split votes."""
         return min(
-            below - 1, self.election_delay_ticks + self.random.randrange(min(below, self.world.election_jitter_ticks))
+            below - 1, self.election_delay_ticks + self.random.randrange(min(below, self.cluster.election_jitter_ticks))
         )
 
     def track_feature_level(self, event: object) -> None:
@@ -412,14 +432,14 @@ class Node:
         assert self.process is None
         is_restart = self.identity is not None
         if is_restart and (
-            self.world.faults.stopped or self.min_level == NEXT_LEVEL or self.random.random() < UPGRADE_PROBABILITY
+            self.cluster.faults.stopped or self.min_level == NEXT_LEVEL or self.random.random() < UPGRADE_PROBABILITY
         ):
             self.level = NEXT_LEVEL
-        elif is_restart and self.world.mixed_versions and self.random.random() < DOWNGRADE_PROBABILITY:
+        elif is_restart and self.cluster.mixed_versions and self.random.random() < DOWNGRADE_PROBABILITY:
             self.world.coverage["node downgraded"] += self.level != FEATURE_LEVEL
             self.level = FEATURE_LEVEL
         loop = self.world.loop
-        process = self.process = NodeProcess(self)
+        process = self.process = self.world.create_process(self)
         loop.call_soon(lambda: loop.create_task(process.run()), context=process.context)
 
     # ----------------------------------------------------------------------------------------------------- directory
@@ -437,13 +457,13 @@ class Node:
     def wipe(self) -> None:
         """Erase the data directory while no process is running."""
         assert self.process is None
-        self.world.observer.on_wipe(self)
+        self.cluster.observer.on_wipe(self)
         self.disk.wipe()
         self.identity, self.needs_repair = None, False
 
     def quarantine_store(self) -> None:
         """Replace the corrupt store with an empty one."""
-        self.world.observer.on_wipe(self)
+        self.cluster.observer.on_wipe(self)
         self.disk.wipe()
         self.needs_repair = False
         self.world.coverage["store repaired"] += 1

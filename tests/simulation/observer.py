@@ -204,6 +204,10 @@ class Observer:
         store = self._stores.get(member.node)
         return store is not None and store.instance_id == member.instance_id
 
+    def is_newest(self, node: "Node") -> bool:
+        """Return whether the node has applied every entry that any node has applied."""
+        return node.name in self._stores and self._stores[node.name].applied == self.max_applied
+
     def is_intact(self, member: Member) -> bool:
         """Return whether this member's data directory is neither wiped nor corrupt."""
         node = self._nodes.get(member.node)

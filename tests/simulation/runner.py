@@ -1,14 +1,24 @@
-"""Parallel execution of many seeds, and their coverage report."""
+"""The execution of one seed or of many in parallel, and their coverage report."""
 
 import gc
 import logging
 import multiprocessing
 import os
+import warnings
 from collections import Counter
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Sequence
+from typing import NamedTuple
+from zlib import crc32
 
-from tests.simulation.world import Result, run
+from durable_streams_cluster.service.fork_protocol import ForkStep
+from tests.simulation.sharding.faults import SHARD_FAULTS
+from tests.simulation.sharding.world import ShardedWorld
+from tests.simulation.world import MIN_FAULTS, SingleShardWorld, simulated_environment
+from tests.support.history.checker import ExpiryTolerance, check
+from tests.support.history.records import dump
 
+FIRST_SHARDED_SEED = 1_000_000_000
+"""Seeds from this number on run several shards."""
 COLLECT_EVERY = 8
 """Number of seeds per garbage collection."""
 REQUIRED_COVERAGE = (
@@ -27,8 +37,63 @@ REQUIRED_COVERAGE = (
     *("request rejected", "unknown outcome", "stream expired", "duplicate proposal", "live read reconnected"),
 )
 """Events that must each occur in a minimum share of the seeds, to prove that the simulation exercises them."""
+REQUIRED_SHARDED_COVERAGE = (
+    *SHARD_FAULTS,
+    *(f"crash after {step}" for step in ForkStep),
+    *("leader change", "snapshot installed", "node removed", "unknown outcome", "live read reconnected"),
+    *("fork across shards", "fork of a fork across shards", "stale fork offset rejected"),
+    *("streams listed", "request misrouted", "wake claimed", "ack rejected"),
+)
+"""The same for sharded seeds."""
 MIN_SHARE, MIN_SHARE_SMALL_SAMPLE = 0.05, 0.01
 """The minimum share for at least 1,000 seeds, and for smaller samples, which vary more."""
+
+
+class Result(NamedTuple):
+    """The outcome of one seed."""
+
+    seed: int
+    nodes: int
+    violations: list[str]
+    acked: int
+    faults: int
+    coverage: Counter[str]
+    digest: int
+    simulated_s: float
+    trace: list[str]
+
+
+def run(seed: int, *, traces: bool = False) -> Result:
+    """Run one seed."""
+    with simulated_environment() as loop:
+        world = (ShardedWorld if seed >= FIRST_SHARDED_SEED else SingleShardWorld)(seed, loop, traces=traces)
+        try:
+            # A killed process leaves coroutines that were never started.
+            warnings.filterwarnings("ignore", "coroutine .* was never awaited", RuntimeWarning)
+            loop.run_until_complete(world.run())
+        except AssertionError as error:
+            world.violations.append(f"{type(error).__name__}: {error}")
+        world.violations += [f"{type(error).__name__}: {error}" for error in loop.failures]
+        if not world.violations:
+            world.violations += check(world.history.ops, ExpiryTolerance(early_fraction=0.03 + world.drift))
+        if not world.violations and (world.acked < world.min_acked or world.fault_count < MIN_FAULTS):
+            world.violations.append(
+                f"too little progress: {world.acked} acknowledged writes, {world.fault_count} faults"
+            )
+    digest = crc32(dump(world.history.ops), world.network.digest)
+    for label, count in world.network.counts.items():
+        world.coverage[f"message {label}"] += count
+    return Result(
+        seed,
+        sum(len(cluster.all_nodes) for cluster in world.clusters),
+        world.violations,
+        world.acked,
+        world.fault_count,
+        world.coverage,
+        digest,
+        loop.now_s,
+        world.trace or [],
+    )
 
 
 def prepare() -> None:
@@ -55,7 +120,8 @@ def run_seeds(seeds: Iterable[int], processes: int | None = None) -> Iterator[Re
 class Summary:
     """Totals and coverage of many seeds."""
 
-    def __init__(self) -> None:
+    def __init__(self, required_coverage: Sequence[str]) -> None:
+        self._required_coverage = required_coverage
         self.seeds = self.acked = self.faults = 0
         self.simulated_s = 0.0
         self.coverage: Counter[str] = Counter()
@@ -74,7 +140,7 @@ class Summary:
     def missing(self) -> list[str]:
         """Return the expected events that occurred in too few seeds."""
         share = MIN_SHARE if self.seeds >= 1000 else MIN_SHARE_SMALL_SAMPLE
-        return [label for label in REQUIRED_COVERAGE if self.coverage[label] < self.seeds * share]
+        return [label for label in self._required_coverage if self.coverage[label] < self.seeds * share]
 
     def table(self) -> str:
         """Format the coverage and the totals as a table."""

@@ -88,7 +88,7 @@ class StateWorkload(Client):
                 self.world.violations.append(
                     f"read from {start} to {offset} returned {rows}, expected {self.rows_at[offset]}"
                 )
-        leader = self.world.leader
+        leader = self.world.cluster_of(STATE_STREAM).leader
         if leader is not None and leader.process is not None:
             stream = leader.process.streams.expiry.lookup_local(STATE_STREAM)
             assert isinstance(stream, tuple)

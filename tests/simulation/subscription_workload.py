@@ -246,7 +246,7 @@ class SubscriptionWorkload(Client):
             worker.cancel()
             if worker.done() and not worker.cancelled():
                 worker.result()
-        leader = self.world.leader
+        leader = self.world.cluster_of(LOG_PREFIX + PULL_SUBSCRIPTION).leader
         if leader is not None and leader.process is not None:
             stream = leader.process.streams.expiry.lookup_local(f"{LOG_PREFIX}{PULL_SUBSCRIPTION}")
             assert isinstance(stream, tuple)

@@ -10,19 +10,19 @@ from durable_streams_cluster.common.limits import KIB, MIB
 from durable_streams_cluster.streams.commands import Append, Create
 from durable_streams_cluster.streams.outcomes import Appended
 from tests.simulation.clients import TEXT
+from tests.simulation.cluster import Cluster
 from tests.simulation.node import LIMITS, Node
 from tests.simulation.test_scenarios import request, run_scenario
-from tests.simulation.world import World
 
 BYTES_PER_S = 100 * KIB
 
 
-async def narrow_all_links(world: World) -> None:
+async def narrow_all_links(cluster: Cluster) -> None:
     await request(
-        world.nodes[0], lambda process: process.streams.create(Create("s", TEXT, None, None, False, b"", None))
+        cluster.nodes[0], lambda process: process.streams.create(Create("s", TEXT, None, None, False, b"", None))
     )
-    for one, other in permutations(world.nodes, 2):
-        world.network.bytes_per_s[one.name, other.name] = BYTES_PER_S
+    for one, other in permutations(cluster.nodes, 2):
+        cluster.network.bytes_per_s[one.name, other.name] = BYTES_PER_S
 
 
 async def append(node: Node, size: int) -> object:
@@ -36,29 +36,29 @@ async def append(node: Node, size: int) -> object:
 def test_slow_append_is_sent_once_and_commits_without_election(origin: int, size: int) -> None:
     assert size / BYTES_PER_S > LIMITS.proposal_timeout_s
 
-    async def main(world: World) -> None:
-        await narrow_all_links(world)
-        core = world.nodes[0].core
+    async def main(cluster: Cluster) -> None:
+        await narrow_all_links(cluster)
+        core = cluster.nodes[0].core
         assert core is not None
         term = core.term
-        large = asyncio.ensure_future(append(world.nodes[origin], size))
+        large = asyncio.ensure_future(append(cluster.nodes[origin], size))
         await asyncio.sleep(1)
-        assert isinstance(await append(world.nodes[origin], 1), Appended)
+        assert isinstance(await append(cluster.nodes[origin], 1), Appended)
         assert isinstance(await large, Appended)
         assert core.term == term
-        assert max(world.network.sent_bytes.values()) < 1.5 * size
+        assert max(cluster.network.sent_bytes.values()) < 1.5 * size
 
     run_scenario(main)
 
 
 def test_link_that_dies_during_slow_transfer_is_detected() -> None:
-    async def main(world: World) -> None:
-        await narrow_all_links(world)
-        leader = world.nodes[0]
+    async def main(cluster: Cluster) -> None:
+        await narrow_all_links(cluster)
+        leader = cluster.nodes[0]
         large = asyncio.ensure_future(append(leader, 2 * MIB))
         await asyncio.sleep(10)
-        world.faults.isolate([leader])
-        await asyncio.wait_for(world.observer.next_leader(), 3.5)
+        cluster.faults.isolate([leader])
+        await asyncio.wait_for(cluster.observer.next_leader(), 3.5)
         with pytest.raises(OutcomeUnknown):
             await asyncio.wait_for(large, LIMITS.proposal_timeout_s + 2)
 

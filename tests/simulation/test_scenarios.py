@@ -11,32 +11,33 @@ from durable_streams_cluster.service.expiry import NEW_LEADER_GRACE_MS
 from durable_streams_cluster.streams.commands import Append, Create, Expire
 from durable_streams_cluster.streams.outcomes import Appended, Outcome
 from tests.simulation.clients import TEXT
+from tests.simulation.cluster import Cluster
 from tests.simulation.node import WALL_START_MS, Node, NodeProcess
-from tests.simulation.world import World, simulated_environment
+from tests.simulation.world import SingleShardWorld, simulated_environment
 
 TTL_S = 3
 
 
-def run_scenario(main: Callable[[World], Coroutine[Any, Any, None]]) -> None:
+def run_scenario(main: Callable[[Cluster], Coroutine[Any, Any, None]]) -> None:
     """Run ``main`` on three nodes without random faults. The nodes' election timeouts increase with their index."""
 
-    async def run(world: World) -> None:
-        assert world.initial_member_count == len(world.nodes) == 3
-        conditions = world.network.conditions
+    async def run(cluster: Cluster) -> None:
+        assert len(cluster.nodes[0].initial) == len(cluster.nodes) == 3
+        conditions = cluster.network.conditions
         conditions.loss_rate = conditions.duplication_rate = conditions.reorder_rate = 0.0
-        for number, node in enumerate(world.nodes):
+        for number, node in enumerate(cluster.nodes):
             node.election_jitter = lambda below, number=number: number * (below - 1) // 2  # type: ignore[method-assign, misc]
-        for node in world.nodes:
+        for node in cluster.nodes:
             node.start()
-        await world.observer.next_leader()
-        assert world.leader is world.nodes[0]
+        await cluster.observer.next_leader()
+        assert cluster.leader is cluster.nodes[0]
         await request(
-            world.nodes[0], lambda process: process.streams.create(Create("w", TEXT, TTL_S, None, False, b"", None))
+            cluster.nodes[0], lambda process: process.streams.create(Create("w", TEXT, TTL_S, None, False, b"", None))
         )
-        await main(world)
+        await main(cluster)
 
     with simulated_environment() as loop:
-        loop.run_until_complete(run(World(3, loop)))
+        loop.run_until_complete(run(SingleShardWorld(3, loop).cluster))
 
 
 async def request(node: Node, call: Callable[[NodeProcess], Coroutine[Any, Any, Any]]) -> Any:
@@ -52,13 +53,13 @@ async def append(node: Node) -> Any:
 def test_read_queued_during_election_renews_ttl() -> None:
     """Regression: a follower queued the read, became leader and served it, but did not renew the TTL."""
 
-    async def main(world: World) -> None:
-        first, second, third = world.nodes
+    async def main(cluster: Cluster) -> None:
+        first, second, third = cluster.nodes
         await asyncio.sleep(TTL_S - 0.5)
-        world.crash(first)
+        cluster.crash(first)
         page = await request(second, lambda process: process.streams.read("w", OffsetSentinel.START))
         assert isinstance(page, Page)
-        assert world.leader is second
+        assert cluster.leader is second
         await asyncio.sleep(TTL_S - 0.7)
         assert TTL_S - 0.7 > NEW_LEADER_GRACE_MS / 1000
         assert isinstance(await append(third), Appended)
@@ -69,8 +70,8 @@ def test_read_queued_during_election_renews_ttl() -> None:
 def test_ignores_stale_expiry_from_deposed_leader() -> None:
     """A stalled leader proposes an expiry and is deposed before logging it. The proposal reaches the new leader."""
 
-    async def main(world: World) -> None:
-        first, second, third = world.nodes
+    async def main(cluster: Cluster) -> None:
+        first, second, third = cluster.nodes
         process = second.process
         assert process is not None
         await asyncio.sleep(0.2)
@@ -93,14 +94,14 @@ def test_ignores_stale_expiry_from_deposed_leader() -> None:
 def test_read_before_leaders_first_commit_renews_ttl() -> None:
     """Regression: a leader that could not serve reads yet neither forwarded the TTL renewal nor recorded it."""
 
-    async def main(world: World) -> None:
-        first, second, third = world.nodes
+    async def main(cluster: Cluster) -> None:
+        first, second, third = cluster.nodes
         await asyncio.sleep(TTL_S - 0.5)
-        world.crash(first)
-        await world.observer.next_leader()
+        cluster.crash(first)
+        await cluster.observer.next_leader()
         links = [(second.name, third.name), (third.name, second.name)]
         for link in links:
-            world.network.block(link, silent=True)
+            cluster.network.block(link, silent=True)
         assert second.core is not None
         assert second.core.role is Role.LEADER
         read_task = asyncio.ensure_future(
@@ -109,9 +110,9 @@ def test_read_before_leaders_first_commit_renews_ttl() -> None:
         await asyncio.sleep(0.3)
         assert not read_task.done()
         for link in links:
-            world.network.unblock(link, silent=True)
+            cluster.network.unblock(link, silent=True)
         assert isinstance(await read_task, Page)
-        assert world.leader is second
+        assert cluster.leader is second
         await asyncio.sleep(TTL_S - 0.7)
         assert isinstance(await append(third), Appended)
 
@@ -121,8 +122,8 @@ def test_read_before_leaders_first_commit_renews_ttl() -> None:
 def test_sole_remaining_voter_regains_leadership() -> None:
     """Regression: a sole voter stopped ticking, so it never campaigned after a removed member made it step down."""
 
-    async def main(world: World) -> None:
-        first, second, third = world.nodes
+    async def main(cluster: Cluster) -> None:
+        first, second, third = cluster.nodes
 
         async def remove(node: Node) -> None:
             await request(
@@ -134,7 +135,7 @@ def test_sole_remaining_voter_regains_leadership() -> None:
             process.driver._ready_loop.schedule_step()
 
         await remove(third)
-        world.crash(third)
+        cluster.crash(third)
         assert first.core is not None
         assert second.core is not None
         await asyncio.sleep(
@@ -161,21 +162,21 @@ def test_sole_remaining_voter_regains_leadership() -> None:
 def test_leader_started_with_skewed_clock_does_not_expire_streams() -> None:
     """Regression: a leader that started with its clock an hour fast saw no jump, and expired streams an hour early."""
 
-    async def main(world: World) -> None:
-        first, second, third = world.nodes
+    async def main(cluster: Cluster) -> None:
+        first, second, third = cluster.nodes
         await asyncio.sleep(1)
-        world.crash(second)
+        cluster.crash(second)
         second.wall_skew_ms = 3_600_000
         await asyncio.sleep(1)
         second.start()
         await asyncio.sleep(3)
-        expires_at_ms = WALL_START_MS + round(world.loop.now_s * 1000) + 1_800_000
+        expires_at_ms = WALL_START_MS + round(cluster.loop.now_s * 1000) + 1_800_000
         await request(
             first, lambda process: process.streams.create(Create("d", TEXT, None, expires_at_ms, False, b"kept", None))
         )
         assert await request(first, lambda process: process.driver.transfer_leadership(second.name))
         await asyncio.sleep(5)
-        assert world.leader is second
+        assert cluster.leader is second
         assert isinstance(await request(third, lambda process: process.streams.read("d", OffsetSentinel.START)), Page)
 
     run_scenario(main)
@@ -184,8 +185,8 @@ def test_leader_started_with_skewed_clock_does_not_expire_streams() -> None:
 def test_all_nodes_list_stream_renewed_by_read() -> None:
     """Regression: only the leader knew about the renewal, so followers omitted the stream as expired."""
 
-    async def main(world: World) -> None:
-        first, _, third = world.nodes
+    async def main(cluster: Cluster) -> None:
+        first, _, third = cluster.nodes
         await request(
             first, lambda process: process.streams.create(Create("long", TEXT, 100, None, False, b"kept", None))
         )
@@ -194,7 +195,7 @@ def test_all_nodes_list_stream_renewed_by_read() -> None:
             await request(third, lambda process: process.streams.read("long", OffsetSentinel.START)), Page
         )
         await asyncio.sleep(95)
-        for node in world.nodes:
+        for node in cluster.nodes:
             listed = await request(node, lambda process: process.streams.list_streams("", "", 100))
             assert [stream.path for stream in listed.streams] == ["long"]
 

@@ -17,7 +17,8 @@ from durable_streams_cluster.storage.kv import ColumnFamily, WriteBatch, WriteSt
 from tests.simulation import runner
 from tests.simulation.disk import NodeDisk, SimDisk
 from tests.simulation.loop import VirtualLoop, context_of
-from tests.simulation.world import MIN_ACKED, MIN_FAULTS, World, run, simulated_environment
+from tests.simulation.runner import run
+from tests.simulation.world import MIN_FAULTS, SingleShardWorld, simulated_environment
 from tests.support.kv import has_key
 
 
@@ -43,7 +44,7 @@ def test_seed_is_deterministic_across_processes() -> None:
 def test_seed_has_no_violations(number: int) -> None:
     result = run(number)
     assert result.violations == [], f"python -m tests.simulation --seed {number}"
-    assert result.acked >= MIN_ACKED
+    assert result.acked >= SingleShardWorld.min_acked
     assert result.faults >= MIN_FAULTS
 
 
@@ -51,7 +52,7 @@ def test_seed_has_no_violations(number: int) -> None:
 def test_slowest_world_reaches_minimum_writes() -> None:
     """This seed replicates one entry at a time over the slowest links. It needs more than ``PHASE_TIMEOUT_S``."""
     with simulated_environment() as loop:
-        world = World(7352, loop)
+        world = SingleShardWorld(7352, loop)
         assert world.slow_replication, "this seed's configuration changed; find another slow one"
         assert world.network.conditions.jitter_s == 0.06
     assert run(7352).violations == []
@@ -64,7 +65,7 @@ def test_run_does_not_leak_world(caplog: pytest.LogCaptureFixture) -> None:
     run(60)
     for _ in range(2):  # A coroutine's cleanup code can keep it alive for one more collection.
         gc.collect()
-    assert not [obj for obj in gc.get_objects() if type(obj) is World and obj.seed == 60]
+    assert not [obj for obj in gc.get_objects() if type(obj) is SingleShardWorld and obj.seed == 60]
 
 
 # -------------------------------------------------------------------------------------------------------- bug detection
@@ -189,7 +190,7 @@ def test_loop_detects_deadlock() -> None:
 
 @pytest.mark.slow
 def test_summary_reports_missing_coverage() -> None:
-    summary = runner.Summary()
+    summary = runner.Summary(runner.REQUIRED_COVERAGE)
     result = run(3)
     for seed in range(100):
         summary.add(result._replace(seed=seed))

@@ -92,7 +92,7 @@ class YjsWorkload(Client):
                     return
                 if actual != expected:
                     self.world.violations.append(f"{node.name}: read {actual!r} from {state[1]}, expected {expected!r}")
-        leader = self.world.leader
+        leader = self.world.cluster_of(PATH).leader
         if leader is not None and leader.process is not None:
             stream = leader.process.streams.expiry.lookup_local(PATH)
             assert isinstance(stream, tuple)

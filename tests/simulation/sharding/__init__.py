@@ -1,0 +1,11 @@
+"""Simulation of two to four shards. Seeds from ``runner.FIRST_SHARDED_SEED`` on run it.
+
+Each shard is a ``Cluster`` with its own observer and fault injector. Its nodes also run the production routing code,
+whose links use ``channels``. Clients send each request to any node.
+
+* ``deployment``: the shards, without clients.
+* ``faults``: faults between shards, and crashes after the steps of a fork.
+* ``pins``: the invariants that span the stores of several shards.
+* ``fork_workload``, ``routing_workload`` and ``backup_workload``: the additional clients.
+* ``world``: the choices of a seed.
+"""
