@@ -58,7 +58,8 @@ class Diagnostics(NamedTuple):
     """The diagnostics collected from a cluster's nodes."""
 
     files: dict[str, Mapping[str, str]]
-    """The diagnostic files of each node, as ``{node: {file name: text}}``."""
+    """The diagnostic files of each node, as ``{node: {file name: text}}``. With several shards, each process of a
+    node has its own entry, such as ``n1-shard-0``."""
     failures: dict[str, str]
     """The error for each address that returned no diagnostics."""
 
@@ -135,7 +136,7 @@ class Admin:
         self._targets = targets
         self._timeout_s = timeout_s
 
-    async def status(self, *, members_only: bool = False) -> StatusResponse:
+    async def status(self, *, members_only: bool = False, shard: int | None = None) -> StatusResponse:
         """Return the cluster's leader and members, with the status of each member.
 
         A node that cannot confirm its state with the leader may be partitioned or removed. Its response is returned
@@ -143,14 +144,16 @@ class Admin:
 
         Args:
             members_only: Return only the membership, without querying each member for its status.
+            shard: Report only this shard.
 
         Returns:
-            The status. If ``leader_confirmed`` is false, it may be stale.
+            The status. If ``leader_confirmed`` is false, it may be stale. If it covers several shards, ``shards`` has
+            the leader and the members of each, including the shards that are down.
 
         Raises:
-            AdminError: No target responded within the timeout.
+            AdminError: No target responded within the timeout, or the shard does not exist.
         """
-        failures, request, stale = [], StatusRequest(members_only=members_only), None
+        failures, request, stale = [], StatusRequest(members_only=members_only, shard=shard), list[StatusResponse]()
         try:
             async with asyncio.timeout(self._timeout_s):
                 for target in self._targets:
@@ -160,15 +163,16 @@ class Admin:
                             response = await status(request, timeout=STATUS_TIMEOUT_S, metadata=self._metadata())
                     except (grpc.aio.AioRpcError, OSError) as error:
                         _raise_if_unauthorized(error)
+                        _raise_if_invalid(error)
                         failures.append(f"{target}: {_describe_error(error)}")
                         continue
                     if response.leader_confirmed:
                         return response
-                    stale = stale or response
+                    stale.append(response)
         except TimeoutError:
             failures.append(f"timed out after {self._timeout_s:g} s")
-        if stale is not None:
-            return stale
+        if stale:
+            return max(stale, key=lambda response: sum(each.leader_confirmed for each in response.shards))
         raise _unreachable_error(failures)
 
     async def usage(self) -> list[OwnerUsage]:
@@ -252,7 +256,8 @@ class Admin:
         ambiguous failure.
 
         Args:
-            request: The change: ``join``, ``add``, ``promote``, ``remove``, ``update`` or ``transfer``.
+            request: The change: ``join``, ``add``, ``promote``, ``remove``, ``update`` or ``transfer``. With
+                several shards, it must name the ``shard``.
 
         Returns:
             The response, with the membership after the change.
@@ -311,11 +316,11 @@ class Admin:
             raise _unreachable_error([f"{target}: {reason}" for target, reason in sorted(diagnostics.failures.items())])
         return diagnostics
 
-    async def wait_for_leader(self) -> StatusResponse:
-        """Wait until the cluster has a confirmed leader.
+    async def wait_for_leader(self, shard: int | None = None) -> StatusResponse:
+        """Wait until ``shard``, or by default every shard, has a confirmed leader.
 
         Returns:
-            The cluster status, with ``leader`` and ``leader_confirmed`` set.
+            The status; see :meth:`status`.
 
         Raises:
             AdminError: No target responded, or no leader was elected within the timeout.
@@ -323,8 +328,8 @@ class Admin:
         try:
             async with asyncio.timeout(self._timeout_s):
                 while True:
-                    response = await self.status()
-                    if response.leader_confirmed and response.leader:
+                    response = await self.status(shard=shard)
+                    if all(each.leader_confirmed and each.leader for each in response.shards or [response]):
                         return response
                     await asyncio.sleep(RETRY_INTERVAL_S)
         except TimeoutError:
@@ -342,8 +347,7 @@ class Admin:
                 return await AdminStub(channel).ChangeMembership(request, timeout=timeout_s, metadata=self._metadata())
         except grpc.aio.AioRpcError as error:
             _raise_if_unauthorized(error)
-            if error.code() is grpc.StatusCode.INVALID_ARGUMENT:
-                raise AdminError(f"invalid request: {error.details()}") from error
+            _raise_if_invalid(error)
             if error.code() in (grpc.StatusCode.UNIMPLEMENTED, grpc.StatusCode.RESOURCE_EXHAUSTED):
                 return _describe_error(error)
             if was_not_sent(error):
@@ -382,7 +386,7 @@ class Admin:
                         await StreamsStub(channel).WatchTopology(TopologyRequest(), metadata=self._metadata()).read()
                     )
                     if isinstance(first, TopologyResponse):
-                        name, others = first.node, [node.target for node in first.nodes if node.name != first.node]
+                        name, others = _describe_process(first)
                 except grpc.aio.AioRpcError:
                     pass  # The node has not joined a cluster yet. Its diagnostics show what it is waiting for.
                 response = await AdminStub(channel).Diagnose(DiagnoseRequest(), metadata=self._metadata())
@@ -400,6 +404,18 @@ def _raise_if_unauthorized(error: Exception) -> None:
     if isinstance(error, grpc.aio.AioRpcError) and error.code() in auth_codes:
         hint = "Next step: pass an admin token with --token; create one with durable-streams token mint --allow admin"
         raise AdminError(f"{error.details()}. {hint}") from None
+
+
+def _raise_if_invalid(error: Exception) -> None:
+    if isinstance(error, grpc.aio.AioRpcError) and error.code() is grpc.StatusCode.INVALID_ARGUMENT:
+        raise AdminError(f"invalid request: {error.details()}") from error
+
+
+def _describe_process(topology: TopologyResponse) -> tuple[str, list[str]]:
+    """Return a unique name for the process that sent ``topology``, and the addresses of the other processes."""
+    others = [node.target for node in topology.nodes if node.name != topology.node]
+    others += [node.target for shard in topology.shards if shard.number != topology.shard for node in shard.nodes]
+    return f"{topology.node}-shard-{topology.shard}" if topology.shards else topology.node, others
 
 
 def _check_change_result(response: MemberChangeResponse) -> MemberChangeResponse:

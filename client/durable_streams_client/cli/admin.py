@@ -16,10 +16,12 @@ from durable_streams_client.cli import admin_output, argtypes, backup, common
 from durable_streams_client.cli.output import printable
 from durable_streams_client.cli.parser import CommandParser
 from durable_streams_client.errors import AdminError
+from durable_streams_proto.slots import MAX_SHARDS
 from durable_streams_proto.v1.peer_pb2 import Member, MemberChangeRequest, MemberChangeResponse
 
 _EPILOG = """\
-Any node accepts these commands on its --grpc address, and forwards changes to the leader.
+Any node accepts these commands on its --grpc address, and forwards changes to the leader. If the cluster has several
+shards, status and members show all of them, and a change needs --shard.
 
 examples:
   durable-streams admin status
@@ -36,7 +38,8 @@ exit codes: 0 success, 1 rejected, unreachable or outcome unknown, 2 usage error
 _STATUS = """\
 Show the leader and, for each member: readiness, term, first and last log index, committed and applied index, disk
 space, and LAG, the number of committed entries that the member is not known to have stored. The contacted node waits
-up to two seconds for the others. The exit code is 0 even if members are down.
+up to two seconds for the others. The exit code is 0 even if members are down. With several shards, it is 1 if a shard
+has no confirmed leader.
 """
 _MEMBERS = "List the voters and learners. A learner receives the log but does not count towards a quorum."
 _ADD = """\
@@ -60,6 +63,7 @@ log lines, tasks and platform. This also works without a leader.
 _TRANSFER = (
     "Transfer leadership to NODE, or to the most up-to-date voter. Requests are delayed briefly but do not fail."
 )
+_SHARD_HELP = "the shard to change; required if the cluster has several"
 
 _Action = Callable[[argparse.Namespace], Coroutine[None, None, str]]
 
@@ -74,10 +78,15 @@ def configure(parser: CommandParser) -> None:
         _add_options(child)
         return child
 
-    add_action("status", "show the status of the cluster and its members", _STATUS)
-    add_action("members", "list the members", _MEMBERS)
+    def add_shard_action(name: str, summary: str, description: str, shard_help: str = _SHARD_HELP) -> CommandParser:
+        child = add_action(name, summary, description)
+        child.add_argument("--shard", metavar="NUMBER", type=_parse_shard, help=shard_help)
+        return child
+
+    add_shard_action("status", "show the status of the cluster and its members", _STATUS, "show only this shard")
+    add_shard_action("members", "list the members", _MEMBERS, "list only the members of this shard")
     add_action("usage", "show storage use per owner", _USAGE)
-    add = add_action("add", "add a member", _ADD)
+    add = add_shard_action("add", "add a member", _ADD)
     add.add_argument(
         "member", metavar="NODE=HOST:PEERPORT", type=_parse_member, help="the node's name and peer address"
     )
@@ -85,9 +94,13 @@ def configure(parser: CommandParser) -> None:
     add_action("doctor", "write a support bundle", _DOCTOR).add_argument(
         "--file", metavar="FILE", help="a new file (default durable-streams-doctor-TIME.tar.gz), or - for stdout"
     )
-    add_action("promote", "promote a learner to voter", _PROMOTE).add_argument("node", metavar="NODE", help="a learner")
-    add_action("remove", "remove a member permanently", _REMOVE).add_argument("node", metavar="NODE", help="a member")
-    add_action("transfer", "transfer leadership", _TRANSFER).add_argument(
+    add_shard_action("promote", "promote a learner to voter", _PROMOTE).add_argument(
+        "node", metavar="NODE", help="a learner"
+    )
+    add_shard_action("remove", "remove a member permanently", _REMOVE).add_argument(
+        "node", metavar="NODE", help="a member"
+    )
+    add_shard_action("transfer", "transfer leadership", _TRANSFER).add_argument(
         "node", metavar="NODE", nargs="?", help="a voter (default: the most up-to-date one)"
     )
     _configure_backup(parser.add_command("backup", "create, list and verify backups"))
@@ -135,6 +148,12 @@ def _parse_member(text: str) -> tuple[str, str]:
     return node, argtypes.address(address, "of the node's peer listener")
 
 
+def _parse_shard(text: str) -> int:
+    if not (text.isascii() and text.isdigit() and int(text) < MAX_SHARDS):
+        raise argparse.ArgumentTypeError(f"{text!r} is not a shard number from 0 to {MAX_SHARDS - 1}")
+    return int(text)
+
+
 def _handle(action: _Action, parser: CommandParser, argv: list[str], environ: Mapping[str, str]) -> int:
     # Silence gRPC's C core, which logs to standard error. This must be set before the first channel opens.
     os.environ.setdefault("GRPC_VERBOSITY", "NONE")
@@ -158,45 +177,57 @@ async def _execute(action: str, options: argparse.Namespace) -> str:
     admin, as_json = Admin(options.target, options.timeout, options.token, options.tls), options.output == "json"
     match action:
         case "status":
-            response = await admin.status()
-            return admin_output.status_json(response) if as_json else admin_output.status_text(response)
+            return await _status(admin, options.shard, as_json=as_json)
         case "members":
-            response = await admin.status(members_only=True)
+            response = await admin.status(members_only=True, shard=options.shard)
             return admin_output.members_json(response) if as_json else admin_output.members_text(response)
         case "usage":
             owners = await admin.usage()
             return admin_output.usage_json(owners) if as_json else admin_output.usage_text(owners)
         case "transfer":
-            return await _transfer(admin, options.node, as_json=as_json)
+            return await _transfer(admin, options.node, options.shard, as_json=as_json)
         case "doctor":
             return await _doctor(admin, options.file, as_json=as_json)
         case "add":
             node, address = options.member
             member = Member(node=node, address=address, auto_promote=not options.learner)
-            result = await admin.change_membership(MemberChangeRequest(join=member))
+            result = await admin.change_membership(MemberChangeRequest(join=member, shard=options.shard))
         case "promote":
             node = options.node
-            result = await admin.change_membership(MemberChangeRequest(promote=node))
+            result = await admin.change_membership(MemberChangeRequest(promote=node, shard=options.shard))
         case "remove":
             node = options.node
-            result = await admin.change_membership(MemberChangeRequest(remove=node))
+            result = await admin.change_membership(MemberChangeRequest(remove=node, shard=options.shard))
         case other:
             raise AssertionError(other)
     return (
         admin_output.change_json(result)
         if as_json
-        else f"{printable(result.message) or _describe_member(node, result)}\n"
+        else f"{printable(result.message) or _describe_member(node, options.shard, result)}\n"
     )
 
 
-async def _transfer(admin: Admin, transferee: str | None, *, as_json: bool) -> str:
-    await admin.change_membership(MemberChangeRequest(transfer=transferee or ""))
-    status = await admin.wait_for_leader()
+async def _status(admin: Admin, shard: int | None, *, as_json: bool) -> str:
+    response = await admin.status(shard=shard)
+    text = admin_output.status_json(response) if as_json else admin_output.status_text(response)
+    shards = [each for each in response.shards or [response] if each.HasField("shard")]
+    if unavailable := [f"shard {each.shard}" for each in shards if not each.leader_confirmed]:
+        sys.stdout.write(text)
+        sys.stdout.flush()
+        raise AdminError(f"no confirmed leader: {', '.join(unavailable)}. Next step: start the unreachable members")
+    return text
+
+
+async def _transfer(admin: Admin, transferee: str | None, shard: int | None, *, as_json: bool) -> str:
+    await admin.change_membership(MemberChangeRequest(transfer=transferee or "", shard=shard))
+    status = await admin.wait_for_leader(shard)
     if transferee not in (None, status.leader):
         raise AdminError(
             f"the leader in term {status.term} is {status.leader}, not {transferee}. Next step: retry the transfer"
         )
-    return admin_output.leader_json(status) if as_json else f"{status.leader} is the leader in term {status.term}\n"
+    if as_json:
+        return admin_output.leader_json(status)
+    return f"{status.leader} is the leader{'' if shard is None else f' of shard {shard}'} in term {status.term}\n"
 
 
 async def _doctor(admin: Admin, path: str | None, *, as_json: bool) -> str:
@@ -249,13 +280,16 @@ def _sanitize_name(name: str) -> str:
     return sanitized.lstrip(".") or "_"
 
 
-def _describe_member(node: str, response: MemberChangeResponse) -> str:
+def _describe_member(node: str, shard: int | None, response: MemberChangeResponse) -> str:
     """Describe the member's state after the change."""
     member = next((candidate for candidate in response.members if candidate.node == node), None)
+    if member is None and shard is not None:
+        return f"{node} was removed from shard {shard}. You can stop that shard's process on {node} and delete its data"
     if member is None:
         return f"{node} was removed from the cluster. You can stop its process and delete its data directory"
     if member.voter:
         return f"{node} is a voter"
     if member.auto_promote:
         return f"{node} is a learner and will be promoted when it has caught up: see durable-streams admin status"
-    return f"{node} is a learner. To promote it, run: durable-streams admin promote {node}"
+    option = "" if shard is None else f" --shard {shard}"
+    return f"{node} is a learner. To promote it, run: durable-streams admin promote {node}{option}"

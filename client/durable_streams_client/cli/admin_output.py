@@ -1,7 +1,7 @@
 """Tables and JSON documents for the output of the ``admin`` commands."""
 
 import json
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 
 from durable_streams_client.cli.output import format_table_lines, printable
 from durable_streams_proto.v1.admin_pb2 import MemberStatus, OwnerUsage, StatusResponse
@@ -25,27 +25,23 @@ _BUNDLE_NOTICE = (
 
 def status_text(response: StatusResponse) -> str:
     """Return a header, a row for each member, and a note for each member that is unreachable or not ready."""
-    reachable = sum(row.reachable for row in response.members)
-    leadership = (
-        f"leader {response.leader} in term {response.term}" if response.leader else f"no leader in term {response.term}"
-    )
-    lines = [f"cluster {response.cluster}, {leadership}; {reachable} of {len(response.members)} members reachable", ""]
     header = "NODE MEMBER ROLE STATE ADDRESS TERM FIRST LAST COMMITTED APPLIED LAG DISK VERSION"
-    lines += format_table_lines([header.split(" "), *map(_status_row, response.members)])
-    notes = [] if response.leader_confirmed else [_STALE_NOTICE]
-    for row in response.members:
-        if not row.reachable:
-            notes.append(f"{row.member.node} is unreachable: {row.error}")
-        notes += [f"{row.member.node} is not ready: {reason}" for reason in row.report.not_ready]
-    return "\n".join([*lines, *([""] if notes else []), *map(printable, notes)]) + "\n"
+    notes = []
+    for group in _groups(response):
+        notes += _group_notes(group)
+        for row in group.members:
+            name = f"{row.member.node} of shard {group.shard}" if group.HasField("shard") else row.member.node
+            if not row.reachable:
+                notes.append(f"{name} is unreachable: {row.error}")
+            notes += [f"{name} is not ready: {reason}" for reason in row.report.not_ready]
+    table = _member_table(response, header.split(" "), _status_row)
+    return _join_sections(*_status_summary(response), table, [*map(printable, notes)])
 
 
 def members_text(response: StatusResponse) -> str:
     """Return a row for each member."""
-    members = [row.member for row in response.members]
-    rows = [(member.node, _member_type(member), member.address, str(member.instance_id)) for member in members]
-    notes = [] if response.leader_confirmed else ["", _STALE_NOTICE]
-    return "\n".join([*format_table_lines([("NODE", "MEMBER", "ADDRESS", "INSTANCE ID"), *rows]), *notes]) + "\n"
+    table = _member_table(response, ("NODE", "MEMBER", "ADDRESS", "INSTANCE ID"), _membership_row)
+    return _join_sections(table, [printable(note) for group in _groups(response) for note in _group_notes(group)])
 
 
 def usage_text(owners: Sequence[OwnerUsage]) -> str:
@@ -61,6 +57,74 @@ def doctor_text(files: Mapping[str, Iterable[str]], failures: Mapping[str, str],
     lines = [f"{node}: {', '.join(sorted(texts))}" for node, texts in sorted(files.items())]
     lines += [f"{target} is unreachable: {reason}" for target, reason in sorted(failures.items())]
     return "".join(f"{printable(line)}\n" for line in [*lines, f"written: {file}", _BUNDLE_NOTICE])
+
+
+def _groups(response: StatusResponse) -> Sequence[StatusResponse]:
+    """Return the status of each Raft group in a response."""
+    return response.shards or [response]
+
+
+def _is_sharded(response: StatusResponse) -> bool:
+    return _groups(response)[0].HasField("shard")
+
+
+def _join_sections(*sections: Sequence[str]) -> str:
+    return "\n".join("".join(f"{line}\n" for line in section) for section in sections if section)
+
+
+def _status_summary(response: StatusResponse) -> list[Sequence[str]]:
+    if not _is_sharded(response):
+        leader = f"leader {response.leader}" if response.leader else "no leader"
+        members = f"{_count_reachable(response)} members reachable"
+        return [[f"cluster {response.cluster}, {leader} in term {response.term}; {members}"]]
+    header = ("SHARD", "STATE", "LEADER", "TERM", "REACHABLE", "STREAMS", "CLUSTER")
+    table = format_table_lines([header, *map(_shard_row, _groups(response))])
+    if not response.shards:
+        return [table]
+    available = sum(shard.leader_confirmed for shard in response.shards)
+    return [[f"cluster {response.cluster or '-'}; {available} of {len(response.shards)} shards available"], table]
+
+
+def _shard_row(shard: StatusResponse) -> Sequence[str]:
+    leader, streams = shard.leader or "-", _count_streams(shard)
+    counts = (str(shard.term or "-"), _count_reachable(shard), "-" if streams is None else str(streams))
+    return str(shard.shard), _shard_state(shard), leader, *counts, shard.cluster or "-"
+
+
+def _shard_state(shard: StatusResponse) -> str:
+    if not shard.leader_confirmed:
+        return "unavailable"
+    return "healthy" if all(_state(row) == "ready" for row in shard.members) else "degraded"
+
+
+def _count_reachable(group: StatusResponse) -> str:
+    return f"{sum(row.reachable for row in group.members)} of {len(group.members)}"
+
+
+def _count_streams(shard: StatusResponse) -> int | None:
+    """Return the number of streams according to the most up-to-date member, or None if no member responded."""
+    reports = [row.report for row in shard.members if row.reachable]
+    return max(reports, key=lambda report: report.applied_index).streams if reports else None
+
+
+def _group_notes(group: StatusResponse) -> list[str]:
+    if group.leader_confirmed:
+        return []
+    return [group.error or (f"shard {group.shard}: {_STALE_NOTICE}" if group.HasField("shard") else _STALE_NOTICE)]
+
+
+def _member_table(
+    response: StatusResponse, header: Sequence[str], cells: Callable[[MemberStatus], Sequence[str]]
+) -> Sequence[str]:
+    """Return a table of the members of all groups. It has a SHARD column only if the cluster has several shards."""
+    rows = [(str(group.shard), *cells(row)) for group in _groups(response) for row in group.members]
+    first_column = 0 if _is_sharded(response) else 1
+    return format_table_lines([row[first_column:] for row in [("SHARD", *header), *rows]])
+
+
+def _membership_row(row: MemberStatus) -> Sequence[str]:
+    member = row.member
+    return member.node, _member_type(member), member.address, str(member.instance_id)
 
 
 def _status_row(row: MemberStatus) -> Sequence[str]:
@@ -111,14 +175,24 @@ def _state(row: MemberStatus) -> str:
 
 def status_json(response: StatusResponse) -> str:
     """Return the full status. The fields of an unreachable member are null."""
-    members = [_member_fields(row.member) | _status_fields(row) for row in response.members]
-    return _json(_cluster_fields(response) | {"members": members})
+
+    def describe(group: StatusResponse) -> dict[str, object]:
+        fields = _cluster_fields(group)
+        if group.HasField("shard"):
+            fields |= {"state": _shard_state(group), "streams": _count_streams(group)}
+        return fields | {"members": [_member_fields(row.member) | _status_fields(row) for row in group.members]}
+
+    return _groups_json(response, describe)
 
 
 def members_json(response: StatusResponse) -> str:
     """Return the membership."""
-    summary = {"cluster": response.cluster, "leader_confirmed": response.leader_confirmed}
-    return _json(summary | _members_field(row.member for row in response.members))
+
+    def describe(group: StatusResponse) -> dict[str, object]:
+        summary = {"cluster": group.cluster, "leader_confirmed": group.leader_confirmed}
+        return summary | _members_field(row.member for row in group.members)
+
+    return _groups_json(response, describe)
 
 
 def change_json(response: MemberChangeResponse) -> str:
@@ -134,13 +208,24 @@ def usage_json(owners: Sequence[OwnerUsage]) -> str:
 
 def leader_json(response: StatusResponse) -> str:
     """Return the leader and its term."""
-    return _json(_cluster_fields(response))
+    return _groups_json(response, _cluster_fields)
 
 
 def doctor_json(files: Mapping[str, Iterable[str]], failures: Mapping[str, str], file: str) -> str:
     """Return the path of a support bundle, the files that it holds for each node, and the unreachable addresses."""
     nodes = {node: sorted(texts) for node, texts in sorted(files.items())}
     return _json({"file": file, "nodes": nodes, "unreachable": dict(sorted(failures.items()))})
+
+
+def _groups_json(response: StatusResponse, describe: Callable[[StatusResponse], dict[str, object]]) -> str:
+    """Return the description of one Raft group, or a document that lists those of all shards."""
+    groups = [
+        ({"shard": group.shard, "error": group.error or None} if group.HasField("shard") else {}) | describe(group)
+        for group in _groups(response)
+    ]
+    if not response.shards:
+        return _json(groups[0])
+    return _json({"cluster": response.cluster, "leader_confirmed": response.leader_confirmed, "shards": groups})
 
 
 def _cluster_fields(response: StatusResponse) -> dict[str, object]:

@@ -3,6 +3,7 @@
 Modules:
     service: The implementation of the Admin API.
     status: Node and cluster status.
+    shards: Status and membership changes for any shard, from any node.
     usage: The storage usage of each owner, summed over all shards.
     traffic: Samples of the traffic counters, which are part of the status.
     checkpoint: Streams a store checkpoint for a backup.

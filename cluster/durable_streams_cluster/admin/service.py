@@ -6,7 +6,7 @@ from dataclasses import dataclass
 from msgspec.structs import replace
 
 from durable_streams_cluster.admin.checkpoint import CheckpointService, ReadFn, SendFn
-from durable_streams_cluster.admin.status import StatusReporter
+from durable_streams_cluster.admin.shards import ShardAdmin
 from durable_streams_cluster.admin.usage import UsageLister
 from durable_streams_cluster.common.errors import Unavailable
 from durable_streams_cluster.common.write_once import WriteOnce
@@ -22,7 +22,7 @@ from durable_streams_proto.v1.peer_pb2 import MemberChangeRequest, MemberChangeR
 class AdminBackend:
     """The services behind the Admin API, available once the node has joined a cluster."""
 
-    status: StatusReporter
+    shards: ShardAdmin
     usage: UsageLister
     checkpoints: CheckpointService | None
     """None if the node does not support backups."""
@@ -51,12 +51,18 @@ class AdminService:
         self._standalone_reason = standalone_reason
         self._diagnostics = diagnostics
 
-    async def status(self, *, members_only: bool) -> StatusResponse:
-        """Return the members and, unless ``members_only``, the status of each."""
-        return await self._joined.status.cluster_status(members_only=members_only)
+    async def status(self, *, members_only: bool, shard: int | None = None) -> StatusResponse:
+        """Return the members of one shard or of all and, unless ``members_only``, the status of each."""
+        return await self._joined.shards.status(members_only=members_only, shard=shard)
 
     async def change_membership(self, request: MemberChangeRequest) -> MemberChangeResponse:
-        """Execute a membership change."""
+        """Execute a membership change on the shard that the request names."""
+        if self._backend.value is None:
+            return await self.change_local_membership(request)  # It reports why the node cannot change anything yet.
+        return await self._backend.value.shards.change_membership(request)
+
+    async def change_local_membership(self, request: MemberChangeRequest) -> MemberChangeResponse:
+        """Execute a membership change on this node's shard."""
         if self._peers is None:
             return _rejection(self._standalone_reason)
         if self._backend.value is None:

@@ -1,8 +1,9 @@
 """Node and cluster status for the Admin API."""
 
 import asyncio
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass
+from functools import partial
 from typing import NamedTuple
 
 from durable_streams_cluster.common.errors import ClusterError
@@ -41,6 +42,28 @@ class _Round:
     response: StatusResponse | None = None
 
 
+class SharedRounds:
+    """A serializer of rounds of status queries, because each round opens a connection to every member.
+
+    Requests that arrive during a round share the next round. A request therefore waits for at most two rounds, however
+    many clients poll, and never gets a status from before its arrival.
+    """
+
+    def __init__(self, collect: Callable[[], Awaitable[StatusResponse]]) -> None:
+        self._collect = collect
+        self._lock = asyncio.Lock()
+        self._next_round = _Round()
+
+    async def next_result(self) -> StatusResponse:
+        """Return the result of a round that starts after this call. The caller must not modify it."""
+        shared = self._next_round
+        async with self._lock:
+            if shared.response is None:
+                self._next_round = _Round()
+                shared.response = await self._collect()
+            return shared.response
+
+
 class StatusReporter:
     """Source of the status of this node and, through peer RPCs, of the other members."""
 
@@ -59,9 +82,12 @@ class StatusReporter:
         self._readiness = readiness
         self._traffic = traffic
         self._rpc = rpc
-        self._lock = asyncio.Lock()
-        """Serializes the rounds of queries, because each one opens a connection to every member."""
-        self._next_round = _Round()
+        self._rounds = SharedRounds(partial(self._collect, members_only=False))
+
+    @property
+    def node(self) -> str:
+        """The name of this node."""
+        return self._stored_identity.node
 
     def local_status(self) -> NodeStatusResponse:
         """Return this node's status without contacting other nodes."""
@@ -82,6 +108,7 @@ class StatusReporter:
             not_ready=readiness.not_ready,
             draining=readiness.draining,
             traffic=self._traffic(),
+            streams=self._driver.replica.store.committed.group_state().streams,
             followers=[
                 FollowerProgress(node=node, match_index=progress.match) for node, progress in status.followers.items()
             ]
@@ -90,32 +117,29 @@ class StatusReporter:
         )
 
     async def cluster_status(self, *, members_only: bool) -> StatusResponse:
-        """Return the members and, unless ``members_only``, the status of each.
+        """Return the members of this node's Raft group and, unless ``members_only``, the status of each."""
+        return await (self._collect(members_only=True) if members_only else self._rounds.next_result())
 
-        Requests that arrive during a round of queries share the next round. A request therefore waits for at most two
-        rounds, however many clients poll, and never gets a status from before its arrival.
-        """
-        if members_only:
-            return await self._collect(members_only=True)
-        shared = self._next_round
-        async with self._lock:
-            if shared.response is None:
-                self._next_round = _Round()
-                shared.response = await self._collect(members_only=False)
-            return shared.response
+    async def query_members(self, cluster: str, members: Sequence[Member]) -> StatusResponse:
+        """Query the given members of a Raft group, and return their status with the leader and term that they know."""
+        rows = await asyncio.gather(*(self._member_status(cluster, member) for member in members))
+        return self._summarize(cluster, rows)
 
     async def _collect(self, *, members_only: bool) -> StatusResponse:
-        identity = self._stored_identity
-        response = StatusResponse(
-            cluster=identity.cluster, node=identity.node, leader_confirmed=await self._confirm_with_leader()
-        )
+        cluster, is_confirmed = self._stored_identity.cluster, await self._confirm_with_leader()
         members = self._driver.status().membership.members
         if members_only:
-            response.members.extend(MemberStatus(member=member) for member in members_to_wire(members))
+            response = self._summarize(cluster, [MemberStatus(member=member) for member in members_to_wire(members)])
         else:
-            response.members.extend(await asyncio.gather(*map(self._member_status, members)))
-        reports = [self.local_status(), *(row.report for row in response.members if row.reachable)]
-        response.term = max(report.term for report in reports)
+            response = await self.query_members(cluster, members)
+        response.leader_confirmed = is_confirmed
+        return response
+
+    def _summarize(self, cluster: str, rows: Sequence[MemberStatus]) -> StatusResponse:
+        response = StatusResponse(cluster=cluster, node=self.node, members=rows)
+        reports = [self.local_status()] if cluster == self._stored_identity.cluster else []
+        reports += [row.report for row in rows if row.reachable]
+        response.term = max((report.term for report in reports), default=0)
         latest_term_reports = [report for report in reports if report.term == response.term]
         response.leader = next((report.leader for report in latest_term_reports if report.leader), "")
         _set_lag(
@@ -132,10 +156,10 @@ class StatusReporter:
             return False
         return True
 
-    async def _member_status(self, member: Member) -> MemberStatus:
+    async def _member_status(self, cluster: str, member: Member) -> MemberStatus:
         row = MemberStatus(member=members_to_wire([member])[0])
         try:
-            report = await self._fetch_status(member)
+            report = await self._fetch_status(cluster, member)
         except ConnectionError as error:
             row.error = str(error)
         else:
@@ -143,10 +167,10 @@ class StatusReporter:
             row.report.CopyFrom(report)
         return row
 
-    async def _fetch_status(self, member: Member) -> NodeStatusResponse:
-        if member.node == self._stored_identity.node or self._rpc is None:
+    async def _fetch_status(self, cluster: str, member: Member) -> NodeStatusResponse:
+        if (cluster, member.node) == (self._stored_identity.cluster, self.node) or self._rpc is None:
             return self.local_status()
-        report = await self._rpc.get_status(member.address, self._stored_identity.cluster)
+        report = await self._rpc.get_status(member.address, cluster)
         if report.node != member.node or member.instance_id not in (0, report.instance_id):
             raise ConnectionError(
                 f"{member.address}: unexpected node {report.node} with instance ID {report.instance_id} responded"

@@ -84,6 +84,7 @@ class Admission:
     leader. Otherwise the leader checks them against its own disk.
 
     Attributes:
+        admitted_writes: Number of writes admitted so far.
         pending_writes: Number of admitted, unresolved writes.
         inflight_bytes: Their total size.
         is_stalled: Whether the store currently rejects writes.
@@ -93,6 +94,7 @@ class Admission:
         self._limits = limits
         self._space = space
         self._replica = replica
+        self.admitted_writes = 0
         self.pending_writes = 0
         self.inflight_bytes = 0
         self.is_stalled = False
@@ -127,6 +129,7 @@ class Admission:
             raise StorageFull(DISK_FULL_MESSAGE)
         self.inflight_bytes += size
         self.pending_writes += 1
+        self.admitted_writes += 1
         return admitted
 
     def admit_forwarded(self, command: Command, size: int) -> Command | RejectReason:

@@ -68,6 +68,8 @@ class DriverCollector:
             or (replica.is_leader and core.clock_skew.is_untrusted(core.membership.voters, *driver.clock.now())),
             follower_disk_full=not replica.is_leader and core.disk_pressure is DiskPressure.FULL,
         )
+        proposals_help = "Writes that this node proposed to its own shard, including routed and internal ones."
+        yield counter("proposals", proposals_help, driver.admission.admitted_writes)
         state = replica.store.committed.group_state()
         counts = {"user": state.streams, "internal": state.internal_streams}
         streams_help = "Streams on this replica. Internal ones hold Yjs documents, subscriptions and proxied responses."

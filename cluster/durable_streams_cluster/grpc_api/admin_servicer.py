@@ -28,7 +28,7 @@ T = TypeVar("T")
 class AdminOperations(Protocol):
     """The operations of the Admin API, implemented by ``AdminService``."""
 
-    async def status(self, *, members_only: bool) -> StatusResponse:
+    async def status(self, *, members_only: bool, shard: int | None = None) -> StatusResponse:
         """Return the members' status in bounded time. Raises Unavailable before the node has joined a cluster."""
         ...
 
@@ -62,7 +62,10 @@ class _AdminServicer(AdminServicer):
         self._runner = runner
 
     async def Status(self, request: StatusRequest, context: Context) -> StatusResponse:  # noqa: N802
-        return await self._run("Status", context, lambda: self._operations.status(members_only=request.members_only))
+        members_only, shard = request.members_only, request.shard if request.HasField("shard") else None
+        return await self._run(
+            "Status", context, lambda: self._operations.status(members_only=members_only, shard=shard)
+        )
 
     async def ChangeMembership(self, request: MemberChangeRequest, context: Context) -> MemberChangeResponse:  # noqa: N802
         async def change() -> MemberChangeResponse:

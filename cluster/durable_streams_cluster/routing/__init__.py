@@ -8,6 +8,7 @@ Modules:
     read_coalescer: The sharing of identical concurrent reads.
     tailer, tail_cache: One live read per stream, shared by all local readers.
     calls: Calls between shards.
+    metrics: The metrics of the shard clients.
     client_link, link_server: The two ends of a link.
     endpoint: Batching, flow control and liveness detection, which both ends share.
     messages: The messages of the link protocol.

@@ -47,6 +47,7 @@ class ShardClient:
 
     Attributes:
         tailers: The live reads, one for each watched stream.
+        routed_reads: The number of reads, ``head`` requests and listings that needed the shard.
     """
 
     def __init__(
@@ -90,6 +91,7 @@ class ShardClient:
         self._link_changed = asyncio.Event()
         self._timer: asyncio.TimerHandle | None = None
         self._is_closed = False
+        self.routed_reads = 0
 
     def start(self) -> None:
         """Connect to the shard, and stay connected until ``aclose``. This method is idempotent."""
@@ -135,6 +137,11 @@ class ShardClient:
     def pending_writes(self) -> int:
         """The number of writes that are queued or in flight."""
         return len(self._writes)
+
+    @property
+    def routed_writes(self) -> int:
+        """The number of writes so far."""
+        return self._writes.submitted
 
     # ---------------------------------------------------------------------------------------------------------- writes
 
@@ -211,6 +218,7 @@ class ShardClient:
 
     async def _query(self, build: Callable[[int], Request], arrived_s: float) -> Any:
         """Return the result of a request that has no effect, repeating it whenever the link changes."""
+        self.routed_reads += 1
         while True:
             link = await self._wait_for_link(arrived_s + QUEUE_TIMEOUT_S)
             with suppress(Interrupted):

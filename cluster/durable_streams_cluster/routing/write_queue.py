@@ -75,6 +75,11 @@ class WriteQueue:
     def __len__(self) -> int:
         return len(self._writes)
 
+    @property
+    def submitted(self) -> int:
+        """The number of writes that were submitted so far, including the rejected ones."""
+        return self._last_id
+
     def submit(self, command: WriteCommand) -> WriteFuture:
         """Send a write, or queue it. Raises Overloaded if too many writes or bytes are pending."""
         self._last_id = write_id = self._last_id + 1

@@ -156,6 +156,7 @@ class Node:
         self._readiness = Readiness({"cluster": self._check_cluster})
         self._span_factory = create_span_factory(enabled=config.traces)
         self._metrics = metrics
+        self._metrics.shard = config.shard if config.shards > 1 else None
         self._metrics.register(security.collect_metrics)
         self._gc_monitor = GcPauseMonitor(self._clock.monotonic_ns, self._metrics.gc_pause_seconds)
 

@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Any, Generic, NamedTuple, Protocol, TypeVar
 
 from durable_streams_cluster.admin.checkpoint import CheckpointService
 from durable_streams_cluster.admin.service import AdminBackend, AdminService
+from durable_streams_cluster.admin.shards import ShardAdmin
 from durable_streams_cluster.admin.status import StatusReporter
 from durable_streams_cluster.admin.traffic import TrafficSampler
 from durable_streams_cluster.admin.usage import UsageLister
@@ -290,7 +291,11 @@ class NodeServices(Generic[F]):
             if isinstance(kv, RocksKv):
                 checkpoints = CheckpointService(Path(config.data_dir), kv, driver, stored_identity)
         self.admin_backend = AdminBackend(
-            status=status, usage=UsageLister(driver.group.view, shards), checkpoints=checkpoints
+            shards=ShardAdmin(
+                shards=shards, reporter=status, change_locally=admin.change_local_membership, describe_remote=None
+            ),
+            usage=UsageLister(driver.group.view, shards),
+            checkpoints=checkpoints,
         )
 
         metrics.register(DriverCollector(driver, kv=kv, clock=clock, cluster=stored_identity.cluster).collect)

@@ -199,6 +199,8 @@ class Metrics:
         self.event_loop_lag_seconds = Histogram(LAG_BUCKETS_S)
         self.gc_pause_seconds = Histogram(LAG_BUCKETS_S)
         self._collectors: list[Collector] = []
+        self.shard: int | None = None
+        """The value of the label ``shard`` on every series. Only a node of a cluster with several shards sets it."""
 
     @property
     def append_seconds(self) -> Histogram:
@@ -236,6 +238,13 @@ class Metrics:
 
     def collect(self) -> Iterator[Metric]:
         """Yield the shared counters, then the families of every registered collector."""
+        for family in self._families():
+            if self.shard is not None:
+                label = {"shard": str(self.shard)}
+                family.samples = [sample._replace(labels=sample.labels | label) for sample in family.samples]
+            yield family
+
+    def _families(self) -> Iterator[Metric]:
         yield gauge("build_info", "Server version; always 1.", {__version__: 1}, "version")
         requests = {(method, str(status)): count for (method, status), count in self.http_requests.items()}
         yield counter("http_requests", "Completed HTTP requests.", requests, "method", "status")

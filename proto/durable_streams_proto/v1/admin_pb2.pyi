@@ -277,23 +277,33 @@ class StatusRequest(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
     MEMBERS_ONLY_FIELD_NUMBER: _builtins.int
+    SHARD_FIELD_NUMBER: _builtins.int
     members_only: _builtins.bool
     """Returns only the membership, without querying each member for its status."""
+    shard: _builtins.int
+    """Reports only this shard. The default is all shards."""
     def __init__(
         self,
         *,
         members_only: _builtins.bool = ...,
+        shard: _builtins.int | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_shard", b"_shard", "shard", b"shard"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["members_only", b"members_only"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_shard", b"_shard", "members_only", b"members_only", "shard", b"shard"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    def WhichOneof(self, oneof_group: _Never) -> None: ...
+    _WhichOneofReturnType__shard: _TypeAlias = _typing.Literal["shard"]  # noqa: Y015
+    _WhichOneofArgType__shard: _TypeAlias = _typing.Literal["_shard", b"_shard"]  # noqa: Y015
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__shard) -> _WhichOneofReturnType__shard | None: ...
 
 Global___StatusRequest: _TypeAlias = StatusRequest  # noqa: Y015
 
 @_typing.final
 class StatusResponse(_message.Message):
+    """The status of one Raft group, or of all shards. In the latter case, only `shards`, `node`, `cluster` (that of shard 0)
+    and `leader_confirmed` (true if it is for every shard) are set.
+    """
+
     DESCRIPTOR: _descriptor.Descriptor
 
     CLUSTER_FIELD_NUMBER: _builtins.int
@@ -302,6 +312,9 @@ class StatusResponse(_message.Message):
     LEADER_CONFIRMED_FIELD_NUMBER: _builtins.int
     MEMBERS_FIELD_NUMBER: _builtins.int
     NODE_FIELD_NUMBER: _builtins.int
+    SHARD_FIELD_NUMBER: _builtins.int
+    ERROR_FIELD_NUMBER: _builtins.int
+    SHARDS_FIELD_NUMBER: _builtins.int
     cluster: _builtins.str
     """The cluster ID."""
     leader: _builtins.str
@@ -311,8 +324,16 @@ class StatusResponse(_message.Message):
     """Whether the serving node confirmed its state with the leader. If false, `members` may be stale."""
     node: _builtins.str
     """The name of the serving node."""
+    shard: _builtins.int
+    """The shard that this message describes. Unset if the deployment has one shard."""
+    error: _builtins.str
+    """Why the serving node cannot use this shard. If set, `members` are the last known ones, and may be empty."""
     @_builtins.property
     def members(self) -> _containers.RepeatedCompositeFieldContainer[Global___MemberStatus]: ...
+    @_builtins.property
+    def shards(self) -> _containers.RepeatedCompositeFieldContainer[Global___StatusResponse]:
+        """The status of each shard, in order. Empty if the deployment has one shard, or if the request named one."""
+
     def __init__(
         self,
         *,
@@ -322,12 +343,17 @@ class StatusResponse(_message.Message):
         leader_confirmed: _builtins.bool = ...,
         members: _abc.Iterable[Global___MemberStatus] | None = ...,
         node: _builtins.str = ...,
+        shard: _builtins.int | None = ...,
+        error: _builtins.str = ...,
+        shards: _abc.Iterable[Global___StatusResponse] | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_shard", b"_shard", "shard", b"shard"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["cluster", b"cluster", "leader", b"leader", "leader_confirmed", b"leader_confirmed", "members", b"members", "node", b"node", "term", b"term"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_shard", b"_shard", "cluster", b"cluster", "error", b"error", "leader", b"leader", "leader_confirmed", b"leader_confirmed", "members", b"members", "node", b"node", "shard", b"shard", "shards", b"shards", "term", b"term"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    def WhichOneof(self, oneof_group: _Never) -> None: ...
+    _WhichOneofReturnType__shard: _TypeAlias = _typing.Literal["shard"]  # noqa: Y015
+    _WhichOneofArgType__shard: _TypeAlias = _typing.Literal["_shard", b"_shard"]  # noqa: Y015
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__shard) -> _WhichOneofReturnType__shard | None: ...
 
 Global___StatusResponse: _TypeAlias = StatusResponse  # noqa: Y015
 

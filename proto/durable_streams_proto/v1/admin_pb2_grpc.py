@@ -67,6 +67,7 @@ class AdminServicer(object):
 
     def Status(self, request, context):
         """Returns the members and their status. Fails with UNAVAILABLE and the reason if this node has not joined a cluster yet.
+        A shard that is down does not fail the call. Fails with INVALID_ARGUMENT if the requested shard does not exist.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')

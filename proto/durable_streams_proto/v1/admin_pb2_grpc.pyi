@@ -33,7 +33,9 @@ class AdminStub:
     @_typing.overload
     def __new__(cls, channel: _aio.Channel) -> AdminAsyncStub: ...
     Status: _grpc.UnaryUnaryMultiCallable[_admin_pb2.StatusRequest, _admin_pb2.StatusResponse]
-    """Returns the members and their status. Fails with UNAVAILABLE and the reason if this node has not joined a cluster yet."""
+    """Returns the members and their status. Fails with UNAVAILABLE and the reason if this node has not joined a cluster yet.
+    A shard that is down does not fail the call. Fails with INVALID_ARGUMENT if the requested shard does not exist.
+    """
     ChangeMembership: _grpc.UnaryUnaryMultiCallable[_peer_pb2.MemberChangeRequest, _peer_pb2.MemberChangeResponse]
     """Changes the membership or transfers leadership. A `join` may leave instance_id at 0; the serving node then fetches it
     from the joining node. Fails with INVALID_ARGUMENT if the request is malformed.
@@ -54,7 +56,9 @@ class AdminStub:
 class AdminAsyncStub(AdminStub):
     def __init__(self, channel: _aio.Channel) -> None: ...
     Status: _aio.UnaryUnaryMultiCallable[_admin_pb2.StatusRequest, _admin_pb2.StatusResponse]  # type: ignore[assignment]
-    """Returns the members and their status. Fails with UNAVAILABLE and the reason if this node has not joined a cluster yet."""
+    """Returns the members and their status. Fails with UNAVAILABLE and the reason if this node has not joined a cluster yet.
+    A shard that is down does not fail the call. Fails with INVALID_ARGUMENT if the requested shard does not exist.
+    """
     ChangeMembership: _aio.UnaryUnaryMultiCallable[_peer_pb2.MemberChangeRequest, _peer_pb2.MemberChangeResponse]  # type: ignore[assignment]
     """Changes the membership or transfers leadership. A `join` may leave instance_id at 0; the serving node then fetches it
     from the joining node. Fails with INVALID_ARGUMENT if the request is malformed.
@@ -78,7 +82,9 @@ class AdminServicer(metaclass=_abc_1.ABCMeta):
         request: _admin_pb2.StatusRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_admin_pb2.StatusResponse, _abc.Awaitable[_admin_pb2.StatusResponse]]:
-        """Returns the members and their status. Fails with UNAVAILABLE and the reason if this node has not joined a cluster yet."""
+        """Returns the members and their status. Fails with UNAVAILABLE and the reason if this node has not joined a cluster yet.
+        A shard that is down does not fail the call. Fails with INVALID_ARGUMENT if the requested shard does not exist.
+        """
 
     @_abc_1.abstractmethod
     def ChangeMembership(

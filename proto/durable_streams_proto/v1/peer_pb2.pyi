@@ -152,6 +152,7 @@ class MemberChangeRequest(_message.Message):
     REMOVE_FIELD_NUMBER: _builtins.int
     UPDATE_FIELD_NUMBER: _builtins.int
     TRANSFER_FIELD_NUMBER: _builtins.int
+    SHARD_FIELD_NUMBER: _builtins.int
     cluster: _builtins.str
     """The expected cluster ID. Empty matches any cluster, as a joining node does not know the ID yet."""
     forwarded: _builtins.bool
@@ -162,6 +163,8 @@ class MemberChangeRequest(_message.Message):
     """Removes the named member."""
     transfer: _builtins.str
     """Transfers leadership to the named voter. Empty selects the most up-to-date one."""
+    shard: _builtins.int
+    """The shard to change. The Admin service requires it if the deployment has several shards. Peers do not send it."""
     @_builtins.property
     def join(self) -> Global___Member:
         """Adds a node as a learner. Unlike `add`, it replaces an unresponsive member of the same name."""
@@ -185,13 +188,19 @@ class MemberChangeRequest(_message.Message):
         remove: _builtins.str = ...,
         update: Global___MemberUpdate | None = ...,
         transfer: _builtins.str = ...,
+        shard: _builtins.int | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["add", b"add", "change", b"change", "join", b"join", "promote", b"promote", "remove", b"remove", "transfer", b"transfer", "update", b"update"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_shard", b"_shard", "add", b"add", "change", b"change", "join", b"join", "promote", b"promote", "remove", b"remove", "shard", b"shard", "transfer", b"transfer", "update", b"update"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["add", b"add", "change", b"change", "cluster", b"cluster", "forwarded", b"forwarded", "join", b"join", "promote", b"promote", "remove", b"remove", "transfer", b"transfer", "update", b"update"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_shard", b"_shard", "add", b"add", "change", b"change", "cluster", b"cluster", "forwarded", b"forwarded", "join", b"join", "promote", b"promote", "remove", b"remove", "shard", b"shard", "transfer", b"transfer", "update", b"update"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    _WhichOneofReturnType__shard: _TypeAlias = _typing.Literal["shard"]  # noqa: Y015
+    _WhichOneofArgType__shard: _TypeAlias = _typing.Literal["_shard", b"_shard"]  # noqa: Y015
     _WhichOneofReturnType_change: _TypeAlias = _typing.Literal["join", "add", "promote", "remove", "update", "transfer"]  # noqa: Y015
     _WhichOneofArgType_change: _TypeAlias = _typing.Literal["change", b"change"]  # noqa: Y015
+    @_typing.overload
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__shard) -> _WhichOneofReturnType__shard | None: ...
+    @_typing.overload
     def WhichOneof(self, oneof_group: _WhichOneofArgType_change) -> _WhichOneofReturnType_change | None: ...
 
 Global___MemberChangeRequest: _TypeAlias = MemberChangeRequest  # noqa: Y015
@@ -319,6 +328,7 @@ class NodeStatusResponse(_message.Message):
     DRAINING_FIELD_NUMBER: _builtins.int
     FOLLOWERS_FIELD_NUMBER: _builtins.int
     TRAFFIC_FIELD_NUMBER: _builtins.int
+    STREAMS_FIELD_NUMBER: _builtins.int
     node: _builtins.str
     instance_id: _builtins.int
     version: _builtins.str
@@ -337,6 +347,8 @@ class NodeStatusResponse(_message.Message):
     disk_size_bytes: _builtins.int
     draining: _builtins.bool
     """Whether the node is shutting down."""
+    streams: _builtins.int
+    """The number of streams on this replica, without internal ones."""
     @_builtins.property
     def not_ready(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """The failing checks of /readyz, with their explanations. Empty if the node is ready."""
@@ -366,10 +378,11 @@ class NodeStatusResponse(_message.Message):
         draining: _builtins.bool = ...,
         followers: _abc.Iterable[Global___FollowerProgress] | None = ...,
         traffic: Global___Traffic | None = ...,
+        streams: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["traffic", b"traffic"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["applied_index", b"applied_index", "committed_index", b"committed_index", "disk_free_bytes", b"disk_free_bytes", "disk_size_bytes", b"disk_size_bytes", "draining", b"draining", "first_index", b"first_index", "followers", b"followers", "instance_id", b"instance_id", "last_index", b"last_index", "leader", b"leader", "node", b"node", "not_ready", b"not_ready", "role", b"role", "term", b"term", "traffic", b"traffic", "version", b"version"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["applied_index", b"applied_index", "committed_index", b"committed_index", "disk_free_bytes", b"disk_free_bytes", "disk_size_bytes", b"disk_size_bytes", "draining", b"draining", "first_index", b"first_index", "followers", b"followers", "instance_id", b"instance_id", "last_index", b"last_index", "leader", b"leader", "node", b"node", "not_ready", b"not_ready", "role", b"role", "streams", b"streams", "term", b"term", "traffic", b"traffic", "version", b"version"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -60,7 +60,7 @@ def change_membership(endpoint: FakeEndpoint, request: MemberChangeRequest = ADD
     backend.set(object())
     copy = MemberChangeRequest()
     copy.CopyFrom(request)
-    return asyncio.run(admin_service(backend, endpoint).change_membership(copy))
+    return asyncio.run(admin_service(backend, endpoint).change_local_membership(copy))
 
 
 def test_adds_waiting_node_with_its_instance_id_and_notifies_it() -> None:

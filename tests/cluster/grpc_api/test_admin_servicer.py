@@ -24,7 +24,7 @@ class FakeAdmin:
         self.response = StatusResponse(cluster="c-1")
         self.failure: Exception | None = None
 
-    async def status(self, *, members_only: bool) -> StatusResponse:
+    async def status(self, *, members_only: bool, shard: int | None = None) -> StatusResponse:
         self.members_only.append(members_only)
         if self.failure is not None:
             raise self.failure

@@ -79,9 +79,16 @@ async def test_transfer_maps_each_result_to_a_status(change_membership: AsyncMoc
 
 
 @async_test
+async def test_rejects_transfer_of_unknown_shard() -> None:
+    async with mounted() as client:
+        response = await client.post(TRANSFER, json={"shard": 1})
+    assert (response.status_code, response.json()["error"]["field"]) == (400, "shard")
+
+
+@async_test
 async def test_rejects_invalid_transfer(change_membership: AsyncMock) -> None:
     cases = {
-        b'{"shard":1}': "shard",
+        b'{"shard":-1}': "shard",
         b'{"to":"no such name"}': "to",
         b'{"to":""}': "to",
         b'{"node":"n2"}': "body",

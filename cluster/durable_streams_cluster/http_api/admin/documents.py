@@ -8,11 +8,10 @@ from durable_streams_cluster.api.validation import BadRequest
 from durable_streams_cluster.common.text import quote_value, truncate
 from durable_streams_cluster.common.version import __version__
 from durable_streams_cluster.transport.handshake import is_valid_node_name
+from durable_streams_proto.slots import MAX_SHARDS
 from durable_streams_proto.v1.admin_pb2 import MemberStatus, StatusResponse
 from durable_streams_proto.v1.peer_pb2 import LatencyHistogram, NodeStatusResponse, Traffic
 
-SHARD_ID = 0
-"""The ID of the cluster's only shard. A shard is one Raft group."""
 MAX_REQUEST_BYTES = 1024
 MAX_REASON_CHARS = 200
 """Length at which a decoding error is cut off, because it may quote the request."""
@@ -30,7 +29,7 @@ class TransferRequest(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """The body of a transfer. An unknown field is an error, because a misspelled ``to`` would select any voter."""
 
     to: str | None = None
-    shard: int = SHARD_ID
+    shard: int | None = None
 
 
 def decode_transfer(body: bytes) -> TransferRequest:
@@ -43,29 +42,36 @@ def decode_transfer(body: bytes) -> TransferRequest:
         raise BadRequest("body", f"is not a valid request: {truncate(str(error), MAX_REASON_CHARS)}") from None
     if request.to is not None and not is_valid_node_name(request.to):
         raise BadRequest("to", f"must be the name of a voter, not {quote_value(request.to)}")
-    if request.shard != SHARD_ID:
-        raise BadRequest("shard", f"must be {SHARD_ID}, the only shard of this cluster")
+    if request.shard is not None and not 0 <= request.shard < MAX_SHARDS:
+        raise BadRequest("shard", "must be the ID of a shard")
     return request
 
 
 def describe_status(status: StatusResponse, gateway_traffic: Traffic | None) -> Json:
     """Return the cluster status. ``gateway_traffic`` is None unless a gateway serves the request."""
-    shard = {
-        "id": SHARD_ID,
-        "leader": status.leader or None,
-        "term": status.term,
-        "leaderConfirmed": status.leader_confirmed,
-        "members": [_describe_member(row) for row in status.members],
-    }
+    shards = status.shards or [status]
     gateway = None
     if gateway_traffic is not None:
         gateway = {"version": __version__, "traffic": _describe_traffic(gateway_traffic)}
     return {
         "cluster": status.cluster,
         "servedBy": {"kind": "node" if gateway is None else "gateway", "node": status.node},
-        "shards": [shard],
-        "nodes": [_describe_node(row) for row in status.members],
+        "shards": [_describe_shard(shard) for shard in shards],
+        "nodes": [_describe_node(shard.shard, row) for shard in shards for row in shard.members],
         "gateway": gateway,
+    }
+
+
+def _describe_shard(shard: StatusResponse) -> Json:
+    reports = [row.report for row in shard.members if row.reachable]
+    return {
+        "id": shard.shard,
+        "leader": shard.leader or None,
+        "term": shard.term,
+        "leaderConfirmed": shard.leader_confirmed,
+        "error": shard.error or None,
+        "streams": max(reports, key=lambda report: report.applied_index).streams if reports else None,
+        "members": [_describe_member(row) for row in shard.members],
     }
 
 
@@ -86,7 +92,7 @@ def _describe_member(row: MemberStatus) -> Json:
     }
 
 
-def _describe_node(row: MemberStatus) -> Json:
+def _describe_node(shard: int, row: MemberStatus) -> Json:
     report = row.report
     reported = {
         "version": report.version,
@@ -95,6 +101,7 @@ def _describe_node(row: MemberStatus) -> Json:
     }
     return {
         **_describe_reachability(row),
+        "shard": shard,
         **(reported if row.reachable else dict.fromkeys(reported)),
         "notReady": list(report.not_ready),
         "draining": report.draining,

@@ -30,7 +30,7 @@ class ClusterAdmin(Protocol):
         ...
 
     async def change_membership(self, request: MemberChangeRequest) -> MemberChangeResponse:
-        """Change the membership or transfer leadership in bounded time. Raises ClusterError."""
+        """Change the membership or transfer leadership in bounded time. Raises BadRequest or ClusterError."""
         ...
 
 
@@ -61,8 +61,8 @@ def build_admin_routes(
     async def transfer_leadership(request: Request, _target: None, principal: Principal) -> Response:
         _require_json(request)
         transfer = documents.decode_transfer(await host.read_body(request, principal))
-        outcome = await admin.change_membership(MemberChangeRequest(transfer=transfer.to or ""))
-        return _same_origin(_transfer_response(transfer.shard, outcome))
+        outcome = await admin.change_membership(MemberChangeRequest(transfer=transfer.to or "", shard=transfer.shard))
+        return _same_origin(_transfer_response(transfer.shard or 0, outcome))
 
     routes = {
         "admin.status": Route(authorize, get_status),

@@ -59,12 +59,15 @@ _SHARD = record(
         "leader": explain(nullable(STRING), "The leader of the highest term that any member reported."),
         "term": integer(),
         "leaderConfirmed": explain(BOOLEAN, "If false, the leader may have failed and `members` may be stale."),
+        "error": explain(nullable(STRING), "Why the serving node cannot use the shard."),
+        "streams": explain(nullable(integer()), "The number of streams, if a member responded."),
         "members": array(_MEMBER),
     }
 )
 _NODE = record(
     {
         **_REACHABILITY,
+        "shard": explain(integer(), "The ID of the shard that this process serves."),
         "version": nullable(STRING),
         "diskFreeBytes": nullable(integer()),
         "diskSizeBytes": explain(nullable(integer()), "0 for an in-memory node."),
@@ -75,12 +78,12 @@ _NODE = record(
 )
 _STATUS = record(
     {
-        "cluster": explain(STRING, "The cluster ID."),
+        "cluster": explain(STRING, "The cluster ID. With several shards, it is that of shard 0."),
         "servedBy": record(
             {"kind": one_of("node", "gateway"), "node": explain(STRING, "The node that queried the members.")}
         ),
-        "shards": explain(array(_SHARD), "The Raft groups. A cluster has one, with the ID 0."),
-        "nodes": array(_NODE),
+        "shards": explain(array(_SHARD), "The Raft groups, including those that are down. IDs start at 0."),
+        "nodes": explain(array(_NODE), "The server processes: one for each member of each shard."),
         "gateway": explain(
             nullable(record({"version": STRING, "traffic": _TRAFFIC})),
             "The gateway process that served the request. Nodes count its appends too, but not each of its readers.",
@@ -91,7 +94,7 @@ _TRANSFER: Schema = {
     **record(
         {},
         to=explain(nullable(STRING), "The voter that should lead. The default is the most up-to-date one."),
-        shard={**integer(), "default": 0},
+        shard=explain(nullable(integer()), "The ID of the shard. Required if the cluster has several."),
     ),
     "additionalProperties": False,
     "examples": [{"to": "n2"}],
@@ -107,8 +110,8 @@ SECTION = Section(
             request="GET /v1/admin/status",
             routes=["admin.status"],
             summary="Get the status and the traffic of all members",
-            description="It succeeds without a leader too. A member that does not respond within two seconds is "
-            "reported as unreachable.",
+            description="It succeeds without a leader too, and if shards are down. A member that does not respond "
+            "within two seconds is reported as unreachable.",
             scopes="`admin`",
             responses={200: Success("The status.", content={"application/json": _STATUS})},
             errors=[*streams.API_ERRORS, *streams.ROUTE_ERRORS],
