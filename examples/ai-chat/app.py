@@ -1,7 +1,7 @@
 """A chat backend for Vercel's AI SDK and TanStack AI that keeps all its state in streams.
 
 - ``chats/ID`` has one record per turn, which points to the response. Its metadata has the chat's title.
-- ``responses/ID/NAME`` has one response for Vercel's AI SDK.
+- ``responses/ID/-/NAME`` has one response for Vercel's AI SDK.
 - ``sessions/ID`` has all events of a chat for TanStack AI.
 
 Pages read these streams from the cluster, so they learn of a crash of the backend while it is still down.

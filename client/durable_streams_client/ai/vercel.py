@@ -77,7 +77,7 @@ class UIMessageStreams(ResponseWriter):
             client: The client for the cluster.
             read_url: The base URL at which browsers read streams: ``http://127.0.0.1:4437/v1/stream``, or the mount
                 point of a ``ReadProxy``, such as ``/streams``.
-            prefix: The path prefix. A chat's streams are under ``PREFIX/CHAT_ID/``.
+            prefix: The path prefix. A chat's streams are under ``PREFIX/CHAT_ID/-/``.
             ttl_s: The time after its last read or append at which a response expires, in seconds. None means never.
             drain_timeout_s: How long exiting the context waits for responses in flight, in seconds. Responses that are
                 still running then end with an ``abort`` chunk.
@@ -98,12 +98,13 @@ class UIMessageStreams(ResponseWriter):
             chat_id: The chat ID.
 
         Returns:
-            ``PREFIX/CHAT_ID/``. An ID that is not a valid path segment, such as ``a/b``, is escaped.
+            ``PREFIX/CHAT_ID/-/``. An ID that is not a valid path segment, such as ``a/b``, is escaped.
 
         Raises:
             ValueError: The chat ID is empty.
         """
-        return f"{chat_path(self._prefix, chat_id, allow_slash=False)}/"
+        # The `-` segment keeps a chat on one shard, so that listing its responses needs no other shard.
+        return f"{chat_path(self._prefix, chat_id, allow_slash=False)}/-/"
 
     async def ui_message_stream_response(
         self, chat_id: str, source: AsyncIterable[Any], *, mode: Literal["immediate", "await"] = "immediate"
