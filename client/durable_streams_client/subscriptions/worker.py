@@ -24,6 +24,7 @@ from durable_streams_client.errors import (
     SubscriptionError,
     SubscriptionNotFoundError,
     SubscriptionSuspendedError,
+    UnavailableError,
     WorkLostError,
 )
 from durable_streams_client.streams.consumer import Consumer
@@ -82,18 +83,34 @@ class ActiveLease:
 
     async def read(self, path: str) -> Page | None:
         """Return a stream's next page. If there is none, remove the stream from ``remaining``."""
-        stream, offset, page = Stream(self._session, path), self.remaining[path].offset, None
-        with contextlib.suppress(StreamNotFoundError):
-            try:
-                page = await stream.read(offset, max_bytes=self._max_bytes)
-            except RetentionGoneError as error:
-                fields = {"subscription": self.claim.subscription, "stream": path, "from": offset, "to": error.offset}
-                log.warning("unprocessed data is no longer retained; skipping it", extra={"fields": fields})
-                page = await stream.read(error.offset, max_bytes=self._max_bytes) if error.offset else None
+        try:
+            page = await self._read_retained(path)
+        except StreamNotFoundError:
+            page = None
+        except UnavailableError as error:
+            self._postpone_shard_of(path, error)
+            return None
         if page is not None and page.bodies:
             return page
         self.remaining.pop(path, None)
         return None
+
+    async def _read_retained(self, path: str) -> Page | None:
+        stream, offset = Stream(self._session, path), self.remaining[path].offset
+        try:
+            return await stream.read(offset, max_bytes=self._max_bytes)
+        except RetentionGoneError as error:
+            fields = {"subscription": self.claim.subscription, "stream": path, "from": offset, "to": error.offset}
+            log.warning("unprocessed data is no longer retained; skipping it", extra={"fields": fields})
+            return await stream.read(error.offset, max_bytes=self._max_bytes) if error.offset else None
+
+    def _postpone_shard_of(self, path: str, error: UnavailableError) -> None:
+        """Leave a shard's streams to a later claim. Retrying under this lease would hold up all other shards."""
+        fields = {"subscription": self.claim.subscription, "stream": path, "error": str(error)}
+        log.warning("stream is unavailable; leaving its data to a later claim", extra={"fields": fields})
+        shard_of = self._session.transport.shard_of
+        for other in [other for other in self.remaining if shard_of(other) == shard_of(path)]:
+            del self.remaining[other]
 
     async def ack_if_due(self) -> None:
         """Acknowledge progress, at most once per ``ACK_INTERVAL_S``. Raises WorkLostError."""

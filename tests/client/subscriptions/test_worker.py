@@ -4,7 +4,7 @@ from typing import Any
 
 import pytest
 
-from durable_streams_client.errors import RetentionGoneError
+from durable_streams_client.errors import RetentionGoneError, UnavailableError
 from durable_streams_client.subscriptions.claim import Claim
 from durable_streams_client.subscriptions.worker import ActiveLease
 from durable_streams_client.types import LeaseGrant, LeaseRef, Page, PendingStream
@@ -34,3 +34,26 @@ def test_logs_data_trimmed_after_claim(caplog: pytest.LogCaptureFixture) -> None
     simulate(main)
     (record,) = caplog.records
     assert vars(record)["fields"] == {"subscription": "sub", "stream": "s", "from": "1", "to": "5"}
+
+
+class PartialOutage:
+    """A transport on which the shard of the paths that start with ``down`` is unavailable."""
+
+    def shard_of(self, path: str) -> int:
+        return int(path.startswith("down"))
+
+    async def read(self, path: str, *_: Any) -> Page:
+        raise UnavailableError(f"shard {self.shard_of(path)} is unavailable")
+
+
+def test_leaves_streams_of_unavailable_shard_to_later_claim() -> None:
+    async def main() -> None:
+        session = make_client(PartialOutage()).session
+        streams = tuple(PendingStream(path, False, "1", "9") for path in ("down/1", "up", "down/2"))
+        grant = LeaseGrant(LeaseRef("sub", "wake", 1, "token"), streams, 300.0)
+        lease = ActiveLease(session, Claim(session, grant), {}, 0)
+        assert await lease.read("down/1") is None
+        lease.stop_heartbeats()
+        assert list(lease.remaining) == ["up"]
+
+    simulate(main)
