@@ -143,6 +143,8 @@ class NodeDiscovery:
         timer = asyncio.get_running_loop().call_later(PROBE_TIMEOUT_S, self._on_silence, target)
         try:
             async for report in call:
+                if report.shards and not report.deployment:
+                    continue  # The node has not reached the directory yet, so its identity cannot be verified.
                 timer.cancel()
                 if not self._verify(target, report):
                     return

@@ -351,6 +351,17 @@ def test_follows_seed_that_reconnects_to_another_shard() -> None:
     run_discovery(script)
 
 
+def test_waits_until_seed_knows_its_deployment() -> None:
+    async def script(world: World) -> None:
+        world.first_responses.update({"seed": make_report(1, "n1", deployment=""), "n2:1": make_report(1, "n2")})
+        seed = await world.start()
+        seed.responses.put_nowait(make_report(1, "n1"))
+        await settle()
+        assert world.table.routes_for(PATHS[1]).leader == "n2:1"
+
+    run_discovery(script)
+
+
 def test_stays_on_gateway() -> None:
     async def script(world: World) -> None:
         world.first_responses["seed"] = pb.TopologyResponse(cluster="d", node="gateway")
