@@ -1,7 +1,7 @@
 """Tests of the Prometheus alert rules: each fires on its own condition, and none fires under healthy load."""
 
 import subprocess
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from pathlib import Path
 
 import pytest
@@ -60,6 +60,7 @@ def healthy_series() -> list[dict[str, str]]:
             series("raft_leader_changes_total", f"0+0x100 2+0x{SAMPLES_PER_HOUR - 101}", pod=pod),
             series("ready", f"1+0x100 0+0x4 1+0x{SAMPLES_PER_HOUR - 105}", pod=pod, check="leader"),
             series("ready", constant(1), pod=pod, check="disk"),
+            series("shard_reachable", f"1+0x100 0+0x4 1+0x{SAMPLES_PER_HOUR - 105}", pod=pod, target_shard="1"),
             series("raft_state_hash_mismatches_total", constant(0), pod=pod),
             series("peer_rejected_total", constant(0), pod=pod, reason="cluster"),
             series("disk_free_bytes", constant(50e9), pod=pod),
@@ -103,6 +104,9 @@ def faulty_series(*overrides: dict[str, str], without: tuple[str, ...] = ()) -> 
 TRIGGERS: Mapping[str, list[dict[str, str]]] = {
     "DurableStreamsNoLeader": faulty_series(*(series("raft_has_leader", constant(0), pod=pod) for pod in PODS)),
     "DurableStreamsQuorumLost": faulty_series(without=("s-1", "s-2")),
+    "DurableStreamsShardUnreachable": faulty_series(
+        series("shard_reachable", constant(0), pod="s-1", target_shard="1")
+    ),
     "DurableStreamsNodeMissing": faulty_series(without=("s-1",)),
     "DurableStreamsNotReady": faulty_series(series("ready", constant(0), pod="s-1", check="disk")),
     "DurableStreamsFrequentLeaderChanges": faulty_series(series("raft_leader_changes_total", counter(0.2), pod="s-1")),
@@ -145,6 +149,11 @@ def check_alerts(directory: Path, rows: list[dict[str, str]], alerts: Mapping[st
         firing = f'ALERTS{{alertname="{name}",alertstate="firing"}}'
         expected = [{"labels": "{}", "value": 1}] if fires else []
         expressions.append({"expr": f"group({firing})" if fires else firing, "eval_time": at, "exp_samples": expected})
+    return check_expressions(directory, rows, expressions)
+
+
+def check_expressions(directory: Path, rows: list[dict[str, str]], expressions: Sequence[object]) -> str:
+    """Run promtool's ``promql_expr_test`` cases. Return its errors, or "" on success."""
     test = {"interval": "15s", "input_series": rows, "promql_expr_test": expressions}
     document = {"rule_files": [str(ALERTS)], "evaluation_interval": "15s", "tests": [test]}
     path = directory / "test.yaml"
@@ -212,3 +221,42 @@ def test_condition_fires_no_unrelated_alert(tmp_path: Path, alert: str) -> None:
     }.get(alert, set())
     quiet = dict.fromkeys(set(RULES) - related - {alert}, False)
     assert check_alerts(tmp_path, TRIGGERS[alert], quiet, "30m") == ""
+
+
+def on_shard(shard: int, rows: list[dict[str, str]]) -> list[dict[str, str]]:
+    """Return the series of the nodes in ``rows`` as those of one shard."""
+    return [
+        {**row, "series": row["series"].replace('pod="s-', f'shard="{shard}",pod="s{shard}-')}
+        for row in rows
+        if 'pod="s-' in row["series"]
+    ]
+
+
+def check_firing(directory: Path, rows: list[dict[str, str]], *expected: tuple[str, int]) -> str:
+    """Check that exactly the given alerts fire, each for the given shard."""
+    samples = [{"labels": f'{{alertname="{name}",shard="{shard}"}}', "value": 1} for name, shard in expected]
+    firing = 'group by (alertname, shard) (ALERTS{alertstate="firing"})'
+    return check_expressions(directory, rows, [{"expr": firing, "eval_time": "30m", "exp_samples": samples}])
+
+
+@pytest.mark.parametrize(
+    "condition",
+    ["NoLeader", "QuorumLost", "NodeMissing", "FrequentLeaderChanges", "FollowerLagging", "ReplicaDivergence"],
+)
+def test_healthy_shard_neither_hides_nor_shares_an_alert(tmp_path: Path, condition: str) -> None:
+    alert = f"DurableStreams{condition}"
+    rows = on_shard(0, healthy_series()) + on_shard(1, TRIGGERS[alert])
+    related = [("DurableStreamsNodeMissing", 1)] if condition == "QuorumLost" else []
+    assert check_firing(tmp_path, rows, (alert, 1), *related) == ""
+
+
+def test_missing_node_of_one_shard_does_not_hide_disconnected_peer_of_another(tmp_path: Path) -> None:
+    missing, disconnected = "DurableStreamsNodeMissing", "DurableStreamsPeerDisconnected"
+    rows = on_shard(0, TRIGGERS[missing]) + on_shard(1, TRIGGERS[disconnected])
+    assert check_firing(tmp_path, rows, (missing, 0), (disconnected, 1)) == ""
+
+
+def test_quorum_lost_fires_after_all_nodes_of_one_shard_disappear(tmp_path: Path) -> None:
+    vanishing = [series("raft_voters", "3+0x40", pod="s-0"), series("raft_is_voter", "1+0x40", pod="s-0")]
+    rows = on_shard(0, healthy_series()) + on_shard(1, vanishing)
+    assert check_firing(tmp_path, rows, ("DurableStreamsQuorumLost", 1)) == ""

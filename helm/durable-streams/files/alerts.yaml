@@ -1,38 +1,49 @@
 # Prometheus alerting rules. `namespace` and `job` identify a release; `pod` or `instance` identifies a process.
+# `shard` identifies a Raft group. Only the nodes of a cluster with several shards export that label.
 groups:
   - name: durable-streams
     rules:
       - alert: DurableStreamsNoLeader
-        expr: max by (namespace, job) (durable_streams_raft_has_leader) == 0
+        expr: max by (namespace, job, shard) (durable_streams_raft_has_leader) == 0
         for: 1m
         labels: {severity: critical}
         annotations:
-          summary: The cluster has no leader; reads and writes are failing.
+          summary: "{{ with $labels.shard }}Shard {{ . }}{{ else }}The cluster{{ end }} has no leader; reads and writes are failing."
           description: >-
             Electing a leader needs a quorum of voters. Start the nodes that are down, and check /readyz?verbose on the
             others. If a majority of the disks is permanently lost, see `durable-streams admin recover --help`.
       - alert: DurableStreamsQuorumLost
         # The `or` branch fires if no voter is up now but one was within the last hour.
         expr: >-
-          count by (namespace, job) (durable_streams_raft_is_voter == 1)
-          < floor(max by (namespace, job) (durable_streams_raft_voters) / 2) + 1
-          or (max by (namespace, job) (max_over_time(durable_streams_raft_voters[1h]))
-          unless on (namespace, job) durable_streams_raft_is_voter == 1)
+          count by (namespace, job, shard) (durable_streams_raft_is_voter == 1)
+          < floor(max by (namespace, job, shard) (durable_streams_raft_voters) / 2) + 1
+          or (max by (namespace, job, shard) (max_over_time(durable_streams_raft_voters[1h]))
+          unless on (namespace, job, shard) durable_streams_raft_is_voter == 1)
         for: 1m
         labels: {severity: critical}
         annotations:
-          summary: Fewer than a quorum of voters are up; writes are failing.
+          summary: "Fewer than a quorum of voters{{ with $labels.shard }} of shard {{ . }}{{ end }} are up; writes are failing."
           description: >-
             Run `durable-streams admin status` to find the missing nodes. Restart them, or replace them with empty nodes
             of the same name.
+      - alert: DurableStreamsShardUnreachable
+        # The other processes report this, so it also fires for a shard that Prometheus has never scraped.
+        expr: count by (namespace, job, target_shard) (durable_streams_shard_reachable == 0)
+        for: 2m
+        labels: {severity: critical}
+        annotations:
+          summary: "Shard {{ $labels.target_shard }} is unreachable from {{ $value }} nodes or gateways."
+          description: >-
+            They answer requests for its streams with 503. Run `durable-streams admin status`. If the shard has a
+            leader, check the network between those processes and its members.
       - alert: DurableStreamsNodeMissing
         expr: >-
-          count by (namespace, job) (durable_streams_raft_is_voter == 1)
-          < max by (namespace, job) (durable_streams_raft_voters)
+          count by (namespace, job, shard) (durable_streams_raft_is_voter == 1)
+          < max by (namespace, job, shard) (durable_streams_raft_voters)
         for: 5m
         labels: {severity: warning}
         annotations:
-          summary: A voter is down or is not being scraped.
+          summary: "A voter{{ with $labels.shard }} of shard {{ . }}{{ end }} is down or is not being scraped."
           description: Run `durable-streams admin status` to find the missing node.
       - alert: DurableStreamsNotReady
         expr: durable_streams_ready == 0
@@ -42,32 +53,32 @@ groups:
           summary: "{{ or $labels.pod $labels.instance }} is failing the {{ $labels.check }} readiness check."
           description: Check /readyz?verbose on its ops listener for the cause and the fix.
       - alert: DurableStreamsFrequentLeaderChanges
-        expr: max by (namespace, job) (increase(durable_streams_raft_leader_changes_total[15m])) > 8
+        expr: max by (namespace, job, shard) (increase(durable_streams_raft_leader_changes_total[15m])) > 8
         labels: {severity: warning}
         annotations:
-          summary: The leader is changing frequently; each change stalls requests for about a second.
+          summary: "The leader{{ with $labels.shard }} of shard {{ . }}{{ end }} is changing frequently; each change stalls requests for about a second."
           description: Check the nodes for CPU starvation, slow fsyncs and packet loss.
       - alert: DurableStreamsFollowerLagging
         expr: durable_streams_raft_follower_lag_entries > 5000 and durable_streams_raft_follower_active == 1
         for: 5m
         labels: {severity: warning}
         annotations:
-          summary: "{{ $labels.peer }} is {{ $value }} log entries behind the leader and is not catching up."
+          summary: "{{ $labels.peer }} is {{ $value }} log entries behind the leader{{ with $labels.shard }} of shard {{ . }}{{ end }} and is not catching up."
           description: >-
             Its disk is full, or its disk or CPU is too slow for the write load. Run `durable-streams admin status`.
       - alert: DurableStreamsReplicaDivergence
-        expr: sum by (namespace, job) (increase(durable_streams_raft_state_hash_mismatches_total[1h])) > 0
+        expr: sum by (namespace, job, shard) (increase(durable_streams_raft_state_hash_mismatches_total[1h])) > 0
         labels: {severity: critical}
         annotations:
-          summary: Two nodes have different state after applying the same log.
+          summary: "Two nodes{{ with $labels.shard }} of shard {{ . }}{{ end }} have different state after applying the same log."
           description: >-
             The diverged node is identified by majority and replaced. Start any missing nodes so that a majority can be
             reached.
       - alert: DurableStreamsPeerDisconnected
         expr: >-
           durable_streams_peer_connected{lane="raft"} == 0
-          and on (namespace, job) (count by (namespace, job) (durable_streams_raft_is_voter == 1)
-          == max by (namespace, job) (durable_streams_raft_voters))
+          and on (namespace, job, shard) (count by (namespace, job, shard) (durable_streams_raft_is_voter == 1)
+          == max by (namespace, job, shard) (durable_streams_raft_voters))
         for: 5m
         labels: {severity: warning}
         annotations:
@@ -76,7 +87,7 @@ groups:
             The node logs the cause once. Check network policies, DNS resolution and whether the peer address has
             changed.
       - alert: DurableStreamsPeerRejected
-        expr: sum by (namespace, job, reason) (increase(durable_streams_peer_rejected_total[15m])) > 0
+        expr: sum by (namespace, job, shard, reason) (increase(durable_streams_peer_rejected_total[15m])) > 0
         for: 5m
         labels: {severity: warning}
         annotations:
@@ -86,7 +97,7 @@ groups:
             directory. The log identifies it.
       - alert: DurableStreamsSlowDisk
         expr: >-
-          histogram_quantile(0.99, sum by (namespace, job, pod, instance, le)
+          histogram_quantile(0.99, sum by (namespace, job, shard, pod, instance, le)
           (rate(durable_streams_wal_sync_seconds_bucket[5m]))) > 0.25
         for: 10m
         labels: {severity: warning}
@@ -140,7 +151,7 @@ groups:
           description: For read load, add gateways. For write load, give the leader more CPU or use faster disks.
       - alert: DurableStreamsHighEventLoopLag
         expr: >-
-          histogram_quantile(0.99, sum by (namespace, job, pod, instance, le)
+          histogram_quantile(0.99, sum by (namespace, job, shard, pod, instance, le)
           (rate(durable_streams_event_loop_lag_seconds_bucket[5m]))) > 0.25
         for: 10m
         labels: {severity: warning}

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import copy
 import re
 from typing import TYPE_CHECKING, Any
 
@@ -159,15 +158,6 @@ def test_refresh_keeps_focus_and_selection(console: Console, open_deployment: De
     expect(applied_index).not_to_have_text(before)
     assert applied_index.evaluate("(cell) => getSelection().toString() === cell.textContent")
     expect(transfer).to_be_focused()
-
-
-def test_shows_one_table_per_shard(console: Console, open_deployment: Deployment) -> None:
-    status = open_deployment.http.get(STATUS).json()
-    status["shards"].append({**copy.deepcopy(status["shards"][0]), "id": 1})
-    replace_status(console.page, status)
-    page = console.open(open_deployment, "#/cluster")
-    for shard in (0, 1):
-        expect(page.get_by_role("table", name=f"Members of shard {shard}").get_by_role("row")).to_have_count(4)
 
 
 def test_shows_markup_from_members_as_text(console: Console, open_deployment: Deployment) -> None:

@@ -8,10 +8,30 @@
  * @returns {Health}
  */
 export function assessHealth({ shards, nodes }) {
-  // Followers report a dead leader until their election timeout, so its name alone proves nothing.
-  if (shards.some((shard) => !shard.leader || !shard.leaderConfirmed)) return { label: "No leader", tone: "danger" };
-  if (nodes.some((node) => assessNode(node).tone !== "success")) return { label: "Degraded", tone: "warning" };
-  return { label: "Healthy", tone: "success" };
+  const down = shards.filter((shard) => !isAvailable(shard)).length;
+  if (down === 0) return assessNodes(nodes);
+  const label = shards.length === 1 ? "No leader" : `${down} ${down === 1 ? "shard" : "shards"} unavailable`;
+  return { label, tone: "danger" };
+}
+
+/**
+ * Return the health of one of several shards.
+ * @param {object} shard An entry of `shards` in the status.
+ * @param {object[]} nodes The entries of `nodes` that belong to the shard.
+ * @returns {Health}
+ */
+export function assessShard(shard, nodes) {
+  return isAvailable(shard) ? assessNodes(nodes) : { label: "Unavailable", tone: "danger", detail: shard.error };
+}
+
+/** Return whether a shard serves requests. Followers name a dead leader until their election timeout. */
+export function isAvailable({ leader, leaderConfirmed }) {
+  return leader !== null && leaderConfirmed;
+}
+
+function assessNodes(nodes) {
+  const isHealthy = nodes.every((node) => assessNode(node).tone === "success");
+  return isHealthy ? { label: "Healthy", tone: "success" } : { label: "Degraded", tone: "warning" };
 }
 
 /**

@@ -4,8 +4,9 @@ import { badge, pageHeader, stat } from "../../components/page.js";
 import { h, loadStyles } from "../../lib/dom.js";
 import { keepUpdated } from "../../lib/live.js";
 import { patch } from "../../lib/patch.js";
-import { assessHealth } from "./health.js";
+import { assessHealth, isAvailable } from "./health.js";
 import { membersCard } from "./members.js";
+import { countReachable, shardsCard } from "./shards.js";
 import { trafficCharts } from "./traffic-charts.js";
 import { TrafficHistory } from "./traffic.js";
 
@@ -20,18 +21,26 @@ export async function render({ root, signal }) {
   const summary = h("div", { class: "grid" });
   const members = h("div", { class: "stack" });
   const cardsByShard = new Map();
+  const overview = shardsCard();
   let charts;
+  let isSharded;
 
   function update(status) {
     const health = assessHealth(status);
     patch(healthBadge, badge(health.label, health.tone));
     patch(summary, ...summaryStats(status));
-    for (const shard of status.shards) {
+    isSharded = status.shards.length > 1;
+    const rows = status.shards.map((shard) => ({
+      shard,
+      nodes: status.nodes.filter((node) => node.shard === shard.id),
+    }));
+    overview.setRows(rows);
+    for (const { shard, nodes } of rows) {
       if (!cardsByShard.has(shard.id)) {
-        cardsByShard.set(shard.id, membersCard(status.shards.length > 1 ? `Members of shard ${shard.id}` : "Members"));
+        cardsByShard.set(shard.id, membersCard(isSharded ? shard.id : null));
         members.append(cardsByShard.get(shard.id).element);
       }
-      cardsByShard.get(shard.id).update(shard, status.nodes);
+      cardsByShard.get(shard.id).update(shard, nodes);
     }
     trafficHistory.record(status, Date.now());
     charts ??= trafficCharts({ hasGateway: status.gateway !== null });
@@ -39,7 +48,9 @@ export async function render({ root, signal }) {
   }
 
   const notice = await keepUpdated("v1/admin/status", update, signal);
-  root.append(pageHeader({ title: "Cluster", badges: [healthBadge] }), notice, summary, members, charts.element);
+  // The members of many shards would push the charts far down the page.
+  const sections = isSharded ? [overview.element, charts.element, members] : [members, charts.element];
+  root.append(pageHeader({ title: "Cluster", badges: [healthBadge] }), notice, summary, ...sections);
 }
 
 function summaryStats({ cluster, servedBy, shards, nodes, gateway }) {
@@ -47,7 +58,11 @@ function summaryStats({ cluster, servedBy, shards, nodes, gateway }) {
   const versions = [...new Set(reachable.map((node) => node.version))].sort();
   return [
     leaderStat(shards),
-    stat({ label: "Reachable nodes", value: `${reachable.length} of ${nodes.length}`, hint: `Cluster ${cluster}` }),
+    stat({
+      label: shards.length > 1 ? "Reachable members" : "Reachable nodes",
+      value: countReachable(nodes),
+      hint: `Cluster ${cluster}`,
+    }),
     stat({
       label: "Version",
       value: versions.join(", "),
@@ -65,6 +80,11 @@ function leaderStat(shards) {
   if (shards.length === 1) {
     return stat({ label: "Leader", value: shards[0].leader ?? "None", hint: `Term ${shards[0].term}` });
   }
-  const withLeader = shards.filter((shard) => shard.leader);
-  return stat({ label: "Shards with a leader", value: `${withLeader.length} of ${shards.length}` });
+  const available = shards.filter(isAvailable);
+  const leaders = new Set(available.map((shard) => shard.leader));
+  return stat({
+    label: "Available shards",
+    value: `${available.length} of ${shards.length}`,
+    hint: `Led by ${leaders.size} ${leaders.size === 1 ? "node" : "nodes"}`,
+  });
 }

@@ -8,7 +8,7 @@ import { formatBytes, formatCount } from "../../lib/format.js";
 import { assessNode } from "./health.js";
 import { openTransferDialog } from "./transfer.js";
 
-const UNKNOWN = "–";
+export const UNKNOWN = "–";
 
 /** The used fraction of a disk from which its meter has the warning color. */
 const DISK_WARNING_FRACTION = 0.9;
@@ -16,7 +16,7 @@ const DISK_WARNING_FRACTION = 0.9;
 const COLUMNS = [
   { header: "Node", cell: ({ member }) => h("strong", {}, member.node) },
   { header: "Role", cell: ({ member }) => roleCell(member) },
-  { header: "Status", cell: ({ node }) => statusCell(node) },
+  { header: "Status", cell: ({ node }) => healthCell(assessNode(node)) },
   { header: "Peer address", class: "mono", cell: ({ member }) => member.address || UNKNOWN },
   { header: "Applied index", align: "end", cell: ({ member }) => indexCell(member) },
   { header: "Replication lag", align: "end", cell: ({ member }) => lagCell(member) },
@@ -25,17 +25,18 @@ const COLUMNS = [
 ];
 
 /**
- * Create the card. `update` takes an entry of `shards` and all `nodes` of the status.
- * @param {string} title
+ * Create the card. `update` takes an entry of `shards` and its `nodes`.
+ * @param {?number} shardId Null if the cluster has one shard.
  * @returns {{element: HTMLElement, update: (shard: object, nodes: object[]) => void}}
  */
-export function membersCard(title) {
+export function membersCard(shardId) {
+  const title = shardId === null ? "Members" : `Members of shard ${shardId}`;
   let latestShard;
   const members = table({ label: title, columns: COLUMNS, rowKey: ({ member }) => member.node });
   const transferButton = button({
     label: "Transfer leadership",
     icon: "crown",
-    onclick: () => openTransferDialog(latestShard),
+    onclick: () => openTransferDialog(latestShard, { isOnlyShard: shardId === null }),
   });
   return {
     element: card({ title, actions: [transferButton], isFlush: true }, members.element),
@@ -56,8 +57,8 @@ function roleCell({ role, voter }) {
   return role === "follower" ? badge("Follower", "neutral") : UNKNOWN;
 }
 
-function statusCell(node) {
-  const { label, tone, detail } = assessNode(node);
+/** Return the content of a table cell for a `Health`. */
+export function healthCell({ label, tone, detail }) {
   return [badge(label, tone), detail ? h("div", { class: "member-detail muted" }, detail) : null];
 }
 

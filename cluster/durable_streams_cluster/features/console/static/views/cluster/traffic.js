@@ -68,7 +68,9 @@ export class TrafficHistory {
   #trackLeaders(shards) {
     const newLeaders = [];
     for (const { id, leader } of shards.filter((shard) => shard.leader)) {
-      if (this.#leadersByShard.has(id) && this.#leadersByShard.get(id) !== leader) newLeaders.push(leader);
+      if (this.#leadersByShard.has(id) && this.#leadersByShard.get(id) !== leader) {
+        newLeaders.push(shards.length > 1 ? `${leader} (shard ${id})` : leader);
+      }
       this.#leadersByShard.set(id, leader);
     }
     return newLeaders;

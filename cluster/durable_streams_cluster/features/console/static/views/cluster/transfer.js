@@ -6,21 +6,22 @@ import { toast } from "../../components/toast.js";
 import { request } from "../../lib/api.js";
 import { h } from "../../lib/dom.js";
 
-const TITLE = "Transfer leadership";
-
 /**
  * Ask for the new leader, and transfer leadership if the user confirms.
  * @param {object} shard An entry of `shards` in the status.
+ * @param {{isOnlyShard: boolean}} options
  */
-export async function openTransferDialog({ id, leader, members }) {
+export async function openTransferDialog({ id, leader, members }, { isOnlyShard }) {
+  const subject = isOnlyShard ? "leadership" : `leadership of shard ${id}`;
+  const title = `Transfer ${subject}`;
   const candidates = members.filter((member) => member.voter && member.reachable && member.node !== leader);
   if (!leader || candidates.length === 0) {
-    await openDialog({ title: TITLE, body: h("p", {}, "A transfer needs a leader and another reachable voter.") });
+    await openDialog({ title, body: h("p", {}, "A transfer needs a leader and another reachable voter.") });
     return;
   }
   const options = candidates.map(({ node }) => h("option", { value: node }, node));
   const transferee = await openDialog({
-    title: TITLE,
+    title,
     body: [
       h("p", {}, h("strong", {}, leader), " steps down once the new leader has caught up. Writes pause briefly."),
       field({ label: "New leader" }, h("select", { name: "to" }, options)),
@@ -31,5 +32,5 @@ export async function openTransferDialog({ id, leader, members }) {
       return form.get("to");
     },
   });
-  if (transferee) toast(`Transferred leadership to ${transferee}`);
+  if (transferee) toast(`Transferred ${subject} to ${transferee}`);
 }
