@@ -15,6 +15,7 @@ import urllib.parse
 import urllib.request
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -24,24 +25,28 @@ import yaml
 from durable_streams_client.postgres import metrics as postgres
 from durable_streams_client.sync import Client
 from tests.helm.rendering import CHART
-from tests.support.cluster_process import PORT_STRIDE, LocalCluster, running_cluster
+from tests.support.cluster_process import LocalCluster, running_cluster
 from tests.support.gateway_process import GatewayServer
 from tests.support.server_process import LOOPBACK, free_ports, running, wait_until
 
 pytestmark = pytest.mark.nightly(part="monitoring")
 
 DASHBOARD = json.loads((CHART / "files" / "dashboard.json").read_text())
-PANELS = [panel for panel in DASHBOARD["panels"] if panel["type"] != "row"]
+# A row contains its panels only if it is collapsed.
+PANELS = [panel for entry in DASHBOARD["panels"] for panel in entry.get("panels", [entry])]
 QUERIES = [(panel["title"], target["expr"]) for panel in PANELS for target in panel["targets"]]
 RULES = (CHART / "files" / "alerts.yaml").read_text()
 # Metrics that a healthy cluster without TLS does not export.
 OPTIONAL_METRICS = {"durable_streams_peer_rejected_total", "durable_streams_certificate_expiry_timestamp_seconds"}
 # No connector runs here, so its queries are only checked for their syntax and their metric names.
 POSTGRES_METRICS = {postgres.PREFIX + metric.name for metric in postgres.METRICS}
+ROUTING_METRICS = {
+    f"durable_streams_{name}" for name in ("shard_reachable", "routed_requests_total", "routed_writes_pending")
+}
 PROXY_SETTINGS = {"proxy_secret": "s" * 32, "proxy_allow": f"http://{LOOPBACK}:*"}
 SOAK_S = 60 * float(os.environ.get("SOAK_MINUTES", "0"))
 SESSIONS = 8
-VARIABLES = {"$namespace": ".*", "$job": ".*", "$__rate_interval": "10s"}
+VARIABLES = {"$namespace": ".*", "$job": ".*", "$shard": ".*", "$__rate_interval": "10s"}
 
 
 class Prometheus:
@@ -65,10 +70,9 @@ class Prometheus:
 
 
 @contextlib.contextmanager
-def running_prometheus(directory: Path, ports: list[int]) -> Iterator[Prometheus]:
-    """Run a Prometheus server that scrapes the given ops ports every second."""
+def running_prometheus(directory: Path, targets: list[str]) -> Iterator[Prometheus]:
+    """Run a Prometheus server that scrapes the given ops addresses every second."""
     (port,) = free_ports(1)
-    targets = [f"{LOOPBACK}:{ops_port}" for ops_port in ports]
     config = {
         "global": {"scrape_interval": "1s", "evaluation_interval": "1s"},
         "rule_files": [str(CHART / "files" / "alerts.yaml")],
@@ -135,37 +139,42 @@ def _exists(url: str) -> bool:
     return False
 
 
-def test_all_panels_have_data_and_no_alert_fires(tmp_path: Path) -> None:
+@pytest.mark.parametrize("shards", [1, 2])
+def test_all_panels_have_data_and_no_alert_fires(tmp_path: Path, shards: int) -> None:
+    missing = POSTGRES_METRICS | (ROUTING_METRICS if shards == 1 else set())
     with contextlib.ExitStack() as stack:
-        cluster = stack.enter_context(running_cluster(folder=tmp_path / "nodes", **PROXY_SETTINGS))
+        cluster = stack.enter_context(running_cluster(folder=tmp_path / "nodes", shards=shards, **PROXY_SETTINGS))
         gateway = GatewayServer(tmp_path / "gateway", cluster.targets)
         stack.enter_context(running(gateway))
-        ports = [cluster.base_port + PORT_STRIDE * number + 3 for number in range(cluster.nodes)]
-        monitor = stack.enter_context(running_prometheus(tmp_path, [*ports, gateway.ports["ops"]]))
+        nodes = [cluster.address(name, "ops", shard) for name in cluster.names for shard in range(shards)]
+        monitor = stack.enter_context(running_prometheus(tmp_path, [*nodes, f"{LOOPBACK}:{gateway.ports['ops']}"]))
         stack.enter_context(under_load(cluster, gateway))
-        load_query = "sum(rate(durable_streams_append_bytes_total[10s])) > 0 and sum(up) == 4"
+        load_query = f"sum(rate(durable_streams_append_bytes_total[10s])) > 0 and sum(up) == {len(nodes) + 1}"
         wait_until(lambda: _has_data(monitor, load_query), "Prometheus does not see all targets and the appends")
         wait_until(
             lambda: _has_data(monitor, "sum(durable_streams_live_readers) > 0"), "Prometheus sees no live reader"
         )
         # A rate needs two scrapes, and a series exists only after its first event.
-        wait_until(lambda: not empty_panels(monitor), lambda: f"panels without data: {empty_panels(monitor)}")
+        list_empty = partial(empty_panels, monitor, missing)
+        wait_until(lambda: not list_empty(), lambda: f"panels without data: {list_empty()}")
         # One stall of the test machine dominates the early percentiles, so these two alerts may be pending.
         has_no_alerts = lambda: not {*monitor.alerts()} - {"DurableStreamsHighEventLoopLag", "DurableStreamsSlowDisk"}  # noqa: E731
         wait_until(has_no_alerts, lambda: f"alerts on a healthy cluster: {monitor.alerts()}")
         absent = {name for name in metric_names(RULES) if not monitor.query(name)}
-        assert absent <= OPTIONAL_METRICS | POSTGRES_METRICS
-        assert len(monitor.query("durable_streams_raft_term")) == cluster.nodes  # Panels use it to exclude gateways.
+        assert absent <= OPTIONAL_METRICS | missing
+        assert len(monitor.query("durable_streams_raft_term")) == len(nodes)  # Panels use it to exclude gateways.
+        labels = {row["metric"].get("shard") for row in monitor.query("durable_streams_raft_term")}
+        assert labels == ({None} if shards == 1 else {"0", "1"})
         for name in ("http_request", "grpc_call", "commit", "delivery"):
             assert monitor.query(f"sum(durable_streams_{name}_seconds_sum) > 0"), name
         time.sleep(SOAK_S)
         assert not monitor.query('count_over_time(ALERTS{alertstate="firing"}[1d])')
 
 
-def empty_panels(monitor: Prometheus) -> list[str]:
-    """Return the title and query of each panel that has no data, except for the panels of Postgres Sync."""
+def empty_panels(monitor: Prometheus, missing_metrics: set[str]) -> list[str]:
+    """Return the title and query of each panel that has no data, unless it shows only ``missing_metrics``."""
     empty = [(title, query) for title, query in QUERIES if not monitor.query(substitute_variables(query))]
-    return [f"{title}: {query}" for title, query in empty if not metric_names(query) <= POSTGRES_METRICS]
+    return [f"{title}: {query}" for title, query in empty if not metric_names(query) <= missing_metrics]
 
 
 def substitute_variables(expression: str) -> str:
@@ -200,11 +209,25 @@ def test_append_through_gateway_is_counted_once(tmp_path: Path, title: str, metr
         f'durable_streams_{metric}_total{{job="streams",instance="node"}}': "0+4x20",
         'durable_streams_raft_term{job="streams",instance="node"}': "1+0x20",
     }
-    query = substitute_variables(dict(QUERIES)[title])
+    check_query(tmp_path, dict(QUERIES)[title], values_by_series, 4)
+
+
+@pytest.mark.parametrize(("title", "metric"), [("Streams", "streams"), ("Subscriptions", "subscriptions")])
+def test_replicated_gauge_counts_each_shard_once(tmp_path: Path, title: str, metric: str) -> None:
+    values_by_series = {
+        f'durable_streams_{metric}{{job="streams",shard="{shard}",instance="n{node}-{shard}"}}': f"{count}+0x20"
+        for shard, count in enumerate((5, 7))
+        for node in range(3)
+    }
+    check_query(tmp_path, dict(QUERIES)[title], values_by_series, 12)
+
+
+def check_query(tmp_path: Path, expression: str, values_by_series: dict[str, str], expected: int) -> None:
+    query = substitute_variables(expression)
     case = {
         "interval": "1s",
         "input_series": [{"series": series, "values": values} for series, values in values_by_series.items()],
-        "promql_expr_test": [{"expr": f"round({query})", "eval_time": "20s", "exp_samples": [{"value": 4}]}],
+        "promql_expr_test": [{"expr": f"round({query})", "eval_time": "20s", "exp_samples": [{"value": expected}]}],
     }
     path = tmp_path / "test.yml"
     path.write_text(yaml.safe_dump({"evaluation_interval": "1s", "tests": [case]}))

@@ -9,7 +9,9 @@ from durable_streams_cluster.admin.status import SharedRounds, StatusReporter
 from durable_streams_cluster.api.shards import Method, ShardCalls
 from durable_streams_cluster.api.validation import BadRequest
 from durable_streams_cluster.common.errors import ClusterError, OutcomeUnknown
+from durable_streams_cluster.common.ids import NodeId
 from durable_streams_cluster.raft import Member
+from durable_streams_cluster.routing.sharded_node import ShardedNode
 from durable_streams_cluster.transport.rpc_client import CHANGE_TIMEOUT_S
 from durable_streams_cluster.transport.rpc_codec import members_to_wire
 from durable_streams_proto.v1.admin_pb2 import MemberStatus, StatusResponse
@@ -31,13 +33,26 @@ class RemoteShard(NamedTuple):
 
     Attributes:
         cluster: The shard's cluster ID. Empty if the shard has not registered in the directory.
-        members: The members that the directory lists.
+        members: The members that the directory lists. Their instance IDs are unknown, and therefore 0.
         problem: Why this node has no link to the shard. Empty if it has one.
     """
 
     cluster: str
     members: Sequence[Member]
     problem: str
+
+
+def describe_remote_shard(node: ShardedNode, shard: int) -> RemoteShard:
+    """Return what ``node`` knows about another shard."""
+    client, directory = node.clients[shard], node.directory.current
+    return RemoteShard(
+        cluster=directory.shards[shard].cluster if directory is not None else "",
+        members=[
+            Member(NodeId(member.node), 0, member.peer_address, is_voter=member.is_voter)
+            for member in node.directory.members_of(shard)
+        ],
+        problem="" if client.is_connected else client.problem,
+    )
 
 
 class ShardAdmin:

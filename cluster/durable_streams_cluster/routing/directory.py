@@ -16,6 +16,7 @@ class ShardMember(msgspec.Struct, frozen=True):
     node: str
     peer_address: str
     client_address: str
+    is_voter: bool = True
 
 
 class ShardEntry(msgspec.Struct, frozen=True):

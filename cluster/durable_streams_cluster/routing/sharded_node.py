@@ -4,6 +4,8 @@ import asyncio
 from collections.abc import Callable, Mapping, Sequence
 from functools import partial
 
+from msgspec.structs import replace
+
 from durable_streams_cluster.api.backpressure import ResponseBudget
 from durable_streams_cluster.api.interface import StreamService
 from durable_streams_cluster.api.shards import ShardCalls
@@ -20,6 +22,7 @@ from durable_streams_cluster.routing.directory_client import DirectoryClient
 from durable_streams_cluster.routing.directory_service import DirectoryService
 from durable_streams_cluster.routing.link_server import LinkServer, UseTraceParent
 from durable_streams_cluster.routing.messages import ShardStatus
+from durable_streams_cluster.routing.metrics import collect_routing_metrics
 from durable_streams_cluster.routing.router import Router
 from durable_streams_cluster.routing.shard_client import TAIL_CACHE_BUDGET_DIVISOR, ShardClient
 from durable_streams_cluster.service.local import LocalStreamService
@@ -115,7 +118,10 @@ class ShardedNode:
                     on_status_change=self._notify,
                 )
         self.router = Router(slots, services)
-        self._links = LinkServer(lambda _: self._link_status(), limits, budget, metrics, use_trace_parent)
+        metrics.register(partial(collect_routing_metrics, self.clients))
+        # The node that received a read counts it. Counting it here too would inflate the totals of the cluster.
+        unexported = Metrics()
+        self._links = LinkServer(lambda _: self._link_status(), limits, budget, unexported, use_trace_parent)
         self._may_serve = asyncio.Event()
         self._group.is_awaiting_slots = True
         self._serve_if_entitled()
@@ -244,7 +250,7 @@ class ShardedNode:
         known = {member.node: member for member in self.directory.members_of(self.shard)}
         known |= self._connected_members().items()
         return [
-            known.get(member.node) or ShardMember(member.node, member.address, "")
+            replace(known.get(member.node) or ShardMember(member.node, member.address, ""), is_voter=member.is_voter)
             for member in self._driver.status().membership.members
         ]
 

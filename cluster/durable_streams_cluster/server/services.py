@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Any, Generic, NamedTuple, Protocol, TypeVar
 
 from durable_streams_cluster.admin.checkpoint import CheckpointService
 from durable_streams_cluster.admin.service import AdminBackend, AdminService
-from durable_streams_cluster.admin.shards import ShardAdmin
+from durable_streams_cluster.admin.shards import ShardAdmin, describe_remote_shard
 from durable_streams_cluster.admin.status import StatusReporter
 from durable_streams_cluster.admin.traffic import TrafficSampler
 from durable_streams_cluster.admin.usage import UsageLister
@@ -292,7 +292,10 @@ class NodeServices(Generic[F]):
                 checkpoints = CheckpointService(Path(config.data_dir), kv, driver, stored_identity)
         self.admin_backend = AdminBackend(
             shards=ShardAdmin(
-                shards=shards, reporter=status, change_locally=admin.change_local_membership, describe_remote=None
+                shards=shards,
+                reporter=status,
+                change_locally=admin.change_local_membership,
+                describe_remote=partial(describe_remote_shard, sharded) if sharded is not None else None,
             ),
             usage=UsageLister(driver.group.view, shards),
             checkpoints=checkpoints,

@@ -83,8 +83,9 @@ function searchForm(prefix, onPrefix, signal) {
     event.preventDefault();
     const path = input.value;
     if (!isReadablePath(path)) return;
-    // The list reports a failed request itself.
-    const isStream = !session.canList(path) || (await findListedStream(path, signal).catch(() => null));
+    // The list reports a failed request itself. While a shard is down, the path may still name a stream of another.
+    const mayExist = (error) => error.status === 503;
+    const isStream = !session.canList(path) || (await findListedStream(path, signal).catch(mayExist));
     if (isStream) navigate(href("streams", path));
   }
 

@@ -5,7 +5,7 @@ import { session } from "../../lib/session.js";
 
 /**
  * A row of `GET /v1/stream/`, extended with the headers of `HEAD`. The optional fields from `sizeBytes` on come only
- * from the listing, so they need the `list` scope.
+ * from the listing, so they need the `list` scope and all shards.
  *
  * @typedef {object} Stream
  * @property {string} path
@@ -55,8 +55,15 @@ export async function describeStream(path, signal) {
     const row = await findListedStream(path, signal);
     return row && { ...row, metadataJson: JSON.stringify(row.metadata) };
   }
-  const [head, row] = await Promise.all([headStream(path, signal), mayList ? findListedStream(path, signal) : null]);
+  // A listing needs all shards. The stream's own shard may work while another one is down.
+  const listed = mayList ? findListedStream(path, signal).catch(ignoreUnavailable) : null;
+  const [head, row] = await Promise.all([headStream(path, signal), listed]);
   return head && { ...row, ...head };
+}
+
+function ignoreUnavailable(error) {
+  if (error.status !== 503) throw error;
+  return null;
 }
 
 async function headStream(path, signal) {
