@@ -1,5 +1,7 @@
 """A sharded deployment in one process and in virtual time. Each shard is a single node with its own router.
 
+The nodes run the production routing code and the directory. Their links are memory pipes.
+
 Run the test with ``virtual_time_node.simulate``::
 
     async with running_shards(2) as deployment:
@@ -10,74 +12,37 @@ Run the test with ``virtual_time_node.simulate``::
 
 import asyncio
 import contextlib
-from collections.abc import AsyncIterator, Sequence
+from collections.abc import AsyncIterator, Callable, Sequence
+from functools import partial
 from itertools import count
 from typing import Any
 
-import msgspec
-
-from durable_streams_cluster.api.shards import Method, SingleShardCalls
+from durable_streams_cluster.api.backpressure import ResponseBudget
 from durable_streams_cluster.auth.authenticator import Authenticator
-from durable_streams_cluster.common.errors import OutcomeUnknown, Unavailable
 from durable_streams_cluster.common.limits import Limits
 from durable_streams_cluster.config.prefix_policies import Policies
-from durable_streams_cluster.routing.assignment import assign_slots
-from durable_streams_cluster.routing.router import Router
+from durable_streams_cluster.routing.directory import Directory, ShardMember
+from durable_streams_cluster.routing.sharded_node import ShardedNode
 from durable_streams_cluster.service.local import AppendValidator, LocalStreamService
 from durable_streams_proto.slots import SlotMap
 from tests.support.http_stack import http_app
+from tests.support.link import MemoryChannel, memory_pipe
 from tests.support.virtual_time_node import SimulatedClock, StallingKv, World, background_tasks
 
-
-class _Calls(SingleShardCalls):
-    def __init__(self, deployment: "Deployment", shard: int) -> None:
-        super().__init__()
-        self.shard, self.slots, self._deployment = shard, deployment.slots, deployment
-
-    async def call(self, shard: int, method: Method[Any, Any], request: Any, *, timeout_s: float) -> Any:
-        if shard == self.shard:
-            return await super().call(shard, method, request, timeout_s=timeout_s)
-        self._deployment.check_connected(self.shard, shard)
-        request = _copy(request, method.request_type)
-        response = await self._deployment.shards[shard].calls.call(shard, method, request, timeout_s=timeout_s)
-        if {self.shard, shard} & self._deployment.cut_shards:
-            raise OutcomeUnknown("the connection was lost")
-        return _copy(response, method.response_type)
-
-    def stream(self, shard: int, method: Method[Any, Any], request: Any) -> AsyncIterator[Any]:
-        return super().stream(shard, method, request) if shard == self.shard else self._relay(shard, method, request)
-
-    async def _relay(self, shard: int, method: Method[Any, Any], request: Any) -> AsyncIterator[Any]:
-        self._deployment.check_connected(self.shard, shard)
-        remote = self._deployment.shards[shard].calls
-        responses = remote.stream(shard, method, _copy(request, method.request_type))
-        while True:
-            step = asyncio.ensure_future(anext(responses, None))
-            try:
-                while not step.done():
-                    await asyncio.wait({step}, timeout=0.05)
-                    self._deployment.check_connected(self.shard, shard)
-                    if remote is not self._deployment.shards[shard].calls:
-                        raise Unavailable(f"shard {shard} has restarted")
-            finally:
-                step.cancel()
-            if step.result() is None:
-                return
-            yield _copy(step.result(), method.response_type)
+POLL_S = 0.01
 
 
-def _copy(value: Any, value_type: Any) -> Any:
-    return msgspec.msgpack.decode(msgspec.msgpack.encode(value), type=value_type)
+class MemoryDirectoryCache:
+    """A ``DirectoryCache`` that survives ``Deployment.restart``."""
 
+    def __init__(self, directory: Directory | None = None) -> None:
+        self.directory = directory
 
-class _Remote:
-    def __init__(self, deployment: "Deployment", source: int, target: int) -> None:
-        self._deployment, self._source, self._target = deployment, source, target
+    def load(self) -> Directory | None:
+        return self.directory
 
-    def __getattr__(self, name: str) -> Any:
-        if name not in ("watch", "last_stream_id"):
-            self._deployment.check_connected(self._source, self._target)
-        return getattr(self._deployment.shards[self._target].local, name)
+    async def store(self, directory: Directory) -> None:
+        self.directory = directory
 
 
 class ShardNode:
@@ -86,35 +51,66 @@ class ShardNode:
     Attributes:
         world: The driver, store, disk, clock and metrics.
         group: The handle of the shard's Raft group.
+        sharded: The production wiring.
         local: The streams of this shard.
         router: The streams of all shards.
         calls: The calls to all shards.
         app: The HTTP application, which uses the router.
     """
 
-    def __init__(self, deployment: "Deployment", shard: int, kv: StallingKv) -> None:
+    def __init__(
+        self, deployment: "Deployment", shard: int, kv: StallingKv, cache: MemoryDirectoryCache, cluster: str
+    ) -> None:
         limits = deployment.limits
+        self.shard, self.cache, self.cluster = shard, cache, cluster
         world = self.world = World(kv, limits, SimulatedClock())
         self.group = world.driver.group
-        self.calls = _Calls(deployment, shard)
-        self.local = world.streams = LocalStreamService(self.group, limits, shards=self.calls, **deployment.options)
-        services: list[Any] = [_Remote(deployment, shard, other) for other in range(deployment.slots.shard_count)]
-        services[shard] = self.local
-        self.router = Router(deployment.slots, services)
+        name = world.driver.identity.node
+        self.member = ShardMember(name, f"{cluster}:1", f"{cluster}:2")
+        self.sharded = ShardedNode(
+            shard=shard,
+            shard_count=deployment.slots.shard_count,
+            seeds=["seed:1"],
+            cluster=cluster,
+            driver=world.driver,
+            build_local=lambda calls: LocalStreamService(self.group, limits, shards=calls, **deployment.options),
+            connected_members=lambda: {name: self.member},
+            create_dialer=lambda target, deployment_id: partial(deployment.dial, self, target, deployment_id),
+            cache=cache,
+            limits=limits,
+            budget=ResponseBudget(limits),
+            metrics=world.metrics,
+            on_fatal=world.fatal.append,
+        )
+        self.calls, self.router = self.sharded.calls, self.sharded.router
+        self.local = world.streams = self.sharded.local
         self.app = world.app = http_app(self.router, limits, world.clock, world.metrics)
+        self.channels: list[MemoryChannel] = []
+        """This node's ends of its links."""
+        self.is_running = False
         self._tasks: list[asyncio.Task[None]] = []
 
     async def start(self, *, background: bool) -> None:
+        """Start the node, without waiting for its slots."""
         await self.world.driver.start(self.local.expiry)
-        await assign_slots(self.group, self.calls.shard, self.calls.slots)
+        self.is_running = True
+        self._tasks.append(asyncio.create_task(self.sharded.run()))
         if background:
             self._tasks.append(asyncio.create_task(background_tasks(self.world).run()))
 
+    def sever_links(self) -> None:
+        while self.channels:
+            self.channels.pop().sever()
+
     async def stop(self) -> None:
+        """Stop the node as a crash would."""
+        self.is_running = False
+        self.sever_links()
         for task in self._tasks:
             task.cancel()
-        await asyncio.gather(*self._tasks, return_exceptions=True)
         self.world.driver._ready_loop.stop()
+        await asyncio.gather(*self._tasks, return_exceptions=True)
+        await self.sharded.aclose(0)
 
 
 class Deployment:
@@ -124,7 +120,9 @@ class Deployment:
         self.slots = SlotMap.even(shard_count)
         self.limits, self.options, self._background = limits, options, background
         self.cut_shards: set[int] = set()
-        self.shards = [ShardNode(self, shard, StallingKv()) for shard in range(shard_count)]
+        self.shards = [
+            ShardNode(self, shard, StallingKv(), MemoryDirectoryCache(), f"c{shard}") for shard in range(shard_count)
+        ]
 
     def path_on(self, shard: int, name: str = "stream") -> str:
         """Return the first of the paths ``name-0``, ``name-1``, ... that belongs to ``shard``."""
@@ -133,6 +131,7 @@ class Deployment:
     def cut(self, shard: int) -> None:
         """Break the connections between ``shard`` and the others, and refuse new ones. The shard keeps running."""
         self.cut_shards.add(shard)
+        self.shards[shard].sever_links()
 
     def heal(self, shard: int) -> None:
         """Undo ``cut``. The other shards reconnect after their backoff, so let some virtual time pass."""
@@ -142,12 +141,32 @@ class Deployment:
         """Stop a shard without draining it, and replace ``shards[shard]`` with a new node on the same store."""
         previous = self.shards[shard]
         await previous.stop()
-        self.shards[shard] = ShardNode(self, shard, previous.world.kv)
+        self.shards[shard] = ShardNode(self, shard, previous.world.kv, previous.cache, previous.cluster)
         await self.shards[shard].start(background=self._background)
+        await self.shards[shard].sharded.wait_until_assigned()
 
-    def check_connected(self, source: int, target: int) -> None:
-        if {source, target} & self.cut_shards:
-            raise Unavailable(f"shard {target} is unreachable")
+    async def wait_until_connected(self) -> None:
+        """Wait until every node has a link to every other shard."""
+        async with asyncio.timeout(60):
+            while not all(client.is_connected for node in self.shards for client in node.sharded.clients.values()):  # noqa: ASYNC110
+                await asyncio.sleep(POLL_S)
+
+    async def dial(
+        self, source: ShardNode, shard: int, deployment_id: Callable[[], str], address: str
+    ) -> MemoryChannel:
+        """Connect ``source`` to a shard, with the checks of the peer port's handshake."""
+        target = self.shards[shard]
+        is_up = source.is_running and target.is_running and not {source.shard, shard} & self.cut_shards
+        if not is_up or address not in ("seed:1", target.member.peer_address):
+            raise ConnectionError("connection refused")
+        target_id = target.sharded.directory.deployment_id
+        if not target_id or deployment_id() not in ("", target_id):
+            raise ConnectionError("handshake rejected")
+        source_end, target_end = memory_pipe()
+        source.channels.append(source_end)
+        target.channels.append(target_end)
+        target.sharded.accept(target_end)
+        return source_end
 
 
 @contextlib.asynccontextmanager
@@ -165,6 +184,7 @@ async def running_shards(
     deployment = Deployment(shard_count, limits or Limits(), options, background=background)
     try:
         await asyncio.gather(*(node.start(background=background) for node in deployment.shards))
+        await deployment.wait_until_connected()
         yield deployment
     finally:
         for node in deployment.shards:

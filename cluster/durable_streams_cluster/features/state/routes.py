@@ -50,10 +50,11 @@ class StateView:
             ClusterError: The stream could not be read.
         """
         until = request.at if isinstance(request.at, Offset) else None
-        if until is not None:
-            probe = await self._streams.read(path, until, 1)
-            if not isinstance(probe, Page):
-                return responses.from_read_rejection(probe)
+        # Wait for an unresponsive shard here, and not in a slot that the streams of the other shards need.
+        probe = await self._streams.read(path, until or OffsetSentinel.START, 1)
+        if not isinstance(probe, Page):
+            return responses.from_read_rejection(probe)
+        del probe
         for max_bytes in HISTORY_LIMITS:
             with contextlib.suppress(_HistoryTooLargeError):
                 async with self._queue.slot(max_bytes):
