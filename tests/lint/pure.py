@@ -26,7 +26,7 @@ _MODULES_BY_PACKAGE = {
     f"{CLUSTER}.gateway": "convert tail_cache",
     f"{CLUSTER}.grpc_api": "codec errors",
     f"{CLUSTER}.http_api": "caching event_offsets event_source headers paths requests responses sse",
-    f"{CLUSTER}.routing": "directory",
+    f"{CLUSTER}.routing": "balancing directory",
     f"{CLUSTER}.storage": "codecs keys kv memory raft_log snapshot stream_reader stream_store",
     f"{CLUSTER}.transport": "codec handshake send_queue",
     PROTO: "slots",

@@ -113,6 +113,8 @@ class Config:
     """Whether this process starts one child process per shard instead of serving a shard itself."""
     directory: tuple[Address, ...]
     """Peer addresses of the members of shard 0. The members of shard 0 do not need them."""
+    machine: str
+    """The machine that runs this node, for leader balancing. If empty, the node name identifies the machine."""
     auth_file: str | None
     """Path of the authorization policy (``auth.policy``)."""
     tls: TlsFiles | None
@@ -213,6 +215,7 @@ def _build(raw_values: dict[str, SettingValue], warnings: tuple[str, ...]) -> Co
         shard=shard or 0,
         is_supervisor=shards > 1 and shard is None,
         directory=directory,
+        machine=values.get("machine", _parse_machine),
         auth_file=values.text("auth-file") or None,
         tls=parse_tls(values, "tls.cert", "tls.key", "tls.client-ca"),
         peer_tls=_parse_peer_tls(values),
@@ -391,6 +394,12 @@ def parse_node(text: str) -> NodeId:
     if not re.fullmatch(r"[A-Za-z0-9][A-Za-z0-9._-]{0,62}", text):
         raise ValueError(f"{text!r} is not a node name: at most 63 letters, digits, '.', '_' and '-'")
     return NodeId(text)
+
+
+def _parse_machine(text: str) -> str:
+    if not re.fullmatch(r"[A-Za-z0-9._-]{0,253}", text):
+        raise ValueError(f"{text!r} is not a machine name: at most 253 letters, digits, '.', '_' and '-'")
+    return text
 
 
 def _parse_members(text: str) -> tuple[Member, ...]:

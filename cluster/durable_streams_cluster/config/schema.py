@@ -162,6 +162,13 @@ SETTINGS: tuple[Setting, ...] = (
         "peer addresses of the members of shard 0, where the shards find each other; required if --shard is above 0",
         "list",
     ),
+    Setting(
+        "machine",
+        "",
+        "NAME",
+        _MEMBERS,
+        "the machine that runs this node, over which the leaders of shards are spread; if unset, the node name",
+    ),
     Setting("long-poll-timeout", "30s", "TIME", _LIMITS, "how long a long-poll read waits", "duration"),
     Setting(
         "sse-lifetime",

@@ -248,6 +248,7 @@ class Driver:
             term=core.term,
             leader=raft.leader,
             is_active_leader=replica.is_active_leader,
+            was_leadership_transferred=core.was_leadership_transferred,
             is_sole_voter=replica.is_sole_voter,
             leaderless_ticks=replica.leaderless_ticks,
             membership=core.membership,

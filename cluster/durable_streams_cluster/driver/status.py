@@ -32,6 +32,7 @@ class DriverStatus:
 
     Attributes:
         is_active_leader: See ``GroupHandle.is_active_leader``.
+        was_leadership_transferred: Whether this node leads because the previous leader transferred leadership to it.
         leaderless_ticks: Ticks since a leader was last known.
         membership: The effective configuration, which may be uncommitted.
         removed_instances: Instance IDs whose removal has been applied and is therefore final.
@@ -45,6 +46,7 @@ class DriverStatus:
     term: Term
     leader: NodeId | None
     is_active_leader: bool
+    was_leadership_transferred: bool
     is_sole_voter: bool
     leaderless_ticks: int
     membership: Membership

@@ -61,6 +61,7 @@ class MembershipManager:
         client_address: The advertised gRPC address, which peers pass on to clients.
         on_payload: Receives the payloads that peers send.
         local_status: Returns this node's status.
+        machine: The machine name to advertise to peers, if any.
 
     Attributes:
         cluster_conflict: An explanation if a seed address belongs to another cluster, otherwise empty.
@@ -77,6 +78,7 @@ class MembershipManager:
         client_address: str,
         on_payload: OnPayload,
         local_status: Callable[[], NodeStatusResponse],
+        machine: str = "",
     ) -> None:
         self._joined = joined
         self._stored_identity = joined.stored_identity
@@ -86,6 +88,7 @@ class MembershipManager:
         self._persist = persist
         self._client_address = client_address
         self._local_status = local_status
+        self._machine = machine
         self.on_payload = on_payload
         self.cluster_conflict = ""
         self._configured = _member_addresses(self._membership)
@@ -108,6 +111,7 @@ class MembershipManager:
             startup_state=self._driver.startup_state,
             client_address=self._client_address,
             max_feature_level=self._driver.identity.max_feature_level,
+            machine=self._machine,
         )
         # Prefer the last known addresses: the membership lacks address changes made while there was no leader. A node
         # that has just joined knows no membership until the log arrives, and the leader may be dialing this node's old

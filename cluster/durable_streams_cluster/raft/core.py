@@ -125,6 +125,11 @@ class RaftCore:
         return self._state.role is Role.LEADER and self._state.transferee is None
 
     @property
+    def was_leadership_transferred(self) -> bool:
+        """Whether this node leads because the previous leader transferred leadership to it."""
+        return self._state.role is Role.LEADER and self._state.campaigned_for_transfer
+
+    @property
     def disk_pressure(self) -> DiskPressure:
         """This node's disk pressure, as last set by ``set_disk_pressure``."""
         return self._state.disk_pressure

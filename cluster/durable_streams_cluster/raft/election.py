@@ -26,6 +26,7 @@ def campaign(state: RaftState, *, transfer: bool = False) -> None:
     """Start an election in the next term. ``transfer`` means that the leader requested it with ``TimeoutNow``."""
     state.hard_state = HardState(Term(state.term + 1), state.node)
     state.role = Role.CANDIDATE
+    state.campaigned_for_transfer = transfer
     # The node's own vote counts only once it is durable. Otherwise, it could crash before the write, vote for another
     # candidate in the same term, and cause two leaders to be elected.
     state.votes = {}

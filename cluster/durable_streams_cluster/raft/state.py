@@ -94,6 +94,8 @@ class RaftState:
         self.heartbeat_elapsed = 0
         self.transferee: NodeId | None = None
         self.transfer_elapsed = 0
+        self.campaigned_for_transfer = False
+        """Whether the previous leader requested this node's latest election."""
         self.leader_durable_index = Index(0)
         """The leader's last durable index, according to its latest heartbeat."""
         self.cluster_ms = 0

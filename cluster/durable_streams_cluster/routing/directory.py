@@ -17,6 +17,8 @@ class ShardMember(msgspec.Struct, frozen=True):
     peer_address: str
     client_address: str
     is_voter: bool = True
+    machine: str = ""
+    """If empty, the node name identifies the machine."""
 
 
 class ShardEntry(msgspec.Struct, frozen=True):

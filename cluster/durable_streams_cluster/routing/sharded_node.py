@@ -14,6 +14,7 @@ from durable_streams_cluster.common.ids import NodeId
 from durable_streams_cluster.common.limits import Limits
 from durable_streams_cluster.driver.driver import Driver
 from durable_streams_cluster.routing.assignment import RETRY_INTERVAL_S, assign_slots, check_assignment
+from durable_streams_cluster.routing.balancer import LeaderBalancer
 from durable_streams_cluster.routing.calls import RoutedShardCalls
 from durable_streams_cluster.routing.channel import Channel, Dialer
 from durable_streams_cluster.routing.directory import ShardMember
@@ -122,6 +123,7 @@ class ShardedNode:
         # The node that received a read counts it. Counting it here too would inflate the totals of the cluster.
         unexported = Metrics()
         self._links = LinkServer(lambda _: self._link_status(), limits, budget, unexported, use_trace_parent)
+        self._balancer = LeaderBalancer(driver, self.calls, connected_members)
         self._may_serve = asyncio.Event()
         self._group.is_awaiting_slots = True
         self._serve_if_entitled()
@@ -129,7 +131,7 @@ class ShardedNode:
     # ------------------------------------------------------------------------------------------------------- lifecycle
 
     async def run(self) -> None:
-        """Connect to the other shards, take this shard's slots and follow the directory, until cancelled."""
+        """Connect to the other shards, take slots, follow the directory and balance leaders, until cancelled."""
         for client in self.clients.values():
             client.start()
         await self._driver.supervisor.run_all(
@@ -138,6 +140,8 @@ class ShardedNode:
                 "directory-watch": self.directory.follow,
                 "directory-cache": self.directory.keep_cached,
                 "directory-registration": self.directory.keep_registered,
+                "voter-tracking": self._balancer.track_voters,
+                "leader-balancing": self._balancer.plan,
             }
         )
 

@@ -287,6 +287,7 @@ class NodeServices(Generic[F]):
                 client_address=client_address,
                 on_payload=broadcaster.intercept(driver.deliver),
                 local_status=status.local_status,
+                machine=config.machine,
             )
             if isinstance(kv, RocksKv):
                 checkpoints = CheckpointService(Path(config.data_dir), kv, driver, stored_identity)
@@ -369,6 +370,8 @@ class NodeServices(Generic[F]):
         pending.append(self.features.drain(remaining_s() if healthy else 0))
         await asyncio.gather(*pending)
         if healthy:
+            if self._sharded is not None:
+                await self.driver.transfer_leadership()  # The balancer may have chosen this node in the meantime.
             with contextlib.suppress(TimeoutError):
                 await asyncio.wait_for(self.driver.drain(), remaining_s())
         fail_waiting.cancel()

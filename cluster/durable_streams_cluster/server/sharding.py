@@ -42,12 +42,12 @@ def build_sharded_node(
 ) -> ShardedNode:
     """Build the node's connection to the other shards, and accept their links on ``transport``."""
     own_name = joined.stored_identity.node
-    own = ShardMember(own_name, joined.address, client_address)
+    own = ShardMember(own_name, joined.address, client_address, machine=config.machine)
 
     def connected_members() -> dict[NodeId, ShardMember]:
         peers = transport.connected_peers
         return {own_name: own} | {
-            peer.node: ShardMember(peer.node, peer.address, peer.client_address) for peer in peers
+            peer.node: ShardMember(peer.node, peer.address, peer.client_address, machine=peer.machine) for peer in peers
         }
 
     node = ShardedNode(

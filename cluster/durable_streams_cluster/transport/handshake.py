@@ -21,11 +21,13 @@ HandshakeFields = tuple[tuple[str, str], ...]
 
 CLUSTER, NODE, INSTANCE_ID, TARGET, ADDRESS = "ds-cluster", "ds-node", "ds-instance-id", "ds-target", "ds-address"
 STARTUP_STATE, CLIENT_ADDRESS, LANE, FEATURE_LEVEL_KEY = "ds-life", "ds-clients", "ds-lane", "ds-level"
+MACHINE = "ds-machine"
 NOT_JOINED = "this node has not joined a cluster yet"
 """Rejection text of a node that is still bootstrapping or joining. It is expected while a cluster starts."""
 # Names from untrusted peers appear in logs, so they must be short and printable.
 _CLUSTER_ID = re.compile(r"[A-Za-z0-9._-]{1,64}")
 _NODE = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,62}")
+_MACHINE = re.compile(r"[A-Za-z0-9._-]{0,253}")
 _NUMBER = re.compile(r"0|[1-9][0-9]{0,19}")
 
 
@@ -44,6 +46,8 @@ class PeerIdentity(msgspec.Struct, frozen=True):
     """The advertised ``HOST:PORT`` of the gRPC listener for clients. Empty if not advertised."""
     max_feature_level: int = MIN_FEATURE_LEVEL
     """The highest feature level that the node's build supports."""
+    machine: str = ""
+    """The node's ``--machine`` setting. Empty if not advertised."""
 
 
 class RejectionReason(Enum):
@@ -90,6 +94,8 @@ def build_hello(identity: PeerIdentity, target: NodeId | None = None) -> Handsha
         hello = (*hello, (ADDRESS, identity.address))
     if identity.client_address:
         hello = (*hello, (CLIENT_ADDRESS, identity.client_address))
+    if identity.machine:
+        hello = (*hello, (MACHINE, identity.machine))
     if (state := identity.startup_state) is not None:
         hello = (*hello, (STARTUP_STATE, f"{state.run_id} {state.term} {state.last.term} {state.last.index}"))
     return hello if target is None else (*hello, (TARGET, target))
@@ -138,15 +144,24 @@ def _parse_identity(fields: dict[str, str]) -> PeerIdentity:
     cluster_id, node, instance_id, level = (
         fields.get(key, "") for key in (CLUSTER, NODE, INSTANCE_ID, FEATURE_LEVEL_KEY)
     )
+    machine = fields.get(MACHINE, "")
     if not (
         is_valid_cluster_id(cluster_id)
+        and _MACHINE.fullmatch(machine)
         and is_valid_node_name(node)
         and all(map(_NUMBER.fullmatch, (instance_id, level)))
     ):
         raise HandshakeError(RejectionReason.MALFORMED, "handshake has no valid identity")
     address, client_address = (_parse_address(fields.get(key, "")) for key in (ADDRESS, CLIENT_ADDRESS))
     return PeerIdentity(
-        cluster_id, NodeId(node), int(instance_id), address, _parse_startup_state(fields), client_address, int(level)
+        cluster_id,
+        NodeId(node),
+        int(instance_id),
+        address,
+        _parse_startup_state(fields),
+        client_address,
+        int(level),
+        machine,
     )
 
 

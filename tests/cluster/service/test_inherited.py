@@ -191,6 +191,7 @@ def describe(result: object) -> object:
     return result.bodies, extent, flags, result.compacted_upto, [start.position for start in result.generation_starts]
 
 
+@pytest.mark.slow
 @settings(max_examples=15)
 @given(st.lists(st.sampled_from(STEPS), min_size=6, max_size=16), st.integers(0, 2**32), st.booleans())
 def test_sharded_forks_read_like_forks_on_one_shard(steps: list[str], seed: int, is_json: bool) -> None:

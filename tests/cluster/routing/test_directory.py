@@ -1,0 +1,175 @@
+"""Registration in the directory, its cached copies, and the replacement of a shard's cluster."""
+
+import asyncio
+from pathlib import Path
+
+import pytest
+from msgspec.structs import replace
+
+from durable_streams_cluster.api.interface import StreamInfo
+from durable_streams_cluster.api.validation import BadRequest, validate_path
+from durable_streams_cluster.common.errors import ConfigError, Unavailable
+from durable_streams_cluster.routing.directory import Registration, ShardEntry, apply_registration, create_directory
+from durable_streams_cluster.routing.directory_cache import DirectoryFile
+from durable_streams_cluster.storage import codecs, keys
+from durable_streams_cluster.storage.kv import ColumnFamily, WriteBatch
+from durable_streams_cluster.streams.generations import skip_lost_generations
+from durable_streams_cluster.streams.outcomes import Created
+from durable_streams_proto.slots import DIRECTORY_STREAM
+from tests.support.sharded import Deployment, MemoryDirectoryCache, ShardNode, running_shards
+from tests.support.virtual_time_node import StallingKv, create, simulate
+
+DIRECTORY = apply_registration(create_directory("c0", 3), Registration(1, 3, ShardEntry("c1")))
+
+
+async def start_cluster(deployment: Deployment, shard: int, kv: StallingKv, cache: MemoryDirectoryCache) -> ShardNode:
+    """Start a node with a new cluster ID in the place of a stopped one, and let it try to register."""
+    node = deployment.shards[shard] = ShardNode(deployment, shard, kv, cache, f"new{shard}")
+    await node.start(background=True)
+    await asyncio.sleep(5)
+    return node
+
+
+async def stop_and_recover(node: ShardNode) -> StallingKv:
+    """Stop a node, and change its group state as an unsafe recovery or a restore does."""
+    await node.stop()
+    kv, applied, batch = node.world.kv, node.group.view.applied, WriteBatch()
+    applied = replace(applied, group=skip_lost_generations(applied.group, 0))
+    batch.put(ColumnFamily.DATA, keys.APPLIED_STATE, codecs.encode_applied(applied))
+    kv.write(batch)
+    return kv
+
+
+@pytest.mark.parametrize(
+    ("registration", "problem"),
+    [
+        (Registration(1, 3, ShardEntry("other")), "cluster c1 serves that shard"),
+        (Registration(1, 3, ShardEntry("other", predecessor="older")), "cluster c1 serves that shard"),
+        (Registration(3, 4, ShardEntry("other")), "has 3 shards, not 4"),
+        (Registration(2, 3, ShardEntry("c1")), "with --shard 1"),
+    ],
+)
+def test_refuses_conflicting_registration(registration: Registration, problem: str) -> None:
+    with pytest.raises(ConfigError, match=problem):
+        apply_registration(DIRECTORY, registration)
+
+
+def test_no_client_can_name_or_list_the_directory() -> None:
+    with pytest.raises(BadRequest):
+        validate_path(DIRECTORY_STREAM, "path", 1024, by_gateway=True)
+
+    async def main() -> None:
+        async with running_shards(2) as deployment:
+            assert (await deployment.shards[1].router.list_streams("", "", 10)).streams == []
+
+    simulate(main)
+
+
+def test_file_keeps_the_directory_and_ignores_damage(tmp_path: Path) -> None:
+    file = DirectoryFile(tmp_path)
+    assert file.load() is None
+    asyncio.run(file.store(DIRECTORY))
+    assert file.load() == DIRECTORY
+    (tmp_path / "directory").write_bytes(b"{\xff")
+    assert file.load() is None
+
+
+def test_topology_follows_addresses_and_leaders_of_other_shards() -> None:
+    async def main() -> None:
+        async with running_shards(3) as deployment:
+            observer, moved = deployment.shards[1].sharded, deployment.shards[2]
+            reports = [observer.describe()]
+            observer.subscribe(lambda: reports.append(observer.describe()))
+            assert (reports[0].deployment, reports[0].shard) == ("c0", 1)
+            assert [shard.leader for shard in reports[0].shards] == [moved.member.node] * 3
+            moved.member = replace(moved.member, client_address="moved:2")
+            await asyncio.sleep(2)
+            assert reports[-1].shards[2].nodes[0].target == "moved:2"
+            deployment.cut(2)
+            await asyncio.sleep(1)
+            assert reports[-1].shards[2].leader == ""
+
+    simulate(main)
+
+
+def test_restarted_node_serves_and_routes_while_shard_0_is_down() -> None:
+    async def main() -> None:
+        async with running_shards(3) as deployment:
+            deployment.cut(0)
+            await deployment.restart(1)
+            for shard in (1, 2):
+                assert isinstance(await deployment.shards[1].router.create(create(deployment.path_on(shard))), Created)
+
+    simulate(main)
+
+
+@pytest.mark.parametrize("keeps_cache", [False, True])
+def test_empty_cluster_cannot_take_over_a_shard(keeps_cache: bool) -> None:
+    async def main() -> None:
+        async with running_shards(2) as deployment:
+            previous, path = deployment.shards[1], deployment.path_on(1)
+            await previous.stop()
+            cache = previous.cache if keeps_cache else MemoryDirectoryCache()
+            node = await start_cluster(deployment, 1, StallingKv(), cache)
+            assert "cluster c1 serves that shard" in str(node.world.fatal[0])
+            with pytest.raises(Unavailable):
+                await node.router.head(path)
+            with pytest.raises(Unavailable):
+                await node.router.create(create(path))
+
+    simulate(main)
+
+
+@pytest.mark.parametrize("shard", [0, 1])
+def test_recovered_shard_replaces_its_predecessor_in_the_same_deployment(shard: int) -> None:
+    async def main() -> None:
+        async with running_shards(2) as deployment:
+            previous, other, path = deployment.shards[shard], deployment.shards[1 - shard], deployment.path_on(shard)
+            await other.router.create(create(path))
+            node = await start_cluster(deployment, shard, await stop_and_recover(previous), previous.cache)
+            assert node.world.fatal == []
+            assert node.sharded.directory.deployment_id == "c0"
+            assert other.sharded.describe().shards[shard].cluster == node.cluster
+            assert isinstance(await other.router.head(path), StreamInfo)
+
+    simulate(main)
+
+
+def test_replaced_cluster_stops_when_it_returns() -> None:
+    async def main() -> None:
+        async with running_shards(2) as deployment:
+            old = deployment.shards[1]
+            cache = MemoryDirectoryCache(old.cache.directory)
+            await (await start_cluster(deployment, 1, await stop_and_recover(old), cache)).stop()
+            deployment.shards[1] = old
+            await deployment.restart(1)
+            await asyncio.sleep(2)
+            assert "cluster new1" in str(deployment.shards[1].world.fatal[0])
+
+    simulate(main)
+
+
+def test_restored_shard_cannot_take_over_in_a_running_deployment() -> None:
+    async def main() -> None:
+        async with running_shards(2) as deployment:
+            kv = await stop_and_recover(deployment.shards[1])
+            node = await start_cluster(deployment, 1, kv, MemoryDirectoryCache())
+            assert "cluster c1 serves that shard" in str(node.world.fatal[0])
+            assert not node.sharded.check_assigned()[0]
+
+    simulate(main)
+
+
+def test_restored_deployment_gets_a_new_id_and_forgets_the_old_addresses() -> None:
+    async def main() -> None:
+        async with running_shards(2) as deployment:
+            path = deployment.path_on(1)
+            await deployment.shards[0].router.create(create(path))
+            stores = [await stop_and_recover(node) for node in deployment.shards]
+            first = await start_cluster(deployment, 0, stores[0], MemoryDirectoryCache())
+            assert first.sharded.directory.deployment_id == "new0"
+            assert first.sharded.directory.members_of(1) == ()
+            await start_cluster(deployment, 1, stores[1], MemoryDirectoryCache())
+            assert isinstance(await first.router.head(path), StreamInfo)
+
+    simulate(main)
