@@ -6,12 +6,14 @@ Any node serves these requests at its ``--grpc`` address.
 import asyncio
 import contextlib
 import itertools
-from collections.abc import AsyncIterator, Mapping, Sequence
+import secrets
+from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence
 from contextlib import AsyncExitStack, asynccontextmanager
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, TypeVar
 
 import grpc
 
+from durable_streams_client.admin.backup.coordinator import CheckpointCoordinator
 from durable_streams_client.errors import AdminError
 from durable_streams_client.transport.advice import find_advice
 from durable_streams_client.transport.grpc.codec import was_not_sent
@@ -23,7 +25,9 @@ from durable_streams_proto.v1.admin_pb2 import (
     CheckpointRequest,
     CheckpointResponse,
     DiagnoseRequest,
+    HoldRequest,
     OwnerUsage,
+    ReleaseHoldRequest,
     StatusRequest,
     StatusResponse,
     UsageRequest,
@@ -45,6 +49,8 @@ RETRY_INTERVAL_S = 0.5
 """The delay between attempts while the cluster has no leader."""
 CHECKPOINT_TIMEOUT_S = 60.0
 """The minimum timeout for creating a checkpoint. The node must flush its memtables and reach a leader."""
+HOLD_TIMEOUT_S = 12.0
+"""The timeout for holding or releasing a shard. The node itself waits up to eight seconds for the shard."""
 CHUNK_TIMEOUT_S = 120.0
 """The timeout for each checkpoint chunk. A node that is silent for this long has lost its disk or is down."""
 USAGE_PAGE_SIZE = 1000
@@ -52,6 +58,8 @@ USAGE_PAGE_SIZE = 1000
 
 _RETRY_BACKUP_HINT = "Next step: run the backup again; files that are already stored are not uploaded twice"
 _CHECK_MEMBERS_HINT = "Next step: check the result with durable-streams admin members"
+
+T = TypeVar("T")
 
 
 class Diagnostics(NamedTuple):
@@ -65,7 +73,7 @@ class Diagnostics(NamedTuple):
 
 
 class Checkpoint:
-    """A checkpoint of a node's store that is ready for download. :meth:`Admin.checkpoint` creates it.
+    """A checkpoint of a node's store that is ready for download. :meth:`Admin.checkpoints` creates it.
 
     Attributes:
         manifest: The origin of the checkpoint and the list of its files.
@@ -75,6 +83,10 @@ class Checkpoint:
         self.manifest = manifest
         self._target = target
         self._call = call
+
+    def discard(self) -> None:
+        """End the transfer, so that the node deletes the checkpoint."""
+        self._call.cancel()
 
     async def read_files(self, file_indexes: Sequence[int]) -> AsyncIterator[bytes]:
         """Download files of the checkpoint. Call this at most once.
@@ -109,6 +121,15 @@ class Checkpoint:
             ) from None
         if remaining_bytes:
             raise AdminError(f"{self._target} ended the backup before sending all files. {_RETRY_BACKUP_HINT}")
+
+
+class Checkpoints(NamedTuple):
+    """The checkpoints of a whole cluster, which together are consistent."""
+
+    cluster: str
+    """The cluster ID or, with several shards, the deployment ID."""
+    shards: Sequence[Checkpoint]
+    """One checkpoint per shard, in the order of their numbers."""
 
 
 class Admin:
@@ -209,32 +230,56 @@ class Admin:
                 return sorted(owners, key=lambda entry: (-entry.stored_bytes, -entry.streams, entry.owner))
 
     @asynccontextmanager
-    async def checkpoint(self) -> AsyncIterator["Checkpoint"]:
-        """Create a checkpoint of a node's store, as the source of a backup.
+    async def checkpoints(self) -> AsyncIterator[Checkpoints]:
+        """Create a checkpoint of one node's store per shard, as the source of a backup.
 
-        The checkpoint is consistent and contains every write acknowledged before this call. Each target gets the
-        client's timeout, but at least 60 seconds, to create it.
+        The checkpoints are consistent and contain every write acknowledged before this call. Each node gets the
+        client's timeout, but at least 60 seconds, to create one. With several shards, the client connects to the
+        advertised gRPC address of a member of each.
 
         Yields:
-            The checkpoint. Its files can be downloaded until the ``async with`` block ends.
+            The checkpoints. Their files can be downloaded until the ``async with`` block ends.
 
         Raises:
-            AdminError: No target could create a checkpoint.
+            AdminError: No node of some shard could create a checkpoint.
         """
-        checkpoint, failures = None, []
         async with AsyncExitStack() as stack:
-            for target in self._targets:
-                try:
-                    checkpoint = await self._request_checkpoint(
-                        target, await stack.enter_async_context(self._connect(target))
-                    )
-                    break
-                except (grpc.aio.AioRpcError, OSError) as error:
-                    _raise_if_unauthorized(error)
-                    failures.append(f"{target}: {_describe_error(error)}")
-            if checkpoint is None:
-                raise _unreachable_error(failures)
-            yield checkpoint
+            channel, topology = await self._fetch_topology(stack)
+            if not topology.shards:
+                checkpoint = await self._first_checkpoint(stack, self._targets)
+                yield Checkpoints(checkpoint.manifest.cluster, [checkpoint])
+                return
+            operations = _ShardOperations(
+                AdminStub(channel), self._metadata, topology, lambda targets: self._first_checkpoint(stack, targets)
+            )
+            coordinator = CheckpointCoordinator(operations, len(topology.shards), secrets.token_hex(8))
+            yield Checkpoints(topology.deployment, await coordinator.take_checkpoints())
+
+    async def _fetch_topology(self, stack: AsyncExitStack) -> tuple[grpc.aio.Channel, TopologyResponse]:
+        """Return a channel to the first target that responds, which ``stack`` closes, and that target's topology."""
+        failures = []
+        for target in self._targets:
+            try:
+                channel = await stack.enter_async_context(self._connect(target))
+                watch = StreamsStub(channel).WatchTopology
+                async for topology in watch(TopologyRequest(), timeout=STATUS_TIMEOUT_S, metadata=self._metadata()):
+                    return channel, topology
+                failures.append(f"{target}: the node is shutting down")
+            except (grpc.aio.AioRpcError, OSError) as error:
+                _raise_if_unauthorized(error)
+                failures.append(f"{target}: {_describe_error(error)}")
+        raise _unreachable_error(failures)
+
+    async def _first_checkpoint(self, stack: AsyncExitStack, targets: Sequence[str]) -> Checkpoint:
+        """Return the checkpoint of the first target that creates one. ``stack`` closes its channel."""
+        failures = []
+        for target in targets:
+            try:
+                return await self._request_checkpoint(target, await stack.enter_async_context(self._connect(target)))
+            except (grpc.aio.AioRpcError, OSError) as error:
+                _raise_if_unauthorized(error)
+                failures.append(f"{target}: {_describe_error(error)}")
+        raise _unreachable_error(failures)
 
     async def _request_checkpoint(self, target: str, channel: grpc.aio.Channel) -> "Checkpoint":
         """Request a checkpoint and wait for its manifest. Raises OSError if none arrives."""
@@ -396,6 +441,60 @@ class Admin:
         except (grpc.aio.AioRpcError, OSError) as error:
             diagnostics.failures[target] = _describe_error(error)
         return others
+
+
+class _ShardOperations:
+    """The ``ShardOperations`` of a backup. One node forwards the holds, and each checkpoint comes from its shard."""
+
+    def __init__(
+        self,
+        stub: AdminStub,
+        metadata: Callable[[], Any],
+        topology: TopologyResponse,
+        checkpoint: Callable[[Sequence[str]], Awaitable[Checkpoint]],
+    ) -> None:
+        self._stub = stub
+        self._metadata = metadata
+        self._topology = topology
+        self._checkpoint = checkpoint
+
+    async def hold(self, shard: int, hold_id: str) -> int:
+        request = HoldRequest(shard=shard, hold_id=hold_id)
+        response = await _as_admin_error(self._stub.Hold(request, timeout=HOLD_TIMEOUT_S, metadata=self._metadata()))
+        return response.since_ms
+
+    async def release(self, shard: int, hold_id: str, since_ms: int | None) -> bool:
+        request = ReleaseHoldRequest(shard=shard, hold_id=hold_id, since_ms=since_ms)
+        response = await _as_admin_error(
+            self._stub.ReleaseHold(request, timeout=HOLD_TIMEOUT_S, metadata=self._metadata())
+        )
+        return response.was_held
+
+    async def checkpoint(self, shard: int) -> Checkpoint:
+        expected = self._topology.shards[shard]
+        # Backups are incremental per member, so prefer the same one every time.
+        members = sorted(expected.nodes, key=lambda node: (node.name != self._topology.node, node.name))
+        if not members:
+            raise AdminError(f"{self._topology.node} knows no gRPC address of this shard. {_RETRY_BACKUP_HINT}")
+        checkpoint = await self._checkpoint([member.target for member in members])
+        if checkpoint.manifest.cluster != expected.cluster:
+            checkpoint.discard()
+            raise AdminError(
+                f"the checkpoint is from cluster {checkpoint.manifest.cluster}, not {expected.cluster}. Next step: "
+                "check that each member advertises its own gRPC address"
+            )
+        return checkpoint
+
+    async def discard(self, checkpoint: Checkpoint) -> None:
+        checkpoint.discard()
+
+
+async def _as_admin_error(call: Awaitable[T]) -> T:
+    try:
+        return await call
+    except grpc.aio.AioRpcError as error:
+        _raise_if_unauthorized(error)
+        raise AdminError(_describe_error(error)) from error
 
 
 def _raise_if_unauthorized(error: Exception) -> None:

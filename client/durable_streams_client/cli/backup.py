@@ -22,7 +22,8 @@ NICENESS = 10
 DESCRIPTION = "Back up a whole cluster to a directory or an S3-compatible bucket."
 CREATE = """\
 Back up a running cluster from any node. The backup contains every write acknowledged before it started. Files that an
-earlier backup of the same node contains are not read or stored again.
+earlier backup of the same node contains are not read or stored again. With several shards, the backup covers all of
+them, and the command connects to a member of each.
 """
 VERIFY = "Read backups and verify the checksum of each file. Only a restore tests a backup completely."
 EPILOG = """\
@@ -68,8 +69,10 @@ async def execute(action: str, options: argparse.Namespace) -> str:
 async def _create(repository: Repository, options: argparse.Namespace) -> str:
     admin, started_at = Admin(options.target, options.timeout, options.token, options.tls), datetime.now(UTC)
     with ProgressBar(sys.stderr.isatty()) as bar:
-        async with operations.backup_marker(repository, started_at, _report_waiting), admin.checkpoint() as checkpoint:
-            manifest = await operations.create_backup(checkpoint, repository, started_at, bar.advance, options.rate)
+        async with operations.backup_marker(repository, started_at, _report_waiting), admin.checkpoints() as source:
+            manifest = await operations.create_backup(
+                source.cluster, source.shards, repository, started_at, bar.advance, options.rate
+            )
     deleted = []
     if options.keep:
         deleted = await asyncio.to_thread(
@@ -77,8 +80,10 @@ async def _create(repository: Repository, options: argparse.Namespace) -> str:
         )
     if options.output == "json":
         return _format_json([manifest])
+    shard_count = len(manifest.shards)
+    origin = f"{shard_count} shards" if shard_count > 1 else f"{manifest.shards[0].node} at index {manifest.index}"
     summary = (
-        f"{manifest.id}: {_format_size(manifest.size)} from {manifest.node} at index {manifest.index}; "
+        f"{manifest.id}: {_format_size(manifest.size)} from {origin}; "
         f"{_format_size(bar.transferred_bytes)} transferred\n"
     )
     return summary + "".join(f"deleted: {backup_id}\n" for backup_id in deleted)
@@ -124,10 +129,10 @@ def _format_table(backups: list[Manifest]) -> str:
             backup.id,
             backup.taken_at,
             backup.cluster,
-            backup.node,
+            backup.shards[0].node if len(backup.shards) == 1 else f"({len(backup.shards)} shards)",
             str(backup.index),
             _format_size(backup.size),
-            backup.version,
+            backup.shards[0].version,
         )
         for backup in backups
     ]
@@ -143,12 +148,10 @@ def _format_json(backups: list[Manifest]) -> str:
             "id": backup.id,
             "taken_at": backup.taken_at,
             "cluster": backup.cluster,
-            "node": backup.node,
-            "term": backup.term,
-            "index": backup.index,
+            "shards": [{"node": shard.node, "term": shard.term, "index": shard.index} for shard in backup.shards],
             "bytes": backup.size,
             "files": len(backup.files),
-            "version": backup.version,
+            "version": backup.shards[0].version,
         }
         for backup in backups
     ]

@@ -7,6 +7,7 @@ Modules:
     usage: The storage usage of each owner, summed over all shards.
     traffic: Samples of the traffic counters, which are part of the status.
     checkpoint: Streams a store checkpoint for a backup.
+    holds: Forwards the holds of a backup to the shards.
     restore: Builds a data directory from a backup.
     offline: Inspects and recovers the data directories of stopped nodes.
 

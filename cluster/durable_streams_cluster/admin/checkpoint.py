@@ -120,6 +120,7 @@ class CheckpointService:
             index=applied.index,
             version=__version__,
             feature_level=FEATURE_LEVEL,
+            generation_floor=applied.group.generation_floor,
             files=await asyncio.to_thread(lambda: list(_list_files(self._checkpoint_dir))),
         )
 

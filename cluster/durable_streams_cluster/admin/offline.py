@@ -19,6 +19,7 @@ from durable_streams_cluster.storage.kv import BallastTooSmall, ColumnFamily, Kv
 from durable_streams_cluster.storage.rocksdb.read_only import ReadOnlyStore
 from durable_streams_cluster.storage.rocksdb.store import RocksKv
 from durable_streams_cluster.streams.generations import MAX_LOST_GENERATIONS
+from durable_streams_cluster.streams.recovery import RestorePoint
 
 _UNREADABLE_ADVICE: Final = (
     "Next step: run this command as the node's user, on a healthy disk that is mounted read-write, with the newest "
@@ -95,7 +96,12 @@ def _exists(path: Path) -> bool:
     return True
 
 
-def recover(report: DataDirInfo, randrange: Callable[[int], int], name: str | None = None) -> RecoveryResult:
+def recover(
+    report: DataDirInfo,
+    randrange: Callable[[int], int],
+    name: str | None = None,
+    restore_point: RestorePoint | None = None,
+) -> RecoveryResult:
     """Turn an inspected data directory into a new single-node cluster.
 
     Recovery is atomic because it writes a single batch. The ``identity`` file is updated afterwards. If that fails, for
@@ -105,6 +111,7 @@ def recover(report: DataDirInfo, randrange: Callable[[int], int], name: str | No
         report: The result of inspecting the directory.
         randrange: Returns a random integer below its argument.
         name: The new node name. Defaults to the current one.
+        restore_point: Set if the directory is from a backup.
 
     Raises:
         DataDirLocked: Another process is using the directory.
@@ -122,7 +129,7 @@ def recover(report: DataDirInfo, randrange: Callable[[int], int], name: str | No
                 f"{path} has changed since it was inspected. Nothing was modified. Next step: run the command again"
             )
         new_identity, batch = _build_recovery_batch(
-            kv, stored_identity, summary, randrange, NodeId(name or stored_identity.node)
+            kv, stored_identity, summary, randrange, NodeId(name or stored_identity.node), restore_point
         )
         try:
             kv.write(batch)
@@ -145,12 +152,17 @@ def _try_write_identity(path: Path, new_identity: StoredIdentity) -> str:
 
 
 def _build_recovery_batch(
-    kv: KvView, stored_identity: StoredIdentity, summary: LogSummary, randrange: Callable[[int], int], name: NodeId
+    kv: KvView,
+    stored_identity: StoredIdentity,
+    summary: LogSummary,
+    randrange: Callable[[int], int],
+    name: NodeId,
+    restore_point: RestorePoint | None,
 ) -> tuple[StoredIdentity, WriteBatch]:
     old_member = summary.membership.member(stored_identity.node)
     member = Member(name, randrange(2**63 - 1) + 1, old_member.address if old_member is not None else "")
     new_identity = StoredIdentity(name, member.instance_id, derive_cluster_id((member,)), bootstrapped=True)
-    batch = unsafe_recovery.force_new_cluster(kv, summary, member, randrange(MAX_LOST_GENERATIONS))
+    batch = unsafe_recovery.force_new_cluster(kv, summary, member, randrange(MAX_LOST_GENERATIONS), restore_point)
     batch.put(ColumnFamily.LOG, keys.INSTANCE_ID, member.instance_id.to_bytes(8, "big"))
     batch.put(ColumnFamily.LOG, keys.RECOVERED_IDENTITY, identity.encode(new_identity))
     return new_identity, batch

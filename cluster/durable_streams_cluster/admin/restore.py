@@ -1,13 +1,13 @@
 """Restore of a backup into a data directory, as a new single-node cluster that other nodes can join.
 
-The restore works in a staging directory inside the data directory. It can be interrupted at any point and resumes
-without downloading files again. Finally, the files are moved into place. The store (``db``) is moved last, so that a
-node never starts on a partial restore.
+Each shard has its own data directory, and the restore works in a staging directory inside it. A node does not start
+while that exists. The restore can be interrupted at any point and resumes without downloading files again. Once all
+shards are staged, their files are moved into place.
 """
 
 import contextlib
 import shutil
-from collections.abc import Callable, Collection, Iterator
+from collections.abc import Callable, Collection, Iterator, Mapping
 from pathlib import Path
 
 from durable_streams_client._fsync import full_fsync
@@ -23,15 +23,17 @@ from durable_streams_cluster.storage.data_dir import (
     METADATA_FILES,
     RESTORE_DIR,
     DataDir,
+    shard_directory,
     sync_directory,
     write_file_atomic,
 )
 from durable_streams_cluster.storage.identity import IdentityFile, StoredIdentity
+from durable_streams_cluster.streams.recovery import RestorePoint
 
 _KEY_FILE, _DONE_FILE = "backup", "done"
 """Marker files in the staging directory.
 
-``_KEY_FILE`` holds the restore key: the backup ID and the requested node name. An interrupted restore is resumed only
+``_KEY_FILE`` holds the restore key: the backup ID, the shard and the node name. An interrupted restore is resumed only
 if its key matches. ``_DONE_FILE`` exists once the files are ready to be moved into place.
 """
 _IGNORED_ENTRIES = frozenset((RESTORE_DIR, "lock", "lost+found"))
@@ -45,50 +47,80 @@ def restore(
     node: str | None,
     randrange: Callable[[int], int],
     on_progress: Callable[[int], None],
-) -> StoredIdentity:
-    """Restore ``backup`` into ``directory`` and return the node's new identity.
+    shard: int | None = None,
+) -> list[StoredIdentity]:
+    """Restore ``backup`` into ``directory`` and return the node's new identity in each restored shard.
 
     Args:
         repository: The backup repository.
         backup: The manifest of the backup to restore.
         directory: An empty directory, or one that holds an interrupted restore.
-        node: The new node name. Defaults to the name of the node that was backed up.
+        node: The new node name. Defaults to the name of the node from which the first restored shard was backed up.
         randrange: Returns a random integer below its argument.
         on_progress: Called with the number of additional bytes restored.
+        shard: The only shard to restore. By default, each of several shards gets a subdirectory, as with
+            ``serve --shards``.
 
     Raises:
-        ConfigError: The directory contains other files.
+        ConfigError: The directory contains other files, or the backup has no such shard.
         NewerBuildRequired: The backup needs a higher feature level than this build supports.
         RepositoryError: A file of the backup is missing, corrupt or unreadable.
-        StorageError: The directory is not writable, or the store was already corrupt when it was backed up.
+        StorageError: The directory is not writable, or a store was already corrupt when it was backed up.
     """
-    if backup.feature_level > FEATURE_LEVEL:
+    newest = max(backup.shards, key=lambda part: part.feature_level)
+    if newest.feature_level > FEATURE_LEVEL:
         raise NewerBuildRequired(
-            f"backup {backup.id} was created by version {backup.version} and needs feature level "
-            f"{backup.feature_level}, but this build supports only {FEATURE_LEVEL}. Next step: restore it with that "
+            f"backup {backup.id} was created by version {newest.version} and needs feature level "
+            f"{newest.feature_level}, but this build supports only {FEATURE_LEVEL}. Next step: restore it with that "
             "version or a newer one"
         )
-    with _locked(directory):
-        staging_dir, restore_key = directory / RESTORE_DIR, f"{backup.id} {node or ''}"
-        if not (staging_dir / _DONE_FILE).exists() or _read_restore_key(staging_dir) != restore_key:
-            _check_empty(directory)
-            _prepare_staging(staging_dir, restore_key)
-            for file in backup.files:
-                _download(repository, file, staging_dir / file.path, on_progress)
-            _recover_staged(staging_dir, node, randrange)
-        return _move_into_place(staging_dir, directory)
+    directories = _select_directories(backup, directory, shard)
+    node = node or backup.shards[min(directories)].node
+    restore_keys = {number: f"{backup.id} {number} {node}" for number in directories}
+
+    def is_staged(number: int) -> bool:
+        staging_dir = directories[number] / RESTORE_DIR
+        return (staging_dir / _DONE_FILE).exists() and _read_restore_key(staging_dir) == restore_keys[number]
+
+    with _locked(directory, directories):
+        # The last shard is prepared first, staged last and moved last. So its state is that of the whole restore.
+        if not is_staged(max(directories)):
+            for path in directories.values():
+                _check_empty(path)
+            for number, path in reversed(directories.items()):
+                _prepare_staging(path / RESTORE_DIR, restore_keys[number])
+            for number, path in directories.items():
+                if is_staged(number):
+                    on_progress(backup.shards[number].size)
+                    continue
+                for file in backup.shards[number].files:
+                    _download(repository, file, path / RESTORE_DIR / file.path, on_progress)
+                _recover_staged(path / RESTORE_DIR, backup, node, randrange)
+        return [_move_into_place(path) for path in directories.values()]
+
+
+def _select_directories(backup: Manifest, directory: Path, shard: int | None) -> dict[int, Path]:
+    """Return the data directory of each shard to restore, in the order of the shard numbers."""
+    count = len(backup.shards)
+    if shard is None and count > 1:
+        return {number: shard_directory(directory, number, count) for number in range(count)}
+    if shard is not None and not 0 <= shard < count:
+        raise ConfigError(f"backup {backup.id} has no shard {shard}. Next step: pass a --shard from 0 to {count - 1}")
+    return {shard or 0: directory}
 
 
 @contextlib.contextmanager
-def _locked(directory: Path) -> Iterator[None]:
-    """Lock the directory for the duration of the block, and convert OSError to StorageError."""
-    lock = DataDir.lock(directory)
+def _locked(root: Path, directories: Mapping[int, Path]) -> Iterator[None]:
+    """Lock the data directories, which are ``root`` or all of its entries, and convert OSError to StorageError."""
     try:
-        yield
+        if root not in directories.values() and root.exists():
+            _check_empty(root, [path.name for path in directories.values()])
+        with contextlib.ExitStack() as locks:
+            for path in directories.values():
+                locks.callback(DataDir.lock(path).close)
+            yield
     except OSError as error:
-        raise StorageError(f"cannot write to {directory}: {error}") from error
-    finally:
-        lock.close()
+        raise StorageError(f"cannot write to {root}: {error}") from error
 
 
 def _check_empty(directory: Path, already_moved: Collection[str] = ()) -> None:
@@ -140,27 +172,30 @@ def _download(repository: Repository, file: StoredFile, path: Path, on_progress:
     partial_path.rename(path)
 
 
-def _recover_staged(staging_dir: Path, node: str | None, randrange: Callable[[int], int]) -> None:
+def _recover_staged(staging_dir: Path, backup: Manifest, node: str, randrange: Callable[[int], int]) -> None:
     """Verify the staged store and make it a new cluster, so that offsets issued after the backup are never reused."""
     report = inspect_data_dir(staging_dir)
     if report.corruption:
         raise StorageError(
             f"the backup contains a corrupt store: {report.corruption}. Next step: restore another backup"
         )
-    recover(report, randrange, node)
+    recover(report, randrange, node, RestorePoint(backup.id, max(shard.generation_floor for shard in backup.shards)))
     write_file_atomic(staging_dir / _DONE_FILE, b"")
 
 
-def _move_into_place(staging_dir: Path, directory: Path) -> StoredIdentity:
-    names = ("identity", *(name for name in METADATA_FILES if name != "identity"), "db")
-    remaining = [name for name in names if (staging_dir / name).exists()]
-    _check_empty(directory, {*names} - {*remaining})
-    for name in remaining:
-        (staging_dir / name).rename(directory / name)
-    sync_directory(directory)
-    # Rename before deleting. A node removes CHECKPOINT_DIR at startup, which completes an interrupted deletion.
-    staging_dir.rename(directory / CHECKPOINT_DIR)
-    shutil.rmtree(directory / CHECKPOINT_DIR)
+def _move_into_place(directory: Path) -> StoredIdentity:
+    """Move the staged files into the data directory, unless an interrupted restore has done so."""
+    if (staging_dir := directory / RESTORE_DIR).exists():
+        names = ("identity", *(name for name in METADATA_FILES if name != "identity"), "db")
+        remaining = [name for name in names if (staging_dir / name).exists()]
+        _check_empty(directory, {*names} - {*remaining})
+        for name in remaining:
+            (staging_dir / name).rename(directory / name)
+        sync_directory(directory)
+        # Rename before deleting. A node removes CHECKPOINT_DIR at startup, which completes an interrupted deletion.
+        staging_dir.rename(directory / CHECKPOINT_DIR)
+        shutil.rmtree(directory / CHECKPOINT_DIR)
     stored_identity = IdentityFile(directory).read()
-    assert stored_identity is not None
+    if stored_identity is None:
+        raise ConfigError(f"{directory} was emptied during the restore. Next step: restore into an empty directory")
     return stored_identity

@@ -6,6 +6,7 @@ from dataclasses import dataclass
 from msgspec.structs import replace
 
 from durable_streams_cluster.admin.checkpoint import CheckpointService, ReadFn, SendFn
+from durable_streams_cluster.admin.holds import HoldForwarder
 from durable_streams_cluster.admin.shards import ShardAdmin
 from durable_streams_cluster.admin.usage import UsageLister
 from durable_streams_cluster.common.errors import Unavailable
@@ -14,7 +15,15 @@ from durable_streams_cluster.membership.endpoint import PeerEndpoint
 from durable_streams_cluster.replica.bootstrap import BootstrapInfo
 from durable_streams_cluster.telemetry.diagnostics import collect_reports, process_report, task_report
 from durable_streams_cluster.transport.rpc_codec import members_from_wire, request_from_wire
-from durable_streams_proto.v1.admin_pb2 import StatusResponse, UsageRequest, UsageResponse
+from durable_streams_proto.v1.admin_pb2 import (
+    HoldRequest,
+    HoldResponse,
+    ReleaseHoldRequest,
+    ReleaseHoldResponse,
+    StatusResponse,
+    UsageRequest,
+    UsageResponse,
+)
 from durable_streams_proto.v1.peer_pb2 import MemberChangeRequest, MemberChangeResponse
 
 
@@ -24,6 +33,7 @@ class AdminBackend:
 
     shards: ShardAdmin
     usage: UsageLister
+    holds: HoldForwarder
     checkpoints: CheckpointService | None
     """None if the node does not support backups."""
 
@@ -81,6 +91,14 @@ class AdminService:
         if checkpoints is None:
             raise Unavailable("cannot create checkpoint: this node stores no data on disk")
         await checkpoints.serve(read, send)
+
+    async def hold(self, request: HoldRequest) -> HoldResponse:
+        """Hold a shard for a backup."""
+        return await self._joined.holds.hold(request)
+
+    async def release(self, request: ReleaseHoldRequest) -> ReleaseHoldResponse:
+        """End the hold of a shard."""
+        return await self._joined.holds.release(request)
 
     async def diagnose(self) -> Mapping[str, str]:
         """Return the files of a diagnostics bundle, by name."""

@@ -29,6 +29,9 @@ EXIT_OK, EXIT_REJECTED = 0, 1
 _RESTORE = """\
 Restore a backup into an empty directory. The result is the only member of a new cluster with a new ID: start it, and
 let other nodes join with empty directories. No running node is affected.
+
+A restore keeps the shard count. It restores all shards into the layout of serve --shards N, or one shard with --shard.
+All shards of a deployment must be restored from the same backup.
 """
 _RESTORE_EPILOG = """\
 REPOSITORY is a directory or s3://BUCKET/PREFIX: see durable-streams admin backup --help. Reads at offsets written after
@@ -37,6 +40,7 @@ the backup get 410, and those offsets are never reused. If the command is interr
 examples:
   durable-streams admin restore /mnt/backups ./data
   durable-streams admin restore s3://backups/streams /var/lib/durable-streams --backup 20261220T055238Z-1234
+  durable-streams admin restore /mnt/backups /data --shards 4 --shard 2 --backup 20261220T055238Z-1234
   durable-streams serve --data-dir ./data
 
 exit codes: 0 success, 1 rejected or corrupt, 2 usage error, or a directory that is not empty or is in use
@@ -62,6 +66,8 @@ def configure_restore(parser: CommandParser) -> None:
         "--backup", metavar="BACKUP", help="backup ID (default: the newest, if all are from one cluster)"
     )
     parser.add_argument("--node", metavar="NAME", type=parse_node, help="the node's name (default: as in the backup)")
+    parser.add_argument("--shards", metavar="N", type=int, help="fail unless the backup has N shards")
+    parser.add_argument("--shard", metavar="K", type=int, help="restore only shard K, into DIR itself (default: all)")
     add_output_option(parser)
 
 
@@ -88,28 +94,41 @@ def _restore(options: argparse.Namespace) -> int:
     repository = open_repository(options.repository, os.environ)
     with ProgressBar(sys.stderr.isatty()) as bar, operations.restore_marker(repository, datetime.now(UTC)):
         backup = _select_backup(repository, options.backup)
-        identity = restore(
+        shard_count = len(backup.shards)
+        if options.shards not in (None, shard_count):
+            raise ConfigError(
+                f"backup {backup.id} was taken with --shards {shard_count}, not {options.shards}, and a restore cannot "
+                f"change the shard count. Next step: use --shards {shard_count}, or choose another --backup"
+            )
+        size = sum(part.size for number, part in enumerate(backup.shards) if options.shard in (None, number))
+        identities = restore(
             repository,
             backup,
             Path(options.directory),
             options.node,
             SystemRandom().randrange,
-            lambda count: bar.advance(count, backup.size),
+            lambda count: bar.advance(count, size),
+            options.shard,
         )
+    node, cluster = identities[0].node, identities[0].cluster
     if options.output == "json":
-        document = {
-            "backup": backup.id,
-            "directory": options.directory,
-            "node": identity.node,
-            "cluster": identity.cluster,
-        }
+        document = {"backup": backup.id, "directory": options.directory, "node": node, "cluster": cluster}
         sys.stdout.write(json.dumps(document, indent=2) + "\n")
         return EXIT_OK
+    if shard_count == 1:
+        steps = f"It now belongs to cluster {cluster}, with {node} as its only member. Start it with --node {node}."
+    elif options.shard is None:
+        steps = f"Each shard has {node} as its only member. Start it with --node {node} --shards {shard_count}."
+    else:
+        steps = (
+            f"It holds shard {options.shard}, with {node} as its only member. Restore the other shards with --backup "
+            f"{backup.id}.\nStart it with --node {node} --shards {shard_count} --shard {options.shard}"
+            f"{' and --directory' if options.shard else ''}."
+        )
     sys.stdout.write(
         f"Restored backup {backup.id} of cluster {backup.cluster}, taken at {backup.taken_at}, to "
-        f"{options.directory}.\n"
-        f"It now belongs to cluster {identity.cluster}, with {identity.node} as its only member. Start it with --node "
-        f"{identity.node}.\nThen start other nodes on empty directories, with --join and its peer address.\n"
+        f"{options.directory}.\n{steps}\n"
+        "Then start other nodes on empty directories, with --join and its peer address.\n"
         "If the old cluster is still running, set DURABLE_STREAMS_WEBHOOKS_ALLOW=none, or both will call the same "
         "webhooks.\n"
     )

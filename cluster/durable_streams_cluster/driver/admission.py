@@ -43,6 +43,7 @@ from durable_streams_cluster.streams.outcomes import (
     SlotNotOwned,
     WouldStoreData,
 )
+from durable_streams_cluster.streams.recovery import is_allowed_while_recovering
 
 PendingWrite: TypeAlias = tuple[WriteFuture, int]
 """The driver's write token: the future of the outcome, and the admitted size in bytes."""
@@ -58,6 +59,7 @@ TIMED_OUT: Final = "timed out waiting for the leader or its disk; nothing was st
 SHUTTING_DOWN: Final = "this node is shutting down and got no response from a leader; nothing was stored"
 _MAYBE_STORED: Final = "timed out waiting for the leader or its disk; the write may or may not be stored"
 _OUTCOME_LOST: Final = "the outcome of the write is unknown because this node caught up from a snapshot"
+_RECOVERING: Final = "this shard must reach all other shards to finish its unsafe recovery; nothing was stored"
 _REJECTIONS: Final[Mapping[RejectReason, Callable[[], ClusterError]]] = {
     RejectReason.NOT_LEADER: lambda: Unavailable("no leader yet; nothing was stored"),
     RejectReason.OVERLOADED: lambda: Overloaded("the leader has too many writes in flight; nothing was stored"),
@@ -107,10 +109,13 @@ class Admission:
             Overloaded: Too much is in flight, or the store is stalled.
             StorageFull: The disk is almost full and the command would consume space.
             StorageError: The store cannot be read.
+            Unavailable: The shard has not finished its unsafe recovery.
         """
         if (encoded_bytes := estimate_size(command)) > MAX_COMMAND_BYTES:
             rule = f"needs a log entry of {encoded_bytes} bytes, but the limit is {MAX_COMMAND_BYTES} bytes"
             raise BadRequest("body", rule, TOO_LARGE)
+        if self._replica.store.committed.applied.group.is_recovering and not is_allowed_while_recovering(command):
+            raise Unavailable(_RECOVERING)
         if self.is_stalled and not is_urgent(command):
             raise Overloaded("the store is in a write stall; nothing was stored")
         if (

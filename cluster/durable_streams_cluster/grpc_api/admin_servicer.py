@@ -13,6 +13,10 @@ from durable_streams_cluster.grpc_api.runner import Context, RpcRunner
 from durable_streams_proto.v1.admin_pb2 import (
     DiagnoseRequest,
     DiagnoseResponse,
+    HoldRequest,
+    HoldResponse,
+    ReleaseHoldRequest,
+    ReleaseHoldResponse,
     StatusRequest,
     StatusResponse,
     UsageRequest,
@@ -42,6 +46,14 @@ class AdminOperations(Protocol):
 
     async def checkpoint(self, read: ReadFn, send: SendFn) -> None:
         """Stream a checkpoint to the client. Raises Unavailable if the node does not support backups."""
+        ...
+
+    async def hold(self, request: HoldRequest) -> HoldResponse:
+        """Hold a shard for a backup. Raises ClusterError if the shard does not confirm it."""
+        ...
+
+    async def release(self, request: ReleaseHoldRequest) -> ReleaseHoldResponse:
+        """End the hold of a shard. Raises ClusterError if the shard does not confirm it."""
         ...
 
     async def diagnose(self) -> Mapping[str, str]:
@@ -90,6 +102,12 @@ class _AdminServicer(AdminServicer):
                 raise Unavailable(str(error)) from None  # The client then tries another node.
 
         await self._runner.run_streaming("Admin.Checkpoint", context, Principal.check_admin, lambda _: checkpoint())
+
+    async def Hold(self, request: HoldRequest, context: Context) -> HoldResponse:  # noqa: N802
+        return await self._run("Hold", context, lambda: self._operations.hold(request))
+
+    async def ReleaseHold(self, request: ReleaseHoldRequest, context: Context) -> ReleaseHoldResponse:  # noqa: N802
+        return await self._run("ReleaseHold", context, lambda: self._operations.release(request))
 
     def _run(self, method: str, context: Context, operation: Callable[[], Awaitable[T]]) -> Awaitable[T]:
         return self._runner.run(f"Admin.{method}", context, Principal.check_admin, lambda _: operation())

@@ -28,7 +28,7 @@ from durable_streams_cluster.storage import codecs, keys
 from durable_streams_cluster.storage.kv import ColumnFamily, KvView, WriteBatch
 from durable_streams_cluster.storage.raft_log import RaftLogStore
 from durable_streams_cluster.storage.stream_store import StreamStore
-from durable_streams_cluster.streams.generations import skip_lost_generations
+from durable_streams_cluster.streams.recovery import RestorePoint, recover_group, restore_group
 
 # Inspecting data directories
 
@@ -225,7 +225,9 @@ def _is_or_are(nodes: Sequence[str]) -> str:
 # Forcing a new cluster
 
 
-def force_new_cluster(kv: KvView, summary: LogSummary, member: Member, random_offset: int) -> WriteBatch:
+def force_new_cluster(
+    kv: KvView, summary: LogSummary, member: Member, random_offset: int, restore_point: RestorePoint | None = None
+) -> WriteBatch:
     """Return the batch that atomically converts a store into that of a new single-node cluster.
 
     The applied state is treated like an installed snapshot, and the log up to it is deleted. A node that joins later
@@ -237,6 +239,8 @@ def force_new_cluster(kv: KvView, summary: LogSummary, member: Member, random_of
         member: This node with its new instance ID. It becomes the only member.
         random_offset: A random number that separates the generations of different recoveries (see
             ``skip_lost_generations``).
+        restore_point: Set if the store is from a backup. Its unapplied entries are then discarded. They are newer
+            than the backup, and would change pins if they were applied without the backup's hold.
 
     Raises:
         CorruptData: An entry is corrupt.
@@ -244,17 +248,12 @@ def force_new_cluster(kv: KvView, summary: LogSummary, member: Member, random_of
     """
     batch = WriteBatch()
     applied = StreamStore(kv).applied
-    for entry in _scan_entries(kv, summary.applied.index):
-        if entry.kind is EntryKind.COMMANDS:
-            continue
-        if entry.index == applied.index + 1:
-            # This entry changes no stream, so mark it as applied. The log's very first entry is thus always deleted,
-            # even if nothing was applied.
-            applied = replace(applied, index=entry.index, term=entry.term, cluster_ms=entry.cluster_ms)
-        elif entry.kind is EntryKind.MEMBERSHIP:
-            batch.put(ColumnFamily.LOG, keys.entry(entry.index), codecs.encode_entry(_as_noop(entry)))
-    batch.delete_range(ColumnFamily.LOG, keys.entry(0), keys.entry(applied.index + 1))
-    applied = replace(applied, group=skip_lost_generations(applied.group, random_offset))
+    if restore_point is None:
+        applied = _trim_log(kv, batch, applied)
+        applied = replace(applied, group=recover_group(applied.group, random_offset))
+    else:
+        batch.delete_range(ColumnFamily.LOG, keys.entry(0), keys.entry(keys.MAX_U64))
+        applied = replace(applied, group=restore_group(applied.group, restore_point, random_offset))
     old_membership = summary.membership
     removed = (
         *old_membership.removed,
@@ -266,6 +265,21 @@ def force_new_cluster(kv: KvView, summary: LogSummary, member: Member, random_of
     hard_state = HardState(Term(max(summary.term, summary.last.term) + 1))
     batch.put(ColumnFamily.LOG, keys.HARD_STATE, codecs.encode_hard_state(hard_state))
     return batch
+
+
+def _trim_log(kv: KvView, batch: WriteBatch, applied: codecs.AppliedState) -> codecs.AppliedState:
+    """Stage the removal of the applied entries and the old memberships from the log. Return the new applied state."""
+    for entry in _scan_entries(kv, Index(applied.index)):
+        if entry.kind is EntryKind.COMMANDS:
+            continue
+        if entry.index == applied.index + 1:
+            # This entry changes no stream, so mark it as applied. The log's very first entry is thus always deleted,
+            # even if nothing was applied.
+            applied = replace(applied, index=entry.index, term=entry.term, cluster_ms=entry.cluster_ms)
+        elif entry.kind is EntryKind.MEMBERSHIP:
+            batch.put(ColumnFamily.LOG, keys.entry(entry.index), codecs.encode_entry(_as_noop(entry)))
+    batch.delete_range(ColumnFamily.LOG, keys.entry(0), keys.entry(applied.index + 1))
+    return applied
 
 
 def _as_noop(entry: Entry) -> Entry:

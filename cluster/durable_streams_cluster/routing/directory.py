@@ -40,24 +40,27 @@ class Directory(msgspec.Struct, frozen=True):
 
     Attributes:
         deployment: The deployment ID, which is the cluster ID that shard 0 had when it created the directory.
+        restored_from: The ID of the backup from which shard 0 was restored, if any.
     """
 
     deployment: str
     slots: tuple[SlotRange, ...]
     shards: tuple[ShardEntry, ...]
+    restored_from: str = ""
 
 
 class Registration(msgspec.Struct, frozen=True):
-    """A cluster's claim to serve as ``shard`` of ``shard_count``."""
+    """A cluster's claim to serve as ``shard`` of ``shard_count``, with the ID of the backup that it came from."""
 
     shard: int
     shard_count: int
     entry: ShardEntry
+    restored_from: str = ""
 
 
-def create_directory(cluster: str, shard_count: int) -> Directory:
+def create_directory(cluster: str, shard_count: int, restored_from: str = "") -> Directory:
     """Return the directory of a new deployment whose shard 0 has the ID ``cluster``. No shard is registered."""
-    return Directory(cluster, SlotMap.even(shard_count).ranges, (ShardEntry(),) * shard_count)
+    return Directory(cluster, SlotMap.even(shard_count).ranges, (ShardEntry(),) * shard_count, restored_from)
 
 
 def lists_cluster(directory: Directory, shard: int, cluster: str) -> bool:
@@ -69,7 +72,8 @@ def apply_registration(directory: Directory, registration: Registration) -> Dire
     """Return the directory with the shard's entry replaced.
 
     Raises:
-        ConfigError: The shard count differs, the shard belongs to another cluster, or the cluster is another shard.
+        ConfigError: The shard count or the backup differs, the shard belongs to another cluster, or the cluster is
+            another shard.
     """
     shard, entry, shards = registration.shard, registration.entry, directory.shards
     refusal = f"cannot register cluster {entry.cluster} as shard {shard} of deployment {directory.deployment}"
@@ -77,6 +81,13 @@ def apply_registration(directory: Directory, registration: Registration) -> Dire
         raise ConfigError(
             f"{refusal}: the deployment has {len(shards)} shards, not {registration.shard_count}. "
             f"Next step: start this node with --shards {len(shards)}, or correct --directory"
+        )
+    if registration.restored_from != directory.restored_from:
+        # Forks on one shard would refer to streams that another shard does not have.
+        raise ConfigError(
+            f"{refusal}: this shard was {_describe_origin(registration.restored_from)}, but shard 0 was "
+            f"{_describe_origin(directory.restored_from)}. Next step: restore all shards with the same --backup into "
+            "empty directories, or correct --directory"
         )
     for number, other in enumerate(shards):
         if other.cluster == entry.cluster and number != shard:
@@ -89,3 +100,7 @@ def apply_registration(directory: Directory, registration: Registration) -> Dire
             f"start this node with an empty data directory and --join {addresses}"
         )
     return replace(directory, shards=(*shards[:shard], entry, *shards[shard + 1 :]))
+
+
+def _describe_origin(restored_from: str) -> str:
+    return f"restored from backup {restored_from}" if restored_from else "not restored from a backup"

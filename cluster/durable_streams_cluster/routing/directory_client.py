@@ -32,6 +32,7 @@ class DirectoryClient:
         cluster: The cluster ID of this node.
         cache: Keeps the directory across restarts.
         is_recovered: Whether the shard's data has been through an unsafe recovery or a restore.
+        restored_from: Returns the ID of the backup from which the shard was restored, or an empty string.
         members: Returns the shard's members if this node is its active leader, otherwise None.
         on_change: Called when ``current`` has changed.
         on_refused: Called if the directory does not accept this node's cluster. The node must stop.
@@ -48,6 +49,7 @@ class DirectoryClient:
         cluster: str,
         cache: DirectoryCache,
         is_recovered: bool,
+        restored_from: Callable[[], str],
         members: Callable[[], Sequence[ShardMember] | None],
         on_change: Callable[[], None],
         on_refused: Callable[[ConfigError], None],
@@ -55,6 +57,7 @@ class DirectoryClient:
         self._shards = shards
         self._cluster = cluster
         self._cache = cache
+        self._restored_from = restored_from
         self._members = members
         self._on_change = on_change
         self._on_refused = on_refused
@@ -116,7 +119,7 @@ class DirectoryClient:
                 entry = ShardEntry(self._cluster, tuple(members), self._predecessor)
                 if self._latest is None or self._latest.shards[shard : shard + 1] != (entry,):
                     with contextlib.suppress(ClusterError):  # ``follow`` reports why shard 0 is unavailable.
-                        registration = Registration(shard, shard_count, entry)
+                        registration = Registration(shard, shard_count, entry, self._restored_from())
                         if refusal := await self._shards.call(0, REGISTER, registration, timeout_s=CALL_TIMEOUT_S):
                             self._on_refused(ConfigError(refusal))
                             return

@@ -53,7 +53,7 @@ class DirectoryService:
                 directory = stored
             elif is_own:
                 # A stored directory came from a backup. Its addresses may belong to a deployment that still runs.
-                directory = create_directory(self._cluster, registration.shard_count)
+                directory = create_directory(self._cluster, registration.shard_count, registration.restored_from)
             else:
                 raise Unavailable("shard 0 has not registered yet")
             try:

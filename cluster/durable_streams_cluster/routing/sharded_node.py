@@ -99,6 +99,7 @@ class ShardedNode:
             cluster=cluster,
             cache=cache,
             is_recovered=self._is_recovered,
+            restored_from=lambda: self._group.view.group_state().restored_from,
             members=self._members_to_register,
             on_change=self._notify,
             on_refused=on_fatal,

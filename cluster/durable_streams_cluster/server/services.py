@@ -10,6 +10,7 @@ from random import SystemRandom
 from typing import TYPE_CHECKING, Any, Generic, NamedTuple, Protocol, TypeVar
 
 from durable_streams_cluster.admin.checkpoint import CheckpointService
+from durable_streams_cluster.admin.holds import HoldForwarder
 from durable_streams_cluster.admin.service import AdminBackend, AdminService
 from durable_streams_cluster.admin.shards import ShardAdmin, describe_remote_shard
 from durable_streams_cluster.admin.status import StatusReporter
@@ -299,6 +300,7 @@ class NodeServices(Generic[F]):
                 describe_remote=partial(describe_remote_shard, sharded) if sharded is not None else None,
             ),
             usage=UsageLister(driver.group.view, shards),
+            holds=HoldForwarder(shards),
             checkpoints=checkpoints,
         )
 

@@ -6,6 +6,7 @@
 - ``forks``: the search for the byte position at which a fork (a stream that branches off another) leaves its source.
 - ``fork_protocol``, ``fork_intents``, ``pins``, ``unpin_outbox``: forks whose source is on another shard.
 - ``backup_holds``: the pause of those forks while a backup takes its checkpoints.
+- ``reconciliation``: the repair of pins after the unsafe recovery of a shard.
 - ``quotas``: the lookup and early check of per-owner limits, which the state machine enforces.
 - ``remote_usage``: the exchange of per-owner usage with the other shards.
 - ``held_writes``: writes that wait for a quota check or for validation, in arrival order.

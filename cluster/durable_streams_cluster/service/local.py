@@ -53,6 +53,7 @@ from durable_streams_cluster.service.leases import LeaseManager
 from durable_streams_cluster.service.page_cache import PageBounds, PageCache, PageKey
 from durable_streams_cluster.service.pins import PinManager
 from durable_streams_cluster.service.quotas import QuotaGate, attach_quota
+from durable_streams_cluster.service.reconciliation import Reconciler
 from durable_streams_cluster.service.remote_usage import WATCH_USAGE, RemoteUsage, UsageReporter
 from durable_streams_cluster.service.retention import COMMAND_OVERHEAD_BYTES, RetentionManager
 from durable_streams_cluster.service.scan import is_stored_data_unchanged
@@ -145,6 +146,7 @@ class LocalStreamService:
                 "fork-intents": coordinator.finish_leftovers,
                 "unpin-outbox": self._outbox.deliver_all,
                 "pin-audit": pins.audit_pins,
+                "reconciliation": Reconciler(group, shards).finish_recovery,
             }
         self._quota_gate = QuotaGate(group, self.expiry, self._propose)
         self._view = self._group.view

@@ -193,6 +193,12 @@ class StreamReader:
         start, end = keys.queued_unpin(slot, self.epoch, fork_id), keys.queued_unpin(0, self.epoch + 1, 0)
         return [codecs.decode_unpin(value) for _, value in islice(self._kv.scan(_DATA, start, end), limit)]
 
+    def pins(self, after: ForkPin | None, limit: int) -> list[ForkPin]:
+        """Return up to ``limit`` pins, starting after ``after``."""
+        slot, fork_id = (after.origin.parent.ref.slot, after.fork_ref.id + 1) if after is not None else (0, 0)
+        start, end = keys.pin(slot, self.epoch, fork_id), keys.pin(0, self.epoch + 1, 0)
+        return [codecs.decode_pin(value) for _, value in islice(self._kv.scan(_DATA, start, end), limit)]
+
     def unaudited_pins(self, before_ms: int, after: ForkPin | None, limit: int) -> list[ForkPin]:
         """Return up to ``limit`` unaudited pins from before cluster time ``before_ms``, starting after ``after``."""
         start, end = keys.audit(0, 0, self.epoch, 0), keys.audit(max(0, before_ms), 0, self.epoch, 0)

@@ -14,6 +14,7 @@ Modules:
     ``producers``, ``leases``, ``forks``, ``expiry``, ``retention``, ``compaction``, ``usage``: rules by topic.
     ``ownership``: the slots that this group serves as a shard.
     ``intents``, ``pins``, ``holds``: forks whose source is on another shard, and their pause during a backup.
+    ``recovery``: the state after a restore or an unsafe recovery, and the repair of pins.
     ``read``, ``seek``, ``json_mode``: also used by reads, which do not go through the log.
 
 This package may import only ``common`` and ``durable_streams_proto.slots``.

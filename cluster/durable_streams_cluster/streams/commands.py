@@ -339,6 +339,33 @@ class Release(msgspec.Struct, frozen=True, array_like=True, tag=47):
     path: ClassVar[str] = ""
 
 
+class RestorePin(msgspec.Struct, frozen=True, array_like=True, tag=48):
+    """Pin the source of an existing fork again, after an unsafe recovery of either shard (see ``recovery``)."""
+
+    fork_ref: StreamRef
+    fork_path: str
+    origin: ForkOrigin
+
+    @property
+    def path(self) -> str:
+        """The path of the source."""
+        return self.origin.parent.path
+
+
+class ReauditPin(msgspec.Struct, frozen=True, array_like=True, tag=49):
+    """Schedule another audit of a pin on the source at ``path``, because a recovery may have lost its ``Unpin``."""
+
+    path: str
+    fork_ref: StreamRef
+
+
+class FinishRecovery(msgspec.Struct, frozen=True, array_like=True, tag=50):
+    """End a shard's reconciliation, and treat all generations up to ``generation_floor`` as lost."""
+
+    generation_floor: int
+    path: ClassVar[str] = ""
+
+
 Command = (
     Create
     | Append
@@ -361,6 +388,9 @@ Command = (
     | AbortFork
     | Hold
     | Release
+    | RestorePin
+    | ReauditPin
+    | FinishRecovery
 )
 
 

@@ -185,10 +185,10 @@ def attach_fork(
         head=source.head,
         appended_wall_ms=source.appended_wall_ms,
     )
-    return origin, _register_fork(ref, source, point)
+    return origin, register_fork(ref, source, point)
 
 
-def _register_fork(ref: StreamRef, source: StreamMeta, point: ResolvedFork) -> tuple[Write, ...]:
+def register_fork(ref: StreamRef, source: StreamMeta, point: ResolvedFork) -> tuple[Write, ...]:
     """Return the writes that register a new fork at ``point`` with its source."""
     source = replace(source, forks=source.forks + 1, pinned_upto=source.pinned_upto if source.forks else 0)
     if point.position > max(source.pinned_upto, source.own_start, source.head):

@@ -50,7 +50,7 @@ def skip_lost_generations(state: GroupState, jitter: int) -> GroupState:
 
     No surviving stream has a generation above ``generation_floor``. Generations allocated by lost entries exceed that
     floor by less than ``MAX_LOST_GENERATIONS``. The new floor is above both. A lost fork may have raised the floor to
-    that of another shard, so the caller must first raise it to the highest floor of all shards.
+    that of another shard, so this must also be done with the highest floor of all shards (see ``recovery``).
 
     One of several shards also skips stream IDs, because forks and pins on other shards may refer to lost streams.
 

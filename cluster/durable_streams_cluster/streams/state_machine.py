@@ -24,6 +24,7 @@ from durable_streams_cluster.streams import (
     leases,
     ownership,
     pins,
+    recovery,
     retention,
     usage,
 )
@@ -41,12 +42,15 @@ from durable_streams_cluster.streams.commands import (
     Delete,
     Expire,
     ExpireLease,
+    FinishRecovery,
     Hold,
     Pin,
+    ReauditPin,
     Release,
     RenewLease,
     ReplaceMetadata,
     RescheduleExpiry,
+    RestorePin,
     Stamp,
     Touch,
     Trim,
@@ -134,6 +138,12 @@ def apply(view: StreamView, command: Command, stamp: Stamp) -> Applied:
             return _compact(view, command, stamp)
         case AssignSlots():
             return Applied(*ownership.assign_slots(view.group_state(), command))
+        case RestorePin():
+            return Applied(*recovery.restore_pin(view, command, stamp))
+        case ReauditPin():
+            return Applied(*recovery.reaudit_pin(view, command))
+        case FinishRecovery():
+            return Applied(*recovery.finish_recovery(view.group_state(), command))
         case _:
             return _apply_across_shards(view, command, stamp)
 

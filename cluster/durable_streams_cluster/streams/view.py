@@ -73,6 +73,10 @@ class GroupState(msgspec.Struct, frozen=True, array_like=True):
     intents: int = 0
     """The number of fork intents. While it is 0, no request needs to look for one."""
     holds: tuple[BackupHold, ...] = ()
+    restored_from: str = ""
+    """The ID of the backup from which the group was last restored, or empty. All shards must agree on it."""
+    is_recovering: bool = False
+    """Whether the shard has yet to reconcile with the others after an unsafe recovery (see ``recovery``)."""
 
     def owns(self, slot: int) -> bool:
         """Return whether this group serves the streams in ``slot``."""

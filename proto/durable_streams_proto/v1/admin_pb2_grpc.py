@@ -60,6 +60,16 @@ class AdminStub(object):
                 request_serializer=durable__streams__proto_dot_v1_dot_admin__pb2.CheckpointRequest.SerializeToString,
                 response_deserializer=durable__streams__proto_dot_v1_dot_admin__pb2.CheckpointResponse.FromString,
                 _registered_method=True)
+        self.Hold = channel.unary_unary(
+                '/durable_streams.v1.Admin/Hold',
+                request_serializer=durable__streams__proto_dot_v1_dot_admin__pb2.HoldRequest.SerializeToString,
+                response_deserializer=durable__streams__proto_dot_v1_dot_admin__pb2.HoldResponse.FromString,
+                _registered_method=True)
+        self.ReleaseHold = channel.unary_unary(
+                '/durable_streams.v1.Admin/ReleaseHold',
+                request_serializer=durable__streams__proto_dot_v1_dot_admin__pb2.ReleaseHoldRequest.SerializeToString,
+                response_deserializer=durable__streams__proto_dot_v1_dot_admin__pb2.ReleaseHoldResponse.FromString,
+                _registered_method=True)
 
 
 class AdminServicer(object):
@@ -105,6 +115,21 @@ class AdminServicer(object):
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
+    def Hold(self, request, context):
+        """Defers the creation and cleanup of forks across shards on one shard, until ReleaseHold or for 30 seconds. The
+        checkpoints of several shards are consistent if all shards were held while they were taken.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def ReleaseHold(self, request, context):
+        """Ends a hold.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
 
 def add_AdminServicer_to_server(servicer, server):
     rpc_method_handlers = {
@@ -132,6 +157,16 @@ def add_AdminServicer_to_server(servicer, server):
                     servicer.Checkpoint,
                     request_deserializer=durable__streams__proto_dot_v1_dot_admin__pb2.CheckpointRequest.FromString,
                     response_serializer=durable__streams__proto_dot_v1_dot_admin__pb2.CheckpointResponse.SerializeToString,
+            ),
+            'Hold': grpc.unary_unary_rpc_method_handler(
+                    servicer.Hold,
+                    request_deserializer=durable__streams__proto_dot_v1_dot_admin__pb2.HoldRequest.FromString,
+                    response_serializer=durable__streams__proto_dot_v1_dot_admin__pb2.HoldResponse.SerializeToString,
+            ),
+            'ReleaseHold': grpc.unary_unary_rpc_method_handler(
+                    servicer.ReleaseHold,
+                    request_deserializer=durable__streams__proto_dot_v1_dot_admin__pb2.ReleaseHoldRequest.FromString,
+                    response_serializer=durable__streams__proto_dot_v1_dot_admin__pb2.ReleaseHoldResponse.SerializeToString,
             ),
     }
     generic_handler = grpc.method_handlers_generic_handler(
@@ -269,6 +304,60 @@ class Admin(object):
             '/durable_streams.v1.Admin/Checkpoint',
             durable__streams__proto_dot_v1_dot_admin__pb2.CheckpointRequest.SerializeToString,
             durable__streams__proto_dot_v1_dot_admin__pb2.CheckpointResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def Hold(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/durable_streams.v1.Admin/Hold',
+            durable__streams__proto_dot_v1_dot_admin__pb2.HoldRequest.SerializeToString,
+            durable__streams__proto_dot_v1_dot_admin__pb2.HoldResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def ReleaseHold(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/durable_streams.v1.Admin/ReleaseHold',
+            durable__streams__proto_dot_v1_dot_admin__pb2.ReleaseHoldRequest.SerializeToString,
+            durable__streams__proto_dot_v1_dot_admin__pb2.ReleaseHoldResponse.FromString,
             options,
             channel_credentials,
             insecure,

@@ -51,6 +51,12 @@ class AdminStub:
     after the call started. The server first sends the manifest. The client then sends one request that selects files,
     and receives their contents.
     """
+    Hold: _grpc.UnaryUnaryMultiCallable[_admin_pb2.HoldRequest, _admin_pb2.HoldResponse]
+    """Defers the creation and cleanup of forks across shards on one shard, until ReleaseHold or for 30 seconds. The
+    checkpoints of several shards are consistent if all shards were held while they were taken.
+    """
+    ReleaseHold: _grpc.UnaryUnaryMultiCallable[_admin_pb2.ReleaseHoldRequest, _admin_pb2.ReleaseHoldResponse]
+    """Ends a hold."""
 
 @_typing.type_check_only
 class AdminAsyncStub(AdminStub):
@@ -74,6 +80,12 @@ class AdminAsyncStub(AdminStub):
     after the call started. The server first sends the manifest. The client then sends one request that selects files,
     and receives their contents.
     """
+    Hold: _aio.UnaryUnaryMultiCallable[_admin_pb2.HoldRequest, _admin_pb2.HoldResponse]  # type: ignore[assignment]
+    """Defers the creation and cleanup of forks across shards on one shard, until ReleaseHold or for 30 seconds. The
+    checkpoints of several shards are consistent if all shards were held while they were taken.
+    """
+    ReleaseHold: _aio.UnaryUnaryMultiCallable[_admin_pb2.ReleaseHoldRequest, _admin_pb2.ReleaseHoldResponse]  # type: ignore[assignment]
+    """Ends a hold."""
 
 class AdminServicer(metaclass=_abc_1.ABCMeta):
     @_abc_1.abstractmethod
@@ -124,5 +136,23 @@ class AdminServicer(metaclass=_abc_1.ABCMeta):
         after the call started. The server first sends the manifest. The client then sends one request that selects files,
         and receives their contents.
         """
+
+    @_abc_1.abstractmethod
+    def Hold(
+        self,
+        request: _admin_pb2.HoldRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_admin_pb2.HoldResponse, _abc.Awaitable[_admin_pb2.HoldResponse]]:
+        """Defers the creation and cleanup of forks across shards on one shard, until ReleaseHold or for 30 seconds. The
+        checkpoints of several shards are consistent if all shards were held while they were taken.
+        """
+
+    @_abc_1.abstractmethod
+    def ReleaseHold(
+        self,
+        request: _admin_pb2.ReleaseHoldRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_admin_pb2.ReleaseHoldResponse, _abc.Awaitable[_admin_pb2.ReleaseHoldResponse]]:
+        """Ends a hold."""
 
 def add_AdminServicer_to_server(servicer: AdminServicer, server: _typing.Union[_grpc.Server, _aio.Server]) -> None: ...

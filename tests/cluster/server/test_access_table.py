@@ -299,6 +299,8 @@ RPCS: Mapping[str, Row] = {
     "Admin.Usage": Row(rpc("Admin.Usage"), "admin"),
     "Admin.Diagnose": Row(rpc("Admin.Diagnose"), "admin"),
     "Admin.ChangeMembership": Row(rpc("Admin.ChangeMembership", remove="n9"), "admin"),
+    "Admin.Hold": Row(rpc("Admin.Hold", shard=1), "admin", allowed="BAD_REQUEST"),  # A hold would outlast the row.
+    "Admin.ReleaseHold": Row(rpc("Admin.ReleaseHold"), "admin"),
     "Admin.Checkpoint": Row(rpc("Admin.Checkpoint"), "admin", allowed="UNAVAILABLE"),  # The node has no files.
     "Subscriptions.CreateSubscription": Row(
         on_subscription("CreateSubscription", spec_fields),

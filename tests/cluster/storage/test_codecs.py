@@ -113,6 +113,9 @@ COMMANDS = [
     c.AbortFork("a/b", 257),
     c.Hold("b"),
     c.Release("b", 900),
+    c.RestorePin(FORK_REF, "a/b", ORIGIN),
+    c.ReauditPin("s", FORK_REF),
+    c.FinishRecovery(900),
 ]
 
 
@@ -128,7 +131,7 @@ MEMBERSHIP = Membership(
 )
 USER_METADATA = UserMetadata.initial("{}", 5).replaced_by('{"a":1}', 6)
 STORED_PIN = ForkPin(FORK_REF, "a/b", ORIGIN, 900, is_audited=True)
-GROUP = GroupState(10, 3, intents=1, holds=(BackupHold("b", 900),))
+GROUP = GroupState(10, 3, intents=1, holds=(BackupHold("b", 900),), restored_from="r", is_recovering=True)
 STORED: dict[str, tuple[object, bytes, Decode]] = {
     "meta": (META, codecs.encode_meta(META), codecs.decode_meta),
     "user metadata": (USER_METADATA, codecs.encode_user_metadata(USER_METADATA), codecs.decode_user_metadata),
@@ -182,7 +185,7 @@ GOLDEN = {
     ),
     "user metadata": "0194a77b2261223a317d0106c4102afb9b83f9314e5d029766197f539792",
     "producer": "019504050cc402342002",
-    "applied": "01950703cd04d29a0a03000000000190019192a162cd038406",
+    "applied": "01950703cd04d29c0a03000000000190019192a162cd0384a172c306",
     "hard state": "0100000000000000050f0de39e9203a26e31",
     "entry": "01020001000000000000000300000000000004d2000001977420dc009573a1bd64617461",
     "record": "0300000000000004d2000000000000162e626f6479",
@@ -225,6 +228,11 @@ GOLDEN = {
     "command 20 AbortFork": "019192920203932da3612f62cd0101",
     "command 21 Hold": "019192920203922ea162",
     "command 22 Release": "019192920203932fa162cd0384",
+    "command 23 RestorePin": (
+        "01919292020394309205cd0101a3612f629894920709a1730801a3612f623cc09192010091949207090008c00205"
+    ),
+    "command 24 ReauditPin": "0191929202039331a1739205cd0101",
+    "command 25 FinishRecovery": "0191929202039232cd0384",
 }
 
 

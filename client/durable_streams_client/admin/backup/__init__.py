@@ -2,7 +2,7 @@
 
 A repository contains:
 
-- ``backups/<ID>.json``: the manifest of one backup. It is written last, after all of the backup's files.
+- ``backups/<ID>.json``: the manifest of one backup of all shards. It is written last, after all of its files.
 - ``files/<SHA-256>``: file contents, stored once and shared between backups.
 - ``running/<TIME>-backups-*``: the marker of a running backup. Pruning deletes no files while it exists.
 - ``running/<TIME>-prune-*``: the marker of a running prune. New backups wait while it exists.

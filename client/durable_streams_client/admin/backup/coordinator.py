@@ -13,6 +13,8 @@ MAX_ATTEMPTS = 3
 RETRY_INTERVAL_S = 2.0
 """The pause between attempts. It lets deferred forks proceed, and the nodes delete the discarded checkpoints."""
 
+_CHECK_SHARDS_HINT = "Next step: check that every shard has a leader with durable-streams admin status"
+
 C = TypeVar("C")
 T = TypeVar("T")
 
@@ -78,10 +80,8 @@ class CheckpointCoordinator(Generic[C]):
         try:
             # Do not retry: while one shard is down, each attempt would delay the forks of all others.
             if problem := _describe_failures(await self._on_all_shards(hold)):
-                raise AdminError(
-                    f"cannot start the backup, which needs every shard: {problem}. Next step: check with "
-                    "durable-streams admin status that every shard has a leader, and run the backup again"
-                )
+                hint = "" if "Next step" in problem else f". {_CHECK_SHARDS_HINT}"
+                raise AdminError(f"cannot start the backup, which needs every shard: {problem}{hint}")
             results = await self._on_all_shards(operations.checkpoint)
         finally:
             releases = await self._on_all_shards(release)

@@ -5,8 +5,9 @@ import re
 from collections.abc import Iterable, Mapping
 from dataclasses import asdict, dataclass
 from pathlib import PurePosixPath
+from typing import Any
 
-FORMAT_VERSION = 1
+FORMAT_VERSION = 2
 
 
 @dataclass(frozen=True, slots=True)
@@ -22,6 +23,29 @@ class StoredFile:
 
 
 @dataclass(frozen=True, slots=True)
+class ShardBackup:
+    """The part of a backup that comes from one shard: the checkpoint of one of its members."""
+
+    node: str
+    """The node that was backed up."""
+    instance_id: str
+    """The instance ID of the node's data directory. A string, because JavaScript and jq would lose digits."""
+    term: int
+    index: int
+    """The index of the last log entry that a restore keeps."""
+    generation_floor: int
+    """An upper bound on the shard's offset generations."""
+    version: str
+    feature_level: int
+    files: tuple[StoredFile, ...]
+
+    @property
+    def size(self) -> int:
+        """The total size of the files, in bytes."""
+        return sum(file.size for file in self.files)
+
+
+@dataclass(frozen=True, slots=True)
 class Manifest:
     """The description of one backup: its origin and its files."""
 
@@ -30,17 +54,20 @@ class Manifest:
     taken_at: str
     """The start time in RFC 3339 format. The backup contains every write acknowledged before it."""
     cluster: str
-    node: str
-    """The node that was backed up."""
-    instance_id: str
-    """The instance ID of the node's data directory. A string, because JavaScript and jq would lose digits."""
-    term: int
-    index: int
-    """The index of the last log entry in the backup, or of an entry shortly before it."""
-    version: str
-    feature_level: int
-    files: tuple[StoredFile, ...]
+    """The cluster ID or, with several shards, the deployment ID."""
+    shards: tuple[ShardBackup, ...]
+    """All shards, in the order of their numbers."""
     format: int = FORMAT_VERSION
+
+    @property
+    def files(self) -> list[StoredFile]:
+        """The files of all shards."""
+        return [file for shard in self.shards for file in shard.files]
+
+    @property
+    def index(self) -> int:
+        """The sum of the shards' log indexes."""
+        return sum(shard.index for shard in self.shards)
 
     @property
     def size(self) -> int:
@@ -64,13 +91,20 @@ def parse_manifest(data: bytes) -> Manifest:
             raise ValueError(
                 f"unsupported manifest format {document['format']!r}; this build reads format {FORMAT_VERSION}"
             )
-        files = tuple(StoredFile(**entry) for entry in document.pop("files"))
-        manifest = Manifest(**document, files=files)
-        for entry in files:
+        shards = tuple(map(_parse_shard, document.pop("shards")))
+        manifest = Manifest(**document, shards=shards)
+        if not shards:
+            raise ValueError("invalid manifest: it lists no shard")
+        for entry in manifest.files:
             _validate_file(entry)
     except (KeyError, TypeError, AttributeError, RecursionError) as error:
         raise ValueError(f"invalid manifest: {error!r}") from None
     return manifest
+
+
+def _parse_shard(document: dict[str, Any]) -> ShardBackup:
+    files = tuple(StoredFile(**entry) for entry in document.pop("files"))
+    return ShardBackup(**document, files=files)
 
 
 def _validate_file(file: StoredFile) -> None:
@@ -90,7 +124,8 @@ def index_immutable_files(backups: Iterable[Manifest], instance_id: str) -> Mapp
     return {
         (file.path, file.size, file.content_id): file.sha256
         for backup in backups
-        if backup.instance_id == instance_id
-        for file in backup.files
+        for shard in backup.shards
+        if shard.instance_id == instance_id
+        for file in shard.files
         if file.content_id
     }

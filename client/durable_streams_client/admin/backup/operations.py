@@ -8,19 +8,26 @@ import contextlib
 import hashlib
 import io
 import secrets
-from collections.abc import AsyncIterator, Callable, Iterable, Iterator, Sequence
+from collections.abc import AsyncIterator, Callable, Collection, Iterable, Iterator, Mapping, Sequence
+from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta
 from tempfile import SpooledTemporaryFile
 from typing import IO, NamedTuple, Protocol
 
-from durable_streams_client.admin.backup.manifest import Manifest, StoredFile, index_immutable_files, parse_manifest
+from durable_streams_client.admin.backup.manifest import (
+    Manifest,
+    ShardBackup,
+    StoredFile,
+    index_immutable_files,
+    parse_manifest,
+)
 from durable_streams_client.admin.backup.repository import CHUNK_BYTES, ObjectReader, Repository
 from durable_streams_client.errors import RepositoryError
 from durable_streams_proto.v1.admin_pb2 import CheckpointFile, CheckpointManifest
 
 BACKUPS, FILES, RUNNING, PRUNE, RESTORE = "backups", "files", "running", "prune", "restore"
 SPOOL_BYTES = 32 * 1024 * 1024
-"""The amount of an incoming file that is buffered in memory. A larger file is spooled to a temporary file."""
+"""The memory that buffers incoming files, shared among the shards. A larger file is spooled to a temporary file."""
 MARKER_TTL = timedelta(days=1)
 """The age at which a backup or restore marker is considered abandoned."""
 MARKER_RENEWAL_INTERVAL_S = MARKER_TTL.total_seconds() / 4
@@ -36,7 +43,7 @@ ProgressCallback = Callable[[int, int], None]
 
 
 class CheckpointSource(Protocol):
-    """The source of a backup, as returned by ``Admin.checkpoint``."""
+    """The checkpoint of one shard, as returned by ``Admin.checkpoints``."""
 
     manifest: CheckpointManifest
 
@@ -151,100 +158,125 @@ async def _renew_marker(repository: Repository, markers: list[str]) -> None:
 
 
 async def create_backup(
-    checkpoint: CheckpointSource,
+    cluster: str,
+    checkpoints: Sequence[CheckpointSource],
     repository: Repository,
     started_at: datetime,
     on_progress: ProgressCallback,
     rate: int | None = None,
 ) -> Manifest:
-    """Upload the files of a checkpoint that the repository lacks, then write the manifest.
+    """Upload the files of a cluster's checkpoints that the repository lacks, then write the manifest.
 
     Call this inside :func:`backup_marker`.
 
     Args:
-        checkpoint: The checkpoint of a node's data directory.
+        cluster: The cluster ID or, with several shards, the deployment ID.
+        checkpoints: The checkpoint of each shard, in the order of their numbers.
         repository: The repository.
-        started_at: The start time of the backup in UTC, taken before the checkpoint was requested.
+        started_at: The start time of the backup in UTC, taken before the checkpoints were requested.
         on_progress: Called after each chunk, with its size and the total number of bytes to download.
-        rate: The download limit in bytes per second. None means unlimited.
+        rate: The download limit for all shards together, in bytes per second. None means unlimited.
 
     Returns:
         The manifest of the new backup.
 
     Raises:
         RepositoryError: The repository cannot be written, or a file was deleted from it during the backup.
-        AdminError: The node aborted the transfer.
+        AdminError: A node aborted the transfer.
     """
-    source = checkpoint.manifest
-    # The cluster ID keeps the backup ID unique. Two clusters that share a repository can start a backup in the same
-    # second, and can be at the same log index if both are idle.
-    backup_id = f"{started_at:{_TIME_FORMAT}}-{source.index}-{source.cluster.removeprefix('c-')[:8]}"
     previous = (await asyncio.to_thread(list_backups, repository)).backups
     stored_hashes = set(await asyncio.to_thread(repository.list_names, FILES))
-    reusable = {
-        key: sha256
-        for key, sha256 in index_immutable_files(previous, str(source.instance_id)).items()
-        if sha256 in stored_hashes
-    }
-    hashes = [
-        reusable.get((file.path, file.size, file.content_id)) if file.content_id else None for file in source.files
-    ]
-    missing = [index for index, sha256 in enumerate(hashes) if sha256 is None]
-    total = sum(source.files[index].size for index in missing)
-    chunks = _throttled(checkpoint.read_files(missing), rate, lambda count: on_progress(count, total))
-    for index in missing:
-        hashes[index] = await _store_file(source.files[index], chunks, repository, stored_hashes)
-    if not {sha256 for sha256 in hashes if sha256} <= {*await asyncio.to_thread(repository.list_names, FILES)}:
+    reused = [_find_stored_files(checkpoint.manifest, previous, stored_hashes) for checkpoint in checkpoints]
+    total = sum(
+        file.size
+        for checkpoint, hashes in zip(checkpoints, reused, strict=True)
+        for index, file in enumerate(checkpoint.manifest.files)
+        if index not in hashes
+    )
+    uploader = _Uploader(
+        repository,
+        stored_hashes,
+        RateLimiter(rate),
+        SPOOL_BYTES // len(checkpoints),
+        lambda count: on_progress(count, total),
+    )
+    # Download concurrently, because a node deletes a checkpoint that is not being read.
+    uploads = [asyncio.ensure_future(upload) for upload in map(uploader.upload, checkpoints, reused)]
+    try:
+        shards = tuple(await asyncio.gather(*uploads))
+    finally:
+        for upload in uploads:
+            upload.cancel()
+        await asyncio.gather(*uploads, return_exceptions=True)
+    # The cluster ID keeps the backup ID unique. Two clusters that share a repository can start a backup in the same
+    # second, and can be at the same log index if both are idle.
+    index = sum(shard.index for shard in shards)
+    backup_id = f"{started_at:{_TIME_FORMAT}}-{index}-{cluster.removeprefix('c-')[:8]}"
+    manifest = Manifest(backup_id, f"{started_at:%Y-%m-%dT%H:%M:%SZ}", cluster, shards)
+    if not {file.sha256 for file in manifest.files} <= {*await asyncio.to_thread(repository.list_names, FILES)}:
         raise RepositoryError(
             "files were deleted from the repository during the backup. Next step: run the backup again"
         )
-    files = tuple(
-        StoredFile(file.path, file.size, sha256 or "", file.content_id)
-        for file, sha256 in zip(source.files, hashes, strict=True)
-    )
-    manifest = Manifest(
-        id=backup_id,
-        taken_at=f"{started_at:%Y-%m-%dT%H:%M:%SZ}",
-        cluster=source.cluster,
-        node=source.node,
-        instance_id=str(source.instance_id),
-        term=source.term,
-        index=source.index,
-        version=source.version,
-        feature_level=source.feature_level,
-        files=files,
-    )
     await asyncio.to_thread(repository.put, f"{BACKUPS}/{backup_id}.json", io.BytesIO(manifest.to_json()))
     return manifest
 
 
-async def _throttled(
-    chunks: AsyncIterator[bytes], rate: int | None, on_progress: Callable[[int], None]
-) -> AsyncIterator[bytes]:
-    limiter = RateLimiter(rate)
-    async for chunk in chunks:
-        on_progress(len(chunk))
-        await limiter.throttle(len(chunk))
-        yield chunk
+def _find_stored_files(
+    source: CheckpointManifest, previous: Iterable[Manifest], stored_hashes: Collection[str]
+) -> dict[int, str]:
+    """Return the SHA-256 of each file of a checkpoint that the repository already has, by the file's index."""
+    known = index_immutable_files(previous, str(source.instance_id))
+    hashes = (known.get((file.path, file.size, file.content_id)) for file in source.files)
+    return {index: sha256 for index, sha256 in enumerate(hashes) if sha256 is not None and sha256 in stored_hashes}
 
 
-async def _store_file(
-    file: CheckpointFile, chunks: AsyncIterator[bytes], repository: Repository, stored_hashes: set[str]
-) -> str:
-    """Download one file and store it under its SHA-256, unless it is already stored. Return the digest."""
-    digest, remaining_bytes = hashlib.sha256(), file.size
-    with SpooledTemporaryFile(SPOOL_BYTES) as spool:
-        while remaining_bytes:
-            chunk = await anext(chunks)
-            remaining_bytes -= len(chunk)
-            digest.update(chunk)
-            spool.write(chunk)
-        name = digest.hexdigest()
-        if name not in stored_hashes:
-            spool.seek(0)
-            await asyncio.to_thread(repository.put, f"{FILES}/{name}", spool)
-            stored_hashes.add(name)
-    return name
+@dataclass(frozen=True)
+class _Uploader:
+    """The copier of checkpoints into a repository. Several uploads may run concurrently."""
+
+    repository: Repository
+    stored_hashes: set[str]
+    limiter: RateLimiter
+    spool_bytes: int
+    on_progress: Callable[[int], None]
+
+    async def upload(self, checkpoint: CheckpointSource, reused: Mapping[int, str]) -> ShardBackup:
+        """Store the files of a checkpoint, except those whose indexes are in ``reused``."""
+        source = checkpoint.manifest
+        chunks = checkpoint.read_files([index for index in range(len(source.files)) if index not in reused])
+        files = [
+            StoredFile(file.path, file.size, reused.get(index) or await self._store(file, chunks), file.content_id)
+            for index, file in enumerate(source.files)
+        ]
+        return ShardBackup(
+            node=source.node,
+            instance_id=str(source.instance_id),
+            term=source.term,
+            index=source.index,
+            generation_floor=source.generation_floor,
+            version=source.version,
+            feature_level=source.feature_level,
+            files=tuple(files),
+        )
+
+    async def _store(self, file: CheckpointFile, chunks: AsyncIterator[bytes]) -> str:
+        """Download one file and store it under its SHA-256, unless it is already stored. Return the digest."""
+        digest, remaining_bytes = hashlib.sha256(), file.size
+        with SpooledTemporaryFile(self.spool_bytes) as spool:
+            while remaining_bytes:
+                chunk = await anext(chunks)
+                self.on_progress(len(chunk))
+                await self.limiter.throttle(len(chunk))
+                remaining_bytes -= len(chunk)
+                digest.update(chunk)
+                spool.write(chunk)
+            name = digest.hexdigest()
+            if name not in self.stored_hashes:
+                # Add the name first. Shards have identical files, and two writes of one object would collide.
+                self.stored_hashes.add(name)
+                spool.seek(0)
+                await asyncio.to_thread(self.repository.put, f"{FILES}/{name}", spool)
+        return name
 
 
 def verify_backups(backups: Iterable[Manifest], repository: Repository, on_progress: ProgressCallback) -> list[str]:
@@ -258,20 +290,25 @@ def verify_backups(backups: Iterable[Manifest], repository: Repository, on_progr
     Returns:
         A message for each file that is missing, unreadable or corrupt.
     """
-    files = {file.sha256: (file, backup.id) for backup in backups for file in backup.files}
+    files = {
+        file.sha256: (file, f"shard {number} of {backup.id}" if len(backup.shards) > 1 else backup.id)
+        for backup in backups
+        for number, shard in enumerate(backup.shards)
+        for file in shard.files
+    }
     total, problems = sum(file.size for file, _ in files.values()), []
-    for file, backup_id in files.values():
+    for file, origin in files.values():
         try:
             with repository.open(f"{FILES}/{file.sha256}") as content:
                 digest = compute_sha256(content, lambda count: on_progress(count, total))
         except FileNotFoundError:
-            problems.append(f"{file.path} of {backup_id} is missing")
+            problems.append(f"{file.path} of {origin} is missing")
             continue
         except RepositoryError as error:
-            problems.append(f"{file.path} of {backup_id} cannot be read: {error}")
+            problems.append(f"{file.path} of {origin} cannot be read: {error}")
             continue
         if digest != file.sha256:
-            problems.append(f"{file.path} of {backup_id} is corrupt: checksum mismatch in {FILES}/{file.sha256}")
+            problems.append(f"{file.path} of {origin} is corrupt: checksum mismatch in {FILES}/{file.sha256}")
     return problems
 
 
@@ -330,7 +367,13 @@ def prune(repository: Repository, keep: int, now: datetime, cluster: str) -> lis
 
 def sort_by_age(backups: Iterable[Manifest]) -> list[Manifest]:
     """Sort the backups of one cluster, oldest first. Use the log position, because clocks may be wrong."""
-    return sorted(backups, key=lambda backup: (backup.term, backup.index, backup.id))
+
+    def position(backup: Manifest) -> tuple[int, int, int, str]:
+        # The unsafe recovery of one shard can lower its term and index, but it raises its generation floor.
+        floors = sum(shard.generation_floor for shard in backup.shards)
+        return floors, sum(shard.term for shard in backup.shards), backup.index, backup.id
+
+    return sorted(backups, key=position)
 
 
 @contextlib.contextmanager

@@ -5,11 +5,18 @@ from dataclasses import replace
 
 import pytest
 
-from durable_streams_client.admin.backup.manifest import Manifest, StoredFile, index_immutable_files, parse_manifest
+from durable_streams_client.admin.backup.manifest import (
+    Manifest,
+    ShardBackup,
+    StoredFile,
+    index_immutable_files,
+    parse_manifest,
+)
 
 SST = StoredFile("db/000009.sst", 7, "0" * 64, "content-9")
 CURRENT = StoredFile("db/CURRENT", 16, "1" * 64, "")
-BACKUP = Manifest("x-7", "2026-12-20T05:52:38Z", "c-1", "n1", "9", 2, 7, "0.1.0", 6, (SST, CURRENT))
+SHARD = ShardBackup("n1", "9", 2, 7, 3, "0.1.0", 6, (SST, CURRENT))
+BACKUP = Manifest("x-7", "2026-12-20T05:52:38Z", "c-1", (SHARD,))
 
 
 def test_json_round_trip() -> None:
@@ -18,13 +25,15 @@ def test_json_round_trip() -> None:
 
 
 def test_indexes_only_immutable_files_of_same_instance() -> None:
-    other = replace(BACKUP, instance_id="8", files=(replace(SST, sha256="2" * 64),))
-    assert index_immutable_files([BACKUP, other], "9") == {("db/000009.sst", 7, "content-9"): "0" * 64}
+    other = replace(SHARD, instance_id="8", files=(replace(SST, sha256="2" * 64),))
+    assert index_immutable_files([replace(BACKUP, shards=(SHARD, other))], "9") == {
+        ("db/000009.sst", 7, "content-9"): "0" * 64
+    }
 
 
 def with_file_fields(**changes: object) -> bytes:
     document = json.loads(BACKUP.to_json())
-    document["files"][0] |= changes
+    document["shards"][0]["files"][0] |= changes
     return json.dumps(document).encode()
 
 
@@ -35,7 +44,8 @@ def with_file_fields(**changes: object) -> bytes:
         b"[]",
         b"{}",
         b"[" * 100_000,
-        BACKUP.to_json().replace(b'"format": 1', b'"format": 2'),
+        BACKUP.to_json().replace(b'"format": 2', b'"format": 3'),
+        replace(BACKUP, shards=()).to_json(),
         with_file_fields(path="../identity"),
         with_file_fields(path="/etc/passwd"),
         with_file_fields(path=""),
@@ -43,7 +53,7 @@ def with_file_fields(**changes: object) -> bytes:
         with_file_fields(size=-1),
         with_file_fields(more=1),
     ],
-    ids=range(11),
+    ids=range(12),
 )
 def test_rejects_corrupt_manifest(text: bytes) -> None:
     with pytest.raises(ValueError, match=r".") as raised:

@@ -54,7 +54,9 @@ def back_up(
     async def main() -> Manifest:
         started_at = NOW + timedelta(seconds=delay_s)
         async with operations.backup_marker(repository, started_at):
-            return await operations.create_backup(checkpoint, repository, started_at, on_progress)
+            return await operations.create_backup(
+                checkpoint.manifest.cluster, [checkpoint], repository, started_at, on_progress
+            )
 
     return asyncio.run(main())
 
@@ -85,6 +87,38 @@ def test_reuses_stored_immutable_files(tmp_path: Path) -> None:
         "empty": b"",
     }
     assert repository.list_names("running") == []
+
+
+def back_up_shards(checkpoints: Sequence[FakeCheckpoint], repository: FileRepository) -> Manifest:
+    return asyncio.run(operations.create_backup("d", checkpoints, repository, NOW, lambda *_: None))
+
+
+def test_one_manifest_covers_all_shards_and_each_is_incremental(tmp_path: Path) -> None:
+    repository = FileRepository(tmp_path)
+    shards = [FakeCheckpoint(1, a_sst=b"zero", CURRENT=b"same"), FakeCheckpoint(2, a_sst=b"one!", CURRENT=b"same")]
+    backup = back_up_shards(shards, repository)
+    assert operations.list_backups(repository).backups == [backup]
+    assert len(repository.list_names("files")) == 3
+    assert back_up_shards(shards, repository) == backup
+    assert [shard.requested for shard in shards] == [["CURRENT"], ["CURRENT"]]
+    repository.delete(f"files/{backup.shards[1].files[0].sha256}")
+    problems = operations.verify_backups([backup], repository, lambda *_: None)
+    assert problems == [f"a.sst of shard 1 of {backup.id} is missing"]
+
+
+def test_writes_no_manifest_if_one_shard_fails(tmp_path: Path) -> None:
+    shards = [FakeCheckpoint(1, a_sst=b"zero"), FakeCheckpoint(2, a_sst=b"one!")]
+    shards[1].chunks_until_failure = 1
+    with pytest.raises(AdminError):
+        back_up_shards(shards, FileRepository(tmp_path))
+    assert FileRepository(tmp_path).list_names("backups") == []
+
+
+def test_backup_after_recovery_of_a_shard_is_newer_despite_lower_index(tmp_path: Path) -> None:
+    before, after = FakeCheckpoint(index=900), FakeCheckpoint(index=800)
+    after.manifest.generation_floor = 10**13
+    backups = [back_up_shards([FakeCheckpoint(), shard], FileRepository(tmp_path)) for shard in (before, after)]
+    assert operations.sort_by_age(reversed(backups)) == backups
 
 
 def test_does_not_reuse_files_of_another_instance(tmp_path: Path) -> None:
@@ -244,7 +278,9 @@ def test_rate_limit_allows_no_burst(monkeypatch: pytest.MonkeyPatch) -> None:
             now[0] += max(0.0, seconds)
 
         monkeypatch.setattr(operations, "_sleep", sleep)
-        async for _ in operations._throttled(FakeCheckpoint(a=b"123456789").read_files([0]), 3, lambda _: None):
+        limiter = operations.RateLimiter(3)
+        for _ in range(3):
+            await limiter.throttle(3)
             now[0] += 10 * (len(slept) == 1)  # Storing the first chunk is slow, which must not allow a burst.
         return slept
 

@@ -1,0 +1,121 @@
+"""The state of a group after a restore or an unsafe recovery (docs/design/sharding.md#backup-and-restore).
+
+A backup is consistent across shards, so a restored shard can serve at once. A recovered shard has lost commands that
+other shards have acted on. It accepts no writes until ``service.reconciliation`` has repaired the pins and raised its
+generation floor, with the commands in this module.
+"""
+
+from collections.abc import Sequence
+from typing import NamedTuple
+
+from msgspec.structs import replace
+
+from durable_streams_cluster.streams import forks
+from durable_streams_cluster.streams.commands import (
+    Command,
+    FinishRecovery,
+    ReauditPin,
+    ResolvedFork,
+    RestorePin,
+    Stamp,
+)
+from durable_streams_cluster.streams.generations import (
+    MAX_LOST_GENERATIONS,
+    raise_generation_floor,
+    skip_lost_generations,
+)
+from durable_streams_cluster.streams.metadata import ForkOrigin
+from durable_streams_cluster.streams.outcomes import DeferredByHold, Updated
+from durable_streams_cluster.streams.view import ForkPin, GroupState, PutGroup, PutPin, StreamView, Write
+from durable_streams_proto.slots import DIRECTORY_SLOT, slot_of
+
+
+class RestorePoint(NamedTuple):
+    """What a restored shard must know about the whole backup."""
+
+    backup_id: str
+    generation_floor: int
+    """The highest generation floor of all shards in the backup."""
+
+
+def restore_group(state: GroupState, point: RestorePoint, jitter: int) -> GroupState:
+    """Return the state of a group that is restored from a backup. See ``skip_lost_generations`` for ``jitter``."""
+    state = skip_lost_generations(raise_generation_floor(state, point.generation_floor), jitter)
+    return replace(state, holds=(), restored_from=point.backup_id)
+
+
+def recover_group(state: GroupState, jitter: int) -> GroupState:
+    """Return the state of a group after an unsafe recovery. See ``skip_lost_generations`` for ``jitter``."""
+    return replace(skip_lost_generations(state, jitter), holds=(), is_recovering=state.shard_count > 1)
+
+
+def is_allowed_while_recovering(command: Command) -> bool:
+    """Return whether a recovering shard may propose the command.
+
+    Any other command could remove data whose pin was lost, or issue an offset below a lost one. The directory must
+    stay writable, because other recovered shards have to register before shard 0 can reach them.
+    """
+    if isinstance(command, RestorePin | ReauditPin | FinishRecovery):
+        return True
+    return bool(command.path) and slot_of(command.path) == DIRECTORY_SLOT
+
+
+def floor_after_recovery(state: GroupState, highest_floor: int) -> int:
+    """Return a floor above the generations that a lost fork can have reached from ``highest_floor`` of another shard.
+
+    Raises:
+        ValueError: The generations are exhausted.
+    """
+    jitter = state.generation_floor % MAX_LOST_GENERATIONS  # The recovery has made the floor random.
+    return skip_lost_generations(replace(state, generation_floor=highest_floor), jitter).generation_floor
+
+
+def pin_of(view: StreamView, path: str) -> RestorePin | None:
+    """Return the command that pins the source of the stream at ``path``, if that source is on another shard."""
+    ref = view.find(path)
+    meta = view.meta(ref) if ref is not None else None
+    if ref is None or meta is None or meta.parent is None or view.group_state().owns(meta.parent.ref.slot):
+        return None
+    origin = ForkOrigin(
+        parent=meta.parent,
+        content_type=meta.content_type,
+        ttl_s=meta.ttl_s,
+        expires_at_ms=meta.expires_at_ms,
+        generations=tuple(generation for generation in meta.generations if generation.start < meta.own_start),
+        inherited=meta.inherited,
+        head=min(meta.head, meta.own_start),
+        appended_wall_ms=meta.appended_wall_ms,
+    )
+    return RestorePin(ref, path, origin)
+
+
+def restore_pin(
+    view: StreamView, command: RestorePin, stamp: Stamp
+) -> tuple[Updated | DeferredByHold, Sequence[Write]]:
+    """Pin the source of an existing fork, unless it is pinned already or no longer exists."""
+    parent = command.origin.parent
+    source = view.meta(parent.ref)
+    if source is None or view.pin(parent.ref.slot, command.fork_ref.id) is not None:
+        return Updated(), ()
+    if view.group_state().holds:
+        return DeferredByHold(), ()
+    # The end of the record at the fork point is unknown, and the fork point may be lost. Keep all data up to the tail.
+    point = ResolvedFork(parent.ref.id, min(parent.fork_position, source.tail), source.tail)
+    pin = ForkPin(command.fork_ref, command.fork_path, command.origin, stamp.cluster_ms)
+    return Updated(), (*forks.register_fork(parent.ref, source, point), PutPin(pin))
+
+
+def reaudit_pin(view: StreamView, command: ReauditPin) -> tuple[Updated, Sequence[Write]]:
+    """Put a pin back into the audit index, if it exists."""
+    stored = view.pin(view.slot_of(command.path), command.fork_ref.id)
+    return Updated(), (PutPin(replace(stored, is_audited=False)),) if stored is not None else ()
+
+
+def finish_recovery(state: GroupState, command: FinishRecovery) -> tuple[Updated, Sequence[Write]]:
+    """Accept writes again, in generations above all that the lost commands can have allocated."""
+    if not state.is_recovering:
+        return Updated(), ()
+    floor = max(state.generation_floor, command.generation_floor)
+    return Updated(), (
+        PutGroup(replace(state, generation_floor=floor, highest_lost_generation=floor, is_recovering=False)),
+    )
