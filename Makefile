@@ -131,7 +131,8 @@ nightly-e2e: node $(VENV)/.nightly ## SDK, gateway, proxy, webhooks, backups and
 	@$(REQUIRE) faketime=faketime
 	$(NIGHTLY)
 
-nightly-sharding: node ## Several shards on real processes: the official suite, every feature, and a shard that is down
+nightly-sharding: node $(VENV)/.nightly ## Several shards on real processes: the official suite, every feature, and a shard that is down
+	@$(REQUIRE) chromium=chromium
 	$(NIGHTLY)
 
 nightly-browser: node ## Example applications, AI frontends, Yjs and Durable State with the JavaScript clients

@@ -3,6 +3,7 @@
 import json
 
 from durable_streams_client.cli import admin_output
+from durable_streams_proto.v1.admin_pb2 import StatusResponse
 from tests.client.fake_admin import GIB, status
 
 # The expected tables are wider than the line limit.
@@ -29,6 +30,28 @@ STALE_NOTICE = "the contacted node could not reach a leader, so this information
 
 def test_status() -> None:
     assert admin_output.status_text(status()) == STATUS
+
+
+def test_status_of_several_shards() -> None:
+    degraded, down = status(), StatusResponse(shard=1, error="shard 1 is unavailable: no member has responded")
+    degraded.shard, degraded.members[0].report.streams = 0, 12
+    response = StatusResponse(cluster="c-1", shards=[degraded, down])
+    summary, shards, members, notes = admin_output.status_text(response).split("\n\n")
+    assert summary == "cluster c-1; 1 of 2 shards available"
+    assert shards.splitlines() == [
+        "SHARD  STATE        LEADER  TERM  REACHABLE  STREAMS  CLUSTER",
+        "0      degraded     n1      7     2 of 3     12       c-1",
+        "1      unavailable  -       -     0 of 0     -        -",
+    ]
+    assert [line.split()[:2] for line in members.splitlines()[:2]] == [["SHARD", "NODE"], ["0", "n1"]]
+    assert notes.startswith("n2 of shard 0 is unreachable")
+    assert notes.endswith(f"{down.error}\n")
+    document = json.loads(admin_output.status_json(response))
+    assert [(shard["shard"], shard["state"], shard["streams"]) for shard in document["shards"]] == [
+        (0, "degraded", 12),
+        (1, "unavailable", None),
+    ]
+    assert json.loads(admin_output.status_json(degraded)) == document["shards"][0]
 
 
 def test_members() -> None:

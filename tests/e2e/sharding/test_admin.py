@@ -143,7 +143,7 @@ def test_reports_hung_shard_and_the_others(cluster: LocalCluster, gateway: Gatew
         assert "n2 of shard 1 is unreachable" in output
         assert [member["reachable"] for member in status(target, "--shard", "1")["members"]] == [True, False, False]
         assert admin(target, "status", "--shard", "0")[0] == 0
-        assert "nothing was changed" in admin(target, "transfer", "--shard", "1", "--timeout", "1")[2]
+        assert "nothing was changed" in admin(target, "transfer", "--shard", "1", "--timeout", "1s")[2]
         shards = http.get(f"{gateway.url}/v1/admin/status").json()["shards"]
         assert [shard["leaderConfirmed"] for shard in shards] == [True, False]
     finally:
@@ -152,7 +152,7 @@ def test_reports_hung_shard_and_the_others(cluster: LocalCluster, gateway: Gatew
 
 
 def test_removes_member_of_one_shard_only() -> None:
-    with running_cluster(2, shards=2) as cluster:
+    with running_cluster(shards=2) as cluster:
         target = cluster.address("n1", "grpc", 0)
         code, output, error = admin(target, "remove", "n2", "--shard", "1")
         assert (code, output.partition(".")[0]) == (0, "n2 was removed from shard 1"), error
@@ -161,4 +161,4 @@ def test_removes_member_of_one_shard_only() -> None:
             shards = json.loads(admin(target, "members", "-o", "json")[1])["shards"]
             return [[member["node"] for member in shard["members"]] for shard in shards]
 
-        wait_until(lambda: list_members() == [["n1", "n2"], ["n1"]], lambda: str(list_members()))
+        wait_until(lambda: list_members() == [["n1", "n2", "n3"], ["n1", "n3"]], lambda: str(list_members()))
