@@ -4,12 +4,15 @@
 the suite names its streams after the current millisecond, so concurrent runs cannot share one.
 """
 
+import asyncio
 import contextlib
 from collections.abc import Iterator, Sequence
 from pathlib import Path
 
 import pytest
 
+from durable_streams_client import Client
+from durable_streams_proto.slots import SlotMap
 from tests.conformance import runner
 from tests.support.cluster_process import LocalCluster, running_cluster
 from tests.support.gateway_process import GatewayServer
@@ -63,3 +66,23 @@ def test_two_gateways_behind_load_balancer(cluster: LocalCluster, tmp_path: Path
     rotated = [*cluster.targets[1:], cluster.targets[0]]
     with running_gateway(tmp_path / "1", cluster.targets) as first, running_gateway(tmp_path / "2", rotated) as second:
         assert_conforms_behind_load_balancer([first.url, second.url])
+
+
+@pytest.mark.nightly(part="sharding")
+@pytest.mark.parametrize("endpoint", ["node", "gateway"])
+def test_four_shards(endpoint: str, tmp_path: Path) -> None:
+    with running_cluster(shards=4, **runner.SETTINGS) as cluster, contextlib.ExitStack() as stack:
+        url = cluster.url
+        if endpoint == "gateway":
+            url = stack.enter_context(running_gateway(tmp_path, cluster.targets)).url
+        assert_conforms(url)
+        # The suite leaves most of its forks behind, and three in four have their source on another shard.
+        shard_of = SlotMap.even(cluster.shards).shard_of
+        forks = asyncio.run(list_forks(url))
+        assert sum(shard_of(fork) != shard_of(source) for fork, source in forks.items()) >= 10, forks
+
+
+async def list_forks(url: str) -> dict[str, str]:
+    """Return the source of every fork, by the fork's path."""
+    async with Client(url) as client:
+        return {stream.path: stream.forked_from async for stream in client.list() if stream.forked_from}

@@ -2,6 +2,7 @@
 
 import asyncio
 import contextlib
+import itertools
 import logging
 import os
 import signal
@@ -39,7 +40,8 @@ if kind.isdigit():
     sys.exit(int(kind))
 if kind != "slow":
     print(f"ready http={http} ops=127.0.0.1:{5000 + int(number)}", flush=True)
-sys.stdin.read()
+if kind != "crash":
+    sys.stdin.read()
 """
 
 
@@ -57,7 +59,7 @@ class World:
         self.stopping = asyncio.Event()
 
     def set_behavior(self, number: int, kind: str) -> None:
-        """Set a worker's behavior: ``good``, ``ignore-sigterm``, ``slow`` (never ready), or an exit code."""
+        """Set a worker's behavior: good, ignore-sigterm, slow (never ready), crash (once ready) or an exit code."""
         (self.folder / f"kind-{number}").write_text(kind)
 
     def start_count(self, number: int) -> int:
@@ -142,6 +144,19 @@ def test_reserves_port_exclusively() -> None:
         await first.stop()
         second = WorkerPool({"http": first.addresses["http"]}, 1, [])
         await second.stop()
+
+    run(main)
+
+
+def test_reserves_port_with_closed_connections_of_earlier_server() -> None:
+    async def main() -> None:
+        address = Address(LOOPBACK, *free_ports(1))
+        with socket.create_server((LOOPBACK, address.port)) as earlier, socket.create_connection(earlier.getsockname()):
+            earlier.accept()[0].close()  # The side that closes first enters TIME_WAIT.
+        pool = WorkerPool({"http": address}, 1, [])
+        with pytest.raises(ConfigError, match="is in use"):
+            WorkerPool({"http": address}, 1, [])
+        await pool.stop()
 
     run(main)
 
@@ -258,6 +273,22 @@ def test_restarts_workers_that_exit_together(tmp_path: Path) -> None:
     run(main)
 
 
+def test_restarts_ready_worker_while_another_is_starting(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
+    async def main() -> None:
+        async with open_world(tmp_path, "crash", "slow") as world:
+            starting = asyncio.ensure_future(world.workers.start(world.stopping))
+            await world.until(lambda: len(logged_fields(caplog, "worker exited; restarting")) > 1)
+            world.stopping.set()
+            await starting
+
+    run(main)
+
+
+def test_restart_delay_doubles_up_to_limit(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(module, "RESTART_DELAY_S", 4)
+    assert list(itertools.islice(module._restart_delays_s(), 5)) == [4, 8, 16, 30, 30]
+
+
 def test_retries_failed_restart(tmp_path: Path) -> None:
     """Restarts are retried even if spawning fails, because the system may be temporarily out of resources."""
 
@@ -286,7 +317,7 @@ def test_kills_worker_that_ignores_sigterm(tmp_path: Path, monkeypatch: pytest.M
 
     async def main() -> None:
         async with open_world(tmp_path, "ignore-sigterm", "good", "ignore-sigterm") as world, supervised(world):
-            pass
+            assert not await world.workers.stop()
 
     run(main)
 

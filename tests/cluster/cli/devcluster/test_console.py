@@ -109,6 +109,25 @@ def test_prints_restart_command_without_stdin(console: ClusterConsole, out: io.S
     )
 
 
+def test_banner_lists_each_shard_of_each_node(console: ClusterConsole, out: io.StringIO) -> None:
+    plan = plan_cluster(3, "d", 4437, shards=2)
+    pids = {process.label: pid for pid, process in enumerate(plan.processes, 11)}
+    console.print_ready(plan, pids, ["n2/s0", "n1/s1"], "")
+    output = out.getvalue()
+    assert "  n1/s0  http://127.0.0.1:4437  pid 11\n  n1/s1  http://127.0.0.1:4437  pid 12  leader\n" in output
+    assert "kill the leader of shard 0 to test failover:  kill -9 13\n" in output
+    assert output.endswith(" nodes=n1,n2,n3 shards=2 pids=11,12,13,14,15,16 data=d\n")
+
+
+def test_reports_quorum_of_affected_shard(console: ClusterConsole, out: io.StringIO) -> None:
+    plan = plan_cluster(3, "d", 4437, shards=2)
+    console.print_exited(plan, plan.groups[1][0], -9, ["n3"], can_restart=True)
+    assert out.getvalue() == (
+        "n1/s1 was killed (SIGKILL); only n3 is running shard 1: 1 of 3 is not a quorum, so its streams get 503\n"
+        "press Enter to restart n1/s1\n"
+    )
+
+
 def test_describes_unnamed_signal() -> None:
     assert describe_exit(-64 - 9) == "was killed (signal 73)"
 

@@ -6,6 +6,7 @@ from durable_streams_client.cli.main import build_parser
 from durable_streams_cluster.cli.devcluster.plan import plan_cluster
 from durable_streams_cluster.cli.serve import load_node_config
 from durable_streams_cluster.common.errors import ConfigError
+from durable_streams_cluster.config.schema import LISTENERS
 
 
 def test_derives_ports_and_directories() -> None:
@@ -29,6 +30,16 @@ def test_node_arguments_are_valid_for_serve(count: int) -> None:
     assert len({config.initial_cluster for config in configs}) == 1
     assert [member.peer.port for member in configs[0].initial_cluster] == [5002 + 10 * index for index in range(count)]
     assert [config.listen.peer for config in configs] == [member.peer for member in configs[0].initial_cluster]
+
+
+def test_shard_processes_listen_where_plan_expects() -> None:
+    layout = plan_cluster(3, "d", 5000, shards=4)
+    for process in layout.processes:
+        config = load_node_config(*build_parser().resolve(layout.arguments(process)), {})
+        assert config.data_dir == f"d/{process.name}/shard-{process.shard}-of-4"
+        assert [str(getattr(config.listen, name)) for name in LISTENERS] == list(map(process.address, LISTENERS))
+        members = layout.groups[config.shard]
+        assert [member.peer.port for member in config.initial_cluster] == [member.port("peer") for member in members]
 
 
 @pytest.mark.parametrize(("count", "majority"), [(1, 1), (3, 2), (5, 3)])

@@ -1,0 +1,153 @@
+"""A shard without a quorum: only its streams are unavailable, through every node and through a gateway."""
+
+import asyncio
+import contextlib
+import itertools
+import json
+from collections.abc import Iterator
+from pathlib import Path
+
+import httpx
+import pytest
+
+from durable_streams_client import Client
+from tests.support.cluster_process import LocalCluster, kill, running_interactively, wait_for_exit
+from tests.support.gateway_process import GatewayServer
+from tests.support.server_process import Process, running
+
+pytestmark = pytest.mark.nightly(part="sharding")
+
+SHARDS = range(3)
+TIMEOUT_S = 120
+TOKEN = "a-static-token-for-the-outage-test-0123456789"
+AUTH_FILE = f"""
+[signing]
+keys = ["{"5a" * 32}"]
+
+[[token]]
+name = "tester"
+token = "{TOKEN}"
+allow = ["all:*"]
+"""
+HEADERS = {"authorization": f"Bearer {TOKEN}", "content-type": "application/json"}
+
+
+@contextlib.contextmanager
+def cluster_with_gateway(folder: Path) -> Iterator[tuple[LocalCluster, Process, list[str]]]:
+    """Yield a cluster, its supervisor, and the URLs of its nodes and of a gateway."""
+    auth_file = folder / "auth.toml"
+    auth_file.write_text(AUTH_FILE)
+    cluster = LocalCluster(folder, 3, shards=len(SHARDS), auth_file=str(auth_file))
+    gateway = GatewayServer(folder / "gateway", cluster.targets, ["--auth-file", str(auth_file)])
+    with running_interactively(cluster) as supervisor:
+        with running(gateway):
+            yield cluster, supervisor, [*cluster.urls, gateway.url]
+        assert supervisor.terminate() == 0
+
+
+class Traffic:
+    """A writer and live readers of one stream. Nothing is retried over HTTP, so any error fails the test."""
+
+    def __init__(self, http: httpx.AsyncClient, urls: list[str], path: str) -> None:
+        self._http = http
+        self._urls = [f"{url}/v1/stream/{path}" for url in urls]
+        self.path = path
+        self.count = 0
+        self.is_stopping = False
+
+    async def run(self, client: Client) -> None:
+        """Append through every endpoint in turn until stopped, and check that every reader received everything."""
+        _, *received = await asyncio.gather(self._write(), self._follow(client), *map(self._long_poll, self._urls))
+        assert received == [list(range(self.count))] * len(received)
+
+    async def _write(self) -> None:
+        for url in itertools.cycle(self._urls):
+            if self.is_stopping:
+                (await self._http.post(url, headers={"stream-closed": "true"})).raise_for_status()
+                return
+            (await self._http.post(url, content=json.dumps(self.count))).raise_for_status()
+            self.count += 1
+            await asyncio.sleep(0.05)  # Paces the load.
+
+    async def _long_poll(self, url: str) -> list[int]:
+        messages: list[int] = []
+        offset = "-1"
+        while True:
+            page = (await self._http.get(url, params={"offset": offset, "live": "long-poll"})).raise_for_status()
+            messages += page.json() if page.content else []
+            offset = page.headers["stream-next-offset"]
+            if "stream-closed" in page.headers:
+                return messages
+
+    async def _follow(self, client: Client) -> list[int]:
+        async with client.stream(self.path).consume() as pages:
+            return [message async for page in pages for message in page.json()]
+
+
+async def assert_unavailable(http: httpx.AsyncClient, urls: list[str], existing: str, missing: str) -> None:
+    """Assert that every kind of request for the two paths, and a listing, gets 503 from every endpoint."""
+    requests = [
+        *((method, f"/v1/stream/{path}") for method in ("GET", "HEAD") for path in (existing, missing)),
+        ("GET", f"/v1/stream/{existing}?offset=-1&live=long-poll"),
+        ("GET", f"/v1/stream/{existing}?offset=-1&live=sse"),
+        ("POST", f"/v1/stream/{missing}"),
+        ("DELETE", f"/v1/stream/{missing}"),
+        ("GET", "/v1/streams"),
+    ]
+    responses = await asyncio.gather(
+        *(
+            http.request(method, url + target, content=b"1" if method == "POST" else None)
+            for url in urls
+            for method, target in requests
+        )
+    )
+    unexpected = [
+        f"{response.request.method} {response.url}: {response.status_code} {response.text}"
+        for response in responses
+        if response.status_code != 503 or "retry-after" not in response.headers
+    ]
+    assert not unexpected
+
+
+@pytest.mark.parametrize("down", [0, 2], ids=["directory-shard", "other-shard"])
+def test_only_streams_of_shard_without_quorum_are_unavailable(tmp_path: Path, down: int) -> None:
+    async def main(cluster: LocalCluster, supervisor: Process, urls: list[str]) -> None:
+        existing, missing = cluster.path_on(down, "existing"), cluster.path_on(down, "missing")
+        # A connection per request spreads the requests over all processes behind a node's address.
+        limits = httpx.Limits(max_keepalive_connections=0)
+        async with (
+            asyncio.timeout(TIMEOUT_S),
+            httpx.AsyncClient(headers=HEADERS, limits=limits, timeout=TIMEOUT_S) as http,
+            Client(cluster.targets, token=TOKEN) as client,
+        ):
+            traffic = [Traffic(http, urls, cluster.path_on(shard)) for shard in SHARDS if shard != down]
+            for path in (existing, *(load.path for load in traffic)):
+                (await http.put(f"{urls[0]}/v1/stream/{path}")).raise_for_status()
+            (await http.post(f"{urls[0]}/v1/stream/{existing}", content=b'"before"')).raise_for_status()
+
+            # The survivor has no quorum, but still receives its share of its node's connections. Traffic starts after
+            # the kill, which would otherwise break the connections that the killed processes have accepted.
+            victims = list(cluster.shard_pids(down).values())[:2]
+            for pid in victims:
+                kill(pid)
+            await asyncio.to_thread(wait_for_exit, victims)
+            async with asyncio.TaskGroup() as tasks:
+                for load in traffic:
+                    tasks.create_task(load.run(client))
+                await assert_unavailable(http, urls, existing, missing)
+                assert all(load.count > len(urls) for load in traffic)
+
+                for _ in victims:
+                    await asyncio.to_thread(supervisor.wait_line, "press Enter to restart")
+                supervisor.write_stdin("\n")
+                for _ in victims:
+                    await asyncio.to_thread(supervisor.wait_line, rf"n\d/s{down} restarted")
+                for url in urls:
+                    while (page := await http.get(f"{url}/v1/stream/{existing}")).status_code == 503:
+                        pass
+                    assert page.json() == ["before"]
+                for load in traffic:
+                    load.is_stopping = True
+
+    with cluster_with_gateway(tmp_path) as (cluster, supervisor, urls):
+        asyncio.run(main(cluster, supervisor, urls))
