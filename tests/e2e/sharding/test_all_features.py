@@ -2,6 +2,7 @@
 
 import asyncio
 import contextlib
+import hashlib
 import itertools
 import ssl
 import tomllib
@@ -34,7 +35,7 @@ LIMITED_TOKEN = "a-static-token-for-the-quota-test-0123456789"
 LIMITED_PRINCIPAL = f"""
 [[token]]
 name = "limited"
-token = "{LIMITED_TOKEN}"
+sha256 = "{hashlib.sha256(LIMITED_TOKEN.encode()).hexdigest()}"
 allow = ["all:quota/"]
 limits = {{ streams = {STREAM_QUOTA} }}
 """

@@ -2,6 +2,7 @@
 
 import asyncio
 import contextlib
+import hashlib
 import itertools
 import json
 from collections.abc import Iterator
@@ -26,7 +27,7 @@ keys = ["{"5a" * 32}"]
 
 [[token]]
 name = "tester"
-token = "{TOKEN}"
+sha256 = "{hashlib.sha256(TOKEN.encode()).hexdigest()}"
 allow = ["all:*"]
 """
 HEADERS = {"authorization": f"Bearer {TOKEN}", "content-type": "application/json"}
@@ -92,7 +93,7 @@ async def assert_unavailable(http: httpx.AsyncClient, urls: list[str], existing:
         ("GET", f"/v1/stream/{existing}?offset=-1&live=sse"),
         ("POST", f"/v1/stream/{missing}"),
         ("DELETE", f"/v1/stream/{missing}"),
-        ("GET", "/v1/streams"),
+        ("GET", "/v1/stream/"),
     ]
     responses = await asyncio.gather(
         *(
@@ -120,19 +121,25 @@ def test_only_streams_of_shard_without_quorum_are_unavailable(tmp_path: Path, do
             httpx.AsyncClient(headers=HEADERS, limits=limits, timeout=TIMEOUT_S) as http,
             Client(cluster.targets, token=TOKEN) as client,
         ):
-            traffic = [Traffic(http, urls, cluster.path_on(shard)) for shard in SHARDS if shard != down]
+            healthy = [shard for shard in SHARDS if shard != down]
+            through_gateway = [Traffic(http, urls[-1:], cluster.path_on(shard, "gateway")) for shard in healthy]
+            through_nodes = [Traffic(http, urls[:-1], cluster.path_on(shard, "nodes")) for shard in healthy]
+            traffic = [*through_gateway, *through_nodes]
             for path in (existing, *(load.path for load in traffic)):
                 (await http.put(f"{urls[0]}/v1/stream/{path}")).raise_for_status()
             (await http.post(f"{urls[0]}/v1/stream/{existing}", content=b'"before"')).raise_for_status()
 
-            # The survivor has no quorum, but still receives its share of its node's connections. Traffic starts after
-            # the kill, which would otherwise break the connections that the killed processes have accepted.
-            victims = list(cluster.shard_pids(down).values())[:2]
-            for pid in victims:
-                kill(pid)
-            await asyncio.to_thread(wait_for_exit, victims)
             async with asyncio.TaskGroup() as tasks:
-                for load in traffic:
+                for load in through_gateway:
+                    tasks.create_task(load.run(client))
+                pids = cluster.shard_pids(down)
+                victims = [pids.pop(await asyncio.to_thread(cluster.leader, down)), pids.popitem()[1]]
+                for pid in victims:
+                    kill(pid)
+                await asyncio.to_thread(wait_for_exit, victims)
+                # The kill breaks the connections that those processes accepted on their nodes' addresses, so this
+                # traffic starts after it. The survivor has no quorum, but still receives its share of connections.
+                for load in through_nodes:
                     tasks.create_task(load.run(client))
                 await assert_unavailable(http, urls, existing, missing)
                 assert all(load.count > len(urls) for load in traffic)
