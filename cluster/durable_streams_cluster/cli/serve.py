@@ -29,7 +29,6 @@ from durable_streams_cluster.config.schema import (
     Setting,
     reject_unknown_key,
 )
-from durable_streams_cluster.storage.data_dir import check_shard_count, shard_directory
 
 EPILOG = """\
 Each setting can also be given as an environment variable (DURABLE_STREAMS_DATA_DIR=/data) or in the TOML file
@@ -102,10 +101,14 @@ def load_node_config(parser: CommandParser, argv: Sequence[str], environ: Mappin
     config = load(options, environ, BY_KEY, partial(Config.load, base_port=options.base_port))
     if not config.is_supervisor:
         return config
-    # The supervisor derives a shard's configuration too, to report an error before it starts any process.
-    shard = options.worker or 0
-    derived = shard_config(config, shard, str(shard_directory(Path(config.data_dir), shard, config.shards)))
-    return config if options.worker is None else derived
+    if options.worker is None:
+        shard_config(config, 0, config.data_dir)  # Reports an error once, before any process starts.
+        return config
+    # Not at the top, because `config check` works in the base install.
+    from durable_streams_cluster.storage.data_dir import shard_directory
+
+    directory = shard_directory(Path(config.data_dir), options.worker, config.shards)
+    return shard_config(config, options.worker, str(directory))
 
 
 @reports_config_errors
@@ -154,6 +157,8 @@ def _serve_node(config: Config) -> int:
 
 
 def _supervise_shards(config: Config, argv: Sequence[str]) -> int:
+    from durable_streams_cluster.storage.data_dir import check_shard_count  # See `load_node_config`.
+
     check_shard_count(Path(config.data_dir), config.shards)
     is_clean = True
 
