@@ -32,7 +32,7 @@ from durable_streams_cluster.service.background import BackgroundTasks
 from durable_streams_cluster.service.local import LocalStreamService
 from durable_streams_cluster.storage.identity import StoredIdentity
 from durable_streams_cluster.telemetry.metrics import Metrics
-from durable_streams_cluster.telemetry.supervisor import Supervisor
+from durable_streams_cluster.telemetry.supervisor import Supervisor, Task
 from durable_streams_cluster.transport.rpc_codec import MembershipRequest
 from durable_streams_proto.v1.peer_pb2 import MemberChangeResponse, NodeStatusResponse
 from tests.cluster.features.yjs.inline_merger import InlineMerger
@@ -180,17 +180,8 @@ class NodeProcess:
             node.cluster.node_failed(self, error)
             return
         await self.driver.start(self.streams.expiry)
-        await self._run_services()
-
-    async def _run_services(self) -> None:
         self.is_serving = True
         await self._background_tasks.run()
-
-    def _build_shard_calls(self) -> ShardCalls:
-        return SingleShardCalls()
-
-    def _build_router(self) -> StreamService:
-        return self.streams
 
     def _serve(self, joined: JoinResult) -> None:
         node, clock, stored_identity = self.node, self._clock, joined.stored_identity
@@ -219,11 +210,7 @@ class NodeProcess:
         )
         self.driver.supervisor.report = self._report_task_error  # type: ignore[method-assign]
         self.driver.subscribe(node.track_feature_level)
-        self.shards = self._build_shard_calls()
-        self.streams = LocalStreamService(
-            self.driver.group, LIMITS, policies=POLICIES, authenticator=None, validators=(), shards=self.shards
-        )
-        self.router = self._build_router()
+        routing_tasks = self._build_streams(stored_identity)
         self.app = http_app(self.router, LIMITS, clock, self.metrics)
         compactor = StateCompactor(self.driver.group, POLICIES)
         merger = InlineMerger(lambda: node.random.uniform(0.001, 0.1))
@@ -252,6 +239,7 @@ class NodeProcess:
                 "yjs-compaction": documents.queue.run,
                 "yjs-idle-scan": documents.watch_idle,
                 **subscription_feature.tasks,
+                **routing_tasks,
             },
             leader_tasks={"state-compaction-scan": compactor.scan},
         )
@@ -272,6 +260,17 @@ class NodeProcess:
         )
         self._membership.set(membership)
         membership.start()
+
+    def _build_streams(self, stored_identity: StoredIdentity) -> dict[str, Task]:
+        """Set ``shards``, ``streams`` and ``router``, and return the background tasks that they need."""
+        self.shards = SingleShardCalls()
+        self.router = self.streams = self._build_local(self.shards)
+        return {}
+
+    def _build_local(self, shards: ShardCalls) -> LocalStreamService:
+        return LocalStreamService(
+            self.driver.group, LIMITS, policies=POLICIES, authenticator=None, validators=(), shards=shards
+        )
 
     def _observed_step(self, now: Now, **arguments: Any) -> Effects:
         interval, (previous_interval, count) = int(self.node.world.loop.now_s * 10), self._step_count
@@ -370,13 +369,13 @@ class NodeProcess:
         was_leader = self.replica.core.role is Role.LEADER
         await self.driver.transfer_leadership()
         self.node.world.coverage["shutdown transfer"] += was_leader and self.replica.core.role is not Role.LEADER
-        self._drain()
-        if self.driver.failure is None:
-            await self.driver.drain()
+        await self._drain()
 
-    def _drain(self) -> None:
+    async def _drain(self) -> None:
         self.app.drain()
         self.draining = True
+        if self.driver.failure is None:
+            await self.driver.drain()
 
 
 class Node:

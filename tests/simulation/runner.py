@@ -43,6 +43,8 @@ REQUIRED_SHARDED_COVERAGE = (
     *("leader change", "snapshot installed", "node removed", "unknown outcome", "live read reconnected"),
     *("fork across shards", "fork of a fork across shards", "stale fork offset rejected"),
     *("streams listed", "request misrouted", "wake claimed", "ack rejected"),
+    *("backup completed", "backup restored", "checkpoint discarded"),
+    *("backup coordinator crashed", "crash after backup step"),
 )
 """The same for sharded seeds."""
 MIN_SHARE, MIN_SHARE_SMALL_SAMPLE = 0.05, 0.01

@@ -3,6 +3,7 @@
 import asyncio
 import json
 from collections import Counter
+from random import Random
 from typing import TYPE_CHECKING, Any
 
 from durable_streams_client.types import OnBehalfOf
@@ -19,6 +20,7 @@ from tests.simulation.clients import BrokenConnection, Client, _time_out
 
 if TYPE_CHECKING:
     from tests.simulation.node import NodeProcess
+    from tests.simulation.world import World
 
 JSON = "application/json"
 WAKE_STREAM = "wakes"
@@ -34,7 +36,8 @@ Document = dict[str, Any]
 class SubscriptionWorkload(Client):
     """A client that appends jobs, and also runs the workers and the webhook receiver that process them."""
 
-    async def run(self) -> None:
+    def __init__(self, world: "World", number: int, random: Random) -> None:
+        super().__init__(world, number, random)
         self.lease_s = 5.0 if self.world.slow_replication else 1.0
         """Lease duration. It is longer if replication is slow, so that lease expiry writes do not starve clients."""
         self.written = dict[str, list[int]]()
@@ -48,6 +51,8 @@ class SubscriptionWorkload(Client):
         """Number of abandoned requests, by operation and subscription. Each may still be applied once, at any time."""
         self.generations: dict[str, dict[int, str]] = {PULL_SUBSCRIPTION: {}, WEBHOOK_SUBSCRIPTION: {}}
         """The worker or wake ID that holds each generation, by subscription."""
+
+    async def run(self) -> None:
         await self._create(WAKE_STREAM)
         for name in (PULL_SUBSCRIPTION, WEBHOOK_SUBSCRIPTION, RECREATED_SUBSCRIPTION):
             await self._subscribe(name)

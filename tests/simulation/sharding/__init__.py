@@ -5,6 +5,7 @@ whose links use ``channels``. Clients send each request to any node.
 
 * ``deployment``: the shards, without clients.
 * ``faults``: faults between shards, and crashes after the steps of a fork.
+* ``backups``: the operations of a backup, and its restore.
 * ``pins``: the invariants that span the stores of several shards.
 * ``fork_workload``, ``routing_workload`` and ``backup_workload``: the additional clients.
 * ``world``: the choices of a seed.

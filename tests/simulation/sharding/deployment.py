@@ -1,6 +1,7 @@
 """The shards of a simulated deployment."""
 
 import asyncio
+from collections import defaultdict
 from collections.abc import Sequence
 from itertools import count
 from random import Random
@@ -12,7 +13,7 @@ from tests.simulation.cluster import Cluster
 from tests.simulation.faults import FaultInjector
 from tests.simulation.loop import VirtualLoop
 from tests.simulation.node import Node, NodeProcess
-from tests.simulation.sharding.process import ShardProcess
+from tests.simulation.sharding.process import ShardProcess, SimDirectoryCache
 from tests.simulation.world import World
 
 
@@ -25,6 +26,8 @@ class Deployment(World):
         """Create one shard for each of ``member_counts``, without starting its nodes."""
         super().__init__(seed, loop, random, slow_replication=False, traces=traces)
         self.slots = SlotMap.even(len(member_counts))
+        self.directory_caches: defaultdict[int, SimDirectoryCache] = defaultdict(SimDirectoryCache)
+        """The copy of the directory in each data directory, by instance ID."""
         self._step_waiters: dict[ForkStep, asyncio.Future[NodeProcess]] = {}
         for member_count in member_counts:
             cluster = Cluster(self, Random(random.getrandbits(62)), member_count)

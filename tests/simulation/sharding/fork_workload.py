@@ -48,19 +48,18 @@ class Ledger:
             self._violations.append(f"{path}: offset {offset} names {line!r}, but it has named {known!r}")
         self._add_position(path, line, offset.position)
 
-    def add_page(self, op: Op, page: Page) -> None:
+    def add_page(self, path: str, page: Page) -> None:
         """Record a page that starts at a known offset."""
-        self.reads.append((op, page))
         previous, position = self.line_at[page.start], page.start.position
         for line in page.content.splitlines(keepends=True):
             position += len(line)
-            self._add_position(op.path, line, position)
+            self._add_position(path, line, position)
             if (known := self._predecessors.setdefault(line, previous)) != previous:
-                self._violations.append(f"{op.path}: {line!r} follows {previous!r}, but it has followed {known!r}")
+                self._violations.append(f"{path}: {line!r} follows {previous!r}, but it has followed {known!r}")
             previous = line
-        self.add_offset(op.path, page.next, previous)
+        self.add_offset(path, page.next, previous)
         if str(page.next) < str(page.start):
-            self._violations.append(f"{op.path}: offsets decrease from {page.start} to {page.next}")
+            self._violations.append(f"{path}: offsets decrease from {page.start} to {page.next}")
 
     def _add_position(self, path: str, line: bytes, position: int) -> None:
         if (known := self._positions.setdefault(line, position)) != position:
@@ -150,7 +149,8 @@ class ForkClient(Client):
         at = OffsetSentinel.START if start == START else start
         page = await self.execute(op, lambda streams: streams.read(path, at, max_bytes))
         if isinstance(page, Page):
-            self._ledger.add_page(op, page)
+            self._ledger.reads.append((op, page))
+            self._ledger.add_page(path, page)
         elif op.reason == "offset" and (start == START or not isinstance(page, OffsetGone)):
             self.world.violations.append(f"{describe(op)} from {start} returned {page}, but nothing was trimmed")
 
@@ -173,9 +173,9 @@ class ForkWorkload(Client):
             for cluster in world.clusters
             for index in range(PATHS_PER_SHARD)
         ]
-        self._ledger = Ledger(world.violations)
+        self.ledger = Ledger(world.violations)
         self._clients = [
-            ForkClient(world, number + 1 + index, Random(random.getrandbits(62)), self._paths, self._ledger)
+            ForkClient(world, number + 1 + index, Random(random.getrandbits(62)), self._paths, self.ledger)
             for index in range(3)
         ]
 
@@ -194,7 +194,7 @@ class ForkWorkload(Client):
         """Check the content, and that deleting all streams leaves nothing behind."""
         await wait_for_cleanup(self.world, CLEANUP_TIMEOUT_S)
         await self._clients[0].read_all()
-        self.world.violations += self._ledger.check(self.world.history.ops)
+        self.world.violations += self.ledger.check(self.world.history.ops)
         await asyncio.gather(
             *(
                 self.retry_until_response(lambda streams, path=path: streams.delete(Delete(path)))

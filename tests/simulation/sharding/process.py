@@ -5,20 +5,31 @@ from functools import partial
 from typing import TYPE_CHECKING
 
 from durable_streams_cluster.api.backpressure import ResponseBudget
-from durable_streams_cluster.api.interface import StreamService
-from durable_streams_cluster.api.shards import ShardCalls
-from durable_streams_cluster.routing.assignment import assign_slots
-from durable_streams_cluster.routing.calls import RoutedShardCalls
-from durable_streams_cluster.routing.link_server import LinkServer
-from durable_streams_cluster.routing.messages import ShardStatus
-from durable_streams_cluster.routing.router import Router
-from durable_streams_cluster.routing.shard_client import ShardClient
+from durable_streams_cluster.common.ids import NodeId
+from durable_streams_cluster.routing.directory import Directory, ShardMember
+from durable_streams_cluster.routing.sharded_node import ShardedNode
 from durable_streams_cluster.service.fork_protocol import ForkStep
+from durable_streams_cluster.storage.identity import StoredIdentity
+from durable_streams_cluster.telemetry.supervisor import Task
 from tests.simulation.node import LIMITS, Node, NodeProcess
 from tests.simulation.sharding.channels import SimChannel, dial
 
 if TYPE_CHECKING:
     from tests.simulation.sharding.deployment import Deployment
+
+
+class SimDirectoryCache:
+    """The copy of the directory in one data directory."""
+
+    def __init__(self) -> None:
+        self._directory: Directory | None = None
+
+    def load(self) -> Directory | None:
+        return self._directory
+
+    async def store(self, directory: Directory) -> None:
+        await asyncio.sleep(0.005)
+        self._directory = directory
 
 
 class ShardProcess(NodeProcess):
@@ -29,49 +40,41 @@ class ShardProcess(NodeProcess):
         self._deployment = deployment
         self.channels: dict[SimChannel, None] = {}
         """This process's ends of the open connections."""
+        self.sharded: ShardedNode
 
-    def _build_shard_calls(self) -> ShardCalls:
-        self._clients = {
-            cluster.shard: ShardClient(
-                cluster.shard,
-                lambda cluster=cluster: [node.address for node in cluster.nodes],
-                partial(dial, self, cluster.shard),
-                LIMITS,
-                self.metrics,
-            )
-            for cluster in self._deployment.clusters
-            if cluster is not self.node.cluster
-        }
-        self._calls = RoutedShardCalls(self.node.cluster.shard, self._deployment.slots, self._clients.__getitem__)
-        self._links = LinkServer(self._status, LIMITS, ResponseBudget(LIMITS), self.metrics)
-        return self._calls
-
-    def _status(self, shard: int) -> ShardStatus:
-        group = self.driver.group
-        leader = self.node.cluster.node_by_name(group.leader).address if group.leader else ""
-        return ShardStatus(group.is_leader, leader, self.streams.last_stream_id(""), bool(leader), group.term)
-
-    def _build_router(self) -> StreamService:
+    def _build_streams(self, stored_identity: StoredIdentity) -> dict[str, Task]:
+        deployment = self._deployment
+        sharded = self.sharded = ShardedNode(
+            shard=self.node.cluster.shard,
+            shard_count=deployment.slots.shard_count,
+            seeds=[node.address for node in deployment.clusters[0].nodes],
+            cluster=stored_identity.cluster,
+            driver=self.driver,
+            build_local=self._build_local,
+            connected_members=self._connected_members,
+            create_dialer=lambda shard, _: partial(dial, self, shard),
+            cache=deployment.directory_caches[stored_identity.instance_id],
+            limits=LIMITS,
+            budget=ResponseBudget(LIMITS),
+            metrics=self.metrics,
+            on_fatal=self._on_fatal,
+        )
+        self.shards, self.streams, self.router = sharded.calls, sharded.local, sharded.router
         self.streams.fork_steps.listener = self._on_fork_step
-        slots = self._deployment.slots
-        return Router(slots, [self._clients.get(shard, self.streams) for shard in range(slots.shard_count)])
+        return {"sharding": sharded.run}
 
-    async def _run_services(self) -> None:
-        background = asyncio.ensure_future(self._background_tasks.run())
-        await assign_slots(self.driver.group, self.node.cluster.shard, self._deployment.slots)
-        self.is_serving = True
-        await background
-
-    def accept_link(self, channel: SimChannel) -> None:
-        self._links.accept(channel, self.streams, self._calls)
+    def _connected_members(self) -> dict[NodeId, ShardMember]:
+        addresses = {self.node.name: self.node.address, **self.endpoint.transport.advertised_addresses}
+        return {name: ShardMember(name, str(address), "") for name, address in addresses.items()}
 
     def _on_fork_step(self, step: ForkStep) -> None:
         if not self.ended:
             self._deployment.on_fork_step(self, step)
 
-    def _drain(self) -> None:
-        super()._drain()
-        self._links.drain()
+    async def _drain(self) -> None:
+        self.sharded.drain()
+        await super()._drain()
+        await self.sharded.aclose(LIMITS.drain_timeout_s)
 
     def kill(self) -> None:
         super().kill()

@@ -7,6 +7,7 @@ from tests.simulation.election_faults import FAULTS
 from tests.simulation.knobs import SHARDING_KNOBS, randomize_knobs
 from tests.simulation.live_readers import LiveReader
 from tests.simulation.loop import VirtualLoop
+from tests.simulation.sharding.backup_workload import BackupWorkload
 from tests.simulation.sharding.deployment import Deployment
 from tests.simulation.sharding.faults import SHARD_FAULTS, SINGLE_NODE_FAULTS
 from tests.simulation.sharding.fork_workload import ForkWorkload
@@ -25,7 +26,7 @@ class ShardedWorld(Deployment):
     def __init__(self, seed: int, loop: VirtualLoop, *, traces: bool = False) -> None:
         random = Random(seed)
 
-        def fork_random() -> Random:
+        def new_random() -> Random:
             return Random(random.getrandbits(62))
 
         member_counts = random.choice(MEMBER_COUNTS)
@@ -37,12 +38,14 @@ class ShardedWorld(Deployment):
             cluster.faults.enable_some(FAULTS if len(cluster.nodes) > 1 else SINGLE_NODE_FAULTS, max_count=6)
             cluster.faults.enable_some(SHARD_FAULTS, max_count=len(SHARD_FAULTS))
             cluster.faults.mean_interval_s *= len(self.clusters)
-        self.subscription_workload = SubscriptionWorkload(self, 200, fork_random())
+        self.subscription_workload = SubscriptionWorkload(self, 200, new_random())
+        forks = ForkWorkload(self, 300, new_random())
         self.clients = [
-            *(Client(self, number, fork_random()) for number in range(3)),
-            PipeliningClient(self, 100, fork_random()),
+            *(Client(self, number, new_random()) for number in range(3)),
+            PipeliningClient(self, 100, new_random()),
             self.subscription_workload,
-            RoutingWorkload(self, 201, fork_random()),
-            ForkWorkload(self, 300, fork_random()),
+            RoutingWorkload(self, 201, new_random()),
+            forks,
+            BackupWorkload(self, 400, new_random(), forks.ledger),
         ]
-        self.live_readers = [LiveReader(self, number, fork_random(), random.choice(PLAIN_PATHS)) for number in range(2)]
+        self.live_readers = [LiveReader(self, number, new_random(), random.choice(PLAIN_PATHS)) for number in range(2)]
