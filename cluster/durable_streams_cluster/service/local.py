@@ -337,10 +337,20 @@ class LocalStreamService:
                 page = self._read_local(lookup, at, bounds)
             return await asyncio.shield(page) if isinstance(page, asyncio.Future) else page
         except SegmentLost as lost:
-            lookup = self.expiry.lookup_local(path)  # Deleting a fork releases its segments.
-            return OffsetGone(lost.end) if isinstance(lookup, tuple) else lookup
+            return await self._explain_lost_segment(path, lookup, lost)
         except StorageError as error:
             raise self._fail_node(error) from error
+
+    async def _explain_lost_segment(self, path: str, before: LookupResult, lost: SegmentLost) -> ReadRejected:
+        """Report lost data only if the fork still exists. Deleting a fork also releases its segments."""
+        try:
+            # The other shard may have dropped the segment before this replica has applied the deletion.
+            current = await self.expiry.lookup(path)
+        except StorageError as error:
+            raise self._fail_node(error) from error
+        if not isinstance(current, tuple):
+            return current
+        return OffsetGone(lost.end) if isinstance(before, tuple) and before[0] == current[0] else NotFound()
 
     async def _read_across_shards(
         self, path: str, lookup: LookupResult, at: ReadStart, bounds: PageBounds
