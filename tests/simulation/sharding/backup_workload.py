@@ -1,6 +1,7 @@
 """Backup workload: every backup that completes must be consistent, and one of them is restored."""
 
 import asyncio
+import math
 from functools import partial
 from random import Random
 from typing import NamedTuple
@@ -41,11 +42,16 @@ class BackupWorkload(Client):
         self._backups: list[Backup] = []
 
     async def run(self) -> None:
-        mean_pause_s = self.random.choice((1.0, 4.0))
-        while not self.world.clients_stopped:
+        mean_pause_s = self.random.choice((1.0, 5.0))
+        while not (self.world.clients_stopped or self.world.violations):
             await self.world.clients_enabled.wait()
-            await self._back_up()
-            await asyncio.sleep(self.random.uniform(0, 2 * mean_pause_s))
+            backup = asyncio.ensure_future(self._back_up())
+            await self.world.wait_until(lambda: backup.done() or self.world.clients_stopped, 0.0, math.inf)  # noqa: B023
+            if not backup.cancel():
+                backup.result()
+            await self.world.wait_until(
+                lambda: self.world.clients_stopped, 0.0, self.random.uniform(0, 2 * mean_pause_s)
+            )
 
     async def _back_up(self) -> None:
         self.count += 1

@@ -87,11 +87,12 @@ class ForkClient(Client):
     def __init__(self, world: Deployment, number: int, random: Random, paths: list[str], ledger: Ledger) -> None:
         super().__init__(world, number, random)
         self._paths, self._ledger = paths, ledger
+        self.timeout_s = random.choice((1.0, 2.0, 7.0))
 
     async def run(self) -> None:
         actions = (self.create, self.fork, self.append, self.read, self.delete)
         while not self.world.clients_stopped:
-            await asyncio.sleep(self.random.expovariate(8))
+            await asyncio.sleep(self.random.expovariate(5))
             await self.world.clients_enabled.wait()
             await self.random.choices(actions, (1, 4, 4, 4, 3))[0]()
 
@@ -176,7 +177,7 @@ class ForkWorkload(Client):
         self.ledger = Ledger(world.violations)
         self._clients = [
             ForkClient(world, number + 1 + index, Random(random.getrandbits(62)), self._paths, self.ledger)
-            for index in range(3)
+            for index in range(4)
         ]
 
     async def run(self) -> None:

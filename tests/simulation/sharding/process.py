@@ -64,8 +64,12 @@ class ShardProcess(NodeProcess):
         return {"sharding": sharded.run}
 
     def _connected_members(self) -> dict[NodeId, ShardMember]:
-        addresses = {self.node.name: self.node.address, **self.endpoint.transport.advertised_addresses}
-        return {name: ShardMember(name, str(address), "") for name, address in addresses.items()}
+        own, connections = self.node.name, self.node.world.network.connections
+        return {
+            node.name: ShardMember(node.name, node.address, "")
+            for node in self.node.cluster.nodes
+            if node.name == own or (node.name, own) in connections
+        }
 
     def _on_fork_step(self, step: ForkStep) -> None:
         if not self.ended:

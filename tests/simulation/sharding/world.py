@@ -41,7 +41,7 @@ class ShardedWorld(Deployment):
         self.subscription_workload = SubscriptionWorkload(self, 200, new_random())
         forks = ForkWorkload(self, 300, new_random())
         self.clients = [
-            *(Client(self, number, new_random()) for number in range(3)),
+            *(Client(self, number, new_random()) for number in range(2)),
             PipeliningClient(self, 100, new_random()),
             self.subscription_workload,
             RoutingWorkload(self, 201, new_random()),

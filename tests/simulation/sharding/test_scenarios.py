@@ -1,0 +1,206 @@
+"""Scripted runs of two shards: a crash after each step of a fork and of a backup, and races that seeds rarely reach."""
+
+import asyncio
+from collections.abc import Callable, Coroutine
+from contextlib import suppress
+from itertools import count
+from random import Random
+from typing import Any
+
+import pytest
+
+from durable_streams_client.admin.backup.coordinator import CheckpointCoordinator
+from durable_streams_client.errors import AdminError
+from durable_streams_cluster.api.interface import OffsetSentinel, Page
+from durable_streams_cluster.service import backup_holds, pins
+from durable_streams_cluster.service.fork_protocol import AUDIT, CALL_TIMEOUT_S, AuditRequest, ForkStep
+from durable_streams_cluster.streams.commands import Create, Delete, Fork
+from durable_streams_cluster.streams.outcomes import Created, ForkSourceMissing, NotFound, SoftDeleted
+from tests.simulation.clients import TEXT, Client
+from tests.simulation.node import Node, NodeProcess
+from tests.simulation.sharding.backups import BackupOperations, Checkpoint, restore
+from tests.simulation.sharding.deployment import Deployment
+from tests.simulation.sharding.pins import ShardState, check_pins, newest_states, wait_for_cleanup
+from tests.simulation.world import simulated_environment
+
+DATA = b"inherited\n"
+OUTAGE_S = 4.0
+"""How long a crashed node stays down. It is long enough for the other members to finish its work."""
+TIMEOUT_S = 120.0
+MEMBERS = [1, pytest.param(3, marks=pytest.mark.nightly(part="sharding"))]
+
+
+class Scenario:
+    """Two shards, a client, and the paths of a source on shard 0 and of its fork on shard 1."""
+
+    def __init__(self, world: Deployment) -> None:
+        self.world = world
+        self.source, self.fork = world.path_on(0, "source"), world.path_on(1, "fork")
+        client = Client(world, 0, Random(0))
+        client.timeout_s = 15.0
+        self._send = client.retry_until_response
+
+    async def create(self, path: str, body: bytes) -> Any:
+        return await self._send(lambda streams: streams.create(Create(path, TEXT, None, None, False, body, None)))
+
+    async def create_fork(self) -> Any:
+        command = Create(self.fork, TEXT, None, None, False, b"", Fork(self.source, None, 0))
+        return await self._send(lambda streams: streams.create(command))
+
+    async def delete(self, path: str) -> None:
+        await self._send(lambda streams: streams.delete(Delete(path)))
+
+    async def read(self, path: str) -> Any:
+        """Return the stream's content, or the rejection."""
+        page = await self._send(lambda streams: streams.read(path, OffsetSentinel.START))
+        return page.content if isinstance(page, Page) else page
+
+    def crash(self, node: Node) -> None:
+        """Cut the node's power, and restart it after ``OUTAGE_S``."""
+        self.world.violations += check_pins(newest_states(self.world) or ())
+        node.cluster.crash(node, power_loss=True)
+        self.world.loop.call_later(OUTAGE_S, node.cluster.start, node)
+
+    async def settle(self) -> list[ShardState]:
+        """Wait until all nodes run and nothing is left to clean up, and return the states of the shards."""
+        await self.world.wait_until(lambda: all(node.serving for node in self.world.nodes), 0.0, TIMEOUT_S)
+        return await wait_for_cleanup(self.world, TIMEOUT_S)
+
+    def fork_follower(self) -> NodeProcess:
+        cluster = self.world.clusters[1]
+        return next(node.serving for node in cluster.nodes if node is not cluster.leader and node.serving)
+
+
+def run_scenario(main: Callable[[Scenario], Coroutine[Any, Any, None]], member_counts: tuple[int, int]) -> None:
+    """Run ``main`` without random faults, once the source exists."""
+
+    async def run(world: Deployment) -> None:
+        world.heal()
+        scenario = Scenario(world)
+        async with asyncio.timeout(TIMEOUT_S):
+            await scenario.create(scenario.source, DATA)
+            await main(scenario)
+        assert world.violations == []
+
+    with simulated_environment() as loop:
+        pins.AUDIT_DELAY_MS, backup_holds.MAX_HOLD_MS = 0, 2_000
+        loop.run_until_complete(run(Deployment(1, loop, Random(1), member_counts)))
+        assert loop.failures == []
+
+
+@pytest.mark.parametrize("members", MEMBERS)
+@pytest.mark.parametrize("step", ForkStep)
+def test_fork_survives_crash_after_step(step: ForkStep, members: int) -> None:
+    async def main(scenario: Scenario) -> None:
+        world, victim = scenario.world, scenario.world.pause_after(step)
+        victim.add_done_callback(lambda _: scenario.crash(victim.result().node))
+        assert isinstance(await scenario.create_fork(), Created)
+        await world.wait_until(lambda: world.coverage[f"fork step {ForkStep.AUDIT_APPLIED}"], 0.0, TIMEOUT_S)
+        await scenario.delete(scenario.source)
+        assert await scenario.read(scenario.source) == SoftDeleted()
+        assert await scenario.read(scenario.fork) == DATA
+        await scenario.delete(scenario.fork)
+        await scenario.settle()
+        assert await scenario.read(scenario.source) == NotFound()
+        assert await scenario.create_fork() == ForkSourceMissing()
+        await scenario.settle()
+        assert await scenario.read(scenario.fork) == NotFound()
+        assert victim.done()
+
+    run_scenario(main, (members, members))
+
+
+@pytest.mark.parametrize("members", MEMBERS)
+@pytest.mark.parametrize("victim", ["coordinator", "node"])
+@pytest.mark.parametrize(
+    "step", range(6), ids=[f"{op}-{n}" for op in ("hold", "checkpoint", "release") for n in (1, 2)]
+)
+def test_backup_is_consistent_after_crash_after_step(step: int, victim: str, members: int) -> None:
+    """A fork and its source are deleted and recreated during the backup. If it fails, the next one must succeed."""
+
+    async def churn(scenario: Scenario) -> None:
+        while True:
+            for path in (scenario.source, scenario.fork):
+                await scenario.delete(path)
+            await scenario.create(scenario.source, DATA)
+            await scenario.create_fork()
+            await asyncio.sleep(0.3)
+
+    async def main(scenario: Scenario) -> None:
+        world, random, steps = scenario.world, Random(step), count()
+        operations = BackupOperations(world, random)
+        operations.max_delay_s = 0.5
+
+        def on_step(process: NodeProcess) -> None:
+            if next(steps) != step:
+                return
+            if victim == "node":
+                scenario.crash(process.node)
+            else:
+                operations.has_crashed = True
+
+        operations.on_step = on_step
+        await scenario.create_fork()
+        churning = asyncio.ensure_future(churn(scenario))
+        checkpoints: list[Checkpoint] = []
+        with suppress(AdminError):
+            checkpoints = await CheckpointCoordinator(operations, 2, "first").take_checkpoints()
+        churning.cancel()
+        assert next(steps) > step
+        await scenario.settle()
+        checkpoints = (
+            checkpoints or await CheckpointCoordinator(BackupOperations(world, random), 2, "next").take_checkpoints()
+        )
+        assert not list(check_pins([ShardState(checkpoint.kv) for checkpoint in checkpoints]))
+        restored = Scenario(restore(world, checkpoints, random))
+        await restored.settle()
+        assert await restored.read(restored.fork) in (DATA, NotFound())
+
+    run_scenario(main, (members, members))
+
+
+def test_lagging_replica_does_not_deny_fork_in_audit() -> None:
+    async def main(scenario: Scenario) -> None:
+        await scenario.read(scenario.fork)
+        follower, leader = scenario.fork_follower(), scenario.world.clusters[1].leader
+        assert leader is not None
+        assert leader.process is not None
+        follower.node.disk.rejects_writes = True
+        local, command = leader.process.streams, Create(scenario.fork, TEXT, None, None, False, b"", None)
+        await leader.process.request(lambda: local.create(command), 0.0, 0.0)
+        ref = leader.process.driver.group.view.find(scenario.fork)
+        assert ref is not None
+        request = AuditRequest(ref, scenario.fork)
+        answer = follower.request(lambda: follower.shards.call(1, AUDIT, request, timeout_s=CALL_TIMEOUT_S), 0.0, 0.0)
+        await asyncio.sleep(0.3)
+        follower.node.disk.rejects_writes = False
+        assert await answer is True
+
+    run_scenario(main, (1, 3))
+
+
+@pytest.mark.parametrize("is_recreated", [False, True], ids=["lagging replica", "recreated path"])
+def test_read_that_races_deletion_of_fork_finds_no_stream(is_recreated: bool) -> None:
+    """Regression: the source was dropped during the query, and the read reported its data as trimmed (410)."""
+
+    async def main(scenario: Scenario) -> None:
+        world = scenario.world
+        await scenario.create_fork()
+        await scenario.delete(scenario.source)
+        await scenario.settle()
+        reader, leader = scenario.fork_follower(), world.clusters[1].leader
+        assert leader is not None
+        assert leader.process is not None
+        world.network.extra_latency_s[reader.node.name, world.nodes[0].name] = 1.0
+        read = reader.request(lambda: reader.router.read(scenario.fork, OffsetSentinel.START), 0.0, 0.0)
+        await asyncio.sleep(0.3)
+        reader.node.disk.rejects_writes = not is_recreated
+        local, command = leader.process.streams, Create(scenario.fork, TEXT, None, None, False, b"", None)
+        await leader.process.request(lambda: local.delete(Delete(scenario.fork)), 0.0, 0.0)
+        if is_recreated:
+            await leader.process.request(lambda: local.create(command), 0.0, 0.0)
+        await asyncio.sleep(1.2)
+        reader.node.disk.rejects_writes = False
+        assert await read == NotFound()
+
+    run_scenario(main, (1, 3))
