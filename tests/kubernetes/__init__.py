@@ -4,5 +4,6 @@
 - ``node.sh`` runs the control plane and the node inside private namespaces.
 - ``cluster`` starts that script and runs commands against the cluster.
 - ``guide`` reads the commands and values of ``docs/operations/kubernetes.md``, which the test follows.
-- ``load`` runs producers.
+- ``release`` operates the Helm release and checks its streams.
+- ``load`` runs producers, and ``dump`` prints streams. Both run inside the cluster's network.
 """
