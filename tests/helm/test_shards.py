@@ -56,6 +56,12 @@ def test_shards_bootstrap_separately_and_find_shard_zero() -> None:
     assert second.advertise == f"{NAME}-s1-0.{first.advertise.partition('.')[2]}"
 
 
+def test_pods_on_one_host_report_the_same_machine() -> None:
+    objects = render(values=VALUES)
+    machines = {load_node_config(objects, manifest).machine for manifest in find_all(objects, "StatefulSet")}
+    assert machines == {"worker-1.example.com"}
+
+
 def test_scale_up_restarts_no_shard() -> None:
     def pods(replicas: str) -> list[object]:
         objects = render(values=VALUES, settings={"nodes.replicas": replicas})

@@ -32,6 +32,10 @@ app.kubernetes.io/component: node{{ include "ds.shardLabels" . }}
 - name: DURABLE_STREAMS_DIRECTORY
   valueFrom:
     configMapKeyRef: {name: "{{ include "ds.shardName" . }}-members", key: directory}
+{{- /* Pod names say nothing about placement, so leaders are balanced over the Kubernetes nodes. */}}
+- name: DURABLE_STREAMS_MACHINE
+  valueFrom:
+    fieldRef: {fieldPath: spec.nodeName}
 {{- end }}
 {{- end -}}
 
