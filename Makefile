@@ -166,6 +166,10 @@ nightly-kubernetes: dev .cache/kubernetes/.installed ## Operate the Helm chart o
 	@$(REQUIRE) $(IMAGE_BUILDER) $(NETNS) curl=curl openssl=openssl
 	$(NIGHTLY) --capture no
 
+nightly-kubernetes-sharding: dev .cache/kubernetes/.installed ## The same with two shards
+	@$(REQUIRE) $(IMAGE_BUILDER) $(NETNS) curl=curl openssl=openssl
+	$(NIGHTLY) --capture no
+
 nightly-packaging: dev ## Install the wheel and the sdist with pip and uv on every Python 3.11-3.14 found
 	$(NIGHTLY) -n 2
 

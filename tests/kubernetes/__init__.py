@@ -1,4 +1,6 @@
-"""Tests of the Helm chart on a real one-node Kubernetes cluster (``make test-nightly PART=kubernetes``).
+"""Tests of the Helm chart on a real one-node Kubernetes cluster.
+
+Run them with ``make test-nightly PART="kubernetes kubernetes-sharding"``.
 
 - ``install-tools.sh`` downloads Kubernetes, Helm and containerd into ``.cache/kubernetes``.
 - ``node.sh`` runs the control plane and the node inside private namespaces.

@@ -13,8 +13,6 @@ from durable_streams_cluster.common.version import __version__
 from tests.kubernetes.cluster import TIMEOUT_S, running_kubernetes
 from tests.kubernetes.release import NAME, NODES_HOST, Release, shard_name
 
-pytestmark = pytest.mark.nightly(part="kubernetes")
-
 REPOSITORY = "registry.example.com/durable-streams"
 SMALL_REQUESTS = {"resources": {"requests": {"cpu": "50m", "memory": "128Mi"}}}
 """Lets ten nodes and three gateways fit on a machine with two cores."""
@@ -220,6 +218,7 @@ def _run_steps(directory: Path, steps: Sequence[Callable[[Release], None]]) -> R
     return release
 
 
+@pytest.mark.nightly(part="kubernetes")
 def test_documented_operations_lose_no_acknowledged_append(tmp_path: Path) -> None:
     steps = (
         install,
@@ -237,6 +236,7 @@ def test_documented_operations_lose_no_acknowledged_append(tmp_path: Path) -> No
     assert release.unused_commands - SHARD_COMMANDS == {("Build the image", 0), ("Enlarge the volumes", 0)}
 
 
+@pytest.mark.nightly(part="kubernetes-sharding")
 def test_operations_on_two_shards_lose_no_acknowledged_append_or_fork(tmp_path: Path) -> None:
     steps = (
         install_two_shards,

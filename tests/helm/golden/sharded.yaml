@@ -923,6 +923,10 @@ spec:
             configMapKeyRef:
               key: directory
               name: rel-durable-streams-members
+        - name: DURABLE_STREAMS_MACHINE
+          valueFrom:
+            fieldRef:
+              fieldPath: spec.nodeName
         - name: DURABLE_STREAMS_AUTH_FILE
           value: /etc/durable-streams-auth/auth.toml
         - name: DURABLE_STREAMS_CA
@@ -1132,6 +1136,10 @@ spec:
             configMapKeyRef:
               key: directory
               name: rel-durable-streams-s1-members
+        - name: DURABLE_STREAMS_MACHINE
+          valueFrom:
+            fieldRef:
+              fieldPath: spec.nodeName
         - name: DURABLE_STREAMS_AUTH_FILE
           value: /etc/durable-streams-auth/auth.toml
         - name: DURABLE_STREAMS_CA
