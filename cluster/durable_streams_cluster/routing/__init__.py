@@ -1,6 +1,7 @@
 """Routing of requests to the shard that owns their path.
 
 Modules:
+    sharded_node: The wiring of all of the following on one node of a sharded deployment.
     router: The stream service over all shards.
     shard_client: The stream service of one remote shard.
     connector: The choice of the member to connect to.
@@ -13,6 +14,9 @@ Modules:
     endpoint: Batching, flow control and liveness detection, which both ends share.
     messages: The messages of the link protocol.
     channel, peer_link: The connection that a link runs on, and its implementation on the peer port.
+    directory: The record of shards, members and slots, and the rules for changing it.
+    directory_service, directory_client, directory_cache: Its storage on shard 0, and each node's view and copy of it.
+    balancing, balancer: The rules that spread leaders over machines, and their execution.
     broadcast_relay: The relay of broadcast messages to the other shards.
     listing: The merge of the shards' listings.
     assignment: The assignment of slots to a new shard, and the check of a node's settings against its data.

@@ -85,6 +85,7 @@ class ShardedNode:
     ) -> None:
         self.shard = shard
         self._seeds = seeds
+        self._dial_seed = create_dialer(0, lambda: "")
         self._driver = driver
         self._group = driver.group
         self._connected_members = connected_members
@@ -193,12 +194,37 @@ class ShardedNode:
         """
         try:
             while not self._serve_if_entitled():
-                if self.shard == 0 or self.directory.current is not None:
+                if self.shard == 0 and self._leads_unassigned_group:
+                    await self._check_no_other_deployment()
+                    await assign_slots(self._group, self.shard, self._slots)
+                elif self.shard > 0 and self.directory.current is not None:
                     await assign_slots(self._group, self.shard, self._slots)
                 else:
                     await asyncio.sleep(RETRY_INTERVAL_S)
         except ConfigError as error:
             self._on_fatal(error)
+
+    @property
+    def _leads_unassigned_group(self) -> bool:
+        return self._driver.status().is_active_leader and self._group.view.group_state().shard_count == 1
+
+    async def _check_no_other_deployment(self) -> None:
+        """Raise ConfigError if a seed accepts a link. No member of a shard 0 without slots does."""
+
+        async def accepts_link(seed: str) -> bool:
+            try:
+                (await self._dial_seed(seed)).close()
+            except OSError:
+                return False
+            return True
+
+        answers = await asyncio.gather(*map(accepts_link, self._seeds))
+        if any(answers) and self._leads_unassigned_group:
+            seed = self._seeds[answers.index(True)]
+            raise ConfigError(
+                f"cannot create shard 0: another cluster serves that shard at {seed}. Next step: correct --shard or "
+                f"--directory, or start this node with an empty data directory and --join {seed}"
+            )
 
     def _serve_if_entitled(self) -> bool:
         """Start to serve the shard's slots if this node's cluster is entitled to them. Raises ConfigError."""

@@ -5,6 +5,7 @@ Modules:
     embedded: A single node inside another program.
     gateway: A standalone gateway, which has no replica.
     services: The parts of a node that are built after it has joined a cluster.
+    sharding: Connects a sharded node's routing to the peer port and the data directory.
     features: The feature registry.
     security: TLS and auth files. The only place that decides whether authentication is enabled.
     readiness: The checks behind ``/readyz``.

@@ -189,6 +189,21 @@ def test_state_is_validated_compacted_and_materialized() -> None:
     simulate(main)
 
 
+def test_state_views_of_an_unreachable_shard_do_not_delay_other_views() -> None:
+    async def main() -> None:
+        async with running_features() as (deployment, nodes):
+            healthy, unreachable = (f"/v1/stream/{deployment.path_on(shard, 'rooms/room')}" for shard in (1, 2))
+            await nodes[0].request(f"PUT {healthy}", content_type=JSON)
+            deployment.cut(2)
+            waiting = [asyncio.create_task(nodes[0].request(f"GET {unreachable}?view=state")) for _ in range(4)]
+            await asyncio.sleep(1)
+            assert (await nodes[0].request(f"GET {healthy}?view=state")).status == 200
+            assert not any(task.done() for task in waiting)
+            assert {(await task).status for task in waiting} == {503}
+
+    simulate(main)
+
+
 def proxy_on(node: ShardNode, *responses: FakeResponse) -> ProxyProcess:
     world = SimpleNamespace(streams=node.router, limits=node.world.limits, clock=node.world.clock)
     return ProxyProcess(cast("World", world), *responses)
