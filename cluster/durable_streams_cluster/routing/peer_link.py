@@ -23,7 +23,12 @@ from durable_streams_cluster.transport.connection import (
     encode_frame,
     encode_hello,
 )
-from durable_streams_cluster.transport.handshake import HandshakeError, RejectionReason, is_valid_cluster_id
+from durable_streams_cluster.transport.handshake import (
+    NOT_REGISTERED,
+    HandshakeError,
+    RejectionReason,
+    is_valid_cluster_id,
+)
 
 DEPLOYMENT, SHARD = "ds-deployment", "ds-shard"
 CLOSE_TIMEOUT_S = 1.0
@@ -79,7 +84,7 @@ class PeerLinkAcceptor:
         """Complete the handshake, and return the receiver of the connection's payloads. Raises HandshakeError."""
         deployment_id = self._deployment_id()
         if not deployment_id:
-            raise HandshakeError(RejectionReason.CLUSTER, "this node's shard has not registered yet")
+            raise HandshakeError(RejectionReason.CLUSTER, NOT_REGISTERED)
         remote_deployment_id = _check_hello(hello, self._shard, deployment_id)
         connection.write([_build_hello(self._shard, deployment_id)])
         channel = PeerChannel(connection, remote_deployment_id)

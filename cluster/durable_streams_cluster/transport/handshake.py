@@ -24,6 +24,8 @@ STARTUP_STATE, CLIENT_ADDRESS, LANE, FEATURE_LEVEL_KEY = "ds-life", "ds-clients"
 MACHINE = "ds-machine"
 NOT_JOINED = "this node has not joined a cluster yet"
 """Rejection text of a node that is still bootstrapping or joining. It is expected while a cluster starts."""
+NOT_REGISTERED = "this node's shard has not registered yet"
+"""Rejection text for a link from another shard. It is expected while a sharded deployment starts."""
 # Names from untrusted peers appear in logs, so they must be short and printable.
 _CLUSTER_ID = re.compile(r"[A-Za-z0-9._-]{1,64}")
 _NODE = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,62}")

@@ -33,6 +33,7 @@ from durable_streams_cluster.transport.connection import (
 from durable_streams_cluster.transport.handshake import (
     LANE,
     NOT_JOINED,
+    NOT_REGISTERED,
     HandshakeError,
     PeerIdentity,
     PeerValidator,
@@ -302,7 +303,7 @@ class PeerListener:
             self._last_logged_rejection.clear()
         self._last_logged_rejection[host] = str(rejection)
         # While a cluster starts, peers that finish bootstrapping first dial this node too early.
-        level = logging.INFO if str(rejection).endswith(NOT_JOINED) else logging.WARNING
+        level = logging.INFO if str(rejection).endswith((NOT_JOINED, NOT_REGISTERED)) else logging.WARNING
         log.log(level, "rejected peer handshake", extra={"fields": {"host": host, "error": str(rejection)}})
 
 
