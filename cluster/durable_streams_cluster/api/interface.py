@@ -1,6 +1,6 @@
 """The stream service interface that the HTTP API, the gRPC API and tests call.
 
-A node implements it locally (``service``), and a standalone gateway implements it remotely. Writes resolve to the
+A node implements it locally (``service``), and ``routing`` implements it for other processes. Writes resolve to the
 replicated ``Outcome``, which includes rejections. Reads return a page or a rejection. A request that the node cannot
 serve at present raises ``ClusterError``.
 """

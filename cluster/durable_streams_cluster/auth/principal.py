@@ -162,6 +162,12 @@ class Principal:
         if not self.scopes.is_gateway:
             self._deny(f"{ALL}:{RESERVED_PREFIX}")
 
+    def check_link(self) -> None:
+        """Require the scopes for a link, whose requests are not authorized one by one. Raises like ``check``."""
+        self.check_gateway()
+        if not self.scopes.allows_all_streams:
+            self._deny(f"{ALL}:{WILDCARD}")
+
     def check_proxy(self) -> None:
         """Require the ``proxy`` scope, which allows requests to upstream servers. Raises like ``check``."""
         if not self.scopes.may_proxy:

@@ -76,6 +76,11 @@ class Scopes:
             return True
         return path in self._exact_paths[operation] or path.startswith(self._prefixes[operation])
 
+    @property
+    def allows_all_streams(self) -> bool:
+        """Whether every operation is allowed on every stream that is not internal."""
+        return len(self._wildcard_operations) == len(OPERATIONS)
+
     def granted_paths(self, operation: Operation) -> list[str]:
         """Return the decoded paths and prefixes on which the operation is allowed. The wildcard is an empty string."""
         return sorted(self._exact_paths[operation])

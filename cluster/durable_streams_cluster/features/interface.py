@@ -19,7 +19,6 @@ from durable_streams_cluster.common.clock import Clock
 from durable_streams_cluster.config.gateway import GatewayConfig
 from durable_streams_cluster.config.node import Config
 from durable_streams_cluster.driver.handle import GroupHandle
-from durable_streams_cluster.gateway.remote import RemoteStreamService
 from durable_streams_cluster.grpc_api.extensions import RpcHandlers
 from durable_streams_cluster.http_api.extensions import HttpExtension
 from durable_streams_cluster.service.local import AppendValidator, LocalStreamService
@@ -69,7 +68,7 @@ class NodeContext(Context[Config, StreamService]):
 
 
 @dataclass(frozen=True, kw_only=True)
-class GatewayContext(Context[GatewayConfig, RemoteStreamService]):
+class GatewayContext(Context[GatewayConfig, StreamService]):
     """Dependencies of a feature on a standalone gateway, which has no replica."""
 
     transport: GrpcTransport

@@ -1,13 +1,12 @@
-"""The stream service of a standalone gateway, implemented over the client SDK.
+"""The parts of a standalone gateway that connect it to the cluster. Its stream service is ``routing.router``.
 
-- ``remote``: the service. It forwards each operation to a node.
-- ``topology``: the nodes and shards that the targets report.
-- ``admin``: cluster status and leadership transfer, which it forwards too.
-- ``convert``: conversions between the server's commands and outcomes and the SDK's types and errors.
-- ``tailer``: one upstream live read per stream, shared by all local readers.
-- ``tail_cache``: the most recent pages of each tailed stream.
-- ``broadcast``: the exchange of non-replicated messages with the cluster.
+Modules:
+    topology: The nodes and shards that the targets report.
+    shards: The client of each shard, and the readiness check.
+    dialer: The gRPC call that carries the link to a shard.
+    admin: Cluster status and membership changes, which the gateway forwards.
+    broadcast: The exchange of non-replicated messages with the cluster.
+    errors: Conversion of the SDK's errors.
 
-This package may import the SDK, ``api``, ``streams`` and ``common``. A gateway has no replica and no storage.
-``server.gateway`` is its composition root.
+A gateway has no replica and no storage. ``server.gateway`` is its composition root.
 """

@@ -5,7 +5,7 @@ from contextlib import contextmanager
 
 from durable_streams_client import errors
 from durable_streams_client.transport.grpc.transport import GrpcTransport
-from durable_streams_cluster.gateway import convert
+from durable_streams_cluster.gateway.errors import to_exception
 from durable_streams_proto.v1.admin_pb2 import StatusRequest, StatusResponse
 from durable_streams_proto.v1.peer_pb2 import MemberChangeRequest, MemberChangeResponse
 
@@ -37,4 +37,4 @@ def _as_cluster_errors() -> Iterator[None]:
     try:
         yield
     except errors.DurableStreamError as error:
-        raise convert.to_exception(error) from error
+        raise to_exception(error) from error

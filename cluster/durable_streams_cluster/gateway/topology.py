@@ -8,6 +8,7 @@ from itertools import count
 
 from durable_streams_client.errors import DurableStreamError
 from durable_streams_cluster.common.errors import ShuttingDown
+from durable_streams_cluster.membership.topology import deployment_of
 from durable_streams_proto.v1 import streams_pb2 as pb
 
 log = logging.getLogger(__name__)
@@ -40,9 +41,15 @@ class TopologyWatcher:
         self._nodes: dict[int, list[str]] = {}
         """The advertised addresses of each shard's nodes. They remain known while no address is connected."""
 
+    @property
+    def is_connected(self) -> bool:
+        """Whether any node reports its topology at present."""
+        return bool(self._reports)
+
     def members(self, shard: int) -> list[str]:
-        """Return the addresses that serve a shard: the targets, which forward if necessary, then the shard's nodes."""
-        return list(dict.fromkeys([*self.targets, *map(self.resolve, self._nodes.get(shard, ()))]))
+        """Return the addresses that serve a shard: its own nodes, then the other targets, which forward to it."""
+        own_targets = [target for target, report in self._reports.items() if report.shard == shard]
+        return list(dict.fromkeys([*own_targets, *map(self.resolve, self._nodes.get(shard, ())), *self.targets]))
 
     def resolve(self, address: str) -> str:
         """Return the target that reaches the node with this advertised address, or else the address itself."""
@@ -70,7 +77,8 @@ class TopologyWatcher:
         try:
             async with aclosing(self._watch(address)) as reports:
                 async for report in reports:
-                    deployment = deployment_of(report)
+                    if not (deployment := deployment_of(report)):
+                        continue
                     if deployment != self.deployment and address not in self.targets:
                         return  # From this network, the advertised address reaches another deployment.
                     if deployment != self.deployment:
@@ -91,11 +99,6 @@ class TopologyWatcher:
             for shard in report.shards or [pb.Shard(nodes=report.nodes)]:
                 nodes.setdefault(shard.number, []).extend(node.target for node in shard.nodes)
         self._nodes.update(nodes)
-
-
-def deployment_of(report: pb.TopologyResponse) -> str:
-    """Return the deployment ID in a report. With one shard, it is the cluster ID."""
-    return report.deployment or report.cluster
 
 
 class GatewayTopology:

@@ -9,7 +9,8 @@ Modules:
     limits: Per-call memory and time limits.
     fields: Size limits for every request message and field.
     runner: Error mapping and metrics around each call.
-    streams_servicer, handlers: The ``Streams`` service. Its streaming RPCs are in write, follow and broadcast.
+    streams_servicer, handlers: The ``Streams`` service. Its streaming RPCs are in write, follow, broadcast and link.
+    link_guard: Validation of the requests on a gateway's link.
     admin_servicer: The ``Admin`` service.
     extensions: Services contributed by features.
     health: The standard health service.

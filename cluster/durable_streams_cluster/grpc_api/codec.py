@@ -40,6 +40,26 @@ MAX_OWNER_CHARS = 2000
 """Maximum length of an owner: a token's issuer and subject, or the name of an entry in the auth file."""
 DEFAULT_LIST_LIMIT, MAX_LIST_LIMIT = 100, 1000
 """Default and maximum page size of the ``List`` RPC."""
+MAX_CACHED_PATHS = 10_000
+MAX_CACHED_PATH_CHARS = 256
+
+
+class PathValidator:
+    """The validator of the stream paths of gRPC requests, which may be internal. It caches short valid paths."""
+
+    def __init__(self, limits: Limits) -> None:
+        self._max_bytes = limits.max_path_bytes
+        self._valid_paths: set[str] = set()
+
+    def validate(self, path: str) -> str:
+        """Return ``path``. Raises BadRequest if it is invalid."""
+        if path not in self._valid_paths:
+            validation.validate_path(path, "path", self._max_bytes, by_gateway=True)
+            if len(self._valid_paths) >= MAX_CACHED_PATHS:
+                self._valid_paths.clear()
+            if len(path) <= MAX_CACHED_PATH_CHARS:
+                self._valid_paths.add(path)
+        return path
 
 
 def decode_fork(request: pb.CreateRequest, limits: Limits) -> Fork | None:
@@ -56,11 +76,11 @@ def decode_fork(request: pb.CreateRequest, limits: Limits) -> Fork | None:
     return Fork(source, offset, validation.validate_integer(fork.sub_offset, "fork.sub_offset"))
 
 
-def decode_owner(request: pb.CreateRequest) -> str:
-    """Return the owner on whose behalf a gateway creates the stream, or an empty string if there is none."""
-    if len(request.owner) > MAX_OWNER_CHARS:
+def validate_owner(owner: str) -> str:
+    """Validate the owner on whose behalf a gateway creates a stream. It is empty if there is none."""
+    if len(owner) > MAX_OWNER_CHARS:
         raise BadRequest("owner", f"is longer than {MAX_OWNER_CHARS} characters")
-    return request.owner
+    return owner
 
 
 def decode_create(
@@ -115,7 +135,7 @@ def decode_renew_lease(request: pb.RenewLeaseRequest, limits: Limits) -> RenewLe
     holder = duration_ms = final_message = content_type = None
     if request.HasField("holder"):
         holder = LeaseHolder(
-            _decode_producer_id(request.holder.producer_id, "holder.producer_id", limits),
+            validate_producer_id(request.holder.producer_id, "holder.producer_id", limits),
             validation.validate_integer(request.holder.epoch, "holder.epoch"),
         )
     if request.HasField("duration_ms"):
@@ -203,14 +223,14 @@ def _decode_read_offset(text: str) -> Offset | OffsetSentinel:
     )
 
 
-def decode_list_limit(request: pb.ListRequest) -> int:
-    """Validate a list request and return its page size."""
-    for field in ("prefix", "after"):
-        if validation.has_control_char(getattr(request, field)):
+def validate_list_request(prefix: str, after: str, limit: int) -> int:
+    """Validate a list request and return its page size. A ``limit`` of 0 selects the default."""
+    for field, value in (("prefix", prefix), ("after", after)):
+        if validation.has_control_char(value):
             raise BadRequest(field, "must not contain control characters")
-    if request.limit > MAX_LIST_LIMIT:
+    if not 0 <= limit <= MAX_LIST_LIMIT:
         raise BadRequest("limit", f"must be a number from 1 to {MAX_LIST_LIMIT}")
-    return request.limit or DEFAULT_LIST_LIMIT
+    return limit or DEFAULT_LIST_LIMIT
 
 
 def _decode_content_type(
@@ -221,7 +241,8 @@ def _decode_content_type(
     return validation.validate_content_type(request.content_type, "content_type", limits)
 
 
-def _decode_producer_id(text: str, field: str, limits: Limits) -> str:
+def validate_producer_id(text: str, field: str, limits: Limits) -> str:
+    """Validate a producer ID, which must also be valid in an HTTP header."""
     try:
         return validation.parse_producer_id(text.encode("latin-1"), field, limits)
     except UnicodeEncodeError:
@@ -230,7 +251,7 @@ def _decode_producer_id(text: str, field: str, limits: Limits) -> str:
 
 def _decode_producer(producer: pb.Producer, limits: Limits) -> Producer:
     return Producer(
-        _decode_producer_id(producer.id, "producer.id", limits),
+        validate_producer_id(producer.id, "producer.id", limits),
         validation.validate_integer(producer.epoch, "producer.epoch"),
         validation.validate_integer(producer.seq, "producer.seq"),
     )

@@ -6,7 +6,6 @@ from dataclasses import dataclass
 from functools import partial
 from typing import TYPE_CHECKING, Protocol, TypeVar
 
-from durable_streams_cluster.api import validation
 from durable_streams_cluster.api.backpressure import ResponseBudget
 from durable_streams_cluster.api.future import WriteFuture
 from durable_streams_cluster.api.interface import Page, StreamInfo, StreamService, resolve_fork_content_type
@@ -26,10 +25,14 @@ from durable_streams_cluster.grpc_api.errors import (
     encode_write_rejection,
 )
 from durable_streams_cluster.grpc_api.follow import FollowCall, FollowRegistry
-from durable_streams_cluster.grpc_api.write import WriteCall, WriteOperation
+from durable_streams_cluster.grpc_api.link import LinkCall
+from durable_streams_cluster.grpc_api.link_guard import LinkGuard
+from durable_streams_cluster.grpc_api.write import WriteCall, WriteOperation, count_append
+from durable_streams_cluster.membership.topology import deployment_of
+from durable_streams_cluster.routing.link_server import LinkServer
 from durable_streams_cluster.routing.router import Router
 from durable_streams_cluster.streams.commands import Append, Command, Create, Delete, RenewLease, ReplaceMetadata
-from durable_streams_cluster.streams.outcomes import Appended, StreamClosed, TypeMismatch
+from durable_streams_cluster.streams.outcomes import StreamClosed, TypeMismatch
 from durable_streams_cluster.telemetry.metrics import LatencySampler, Metrics
 from durable_streams_cluster.transport.broadcast import Broadcaster
 from durable_streams_proto.v1 import streams_pb2 as pb
@@ -39,8 +42,6 @@ if TYPE_CHECKING:
 
 MAX_INLINE_DECODE_BYTES = 256 * KIB
 """The largest body that is decoded on the event loop. Larger bodies are decoded in a thread."""
-MAX_CACHED_PATHS = 10_000
-MAX_CACHED_PATH_CHARS = 256
 
 T = TypeVar("T")
 StreamRequest = WriteOperation | pb.HeadRequest | pb.ReadRequest | pb.FollowStart | pb.ListRequest
@@ -48,6 +49,10 @@ StreamRequest = WriteOperation | pb.HeadRequest | pb.ReadRequest | pb.FollowStar
 
 class TopologySource(Protocol):
     """The source of the ``WatchTopology`` RPC."""
+
+    def current(self) -> pb.TopologyResponse:
+        """Return the topology."""
+        ...
 
     async def watch(self, send: Callable[[pb.TopologyResponse], Awaitable[None]]) -> None:
         """Send the topology now and after every change. Raises ShuttingDown after :meth:`close`."""
@@ -64,6 +69,8 @@ class StreamsBackend:
 
     streams: StreamService
     topology: TopologySource
+    links: LinkServer | None
+    """The server of the gateways' links. None on a gateway."""
 
 
 class StreamsHandlers:
@@ -101,10 +108,12 @@ class StreamsHandlers:
         self.follow_registry = FollowRegistry(limits, metrics, budget)
         self.draining = False
         """Whether the node is shutting down and rejects new ``Write`` calls."""
-        self._valid_paths: set[str] = set()
+        self._paths = codec.PathValidator(limits)
         self._decode_queue = WorkQueue()
         self._write_calls: dict[WriteCall, str] = {}
         """The open ``Write`` calls and their peers."""
+        self._link_calls: dict[LinkCall, str] = {}
+        """The open ``Link`` calls and their peers."""
         self._broadcast_calls: dict[BroadcastCall, None] = {}
 
     def reauthenticate(self) -> None:
@@ -135,8 +144,9 @@ class StreamsHandlers:
         self._end_bidirectional_calls()
 
     def end_connection_calls(self, peer: str) -> None:
-        """End the ``Write`` and ``Follow`` calls of one connection after their pending replies."""
-        calls: list[tuple[WriteCall | FollowCall, str]] = [
+        """End the ``Write``, ``Follow`` and ``Link`` calls of one connection after their pending replies."""
+        calls: list[tuple[WriteCall | FollowCall | LinkCall, str]] = [
+            *self._link_calls.items(),
             *self._write_calls.items(),
             *self.follow_registry.calls.items(),
         ]
@@ -145,7 +155,11 @@ class StreamsHandlers:
                 call.end()
 
     def _end_bidirectional_calls(self) -> None:
-        calls: list[WriteCall | BroadcastCall] = [*self._write_calls, *self._broadcast_calls]
+        calls: list[WriteCall | LinkCall | BroadcastCall] = [
+            *self._write_calls,
+            *self._link_calls,
+            *self._broadcast_calls,
+        ]
         for call in calls:
             call.end()
 
@@ -153,18 +167,18 @@ class StreamsHandlers:
         """Validate the paths of a request, and check the principal's scopes for them."""
         match request:
             case pb.AppendRequest() | pb.ReplaceMetadataRequest() | pb.RenewLeaseRequest():
-                principal.check("append", self._validate_path(request.path))
+                principal.check("append", self._paths.validate(request.path))
             case pb.CreateRequest():
-                principal.check("create", self._validate_path(request.path))
+                principal.check("create", self._paths.validate(request.path))
                 fork = codec.decode_fork(request, self._limits)
                 if fork is not None:
                     principal.check("read", fork.source)
             case pb.DeleteRequest():
-                principal.check("delete", self._validate_path(request.path))
+                principal.check("delete", self._paths.validate(request.path))
             case pb.ListRequest():
                 principal.check_list(request.prefix)
             case _:
-                principal.check("read", self._validate_path(request.path))
+                principal.check("read", self._paths.validate(request.path))
 
     # ------------------------------------------------------------------------------------------------------ unary RPCs
 
@@ -201,7 +215,7 @@ class StreamsHandlers:
 
     async def list_streams(self, request: pb.ListRequest, principal: Principal) -> pb.ListResponse:
         """Return one page of the stream listing."""
-        limit = codec.decode_list_limit(request)
+        limit = codec.validate_list_request(request.prefix, request.after, request.limit)
         listing = await self._joined.streams.list_streams(request.prefix, request.after, limit)
         return codec.encode_list(listing.hide_fork_sources(principal.scopes.allows_listing))
 
@@ -228,6 +242,30 @@ class StreamsHandlers:
         call = FollowCall(self.follow_registry, self._joined.streams, caller, self.authorize)
         with caller.on_expiry(call.end):
             await call.run(read, send)
+
+    async def link(
+        self,
+        caller: Caller,
+        accept: Callable[[str], Awaitable[None]],
+        read: Callable[[], Awaitable[object]],
+        send: Callable[[pb.LinkFrames], Awaitable[None]],
+    ) -> None:
+        """Serve a gateway's ``Link`` call. ``accept`` sends the deployment ID, which completes the handshake."""
+        backend = self._joined
+        if backend.links is None:
+            raise Unavailable("this is a gateway, not a node; set --target to a node's --grpc address")
+        if not (deployment := deployment_of(backend.topology.current())):
+            raise Unavailable("this node has not reached shard 0 yet")
+        await accept(deployment)
+        call = LinkCall(backend.links, LinkGuard(backend.streams, self._paths, self._limits, self._metrics), read, send)
+        self._link_calls[call] = caller.peer
+        if self.draining or caller.authenticate_nowait() is None:  # The call was not registered during ``accept``.
+            call.end()
+        try:
+            with caller.on_expiry(call.end):
+                await call.run()
+        finally:
+            del self._link_calls[call]
 
     async def watch_topology(self, send: Callable[[pb.TopologyResponse], Awaitable[None]]) -> None:
         """Send the cluster topology, and send it again whenever it changes."""
@@ -282,7 +320,7 @@ class StreamsHandlers:
                 source_type = None
                 if fork is not None and (request.body or request.lease.final_message):
                     source_type = await resolve_fork_content_type(self._joined.streams, path, fork.source)
-                owner = principal.owner(codec.decode_owner(request))
+                owner = principal.owner(codec.validate_owner(request.owner))
                 return await self._run_decoder(
                     len(request.body), lambda: codec.decode_create(request, fork, source_type, owner, limits)
                 )
@@ -311,7 +349,7 @@ class StreamsHandlers:
         streams = self._joined.streams
         if isinstance(command, Append):
             future = streams.append(command)
-            future.add_done_callback(partial(self._count_append, len(command.body)))
+            future.add_done_callback(partial(count_append, self._metrics, len(command.body)))
             return future
         if isinstance(command, Create):
             return streams.create(command)
@@ -321,20 +359,6 @@ class StreamsHandlers:
             return streams.renew_lease(command)
         assert isinstance(command, Delete)
         return streams.delete(command)
-
-    def _count_append(self, body_bytes: int, result: object) -> None:
-        if isinstance(result, Appended) and body_bytes and not result.duplicate:
-            self._metrics.appends += 1
-            self._metrics.append_bytes += body_bytes
-
-    def _validate_path(self, path: str) -> str:
-        if path not in self._valid_paths:
-            validation.validate_path(path, "path", self._limits.max_path_bytes, by_gateway=True)
-            if len(self._valid_paths) >= MAX_CACHED_PATHS:
-                self._valid_paths.clear()
-            if len(path) <= MAX_CACHED_PATH_CHARS:
-                self._valid_paths.add(path)
-        return path
 
     async def _run_decoder(self, size: int, decode: Callable[[], T]) -> T:
         """Call ``decode``, in a thread if the body is large, so that it does not block the event loop."""

@@ -36,7 +36,7 @@ class GrpcRelay:
 
     Args:
         limits: Connection and message limits.
-        end_calls: Gracefully ends the ``Write`` and ``Follow`` calls of a peer, which frees their unfinished messages.
+        end_calls: Gracefully ends the streaming calls of a peer, which frees their unfinished messages.
     """
 
     def __init__(self, limits: GrpcLimits, end_calls: Callable[[str], None]) -> None:

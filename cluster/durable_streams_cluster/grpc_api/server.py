@@ -152,7 +152,7 @@ def channel_options(limits: GrpcLimits, *, reuse_port: bool = False) -> list[tup
         ("grpc.server_handshake_timeout_ms", 5_000),
         ("grpc.max_connection_idle_ms", 30_000),
         # Calls that have arrived but are not dispatched yet. By default gRPC starts cancelling them above 1,000, but a
-        # gateway whose readers reconnect makes thousands of Read calls at once.
+        # client whose readers reconnect makes thousands of Read calls at once.
         ("grpc.server.max_pending_requests", limits.streams),
         ("grpc.server.max_pending_requests_hard_limit", limits.streams),
     ]

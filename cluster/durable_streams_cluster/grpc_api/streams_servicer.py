@@ -13,6 +13,7 @@ from durable_streams_cluster.grpc_api.codec import EncodedOutcome
 from durable_streams_cluster.grpc_api.errors import encode_cluster_error
 from durable_streams_cluster.grpc_api.follow import MAX_READS_PER_CALL
 from durable_streams_cluster.grpc_api.handlers import StreamRequest, StreamsHandlers
+from durable_streams_cluster.grpc_api.link import DEPLOYMENT_KEY
 from durable_streams_cluster.grpc_api.runner import Context, RpcRunner, abort
 from durable_streams_cluster.grpc_api.write import WriteOperation, body_size
 from durable_streams_proto.v1 import streams_pb2 as pb
@@ -90,6 +91,17 @@ class _StreamsServicer(StreamsServicer):
             context,
             Principal.check_gateway,
             lambda caller: self._handlers.broadcast(caller, context.read, context.write),
+        )
+
+    async def Link(self, request_iterator: object, context: Context) -> None:  # type: ignore[override]  # noqa: N802
+        async def accept(deployment: str) -> None:
+            await context.send_initial_metadata(((DEPLOYMENT_KEY, deployment),))
+
+        await self._runner.run_streaming(
+            "Link",
+            context,
+            Principal.check_link,
+            lambda caller: self._handlers.link(caller, accept, context.read, context.write),
         )
 
     async def Write(self, request_iterator: object, context: Context) -> None:  # type: ignore[override]  # noqa: N802

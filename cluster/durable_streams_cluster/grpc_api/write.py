@@ -15,8 +15,8 @@ from durable_streams_cluster.grpc_api.codec import encode_write_responses
 from durable_streams_cluster.grpc_api.errors import RpcFailure, encode_bad_request, encode_cluster_error
 from durable_streams_cluster.grpc_api.fields import MAX_FIELD_LENGTH, check_fields
 from durable_streams_cluster.streams.commands import Command
-from durable_streams_cluster.streams.outcomes import Outcome
-from durable_streams_cluster.telemetry.metrics import LatencySampler
+from durable_streams_cluster.streams.outcomes import Appended, Outcome
+from durable_streams_cluster.telemetry.metrics import LatencySampler, Metrics
 from durable_streams_proto.v1 import streams_pb2 as pb
 
 log = logging.getLogger(__name__)
@@ -229,6 +229,13 @@ def body_size(operation: WriteOperation) -> int:
     if isinstance(operation, pb.CreateRequest):
         size += len(operation.body) + len(operation.lease.final_message)
     return size
+
+
+def count_append(metrics: Metrics, body_bytes: int, result: WriteResult) -> None:
+    """Count an append if its result says that it stored data."""
+    if type(result) is Appended and body_bytes and not result.duplicate:
+        metrics.appends += 1
+        metrics.append_bytes += body_bytes
 
 
 def _encode_exception(error: Exception) -> pb.Error:

@@ -109,3 +109,8 @@ class TopologyPublisher:
         for waiter in self._waiters:
             if not waiter.done():
                 waiter.set_result(None)
+
+
+def deployment_of(report: pb.TopologyResponse) -> str:
+    """Return the deployment ID, or with one shard the cluster ID. It is empty until the node has learned it."""
+    return report.deployment if report.shards else report.cluster

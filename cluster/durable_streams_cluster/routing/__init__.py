@@ -11,6 +11,7 @@ Modules:
     calls: Calls between shards.
     metrics: The metrics of the shard clients.
     client_link, link_server: The two ends of a link.
+    link_status: The status that a node reports on its links.
     endpoint: Batching, flow control and liveness detection, which both ends share.
     messages: The messages of the link protocol.
     channel, peer_link: The connection that a link runs on, and its implementation on the peer port.

@@ -57,7 +57,7 @@ MAX_SMALL_REPLY_BYTES = 16 * MIB
 DRAIN_TIMEOUT_S = 0.5
 """Time for which a draining link still submits writes, which the client sent before it saw the notice."""
 CLOSE_TIMEOUT_S = 1.0
-"""Time that ``LinkServer.aclose`` gives the clients to receive their last results and disconnect."""
+"""Time that the client of a drained link gets to receive its last results and disconnect."""
 IDLE_REREAD_S = 3600.0
 """Interval at which a live read of a stream without a TTL reads again, even without a notification."""
 READER_MODE = "follow"
@@ -292,13 +292,19 @@ class ServerLink(Endpoint[ClientMessage]):
             self._send_status()  # A client that sees a creation or a missing stream needs the current last stream ID.
             self.send_urgent(encode(WriteReply(write_id, *encode_result(result))))
         if not (self._accepts_writes or self._pending_writes):
-            self.send_urgent(encode(WritesEnded()))
+            self._end_writes()
 
     def _stop_accepting_writes(self) -> None:
         if self._accepts_writes:
             self._accepts_writes = False
             if not self._pending_writes:
-                self.send_urgent(encode(WritesEnded()))
+                self._end_writes()
+
+    def _end_writes(self) -> None:
+        self.send_urgent(encode(WritesEnded()))
+        if self._calls is None:
+            # Nothing else has to finish on this link, and the client's credentials may have expired.
+            self._loop.call_later(CLOSE_TIMEOUT_S, self.close, "the link has drained")
 
     # -------------------------------------------------------------------------------------------------- other requests
 

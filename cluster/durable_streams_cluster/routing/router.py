@@ -52,6 +52,10 @@ class Router:
     """
 
     def __init__(self, slots: SlotMap, shards: Sequence[StreamService]) -> None:
+        self.assign(slots, shards)
+
+    def assign(self, slots: SlotMap, shards: Sequence[StreamService]) -> None:
+        """Replace the slot map and the services. Writes keep their order only if the old services send no more."""
         if len(shards) != slots.shard_count:
             raise ValueError(f"cannot route to {slots.shard_count} shards with {len(shards)} stream services")
         self.slots = slots

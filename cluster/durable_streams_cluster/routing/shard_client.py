@@ -36,8 +36,6 @@ from durable_streams_cluster.telemetry.metrics import Metrics
 TAIL_CACHE_BUDGET_DIVISOR = 8
 """The tail caches of a process may use 1/N of the memory budget, where N is this number."""
 
-_CLOSED = "this process is shutting down"
-
 RequestT = TypeVar("RequestT")
 ResponseT = TypeVar("ResponseT")
 
@@ -90,27 +88,27 @@ class ShardClient:
         """The connector's link while it is usable."""
         self._link_changed = asyncio.Event()
         self._timer: asyncio.TimerHandle | None = None
-        self._is_closed = False
         self.routed_reads = 0
+        self._close_reason = ""
 
     def start(self) -> None:
         """Connect to the shard, and stay connected until ``aclose``. This method is idempotent."""
-        if self._is_closed:
-            self._writes.fail_queued(_CLOSED)
+        if self._close_reason:
+            self._writes.fail_queued(self._close_reason)
         elif self._timer is None:
             self._timer = asyncio.get_running_loop().call_later(TICK_S, self._tick)
             self._connector.improve()
 
-    async def aclose(self) -> None:
-        """Close all links, and fail the pending requests."""
-        self._is_closed = True
+    async def aclose(self, reason: str = "this process is shutting down") -> None:
+        """Close all links, and fail the pending requests with ``reason``."""
+        self._close_reason = reason
         if self._timer is not None:
             self._timer.cancel()
         self.tailers.close()
         await self._connector.aclose()
         for link in tuple(self._links):
-            link.close(_CLOSED)
-        self._writes.fail_queued(_CLOSED)
+            link.close(self._close_reason)
+        self._writes.fail_queued(self._close_reason)
         self._link_changed.set()
 
     @property
@@ -284,8 +282,8 @@ class ShardClient:
     async def _wait_for_link(self, deadline_s: float) -> ClientLink:
         self.start()
         while self._link is None:
-            if self._is_closed:
-                raise ShuttingDown(_CLOSED)
+            if self._close_reason:
+                raise ShuttingDown(self._close_reason)
             self._link_changed.clear()
             try:
                 async with asyncio.timeout_at(deadline_s):

@@ -22,6 +22,7 @@ from durable_streams_cluster.routing.directory_cache import DirectoryCache
 from durable_streams_cluster.routing.directory_client import DirectoryClient
 from durable_streams_cluster.routing.directory_service import DirectoryService
 from durable_streams_cluster.routing.link_server import LinkServer, UseTraceParent
+from durable_streams_cluster.routing.link_status import UNAVAILABLE, member_status
 from durable_streams_cluster.routing.messages import ShardStatus
 from durable_streams_cluster.routing.metrics import collect_routing_metrics
 from durable_streams_cluster.routing.router import Router
@@ -289,13 +290,15 @@ class ShardedNode:
         return self._members() if self._driver.status().is_active_leader else None
 
     def _link_status(self) -> ShardStatus:
-        group = self._group
-        leader = self._connected_members().get(group.leader) if group.leader is not None else None
-        return ShardStatus(
-            is_leader=group.is_leader,
-            leader=leader.peer_address if leader is not None else "",
-            last_stream_id=self.local.last_stream_id(""),
-            is_available=group.leader is not None
-            and not (group.is_awaiting_slots or group.is_isolated or group.has_failed),
-            term=group.term,
+        members = self._connected_members()
+        return member_status(
+            self._group, self.local, lambda node: members[node].peer_address if node in members else ""
         )
+
+    def forwarding_status(self, shard: int) -> ShardStatus:
+        """Return the status of another shard, for a gateway that reaches it through this node."""
+        client = self.clients.get(shard)
+        if client is None or (status := client.status) is None or not client.is_connected:
+            return UNAVAILABLE
+        addresses = {member.peer_address: member.client_address for member in self.directory.members_of(shard)}
+        return replace(status, is_leader=False, leader=addresses.get(status.leader, ""))

@@ -6,19 +6,12 @@ A gateway has no replica. It holds only requests in flight and the newest pages 
 import asyncio
 import logging
 from collections.abc import Callable
-from dataclasses import dataclass
 from functools import partial
 from random import SystemRandom
 
 from durable_streams_client import tokens
-from durable_streams_client.errors import (
-    AuthenticationError,
-    DurableStreamError,
-    OverloadedError,
-    PermissionDeniedError,
-)
-from durable_streams_client.transport.base import Transport
 from durable_streams_client.transport.grpc.transport import GrpcTransport
+from durable_streams_client.transport.grpc.writer import current_traceparent
 from durable_streams_client.transport.tls import Tls
 from durable_streams_cluster.admin.traffic import TrafficSampler
 from durable_streams_cluster.api.backpressure import ResponseBudget
@@ -32,7 +25,8 @@ from durable_streams_cluster.config.schema import Address
 from durable_streams_cluster.features.interface import GatewayContext
 from durable_streams_cluster.gateway.admin import RemoteAdmin
 from durable_streams_cluster.gateway.broadcast import BroadcastClient
-from durable_streams_cluster.gateway.remote import RemoteStreamService
+from durable_streams_cluster.gateway.dialer import GrpcLinkDialer
+from durable_streams_cluster.gateway.shards import ShardConnections
 from durable_streams_cluster.gateway.topology import GatewayTopology, TopologyWatcher
 from durable_streams_cluster.grpc_api.handlers import StreamsBackend, StreamsHandlers
 from durable_streams_cluster.grpc_api.server import SHUTDOWN_GRACE_S, GrpcServer
@@ -55,10 +49,6 @@ from durable_streams_proto.v1.streams_pb2 import TopologyResponse
 
 log = logging.getLogger(__name__)
 
-PROBE_INTERVAL_S = 1.0
-"""Interval between cluster health probes."""
-PROBE_TIMEOUT_S = 3.0
-"""Timeout of one probe. A leader election takes less time."""
 SLOW_START_S = 10.0
 """Time that the gateway waits for the cluster at startup before it logs a warning with the reason."""
 
@@ -175,13 +165,15 @@ class Gateway:
         limits = config.limits
         self._config = config
         self._transport = transport
-        self._probe = ClusterProbe(transport, ", ".join(config.target))
         self.metrics = metrics
         self._supervisor = Supervisor(self.metrics)
-        streams = self.streams = RemoteStreamService(transport, limits, metrics)
         self._security = security
         self.metrics.register(security.collect_metrics)
         self._topology = TopologyWatcher(config.target, transport.watch_topology)
+        self._dialer = GrpcLinkDialer(transport, self._topology)
+        traceparent = current_traceparent if config.traces else None
+        self._shards = ShardConnections(self._topology, self._dialer, limits, metrics, traceparent)
+        streams = self.streams = self._shards.router
         self._topology.on_report.append(self._on_topology)
         broadcaster = self._broadcaster = Broadcaster(None)
         self._broadcasts = BroadcastClient(transport)
@@ -237,7 +229,7 @@ class Gateway:
             reuse_port=reuse_port,
             tls=security.client_certificates,
         )
-        self._readiness = Readiness({"cluster": self._probe.check})
+        self._readiness = Readiness({"cluster": self._shards.check})
         self._grpc_backend = WriteOnce[StreamsBackend]()
         self._grpc_handlers = StreamsHandlers(
             backend=self._grpc_backend,
@@ -270,11 +262,11 @@ class Gateway:
             certificates=security.ops_certificates,
         )
         self.metrics.register(connection_collector(http, self.ops))
-        self.metrics.register(streams.collect_metrics)
+        self.metrics.register(self._shards.collect_metrics)
         self._tasks: list[asyncio.Task[None]] = []
 
     async def start(self, on_ready: Callable[[Addresses], None]) -> None:
-        """Start the listeners and call ``on_ready`` once the cluster responds. Until then, requests get 503."""
+        """Start the listeners and call ``on_ready`` once any shard responds. Until then, requests get 503."""
         await self.ops.start()
         await self.http.start()
         grpc = self._config.grpc
@@ -283,7 +275,7 @@ class Gateway:
             grpc = Address(grpc.host, self.grpc.port)
         tasks: dict[str, Task] = {
             "topology": self._topology.run,
-            "cluster-probe": self._probe.run,
+            "shard-links": self._shards.run,
             "file-reload": partial(
                 self._security.watch, self._supervisor, reloaders=[_build_tls_reloader(self._transport)]
             ),
@@ -293,10 +285,10 @@ class Gateway:
         self._tasks = [asyncio.create_task(self._supervisor.run(name, task), name=name) for name, task in tasks.items()]
         try:
             async with asyncio.timeout(SLOW_START_S):
-                await self._probe.first_success.wait()
+                await self._shards.first_connection.wait()
         except TimeoutError:
-            log.warning("not serving requests yet", extra={"fields": {"reason": self._probe.check()[1]}})
-            await self._probe.first_success.wait()
+            log.warning("not serving requests yet", extra={"fields": {"reason": self._shards.check()[1]}})
+            await self._shards.first_connection.wait()
         http, ops = (Address(server.host, server.port) for server in (self.http, self.ops))
         on_ready(Addresses(http=http, grpc=grpc, ops=ops))
 
@@ -306,7 +298,8 @@ class Gateway:
 
     def _on_topology(self, _report: TopologyResponse) -> None:
         if self._grpc_backend.value is None:
-            self._grpc_backend.set(StreamsBackend(streams=self.streams, topology=GatewayTopology(self._topology)))
+            topology = GatewayTopology(self._topology)
+            self._grpc_backend.set(StreamsBackend(streams=self.streams, topology=topology, links=None))
 
     async def stop(self) -> None:
         """Report not ready, end live reads with a control event, finish requests in flight, and close everything."""
@@ -330,55 +323,8 @@ class Gateway:
             # error, so the task would miss its cancellation and keep running.
             await asyncio.wait(self._tasks, timeout=CANCEL_TIMEOUT_S)
         await self._features.aclose()
-        await self.streams.aclose()
+        await self._shards.aclose()
+        await self._dialer.aclose()
         await self._transport.aclose()
         await asyncio.gather(*listeners)
         await self.ops.stop()
-
-
-@dataclass(slots=True)
-class _ProbeResult:
-    is_reachable: bool
-    detail: str
-
-
-class ClusterProbe:
-    """A periodic check that the cluster is reachable. Without it, an idle gateway would not notice an outage."""
-
-    def __init__(self, transport: Transport, target: str) -> None:
-        """Create the probe. ``target`` lists the dialed addresses, for messages."""
-        self._transport = transport
-        self._target = target
-        self._last_result = _ProbeResult(False, f"no node has responded yet (target: {target})")
-        self.first_success = asyncio.Event()
-        """Set after the first successful probe."""
-
-    def check(self) -> tuple[bool, str]:
-        """Return whether the last probe succeeded, and an explanation. This is a readiness check."""
-        return self._last_result.is_reachable, self._last_result.detail
-
-    async def run(self) -> None:
-        """Probe the cluster periodically until cancelled."""
-        while True:
-            await self.probe()
-            await asyncio.sleep(PROBE_INTERVAL_S)
-
-    async def probe(self) -> None:
-        """Probe once by listing streams, which succeeds only if the cluster has a leader."""
-        try:
-            await self._transport.list_streams("", "", 1, PROBE_TIMEOUT_S)
-        except (PermissionDeniedError, OverloadedError):
-            pass  # The cluster responded. The token may have other scopes, or the cluster is only busy.
-        except AuthenticationError as error:
-            detail = "the cluster rejected this gateway's token (DURABLE_STREAMS_TOKEN, or the auth-file)"
-            self._last_result = _ProbeResult(False, f"{detail}: {error}")
-            return
-        except DurableStreamError as error:
-            advice = "start a node there (durable-streams serve), or set --target to a node's --grpc address"
-            self._last_result = _ProbeResult(False, f"{error}. Next step: {advice}")
-            return
-        except Exception as error:
-            self._last_result = _ProbeResult(False, f"internal error: {error}")
-            raise
-        self._last_result = _ProbeResult(True, f"reachable at {self._target}")
-        self.first_success.set()

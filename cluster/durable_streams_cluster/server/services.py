@@ -47,6 +47,9 @@ from durable_streams_cluster.replica.identity import ReplicaIdentity
 from durable_streams_cluster.replica.replica import Replica
 from durable_streams_cluster.routing.assignment import check_assignment
 from durable_streams_cluster.routing.broadcast_relay import BroadcastRelay
+from durable_streams_cluster.routing.link_server import LinkServer
+from durable_streams_cluster.routing.link_status import UNAVAILABLE, member_status
+from durable_streams_cluster.routing.messages import ShardStatus
 from durable_streams_cluster.routing.sharded_node import ShardedNode
 from durable_streams_cluster.server.features import APPEND_VALIDATORS, GRPC_SERVICES, build_node_features
 from durable_streams_cluster.server.readiness import Readiness, check_disk, check_leader, check_promoted
@@ -258,8 +261,14 @@ class NodeServices(Generic[F]):
             ],
         )
         self.frontend: F = create_frontend(app)
+        self._client_address = client_address
+        use_trace_parent = grpc_handlers.span_factory.use_parent if grpc_handlers.span_factory is not None else None
+        self._gateway_links = LinkServer(
+            self._gateway_link_status, config.limits, grpc_handlers.budget, metrics, use_trace_parent
+        )
         self.grpc_backend = StreamsBackend(
             streams=streams,
+            links=self._gateway_links,
             topology=TopologyPublisher(
                 stored_identity=stored_identity,
                 client_address=client_address,
@@ -401,6 +410,15 @@ class NodeServices(Generic[F]):
 
         self.app.live.end(is_local)
         self._grpc_handlers.follow_registry.end_affected(is_local)
+        for link in self._gateway_links.links:
+            link.drain()
+
+    def _gateway_link_status(self, shard: int) -> ShardStatus:
+        if shard != self._shards.shard:
+            return self._sharded.forwarding_status(shard) if self._sharded is not None else UNAVAILABLE
+        peers = self._endpoint.transport.client_addresses if self._endpoint is not None else {}
+        addresses = {**peers, self.driver.identity.node: self._client_address}
+        return member_status(self.driver.group, self._local, lambda node: addresses.get(node, ""))
 
     def _check_leader(self) -> tuple[bool, str]:
         if self.driver.failure is not None:

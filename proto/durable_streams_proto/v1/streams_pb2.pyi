@@ -33,6 +33,28 @@ else:
 DESCRIPTOR: _descriptor.FileDescriptor
 
 @_typing.final
+class LinkFrames(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    PAYLOAD_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def payload(self) -> _containers.RepeatedScalarFieldContainer[_builtins.bytes]:
+        """One or more frames of the link protocol, in order."""
+
+    def __init__(
+        self,
+        *,
+        payload: _abc.Iterable[_builtins.bytes] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["payload", b"payload"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___LinkFrames: _TypeAlias = LinkFrames  # noqa: Y015
+
+@_typing.final
 class BroadcastBatch(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 

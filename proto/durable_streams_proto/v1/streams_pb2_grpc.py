@@ -94,6 +94,11 @@ class StreamsStub(object):
                 request_serializer=durable__streams__proto_dot_v1_dot_streams__pb2.BroadcastBatch.SerializeToString,
                 response_deserializer=durable__streams__proto_dot_v1_dot_streams__pb2.BroadcastBatch.FromString,
                 _registered_method=True)
+        self.Link = channel.stream_stream(
+                '/durable_streams.v1.Streams/Link',
+                request_serializer=durable__streams__proto_dot_v1_dot_streams__pb2.LinkFrames.SerializeToString,
+                response_deserializer=durable__streams__proto_dot_v1_dot_streams__pb2.LinkFrames.FromString,
+                _registered_method=True)
 
 
 class StreamsServicer(object):
@@ -209,6 +214,17 @@ class StreamsServicer(object):
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
+    def Link(self, request_iterator, context):
+        """Gateways only: carries a gateway's writes, reads and live reads for one shard, in an internal protocol that
+        applications must not use. Requires the scopes `all:*` and `all:__ds/`.
+
+        The server sends its initial metadata immediately. "ds-deployment" is the deployment ID or, with one shard, the
+        cluster ID.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
 
 def add_StreamsServicer_to_server(servicer, server):
     rpc_method_handlers = {
@@ -271,6 +287,11 @@ def add_StreamsServicer_to_server(servicer, server):
                     servicer.Broadcast,
                     request_deserializer=durable__streams__proto_dot_v1_dot_streams__pb2.BroadcastBatch.FromString,
                     response_serializer=durable__streams__proto_dot_v1_dot_streams__pb2.BroadcastBatch.SerializeToString,
+            ),
+            'Link': grpc.stream_stream_rpc_method_handler(
+                    servicer.Link,
+                    request_deserializer=durable__streams__proto_dot_v1_dot_streams__pb2.LinkFrames.FromString,
+                    response_serializer=durable__streams__proto_dot_v1_dot_streams__pb2.LinkFrames.SerializeToString,
             ),
     }
     generic_handler = grpc.method_handlers_generic_handler(
@@ -597,6 +618,33 @@ class Streams(object):
             '/durable_streams.v1.Streams/Broadcast',
             durable__streams__proto_dot_v1_dot_streams__pb2.BroadcastBatch.SerializeToString,
             durable__streams__proto_dot_v1_dot_streams__pb2.BroadcastBatch.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def Link(request_iterator,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.stream_stream(
+            request_iterator,
+            target,
+            '/durable_streams.v1.Streams/Link',
+            durable__streams__proto_dot_v1_dot_streams__pb2.LinkFrames.SerializeToString,
+            durable__streams__proto_dot_v1_dot_streams__pb2.LinkFrames.FromString,
             options,
             channel_credentials,
             insecure,

@@ -99,6 +99,13 @@ class StreamsStub:
     sent immediately and at most once to all other participants. There are no acknowledgements; publishers compensate for
     loss by publishing their state again.
     """
+    Link: _grpc.StreamStreamMultiCallable[_streams_pb2.LinkFrames, _streams_pb2.LinkFrames]
+    """Gateways only: carries a gateway's writes, reads and live reads for one shard, in an internal protocol that
+    applications must not use. Requires the scopes `all:*` and `all:__ds/`.
+
+    The server sends its initial metadata immediately. "ds-deployment" is the deployment ID or, with one shard, the
+    cluster ID.
+    """
 
 @_typing.type_check_only
 class StreamsAsyncStub(StreamsStub):
@@ -158,6 +165,13 @@ class StreamsAsyncStub(StreamsStub):
     """Gateways only: exchanges ephemeral messages that bypass the Raft log, such as Yjs awareness updates. Each message is
     sent immediately and at most once to all other participants. There are no acknowledgements; publishers compensate for
     loss by publishing their state again.
+    """
+    Link: _aio.StreamStreamMultiCallable[_streams_pb2.LinkFrames, _streams_pb2.LinkFrames]  # type: ignore[assignment]
+    """Gateways only: carries a gateway's writes, reads and live reads for one shard, in an internal protocol that
+    applications must not use. Requires the scopes `all:*` and `all:__ds/`.
+
+    The server sends its initial metadata immediately. "ds-deployment" is the deployment ID or, with one shard, the
+    cluster ID.
     """
 
 class StreamsServicer(metaclass=_abc_1.ABCMeta):
@@ -287,6 +301,19 @@ class StreamsServicer(metaclass=_abc_1.ABCMeta):
         """Gateways only: exchanges ephemeral messages that bypass the Raft log, such as Yjs awareness updates. Each message is
         sent immediately and at most once to all other participants. There are no acknowledgements; publishers compensate for
         loss by publishing their state again.
+        """
+
+    @_abc_1.abstractmethod
+    def Link(
+        self,
+        request_iterator: _MaybeAsyncIterator[_streams_pb2.LinkFrames],
+        context: _ServicerContext,
+    ) -> _typing.Union[_abc.Iterator[_streams_pb2.LinkFrames], _abc.AsyncIterator[_streams_pb2.LinkFrames]]:
+        """Gateways only: carries a gateway's writes, reads and live reads for one shard, in an internal protocol that
+        applications must not use. Requires the scopes `all:*` and `all:__ds/`.
+
+        The server sends its initial metadata immediately. "ds-deployment" is the deployment ID or, with one shard, the
+        cluster ID.
         """
 
 def add_StreamsServicer_to_server(servicer: StreamsServicer, server: _typing.Union[_grpc.Server, _aio.Server]) -> None: ...

@@ -3,6 +3,7 @@
 import asyncio
 from collections import Counter
 from collections.abc import Awaitable, Callable, Coroutine
+from functools import partial
 from typing import Any, TypeVar
 
 import grpc
@@ -17,7 +18,9 @@ from durable_streams_cluster.common.clock import SystemClock
 from durable_streams_cluster.common.errors import ClusterError
 from durable_streams_cluster.common.limits import Limits
 from durable_streams_cluster.common.write_once import WriteOnce
-from durable_streams_cluster.gateway.remote import RemoteStreamService
+from durable_streams_cluster.gateway.dialer import GrpcLinkDialer
+from durable_streams_cluster.gateway.shards import ShardConnections
+from durable_streams_cluster.gateway.topology import TopologyWatcher
 from durable_streams_cluster.grpc_api.auth import Caller
 from durable_streams_cluster.grpc_api.errors import (
     GRPC_STATUS_NAMES,
@@ -26,8 +29,11 @@ from durable_streams_cluster.grpc_api.errors import (
     encode_cluster_error,
 )
 from durable_streams_cluster.grpc_api.handlers import StreamsBackend, StreamsHandlers
+from durable_streams_cluster.grpc_api.link import DEPLOYMENT_KEY
 from durable_streams_cluster.grpc_api.runner import ERROR_TRAILER
 from durable_streams_cluster.grpc_api.streams_servicer import LAST_STREAM_ID_KEY, MAX_APPEND_BYTES_KEY, MAX_READS_KEY
+from durable_streams_cluster.routing.link_server import ServerLink
+from durable_streams_cluster.routing.messages import Follow, Request
 from durable_streams_cluster.telemetry.metrics import Metrics
 from durable_streams_proto.v1 import streams_pb2 as pb
 from tests.cluster.grpc_api.harness import handlers_for, join
@@ -48,7 +54,7 @@ def connection_reset() -> AioRpcError:
 
 
 class FakeCall:
-    """An open Follow or Write call, which delivers the node's messages until it ends or is aborted."""
+    """An open streaming call, which delivers the node's messages until it ends or is aborted."""
 
     def __init__(self, node: "FakeStub", name: str, run: Callable[["FakeCall"], Coroutine[Any, Any, None]]) -> None:
         self._node = node
@@ -110,6 +116,48 @@ class FakeCall:
         while not self._responses.empty():
             self._responses.get_nowait()
         self._responses.put_nowait(connection_reset())
+
+
+class FakeLinkCall(FakeCall):
+    """An open Link call."""
+
+    def __init__(self, node: "FakeStub") -> None:
+        self._deployment: asyncio.Future[str] = asyncio.get_running_loop().create_future()
+        super().__init__(node, "Link", lambda _: node.handlers.link(ANONYMOUS, self._accept, self.receive, self.send))
+
+    async def _accept(self, deployment: str) -> None:
+        self._deployment.set_result(deployment)
+
+    async def initial_metadata(self) -> Metadata:
+        await self._node.transmit()
+        await asyncio.wait({self._deployment, self._task}, return_when=asyncio.FIRST_COMPLETED)
+        return Metadata((DEPLOYMENT_KEY, self._deployment.result())) if self._deployment.done() else Metadata()
+
+    async def write(self, message: Any) -> None:
+        try:
+            await super().write(message)
+        except AioRpcError:
+            self.abort()
+            raise
+
+
+def _accept_observed(node: "FakeStub", accept: Callable[..., ServerLink], *arguments: Any) -> ServerLink:
+    """Accept a link whose requests the stub counts and delays, as it does with calls of the same name."""
+    link = accept(*arguments)
+    execute = link._execute
+
+    async def observe(request: Request) -> bytes:
+        name = type(request).__name__
+        node.call_counts[name] += 1
+        if isinstance(request, Follow):
+            node.follow_offsets.append(str(request.at or "now"))
+        await asyncio.sleep(node.method_delays.get(name, 0))
+        reply = await execute(request)
+        await asyncio.sleep(node.method_delays.get(f"reply to {name}", 0))
+        return reply
+
+    link._execute = observe  # type: ignore[method-assign]
+    return link
 
 
 ANONYMOUS = Caller(None, SystemClock(), Credentials())
@@ -185,6 +233,10 @@ class FakeStub:
 
         return FakeCall(self, "Follow", lambda call: self.handlers.follow(ANONYMOUS, lambda: receive(call), call.send))
 
+    def Link(self, **_: Any) -> FakeCall:  # noqa: N802
+        self.call_counts["Link"] += 1
+        return FakeLinkCall(self)
+
     def WatchTopology(self, *_: Any, **__: Any) -> FakeCall:  # noqa: N802
         return FakeCall(self, "WatchTopology", lambda call: self.handlers.watch_topology(call.send))
 
@@ -196,8 +248,10 @@ class FakeStub:
 def make_stub(world: World) -> FakeStub:
     """Return a fake stub that is connected to the world's node."""
     backend = WriteOnce[StreamsBackend]()
-    join(backend, world, "node:1")
-    return FakeStub(handlers_for(world, backend))
+    node = FakeStub(handlers_for(world, backend))
+    links = join(backend, world, "node:1")
+    links.accept = partial(_accept_observed, node, links.accept)  # type: ignore[method-assign]
+    return node
 
 
 def make_transport(node: FakeStub) -> GrpcTransport:
@@ -219,9 +273,16 @@ class GatewayFixture:
         limits = limits or world.limits
         self.world, self.node, self.metrics = world, make_stub(world), Metrics(world.clock)
         self.transport = make_transport(self.node)
-        self.streams = RemoteStreamService(self.transport, limits, self.metrics)
+        topology = TopologyWatcher(["node:1"], self.transport.watch_topology)
+        self._dialer = GrpcLinkDialer(self.transport, topology)
+        self.shards = ShardConnections(topology, self._dialer, limits, self.metrics)
+        self._watching = asyncio.create_task(topology.run())
+        self.streams, (self.client,) = self.shards.router, self.shards.clients
         self.app = http_app(self.streams, limits, world.clock, self.metrics)
 
     async def aclose(self) -> None:
-        await self.streams.aclose()
+        self._watching.cancel()
+        await asyncio.wait({self._watching})
+        await self.shards.aclose()
+        await self._dialer.aclose()
         await self.transport.aclose()

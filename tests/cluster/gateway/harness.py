@@ -20,13 +20,14 @@ def run_with_gateway(script: Callable[[GatewayFixture], Awaitable[None]], limits
         asyncio.get_running_loop().set_exception_handler(lambda _, context: unhandled.append(context))
         gateway = GatewayFixture(await start_node(), limits)
         await create(gateway)
+        await settle()
         await script(gateway)
         await gateway.aclose()
         await settle()
-        streams = gateway.streams
+        streams = gateway.client
         assert streams.tailers._size == sum(tailer.cache.size for tailer in streams.tailers._tailers.values())
         assert (streams.pending_writes, streams.inflight_bytes) == (0, 0)
-        assert (streams._inflight_reads, streams._queued_reads, gateway.node.open_calls) == ({}, {}, [])
+        assert (streams._reads._inflight, streams._reads._queued, gateway.node.open_calls) == ({}, {}, [])
         gc.collect()
         assert unhandled == []
 

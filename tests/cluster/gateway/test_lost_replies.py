@@ -25,7 +25,7 @@ def batch(seq: int) -> Append:
 
 async def withhold_reply(gateway: GatewayFixture, write: Awaitable[object]) -> "asyncio.Future[object]":
     """Let the node apply a write, and return its future. ``lose_reply`` then breaks the connection."""
-    gateway.node.method_delays["reply to Write"] = 10
+    gateway.node.method_delays["reply to Link"] = 10
     future = asyncio.ensure_future(write)
     await asyncio.sleep(1)
     return future

@@ -5,7 +5,7 @@ from random import Random
 
 from durable_streams_cluster.api.interface import OffsetSentinel, Page
 from durable_streams_cluster.common.errors import ClusterError
-from durable_streams_cluster.gateway import tailer
+from durable_streams_cluster.routing import tailer
 from durable_streams_cluster.streams.commands import Append, Create, Delete
 from durable_streams_cluster.streams.outcomes import Appended, Created, NotFound, StreamClosed
 from tests.cluster.gateway.fake_channel import GatewayFixture
@@ -97,8 +97,8 @@ class Race:
                 assert reader.data == written
             await reader.stop()
         await asyncio.sleep(tailer.LINGER_S + 1)
-        assert len(self.gateway.streams.tailers) == 0
-        assert self.gateway.streams.tailers._size == 0
+        assert len(self.gateway.client.tailers) == 0
+        assert self.gateway.client.tailers._size == 0
         await self.gateway.aclose()
         assert {task for task in asyncio.all_tasks() if "Tail" in repr(task)} == set()
 

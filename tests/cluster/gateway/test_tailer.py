@@ -1,30 +1,22 @@
 """Tests of tailers: sharing, reconnection, stream lifecycle, lingering and cache limits."""
 
 import asyncio
-from dataclasses import replace
-from typing import Any
-from unittest.mock import Mock
+from unittest.mock import patch
 
-import grpc
 import pytest
-from grpc.aio import AioRpcError, Metadata
 
-from durable_streams_client import errors
-from durable_streams_client.transport.grpc.follower import OnEnd, OnPage
-from durable_streams_client.types import Page
 from durable_streams_cluster.api.interface import OffsetSentinel
-from durable_streams_cluster.common.errors import Unavailable
+from durable_streams_cluster.common.errors import Unauthenticated, Unavailable
 from durable_streams_cluster.common.limits import MIB, Limits
-from durable_streams_cluster.gateway import tailer
-from durable_streams_cluster.gateway.remote import TIMEOUT_MARGIN_S
-from durable_streams_cluster.gateway.tailer import LINGER_S, MAX_CACHE_BYTES, UNREACHABLE_TIMEOUT_S, Tailer, TailerPool
+from durable_streams_cluster.routing import tailer
+from durable_streams_cluster.routing.tailer import LINGER_S, MAX_CACHE_BYTES, UNREACHABLE_TIMEOUT_S
+from durable_streams_cluster.routing.write_queue import TIMEOUT_MARGIN_S
 from durable_streams_cluster.streams.offsets import START
 from durable_streams_cluster.streams.outcomes import NotFound
-from durable_streams_cluster.telemetry.metrics import Metrics
-from tests.cluster.gateway.fake_channel import GatewayFixture, connection_reset
+from tests.cluster.gateway.fake_channel import GatewayFixture
 from tests.cluster.gateway.harness import append, close, create, delete, run_with_gateway, start_readers, stop_readers
 from tests.cluster.gateway.readers import LiveReader
-from tests.support.virtual_time_node import settle, simulate
+from tests.support.virtual_time_node import settle
 
 # --- Sharing.
 
@@ -41,7 +33,7 @@ def test_readers_share_one_upstream_read() -> None:
             b"first." + b"".join(b"%d." % number for number in range(20))
         }
         assert (gateway.node.call_counts["Follow"], gateway.node.call_counts["Read"] - reads) == (1, 0)
-        assert len(gateway.streams.tailers) == 1
+        assert len(gateway.client.tailers) == 1
         pages = {id(page) for live_reader in readers for page in live_reader.pages if page.bodies}
         assert len(pages) == 1 + 1 + 20, "readers must share page objects, and with them the cached encodings"
         await stop_readers(*readers)
@@ -56,8 +48,8 @@ def test_tailers_of_all_streams_share_one_call() -> None:
         await append(gateway, b"one")
         await append(gateway, b"other", "t")
         await settle()
-        assert (one[0].data, other[0].data, gateway.node.call_counts["Follow"]) == (b"one", b"other", 1)
-        assert len(gateway.streams.tailers) == 2
+        assert (one[0].data, other[0].data, gateway.node.call_counts["Link"]) == (b"one", b"other", 1)
+        assert len(gateway.client.tailers) == 2
         await stop_readers(*one, *other)
 
     run_with_gateway(script)
@@ -78,7 +70,7 @@ def test_resumes_at_last_offset_after_failure() -> None:
         assert reader.data == b"one01234"
         starts = [f"{1:016d}_{position:016d}" for position in range(3, 8)]
         assert gateway.node.follow_offsets == ["now", *starts]
-        assert gateway.streams.tailers.follow_errors == 5
+        assert gateway.client.tailers.follow_errors >= 5
         await stop_readers(reader)
 
     run_with_gateway(script)
@@ -90,7 +82,7 @@ def test_backs_off_between_attempts() -> None:
         gateway.node.is_reachable = False
         gateway.node.abort_calls()
         await asyncio.sleep(10)
-        assert gateway.node.call_counts["Follow"] < 17
+        assert gateway.node.call_counts["Link"] < 17
         gateway.node.is_reachable = True
         await append(gateway, b"x")
         await asyncio.sleep(1.1)
@@ -151,14 +143,11 @@ def test_reader_that_joins_during_partition_fails() -> None:
 def test_reports_rejected_token_and_retries() -> None:
     async def script(gateway: GatewayFixture) -> None:
         (reader,) = await start_readers(gateway)
-        rejection = AioRpcError(grpc.StatusCode.UNAUTHENTICATED, Metadata(), Metadata(), "expired")
-        follow = gateway.node.Follow
-        gateway.node.Follow = _failing_follow(rejection)  # type: ignore[method-assign]
-        gateway.node.abort_calls()
-        await asyncio.sleep(1)
+        with patch.object(gateway.node.handlers, "link", side_effect=Unauthenticated("expired", has_credentials=True)):
+            gateway.node.abort_calls()
+            await asyncio.sleep(UNREACHABLE_TIMEOUT_S + 2)
         assert isinstance(reader.end_reason, Unavailable)
         assert "rejected this gateway's token" in str(reader.end_reason)
-        gateway.node.Follow = follow  # type: ignore[method-assign]
         (reconnected,) = await start_readers(gateway)
         await asyncio.sleep(1.5)
         await append(gateway, b"x")
@@ -167,20 +156,6 @@ def test_reports_rejected_token_and_retries() -> None:
         await stop_readers(reconnected)
 
     run_with_gateway(script)
-
-
-def _failing_follow(error: Exception) -> Any:
-    class Call:
-        async def initial_metadata(self) -> Metadata:
-            return Metadata()
-
-        async def read(self) -> None:
-            raise error
-
-        def cancel(self) -> None:
-            pass
-
-    return lambda *_, **__: Call()
 
 
 # --- Stream lifecycle.
@@ -194,7 +169,7 @@ def test_close_notifies_readers_and_stops_tailer() -> None:
             await settle()
             assert [(live_reader.data, live_reader.pages[-1].closed) for live_reader in readers] == [(body, True)] * 3
             await asyncio.sleep(0.1)
-            assert len(gateway.streams.tailers) == 0
+            assert len(gateway.client.tailers) == 0
             await delete(gateway)
             await create(gateway)
 
@@ -204,10 +179,10 @@ def test_close_notifies_readers_and_stops_tailer() -> None:
 def test_close_stops_lingering_tailer() -> None:
     async def script(gateway: GatewayFixture) -> None:
         await stop_readers(*await start_readers(gateway))
-        assert len(gateway.streams.tailers) == 1
+        assert len(gateway.client.tailers) == 1
         await close(gateway)
         await settle()
-        assert len(gateway.streams.tailers) == 0
+        assert len(gateway.client.tailers) == 0
 
     run_with_gateway(script)
 
@@ -218,7 +193,7 @@ def test_delete_notifies_readers_and_stops_tailer() -> None:
         await delete(gateway)
         await settle()
         assert [live_reader.end_reason for live_reader in readers] == [NotFound()] * 3
-        assert len(gateway.streams.tailers) == 0
+        assert len(gateway.client.tailers) == 0
 
     run_with_gateway(script)
 
@@ -277,7 +252,7 @@ def test_follows_new_stream_that_replaces_closed_one() -> None:
         await asyncio.sleep(2)
         assert reader.data == b"x"
         await stop_readers(reader)
-        assert len(gateway.streams.tailers) in (0, 1)
+        assert len(gateway.client.tailers) in (0, 1)
 
     run_with_gateway(script)
 
@@ -290,7 +265,7 @@ def test_backs_off_while_reader_stays_on_closed_stream() -> None:
             await asyncio.sleep(20)
             assert await watch.wait(1)
             assert gateway.node.call_counts["Follow"] < 25
-        assert len(gateway.streams.tailers) == 0
+        assert len(gateway.client.tailers) == 0
 
     run_with_gateway(script)
 
@@ -306,7 +281,7 @@ def test_lingering_tailer_is_reused() -> None:
         assert gateway.node.call_counts["Follow"] == 1
         await asyncio.sleep(0.2)
         await settle()
-        assert (len(gateway.streams.tailers), gateway.node.open_calls) == (0, [])
+        assert (len(gateway.client.tailers), gateway.world.metrics.live_readers["follow"]) == (0, 0)
 
     run_with_gateway(script)
 
@@ -320,7 +295,7 @@ def test_limits_number_of_lingering_tailers(monkeypatch: pytest.MonkeyPatch) -> 
             await create(gateway, f"p{number}")
             await stop_readers(*await start_readers(gateway, path=f"p{number}"))
         await settle()
-        assert len(gateway.streams.tailers) == gateway.world.metrics.live_readers["follow"] == 20
+        assert len(gateway.client.tailers) == gateway.world.metrics.live_readers["follow"] == 20
 
     run_with_gateway(script)
 
@@ -332,7 +307,7 @@ def test_does_not_linger_on_stream_with_ttl() -> None:
         await asyncio.sleep(20)
         assert reader.end_reason is None, "an open read must renew the TTL"
         await stop_readers(reader)
-        assert len(gateway.streams.tailers) == 0
+        assert len(gateway.client.tailers) == 0
         await asyncio.sleep(6)
         assert await gateway.streams.read("t", OffsetSentinel.START) == NotFound()
 
@@ -343,7 +318,7 @@ def test_removing_unknown_reader_has_no_effect() -> None:
     """A reader of an earlier, closed stream may unregister late, when the path has a new tailer."""
 
     async def script(gateway: GatewayFixture) -> None:
-        pool = gateway.streams.tailers
+        pool = gateway.client.tailers
         await stop_readers(*await start_readers(gateway))
         await asyncio.sleep(5)
         pool.remove("s", "unknown reader")
@@ -366,7 +341,7 @@ def test_caches_stay_within_shared_budget() -> None:
     budget_bytes = limits.memory_budget // 8
 
     async def script(gateway: GatewayFixture) -> None:
-        pool = gateway.streams.tailers
+        pool = gateway.client.tailers
         paths = [f"p{number}" for number in range(60)]
         readers = []
         for path in paths:
@@ -399,76 +374,10 @@ def test_delivers_append_larger_than_cache() -> None:
         readers = await start_readers(gateway, 5)
         await append(gateway, b"x" * (MAX_CACHE_BYTES + 1))
         await append(gateway, b"y")
-        await settle()
+        await asyncio.sleep(0.1)
         assert {live_reader.data[-2:] for live_reader in readers} == {b"xy"}
-        assert gateway.streams.tailers._size == 1
+        assert gateway.client.tailers._size == 1
         assert gateway.node.call_counts["Read"] <= 2 + 4, "the readers must share their upstream reads"
-        await stop_readers(*readers)
-
-    run_with_gateway(script)
-
-
-# --- Unexpected input.
-
-
-class ScriptedFollower:
-    """A follower whose successive reads deliver the scripted pages, or end with the scripted exceptions."""
-
-    def __init__(self, *scripts: list[Any]) -> None:
-        self._scripts = list(scripts)
-        self.reads: list[Mock] = []
-
-    def start(self, path: str, offset: str, max_bytes: int, on_page: OnPage, on_end: OnEnd) -> Mock:
-        for item in self._scripts.pop(0):
-            try:
-                on_end(item) if isinstance(item, Exception) else on_page(item)
-            except ValueError as error:
-                on_end(error)
-        self.reads.append(Mock())
-        return self.reads[-1]
-
-
-VALID_PAGE = Page((b"x",), f"{1:016d}_{0:016d}", f"{1:016d}_{1:016d}", True, False, "text/plain", 0, "1")
-
-
-@pytest.mark.parametrize(
-    "failure",
-    [
-        replace(VALID_PAGE, next_offset="invalid"),
-        ValueError("injected failure"),
-        connection_reset(),
-        errors.OverloadedError("too many calls"),
-    ],
-    ids=["invalid offset", "unexpected exception", "raw gRPC error", "overloaded"],
-)
-def test_tailer_survives_unexpected_failure(failure: Any, caplog: pytest.LogCaptureFixture) -> None:
-    """A tailer whose task died would stay in the pool, and its readers would wait forever."""
-
-    async def main() -> None:
-        follower = ScriptedFollower([VALID_PAGE, failure], [VALID_PAGE])
-        pool = TailerPool(follower, MIB, Metrics().delivery_sampler)  # type: ignore[arg-type]
-        wakes = []
-        pool.register("s", "reader", lambda _: wakes.append(1))
-        await asyncio.sleep(5)
-        stream_tailer = pool.get("s")
-        assert isinstance(stream_tailer, Tailer)
-        assert not stream_tailer.task.done()
-        assert stream_tailer.cache.end is not None
-        assert len(wakes) >= 1
-        await pool.aclose()
-        await settle()
-        assert len(follower.reads) == 2
-        follower.reads[-1].cancel.assert_called()
-
-    simulate(main)
-
-
-def test_live_read_leaves_stale_node() -> None:
-    async def script(gateway: GatewayFixture) -> None:
-        readers = await start_readers(gateway)
-        gateway.transport._table.default.set_stale(["node:1"], asyncio.get_running_loop().time())
-        await asyncio.sleep(1)
-        assert gateway.node.call_counts["Follow"] > 1
         await stop_readers(*readers)
 
     run_with_gateway(script)

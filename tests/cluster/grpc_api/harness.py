@@ -22,6 +22,8 @@ from durable_streams_cluster.grpc_api.runner import ERROR_TRAILER
 from durable_streams_cluster.grpc_api.server import GrpcServer
 from durable_streams_cluster.membership.topology import TopologyPublisher
 from durable_streams_cluster.net.tls import TlsReloader
+from durable_streams_cluster.routing.link_server import LinkServer
+from durable_streams_cluster.routing.link_status import member_status
 from durable_streams_cluster.service.local import LocalStreamService
 from durable_streams_cluster.storage.identity import StoredIdentity
 from durable_streams_cluster.telemetry.metrics import Metrics
@@ -36,8 +38,8 @@ START = "0000000000000000_0000000000000000"
 LIMITS = replace(Limits(), max_append_bytes=300 * KIB, max_inflight_bytes=600 * KIB)
 
 
-def join(backend: WriteOnce[StreamsBackend], world: World, client_address: str) -> None:
-    """Resolve ``backend``, as a node does when it has joined a cluster."""
+def join(backend: WriteOnce[StreamsBackend], world: World, client_address: str) -> LinkServer:
+    """Resolve ``backend``, as a node does when it has joined a cluster. Return the server of gateways' links."""
     stored_identity = StoredIdentity(world.driver.identity.node, 1, "c-1")
     peer_addresses = {stored_identity.node: "stale", NodeId("n9"): "not of this cluster"}
     topology = TopologyPublisher(
@@ -46,7 +48,14 @@ def join(backend: WriteOnce[StreamsBackend], world: World, client_address: str) 
         driver=world.driver,
         peer_client_addresses=lambda: peer_addresses,
     )
-    backend.set(StreamsBackend(streams=world.streams, topology=topology))
+    links = LinkServer(
+        lambda _: member_status(world.driver.group, world.streams, lambda _: client_address),
+        world.limits,
+        world.app.budget,
+        world.metrics,
+    )
+    backend.set(StreamsBackend(streams=world.streams, topology=topology, links=links))
+    return links
 
 
 def handlers_for(

@@ -292,6 +292,7 @@ RPCS: Mapping[str, Row] = {
     "Streams.List": Row(lambda t: t.rpc("Streams.List", prefix=f"{t.name}/"), "list"),
     "Streams.WatchTopology": Row(rpc("Streams.WatchTopology"), ""),
     "Streams.Broadcast": Row(rpc("Streams.Broadcast"), "", allowed="PERMISSION_DENIED"),
+    "Streams.Link": Row(rpc("Streams.Link"), "", allowed="PERMISSION_DENIED"),
     "Streams.Create for another owner": Row(
         lambda t: t.rpc("Streams.Create", **create_fields(t), owner="test other"), "create", allowed="PERMISSION_DENIED"
     ),

@@ -8,29 +8,34 @@ from collections.abc import AsyncIterator, Callable, Coroutine
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
+from unittest.mock import patch
 
 import httpx
 import pytest
 import uvloop
 
-from durable_streams_client import errors, tokens
+from durable_streams_client import tokens
 from durable_streams_client.transport.grpc.transport import GrpcTransport
 from durable_streams_cluster.common.clock import SystemClock
-from durable_streams_cluster.common.errors import ConfigError
+from durable_streams_cluster.common.errors import ConfigError, Forbidden, Unauthenticated, Unavailable
 from durable_streams_cluster.common.limits import Limits
 from durable_streams_cluster.config.gateway import GatewayConfig
 from durable_streams_cluster.config.node import Addresses
+from durable_streams_cluster.gateway import shards as shards_module
+from durable_streams_cluster.routing import shard_client
 from durable_streams_cluster.server import gateway as gateway_module
-from durable_streams_cluster.server.gateway import TOKEN_TTL_S, ClusterProbe, Gateway, GatewayTokenProvider, run_gateway
+from durable_streams_cluster.server.gateway import TOKEN_TTL_S, Gateway, GatewayTokenProvider, run_gateway
 from durable_streams_cluster.server.security import Security
 from durable_streams_cluster.telemetry.metrics import Metrics
 from durable_streams_cluster.telemetry.supervisor import Supervisor
+from tests.cluster.gateway import fake_channel
 from tests.cluster.gateway.fake_channel import FakeStub, make_stub, make_transport
 from tests.cluster.http_server.harness import ManualClock, wait_until
 from tests.support.server_process import LOOPBACK, free_ports
 from tests.support.virtual_time_node import World, append, content, create, simulate, start_node
 
 TIMEOUT_S = 20.0
+REJECTED_TOKEN = "the cluster rejected this gateway's token (DURABLE_STREAMS_TOKEN, or the auth-file)"
 SSE = "GET /v1/stream/s?offset=-1&live=sse HTTP/1.1\r\nhost: h\r\n\r\n"
 
 
@@ -143,15 +148,15 @@ def test_becomes_ready_when_cluster_responds() -> None:
 @pytest.mark.slow
 def test_responds_503_and_warns_once_without_cluster(monkeypatch: pytest.MonkeyPatch, caplog: Any) -> None:
     monkeypatch.setattr(gateway_module, "SLOW_START_S", 0.5)
-    monkeypatch.setattr(gateway_module, "PROBE_TIMEOUT_S", 0.1)
+    monkeypatch.setattr(shard_client, "QUEUE_TIMEOUT_S", 0.3)
     caplog.set_level(logging.WARNING, "durable_streams_cluster")
 
     async def main() -> None:
-        async with running_gateway(reachable=False, limits=replace(Limits(), proposal_timeout_s=0.3)) as fixture:
+        async with running_gateway(reachable=False) as fixture:
             for path in ("/v1/stream/s", "/v1/stream/s?offset=-1&live=sse", "/v1/stream/s?offset=now&live=long-poll"):
                 response = await fixture.get(path)
                 assert (response.status_code, response.headers["retry-after"]) == (503, "1")
-                assert "no node responded; last tried node:1" in response.json()["error"]["message"]
+                assert "no node responded; last tried nowhere:1" in response.json()["error"]["message"]
             await wait_until(lambda: "not serving requests yet" in caplog.text)
             assert fixture.ready == []
             _, body = await fixture.readiness()
@@ -162,8 +167,7 @@ def test_responds_503_and_warns_once_without_cluster(monkeypatch: pytest.MonkeyP
 
 
 def test_readiness_follows_cluster_outage_and_recovery(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(gateway_module, "PROBE_INTERVAL_S", 0.01)
-    monkeypatch.setattr(gateway_module, "PROBE_TIMEOUT_S", 0.1)
+    monkeypatch.setattr(shards_module, "OUTAGE_AFTER_S", 0.3)
 
     async def main() -> None:
         async with running_gateway() as fixture:
@@ -176,58 +180,31 @@ def test_readiness_follows_cluster_outage_and_recovery(monkeypatch: pytest.Monke
     run(main)
 
 
-class ScriptedTransport:
-    """A transport whose ``list_streams`` raises the given errors in order and then succeeds."""
-
-    def __init__(self, *outcomes: Exception | None) -> None:
-        self.outcomes = list(outcomes)
-
-    async def list_streams(self, *_: object) -> list[Any]:
-        outcome = self.outcomes.pop(0) if self.outcomes else None
-        if outcome is not None:
-            raise outcome
-        return []
-
-
 @pytest.mark.parametrize(
-    ("error", "expected"),
+    ("method", "error", "expected"),
     [
-        (errors.UnavailableError("a:1: refused"), "a:1: refused. Next step: start a node there"),
-        (errors.DurableStreamError("a:1: not implemented"), "a:1: not implemented. Next step"),
-        (
-            errors.AuthenticationError("expired"),
-            "this gateway's token (DURABLE_STREAMS_TOKEN, or the auth-file): expired",
-        ),
-        (ValueError("unexpected"), "unexpected"),
+        ("watch_topology", Unavailable("not joined"), "not joined. Next step: start a node there"),
+        ("watch_topology", Unauthenticated("expired", has_credentials=True), f"{REJECTED_TOKEN}: expired"),
+        ("link", Forbidden("lacks a scope", "all:*"), f"{REJECTED_TOKEN}: lacks a scope"),
     ],
 )
-def test_probe_reports_failure_reason(error: Exception, expected: str) -> None:
+def test_readiness_reports_failure_reason(method: str, error: Exception, expected: str) -> None:
     async def main() -> None:
-        probe = ClusterProbe(ScriptedTransport(error), "a:1")  # type: ignore[arg-type]
-        assert probe.check() == (False, "no node has responded yet (target: a:1)")
-        probe_task = asyncio.ensure_future(Supervisor(Metrics()).run("probe", probe.run))
-        await asyncio.sleep(0.5)
-        is_reachable, detail = probe.check()
+        gateway = fake_channel.GatewayFixture(await start_node())
+        shards = gateway.shards
+        assert shards.check() == (False, "no node has responded yet (target: node:1)")
+        tracking = asyncio.create_task(shards.run())
+        with patch.object(gateway.node.handlers, method, side_effect=error):
+            await asyncio.sleep(1)
+        is_reachable, detail = shards.check()
         assert not is_reachable
         assert expected in detail
-        assert not probe.first_success.is_set()
-        await asyncio.sleep(1)
-        assert probe.check() == (True, "reachable at a:1")
-        assert probe.first_success.is_set()
-        assert not probe_task.done()
-        probe_task.cancel()
-
-    simulate(main)
-
-
-@pytest.mark.parametrize("error", [errors.PermissionDeniedError("cannot list"), errors.OverloadedError("overloaded")])
-def test_rejected_probe_counts_as_reachable(error: Exception) -> None:
-    """Otherwise all gateways would be listener out of service whenever the cluster is busy."""
-
-    async def main() -> None:
-        probe = ClusterProbe(ScriptedTransport(error), "a:1")  # type: ignore[arg-type]
-        await probe.probe()
-        assert probe.check() == (True, "reachable at a:1")
+        assert not shards.first_connection.is_set()
+        await asyncio.sleep(2)
+        assert shards.check() == (True, "reachable at node:1")
+        assert shards.first_connection.is_set()
+        tracking.cancel()
+        await gateway.aclose()
 
     simulate(main)
 
@@ -300,12 +277,11 @@ def test_pending_requests_get_error_before_drain_deadline(monkeypatch: pytest.Mo
 
     async def main() -> None:
         async with running_gateway(limits=replace(Limits(), drain_timeout_s=1.2)) as fixture:
-            fixture.node.method_delays["reply to Write"] = 60
+            fixture.node.method_delays["reply to Link"] = 60
             post = asyncio.ensure_future(fixture.post("/v1/stream/s", "two"))
             # The append is stored, but its response is delayed.
             while await content(fixture.world, "s") != b"onetwo":  # noqa: ASYNC110
                 await asyncio.sleep(0)
-            fixture.node.is_reachable = False
             read = asyncio.ensure_future(fixture.get("/v1/stream/s?offset=-1"))
             await wait_until(lambda: bool(fixture.node.call_counts["Read"]))
             await fixture.gateway.stop()

@@ -151,7 +151,7 @@ class NodeDiscovery:
                 backoff.reset()
                 self._reports[target], self._shards = report, report.shards or self._shards
                 if self._shards and self._table.slots.shard_count == 1:
-                    self._table.set_slots(_decode_slots(self._shards))
+                    self._table.set_slots(decode_slots(self._shards))
                 self._probing.discard(target)
                 self._update()
         finally:
@@ -250,7 +250,8 @@ class NodeDiscovery:
         return own is not None and (own.leader == report.leader or own.term < report.term)
 
 
-def _decode_slots(shards: Sequence[pb.Shard]) -> SlotMap:
+def decode_slots(shards: Sequence[pb.Shard]) -> SlotMap:
+    """Return the slot map of a sharded topology. Raises ValueError if it is incomplete."""
     ranges = (SlotRange(each.start, each.end, shard.number, each.epoch) for shard in shards for each in shard.slots)
     return SlotMap(sorted(ranges))
 

@@ -229,6 +229,10 @@ class GrpcTransport:
             sender.cancel()
             call.cancel()
 
+    def link(self, target: str) -> "grpc.aio.StreamStreamCall[pb.LinkFrames, pb.LinkFrames]":
+        """Start a ``Link`` call to one node. Only gateways use this."""
+        return self._stub(target).Link(metadata=self._metadata())
+
     async def watch_topology(self, target: str) -> AsyncGenerator[pb.TopologyResponse, None]:
         """Yield the topology that one node reports, until the call ends. Only gateways use this."""
         call = self._stub(target).WatchTopology(pb.TopologyRequest(), metadata=self._metadata())

@@ -16,7 +16,7 @@ from durable_streams_client.types import (
     SubscriptionSpec,
 )
 from durable_streams_cluster.features.subscriptions.errors import SubscriptionError
-from durable_streams_cluster.gateway import convert
+from durable_streams_cluster.gateway.errors import to_exception
 
 T = TypeVar("T")
 
@@ -88,7 +88,7 @@ async def _convert_errors(call: Awaitable[T]) -> T:
         # Only an error that carries a subscription rejection was caused by the client's request. An authentication
         # error without one means that the node rejected the gateway's own token.
         if (reason := error.rejection) is None:
-            raise convert.to_exception(error) from error
+            raise to_exception(error) from error
         raise SubscriptionError(
             reason.code, reason.message, holder=reason.holder, generation=reason.generation
         ) from None

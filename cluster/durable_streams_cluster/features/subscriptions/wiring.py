@@ -31,9 +31,9 @@ from durable_streams_cluster.features.subscriptions.wake_streams import AUDIT_TA
 from durable_streams_cluster.features.subscriptions.watch_client import WATCH_TASK, WatchClient
 from durable_streams_cluster.features.subscriptions.watch_server import WatchServer
 from durable_streams_cluster.features.subscriptions.webhooks import WebhookClient
-from durable_streams_cluster.gateway.remote import TIMEOUT_MARGIN_S
 from durable_streams_cluster.http_api import paths
 from durable_streams_cluster.http_api.extensions import ExtensionHost, HttpRoutes
+from durable_streams_cluster.routing.write_queue import TIMEOUT_MARGIN_S
 from durable_streams_cluster.service.local import LocalStreamService
 from durable_streams_cluster.telemetry.metrics import Metrics
 from durable_streams_cluster.telemetry.supervisor import Task

@@ -9,7 +9,7 @@ import pytest
 from msgspec.structs import replace
 
 from durable_streams_cluster.api.interface import Page
-from durable_streams_cluster.gateway.tail_cache import MAX_PAGES, TailCache
+from durable_streams_cluster.routing.tail_cache import MAX_PAGES, TailCache
 from durable_streams_cluster.streams.offsets import START, Offset
 from tests.support.records import randomly_merged_records
 

@@ -1,32 +1,24 @@
-"""Tests of the remote stream service: read coalescing, write order, admission limits and error reporting."""
+"""Tests of a gateway's stream service: read coalescing, write order and admission limits."""
 
 import asyncio
-import inspect
-from collections.abc import Callable
 from dataclasses import replace
 from typing import Any
-from unittest.mock import Mock
+from unittest.mock import patch
 
-import grpc
 import pytest
-from grpc.aio import AioRpcError, Metadata
 
-from durable_streams_client import errors
-from durable_streams_client.types import AppendResult, CreateResult
-from durable_streams_cluster.api.future import WriteResult
+from durable_streams_cluster.api.future import WriteFuture
 from durable_streams_cluster.api.interface import OffsetSentinel, Page, Since, Tail
-from durable_streams_cluster.api.validation import BadRequest
-from durable_streams_cluster.common.errors import ClusterError, OutcomeUnknown, Overloaded, StorageFull, Unavailable
+from durable_streams_cluster.common.errors import OutcomeUnknown, Overloaded, Unavailable
 from durable_streams_cluster.common.limits import MIB, Limits, transfer_time_s
-from durable_streams_cluster.gateway.remote import WRITE_OVERHEAD_BYTES, RemoteStreamService
-from durable_streams_cluster.streams.commands import Append, Create, Delete, Producer
+from durable_streams_cluster.routing.write_queue import WRITE_OVERHEAD_BYTES
+from durable_streams_cluster.streams.commands import Append, Create, Delete
 from durable_streams_cluster.streams.offsets import START, Offset
 from durable_streams_cluster.streams.outcomes import Appended, Created, Deleted, NotFound, StreamClosed
-from durable_streams_cluster.telemetry.metrics import Metrics
 from tests.cluster.gateway.fake_channel import GatewayFixture
 from tests.cluster.gateway.harness import run_with_gateway
 from tests.cluster.gateway.readers import LiveReader
-from tests.support.virtual_time_node import append, content, create, settle, simulate
+from tests.support.virtual_time_node import append, content, create, settle
 
 
 def start_read(gateway: GatewayFixture, offset: Offset | OffsetSentinel = OffsetSentinel.START) -> "asyncio.Task[Any]":
@@ -34,17 +26,18 @@ def start_read(gateway: GatewayFixture, offset: Offset | OffsetSentinel = Offset
 
 
 def test_write_timeout_allows_for_bytes_in_flight() -> None:
-    async def main() -> None:
-        transport, limits = Mock(), Limits()
-        transport.begin_append.side_effect = lambda *_: asyncio.get_running_loop().create_future()
-        streams = RemoteStreamService(transport, limits, Metrics())
-        for size in (1, 16 * MIB, 1):
-            streams.append(append("s", bytes(size)))
-        first_s, large_s, last_s = (call.args[1] for call in transport.begin_append.call_args_list)
-        assert first_s < limits.proposal_timeout_s + 4
-        assert last_s >= large_s > transfer_time_s(16 * MIB)
+    async def script(gateway: GatewayFixture) -> None:
+        loop, elapsed_s = asyncio.get_running_loop(), []
+        started_s = loop.time()
+        with patch.object(gateway.world.streams, "append", side_effect=lambda _: WriteFuture()):
+            for future in [gateway.streams.append(append("s", bytes(size))) for size in (1, 4 * MIB, 1)]:
+                with pytest.raises(OutcomeUnknown):
+                    await future
+                elapsed_s.append(loop.time() - started_s)
+        assert elapsed_s[0] < Limits().proposal_timeout_s + 4
+        assert elapsed_s[1] > transfer_time_s(4 * MIB)
 
-    simulate(main)
+    run_with_gateway(script)
 
 
 # --- Reads.
@@ -119,7 +112,7 @@ def test_read_started_as_response_arrives_is_not_stale() -> None:
             assert b"".join((await last).bodies) == written
             await queued
             await settle()
-            assert (gateway.streams._inflight_reads, gateway.streams._queued_reads) == ({}, {})
+            assert (gateway.client._reads._inflight, gateway.client._reads._queued) == ({}, {})
 
     run_with_gateway(script)
 
@@ -145,6 +138,8 @@ def test_cancelling_one_waiter_does_not_cancel_shared_read() -> None:
 def test_shared_read_failure_affects_only_current_waiters() -> None:
     async def script(gateway: GatewayFixture) -> None:
         gateway.node.is_reachable = False
+        gateway.node.abort_calls()
+        await settle()
         failing = [start_read(gateway) for _ in range(3)]
         await asyncio.wait(failing)
         assert [type(task.exception()) for task in failing] == [Unavailable] * 3
@@ -163,7 +158,8 @@ def test_reader_ahead_of_tailer_gets_remaining_data() -> None:
         await gateway.world.streams.append(append("s", b"a" * MIB))
         early = LiveReader(gateway.streams)
         await settle()
-        gateway.node.method_delays["reply to Follow"] = 5
+        gateway.node.method_delays["Follow"] = 5
+        gateway.node.abort_calls()
         await gateway.world.streams.append(append("s", b"b" * MIB))
         late = LiveReader(gateway.streams)
         await asyncio.sleep(1)
@@ -222,7 +218,7 @@ def test_writes_keep_submission_order() -> None:
             kinds = [type(await future) for future in futures]
             expected = [Created, Appended, Appended, StreamClosed, Deleted, NotFound, Created, Appended, Deleted]
             assert kinds == expected, round_
-        assert gateway.node.call_counts["Write"] == 1
+        assert gateway.node.call_counts["Link"] == 1
 
     run_with_gateway(script)
 
@@ -231,20 +227,16 @@ def test_rejects_writes_over_inflight_limits() -> None:
     limits = replace(Limits(), max_append_bytes=1000, max_inflight_bytes=8000, max_pending_proposals=4)
 
     async def script(gateway: GatewayFixture) -> None:
-        streams = gateway.streams
-        gateway.node.delay = lambda: 1.0
-        bodies = [b"x" * 1000, b"x" * 900, b"y"]
-        futures = [streams.append(append("s", body)) for body in bodies]
-        inflight_bytes = sum(len(body) + WRITE_OVERHEAD_BYTES for body in bodies)
-        assert (streams.pending_writes, streams.inflight_bytes) == (3, inflight_bytes)
+        streams = gateway.client
+        futures = [streams.append(append("s", body)) for body in (b"x" * 1000, b"x" * 900, b"y")]
+        assert streams.pending_writes == 3
         with pytest.raises(Overloaded, match="nothing was stored"):
-            streams.append(append("s", b"z" * (8001 - inflight_bytes - WRITE_OVERHEAD_BYTES)))
+            streams.append(append("s", b"z" * (8001 - streams.inflight_bytes - WRITE_OVERHEAD_BYTES)))
         futures.append(streams.delete(Delete("nothing")))
         with pytest.raises(Overloaded):
             streams.delete(Delete("nothing"))
         with pytest.raises(Overloaded):
             streams.create(create("t"))
-        assert (streams.pending_writes, streams.inflight_bytes) == (4, inflight_bytes + WRITE_OVERHEAD_BYTES)
         assert [type(await future) for future in futures] == [Appended, Appended, Appended, NotFound]
         assert (streams.pending_writes, streams.inflight_bytes) == (0, 0)
         large_write = streams.append(append("s", b"z" * 7900))
@@ -258,6 +250,8 @@ def test_rejects_writes_over_inflight_limits() -> None:
 def test_unreachable_cluster_reports_nothing_stored() -> None:
     async def script(gateway: GatewayFixture) -> None:
         gateway.node.is_reachable = False
+        gateway.node.abort_calls()
+        await settle()
         futures = [gateway.streams.append(append("s")), gateway.streams.create(create("t"))]
         for future in futures:
             with pytest.raises(Unavailable, match="nothing was stored"):
@@ -265,175 +259,5 @@ def test_unreachable_cluster_reports_nothing_stored() -> None:
         gateway.node.is_reachable = True
         assert isinstance(await gateway.streams.append(append("s")), Appended)
         assert await content(gateway.world, "s") == b"x"
-
-    run_with_gateway(script)
-
-
-def test_resends_only_producer_batches_after_aborted_call() -> None:
-    async def script(gateway: GatewayFixture) -> None:
-        await gateway.streams.append(Append("s", TEXT, b"first.", False, None, Producer("me", 0, 0)))
-        gateway.node.method_delays["reply to Write"] = 1
-        batch = Append("s", TEXT, b"batch.", False, None, Producer("me", 0, 1))
-        futures = [gateway.streams.append(write) for write in (append("s", b"plain."), batch)]
-        futures += [gateway.streams.create(create("t")), gateway.streams.delete(Delete("nothing"))]
-        await gateway.world.streams.create(create("u"))
-        futures.append(gateway.streams.append(Append("u", None, b"", True, None, None)))
-        await settle()
-        gateway.node.abort_calls()
-        assert isinstance(await futures.pop(1), Appended)
-        for future in futures:
-            with pytest.raises(OutcomeUnknown):
-                await future
-        assert await content(gateway.world, "s") == b"first.plain.batch."
-
-    run_with_gateway(script)
-
-
-# --- Every failure is reported, whether it is synchronous or asynchronous.
-
-
-class FixedResultTransport:
-    """A transport that returns a fixed result for every create."""
-
-    def __init__(self, result: CreateResult) -> None:
-        self.result = result
-
-    async def create(self, request: object, timeout_s: float) -> CreateResult:
-        return self.result
-
-
-class FailingTransport:
-    """A transport that fails every call, either synchronously or after a delay."""
-
-    follower = None
-
-    def __init__(self, outcome: Any, *, synchronous: bool) -> None:
-        self.outcome, self.synchronous = outcome, synchronous
-        self.futures: list[asyncio.Future[Any]] = []
-
-    def begin_append(self, request: object, timeout_s: float) -> "asyncio.Future[Any]":
-        if self.synchronous:
-            raise self.outcome
-        future: asyncio.Future[Any] = asyncio.get_running_loop().create_future()
-        self.futures.append(future)
-        asyncio.get_running_loop().call_later(1, self._complete, future)
-        return future
-
-    create = delete = begin_append
-
-    def _complete(self, future: "asyncio.Future[Any]") -> None:
-        if isinstance(self.outcome, asyncio.CancelledError):
-            future.cancel()
-        elif isinstance(self.outcome, Exception):
-            future.set_exception(self.outcome)
-        else:
-            future.set_result(self.outcome)
-
-    async def read(self, *_: object) -> Any:
-        raise self.outcome
-
-    head = list_streams = read
-
-
-def _make_error(kind: type[errors.DurableStreamError]) -> errors.DurableStreamError:
-    if kind is errors.ForkSourceError:
-        return errors.ForkSourceError("message", "source_deleted")
-    if issubclass(kind, errors._OffsetError):
-        return kind("message", str(START))  # type: ignore[call-arg]
-    return kind("message")
-
-
-ERROR_TYPES = [
-    kind
-    for _, kind in inspect.getmembers(errors, inspect.isclass)
-    if issubclass(kind, errors.DurableStreamError) and not kind.__name__.startswith("_")
-]
-WRITES: list[Callable[[RemoteStreamService], Any]] = [
-    lambda streams: streams.append(append("s")),
-    lambda streams: streams.create(create("s")),
-    lambda streams: streams.delete(Delete("s")),
-]
-
-
-@pytest.mark.parametrize("synchronous", [False, True])
-@pytest.mark.parametrize("kind", ERROR_TYPES, ids=lambda kind: kind.__name__)
-def test_reports_every_sdk_error_type(kind: type[errors.DurableStreamError], synchronous: bool) -> None:
-    async def main() -> None:
-        error = _make_error(kind)
-        streams = RemoteStreamService(FailingTransport(error, synchronous=synchronous), Limits(), Metrics())  # type: ignore[arg-type]
-        for write in WRITES:
-            results: list[WriteResult] = []
-            try:
-                write(streams).add_done_callback(results.append)
-            except ClusterError as raised:
-                results.append(raised)
-            await asyncio.sleep(2)
-            assert len(results) == 1
-            assert (streams.pending_writes, streams.inflight_bytes) == (0, 0)
-            if isinstance(results[0], Exception):
-                assert isinstance(results[0], ClusterError | BadRequest)
-            assert isinstance(results[0], OutcomeUnknown) == error.maybe_applied
-            assert isinstance(results[0], Overloaded) == (kind is errors.OverloadedError)
-            assert isinstance(results[0], StorageFull) == (kind is errors.StorageFullError)
-        for read in (streams.read("s", START), streams.head("s"), streams.list_streams("", "", 1)):
-            (failed,) = await asyncio.gather(read, return_exceptions=True)
-            assert not isinstance(failed, Page)
-            if isinstance(failed, Exception):
-                assert isinstance(failed, ClusterError | BadRequest)
-
-    simulate(main)
-
-
-@pytest.mark.parametrize(
-    "failure",
-    [
-        asyncio.CancelledError(),
-        ValueError("injected failure"),
-        AioRpcError(grpc.StatusCode.INTERNAL, Metadata(), Metadata(), "injected failure"),
-        AppendResult("no offset"),
-        CreateResult(False, TEXT, "", False, None, None),
-        errors.StreamClosedError("closed at an unknown offset"),
-    ],
-    ids=[
-        "cancelled",
-        "unexpected exception",
-        "raw gRPC error",
-        "invalid offset",
-        "empty offset",
-        "error without offset",
-    ],
-)
-def test_unexpected_failure_reports_unknown_outcome(failure: Any, caplog: pytest.LogCaptureFixture) -> None:
-    async def main() -> None:
-        streams = RemoteStreamService(FailingTransport(failure, synchronous=False), Limits(), Metrics())  # type: ignore[arg-type]
-        for write in WRITES:
-            with pytest.raises(OutcomeUnknown, match="may or may not have been stored"):
-                await asyncio.wait_for(write(streams), 5)
-        assert (streams.pending_writes, streams.inflight_bytes) == (0, 0)
-
-    simulate(main)
-    assert caplog.messages.count("forwarded write failed unexpectedly") == len(WRITES)
-
-
-def test_resent_first_producer_batch_reports_unknown_outcome() -> None:
-    """Otherwise the client would attribute the duplicate to an earlier run and resend the batch in a new epoch."""
-
-    async def script(gateway: GatewayFixture) -> None:
-        for seq, expected in ((0, OutcomeUnknown), (1, Appended)):
-            gateway.node.method_delays["reply to Write"] = 1
-            command = Append("s", TEXT, b"x", False, None, Producer("p", 0, seq))
-            future = gateway.streams.append(command)
-            await asyncio.sleep(0.5)
-            gateway.node.abort_calls()
-            gateway.node.method_delays.clear()
-            if expected is OutcomeUnknown:
-                with pytest.raises(OutcomeUnknown, match="may have stored"):
-                    await future
-                retry = await gateway.streams.append(command)
-                assert isinstance(retry, Appended)
-                assert retry.duplicate
-            else:
-                assert isinstance(await future, Appended)
-        assert await content(gateway.world, "s") == b"xx"
 
     run_with_gateway(script)

@@ -1,0 +1,184 @@
+"""Validation of the requests that gateways send on links.
+
+A link carries the server's own commands, which have fields that only a node may set, and numbers that the state machine
+assumes to be in range. The guard admits only what a client's request can produce, within this node's limits. It does
+not parse bodies again: the gateway has done that, and its token may replace any stream anyway.
+"""
+
+from functools import partial
+
+from durable_streams_cluster.api import validation
+from durable_streams_cluster.api.future import WriteFuture
+from durable_streams_cluster.api.interface import (
+    Listing,
+    OffsetSentinel,
+    Page,
+    ReadRejected,
+    ReadStart,
+    StreamInfo,
+    StreamService,
+    Tail,
+    Watch,
+)
+from durable_streams_cluster.api.validation import MAX_READ_COUNT, BadRequest, validate_integer
+from durable_streams_cluster.common.limits import Limits
+from durable_streams_cluster.grpc_api import codec
+from durable_streams_cluster.grpc_api.write import count_append
+from durable_streams_cluster.streams.commands import Append, Create, Delete, RenewLease, ReplaceMetadata
+from durable_streams_cluster.streams.offsets import MAX_OFFSET_PART, Offset
+from durable_streams_cluster.streams.outcomes import NotFound, SoftDeleted
+from durable_streams_cluster.telemetry.metrics import Metrics
+
+_NODE_ONLY = "has a field that only a node may set"
+
+
+class LinkGuard:
+    """The ``StreamService`` of a gateway's link. Every method raises BadRequest for an invalid request."""
+
+    def __init__(self, streams: StreamService, paths: codec.PathValidator, limits: Limits, metrics: Metrics) -> None:
+        self._streams = streams
+        self._paths = paths
+        self._limits = limits
+        self._metrics = metrics
+
+    def last_stream_id(self, path: str) -> int:
+        """Return the highest stream ID known here for the shard of ``path``."""
+        return self._streams.last_stream_id(path)
+
+    def append(self, command: Append) -> WriteFuture:
+        """Validate and submit an append, and count it if it is stored."""
+        limits, body = self._limits, command.body
+        if command.is_quota_exempt or command.quota is not None or command.reject_unless_noop:
+            raise BadRequest("command", _NODE_ONLY)
+        self._paths.validate(command.path)
+        self._check_content(body, command.content_type)
+        if not (body or command.close or command.release_lease):
+            raise BadRequest("body", "must not be empty unless close is set")
+        if (producer := command.producer) is not None:
+            self._check_producer(producer.id, producer.epoch)
+            validate_integer(producer.seq, "producer.seq")
+        elif command.release_lease:
+            raise BadRequest("release_lease", "requires producer")
+        if command.stream_seq is not None:
+            validation.validate_stream_seq(command.stream_seq, "stream_seq", limits)
+        if command.if_match is not None:
+            _check_offset(command.if_match, "if_match")
+            validation.check_single_precondition(command, "if_match", "producer")
+        future = self._streams.append(command)
+        future.add_done_callback(partial(count_append, self._metrics, len(body)))
+        return future
+
+    def create(self, command: Create) -> WriteFuture:
+        """Validate and submit a creation."""
+        node_fields = (command.default_ttl_s, command.max_bytes, command.resolved_fork, command.quota)
+        if command.reject_unless_noop or any(field is not None for field in node_fields):
+            raise BadRequest("command", _NODE_ONLY)
+        self._paths.validate(command.path)
+        validation.check_body_size(len(command.body), self._limits)
+        self._check_content(b"", command.content_type)
+        validation.validate_ttl(command.ttl_s or 0, "ttl_s")
+        validation.validate_expires_at(command.expires_at_ms or 0, "expires_at_ms")
+        validation.check_single_expiry(command.ttl_s, command.expires_at_ms, "ttl_s", "expires_at_ms")
+        codec.validate_owner(command.owner or "")
+        if (fork := command.fork) is not None:
+            validation.validate_path(fork.source, "fork.source", self._limits.max_path_bytes)
+            validate_integer(fork.sub_offset, "fork.sub_offset")
+            if fork.offset is not None:
+                _check_offset(fork.offset, "fork.offset")
+        if command.user_metadata is not None:
+            _check_metadata(command.user_metadata)
+        if command.lease is not None:
+            validation.validate_lease_duration(command.lease.duration_ms, "lease.duration_ms")
+            validation.encode_final_message(command.lease.final_message, None, "lease.final_message")
+        return self._streams.create(command)
+
+    def renew_lease(self, command: RenewLease) -> WriteFuture:
+        """Validate and submit a lease renewal."""
+        if command.quota is not None:
+            raise BadRequest("command", _NODE_ONLY)
+        self._paths.validate(command.path)
+        if command.holder is not None:
+            self._check_producer(command.holder.producer_id, command.holder.epoch)
+        if command.duration_ms is not None:
+            validation.validate_lease_duration(command.duration_ms, "duration_ms")
+        if validation.encode_final_message(command.final_message or b"", None, "final_message"):
+            validation.validate_content_type(command.content_type or "", "content_type", self._limits)
+        return self._streams.renew_lease(command)
+
+    def delete(self, command: Delete) -> WriteFuture:
+        """Validate and submit a deletion."""
+        if type(command) is not Delete:
+            raise BadRequest("command", _NODE_ONLY)
+        self._paths.validate(command.path)
+        return self._streams.delete(command)
+
+    def replace_metadata(self, command: ReplaceMetadata) -> WriteFuture:
+        """Validate and submit a metadata replacement."""
+        if command.quota is not None:
+            raise BadRequest("command", _NODE_ONLY)
+        self._paths.validate(command.path)
+        _check_metadata(command.user_metadata)
+        validation.parse_metadata_precondition(command.if_match, "if_match")
+        return self._streams.replace_metadata(command)
+
+    async def head(self, path: str) -> StreamInfo | NotFound | SoftDeleted:
+        """Return a stream's metadata."""
+        return await self._streams.head(self._paths.validate(path))
+
+    async def list_streams(self, prefix: str, after: str, limit: int) -> Listing:
+        """Return one page of the listing."""
+        return await self._streams.list_streams(prefix, after, codec.validate_list_request(prefix, after, limit))
+
+    async def read(
+        self,
+        path: str,
+        at: ReadStart,
+        max_bytes: int | None = None,
+        *,
+        limit: int | None = None,
+        linearizable: bool = True,
+    ) -> Page | ReadRejected:
+        """Read up to one page."""
+        if isinstance(at, Offset):
+            _check_offset(at, "offset")
+        elif isinstance(at, Tail):
+            validate_integer(at.count, "tail", MAX_READ_COUNT)
+            if at.before is not None:
+                _check_offset(at.before, "before")
+        validate_integer(max_bytes or 0, "max_bytes")
+        if limit is not None:
+            validation.validate_read_limit(limit)
+        return await self._streams.read(
+            self._paths.validate(path), at, max_bytes, limit=limit, linearizable=linearizable
+        )
+
+    def read_nowait(
+        self, path: str, at: Offset | OffsetSentinel, max_bytes: int | None = None
+    ) -> Page | ReadRejected | None:
+        """Return None, so that every read is validated."""
+        return None
+
+    def watch(self, path: str) -> Watch:
+        """Return a watch on the stream at ``path``."""
+        return self._streams.watch(self._paths.validate(path))
+
+    def _check_content(self, body: bytes, content_type: str | None) -> None:
+        if body:
+            validation.check_body_size(len(body), self._limits)
+        if body or content_type is not None:
+            validation.validate_content_type(content_type or "", "content_type", self._limits)
+
+    def _check_producer(self, producer_id: str, epoch: int) -> None:
+        codec.validate_producer_id(producer_id, "producer.id", self._limits)
+        validate_integer(epoch, "producer.epoch")
+
+
+def _check_offset(offset: Offset, field: str) -> None:
+    validate_integer(offset.generation, field, MAX_OFFSET_PART)
+    validate_integer(offset.position, field, MAX_OFFSET_PART)
+
+
+def _check_metadata(stored: str) -> None:
+    """Reject metadata that is not in stored form, because responses copy it into an HTTP header."""
+    if validation.encode_metadata(stored.encode(), "metadata") != stored:
+        raise BadRequest("metadata", "must be compact ASCII text")
