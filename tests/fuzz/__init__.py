@@ -15,6 +15,7 @@ Module                Targets
 ``requests``          append, create, read, list, headers, paths, caching: the sans-I/O HTTP decoders
 ``wire``              wire, splits, ops: a full HTTP connection in virtual time, with an in-memory store
 ``grpc_requests``     grpc, follow: write requests and live reads of the gRPC API
+``link``              link: the frames that a gateway sends to a node
 ``peer_rpc``          peer_rpc: bootstrap and membership messages between nodes
 ``auth``              token, claims, scopes, policy: JWTs, scopes and the auth file
 ``json_text``         json, json_pieces, json_repeated: JSON mode, compared with Python's parser

@@ -11,6 +11,7 @@ from tests.fuzz import (
     files,
     grpc_requests,
     json_text,
+    link,
     peer_rpc,
     requests,
     seeds,
@@ -311,6 +312,7 @@ _ALL = (
         (b"\x0a\x04\x08\x01\x20\x01", b"\x0a\x07\x08\x01\x12\x03\x0a\x01s", b"\x18", b"\xff" * 9 + b"\x01", b"now"),
         test_inputs=200,
     ),
+    Target("link", link.check_frames, link.SEEDS, (*seeds.MSGPACK_TOKENS, link.FRAME_SEPARATOR), test_inputs=200),
     Target(
         "token",
         auth.check_token,

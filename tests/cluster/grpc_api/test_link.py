@@ -1,0 +1,183 @@
+"""The ``Link`` RPC between a gateway and a node, over real gRPC."""
+
+import asyncio
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
+from unittest.mock import patch
+
+import pytest
+from msgspec.structs import replace
+
+from durable_streams_client import tokens
+from durable_streams_client.transport.grpc.transport import GrpcTransport
+from durable_streams_client.types import Token
+from durable_streams_cluster.api.interface import OffsetSentinel, Page, Tail
+from durable_streams_cluster.api.validation import BadRequest
+from durable_streams_cluster.auth import revocation
+from durable_streams_cluster.auth.policy import parse
+from durable_streams_cluster.common.limits import KIB, Limits
+from durable_streams_cluster.gateway.dialer import GrpcLinkDialer
+from durable_streams_cluster.gateway.topology import TopologyWatcher
+from durable_streams_cluster.routing import link_server
+from durable_streams_cluster.routing.client_link import ClientLink
+from durable_streams_cluster.routing.messages import WriteCommand
+from durable_streams_cluster.routing.shard_client import ShardClient
+from durable_streams_cluster.streams.commands import (
+    AppendQuota,
+    ConditionalDelete,
+    Fork,
+    LeaseTerms,
+    Producer,
+    Quota,
+    RenewLease,
+    ReplaceMetadata,
+    ResolvedFork,
+)
+from durable_streams_cluster.streams.offsets import Offset
+from durable_streams_cluster.streams.outcomes import Appended
+from durable_streams_cluster.telemetry.metrics import Metrics
+from tests.cluster.auth.factories import SIGNING_KEY, async_test
+from tests.cluster.gateway.fake_channel import GatewayFixture
+from tests.cluster.gateway.harness import run_with_gateway
+from tests.cluster.grpc_api.harness import LIMITS, GrpcNode, grpc_node
+from tests.cluster.grpc_api.test_auth import make_authenticator
+from tests.cluster.http_server.harness import wait_until
+from tests.support.virtual_time_node import append, content, create
+
+GATEWAY_SCOPES = ["all:*", "all:__ds/"]
+
+
+@asynccontextmanager
+async def dialer_for(node: GrpcNode, token: Token | None = None, cluster: str = "c-1") -> AsyncIterator[GrpcLinkDialer]:
+    transport = GrpcTransport([node.target], token)
+    topology = TopologyWatcher([node.target], transport.watch_topology)
+    topology.deployment = cluster
+    dialer = GrpcLinkDialer(transport, topology)
+    try:
+        yield dialer
+    finally:
+        await dialer.aclose()
+        await transport.aclose()
+
+
+@asynccontextmanager
+async def client_for(node: GrpcNode, token: Token | None = None) -> AsyncIterator[ShardClient]:
+    async with dialer_for(node, token) as dialer:
+        client = ShardClient(0, lambda: [node.target], dialer, Limits(), Metrics())
+        try:
+            await client.create(create("s"))
+            yield client
+        finally:
+            await client.aclose()
+
+
+@async_test
+async def test_carries_small_and_large_messages_and_counts_appends() -> None:
+    async with grpc_node() as node, client_for(node) as client:
+        bodies = [b"x" * size for size in (1, 290 * KIB, 1, 40 * KIB)]
+        assert [type(await write) for write in [client.append(append("s", body)) for body in bodies]] == [Appended] * 4
+        page = await client.read("s", OffsetSentinel.START)
+        assert isinstance(page, Page)
+        assert page.bodies == bodies
+        assert (node.world.metrics.appends, node.world.metrics.append_bytes) == (4, sum(map(len, bodies)))
+        with pytest.raises(BadRequest, match=f"larger than {LIMITS.max_append_bytes}"):
+            await client.append(append("s", bytes(LIMITS.max_append_bytes + 1)))
+
+
+@pytest.mark.parametrize(
+    ("scopes", "expected"),
+    [(None, "no token"), (["all:*", "admin"], "scope: all:__ds/"), (["all:__ds/", "read:*"], r"scope: all:\*")],
+)
+@async_test
+async def test_requires_the_scopes_of_a_gateway(scopes: list[str] | None, expected: str) -> None:
+    token = tokens.mint(SIGNING_KEY, allow=scopes) if scopes else None
+    async with grpc_node(authenticator=make_authenticator()) as node, dialer_for(node, token) as dial:
+        with pytest.raises(ConnectionError, match=f"rejected this gateway's token.*{expected}"):
+            await dial(node.target)
+
+
+@async_test
+async def test_refuses_a_node_of_another_deployment() -> None:
+    async with grpc_node() as node, dialer_for(node, cluster="c-2") as dial:
+        with pytest.raises(ConnectionError, match="belongs to deployment c-1, not to c-2"):
+            await dial(node.target)
+
+
+@pytest.mark.slow
+@async_test
+async def test_replaces_the_link_of_an_expiring_token_without_failing_a_write() -> None:
+    def token() -> str:
+        return tokens.mint(SIGNING_KEY, allow=GATEWAY_SCOPES, ttl_s=0.5)
+
+    async with grpc_node(authenticator=make_authenticator()) as node, client_for(node, token) as client:
+        sent = b""
+        while sum(count for (method, _), count in node.world.metrics.grpc_calls.items() if method == "Link") < 2:
+            bodies = [b"%d." % (len(sent) + number) for number in range(10)]
+            for write in [client.append(append("s", body)) for body in bodies]:
+                assert isinstance(await write, Appended)
+            sent += b"".join(bodies)
+        assert await content(node.world, "s") == sent
+
+
+class IgnoringObserver:
+    """A link's owner that never moves to another link."""
+
+    def on_link_changed(self, link: ClientLink) -> None:
+        pass
+
+    def on_write_result(self, write_id: int, result: object) -> None:
+        pass
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("cause", ["expiry", "revocation"])
+@async_test
+async def test_ends_a_link_whose_client_ignores_the_end_of_its_token(cause: str) -> None:
+    authenticator = make_authenticator()
+    token = tokens.mint(SIGNING_KEY, allow=GATEWAY_SCOPES, ttl_s=0.5 if cause == "expiry" else 600)
+    async with grpc_node(authenticator=authenticator) as node, dialer_for(node, token) as dial:
+        link = ClientLink(await dial(node.target), node.target, 0, IgnoringObserver())
+        await link.start()
+        if cause == "revocation":
+            # Writes that never finish would delay the graceful end in the same way.
+            with patch.object(revocation, "GRACE_PERIOD_S", 0.1), patch.object(link_server, "DRAIN_TIMEOUT_S", 600):
+                authenticator.set_policy(parse(f'[signing]\nkeys = ["{32 * "z"}"]'))
+        await wait_until(lambda: link.close_reason is not None)
+        assert ("rejected this gateway's token" in str(link.close_reason)) == (cause == "revocation")
+
+
+INVALID_COMMANDS: list[WriteCommand] = [
+    replace(append("s"), is_quota_exempt=True),
+    replace(append("s"), quota=AppendQuota(1, None)),
+    replace(append("s"), reject_unless_noop=True),
+    replace(append("s"), producer=Producer("p", -1, 0)),
+    replace(append("s"), content_type="text/plain\r\nx: y"),
+    replace(append("s"), body=b""),
+    append("a/../s"),
+    replace(create("t"), quota=Quota(None, None)),
+    replace(create("t"), max_bytes=2**40),
+    replace(create("t"), default_ttl_s=1),
+    replace(create("t"), fork=Fork("s", None, 0), resolved_fork=ResolvedFork(1, 99)),
+    replace(create("t"), fork=Fork("__ds/signing-keys", None, 0)),
+    replace(create("t"), ttl_s=-1),
+    replace(create("t"), lease=LeaseTerms(0)),
+    RenewLease("s", quota=AppendQuota(1, None)),
+    ReplaceMetadata("s", '{"a":\r\n1}'),
+    ConditionalDelete("s", 1),
+]
+
+
+def test_rejects_requests_that_no_client_can_make() -> None:
+    async def script(gateway: GatewayFixture) -> None:
+        for command in INVALID_COMMANDS:
+            with pytest.raises(BadRequest):
+                await gateway.client._writes.submit(command)
+        for start in (Offset(0, -1), Tail(-1), Tail(1, Offset(2**60, 0))):
+            with pytest.raises(BadRequest):
+                await gateway.streams.read("s", start)
+        with pytest.raises(BadRequest):
+            await gateway.streams.list_streams("", "", 10**6)
+        assert isinstance(await gateway.streams.append(append("s")), Appended)
+        assert gateway.node.call_counts["Link"] == 1
+
+    run_with_gateway(script)
