@@ -68,7 +68,7 @@ def check_frames(data: bytes) -> None:
         async def discard(_: object) -> None:
             pass
 
-        await make_stub(world).handlers.link(ANONYMOUS, discard, receive, discard)
+        await make_stub(world).handlers.link(ANONYMOUS, 0, discard, receive, discard)
         await settle()
         assert isinstance(await world.streams.create(create("after the link")), Created)
         assert (world.metrics.live_readers.get("follow", 0), world.app.budget.unsent_bytes) == (0, 0)

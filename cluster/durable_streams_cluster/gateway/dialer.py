@@ -20,18 +20,18 @@ _CALL_ERRORS = (grpc.aio.AioRpcError, asyncio.InvalidStateError)
 
 
 class GrpcLinkDialer:
-    """The ``Dialer`` for the gRPC addresses of nodes. Any node serves a link for any shard."""
+    """The dialer of the gRPC addresses of nodes. Any node serves a link for any shard."""
 
     def __init__(self, transport: GrpcTransport, topology: TopologyWatcher) -> None:
         self._transport = transport
         self._topology = topology
         self._tasks: set[asyncio.Task[None]] = set()
 
-    async def __call__(self, address: str) -> GrpcChannel:
+    async def __call__(self, shard: int, address: str) -> GrpcChannel:
         """Open a call, and verify that it has reached the deployment of the targets. Raises ConnectionError."""
         target = self._topology.resolve(address)
         try:
-            call = self._transport.link(target)
+            call = self._transport.link(target, shard)
         except DurableStreamError as error:
             raise ConnectionError(describe_connection_failure(error)) from error
         try:

@@ -2,14 +2,15 @@
 
 import asyncio
 import math
-from collections.abc import Callable, Iterator
+from collections.abc import Awaitable, Callable, Iterator
 from functools import partial
 
 from durable_streams_client.transport.grpc.discovery import decode_slots
 from durable_streams_cluster.common.limits import Limits
 from durable_streams_cluster.gateway.errors import describe_connection_failure
 from durable_streams_cluster.gateway.topology import TopologyWatcher
-from durable_streams_cluster.routing.channel import Dialer
+from durable_streams_cluster.routing.channel import Channel
+from durable_streams_cluster.routing.metrics import collect_routing_metrics
 from durable_streams_cluster.routing.router import Router
 from durable_streams_cluster.routing.shard_client import TAIL_CACHE_BUDGET_DIVISOR, ShardClient
 from durable_streams_cluster.telemetry.metrics import Metric, Metrics, counter, gauge, write_path_gauges
@@ -36,29 +37,27 @@ class ShardConnections:
     def __init__(
         self,
         topology: TopologyWatcher,
-        dial: Dialer,
+        dial: Callable[[int, str], Awaitable[Channel]],
         limits: Limits,
         metrics: Metrics,
         traceparent: Callable[[], str] | None = None,
     ) -> None:
         """Create the clients. ``traceparent`` returns that of the current span; None disables propagation."""
         self._topology = topology
-        self._new_client = partial(ShardClient, dial=dial, limits=limits, metrics=metrics, traceparent=traceparent)
+        self._dial = dial
+        self._new_client = partial(ShardClient, limits=limits, metrics=metrics, traceparent=traceparent)
         self._cache_bytes = limits.memory_budget // TAIL_CACHE_BUDGET_DIVISOR
         self.clients = self._create_clients(1)
         self.router = Router(SlotMap.even(1), self.clients)
         self.first_connection = asyncio.Event()
         self._connected_at_s = -math.inf
-        self._replaced: list[ShardClient] = []
-        """The clients of a previous slot map that have not been closed yet."""
+        self._closing: set[asyncio.Task[None]] = set()
         topology.on_report.append(self._on_report)
 
     async def run(self) -> None:
         """Track the state of the links until cancelled."""
         loop = asyncio.get_running_loop()
         while True:
-            while self._replaced:
-                await self._replaced.pop().aclose("the gateway has learned a new shard count")
             if any(client.is_connected for client in self.clients):
                 self._connected_at_s = loop.time()
                 self.first_connection.set()
@@ -66,8 +65,7 @@ class ShardConnections:
 
     async def aclose(self) -> None:
         """Close all links, and fail the pending requests."""
-        for client in (*self._replaced, *self.clients):
-            await client.aclose()
+        await asyncio.gather(*self._closing, *(client.aclose() for client in self.clients))
 
     def check(self) -> tuple[bool, str]:
         """Return whether any shard is reachable, and an explanation. This is a readiness check.
@@ -97,16 +95,25 @@ class ShardConnections:
         yield gauge("upstream_follows", "Streams followed upstream, each shared by all local readers.", follows)
         errors = sum(client.tailers.follow_errors for client in clients)
         yield counter("upstream_follow_errors", "Upstream follows that failed and were resumed.", errors)
+        if len(clients) > 1:
+            yield from collect_routing_metrics(dict(enumerate(clients)))
 
     def _create_clients(self, count: int) -> list[ShardClient]:
-        members, cache_bytes = self._topology.members, self._cache_bytes // count
-        return [self._new_client(shard, partial(members, shard), cache_bytes=cache_bytes) for shard in range(count)]
+        members, dial, cache_bytes = self._topology.members, self._dial, self._cache_bytes // count
+        return [
+            self._new_client(shard, partial(members, shard), partial(dial, shard), cache_bytes=cache_bytes)
+            for shard in range(count)
+        ]
 
     def _on_report(self, report: TopologyResponse) -> None:
         # The map changes with the first report, or if the targets have been replaced by another deployment.
         slots = decode_slots(report.shards) if report.shards else SlotMap.even(1)
         if slots != self.router.slots:
-            self._replaced += self.clients
+            for client in self.clients:
+                # Its requests must fail before it connects. A listing of one shard would pass for a complete one.
+                task = asyncio.create_task(client.aclose("the gateway has learned a new shard count"))
+                self._closing.add(task)
+                task.add_done_callback(self._closing.discard)
             self.clients = self._create_clients(slots.shard_count)
             self.router.assign(slots, self.clients)
         for client in self.clients:

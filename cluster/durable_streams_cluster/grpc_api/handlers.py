@@ -25,7 +25,7 @@ from durable_streams_cluster.grpc_api.errors import (
     encode_write_rejection,
 )
 from durable_streams_cluster.grpc_api.follow import FollowCall, FollowRegistry
-from durable_streams_cluster.grpc_api.link import LinkCall
+from durable_streams_cluster.grpc_api.link import SHARD_KEY, LinkCall
 from durable_streams_cluster.grpc_api.link_guard import LinkGuard
 from durable_streams_cluster.grpc_api.write import WriteCall, WriteOperation, count_append
 from durable_streams_cluster.membership.topology import deployment_of
@@ -246,6 +246,7 @@ class StreamsHandlers:
     async def link(
         self,
         caller: Caller,
+        shard: int,
         accept: Callable[[str], Awaitable[None]],
         read: Callable[[], Awaitable[object]],
         send: Callable[[pb.LinkFrames], Awaitable[None]],
@@ -256,8 +257,11 @@ class StreamsHandlers:
             raise Unavailable("this is a gateway, not a node; set --target to a node's --grpc address")
         if not (deployment := deployment_of(backend.topology.current())):
             raise Unavailable("this node has not reached shard 0 yet")
+        shards = backend.streams.shards if isinstance(backend.streams, Router) else [backend.streams]
+        if shard >= len(shards):
+            raise BadRequest(SHARD_KEY, f"is {shard}, but the shard count is {len(shards)}")
         await accept(deployment)
-        call = LinkCall(backend.links, LinkGuard(backend.streams, self._paths, self._limits, self._metrics), read, send)
+        call = LinkCall(backend.links, LinkGuard(shards[shard], self._paths, self._limits, self._metrics), read, send)
         self._link_calls[call] = caller.peer
         if self.draining or caller.authenticate_nowait() is None:  # The call was not registered during ``accept``.
             call.end()

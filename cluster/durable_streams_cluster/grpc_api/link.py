@@ -10,6 +10,8 @@ from durable_streams_cluster.routing.channel import MAX_FRAME_BYTES, Receiver
 from durable_streams_cluster.routing.link_server import LinkServer
 from durable_streams_proto.v1 import streams_pb2 as pb
 
+SHARD_KEY = "ds-shard"
+"""Key of the request metadata of ``Link`` that names the shard."""
 DEPLOYMENT_KEY = "ds-deployment"
 """Key of the initial metadata of ``Link`` that carries the node's deployment ID."""
 MAX_BATCH_BYTES = 256 * KIB

@@ -6,6 +6,7 @@ from typing import TypeVar, cast
 
 import grpc
 
+from durable_streams_cluster.api.validation import BadRequest
 from durable_streams_cluster.auth.principal import Principal
 from durable_streams_cluster.common.errors import ShuttingDown
 from durable_streams_cluster.grpc_api.auth import Caller, allow_any_principal
@@ -13,9 +14,10 @@ from durable_streams_cluster.grpc_api.codec import EncodedOutcome
 from durable_streams_cluster.grpc_api.errors import encode_cluster_error
 from durable_streams_cluster.grpc_api.follow import MAX_READS_PER_CALL
 from durable_streams_cluster.grpc_api.handlers import StreamRequest, StreamsHandlers
-from durable_streams_cluster.grpc_api.link import DEPLOYMENT_KEY
+from durable_streams_cluster.grpc_api.link import DEPLOYMENT_KEY, SHARD_KEY
 from durable_streams_cluster.grpc_api.runner import Context, RpcRunner, abort
 from durable_streams_cluster.grpc_api.write import WriteOperation, body_size
+from durable_streams_proto.slots import MAX_SHARDS
 from durable_streams_proto.v1 import streams_pb2 as pb
 from durable_streams_proto.v1.streams_pb2_grpc import StreamsServicer, add_StreamsServicer_to_server
 
@@ -97,12 +99,13 @@ class _StreamsServicer(StreamsServicer):
         async def accept(deployment: str) -> None:
             await context.send_initial_metadata(((DEPLOYMENT_KEY, deployment),))
 
-        await self._runner.run_streaming(
-            "Link",
-            context,
-            Principal.check_link,
-            lambda caller: self._handlers.link(caller, accept, context.read, context.write),
-        )
+        async def link(caller: Caller) -> None:
+            shard = str(dict(context.invocation_metadata() or ()).get(SHARD_KEY, ""))
+            if not (shard.isdecimal() and len(shard) <= len(str(MAX_SHARDS))):
+                raise BadRequest(SHARD_KEY, "must be a shard number")
+            await self._handlers.link(caller, int(shard), accept, context.read, context.write)
+
+        await self._runner.run_streaming("Link", context, Principal.check_link, link)
 
     async def Write(self, request_iterator: object, context: Context) -> None:  # type: ignore[override]  # noqa: N802
         if self._handlers.draining:

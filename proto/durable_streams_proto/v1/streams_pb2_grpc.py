@@ -216,7 +216,8 @@ class StreamsServicer(object):
 
     def Link(self, request_iterator, context):
         """Gateways only: carries a gateway's writes, reads and live reads for one shard, in an internal protocol that
-        applications must not use. Requires the scopes `all:*` and `all:__ds/`.
+        applications must not use. Requires the scopes `all:*` and `all:__ds/`. The request metadata "ds-shard" names the
+        shard; a node of another shard forwards to it.
 
         The server sends its initial metadata immediately. "ds-deployment" is the deployment ID or, with one shard, the
         cluster ID.

@@ -101,7 +101,8 @@ class StreamsStub:
     """
     Link: _grpc.StreamStreamMultiCallable[_streams_pb2.LinkFrames, _streams_pb2.LinkFrames]
     """Gateways only: carries a gateway's writes, reads and live reads for one shard, in an internal protocol that
-    applications must not use. Requires the scopes `all:*` and `all:__ds/`.
+    applications must not use. Requires the scopes `all:*` and `all:__ds/`. The request metadata "ds-shard" names the
+    shard; a node of another shard forwards to it.
 
     The server sends its initial metadata immediately. "ds-deployment" is the deployment ID or, with one shard, the
     cluster ID.
@@ -168,7 +169,8 @@ class StreamsAsyncStub(StreamsStub):
     """
     Link: _aio.StreamStreamMultiCallable[_streams_pb2.LinkFrames, _streams_pb2.LinkFrames]  # type: ignore[assignment]
     """Gateways only: carries a gateway's writes, reads and live reads for one shard, in an internal protocol that
-    applications must not use. Requires the scopes `all:*` and `all:__ds/`.
+    applications must not use. Requires the scopes `all:*` and `all:__ds/`. The request metadata "ds-shard" names the
+    shard; a node of another shard forwards to it.
 
     The server sends its initial metadata immediately. "ds-deployment" is the deployment ID or, with one shard, the
     cluster ID.
@@ -310,7 +312,8 @@ class StreamsServicer(metaclass=_abc_1.ABCMeta):
         context: _ServicerContext,
     ) -> _typing.Union[_abc.Iterator[_streams_pb2.LinkFrames], _abc.AsyncIterator[_streams_pb2.LinkFrames]]:
         """Gateways only: carries a gateway's writes, reads and live reads for one shard, in an internal protocol that
-        applications must not use. Requires the scopes `all:*` and `all:__ds/`.
+        applications must not use. Requires the scopes `all:*` and `all:__ds/`. The request metadata "ds-shard" names the
+        shard; a node of another shard forwards to it.
 
         The server sends its initial metadata immediately. "ds-deployment" is the deployment ID or, with one shard, the
         cluster ID.

@@ -58,7 +58,7 @@ class FakeCall:
 
     def __init__(self, node: "FakeStub", name: str, run: Callable[["FakeCall"], Coroutine[Any, Any, None]]) -> None:
         self._node = node
-        self._name = name
+        self.name = name
         self._responses: asyncio.Queue[Any] = asyncio.Queue()
         self._requests: asyncio.Queue[Any] = asyncio.Queue()
         self._task = asyncio.ensure_future(self._run(run))
@@ -74,7 +74,7 @@ class FakeCall:
 
     async def send(self, message: Any) -> None:
         """Send a message from the node to the client."""
-        await asyncio.sleep(self._node.method_delays.get(f"reply to {self._name}", 0))
+        await asyncio.sleep(self._node.method_delays.get(f"reply to {self.name}", 0))
         await self._node.transmit()
         self._responses.put_nowait(message)
 
@@ -123,7 +123,9 @@ class FakeLinkCall(FakeCall):
 
     def __init__(self, node: "FakeStub") -> None:
         self._deployment: asyncio.Future[str] = asyncio.get_running_loop().create_future()
-        super().__init__(node, "Link", lambda _: node.handlers.link(ANONYMOUS, self._accept, self.receive, self.send))
+        super().__init__(
+            node, "Link", lambda _: node.handlers.link(ANONYMOUS, 0, self._accept, self.receive, self.send)
+        )
 
     async def _accept(self, deployment: str) -> None:
         self._deployment.set_result(deployment)

@@ -1,8 +1,8 @@
 """The ``Link`` RPC between a gateway and a node, over real gRPC."""
 
-import asyncio
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
+from functools import partial
 from unittest.mock import patch
 
 import pytest
@@ -63,7 +63,7 @@ async def dialer_for(node: GrpcNode, token: Token | None = None, cluster: str = 
 @asynccontextmanager
 async def client_for(node: GrpcNode, token: Token | None = None) -> AsyncIterator[ShardClient]:
     async with dialer_for(node, token) as dialer:
-        client = ShardClient(0, lambda: [node.target], dialer, Limits(), Metrics())
+        client = ShardClient(0, lambda: [node.target], partial(dialer, 0), Limits(), Metrics())
         try:
             await client.create(create("s"))
             yield client
@@ -93,14 +93,21 @@ async def test_requires_the_scopes_of_a_gateway(scopes: list[str] | None, expect
     token = tokens.mint(SIGNING_KEY, allow=scopes) if scopes else None
     async with grpc_node(authenticator=make_authenticator()) as node, dialer_for(node, token) as dial:
         with pytest.raises(ConnectionError, match=f"rejected this gateway's token.*{expected}"):
-            await dial(node.target)
+            await dial(0, node.target)
 
 
 @async_test
 async def test_refuses_a_node_of_another_deployment() -> None:
     async with grpc_node() as node, dialer_for(node, cluster="c-2") as dial:
         with pytest.raises(ConnectionError, match="belongs to deployment c-1, not to c-2"):
-            await dial(node.target)
+            await dial(0, node.target)
+
+
+@async_test
+async def test_refuses_a_shard_that_does_not_exist() -> None:
+    async with grpc_node() as node, dialer_for(node) as dial:
+        with pytest.raises(ConnectionError, match="ds-shard"):
+            await dial(1, node.target)
 
 
 @pytest.mark.slow
@@ -136,7 +143,7 @@ async def test_ends_a_link_whose_client_ignores_the_end_of_its_token(cause: str)
     authenticator = make_authenticator()
     token = tokens.mint(SIGNING_KEY, allow=GATEWAY_SCOPES, ttl_s=0.5 if cause == "expiry" else 600)
     async with grpc_node(authenticator=authenticator) as node, dialer_for(node, token) as dial:
-        link = ClientLink(await dial(node.target), node.target, 0, IgnoringObserver())
+        link = ClientLink(await dial(0, node.target), node.target, 0, IgnoringObserver())
         await link.start()
         if cause == "revocation":
             # Writes that never finish would delay the graceful end in the same way.

@@ -58,7 +58,7 @@ async def check_sdk(grpc: str, paths: list[str]) -> None:
 
 
 def test_serves_all_shards_through_one_target_and_outlives_a_shard(tmp_path: Path) -> None:
-    with running_cluster(1, shards=SHARDS) as cluster:
+    with running_cluster(1, tmp_path / "cluster", shards=SHARDS) as cluster:
         paths = [cluster.path_on(shard, "chats/chat") for shard in range(SHARDS)]
         target = cluster.address("n1", "grpc", 1)
         with running_gateway(tmp_path / "first", target) as (gateway, http, grpc):

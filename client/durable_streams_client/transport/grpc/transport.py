@@ -229,9 +229,9 @@ class GrpcTransport:
             sender.cancel()
             call.cancel()
 
-    def link(self, target: str) -> "grpc.aio.StreamStreamCall[pb.LinkFrames, pb.LinkFrames]":
-        """Start a ``Link`` call to one node. Only gateways use this."""
-        return self._stub(target).Link(metadata=self._metadata())
+    def link(self, target: str, shard: int) -> "grpc.aio.StreamStreamCall[pb.LinkFrames, pb.LinkFrames]":
+        """Start a ``Link`` call for a shard on one node. Only gateways use this."""
+        return self._stub(target).Link(metadata=(*self._metadata(), ("ds-shard", str(shard))))
 
     async def watch_topology(self, target: str) -> AsyncGenerator[pb.TopologyResponse, None]:
         """Yield the topology that one node reports, until the call ends. Only gateways use this."""

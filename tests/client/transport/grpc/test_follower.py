@@ -60,7 +60,7 @@ def test_call_ends_with_its_last_read() -> None:
             read.cancel()
             await append(gateway, b"x")
             await settle()
-            assert len(gateway.node.open_calls) == open_calls
+            assert sum(call.name == "Follow" for call in gateway.node.open_calls) == open_calls
         assert [page.data for page in pages] == [b"", b"", b"x"]
         on_end.assert_not_called()
 
