@@ -1,5 +1,6 @@
 """Tests of the Prometheus alert rules: each fires on its own condition, and none fires under healthy load."""
 
+import json
 import subprocess
 from collections.abc import Mapping, Sequence
 from pathlib import Path
@@ -157,7 +158,7 @@ def check_expressions(directory: Path, rows: list[dict[str, str]], expressions: 
     test = {"interval": "15s", "input_series": rows, "promql_expr_test": expressions}
     document = {"rule_files": [str(ALERTS)], "evaluation_interval": "15s", "tests": [test]}
     path = directory / "test.yaml"
-    path.write_text(yaml.safe_dump(document, width=1000))
+    path.write_text(json.dumps(document))  # JSON is YAML, and much faster to write.
     result = subprocess.run(["promtool", "test", "rules", str(path)], capture_output=True, text=True, check=False)
     return "" if result.returncode == 0 else result.stdout + result.stderr
 
@@ -174,11 +175,6 @@ def test_rules_are_well_formed() -> None:
 @pytest.mark.parametrize("at", ["10m", "26m", "27m", "59m"])
 def test_no_alert_fires_on_healthy_cluster(tmp_path: Path, at: str) -> None:
     assert check_alerts(tmp_path, healthy_series(), dict.fromkeys(RULES, False), at) == ""
-
-
-@pytest.mark.parametrize("alert", RULES)
-def test_alert_fires_on_its_condition(tmp_path: Path, alert: str) -> None:
-    assert check_alerts(tmp_path, TRIGGERS[alert], {alert: True}, "30m") == ""
 
 
 def test_backup_missing_fires_if_no_backup_ever_succeeded(tmp_path: Path) -> None:
@@ -213,14 +209,14 @@ def test_quorum_lost_fires_for_an_hour_after_all_nodes_disappear(tmp_path: Path)
 
 
 @pytest.mark.parametrize("alert", RULES)
-def test_condition_fires_no_unrelated_alert(tmp_path: Path, alert: str) -> None:
-    """No other alert fires, except one that describes the same condition."""
+def test_condition_fires_only_its_alert(tmp_path: Path, alert: str) -> None:
+    """Another alert may fire only if it describes the same condition."""
     related = {
         "DurableStreamsQuorumLost": {"DurableStreamsNodeMissing"},
         "DurableStreamsAppendsRejected": {"DurableStreamsDiskFull"},
     }.get(alert, set())
     quiet = dict.fromkeys(set(RULES) - related - {alert}, False)
-    assert check_alerts(tmp_path, TRIGGERS[alert], quiet, "30m") == ""
+    assert check_alerts(tmp_path, TRIGGERS[alert], {alert: True, **quiet}, "30m") == ""
 
 
 def on_shard(shard: int, rows: list[dict[str, str]]) -> list[dict[str, str]]:
