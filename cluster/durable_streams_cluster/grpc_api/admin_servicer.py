@@ -1,6 +1,7 @@
 """Servicer of the ``Admin`` service."""
 
 from collections.abc import Awaitable, Callable, Mapping
+from functools import partial
 from typing import Protocol, TypeVar
 
 import grpc
@@ -9,6 +10,7 @@ from durable_streams_cluster.admin.checkpoint import ReadFn, SendFn
 from durable_streams_cluster.auth.principal import Principal
 from durable_streams_cluster.common.errors import Overloaded, Unavailable
 from durable_streams_cluster.grpc_api.errors import RpcFailure
+from durable_streams_cluster.grpc_api.health import ADMIN_SERVICE
 from durable_streams_cluster.grpc_api.runner import Context, RpcRunner
 from durable_streams_proto.v1.admin_pb2 import (
     DiagnoseRequest,
@@ -29,12 +31,16 @@ from durable_streams_proto.v1.streams_pb2 import Error
 T = TypeVar("T")
 
 
-class AdminOperations(Protocol):
-    """The operations of the Admin API, implemented by ``AdminService``."""
+class StatusSource(Protocol):
+    """The only operation of the Admin API that a gateway serves too."""
 
     async def status(self, *, members_only: bool, shard: int | None = None) -> StatusResponse:
         """Return the members' status in bounded time. Raises Unavailable before the node has joined a cluster."""
         ...
+
+
+class AdminOperations(StatusSource, Protocol):
+    """The operations of the Admin API, implemented by ``AdminService``."""
 
     async def change_membership(self, request: MemberChangeRequest) -> MemberChangeResponse:
         """Change the membership in bounded time. Raises ValueError if the request is invalid."""
@@ -66,6 +72,23 @@ def add_admin_service(server: grpc.aio.Server, operations: AdminOperations, runn
     add_AdminServicer_to_server(_AdminServicer(operations, runner), server)
 
 
+def add_status_method(server: grpc.aio.Server, source: StatusSource, runner: RpcRunner) -> None:
+    """Register only ``Admin.Status``. A gateway may be exposed more widely than nodes, so it changes no members."""
+    handler = grpc.unary_unary_rpc_method_handler(
+        partial(_serve_status, source, runner), StatusRequest.FromString, StatusResponse.SerializeToString
+    )
+    server.add_generic_rpc_handlers([grpc.method_handlers_generic_handler(ADMIN_SERVICE, {"Status": handler})])
+
+
+async def _serve_status(
+    source: StatusSource, runner: RpcRunner, request: StatusRequest, context: Context
+) -> StatusResponse:
+    members_only, shard = request.members_only, request.shard if request.HasField("shard") else None
+    return await runner.run(
+        "Admin.Status", context, Principal.check_admin, lambda _: source.status(members_only=members_only, shard=shard)
+    )
+
+
 class _AdminServicer(AdminServicer):
     """The gRPC servicer. Every method requires the admin scope."""
 
@@ -74,10 +97,7 @@ class _AdminServicer(AdminServicer):
         self._runner = runner
 
     async def Status(self, request: StatusRequest, context: Context) -> StatusResponse:  # noqa: N802
-        members_only, shard = request.members_only, request.shard if request.HasField("shard") else None
-        return await self._run(
-            "Status", context, lambda: self._operations.status(members_only=members_only, shard=shard)
-        )
+        return await _serve_status(self._operations, self._runner, request, context)
 
     async def ChangeMembership(self, request: MemberChangeRequest, context: Context) -> MemberChangeResponse:  # noqa: N802
         async def change() -> MemberChangeResponse:

@@ -27,7 +27,7 @@ from durable_streams_cluster.grpc_api.write import count_append
 from durable_streams_cluster.streams.commands import Append, Create, Delete, RenewLease, ReplaceMetadata
 from durable_streams_cluster.streams.offsets import MAX_OFFSET_PART, Offset
 from durable_streams_cluster.streams.outcomes import NotFound, SoftDeleted
-from durable_streams_cluster.telemetry.metrics import Metrics
+from durable_streams_cluster.telemetry.metrics import LatencySampler, Metrics
 
 _NODE_ONLY = "has a field that only a node may set"
 
@@ -40,6 +40,7 @@ class LinkGuard:
         self._paths = paths
         self._limits = limits
         self._metrics = metrics
+        self._sampler = LatencySampler(metrics.grpc_call_seconds["Link"], metrics.monotonic_ns)
 
     def last_stream_id(self, path: str) -> int:
         """Return the highest stream ID known here for the shard of ``path``."""
@@ -66,6 +67,10 @@ class LinkGuard:
             validation.check_single_precondition(command, "if_match", "producer")
         future = self._streams.append(command)
         future.add_done_callback(partial(count_append, self._metrics, len(body)))
+        if self._sampler.skip:
+            self._sampler.skip -= 1
+        else:
+            future.add_done_callback(self._sampler.start())
         return future
 
     def create(self, command: Create) -> WriteFuture:

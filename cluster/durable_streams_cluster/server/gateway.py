@@ -192,9 +192,10 @@ class Gateway:
             )
         )
         broadcaster.subscribe(self, features.deliver)
+        admin = RemoteAdmin(transport)
         admin_routes = partial(
             build_admin_routes,
-            admin=RemoteAdmin(transport),
+            admin=admin,
             public_url=config.public_url,
             gateway_traffic=TrafficSampler(metrics, clock, SystemRandom().getrandbits(63)).sample,
         )
@@ -247,6 +248,7 @@ class Gateway:
                 certificates=security.client_certificates,
                 streams=self._grpc_handlers,
                 admin=None,
+                cluster_status=admin,
                 feature_services=GRPC_SERVICES,
                 feature_handlers=self._grpc_backend.map(lambda _: features.rpc_handlers),
                 is_ready=self._readiness.is_ready,

@@ -207,7 +207,7 @@ class Metrics:
         """The latency of append requests over HTTP and gRPC together, including all operations of ``Write`` calls."""
         http, grpc = self.http_request_seconds, self.grpc_call_seconds
         merged = Histogram(LATENCY_BUCKETS_S)
-        for part in (http.get("stream.append"), grpc.get("Append"), grpc.get("Write")):
+        for part in (http.get("stream.append"), grpc.get("Append"), grpc.get("Write"), grpc.get("Link")):
             if part is not None:
                 merged.counts = [left + right for left, right in zip(merged.counts, part.counts, strict=True)]
                 merged.total += part.total
@@ -253,7 +253,7 @@ class Metrics:
         http_help = "Time until the response starts, by route. Excludes live reads. Stream appends are sampled."
         yield histograms("http_request_seconds", http_help, self.http_request_seconds, "route")
         yield counter("grpc_calls", "Completed gRPC calls from clients.", self.grpc_calls, "method", "code")
-        grpc_help = "Latency of unary gRPC calls, and of each operation on a Write call, which is sampled."
+        grpc_help = "Latency of unary gRPC calls. Operations on a Write call and appends on a Link call are sampled."
         yield histograms("grpc_call_seconds", grpc_help, self.grpc_call_seconds, "method")
         yield self.commit_seconds.family(
             "commit_seconds", "Time from proposing a write (on a gateway: forwarding it) to its outcome. Sampled."

@@ -415,5 +415,6 @@ async def test_every_rpc_enforces_every_check(server: str, tmp_path: Path) -> No
     table = {name: row for name, row in RPCS.items() if server == "node" or not name.startswith("Admin.")}
     async with running_deployment(tmp_path) as deployment:
         assert {name.split()[0] for name in table} == await served_rpcs(deployment, server)
+        table["Admin.Status"] = RPCS["Admin.Status"]  # A gateway serves it without listing the service.
         violations = await find_violations(deployment, server, table)
     assert not violations, "\n".join(violations)

@@ -16,7 +16,7 @@ from prometheus_client.parser import text_string_to_metric_families
 from durable_streams_client.cli import main as command
 from tests.support.cluster_process import LocalCluster, running_cluster
 from tests.support.gateway_process import GatewayServer
-from tests.support.server_process import running, wait_until
+from tests.support.server_process import LOOPBACK, running, wait_until
 
 pytestmark = pytest.mark.nightly(part="sharding")
 
@@ -32,6 +32,7 @@ def cluster() -> Iterator[LocalCluster]:
 @pytest.fixture(scope="module")
 def gateway(cluster: LocalCluster, tmp_path_factory: pytest.TempPathFactory) -> Iterator[GatewayServer]:
     gateway = GatewayServer(tmp_path_factory.mktemp("gateway"), cluster.targets)
+    gateway.arguments = ["--grpc", f"{LOOPBACK}:{gateway.ports['grpc']}"]
     with running(gateway):
         yield gateway
 
@@ -77,8 +78,8 @@ def total(http: httpx.Client, addresses: list[str], name: str, **labels: str) ->
 def test_every_process_reports_all_shards(cluster: LocalCluster, gateway: GatewayServer, http: httpx.Client) -> None:
     before = [shard["streams"] for shard in status(cluster.targets[0])["shards"]]
     http.put(f"{cluster.url}/v1/stream/{cluster.path_on(1, 'counted')}").raise_for_status()
-    for own_shard in (0, 1):
-        shards = status(cluster.address("n2", "grpc", own_shard))["shards"]
+    for target in (*(cluster.address("n2", "grpc", shard) for shard in (0, 1)), f"{LOOPBACK}:{gateway.ports['grpc']}"):
+        shards = status(target)["shards"]
         assert [shard["streams"] for shard in shards] == [before[0], before[1] + 1]
         for number, shard in enumerate(shards):
             peers = [cluster.address(name, "peer", number) for name in cluster.names]
@@ -125,11 +126,12 @@ def test_nodes_count_routed_traffic_once(cluster: LocalCluster, gateway: Gateway
     assert [total(http, nodes, name) - old for name, old in zip(names, before, strict=True)] == [4, 20, 20]
     assert total(http, nodes, "routed_requests_total", kind="write") >= 2
     assert total(http, nodes, "raft_is_voter", shard="1") == 3
+    assert total(http, nodes, "grpc_call_seconds_count", method="Link") == 2
 
 
 def test_reports_hung_shard_and_the_others(cluster: LocalCluster, gateway: GatewayServer, http: httpx.Client) -> None:
     target, pids = cluster.address("n1", "grpc", 0), cluster.shard_pids(1)
-    observers = [cluster.address("n1", "ops", 0)]
+    observers = [cluster.address("n1", "ops", 0), f"{LOOPBACK}:{gateway.ports['ops']}"]
     try:
         for name in ("n2", "n3"):
             os.kill(pids[name], signal.SIGSTOP)
@@ -137,6 +139,7 @@ def test_reports_hung_shard_and_the_others(cluster: LocalCluster, gateway: Gatew
         wait_until(
             lambda: total(http, observers, "shard_reachable", target_shard="1") == 0, "shard 1 is still reachable"
         )
+        assert total(http, observers, "shard_reachable", target_shard="0") == 1
         code, output, error = admin(target, "status")
         assert (code, "no confirmed leader: shard 1." in error) == (1, True)
         assert "1 of 2 shards available" in output
