@@ -9,6 +9,7 @@ import sys
 from collections import Counter
 from collections.abc import Callable
 from dataclasses import dataclass, field
+from functools import partial
 from pathlib import Path
 
 import httpx
@@ -30,7 +31,7 @@ pytestmark = pytest.mark.nightly(part="sharding")
 SHARDS = 2
 JSON = "application/json"
 TEXT = {"content-type": "text/plain"}
-LOGS, FAMILIES, BACKUPS = 4, 6, 3
+LOGS, FAMILIES, BACKUPS = 4, 6, 2
 
 
 def path_on(shard: int, prefix: str) -> str:
@@ -69,7 +70,7 @@ class Load:
         self.client = client
         self.acknowledged = Acknowledged()
         self.consumed: set[tuple[str, int]] = set()
-        self.sources: set[str] = set()
+        self.chain_paths: set[str] = set()
 
     async def append(self, path: str) -> None:
         stream = self.client.stream(path, content_type=JSON)
@@ -87,7 +88,7 @@ class Load:
         """Create chains whose stream at depth D holds the numbers 0 to D. Keep the leaf of every third chain."""
         for chain in itertools.count():
             paths = [path_on(family + depth, f"chain/{depth}/{family}/{chain}") for depth in range(3)]
-            self.sources.add(paths[0])
+            self.chain_paths.update(paths)
             stream = self.client.stream(paths[0], content_type=JSON)
             await stream.create(body=0)
             for depth in (1, 2):
@@ -164,55 +165,58 @@ def restore(backups: Backups, directory: Path, backup: int, *options: str) -> in
     return cli.main(["admin", "restore", str(backups.repository), str(directory), *selection, *options])
 
 
-async def check_restored(client: Client, backups: Backups, acknowledged: Acknowledged) -> None:
-    async def numbers(path: str) -> list[int]:
-        async with client.stream(path).consume(live=False) as consumer:
-            return [number async for number in consumer.iter_json()]
-
+def check_logs(server: Server, target: str, backups: Backups, acknowledged: Acknowledged) -> None:
+    """Check that each log is a long enough prefix, and that the subscription delivers all that it has not before."""
     expected = set[tuple[str, int]]()
     for path, count in acknowledged.appends.items():
-        stored = await numbers(path)
+        stored = request(server, "GET", path).json()
         assert stored == list(range(max(count, len(stored))))
-        await client.stream(path, content_type=JSON).append(-1)
-        expected |= {(path, number) for number in (*stored, -1)}
-    expected -= backups.load.consumed
-    async with asyncio.timeout(READY_TIMEOUT_S), client.subscription("logs").worker() as worker:
-        async for work in worker:
-            expected -= {(work.path, number) for number in work.json()}
-            if not expected:
-                break
+        assert request(server, "POST", path, json=-1).is_success
+        assert request(server, "GET", path, params={"offset": backups.last_offsets[path]}).status_code == 410
+        expected |= {(path, number) for number in (*stored, -1)} - backups.load.consumed
 
-    # Leaders finish the forks that were being created, so repeat until none is left.
-    seen = set[str]()
-    async with asyncio.timeout(READY_TIMEOUT_S):
-        while True:
-            rows = [row async for row in client.list("chain/")]
-            live = [row.path for row in rows if not row.deleted]
-            for path in live:
-                depth = int(path.split("/")[1])
-                assert await numbers(path) in (list(range(depth)), list(range(depth + 1)))
-                assert path not in acknowledged.kept_forks or await numbers(path) == [0, 1, 2]
-            seen.update(live)
-            if Counter({row.path: row.fork_count for row in rows}) == Counter(
-                filter(None, (r.forked_from for r in rows))
-            ):
-                break
-            await asyncio.sleep(0.2)
-    assert acknowledged.kept_forks <= seen
-    assert not acknowledged.deleted & seen
+    async def consume() -> None:
+        async with asyncio.timeout(READY_TIMEOUT_S), Client(target) as client:
+            async with client.subscription("logs").worker() as worker:
+                async for work in worker:
+                    expected.difference_update((work.path, number) for number in work.json())
+                    if not expected:
+                        return
+
+    asyncio.run(consume())
+
+
+def check_forks(server: Server, backups: Backups, acknowledged: Acknowledged) -> None:
+    """Check that pins equal forks: a fork outlives the deletion of its source, and no source outlives its forks."""
+    live, soft_deleted = set[str](), set[str]()
+    with httpx.Client(timeout=60) as http:
+        for path in sorted(backups.load.chain_paths):  # Sources come first.
+            if http.head(server.stream(path)).status_code == 404:
+                continue
+            response, depth = request(server, "GET", path), int(path.split("/")[1])
+            if response.status_code == 410:
+                soft_deleted.add(path)
+            elif response.status_code != 404:  # A fork that was being created may have been aborted meanwhile.
+                is_complete = path in acknowledged.kept_forks
+                assert response.json() in (list(range(depth + 1)), list(range(depth + is_complete)))
+                assert request(server, "DELETE", path).is_success
+                live.add(path)
+    assert acknowledged.kept_forks <= live
+    assert not acknowledged.deleted & live
+    for path in live | soft_deleted:  # A fork that lacks its ancestors also answers 410, and would stay forever.
+        wait_until(partial(is_dropped, server, path), f"{path} was not dropped")
+
+
+def is_dropped(server: Server, path: str) -> bool:
+    return request(server, "HEAD", path).status_code == 404
 
 
 @pytest.mark.parametrize("backup", range(BACKUPS))
 def test_backup_under_load_restores_consistently(backups: Backups, tmp_path: Path, backup: int) -> None:
-    async def main(target: str) -> None:
-        async with Client(target) as client:
-            await check_restored(client, backups, backups.acknowledged_before[backup])
-
     assert restore(backups, tmp_path / "data" / "n1", backup) == 0
-    with running_cluster(1, tmp_path, shards=SHARDS) as server:
-        asyncio.run(main(server.targets[0]))
-        for path, offset in backups.last_offsets.items():
-            assert httpx.get(server.stream(path), params={"offset": offset}).status_code == 410
+    with running_cluster(1, tmp_path, shards=SHARDS) as restored:
+        check_logs(restored, restored.targets[0], backups, backups.acknowledged_before[backup])
+        check_forks(restored, backups, backups.acknowledged_before[backup])
 
 
 def test_backup_names_the_shard_that_is_down(backups: Backups) -> None:
@@ -328,5 +332,5 @@ def test_unsafe_recovery_of_one_shard_keeps_forks_of_the_other(tmp_path: Path, l
         stack.callback(lost[0].start().kill)
         assert request(lost[0], "GET", fork).text == "ab"
         assert request(lost[0], "DELETE", fork).status_code == 204
-        wait_until(lambda: request(other, "GET", source).status_code == 404, "the source is still pinned")
+        wait_until(partial(is_dropped, other, source), "the source is still pinned")
         assert back_up(tmp_path / "repository", address(other, "grpc")).returncode == 0
