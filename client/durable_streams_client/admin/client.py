@@ -247,6 +247,11 @@ class Admin:
             channel, topology = await self._fetch_topology(stack)
             if not topology.shards:
                 checkpoint = await self._first_checkpoint(stack, self._targets)
+                if checkpoint.manifest.shard_count > 1:
+                    raise AdminError(
+                        f"{checkpoint.manifest.node} is one of {checkpoint.manifest.shard_count} shards, but the first "
+                        "target reports none. Next step: pass only nodes of one deployment to --target, and no gateway"
+                    )
                 yield Checkpoints(checkpoint.manifest.cluster, [checkpoint])
                 return
             operations = _ShardOperations(

@@ -120,6 +120,7 @@ class CheckpointService:
             index=applied.index,
             version=__version__,
             feature_level=FEATURE_LEVEL,
+            shard_count=applied.group.shard_count,
             generation_floor=applied.group.generation_floor,
             files=await asyncio.to_thread(lambda: list(_list_files(self._checkpoint_dir))),
         )

@@ -13,6 +13,7 @@ from durable_streams_cluster.admin.offline import RecoveryResult, inspect_data_d
 from durable_streams_cluster.cli.process import reports_config_errors
 from durable_streams_cluster.common.errors import ConfigError, DataDirLocked, StorageError
 from durable_streams_cluster.replica.unsafe_recovery import DataDirInfo, RecoveryPlan, plan_recovery
+from durable_streams_cluster.routing.directory_cache import DirectoryFile
 from durable_streams_cluster.telemetry import logs
 
 EXIT_OK, EXIT_REJECTED = 0, 1
@@ -25,6 +26,8 @@ Without --unsafe, no data is changed: the command reads the directories, which m
 what it would do. Name every remaining directory, including corrupt ones, and stop their nodes first. Recovery is
 rejected if a majority of the directories is intact (start those nodes instead), or if one is inaccessible, because it
 may still be intact.
+
+With several shards, run the command for each shard that has lost its majority, with the directories of that shard.
 """
 _EPILOG = """\
 With --unsafe, the chosen directory gets a new cluster ID, and its node becomes the only member. Reads at offsets in the
@@ -89,6 +92,13 @@ def _recover(options: argparse.Namespace, plan: RecoveryPlan) -> RecoveryResult 
     if plan.source is None:
         _report(f"rejected: {plan.rejection}", EXIT_REJECTED)
         return None
+    if _is_shard(plan.source) and DirectoryFile(Path(plan.source.directory)).load() is None:
+        _report(
+            f"rejected: {plan.source.directory} has no readable file 'directory', which the recovered shard needs to "
+            "take its place in the deployment. Next step: copy that file from the data directory of any other node",
+            EXIT_REJECTED,
+        )
+        return None
     cluster = plan.source.cluster
     verb = "replaces" if options.unsafe else "would replace"
     _report(f"WARNING: this {verb} cluster {cluster} with a new one, created from {plan.source.directory}", EXIT_OK)
@@ -111,6 +121,10 @@ def _recover(options: argparse.Namespace, plan: RecoveryPlan) -> RecoveryResult 
     return recover(plan.source, SystemRandom().randrange)
 
 
+def _is_shard(report: DataDirInfo) -> bool:
+    return report.summary is not None and report.summary.shard_count > 1
+
+
 # --- Output
 
 
@@ -125,10 +139,11 @@ def _format_table(reports: Sequence[DataDirInfo], plan: RecoveryPlan) -> str:
 
 def _format_result(recovered: RecoveryResult) -> str:
     node, cluster = recovered.identity.node, recovered.identity.cluster
+    note = "This shard accepts writes once it has reached all other shards.\n" if _is_shard(recovered.before) else ""
     return (
         f"{logs.escape(recovered.before.directory)} now belongs to cluster {cluster}, with {node} as its only member.\n"
         f"Start {node} as before. Then start the other nodes on empty directories, with --join and the peer address "
-        f"of {node}.\nDo not start any node on one of the other old directories.\n"
+        f"of {node}.\nDo not start any node on one of the other old directories.\n{note}"
     )
 
 

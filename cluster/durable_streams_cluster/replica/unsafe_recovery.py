@@ -44,6 +44,8 @@ class LogSummary(msgspec.Struct, frozen=True):
     """The last applied entry, which is known to be committed."""
     membership: Membership
     """The effective membership, which may be uncommitted."""
+    shard_count: int = 1
+    """The number of shards in the deployment."""
 
 
 class DataDirInfo(msgspec.Struct, frozen=True):
@@ -88,7 +90,7 @@ def inspect_log(kv: KvView, initial_membership: Membership) -> LogSummary:
             last = EntryId(entry.term, entry.index)
             if entry.kind is EntryKind.MEMBERSHIP:
                 membership = _decode_membership(entry)
-    return LogSummary(log.hard_state().term, last, applied, membership)
+    return LogSummary(log.hard_state().term, last, applied, membership, store.group_state().shard_count)
 
 
 def _decode_membership(entry: Entry) -> Membership:

@@ -175,6 +175,7 @@ class CheckpointManifest(_message.Message):
     FEATURE_LEVEL_FIELD_NUMBER: _builtins.int
     FILES_FIELD_NUMBER: _builtins.int
     GENERATION_FLOOR_FIELD_NUMBER: _builtins.int
+    SHARD_COUNT_FIELD_NUMBER: _builtins.int
     cluster: _builtins.str
     node: _builtins.str
     instance_id: _builtins.int
@@ -188,6 +189,8 @@ class CheckpointManifest(_message.Message):
     """The feature level that a build must support to restore the checkpoint."""
     generation_floor: _builtins.int
     """An upper bound on the offset generations in the checkpoint."""
+    shard_count: _builtins.int
+    """The number of shards in the deployment. A backup needs one checkpoint of each."""
     @_builtins.property
     def files(self) -> _containers.RepeatedCompositeFieldContainer[Global___CheckpointFile]: ...
     def __init__(
@@ -202,10 +205,11 @@ class CheckpointManifest(_message.Message):
         feature_level: _builtins.int = ...,
         files: _abc.Iterable[Global___CheckpointFile] | None = ...,
         generation_floor: _builtins.int = ...,
+        shard_count: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["cluster", b"cluster", "feature_level", b"feature_level", "files", b"files", "generation_floor", b"generation_floor", "index", b"index", "instance_id", b"instance_id", "node", b"node", "term", b"term", "version", b"version"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["cluster", b"cluster", "feature_level", b"feature_level", "files", b"files", "generation_floor", b"generation_floor", "index", b"index", "instance_id", b"instance_id", "node", b"node", "shard_count", b"shard_count", "term", b"term", "version", b"version"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

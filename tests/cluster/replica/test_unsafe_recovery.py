@@ -14,10 +14,11 @@ from durable_streams_cluster.replica.unsafe_recovery import (
     verify_data,
 )
 from durable_streams_cluster.streams import read
-from durable_streams_cluster.streams.commands import Create
+from durable_streams_cluster.streams.commands import Create, Hold
 from durable_streams_cluster.streams.generations import MAX_LOST_GENERATIONS
 from durable_streams_cluster.streams.offsets import Offset
 from durable_streams_cluster.streams.outcomes import Appended, Created
+from durable_streams_cluster.streams.recovery import RestorePoint
 from tests.cluster.replica.harness import Node, append, create
 from tests.cluster.replica.three_replicas import ReplicaCluster
 
@@ -140,11 +141,11 @@ def test_describes_possible_losses() -> None:
 # Forcing a new cluster
 
 
-def recover(node: Node, random_offset: int = 0) -> Node:
+def recover(node: Node, random_offset: int = 0, restore_point: RestorePoint | None = None) -> Node:
     """Return the node of a new single-node cluster that is recovered from the store of ``node``."""
     summary = inspect_log(node.kv, Membership.of("n1", "n2", "n3"))
     verify_data(node.kv)
-    batch = force_new_cluster(node.kv, summary, Member(N1, 77, "host:1"), random_offset)
+    batch = force_new_cluster(node.kv, summary, Member(N1, 77, "host:1"), random_offset, restore_point)
     return Node([*node.batches, batch], name="n1", voters=(), instance_id=77)
 
 
@@ -184,6 +185,21 @@ def test_lost_offset_is_gone_and_never_reused() -> None:
     assert outcome.next_offset == Offset(MAX_LOST_GENERATIONS + 3, 15)
     assert locate(node, "a", lost) is read.OffsetStatus.GONE
     assert locate(node, "a", outcome.next_offset) is read.OffsetStatus.BOUNDARY
+
+
+def test_restore_drops_unapplied_entries_and_holds_and_exceeds_every_floor() -> None:
+    cluster = ReplicaCluster().boot()
+    cluster.commit(create("a"))
+    cluster.commit(Hold("backup"))
+    cluster.partitioned = {"n1"}
+    cluster.nodes["n1"].propose(append("a", b"unapplied"))
+    cluster.settle()
+    other_floor = 5 * MAX_LOST_GENERATIONS
+    node = recover(cluster.nodes["n1"], restore_point=RestorePoint("b-1", other_floor)).boot()
+    assert node.content("a") == b""
+    state = node.replica.store.group_state()
+    assert (state.holds, state.restored_from, state.is_recovering) == ((), "b-1", False)
+    assert state.highest_lost_generation > other_floor + MAX_LOST_GENERATIONS
 
 
 def test_recreated_stream_does_not_reuse_lost_offsets() -> None:

@@ -22,6 +22,7 @@ from durable_streams_client.cli import main as cli
 from durable_streams_client.errors import UnavailableError
 from durable_streams_cluster.admin import restore as restore_module
 from durable_streams_cluster.admin.offline import inspect_data_dir
+from durable_streams_cluster.common.errors import ConfigError
 from durable_streams_proto.slots import SlotMap
 from tests.support.cluster_process import kill, running_cluster, wait_for_exit
 from tests.support.server_process import LOOPBACK, READY_TIMEOUT_S, Server, clean_environment, running, wait_until
@@ -176,14 +177,13 @@ def check_logs(server: Server, target: str, backups: Backups, acknowledged: Ackn
         expected |= {(path, number) for number in (*stored, -1)} - backups.load.consumed
 
     async def consume() -> None:
-        async with asyncio.timeout(READY_TIMEOUT_S), Client(target) as client:
-            async with client.subscription("logs").worker() as worker:
-                async for work in worker:
-                    expected.difference_update((work.path, number) for number in work.json())
-                    if not expected:
-                        return
+        async with Client(target) as client, client.subscription("logs").worker() as worker:
+            async for work in worker:
+                expected.difference_update((work.path, number) for number in work.json())
+                if not expected:
+                    return
 
-    asyncio.run(consume())
+    asyncio.run(asyncio.wait_for(consume(), READY_TIMEOUT_S))
 
 
 def check_forks(server: Server, backups: Backups, acknowledged: Acknowledged) -> None:
@@ -245,6 +245,8 @@ def test_restore_resumes_after_interruption_between_shards(
             restore(backups, tmp_path, 0)
     assert restore(backups, tmp_path, 0) == 0
     assert [inspect_data_dir(path).corruption for path in tmp_path.iterdir()] == [""] * SHARDS
+    with pytest.raises(ConfigError, match="holds several shards"):
+        inspect_data_dir(tmp_path)
 
 
 def test_shards_restored_separately_must_come_from_one_backup(backups: Backups, tmp_path: Path) -> None:
@@ -317,7 +319,11 @@ def test_unsafe_recovery_of_one_shard_keeps_forks_of_the_other(tmp_path: Path, l
             member.kill()
 
         data = survivor.folder / "data"
-        assert cli.main(["admin", "recover", "--unsafe", "--yes", inspect_data_dir(data).cluster, str(data)]) == 0
+        recover = ["admin", "recover", "--unsafe", "--yes", inspect_data_dir(data).cluster, str(data)]
+        (data / "directory").unlink()
+        assert cli.main(recover) == 1
+        shutil.copy(other.folder / "data" / "directory", data)
+        assert cli.main(recover) == 0
         stack.callback(survivor.start().kill)
         assert request(other, "DELETE", source).status_code == 204
         assert request(other, "GET", fork).text == "ab"
