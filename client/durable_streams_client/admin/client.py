@@ -9,7 +9,7 @@ import itertools
 import secrets
 from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence
 from contextlib import AsyncExitStack, asynccontextmanager
-from typing import Any, NamedTuple, TypeVar
+from typing import TYPE_CHECKING, Any, NamedTuple, TypeVar
 
 import grpc
 
@@ -36,6 +36,9 @@ from durable_streams_proto.v1.admin_pb2_grpc import AdminStub
 from durable_streams_proto.v1.peer_pb2 import MemberChangeRequest, MemberChangeResponse
 from durable_streams_proto.v1.streams_pb2 import TopologyRequest, TopologyResponse
 from durable_streams_proto.v1.streams_pb2_grpc import StreamsStub
+
+if TYPE_CHECKING:
+    from durable_streams_proto.v1.admin_pb2_grpc import AdminAsyncStub
 
 CONNECT_TIMEOUT_S = 3.0
 """The timeout for connecting to one node."""
@@ -453,7 +456,7 @@ class _ShardOperations:
 
     def __init__(
         self,
-        stub: AdminStub,
+        stub: "AdminAsyncStub",
         metadata: Callable[[], Any],
         topology: TopologyResponse,
         checkpoint: Callable[[Sequence[str]], Awaitable[Checkpoint]],
