@@ -60,11 +60,11 @@ async def run_rounds(world: DegradedWorld, seconds: float) -> tuple[list[tuple[f
 
     rates, term_changes = [], 0
     for _ in range(ROUNDS):
-        healthy_rate, term_before = await measure_rate(), max(cluster.leaders_by_term)
+        healthy_rate, term_before = await measure_rate(), cluster.latest_term
         world.degrade(await cluster.follower(lambda nodes: nodes[0]))
         rates.append((await measure_rate(), healthy_rate))
         await cluster.leader()
-        term_changes += max(cluster.leaders_by_term) - term_before
+        term_changes += cluster.latest_term - term_before
         world.restore()
         leader = await cluster.leader()
     return rates, term_changes

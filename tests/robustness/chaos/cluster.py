@@ -17,6 +17,7 @@ START_TIMEOUT_S = 60.0
 class Node(Server):
     """A node process.
 
+    In a sharded cluster, ``name`` has the form ``n1/s0``: the member ``n1`` of shard 0, which runs on machine ``n1``.
     ``command_prefix`` is prepended to its command line, and ``extra_env`` is added to its environment.
     """
 
@@ -27,6 +28,7 @@ class Node(Server):
         self.command_prefix = tuple(command_prefix)
         self.extra_env: dict[str, str] = {}
         self.initial_cluster = ""
+        self.sharding_args: Sequence[str] = ()
         self.join = ""
         """Peer addresses for ``--join``. If empty, the node bootstraps a cluster from ``initial_cluster``."""
         self.paused = False
@@ -35,6 +37,15 @@ class Node(Server):
         self.module: tuple[str, ...] = ("durable_streams_client.cli",)
         """The module to run, followed by any arguments that precede ``serve``."""
         self.data_dir = folder / "data"
+
+    @property
+    def machine(self) -> str:
+        """The member's name within its shard, which also identifies its machine."""
+        return self.name.partition("/s")[0]
+
+    @property
+    def shard(self) -> int:
+        return int(self.name.partition("/s")[2] or 0)
 
     def command(self) -> list[str]:
         args = super().command()
@@ -50,7 +61,7 @@ class Node(Server):
         )
         return [
             *(*self.command_prefix, python, "-m", *self.module, "serve", "--data-dir", str(self.data_dir), *addresses),
-            *("--node", self.name, *cluster_args, *auth_args),
+            *("--node", self.machine, *cluster_args, *self.sharding_args, *auth_args),
         ]
 
     def environment(self) -> dict[str, str]:
@@ -85,25 +96,47 @@ class Cluster:
 
     def __init__(self, nodes: Sequence[Node], now: Callable[[], float]) -> None:
         self.nodes = list(nodes)
-        """The current members. Membership faults modify this list."""
+        """The current members of all shards. Membership faults modify this list."""
         self._now = now
-        members = ",".join(f"{node.name}={node.host}:{node.ports['peer']}" for node in nodes)
+        self.shard_count = 1 + max(node.shard for node in nodes)
+        directory = ",".join(f"{node.host}:{node.ports['peer']}" for node in self.members(0))
         for node in nodes:
-            node.initial_cluster = members if len(nodes) > 1 else ""
-        self.leaders_by_term: dict[int, str] = {}
-        """The leader's name for each term in which a leader was observed."""
+            members = [f"{peer.machine}={peer.host}:{peer.ports['peer']}" for peer in self.members(node.shard)]
+            node.initial_cluster = ",".join(members) if len(members) > 1 else ""
+            if self.shard_count > 1:
+                node.sharding_args = (f"--shards={self.shard_count}", f"--shard={node.shard}", "--directory", directory)
+        self._observed_terms: set[tuple[int, int]] = set()
+        """Each shard and term in which a leader was observed."""
         self.leader_changes: list[tuple[float, int, str]] = []
         """The first observation of each term's leader, as (time, term, leader)."""
+
+    @property
+    def latest_term(self) -> int:
+        """The highest term in which a leader was observed."""
+        return max(term for _, term in self._observed_terms)
 
     def get_node(self, name: str) -> Node:
         return next(node for node in self.nodes if node.name == name)
 
+    def members(self, shard: int) -> list[Node]:
+        """Return the members of one shard."""
+        return [node for node in self.nodes if node.shard == shard]
+
+    def has_quorum_without(self, nodes: Sequence[Node]) -> bool:
+        """Return whether every shard keeps a majority if ``nodes`` fail."""
+        return all(
+            2 * sum(node.shard == shard for node in nodes) < len(self.members(shard))
+            for shard in range(self.shard_count)
+        )
+
     async def start(self) -> None:
-        await asyncio.gather(*(asyncio.to_thread(node.start, START_TIMEOUT_S) for node in self.nodes))
+        await self.restart(*self.nodes)
 
     async def restart(self, *nodes: Node) -> None:
         """Start the stopped nodes concurrently, and wait until each has applied all previously committed entries."""
-        await asyncio.gather(*(asyncio.to_thread(node.start, START_TIMEOUT_S) for node in nodes if not node.running))
+        # Threads are limited, and a node becomes ready only with a majority of its shard, so start shard by shard.
+        stopped = sorted((node for node in nodes if not node.running), key=lambda node: node.shard)
+        await asyncio.gather(*(asyncio.to_thread(node.start, START_TIMEOUT_S) for node in stopped))
 
     def kill_all(self) -> None:
         """Kill all nodes that are still running."""
@@ -113,24 +146,24 @@ class Cluster:
                 node.kill()
 
     async def wait_for_common_leader(self, timeout_s: float = 30.0) -> None:
-        """Wait until all nodes report the same leader and term."""
+        """Wait until all members of each shard report the same leader and term."""
         deadline = asyncio.get_running_loop().time() + timeout_s
         while True:
             states = await asyncio.gather(*(self._poll_state(node) for node in self.nodes))
-            if len({(term, leader) for _, term, leader in states}) == 1 and states[0][2]:
+            views = {(node.shard, term, leader) for node, (_, term, leader) in zip(self.nodes, states, strict=True)}
+            if len(views) == self.shard_count and all(leader for _, _, leader in views):
                 return
             if asyncio.get_running_loop().time() > deadline:
                 raise AssertionError(f"nodes disagree on the leader: {states}")
             await asyncio.sleep(0.05)
 
-    async def leader(self, timeout_s: float = 20.0) -> Node:
-        """Wait until a node reports itself as leader in the highest term that any node reports, and return it."""
+    async def leader(self, timeout_s: float = 20.0, *, shard: int = 0) -> Node:
+        """Wait until a member reports itself as leader in the highest term that any member reports, and return it."""
+        members = self.members(shard)
         deadline = asyncio.get_running_loop().time() + timeout_s
         while True:
-            states = await asyncio.gather(*(self._poll_state(node) for node in self.nodes))
-            leaders = [
-                (term, node) for node, (role, term, _) in zip(self.nodes, states, strict=True) if role == "leader"
-            ]
+            states = await asyncio.gather(*(self._poll_state(node) for node in members))
+            leaders = [(term, node) for node, (role, term, _) in zip(members, states, strict=True) if role == "leader"]
             if leaders and (newest := max(leaders, key=lambda pair: pair[0]))[0] == max(term for _, term, _ in states):
                 return newest[1]
             if asyncio.get_running_loop().time() > deadline:
@@ -166,7 +199,7 @@ class Cluster:
         if match is None:
             return "unknown", 0, ""
         role, term, leader = match[1].decode(), int(match[2]), (match[3] or b"").decode()
-        if leader and term not in self.leaders_by_term:
-            self.leaders_by_term[term] = leader
+        if leader and (node.shard, term) not in self._observed_terms:
+            self._observed_terms.add((node.shard, term))
             self.leader_changes.append((self._now(), term, leader))
         return role, term, leader

@@ -108,6 +108,9 @@ class FaultContext:
     async def wait_recovered(self, injection: Injection, *, end_fault: bool = True) -> None:
         """Wait until all nodes follow one leader and appends succeed, so that the next fault can be injected."""
         await self.cluster.wait_for_common_leader()
+        if self.cluster.shard_count > 1:
+            assert self.workload is not None
+            await self.workload.wait_routable()
         for _ in range(self.rate_attempts):
             self.monitor.reset_rate()
             await self.monitor.wait_for_acks(self.recovery_appends)

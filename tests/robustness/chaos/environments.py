@@ -34,8 +34,8 @@ The log is so short that a node needs a snapshot after a few seconds of downtime
 class Environment:
     """The default environment: nodes on the loopback interface, with the host's disk and clock."""
 
-    def __init__(self, folder: Path, count: int) -> None:
-        self.nodes: Sequence[Node] = [Node(folder / name, name) for name in _node_names(count)]
+    def __init__(self, folder: Path, count: int, shards: int = 1) -> None:
+        self.nodes: Sequence[Node] = [Node(folder / name, name) for name in _node_names(count, shards)]
         self.spares: Sequence[Node] = ()
         """Nodes that are not initial members but can join later."""
 
@@ -86,12 +86,12 @@ class ScalingEnvironment(SnapshotEnvironment):
 
 
 class NetworkEnvironment(Environment):
-    """Nodes in separate network namespaces."""
+    """Nodes in separate network namespaces. Each process has its own, so that links between shards can be cut."""
 
-    def __init__(self, folder: Path, count: int) -> None:
-        super().__init__(folder, count)
-        self.net = network.Network(count)
-        names = enumerate(_node_names(count))
+    def __init__(self, folder: Path, count: int, shards: int = 1) -> None:
+        super().__init__(folder, count, shards)
+        self.net = network.Network(count * shards)
+        names = enumerate(_node_names(count, shards))
         self.nodes = [
             Node(folder / name, name, self.net.hosts[index], self.net.command_prefix(index)) for index, name in names
         ]
@@ -224,5 +224,6 @@ class ClockEnvironment(Environment):
         connection.close()
 
 
-def _node_names(count: int) -> list[str]:
-    return [f"n{i + 1}" for i in range(count)]
+def _node_names(count: int, shards: int = 1) -> list[str]:
+    suffixes = [f"/s{shard}" for shard in range(shards)] if shards > 1 else [""]
+    return [f"n{i + 1}{suffix}" for i in range(count) for suffix in suffixes]

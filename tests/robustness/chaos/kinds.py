@@ -7,7 +7,7 @@ import dataclasses
 from collections.abc import Awaitable, Callable, Mapping
 from typing import Final
 
-from tests.robustness.chaos import churn, corruption, host_faults, partitions, processes, transfers
+from tests.robustness.chaos import churn, corruption, host_faults, partitions, processes, shard_faults, transfers
 from tests.robustness.chaos.context import FaultContext
 from tests.robustness.chaos.environments import (
     ClockEnvironment,
@@ -89,6 +89,34 @@ KINDS: Final[Mapping[str, FaultKind]] = {
         {churn.replace_in_place: 1, churn.replace_with_new_member: 1}, 5.0, SnapshotEnvironment, bulk_bytes=2 << 20
     ),
 }
+SHARDED_KINDS: Final[Mapping[str, FaultKind]] = {
+    "kill": FaultKind(
+        {
+            shard_faults.kill_leader: 2,
+            processes.kill_random: 1,
+            shard_faults.kill_machine: 1,
+            shard_faults.kill_shard: 1,
+        },
+        20.0,
+    ),
+    "pause": FaultKind(
+        {shard_faults.pause_leader: 2, shard_faults.pause_random: 1, shard_faults.pause_machine: 2}, 5.0
+    ),
+    "term": FaultKind({shard_faults.terminate_leader: 3, shard_faults.terminate_random: 1}, 0.5, transparent=True),
+    "partition": FaultKind(
+        {
+            shard_faults.isolate_leader: 2,
+            shard_faults.isolate_random: 1,
+            shard_faults.isolate_machine: 2,
+            shard_faults.isolate_shard_zero: 2,
+            shard_faults.cut_shards_one_way: 2,
+            shard_faults.cut_links_to_leader: 1,
+        },
+        5.0,
+        NetworkEnvironment,
+    ),
+}
+"""The kinds for a cluster with several shards."""
 ALL_KINDS: Final = (
     *("kill", "pause", "term", "partition", "cut-pair", "loss", "narrow", "slow-sync", "failing-sync", "power"),
     *("clock", "wipe", "flip", "snapshot-kill", "grow", "rolling", "upgrade"),

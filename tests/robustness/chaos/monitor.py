@@ -7,7 +7,8 @@ import datetime
 import time
 from collections.abc import Iterable
 
-from tests.support.history.records import Recorder
+from durable_streams_proto.slots import SlotMap
+from tests.support.history.records import Op, Recorder
 
 
 @dataclasses.dataclass(slots=True)
@@ -29,7 +30,10 @@ class Injection:
     rate_during: float = 0.0
     """Acknowledged appends per second from the fault until recovery, including the outage."""
     first_ack_ms: float | None = None
-    """Time from ``measured_from`` until the first acknowledgement of an append that was sent after it."""
+    """Time from ``measured_from`` until the first acknowledgement of an append that was sent after it.
+
+    With several shards, this and ``max_gap_ms`` are the values of the worst shard.
+    """
     max_gap_ms: float = 0.0
     """Longest interval without an acknowledgement after the fault."""
     max_latency_ms: float = 0.0
@@ -50,7 +54,8 @@ class Monitor:
     ``failures`` counts unacknowledged attempts by failure reason.
     """
 
-    def __init__(self) -> None:
+    def __init__(self, shards: int = 1) -> None:
+        self.slots = SlotMap.even(shards)
         self.recorder = Recorder()
         self.acked = 0
         self.in_flight = 0
@@ -59,7 +64,9 @@ class Monitor:
         """Live reads that were disconnected, as (time, node, reason)."""
         self.injections: list[Injection] = []
         self._started_at = time.monotonic()
-        self._last_ack_at = self._window_start = 0.0
+        self._window_start = 0.0
+        self._last_ack_at = [0.0] * shards
+        self._writable_shards: set[int] = set()
         self._acked_before = self._acked_at_fault = 0
         self._max_gap_s = self._max_latency_s = 0.0
         self._current_fault: Injection | None = None
@@ -70,18 +77,20 @@ class Monitor:
         """Return the seconds since the start of the run. All timestamps in the history use this clock."""
         return self.recorder.now(time.monotonic() - self._started_at)
 
-    def record_ack(self, sent_at: float) -> None:
-        """Record the acknowledgement of an append that was first sent at time ``sent_at``."""
-        now = self.now()
+    def record_ack(self, op: Op) -> None:
+        """Record the acknowledgement of an append."""
+        now, shard = self.now(), self.slots.shard_of(op.path)
         self.acked += 1
-        self._max_gap_s = max(self._max_gap_s, now - self._last_ack_at)
-        self._max_latency_s = max(self._max_latency_s, now - sent_at)
-        self._last_ack_at = now
+        self._max_gap_s = max(self._max_gap_s, now - self._last_ack_at[shard])
+        self._max_latency_s = max(self._max_latency_s, now - op.sent)
+        self._last_ack_at[shard] = now
         fault = self._current_fault
-        if fault is not None and fault.first_ack_ms is None and sent_at >= fault.measured_from:
-            fault.first_ack_ms = (now - fault.measured_from) * 1000
-            if self._writable is not None and not self._writable.done():
-                self._writable.set_result(None)
+        if fault is not None and fault.first_ack_ms is None and op.sent >= fault.measured_from:
+            self._writable_shards.add(shard)
+            if len(self._writable_shards) == self.slots.shard_count:
+                fault.first_ack_ms = (now - fault.measured_from) * 1000
+                if self._writable is not None and not self._writable.done():
+                    self._writable.set_result(None)
         while self._waiters and self._waiters[0][0] <= self.acked:
             _, future = self._waiters.pop(0)
             if not future.done():
@@ -98,19 +107,20 @@ class Monitor:
         self._current_fault = Injection(kind, tuple(targets), now, wall_time, self.in_flight, self.rate, now)
         self.injections.append(self._current_fault)
         self._acked_at_fault = self.acked
-        self._max_gap_s = self._max_latency_s = 0.0
-        self._last_ack_at = now
+        self.reset_outage()
         self._writable = asyncio.get_running_loop().create_future()
         return self._current_fault
 
     def reset_outage(self) -> None:
         """Measure the outage of the current fault from now on."""
         assert self._current_fault is not None
-        self._current_fault.measured_from = self._last_ack_at = self.now()
+        self._current_fault.measured_from = now = self.now()
+        self._last_ack_at = [now] * self.slots.shard_count
+        self._writable_shards.clear()
         self._max_gap_s = self._max_latency_s = 0.0
 
     async def wait_writable(self, timeout_s: float) -> bool:
-        """Wait until an append that was sent after the fault is acknowledged. Return False on timeout."""
+        """Wait until each shard acknowledges an append that was sent after the fault. Return False on timeout."""
         assert self._writable is not None
         try:
             await asyncio.wait_for(asyncio.shield(self._writable), timeout_s)
@@ -133,7 +143,7 @@ class Monitor:
         now = self.now()
         if self._current_fault is not None:
             # Include an outage that is still in progress.
-            self._current_fault.max_gap_ms = max(self._max_gap_s, now - self._last_ack_at) * 1000
+            self._current_fault.max_gap_ms = max(self._max_gap_s, now - min(self._last_ack_at)) * 1000
             self._current_fault.max_latency_ms = self._max_latency_s * 1000
             self._current_fault.rate_during = (self.acked - self._acked_at_fault) / (now - self._current_fault.at)
             self._current_fault = None

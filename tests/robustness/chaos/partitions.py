@@ -18,7 +18,7 @@ NARROW_LINKS = ((2, 1_000_000), (10, 5_000_000), (30, 15_000_000))
 """Bandwidths in Mbit/s, each with the size of an append that takes 4 s per hop. The first uses the Raft lane."""
 
 
-async def _partition(
+async def partition(
     ctx: FaultContext,
     kind: str,
     targets: list[Node],
@@ -53,7 +53,7 @@ async def isolate_leader_long(ctx: FaultContext) -> None:
 async def _isolate_leader(ctx: FaultContext, kind: str, duration_s: tuple[float, float]) -> None:
     leader = await ctx.cluster.leader()
     index = ctx.cluster.nodes.index(leader)
-    injection = await _partition(ctx, kind, [leader], lambda: ctx.net.isolate(index), duration_s=duration_s)
+    injection = await partition(ctx, kind, [leader], lambda: ctx.net.isolate(index), duration_s=duration_s)
     await ctx.wait_recovered(injection)
 
 
@@ -61,7 +61,7 @@ async def isolate_follower(ctx: FaultContext) -> None:
     """Isolate a follower. The leader must not change, either during the partition or when the follower rejoins."""
     node = await ctx.cluster.follower(ctx.rng.choice)
     index = ctx.cluster.nodes.index(node)
-    injection = await _partition(ctx, "isolate a follower", [node], lambda: ctx.net.isolate(index))
+    injection = await partition(ctx, "isolate a follower", [node], lambda: ctx.net.isolate(index))
     await ctx.wait_recovered(injection)
     if injection.leader_changes:
         ctx.violations.append(
@@ -74,7 +74,7 @@ async def drop_inbound(ctx: FaultContext) -> None:
     node = ctx.rng.choice(ctx.cluster.nodes)
     index = ctx.cluster.nodes.index(node)
     others = [sender for sender in range(len(ctx.cluster.nodes)) if sender != index]
-    injection = await _partition(ctx, "drop inbound packets", [node], lambda: ctx.net.drop(index, others))
+    injection = await partition(ctx, "drop inbound packets", [node], lambda: ctx.net.drop(index, others))
     await ctx.wait_recovered(injection)
 
 
@@ -88,7 +88,7 @@ async def drop_outbound(ctx: FaultContext) -> None:
             if other != index:
                 ctx.net.drop(other, [index])
 
-    injection = await _partition(ctx, "drop outbound packets", [node], apply_fault)
+    injection = await partition(ctx, "drop outbound packets", [node], apply_fault)
     await ctx.wait_recovered(injection)
 
 
@@ -149,5 +149,5 @@ async def lose_packets(ctx: FaultContext) -> None:
             ctx.net.drop(receiver, [sender for sender in range(len(ctx.cluster.nodes)) if sender != receiver], percent)
 
     nodes = ctx.cluster.nodes
-    injection = await _partition(ctx, "packet loss", nodes, apply_fault, note=f"{percent} %")
+    injection = await partition(ctx, "packet loss", nodes, apply_fault, note=f"{percent} %")
     await ctx.wait_recovered(injection)

@@ -23,16 +23,19 @@ async def kill_all(ctx: FaultContext) -> None:
     await kill(ctx, "kill all", list(ctx.cluster.nodes))
 
 
-async def kill(ctx: FaultContext, kind: str, nodes: list[Node]) -> None:
-    """Kill the nodes, and restart them once the others accept appends, or immediately if no quorum remains."""
+async def kill(ctx: FaultContext, kind: str, nodes: list[Node], *, outage_s: float = 0.0) -> None:
+    """Kill the nodes, and restart them once the others accept appends, or after ``outage_s`` if no quorum remains."""
     injection = ctx.monitor.begin_fault(kind, [node.name for node in nodes])
     for node in nodes:
         node.signal(signal.SIGKILL)
     for node in nodes:
         await ctx.expect_exit(node, -signal.SIGKILL)
-    if 2 * len(nodes) < len(ctx.cluster.nodes):
+    if ctx.cluster.has_quorum_without(nodes):
         await ctx.wait_writable(injection)
         await ctx.monitor.wait_for_acks(ctx.rng.randrange(*APPENDS_DURING_FAULT))
+    elif outage_s:
+        await ctx.sleep(outage_s)
+        ctx.monitor.reset_outage()
     await ctx.cluster.restart(*nodes)
     await ctx.wait_writable(injection)
     await ctx.wait_recovered(injection)
@@ -40,17 +43,18 @@ async def kill(ctx: FaultContext, kind: str, nodes: list[Node]) -> None:
 
 async def pause_leader(ctx: FaultContext) -> None:
     """Pause the leader, either briefly or until well after a new leader has been elected."""
-    await pause(ctx, "pause the leader", await ctx.cluster.leader())
+    await pause(ctx, "pause the leader", [await ctx.cluster.leader()])
 
 
 async def pause_follower(ctx: FaultContext) -> None:
-    await pause(ctx, "pause a follower", await ctx.cluster.follower(ctx.rng.choice))
+    await pause(ctx, "pause a follower", [await ctx.cluster.follower(ctx.rng.choice)])
 
 
-async def pause(ctx: FaultContext, kind: str, node: Node) -> None:
+async def pause(ctx: FaultContext, kind: str, nodes: list[Node]) -> None:
     is_long = ctx.rng.random() < 0.6
-    injection = ctx.monitor.begin_fault(kind, [node.name])
-    node.pause()
+    injection = ctx.monitor.begin_fault(kind, [node.name for node in nodes])
+    for node in nodes:
+        node.pause()
     try:
         if is_long:
             await ctx.wait_writable(injection)
@@ -58,7 +62,8 @@ async def pause(ctx: FaultContext, kind: str, node: Node) -> None:
         else:
             await ctx.sleep(ctx.rng.uniform(0.2, 2.5))
     finally:
-        node.resume()
+        for node in nodes:
+            node.resume()
     injection.note = "long" if is_long else "short"
     await ctx.wait_writable(injection)
     await ctx.wait_recovered(injection)

@@ -138,7 +138,10 @@ class PollingReader:
                 await self.poll(self._random.choice(list(self._tails)), head_only=self._random.random() < 0.5)
                 await asyncio.sleep(POLL_INTERVAL_S)
         finally:
-            self._connection.close()
+            self.close()
+
+    def close(self) -> None:
+        self._connection.close()
 
     async def read_all(self, path: str) -> None:
         """Read the whole stream from this node."""

@@ -25,8 +25,8 @@ VIOLATION_COLUMNS = {
 }
 """Fragments of the checker's messages and their table columns. Any other violation is counted as lost."""
 COLUMNS = (
-    "kind", "nodes", "faults", "operations", "acknowledged", "unknown", "rejected", "lost", "duplicated", "reordered",
-    "other", "rate", "in flight", "pause, ms: median", "maximum",
+    "kind", "nodes", "faults", "operations", "reads", "forks", "acknowledged", "unknown", "rejected", "lost",
+    "duplicated", "reordered", "other", "rate", "in flight", "pause, ms: median", "maximum",
 )  # fmt: skip
 
 
@@ -55,6 +55,8 @@ class RunResult:
         outages = [fault.outage_ms for fault in self.injections]
         return [
             *(self.kind, str(self.nodes), str(len(self.injections)), str(len(self.ops))),
+            str(sum(op.kind in {"read", "live"} and op.outcome == "acked" for op in self.ops)),
+            str(len({op.path for op in self.ops if op.source and op.outcome == "acked"})),
             *(str(outcomes[key]) for key in ("acked", "unknown", "rejected")),
             *(str(counts[key]) for key in ("lost", "duplicated", "reordered")),
             str(len(self.other_violations) + len(self.timing_violations)),
@@ -78,6 +80,7 @@ async def run(
     folder: Path,
     seed: str,
     *,
+    shards: int = 1,
     seconds: float = 0.0,
     times: int = 0,
     quick: bool = False,
@@ -85,11 +88,12 @@ async def run(
 ) -> RunResult:
     """Inject faults of one kind for ``seconds`` seconds, or ``times`` times, and write the history to ``folder``.
 
-    With ``quick``, the run waits for fewer appends between faults and does not wait for a minimum rate.
+    Each of the ``shards`` shards has ``nodes`` members. With ``quick``, the run waits for fewer appends between faults
+    and does not wait for a minimum rate.
     """
     rng = random.Random(f"{seed}/{name}/{nodes}")
-    monitor = Monitor()
-    env = kind.environment(folder, nodes)
+    monitor = Monitor(shards)
+    env = kind.environment(folder, nodes, shards) if shards > 1 else kind.environment(folder, nodes)
     cluster = Cluster(env.nodes, monitor.now)
     ctx = FaultContext(cluster, monitor, rng, env)
     if quick:
@@ -141,7 +145,7 @@ async def run(
     ]
     return RunResult(
         name,
-        nodes,
+        nodes * shards,
         monitor.recorder.ops,
         monitor.injections,
         history_violations,

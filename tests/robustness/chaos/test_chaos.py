@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.robustness.chaos.kinds import ALL_KINDS, KINDS
+from tests.robustness.chaos.kinds import ALL_KINDS, KINDS, SHARDED_KINDS, FaultKind
 from tests.robustness.chaos.run import COLUMNS, RunResult, run
 from tests.support.history.checker import check
 from tests.support.history.records import Op, line
@@ -27,19 +27,35 @@ NIGHTLY_MARK = pytest.mark.nightly(part="chaos")
     "name", [pytest.param(name, marks=SMOKE_MARKS if name in SMOKE else NIGHTLY_MARK) for name in ALL_KINDS]
 )
 def test_cluster_keeps_guarantees_under_faults(name: str, tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
-    kind = KINDS[name]
+    times = 6 if name == "upgrade" else 2 if name in INJECTED_TWICE else 1
+    run_and_check(name, KINDS[name], tmp_path, capsys, times=times)
+
+
+@NIGHTLY_MARK
+@pytest.mark.parametrize("name", ["kill", "pause", "partition"])
+def test_sharded_cluster_keeps_guarantees_under_faults(
+    name: str, tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    result = run_and_check(name, SHARDED_KINDS[name], tmp_path, capsys, times=2, shards=2)
+    assert any(op.source and op.outcome == "acked" for op in result.ops)
+
+
+def run_and_check(
+    name: str, kind: FaultKind, folder: Path, capsys: pytest.CaptureFixture[str], *, times: int, shards: int = 1
+) -> RunResult:
+    """Inject ``times`` faults, and fail on any violation other than a missed time limit."""
     assert not kind.environment.unavailable_reason(), (
         f"cannot inject {name!r} faults on this machine: {kind.environment.unavailable_reason()}"
     )
     log_lines: list[str] = []
-    times = 6 if name == "upgrade" else 2 if name in INJECTED_TWICE else 1
-    result = asyncio.run(run(name, kind, 3, tmp_path, SEED, times=times, quick=True, log=log_lines.append))
+    result = asyncio.run(run(name, kind, 3, folder, SEED, shards=shards, times=times, quick=True, log=log_lines.append))
     with capsys.disabled():
         print("", f"CHAOS_SEED={SEED} {name}", *log_lines, result, *result.timing_violations, sep="\n", flush=True)
     violations = [*result.history_violations, *result.other_violations]
     assert not violations, "\n".join([f"CHAOS_SEED={SEED}", *violations[:50]])
     assert len(result.injections) == times
     assert sum(op.outcome == "acked" for op in result.ops if op.writes) > 300
+    return result
 
 
 def make_history(*content: str, appended: tuple[str, ...] = ("a", "b", "c")) -> list[Op]:

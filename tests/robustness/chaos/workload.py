@@ -1,17 +1,35 @@
-"""The workload of a chaos run: producers, plain writers, live readers and polling readers on every node."""
+"""The workload of a chaos run: producers, plain writers, live readers and polling readers on every node.
+
+With several shards, it also has SDK clients and clients that fork streams across shards.
+"""
 
 import asyncio
 from collections.abc import Mapping, Sequence
 
 from tests.robustness.chaos.client import Connection, IncompleteResponseError, NotSentError
 from tests.robustness.chaos.cluster import Node
+from tests.robustness.chaos.forks import Forker
 from tests.robustness.chaos.monitor import Monitor
 from tests.robustness.chaos.readers import LiveReader, LongPollReader, PollingReader, SseReader
-from tests.robustness.chaos.writers import CONTENT_TYPE, PREFIX, RETRY_INTERVAL_S, Balancer, PlainWriter, Producer
+from tests.robustness.chaos.sdk_clients import SdkPlainWriter, SdkProducer, SdkReader
+from tests.robustness.chaos.writers import (
+    CONTENT_TYPE,
+    PREFIX,
+    RETRY_INTERVAL_S,
+    Balancer,
+    PlainWriter,
+    Producer,
+    Writer,
+    path_on,
+)
 from tests.support.history.records import Op, line
 
 PLAIN_WRITERS = 4
+FORKERS = 3
 STREAMS = 2
+"""Minimum number of streams. Every shard has at least one."""
+LOCAL_PRODUCER_INTERVAL = 5
+"""One of this many producers writes to a stream of its preferred node's own shard. The others are routed."""
 BULK_PATH, BULK_LINE_BYTES = "chaos/bulk", 100_000
 FINISH_TIMEOUT_S = 60.0
 """Time in seconds that clients get to finish after the last fault has been healed."""
@@ -24,29 +42,49 @@ class Workload:
         """Create the clients. ``nodes`` includes spare nodes that are not members."""
         self.monitor = monitor
         self.violations: list[str] = []
-        self.paths = [f"chaos/{number}" for number in range(STREAMS)]
+        shards = monitor.slots.shard_count
+        self.paths = [path_on(monitor.slots, i % shards, f"chaos/{i}") for i in range(max(STREAMS, shards))]
         self.all_paths = [*self.paths]
         self._bulk_appends = 0
         self._stopped = asyncio.Event()
         self._nodes = nodes
         count = len(nodes)
         self._balancer = Balancer(nodes)
-        self._writers = [
-            Producer(f"p{i}", i % count, self.paths, seed, self._balancer, monitor) for i in range(producers)
+        self._writers: list[Writer | SdkPlainWriter | SdkProducer] = [
+            Producer(f"p{i}", i % count, self._producer_paths(i), seed, self._balancer, monitor)
+            for i in range(producers)
         ]
         self._writers += [
             PlainWriter(f"w{i}", i % count, self.paths, seed, self._balancer, monitor) for i in range(PLAIN_WRITERS)
         ]
-        self._live_readers: list[LiveReader] = []
+        self._live_readers: list[LiveReader | SdkReader] = []
         for home in range(count):
             for number, path in enumerate(self.paths):
-                reader_class = SseReader if (home + number) % 2 else LongPollReader
+                reader_class = SseReader if (home // shards + number) % 2 else LongPollReader
                 self._live_readers.append(reader_class(f"live{home}{number}", home, path, self._balancer, monitor))
         self._pollers = [
             PollingReader(f"poll{home}", home, self.paths, seed, self._balancer, monitor) for home in range(count)
         ]
+        self._forkers: list[Forker] = []
+        if shards > 1:
+            self._forkers = [
+                Forker(f"fork{i}", i % count, self.paths, seed, self._balancer, monitor) for i in range(FORKERS)
+            ]
+            for number, path in enumerate(self.paths):
+                self._writers += [
+                    SdkProducer(f"sdkp{number}", path, nodes, monitor),
+                    SdkPlainWriter(f"sdkw{number}", path, nodes, monitor),
+                ]
+                self._live_readers.append(SdkReader(f"sdklive{number}", path, nodes, monitor))
+            self._writers += self._forkers
         self._tasks: list[asyncio.Task[None]] = []
         self._live_tasks: list[asyncio.Task[None]] = []
+
+    def _producer_paths(self, number: int) -> list[str]:
+        """Return the streams from which a producer picks one."""
+        home_shard, is_local = self._nodes[number % len(self._nodes)].shard, number % LOCAL_PRODUCER_INTERVAL == 0
+        paths = [path for path in self.paths if (self.monitor.slots.shard_of(path) == home_shard) == is_local]
+        return paths or self.paths
 
     async def start(self, headers: Mapping[str, str], bulk_bytes: int = 0) -> None:
         """Create the streams and start the clients.
@@ -83,6 +121,21 @@ class Workload:
         op.duplicate = op.attempts > 1
         return op.attempts
 
+    async def wait_routable(self) -> None:
+        """Wait until every node serves every stream. The other clients hide a stuck link by avoiding its node."""
+        for home, node in enumerate(self._nodes):
+            poller = PollingReader(f"probe{home}", home, self.paths, "", self._balancer, self.monitor)
+            try:
+                async with asyncio.timeout(FINISH_TIMEOUT_S):
+                    for path in self.paths:
+                        while await poller.poll(path, head_only=True):
+                            pass
+            except TimeoutError:
+                raise AssertionError(f"{node.name} did not serve all shards within {FINISH_TIMEOUT_S:g} s") from None
+            finally:
+                poller.close()
+            self.violations += poller.violations
+
     async def finish(self) -> None:
         """Stop the clients, close the streams, and read them on every node. All faults must have been healed."""
         self._stopped.set()
@@ -94,8 +147,8 @@ class Workload:
         for node in self._nodes:
             if node.running:
                 await self.read_all(node)
-        for client in (*self._writers, *self._live_readers, *self._pollers):
-            self.violations += client.violations
+        await asyncio.gather(*(forker.check_pins_released() for forker in self._forkers))
+        self.violations += self.client_violations()
 
     async def read_all(self, node: Node) -> None:
         """Read every stream on one node, from the start to the current tail."""
@@ -122,11 +175,8 @@ class Workload:
 
     def client_violations(self) -> list[str]:
         """Return the violations that the clients have found so far."""
-        return [
-            violation
-            for client in (*self._writers, *self._live_readers, *self._pollers)
-            for violation in client.violations
-        ]
+        groups = (self._writers, self._live_readers, self._pollers)
+        return [violation for group in groups for client in group for violation in client.violations]
 
     async def _join(self, tasks: list[asyncio.Task[None]], timeout_message: str) -> None:
         done, pending = await asyncio.wait(tasks, timeout=FINISH_TIMEOUT_S)

@@ -1,9 +1,11 @@
 """Writing clients: idempotent producers, which retry until acknowledged, and plain writers, which never retry."""
 
 import asyncio
+import itertools
 import random
 from collections.abc import Mapping, Sequence
 
+from durable_streams_proto.slots import SlotMap
 from tests.robustness.chaos.client import Connection, IncompleteResponseError, NotSentError, Response
 from tests.robustness.chaos.cluster import Node
 from tests.robustness.chaos.monitor import Monitor
@@ -74,11 +76,11 @@ class Writer:
     async def run(self, stopped: asyncio.Event) -> None:
         try:
             while not stopped.is_set() and not self.violations:
-                await self._append()
+                await self._step()
         finally:
             self.connections.close()
 
-    async def _append(self) -> None:
+    async def _step(self) -> None:
         raise NotImplementedError
 
     def _new_op(self, path: str, producer: tuple[str, int, int] | None = None) -> Op:
@@ -114,13 +116,13 @@ class Writer:
     def _record_ack(self, op: Op, response: Response, *, duplicate: bool = False) -> None:
         op.outcome, op.next, op.duplicate = "acked", response.offset, duplicate
         op.completed_at = self.monitor.now()
-        self.monitor.record_ack(op.sent)
+        self.monitor.record_ack(op)
 
 
 class Producer(Writer):
     """An idempotent producer for one stream. It retries each append, on any node, until it is acknowledged."""
 
-    async def _append(self) -> None:
+    async def _step(self) -> None:
         path = self.paths[client_number(self.name) % len(self.paths)]
         op = self._new_op(path, (self.name, 0, self._count))
         headers = {"producer-id": self.name, "producer-epoch": "0", "producer-seq": str(self._count - 1)}
@@ -150,7 +152,7 @@ class Producer(Writer):
 class PlainWriter(Writer):
     """A writer that appends to all streams without a producer ID, and never retries."""
 
-    async def _append(self) -> None:
+    async def _step(self) -> None:
         op = self._new_op(self._random.choice(self.paths))
         node = self.balancer.choose(self.home)
         try:
@@ -172,6 +174,12 @@ class PlainWriter(Writer):
 
     def _record_rejection(self, op: Op) -> None:
         op.outcome, op.reason, op.completed_at = "rejected", "unavailable", self.monitor.now()
+
+
+def path_on(slots: SlotMap, shard: int, prefix: str) -> str:
+    """Return a path that starts with ``prefix`` and belongs to ``shard``."""
+    paths = itertools.chain([prefix], (f"{prefix}.{number}" for number in itertools.count()))
+    return next(path for path in paths if slots.shard_of(path) == shard)
 
 
 def client_number(name: str) -> int:
