@@ -8,6 +8,8 @@ so an outage of that shard blocks the path only for seconds.
 import asyncio
 import logging
 
+from msgspec.structs import replace
+
 from durable_streams_cluster.api.shards import ShardCalls
 from durable_streams_cluster.common.errors import ClusterError, OutcomeUnknown, Unavailable
 from durable_streams_cluster.driver.admission import refusal_to_error
@@ -88,7 +90,24 @@ class IntentCoordinator:
             self._own_intents.discard(pin.fork_ref.id)
         if isinstance(result, ClusterError):
             raise result
+        if isinstance(result, Created) and result.existed:
+            return self._as_created_by(command, pin, result)
         return result
+
+    def _as_created_by(self, command: Create, pin: Pin, current: Created) -> Created:
+        """Return the outcome of a request whose intent the leader completed first.
+
+        The request has still created the fork. Later writes may have changed the fork since, so ``current`` may not
+        describe its initial state.
+
+        Raises:
+            OutcomeUnknown: The fork is already deleted.
+        """
+        meta = self._group.view.meta(pin.fork_ref)
+        if meta is None or meta.parent is None:
+            raise OutcomeUnknown(f"the fork {command.path!r} was deleted during its creation: repeat the request")
+        next_offset = meta.offset_at(meta.parent.fork_position + len(command.body))
+        return replace(current, existed=False, next_offset=next_offset, closed=command.closed)
 
     async def finish_leftovers(self) -> None:
         """Finish the intents that their proposers have not. The leader calls this periodically."""

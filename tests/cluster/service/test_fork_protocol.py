@@ -11,7 +11,16 @@ from durable_streams_cluster.api.interface import StreamInfo
 from durable_streams_cluster.common.errors import ClusterError, OverQuota, Unavailable, WrongShard
 from durable_streams_cluster.service.backup_holds import HOLD, MAX_HOLD_MS, RELEASE
 from durable_streams_cluster.service.fork_protocol import AUDIT, PIN, AuditRequest, ForkStep
-from durable_streams_cluster.streams.commands import Create, Delete, Fork, Hold, LeaseTerms, Quota, Release
+from durable_streams_cluster.streams.commands import (
+    CompleteFork,
+    Create,
+    Delete,
+    Fork,
+    Hold,
+    LeaseTerms,
+    Quota,
+    Release,
+)
 from durable_streams_cluster.streams.offsets import START, Offset
 from durable_streams_cluster.streams.outcomes import (
     Appended,
@@ -145,6 +154,28 @@ def test_leader_finishes_intent_of_failed_proposer_while_writes_wait() -> None:
         family.assert_idle()
 
     run(test)
+
+
+@pytest.mark.parametrize("body", [b"", b"g"])
+def test_request_reports_creation_if_leader_completes_its_intent_first(body: bytes) -> None:
+    async def test(family: Family) -> None:
+        source_view, group = family.deployment.shards[0].group.view, family.deployment.shards[1].group
+
+        def complete_and_append(step: ForkStep) -> None:
+            if step is ForkStep.PIN_ANSWERED:
+                (intent,) = group.view.intents(None, 1)
+                pin = source_view.pin(source_view.slot_of(family.source), intent.pin.fork_ref.id)
+                assert pin is not None
+                group.propose(CompleteFork(family.path, pin.fork_ref.id, pin.origin), 0)
+                group.propose(replace(append(family.path), close=True), 0)
+
+        family.streams(1).fork_steps.listener = complete_and_append
+        created = await family.streams(1).create(replace(family.fork, body=body))
+        assert (created.existed, created.closed, created.next_offset.position) == (False, False, 6 + len(body))
+        page = await family.streams(1).read(family.path, created.next_offset)
+        assert (page.next.position, page.closed) == (7 + len(body), True)
+
+    run(test, background=False)
 
 
 def test_stuck_intent_is_explained() -> None:
