@@ -224,10 +224,13 @@ def _check_freshness(path: PathHistory) -> Iterator[str]:
 
 def _check_no_resurrection(path: PathHistory) -> Iterator[str]:
     """Check that a deleted stream never reappears. A recreated stream must have a new generation."""
+    # A delayed request can create a deleted fork again, which then has the same inherited generations.
+    delayed_forks = [op for op in path.creates if op.source and _latest_effect_time(op) == float("inf")]
+    inherited = max((offset(op.at)[0] for op in delayed_forks), default=0)
     spans: dict[int, tuple[Op, Op]] = {}
     for op in path.acked:
         generation = offset(op.next)[0] if op.next and op.kind != "delete" else 0
-        if generation:
+        if generation > inherited:
             first, last = spans.get(generation, (op, op))
             spans[generation] = (
                 first if _response_time(first) <= _response_time(op) else op,

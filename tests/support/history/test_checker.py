@@ -353,3 +353,20 @@ def test_acknowledged_offset_is_compared_within_its_generation() -> None:
     assert check(history(attempts=2, generation=2)) == []
     assert check(history(attempts=1, generation=2))
     assert check(history(attempts=2, generation=1))
+
+
+@pytest.mark.parametrize("has_own_data", [False, True])
+@pytest.mark.parametrize("has_delayed_request", [False, True])
+def test_only_delayed_request_may_recreate_deleted_fork(*, has_delayed_request: bool, has_own_data: bool) -> None:
+    fork_point = f"{1:016d}_{10:016d}"
+    tail = f"{2:016d}_{20:016d}" if has_own_data else fork_point
+    ops = [
+        Op(kind="create", path="f", sent=2, completed_at=3, outcome="acked", source="s", at=fork_point),
+        Op(kind="read", path="f", sent=4, completed_at=5, outcome="acked", next=tail),
+        Op(kind="delete", path="f", sent=6, completed_at=7, outcome="acked"),
+        Op(kind="read", path="f", sent=8, completed_at=9, outcome="acked", next=tail),
+    ]
+    if has_delayed_request:
+        ops.append(Op(kind="create", path="f", sent=1, source="s", at=fork_point))
+    is_resurrected = any("saw the same stream" in violation for violation in check(ops))
+    assert is_resurrected == (has_own_data or not has_delayed_request)
