@@ -5,6 +5,7 @@ import contextlib
 import hashlib
 import itertools
 import json
+import socket
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -12,9 +13,9 @@ import httpx
 import pytest
 
 from durable_streams_client import Client
-from tests.support.cluster_process import LocalCluster, kill, running_interactively, wait_for_exit
+from tests.support.cluster_process import LocalCluster, kill, running_interactively
 from tests.support.gateway_process import GatewayServer
-from tests.support.server_process import Process, running
+from tests.support.server_process import LOOPBACK, Process, running, wait_until
 
 pytestmark = pytest.mark.nightly(part="sharding")
 
@@ -110,8 +111,37 @@ async def assert_unavailable(http: httpx.AsyncClient, urls: list[str], existing:
     assert not unexpected
 
 
-@pytest.mark.parametrize("down", [0, 2], ids=["directory-shard", "other-shard"])
-def test_only_streams_of_shard_without_quorum_are_unavailable(tmp_path: Path, down: int) -> None:
+def break_quorum(cluster: LocalCluster, supervisor: Process, shard: int, *, restart: bool) -> list[str]:
+    """Kill a shard's leader and one follower, and return their names. ``restart`` also restarts the third member."""
+    leader = cluster.leader(shard)
+    survivor, follower = (name for name in cluster.names if name != leader)
+    victims = [leader, follower]
+    for name in cluster.names if restart else victims:
+        kill(cluster.shard_pids(shard)[name])
+        supervisor.wait_line("press Enter to restart")
+    if restart:
+        with contextlib.ExitStack() as stack:
+            for name in victims:  # Enter restarts all three, so occupy a port of the two that must stay down.
+                port = int(cluster.address(name, "ops", shard).rpartition(":")[2])
+                stack.enter_context(socket.create_server((LOOPBACK, port)))
+            supervisor.write_stdin("\n")
+            for _ in victims:
+                supervisor.wait_line("press Enter to restart")
+
+    # Until the survivor notices that the leader is gone, it forwards writes, and their outcome is unknown.
+    def reports_no_leader() -> bool:
+        with contextlib.suppress(httpx.TransportError):
+            return ", no leader" in httpx.get(f"http://{cluster.address(survivor, 'ops', shard)}/readyz?verbose").text
+        return False
+
+    wait_until(reports_no_leader, "the survivor still reports a leader")
+    return victims
+
+
+@pytest.mark.parametrize(("down", "restart_survivor"), [(0, True), (2, False)], ids=["directory-shard", "other-shard"])
+def test_only_streams_of_shard_without_quorum_are_unavailable(
+    tmp_path: Path, down: int, restart_survivor: bool
+) -> None:
     async def main(cluster: LocalCluster, supervisor: Process, urls: list[str]) -> None:
         existing, missing = cluster.path_on(down, "existing"), cluster.path_on(down, "missing")
         # A connection per request spreads the requests over all processes behind a node's address.
@@ -132,11 +162,7 @@ def test_only_streams_of_shard_without_quorum_are_unavailable(tmp_path: Path, do
             async with asyncio.TaskGroup() as tasks:
                 for load in through_gateway:
                     tasks.create_task(load.run(client))
-                pids = cluster.shard_pids(down)
-                victims = [pids.pop(await asyncio.to_thread(cluster.leader, down)), pids.popitem()[1]]
-                for pid in victims:
-                    kill(pid)
-                await asyncio.to_thread(wait_for_exit, victims)
+                victims = await asyncio.to_thread(break_quorum, cluster, supervisor, down, restart=restart_survivor)
                 # The kill breaks the connections that those processes accepted on their nodes' addresses, so this
                 # traffic starts after it. The survivor has no quorum, but still receives its share of connections.
                 for load in through_nodes:
@@ -144,8 +170,6 @@ def test_only_streams_of_shard_without_quorum_are_unavailable(tmp_path: Path, do
                 await assert_unavailable(http, urls, existing, missing)
                 assert all(load.count > len(urls) for load in traffic)
 
-                for _ in victims:
-                    await asyncio.to_thread(supervisor.wait_line, "press Enter to restart")
                 supervisor.write_stdin("\n")
                 for _ in victims:
                     await asyncio.to_thread(supervisor.wait_line, rf"n\d/s{down} restarted")
