@@ -262,16 +262,21 @@ async def dial(
     """Open a connection, with mutual TLS if ``certificates`` is given. Raises the same errors as ``connect``."""
     loop = asyncio.get_running_loop()
     sock = await connect(address, timeout_s)
-    if certificates is None:
-        _, connection = await loop.create_connection(protocol_factory, sock=sock)
-        return connection
-    _, connection = await loop.create_connection(
-        protocol_factory,
-        sock=sock,
-        ssl=certificates.client_context,
-        server_hostname="",
-        ssl_handshake_timeout=timeout_s,
-    )
+    connection = protocol_factory()
+    try:
+        if certificates is None:
+            await loop.create_connection(lambda: connection, sock=sock)
+        else:
+            await loop.create_connection(
+                lambda: connection,
+                sock=sock,
+                ssl=certificates.client_context,
+                server_hostname="",
+                ssl_handshake_timeout=timeout_s,
+            )
+    except asyncio.CancelledError:
+        connection.stop_keepalive()  # uvloop closes the transport without calling ``connection_lost``.
+        raise
     return connection
 
 
