@@ -71,10 +71,10 @@ def test_two_gateways_behind_load_balancer(cluster: LocalCluster, tmp_path: Path
 @pytest.mark.nightly(part="sharding")
 @pytest.mark.parametrize("endpoint", ["node", "gateway"])
 def test_four_shards(endpoint: str, tmp_path: Path) -> None:
-    with running_cluster(shards=4, **runner.SETTINGS) as cluster, contextlib.ExitStack() as stack:
+    with running_cluster(folder=tmp_path, shards=4, **runner.SETTINGS) as cluster, contextlib.ExitStack() as stack:
         url = cluster.url
         if endpoint == "gateway":
-            url = stack.enter_context(running_gateway(tmp_path, cluster.targets)).url
+            url = stack.enter_context(running_gateway(tmp_path / "gateway", cluster.targets)).url
         assert_conforms(url)
         # The suite leaves most of its forks behind, and three in four have their source on another shard.
         shard_of = SlotMap.even(cluster.shards).shard_of

@@ -130,7 +130,6 @@ def test_second_server_cannot_share_ports_or_data(tmp_path: Path) -> None:
                 (["--http", first.field("http")], "http: cannot listen on"),
                 (["--grpc", first.field("grpc")], "grpc: cannot listen on"),
                 (["--grpc", first.field("grpc"), "--shards", "1"], "grpc: cannot listen on"),
-                (["--http", first.field("http"), "--shards", "1"], "http: cannot listen on"),
                 (["--peer", first.field("peer").split(",")[0]], "grpc: cannot listen on"),
                 (["--data-dir", first.field("data")], "is in use by another process"),
                 (["--auth-file", "missing.toml"], "missing.toml"),

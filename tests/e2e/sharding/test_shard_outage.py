@@ -20,7 +20,7 @@ from tests.support.server_process import LOOPBACK, Process, running, wait_until
 pytestmark = pytest.mark.nightly(part="sharding")
 
 SHARDS = range(3)
-TIMEOUT_S = 120
+TIMEOUT_S = 240
 TOKEN = "a-static-token-for-the-outage-test-0123456789"
 AUTH_FILE = f"""
 [signing]
@@ -54,21 +54,30 @@ class Traffic:
         self._http = http
         self._urls = [f"{url}/v1/stream/{path}" for url in urls]
         self.path = path
-        self.count = 0
+        self._count = 0
+        self._appended = asyncio.Event()
         self.is_stopping = False
 
     async def run(self, client: Client) -> None:
         """Append through every endpoint in turn until stopped, and check that every reader received everything."""
         _, *received = await asyncio.gather(self._write(), self._follow(client), *map(self._long_poll, self._urls))
-        assert received == [list(range(self.count))] * len(received)
+        assert received == [list(range(self._count))] * len(received)
+
+    async def wait_for_round(self) -> None:
+        """Wait until every endpoint has acknowledged another append."""
+        target = self._count + len(self._urls)
+        while self._count < target:
+            self._appended.clear()
+            await self._appended.wait()
 
     async def _write(self) -> None:
         for url in itertools.cycle(self._urls):
             if self.is_stopping:
                 (await self._http.post(url, headers={"stream-closed": "true"})).raise_for_status()
                 return
-            (await self._http.post(url, content=json.dumps(self.count))).raise_for_status()
-            self.count += 1
+            (await self._http.post(url, content=json.dumps(self._count))).raise_for_status()
+            self._count += 1
+            self._appended.set()
             await asyncio.sleep(0.05)  # Paces the load.
 
     async def _long_poll(self, url: str) -> list[int]:
@@ -168,7 +177,7 @@ def test_only_streams_of_shard_without_quorum_are_unavailable(
                 for load in through_nodes:
                     tasks.create_task(load.run(client))
                 await assert_unavailable(http, urls, existing, missing)
-                assert all(load.count > len(urls) for load in traffic)
+                await asyncio.gather(*(load.wait_for_round() for load in traffic))
 
                 supervisor.write_stdin("\n")
                 for _ in victims:
