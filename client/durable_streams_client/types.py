@@ -187,19 +187,8 @@ class Page:
     """The stream's fixed expiry in Unix milliseconds, if any. Always None over HTTP."""
     after_cr: bool = False
     """Whether the page's leading LF completes a CRLF that began in the previous append. Text and gRPC only."""
-    generation_starts: tuple[Offset, ...] = ()
-    """The start offset of each generation that has an append in this page. JSON and gRPC only.
-
-    The server's offsets consist of a generation number and a byte position. Gateways use this field to compute the
-    offset of each event in the page.
-    """
     compacted_upto: int = 0
     """The byte position before which compaction may have removed superseded changes. gRPC only."""
-    end_positions: tuple[int, ...] = ()
-    """The byte position at which each append ends, if the page starts before ``compacted_upto``.
-
-    In the compacted prefix, positions cannot be derived from the lengths of the bodies.
-    """
     at_start: bool = False
     """Whether the stream retains nothing before this page. Set only if ``tail`` or ``since`` selected its start."""
 
@@ -293,8 +282,6 @@ class CreateRequest:
     closed: bool = False
     body: bytes = b""
     fork: Fork | None = None
-    owner: str = ""
-    """The principal on whose behalf a gateway creates the stream."""
     metadata_json: str | None = None
     """The user metadata as ASCII JSON text."""
     lease: LeaseTerms | None = None

@@ -543,13 +543,11 @@ def _to_unix_ms(since: datetime | None) -> int | None:
 
 
 def _join_pages(pages: list[Page]) -> Page:
-    """Join consecutive pages. The result omits the positions of single appends, which only gateways use."""
+    """Join consecutive pages."""
     return replace(
         pages[-1],
         bodies=tuple(body for page in pages for body in page.bodies),
         offset=pages[0].offset,
         at_start=pages[0].at_start,
         after_cr=pages[0].after_cr,
-        generation_starts=(),
-        end_positions=(),
     )

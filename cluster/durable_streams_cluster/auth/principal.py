@@ -75,18 +75,9 @@ class Principal:
         """Whether the caller presented no credentials, so that responses to it are public."""
         self.name = name
 
-    def owner(self, on_behalf_of: str = "") -> str | None:
-        """Return the owner to record for a stream that this principal creates.
-
-        A gateway creates streams on behalf of the principal ``on_behalf_of``.
-
-        Raises:
-            Forbidden: Another principal is named, but this one is not a gateway. If the name were ignored, the clients
-                of a gateway with too few scopes would escape their quotas.
-        """
-        if on_behalf_of:
-            self.check_gateway()
-        return (on_behalf_of or None) if self.scopes.is_gateway else self.name
+    def owner(self) -> str | None:
+        """Return the owner to record for a stream that this principal creates. A gateway itself owns nothing."""
+        return None if self.scopes.is_gateway else self.name
 
     @property
     def is_stale(self) -> bool:

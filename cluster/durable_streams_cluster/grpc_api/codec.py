@@ -36,8 +36,6 @@ from durable_streams_cluster.streams.outcomes import (
 )
 from durable_streams_proto.v1 import streams_pb2 as pb
 
-MAX_OWNER_CHARS = 2000
-"""Maximum length of an owner: a token's issuer and subject, or the name of an entry in the auth file."""
 DEFAULT_LIST_LIMIT, MAX_LIST_LIMIT = 100, 1000
 """Default and maximum page size of the ``List`` RPC."""
 MAX_CACHED_PATHS = 10_000
@@ -74,13 +72,6 @@ def decode_fork(request: pb.CreateRequest, limits: Limits) -> Fork | None:
             offsets.START if fork.offset == OffsetSentinel.START.value else _decode_offset(fork.offset, "fork.offset")
         )
     return Fork(source, offset, validation.validate_integer(fork.sub_offset, "fork.sub_offset"))
-
-
-def validate_owner(owner: str) -> str:
-    """Validate the owner on whose behalf a gateway creates a stream. It is empty if there is none."""
-    if len(owner) > MAX_OWNER_CHARS:
-        raise BadRequest("owner", f"is longer than {MAX_OWNER_CHARS} characters")
-    return owner
 
 
 def decode_create(
@@ -396,8 +387,6 @@ def encode_page_fields(page: Page) -> dict[str, Any]:
         "ttl_s": page.ttl_s,
         "expires_at_ms": page.expires_at_ms,
         "after_cr": page.after_cr,
-        "generation_starts": list(map(str, page.generation_starts)) if page.generation_starts else None,
         "compacted_upto": page.compacted_upto,
-        "end_positions": None if page.is_contiguous else page.end_positions,
         "at_start": page.at_start,
     }

@@ -324,7 +324,7 @@ class StreamsHandlers:
                 source_type = None
                 if fork is not None and (request.body or request.lease.final_message):
                     source_type = await resolve_fork_content_type(self._joined.streams, path, fork.source)
-                owner = principal.owner(codec.validate_owner(request.owner))
+                owner = principal.owner()
                 return await self._run_decoder(
                     len(request.body), lambda: codec.decode_create(request, fork, source_type, owner, limits)
                 )

@@ -29,6 +29,9 @@ from durable_streams_cluster.streams.offsets import MAX_OFFSET_PART, Offset
 from durable_streams_cluster.streams.outcomes import NotFound, SoftDeleted
 from durable_streams_cluster.telemetry.metrics import LatencySampler, Metrics
 
+MAX_OWNER_CHARS = 2000
+"""Maximum length of an owner: a token's issuer and subject, or the name of an entry in the auth file."""
+
 _NODE_ONLY = "has a field that only a node may set"
 
 
@@ -84,7 +87,8 @@ class LinkGuard:
         validation.validate_ttl(command.ttl_s or 0, "ttl_s")
         validation.validate_expires_at(command.expires_at_ms or 0, "expires_at_ms")
         validation.check_single_expiry(command.ttl_s, command.expires_at_ms, "ttl_s", "expires_at_ms")
-        codec.validate_owner(command.owner or "")
+        if len(command.owner or "") > MAX_OWNER_CHARS:
+            raise BadRequest("owner", f"is longer than {MAX_OWNER_CHARS} characters")
         if (fork := command.fork) is not None:
             validation.validate_path(fork.source, "fork.source", self._limits.max_path_bytes)
             validate_integer(fork.sub_offset, "fork.sub_offset")

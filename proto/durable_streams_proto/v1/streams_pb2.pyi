@@ -303,7 +303,6 @@ class CreateRequest(_message.Message):
     CLOSED_FIELD_NUMBER: _builtins.int
     BODY_FIELD_NUMBER: _builtins.int
     FORK_FIELD_NUMBER: _builtins.int
-    OWNER_FIELD_NUMBER: _builtins.int
     METADATA_FIELD_NUMBER: _builtins.int
     LEASE_FIELD_NUMBER: _builtins.int
     path: _builtins.str
@@ -320,8 +319,6 @@ class CreateRequest(_message.Message):
     """Creates the stream closed, so that it accepts no appends."""
     body: _builtins.bytes
     """The initial content, which may be empty. It has the format of AppendRequest.body."""
-    owner: _builtins.str
-    """Gateways only: the principal that will own the stream. Other callers that set it get PERMISSION_DENIED."""
     metadata: _builtins.str
     """The user metadata: a JSON object of at most 4,096 bytes, where a non-ASCII character counts as its JSON escape. A fork
     does not inherit it. If set for an existing stream, it must equal the stream's initial or current metadata.
@@ -346,13 +343,12 @@ class CreateRequest(_message.Message):
         closed: _builtins.bool = ...,
         body: _builtins.bytes = ...,
         fork: Global___Fork | None = ...,
-        owner: _builtins.str = ...,
         metadata: _builtins.str | None = ...,
         lease: Global___WriterLease | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_content_type", b"_content_type", "_expires_at_ms", b"_expires_at_ms", "_metadata", b"_metadata", "_ttl_s", b"_ttl_s", "content_type", b"content_type", "expires_at_ms", b"expires_at_ms", "fork", b"fork", "lease", b"lease", "metadata", b"metadata", "ttl_s", b"ttl_s"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_content_type", b"_content_type", "_expires_at_ms", b"_expires_at_ms", "_metadata", b"_metadata", "_ttl_s", b"_ttl_s", "body", b"body", "closed", b"closed", "content_type", b"content_type", "expires_at_ms", b"expires_at_ms", "fork", b"fork", "lease", b"lease", "metadata", b"metadata", "owner", b"owner", "path", b"path", "ttl_s", b"ttl_s"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_content_type", b"_content_type", "_expires_at_ms", b"_expires_at_ms", "_metadata", b"_metadata", "_ttl_s", b"_ttl_s", "body", b"body", "closed", b"closed", "content_type", b"content_type", "expires_at_ms", b"expires_at_ms", "fork", b"fork", "lease", b"lease", "metadata", b"metadata", "path", b"path", "ttl_s", b"ttl_s"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__content_type: _TypeAlias = _typing.Literal["content_type"]  # noqa: Y015
     _WhichOneofArgType__content_type: _TypeAlias = _typing.Literal["_content_type", b"_content_type"]  # noqa: Y015
@@ -1256,9 +1252,7 @@ class Page(_message.Message):
     TTL_S_FIELD_NUMBER: _builtins.int
     EXPIRES_AT_MS_FIELD_NUMBER: _builtins.int
     AFTER_CR_FIELD_NUMBER: _builtins.int
-    GENERATION_STARTS_FIELD_NUMBER: _builtins.int
     COMPACTED_UPTO_FIELD_NUMBER: _builtins.int
-    END_POSITIONS_FIELD_NUMBER: _builtins.int
     AT_START_FIELD_NUMBER: _builtins.int
     offset: _builtins.str
     """The offset at which the first append starts."""
@@ -1286,18 +1280,6 @@ class Page(_message.Message):
     def bodies(self) -> _containers.RepeatedScalarFieldContainer[_builtins.bytes]:
         """One body per append. For a JSON stream, a body holds the append's messages, separated by commas."""
 
-    @_builtins.property
-    def generation_starts(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
-        """JSON streams only: the starting offset of each offset generation that has an append in this page. Gateways use them to
-        inject offsets into Durable State events. If empty, gateways leave the events unchanged.
-        """
-
-    @_builtins.property
-    def end_positions(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
-        """The byte position at which each append ends. Set only if the page starts before compacted_upto, where positions
-        cannot be derived from the lengths of the bodies.
-        """
-
     def __init__(
         self,
         *,
@@ -1312,14 +1294,12 @@ class Page(_message.Message):
         ttl_s: _builtins.int | None = ...,
         expires_at_ms: _builtins.int | None = ...,
         after_cr: _builtins.bool = ...,
-        generation_starts: _abc.Iterable[_builtins.str] | None = ...,
         compacted_upto: _builtins.int = ...,
-        end_positions: _abc.Iterable[_builtins.int] | None = ...,
         at_start: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_expires_at_ms", b"_expires_at_ms", "_ttl_s", b"_ttl_s", "expires_at_ms", b"expires_at_ms", "ttl_s", b"ttl_s"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_expires_at_ms", b"_expires_at_ms", "_ttl_s", b"_ttl_s", "after_cr", b"after_cr", "at_start", b"at_start", "bodies", b"bodies", "closed", b"closed", "compacted_upto", b"compacted_upto", "content_type", b"content_type", "end_positions", b"end_positions", "expires_at_ms", b"expires_at_ms", "generation_starts", b"generation_starts", "lag_bytes", b"lag_bytes", "next_offset", b"next_offset", "offset", b"offset", "stream_id", b"stream_id", "ttl_s", b"ttl_s", "up_to_date", b"up_to_date"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_expires_at_ms", b"_expires_at_ms", "_ttl_s", b"_ttl_s", "after_cr", b"after_cr", "at_start", b"at_start", "bodies", b"bodies", "closed", b"closed", "compacted_upto", b"compacted_upto", "content_type", b"content_type", "expires_at_ms", b"expires_at_ms", "lag_bytes", b"lag_bytes", "next_offset", b"next_offset", "offset", b"offset", "stream_id", b"stream_id", "ttl_s", b"ttl_s", "up_to_date", b"up_to_date"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__expires_at_ms: _TypeAlias = _typing.Literal["expires_at_ms"]  # noqa: Y015
     _WhichOneofArgType__expires_at_ms: _TypeAlias = _typing.Literal["_expires_at_ms", b"_expires_at_ms"]  # noqa: Y015

@@ -167,6 +167,7 @@ INVALID_COMMANDS: list[WriteCommand] = [
     replace(create("t"), fork=Fork("s", None, 0), resolved_fork=ResolvedFork(1, 99)),
     replace(create("t"), fork=Fork("__ds/signing-keys", None, 0)),
     replace(create("t"), ttl_s=-1),
+    replace(create("t"), owner="x" * 2001),
     replace(create("t"), lease=LeaseTerms(0)),
     RenewLease("s", quota=AppendQuota(1, None)),
     ReplaceMetadata("s", '{"a":\r\n1}'),

@@ -293,9 +293,6 @@ RPCS: Mapping[str, Row] = {
     "Streams.WatchTopology": Row(rpc("Streams.WatchTopology"), ""),
     "Streams.Broadcast": Row(rpc("Streams.Broadcast"), "", allowed="PERMISSION_DENIED"),
     "Streams.Link": Row(rpc("Streams.Link"), "", allowed="PERMISSION_DENIED"),
-    "Streams.Create for another owner": Row(
-        lambda t: t.rpc("Streams.Create", **create_fields(t), owner="test other"), "create", allowed="PERMISSION_DENIED"
-    ),
     "Admin.Status": Row(rpc("Admin.Status"), "admin"),
     "Admin.Usage": Row(rpc("Admin.Usage"), "admin"),
     "Admin.Diagnose": Row(rpc("Admin.Diagnose"), "admin"),

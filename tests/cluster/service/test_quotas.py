@@ -91,22 +91,16 @@ async def test_charges_bytes_to_owner_regardless_of_writer() -> None:
 
 
 @async_test
-async def test_only_gateway_can_set_owner() -> None:
+async def test_creator_owns_stream_unless_it_is_a_gateway() -> None:
     async with grpc_node(authenticator=make_authenticator()) as server:
         gateway = auth_metadata("all:* all:__ds/", "gateway")
-        for number, (metadata, owner, expected_owner) in enumerate(
-            [(gateway, "i alice", "i alice"), (auth_metadata(), "", OWNER), (gateway, "", None)]
-        ):
-            await server.stub.Create(create_request(str(number), owner=owner), metadata=metadata)
+        for number, (metadata, expected_owner) in enumerate([(auth_metadata(), OWNER), (gateway, None)]):
+            await server.stub.Create(create_request(str(number)), metadata=metadata)
             view = server.world.driver.group.view
             ref = view.find(str(number))
             meta = view.meta(ref) if ref is not None else None
             assert meta is not None
             assert meta.owner == expected_owner
-        code, error = await expect_error(server.stub.Create(create_request("x", owner="x" * 2001), metadata=gateway))
-        assert (code, error.field) == (grpc.StatusCode.INVALID_ARGUMENT, "owner")
-        code, _ = await expect_error(server.stub.Create(create_request("x", owner="i alice"), metadata=auth_metadata()))
-        assert code is grpc.StatusCode.PERMISSION_DENIED
 
 
 def quota_service(world: World, policy: str = QUOTA_POLICY) -> LocalStreamService:

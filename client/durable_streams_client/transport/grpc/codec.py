@@ -38,7 +38,6 @@ def encode_create(request: types.CreateRequest) -> pb.CreateRequest:
         closed=request.closed,
         body=request.body,
         fork=pb.Fork(source=fork.source, offset=fork.offset, sub_offset=fork.sub_offset) if fork is not None else None,
-        owner=request.owner,
         metadata=request.metadata_json,
         lease=pb.WriterLease(duration_ms=lease.duration_ms, final_message=lease.final_message) if lease else None,
     )
@@ -194,9 +193,7 @@ def decode_page(message: pb.Page) -> types.Page:
         message.ttl_s if message.HasField("ttl_s") else None,
         message.expires_at_ms if message.HasField("expires_at_ms") else None,
         message.after_cr,
-        tuple(message.generation_starts[:]),
         message.compacted_upto,
-        tuple(message.end_positions[:]),
         message.at_start,
     )
 
