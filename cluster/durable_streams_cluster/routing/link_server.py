@@ -163,7 +163,8 @@ class ServerLink(Endpoint[ClientMessage]):
         self._metrics = server.metrics
         self._streams = streams
         self._calls = calls
-        self._shard: int | None = None
+        self.shard: int | None = None
+        """The shard that the client has asked for, or None before its ``Hello``."""
         self._status: ShardStatus | None = None
         """The status that was sent last."""
         self._pending_writes = 0
@@ -241,7 +242,7 @@ class ServerLink(Endpoint[ClientMessage]):
     def _on_message(self, message: ClientMessage) -> None:
         match message:
             case Hello():
-                self._shard = message.shard
+                self.shard = message.shard
                 self._send_status()
             case Cancel():
                 if (task := self._tasks.get(message.id)) is not None:
@@ -261,7 +262,7 @@ class ServerLink(Endpoint[ClientMessage]):
                     task.add_done_callback(lambda _: self._tasks.pop(message.id))
 
     def _send_status(self) -> None:
-        if self._shard is not None and (status := self._server.status(self._shard)) != self._status:
+        if self.shard is not None and (status := self._server.status(self.shard)) != self._status:
             self._status = status
             self.send_urgent(encode(status))
 

@@ -298,7 +298,9 @@ class Gateway:
         public_url = self._config.public_url
         return "" if public_url is None else public_url.rstrip("/") + paths.PREFIX[:-1].decode()
 
-    def _on_topology(self, _report: TopologyResponse) -> None:
+    def _on_topology(self, report: TopologyResponse) -> None:
+        for shard in report.shards:  # Subscriptions, broadcasts and the admin API must outlive the targets' shards.
+            self._transport.discover_shard(shard.number)
         if self._grpc_backend.value is None:
             topology = GatewayTopology(self._topology)
             self._grpc_backend.set(StreamsBackend(streams=self.streams, topology=topology, links=None))

@@ -411,7 +411,8 @@ class NodeServices(Generic[F]):
         self.app.live.end(is_local)
         self._grpc_handlers.follow_registry.end_affected(is_local)
         for link in self._gateway_links.links:
-            link.drain()
+            if link.shard == self._shards.shard:
+                link.drain()
 
     def _gateway_link_status(self, shard: int) -> ShardStatus:
         if shard != self._shards.shard:

@@ -57,11 +57,10 @@ async def check_sdk(grpc: str, paths: list[str]) -> None:
             assert (await stream.read_all()).bodies[-1] == b"sdk"
 
 
-def test_serves_all_shards_through_one_target_and_outlives_a_shard(tmp_path: Path) -> None:
+def test_serves_all_shards_through_one_target_and_outlives_its_shard(tmp_path: Path) -> None:
     with running_cluster(1, tmp_path / "cluster", shards=SHARDS) as cluster:
         paths = [cluster.path_on(shard, "chats/chat") for shard in range(SHARDS)]
-        target = cluster.address("n1", "grpc", 1)
-        with running_gateway(tmp_path / "first", target) as (gateway, http, grpc):
+        with running_gateway(tmp_path / "first", cluster.address("n1", "grpc", 0)) as (gateway, http, grpc):
             assert [http.put(path, headers=TEXT).status_code for path in paths] == [201] * SHARDS
             check_streams(http, paths)
             fork = cluster.path_on(1, "fork")
@@ -78,8 +77,9 @@ def test_serves_all_shards_through_one_target_and_outlives_a_shard(tmp_path: Pat
             response = http.get(paths[0])
             assert (response.status_code, response.headers["Retry-After"]) == (503, "1")
             check_streams(http, paths[1:])
+            assert http.get(f"{gateway.url}/v1/admin/status").status_code == 200
             readiness = http.get(f"http://{LOOPBACK}:{gateway.ports['ops']}/readyz?verbose")
             assert (readiness.status_code, "shard 0 is unavailable" in readiness.text) == (200, True)
 
-        with running_gateway(tmp_path / "second", target) as (_, http, _):
+        with running_gateway(tmp_path / "second", cluster.address("n1", "grpc", 1)) as (_, http, _):
             check_streams(http, paths[1:])

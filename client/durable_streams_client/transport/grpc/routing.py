@@ -160,7 +160,10 @@ class RoutingTable:
         """Return the routes to the shard that stores the stream at ``path``."""
         if self.slots.shard_count == 1:
             return self.default
-        shard = self.slots.shard_of(path)
+        return self.routes_of(self.slots.shard_of(path))
+
+    def routes_of(self, shard: int) -> Routes:
+        """Return the routes to one of several shards, and start to use that shard."""
         if shard not in self.shards:
             self.shards[shard] = self.default.copy_targets()
             self.on_new_shard()

@@ -229,6 +229,10 @@ class GrpcTransport:
             sender.cancel()
             call.cancel()
 
+    def discover_shard(self, shard: int) -> None:
+        """Discover the members of one of several shards, so that any call can fail over to them. For gateways."""
+        self._table.routes_of(shard)
+
     def link(self, target: str, shard: int) -> "grpc.aio.StreamStreamCall[pb.LinkFrames, pb.LinkFrames]":
         """Start a ``Link`` call for a shard on one node. Only gateways use this."""
         return self._stub(target).Link(metadata=(*self._metadata(), ("ds-shard", str(shard))))
