@@ -29,7 +29,7 @@ ChangeFn = Callable[[MemberChangeRequest], Awaitable[MemberChangeResponse]]
 
 
 class RemoteShard(NamedTuple):
-    """What a node knows about another shard without contacting it.
+    """The locally known state of another shard.
 
     Attributes:
         cluster: The shard's cluster ID. Empty if the shard has not registered in the directory.
