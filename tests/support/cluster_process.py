@@ -5,6 +5,7 @@ import itertools
 import os
 import re
 import signal
+import ssl
 import sys
 import tempfile
 import urllib.request
@@ -26,6 +27,8 @@ class LocalCluster(Server):
         super().__init__(folder, **settings)
         self.nodes = nodes
         self.shards = shards
+        self.ca: str | None = None
+        """The CA file that verifies the ops listeners. Set it if the settings enable TLS."""
         self.base_port = free_base_port(nodes, shards=shards)
 
     @property
@@ -95,14 +98,17 @@ class LocalCluster(Server):
     def _leaders(self, shard: int) -> list[str]:
         leaders = []
         for name in self.names:
-            ops = self.address(name, "ops", shard)
-            with (
-                contextlib.suppress(OSError),
-                urllib.request.urlopen(f"http://{ops}/readyz?verbose", timeout=10) as response,
-            ):
-                if b"leader: leader in term" in response.read():
+            with contextlib.suppress(OSError):
+                if "leader: leader in term" in self.get_ops(name, shard, "/readyz?verbose"):
                     leaders.append(name)
         return leaders
+
+    def get_ops(self, name: str, shard: int, path: str) -> str:
+        """Return the response of a process's ops listener. Raises OSError."""
+        scheme, context = ("http", None) if self.ca is None else ("https", ssl.create_default_context(cafile=self.ca))
+        url = f"{scheme}://{self.address(name, 'ops', shard)}{path}"
+        with urllib.request.urlopen(url, timeout=10, context=context) as response:
+            return str(response.read(), "utf-8")
 
 
 def free_base_port(nodes: int, ports_per_node: int = PORTS_PER_NODE, *, shards: int = 1) -> int:
