@@ -299,7 +299,7 @@ class AppendRequest:
     producer: ProducerBatch | None = None
     if_match: Offset | None = None
     max_stream_id: int | None = None
-    """Treat a stream with a higher ID as missing. See ``Transport.last_stream_id``. Over HTTP, only Yjs honors it."""
+    """Treat a stream with a higher ID as missing. Over HTTP, only Yjs honors it."""
     release_lease: bool = False
     """Whether to release the lease of ``producer`` atomically with this append."""
 

@@ -28,9 +28,6 @@ class FakeTransport:
     def shard_of(self, path: str) -> int:
         return 0
 
-    def last_stream_id(self, path: str) -> int:
-        return 0
-
     def begin_append(self, request: AppendRequest, timeout_s: float) -> "asyncio.Future[AppendResult]":
         future: asyncio.Future[AppendResult] = asyncio.get_running_loop().create_future()
         self.appends.append((request, future))

@@ -91,10 +91,6 @@ class Transport(Protocol):
         """Return the shard that stores the stream at ``path``, or 0 if the transport knows of only one."""
         ...
 
-    def last_stream_id(self, path: str) -> int:
-        """Return the highest stream ID reported for the shard of ``path``, or 0. Its later streams have higher IDs."""
-        ...
-
     def begin_append(self, request: AppendRequest, timeout_s: float) -> "asyncio.Future[AppendResult]":
         """Start an append, a close, or both, without waiting. A stream's appends are sent in call order."""
         ...

@@ -131,10 +131,6 @@ class GrpcTransport:
     def _create_writer(self, routes: Routes) -> Writer:
         return Writer(routes, self._stub, self._metadata, RANDOM.random, retry_on_overload=self._retry_on_overload)
 
-    def last_stream_id(self, path: str) -> int:
-        """Return the highest stream ID that the ``Write`` RPC has reported for the shard of ``path``, or 0."""
-        return self._writers.writer_for(path).last_stream_id(path)
-
     def begin_append(self, request: AppendRequest, timeout_s: float) -> "asyncio.Future[AppendResult]":
         """Queue an append on the ``Write`` RPC."""
         return self._writers.writer_for(request.path).send(request, timeout_s)

@@ -257,7 +257,7 @@ class Writer:
         if self._task is None:
             self._task = loop.create_task(self._run(), name="durable-streams-writer")
 
-    def last_stream_id(self, path: str) -> int:
+    def _last_stream_id(self, path: str) -> int:
         """Return the highest stream ID that the current node has reported for the shard of ``path``."""
         return self._last_stream_ids[self._slots.shard_of(path)]
 
@@ -389,13 +389,13 @@ class Writer:
         return (
             operation.is_first_batch
             and not (operation.maybe_applied or operation.was_retried_after_not_found)
-            and operation.message.append.max_stream_id < self.last_stream_id(operation.path)
+            and operation.message.append.max_stream_id < self._last_stream_id(operation.path)
         )
 
     def _advance_max_stream_id(self, operation: _Operation) -> None:
         """Let a first batch reach every known stream. Never lower the ID, because the current node may be lagging."""
         append = operation.message.append
-        append.max_stream_id = max(append.max_stream_id, self.last_stream_id(operation.path))
+        append.max_stream_id = max(append.max_stream_id, self._last_stream_id(operation.path))
 
     def _schedule_retry(self, operation: _Operation, after_s: float = 0.0) -> None:
         """Retry after a backoff of at least ``after_s`` seconds, together with other rejected operations."""

@@ -116,10 +116,6 @@ class HttpTransport:
         """Return 0, because HTTP does not report shards."""
         return 0
 
-    def last_stream_id(self, path: str) -> int:
-        """Return 0, because HTTP does not report stream IDs."""
-        return 0
-
     def begin_append(self, request: AppendRequest, timeout_s: float) -> "asyncio.Future[AppendResult]":
         """Start a POST, which waits for earlier appends to the same stream."""
         self._check_open()
