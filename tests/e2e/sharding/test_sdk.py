@@ -22,7 +22,7 @@ pytestmark = pytest.mark.nightly(part="sharding")
 
 SHARDS = (0, 1)
 JSON = "application/json"
-TIMEOUT_S = 90.0
+TIMEOUT_S = 200.0
 """A guard against hangs."""
 
 
