@@ -234,7 +234,7 @@ class Admin:
 
     @asynccontextmanager
     async def checkpoints(self) -> AsyncIterator[Checkpoints]:
-        """Create a checkpoint of one node's store per shard, as the source of a backup.
+        """Create a checkpoint of each shard on one of its members, as the source of a backup.
 
         The checkpoints are consistent and contain every write acknowledged before this call. Each node gets the
         client's timeout, but at least 60 seconds, to create one. With several shards, the client connects to the

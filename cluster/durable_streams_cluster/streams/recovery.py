@@ -31,7 +31,7 @@ from durable_streams_proto.slots import DIRECTORY_SLOT, slot_of
 
 
 class RestorePoint(NamedTuple):
-    """What a restored shard must know about the whole backup."""
+    """The properties of a whole backup that the restore of one shard needs."""
 
     backup_id: str
     generation_floor: int
