@@ -13,13 +13,17 @@ from typing import Final, NamedTuple
 
 from tests.mutation.bugs import PATCHES, POWER_LOSS, SOURCE_ROOTS, Detector, plant
 from tests.robustness.power_loss.runner import run_power_loss
+from tests.simulation.runner import FIRST_SHARDED_SEED
 from tests.support.server_process import ROOT
 
 SEARCHED_TESTS: Final = {
     "cluster": ("raft", "replica", "driver", "membership"),
     "node": ("storage", "driver", "replica"),
+    "sharding": ("streams", "routing", "features/subscriptions"),
 }
 """For each directory of patches, the directories of ``tests/cluster`` to search for a failing test."""
+FIRST_SEEDS: Final = {"cluster": 0, "sharding": FIRST_SHARDED_SEED}
+"""For the directories of patches that the simulation can catch, the first seed of a search."""
 TEST_TIMEOUT_S: Final = 60
 """Time limit for one test. A test that exceeds it counts as failed."""
 STALE_PATCH: Final = re.compile(r"\b(AttributeError|NameError|ImportError|ModuleNotFoundError|TypeError)\b")
@@ -56,8 +60,8 @@ def _run_detectors(sources: Path, kind: str, recorded: Detector | None, limit: i
         yield _cut_power(sources, limit)
     elif recorded is not None:
         yield _run_tests(sources, recorded)
-    if kind == "cluster":
-        yield from (_run_seed(sources, seed) for seed in range(limit) if seed != recorded)
+    if (first := FIRST_SEEDS.get(kind)) is not None:
+        yield from (_run_seed(sources, seed) for seed in range(first, first + limit) if seed != recorded)
     yield _run_tests(
         sources, "-m", "not (integration or nightly)", *(f"tests/cluster/{d}" for d in SEARCHED_TESTS[kind])
     )

@@ -41,6 +41,9 @@ REJECTION_REASONS: dict[type, str] = {
 class Client:
     """A client that performs random operations in sequence, mostly through one preferred node."""
 
+    pipeline_gaps_s: tuple[float, ...] = (1e-6, 0.003, 0.02)
+    """The possible intervals between the batches of a pipeline."""
+
     def __init__(self, world: "World", number: int, random: Random) -> None:
         self.world, self.name, self.random = world, f"w{number}", random
         self.preferred_node = random.choice(world.nodes)
@@ -221,7 +224,7 @@ class Client:
         """Pipeline several producer batches to one node, which must preserve their order."""
         path, process = self.random.choice(PLAIN_PATHS), self.pick_process()
         batches = [self.next_batch(path) for _ in range(self.random.randint(2, 5))]
-        gap_s = self.random.choice((1e-6, 0.003, 0.02))
+        gap_s = self.random.choice(self.pipeline_gaps_s)
         results = await asyncio.gather(
             *(
                 self.send_once(lambda streams, command=command: streams.append(command), process, number * gap_s)  # type: ignore[misc]

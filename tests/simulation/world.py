@@ -39,7 +39,7 @@ from tests.simulation.yjs_workload import YjsWorkload
 from tests.support.history.records import Recorder
 
 MIN_FAULTS = 5
-MIN_FAULT_PHASE_S, PHASE_TIMEOUT_S = 8.0, 60.0
+PHASE_TIMEOUT_S = 60.0
 SLOW_PHASE_TIMEOUT_S = 180.0
 """Replaces ``PHASE_TIMEOUT_S`` as the time to reach ``min_acked`` when entries are replicated one at a time.
 
@@ -57,6 +57,7 @@ class World:
 
     min_acked = 500
     """The number of acknowledged writes that a run must reach."""
+    min_fault_phase_s = 8.0
 
     def __init__(self, seed: int, loop: VirtualLoop, random: Random, *, slow_replication: bool, traces: bool) -> None:
         """Create the environment, without groups or clients."""
@@ -141,7 +142,7 @@ class World:
         running += [asyncio.ensure_future(faults.run()) for faults in injectors]
         await self.wait_until(
             lambda: self.fault_count >= MIN_FAULTS and not any(faults.in_election_fault for faults in injectors),
-            MIN_FAULT_PHASE_S,
+            self.min_fault_phase_s,
             PHASE_TIMEOUT_S,
         )
         self.log_event("world", "all faults healed")

@@ -42,7 +42,7 @@ class BackupWorkload(Client):
         self._backups: list[Backup] = []
 
     async def run(self) -> None:
-        mean_pause_s = self.random.choice((1.0, 5.0))
+        mean_pause_s = self.random.choice((1.0, 8.0))
         while not (self.world.clients_stopped or self.world.violations):
             await self.world.clients_enabled.wait()
             backup = asyncio.ensure_future(self._back_up())

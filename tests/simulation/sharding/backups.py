@@ -18,6 +18,7 @@ from durable_streams_cluster.storage.memory import MemoryKv
 from durable_streams_cluster.storage.stream_reader import StreamReader
 from durable_streams_cluster.streams.commands import Hold, Release
 from durable_streams_cluster.streams.generations import MAX_LOST_GENERATIONS
+from durable_streams_cluster.streams.recovery import RestorePoint
 from tests.simulation.node import BrokenConnection, NodeProcess
 from tests.simulation.sharding.deployment import Deployment
 
@@ -99,12 +100,14 @@ def restore(world: Deployment, checkpoints: Sequence[Checkpoint], random: Random
     """Start a new deployment with one node per checkpoint, on its own network. It reports violations to ``world``."""
     restored = Deployment(world.seed, world.loop, random, [1] * len(checkpoints))
     restored.violations, restored.trace = world.violations, world.trace
+    floor = max(StreamReader(checkpoint.kv).group_state().generation_floor for checkpoint in checkpoints)
+    restore_point = RestorePoint("backup", floor)
     for node, checkpoint in zip(restored.nodes, checkpoints, strict=True):
         member = Member(node.name, random.getrandbits(62) + 1, node.address)
         applied = StreamReader(checkpoint.kv).applied
         last = EntryId(Term(applied.term), Index(applied.index))
         summary = LogSummary(last.term, last, last, Membership(()))
-        batch = force_new_cluster(checkpoint.kv, summary, member, random.randrange(MAX_LOST_GENERATIONS))
+        batch = force_new_cluster(checkpoint.kv, summary, member, random.randrange(MAX_LOST_GENERATIONS), restore_point)
         node.disk.batches += (checkpoint.batch, batch)
         node.identity = StoredIdentity(node.name, member.instance_id, derive_cluster_id((member,)), bootstrapped=True)
     restored.heal()

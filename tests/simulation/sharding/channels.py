@@ -6,6 +6,7 @@ or reordered: it is retransmitted until it arrives or the connection ends.
 
 import asyncio
 from collections import deque
+from collections.abc import Callable
 from random import Random
 from typing import TYPE_CHECKING
 from zlib import crc32
@@ -105,8 +106,8 @@ class SimChannel:
         self._schedule_delivery(0.0)
 
 
-async def dial(process: "ShardProcess", shard: int, address: str) -> Channel:
-    """Connect to a member of ``shard``. Raises ConnectionError."""
+async def dial(process: "ShardProcess", shard: int, deployment_id: Callable[[], str], address: str) -> Channel:
+    """Connect to a member of ``shard``, with the checks of ``routing.peer_link``. Raises ConnectionError."""
     node, network, peer_address = process.node, process.node.world.network, parse_address(address)
     await asyncio.sleep(2 * network.conditions.min_latency_s + node.random.random() * network.conditions.jitter_s)
     while {(node.name, peer_address.host), (peer_address.host, node.name)} & network.blocked.keys():  # noqa: ASYNC110
@@ -115,6 +116,8 @@ async def dial(process: "ShardProcess", shard: int, address: str) -> Channel:
     peer = listener.process if listener is not None else None
     if not isinstance(peer, type(process)) or not peer.is_serving or peer.node.cluster.shard != shard:
         raise ConnectionRefusedError("connection refused")
+    if not (peer_id := peer.sharded.directory.deployment_id) or deployment_id() not in ("", peer_id):
+        raise ConnectionError("handshake rejected")
     random = Random(node.random.getrandbits(62))
     local, remote = SimChannel(process, peer, random), SimChannel(peer, process, random)
     local.other, remote.other = remote, local

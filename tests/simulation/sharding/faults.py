@@ -37,7 +37,7 @@ def _links_between(nodes: list[Node], others: list[Node]) -> list[Link]:
 async def shard_partition(faults: FaultInjector) -> None:
     """Cut a shard off from the others, sometimes for longer than a call waits."""
     links = _links_between(faults.cluster.nodes, _foreign_nodes(faults))
-    faults.block_for(links, faults.random.choice((faults.random_duration_s(), 6.5)))
+    faults.block_for(links, faults.random.choice((faults.random_duration_s(), 8.0)))
 
 
 @shard_fault(3)
@@ -63,11 +63,11 @@ async def reset_links(faults: FaultInjector) -> None:
 
 @shard_fault(3)
 async def clog_links(faults: FaultInjector) -> None:
-    """Delay the requests that other shards send to a node, and sometimes move leadership away from it meanwhile."""
-    node, world = faults.pick_node(), faults.cluster.world
+    """Delay the requests that other shards send to the leader, and move leadership away from it meanwhile."""
+    node, world = faults.cluster.leader or faults.pick_node(), faults.cluster.world
     slow, links = world.network.extra_latency_s, [(other.name, node.name) for other in _foreign_nodes(faults)]
     slow.update(dict.fromkeys(links, faults.random.choice((0.3, 0.8, 1.5, 6.0))))
-    if node.serving is not None and faults.random.random() < 0.5:
+    if node.serving is not None and faults.others(node):
         world.pipeline_until_s = world.loop.now_s + 0.6
         node.serving.request(node.serving.driver.transfer_leadership, 0.0, 0.0)
     await faults.undo_after(faults.random_duration_s(), lambda: [slow.pop(link, None) for link in links] and None)

@@ -13,7 +13,7 @@ from typing import Any
 from durable_streams_cluster.api.interface import OffsetGone, OffsetSentinel, Page
 from durable_streams_cluster.streams.commands import Append, Create, Delete, Fork
 from durable_streams_cluster.streams.offsets import START, Offset
-from durable_streams_cluster.streams.outcomes import Appended, Created, ForkRejected
+from durable_streams_cluster.streams.outcomes import Appended, Created, ForkRejected, SoftDeleted
 from tests.simulation.clients import TEXT, Client
 from tests.simulation.sharding.deployment import Deployment
 from tests.simulation.sharding.pins import check_pins, newest_states, wait_for_cleanup
@@ -22,7 +22,7 @@ from tests.support.history.content import describe
 from tests.support.history.records import Op
 
 LINE_BYTES = 12
-PATHS_PER_SHARD = 3
+PATHS_PER_SHARD = 5
 CHECK_INTERVAL_S = 0.5
 CLEANUP_TIMEOUT_S = 30.0
 
@@ -38,6 +38,8 @@ class Ledger:
         self._predecessors: dict[bytes, bytes] = {}
         self.offsets: dict[str, list[Offset]] = {}
         """The offsets that each path has returned, including those of deleted streams."""
+        self.existed: dict[str, bool | None] = {}
+        """Whether each path had a stream when it was last used. None if that stream was soft-deleted."""
         self.appends: dict[bytes, Op] = {}
         self.reads: list[tuple[Op, Page]] = []
 
@@ -87,25 +89,27 @@ class ForkClient(Client):
     def __init__(self, world: Deployment, number: int, random: Random, paths: list[str], ledger: Ledger) -> None:
         super().__init__(world, number, random)
         self._paths, self._ledger = paths, ledger
-        self.timeout_s = random.choice((1.0, 2.0, 7.0))
+        self.timeout_s = random.choice((0.5, 1.0, 7.0))
 
     async def run(self) -> None:
         actions = (self.create, self.fork, self.append, self.read, self.delete)
         while not self.world.clients_stopped:
-            await asyncio.sleep(self.random.expovariate(5))
+            await asyncio.sleep(self.random.expovariate(8))
             await self.world.clients_enabled.wait()
-            await self.random.choices(actions, (1, 4, 4, 4, 3))[0]()
+            await self.random.choices(actions, (1, 5, 3, 3, 3))[0]()
 
     def record_response(self, op: Op, outcome: Any, *, maybe_applied: bool = False) -> None:
         super().record_response(op, outcome, maybe_applied=maybe_applied)
         op.body = op.start = op.next = ""
         op.up_to_date = False
+        if isinstance(outcome, SoftDeleted):
+            self._ledger.existed[op.path] = None
+        elif op.outcome == "acked" or op.reason in ("gone", "exists"):
+            self._ledger.existed[op.path] = op.kind != "delete" and op.reason != "gone"
 
     def _pick_path(self, *, exists: bool) -> str:
         """Return a path, preferably one that had a stream or had none when it was last used."""
-        last_ops = {op.path: op for op in self.world.history.ops[-300:] if op.outcome == "acked" or op.reason == "gone"}
-        existing = {path for path, op in last_ops.items() if op.outcome == "acked" and op.kind != "delete"}
-        likely = [path for path in self._paths if (path in existing) == exists]
+        likely = [path for path in self._paths if self._ledger.existed.get(path, False) == exists]
         return self.random.choice(likely if likely and self.random.random() < 0.8 else self._paths)
 
     def _pick_offset(self, path: str) -> Offset:

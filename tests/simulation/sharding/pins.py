@@ -3,9 +3,7 @@
 from collections import Counter
 from collections.abc import Iterator, Sequence
 
-from durable_streams_cluster.storage import keys
-from durable_streams_cluster.storage.codecs import decode_pin
-from durable_streams_cluster.storage.kv import ColumnFamily, KvView
+from durable_streams_cluster.storage.kv import KvView
 from durable_streams_cluster.storage.stream_reader import StreamReader
 from durable_streams_cluster.streams.metadata import StreamMeta, StreamRef
 from tests.simulation.world import World
@@ -26,8 +24,7 @@ class ShardState:
             meta = view.meta(ref)
             assert meta is not None
             self.streams[ref] = meta
-        pairs = kv.scan(ColumnFamily.DATA, keys.pin(0, view.epoch, 0), keys.pin(0, view.epoch + 1, 0))
-        self.pins = [decode_pin(value) for _, value in pairs]
+        self.pins = view.pins(None, ALL)
         self.intents = view.intents(None, ALL)
         self.outbox = view.queued_unpins(None, ALL)
 
@@ -59,6 +56,8 @@ def check_pins(shards: Sequence[ShardState]) -> Iterator[str]:
         for ref, meta in shard.streams.items():
             if not shard.view.group_state().owns(ref.slot):
                 yield f"{meta.path} is stored on shard {shard.view.group_state().shard}, which does not own it"
+            if meta.generation > shard.view.group_state().generation_floor:
+                yield f"{meta.path} has a generation above its shard's floor, so its offsets could decrease"
             if meta.parent is None:
                 continue
             if meta.parent.ref in shard.streams:

@@ -52,7 +52,7 @@ class ShardProcess(NodeProcess):
             driver=self.driver,
             build_local=self._build_local,
             connected_members=self._connected_members,
-            create_dialer=lambda shard, _: partial(dial, self, shard),
+            create_dialer=lambda shard, deployment_id: partial(dial, self, shard, deployment_id),
             cache=deployment.directory_caches[stored_identity.instance_id],
             limits=LIMITS,
             budget=ResponseBudget(LIMITS),
@@ -64,9 +64,10 @@ class ShardProcess(NodeProcess):
         return {"sharding": sharded.run}
 
     def _connected_members(self) -> dict[NodeId, ShardMember]:
+        """Describe this node and its connected peers. Nodes with the same number share a machine for the balancer."""
         own, connections = self.node.name, self.node.world.network.connections
         return {
-            node.name: ShardMember(node.name, node.address, "")
+            node.name: ShardMember(node.name, node.address, "", machine=node.name.partition("n")[2])
             for node in self.node.cluster.nodes
             if node.name == own or (node.name, own) in connections
         }

@@ -1,4 +1,4 @@
-"""Routing workload: listings across shards, and requests that reach the wrong shard."""
+"""Routing workload: listings across shards, pipelines across links, and requests that reach the wrong shard."""
 
 import asyncio
 from contextlib import suppress
@@ -6,22 +6,30 @@ from functools import partial
 
 from durable_streams_cluster.api.interface import Listing, OffsetSentinel, StreamService
 from durable_streams_cluster.common.errors import ClusterError
+from durable_streams_cluster.routing.write_queue import QUEUE_TIMEOUT_S
 from durable_streams_cluster.streams.commands import Append, Create, Delete
-from tests.simulation.clients import CLOSABLE_PATHS, PLAIN_PATHS, TEXT, Client
+from tests.simulation.clients import CLOSABLE_PATHS, PLAIN_PATHS, TEXT, Client, PipeliningClient
 from tests.simulation.node import BrokenConnection
+
+
+class SlowPipeliningClient(PipeliningClient):
+    """A client whose pipelines last long enough to span a router's change of links."""
+
+    pipeline_gaps_s = (0.1, 0.2)
 
 
 class RoutingWorkload(Client):
     """A client that creates streams and lists them, and that sometimes bypasses the router."""
 
     async def run(self) -> None:
+        self.timeout_s = 2 * QUEUE_TIMEOUT_S  # Outlast the router's wait for a shard that is down.
         self._existing = {*PLAIN_PATHS, *CLOSABLE_PATHS}
         """Streams that have been created and are never deleted."""
         while not self.world.clients_stopped:
             await asyncio.sleep(self.random.expovariate(3))
             await self.world.clients_enabled.wait()
             with suppress(BrokenConnection, ConnectionRefusedError, ClusterError):
-                await self.random.choice((self.create, self._list, self._misroute))()
+                await self.random.choice((self.create, self._list, self._list, self._misroute))()
 
     async def create(self) -> None:
         self.count += 1

@@ -2,7 +2,7 @@
 
 from random import Random
 
-from tests.simulation.clients import PLAIN_PATHS, Client, PipeliningClient
+from tests.simulation.clients import PLAIN_PATHS, Client
 from tests.simulation.election_faults import FAULTS
 from tests.simulation.knobs import SHARDING_KNOBS, randomize_knobs
 from tests.simulation.live_readers import LiveReader
@@ -11,7 +11,7 @@ from tests.simulation.sharding.backup_workload import BackupWorkload
 from tests.simulation.sharding.deployment import Deployment
 from tests.simulation.sharding.faults import SHARD_FAULTS, SINGLE_NODE_FAULTS
 from tests.simulation.sharding.fork_workload import ForkWorkload
-from tests.simulation.sharding.routing_workload import RoutingWorkload
+from tests.simulation.sharding.routing_workload import RoutingWorkload, SlowPipeliningClient
 from tests.simulation.subscription_workload import SubscriptionWorkload
 
 MEMBER_COUNTS = ((3, 3), (3, 3), (3, 1), (3, 1, 1), (3, 3, 1), (3, 1, 1, 1))
@@ -21,7 +21,9 @@ MEMBER_COUNTS = ((3, 3), (3, 3), (3, 1), (3, 1, 1), (3, 3, 1), (3, 1, 1, 1))
 class ShardedWorld(Deployment):
     """Two to four shards, with clients that use any node."""
 
-    min_acked = 200
+    min_acked = 100
+    min_fault_phase_s = 12.0
+    """Long enough for calls between shards to time out, and for leaders to take over the work of crashed nodes."""
 
     def __init__(self, seed: int, loop: VirtualLoop, *, traces: bool = False) -> None:
         random = Random(seed)
@@ -41,8 +43,8 @@ class ShardedWorld(Deployment):
         self.subscription_workload = SubscriptionWorkload(self, 200, new_random())
         forks = ForkWorkload(self, 300, new_random())
         self.clients = [
-            *(Client(self, number, new_random()) for number in range(2)),
-            PipeliningClient(self, 100, new_random()),
+            Client(self, 0, new_random()),
+            *(SlowPipeliningClient(self, 100 + number, new_random()) for number in range(3)),
             self.subscription_workload,
             RoutingWorkload(self, 201, new_random()),
             forks,

@@ -325,3 +325,29 @@ def test_cursor_from_after_a_restored_checkpoint_skips_no_new_data() -> None:
         await cluster.assert_idle()
 
     run_cluster(main)
+
+
+def test_append_to_stream_that_the_scan_has_passed_is_pending(monkeypatch: pytest.MonkeyPatch) -> None:
+    async def main(cluster: Cluster) -> None:
+        first, last = sorted(cluster.deployment.path_on(0, f"a/{name}") for name in "xy")
+        for path in (first, last):
+            await cluster.write(path, 1)
+        await cluster.subscribe()
+        await cluster.assert_idle()
+        advance_scans, has_written = watch_server.WatchServer._advance_scans, False
+
+        async def write_during_scan(server: watch_server.WatchServer, watch: Any, paths: list[str]) -> int:
+            nonlocal has_written
+            flushed = await advance_scans(server, watch, paths)
+            if last in paths and not has_written:
+                has_written = True
+                await cluster.write(first, 2)
+            return flushed
+
+        monkeypatch.setattr(watch_server, "PATHS_PER_BATCH", 1)
+        monkeypatch.setattr(watch_server.WatchServer, "_advance_scans", write_during_scan)
+        await cluster.restart(HOME)
+        await asyncio.sleep(RECONNECT_S)
+        assert list(cluster.subscription.pending) == [first]
+
+    run_cluster(main)
