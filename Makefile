@@ -105,7 +105,8 @@ test-nightly: preflight node ## Everything else, in the parts below; needs root 
 
 ##@ Parts of test-nightly
 
-nightly-simulation: sim ## Simulated clusters under faults (SEEDS=200)
+nightly-simulation: sim ## Simulated clusters under faults (SEEDS=200), and 60 sharded ones
+	@$(MAKE) sim SEEDS=60 ARGS=--shards
 
 nightly-planted: planted ## Mutation testing: insert known bugs one at a time; the tests must catch each
 
@@ -202,7 +203,7 @@ unit: dev ## Run the unit tests (ARGS="-k raft --seeds 500")
 	PYTEST_DEBUG_TEMPROOT="$$(sh tests/preflight.sh --tmpfs || echo "$$PYTEST_DEBUG_TEMPROOT")" \
 		$(PYTEST) -m 'not (integration or slow or nightly)' -n 2 --dist worksteal $(call ABORT_AFTER,120) $(ARGS)
 
-sim: dev ## Run production nodes under simulated faults (SEEDS=10000 FROM=0; ARGS="--seed 7" replays one)
+sim: dev ## Run production nodes under simulated faults (SEEDS=10000 FROM=0; ARGS="--seed 7" replays one; ARGS=--shards)
 	$(BIN)/python -m tests.simulation --seeds $(SEEDS) --from $(FROM) $(ARGS)
 
 conformance: node ## Run the official suite against one node (ARGS="--url http://127.0.0.1:4437")

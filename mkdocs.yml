@@ -151,6 +151,7 @@ nav:
       - design/decisions.md
       - Testing:
           - design/testing.md
+          - testing/sharded-simulation.md
           - testing/chaos.md
           - testing/disk-faults.md
           - testing/attacks.md

@@ -29,11 +29,14 @@ must converge.
 ``sdk_workload`` runs the SDK's gRPC writer with lost replies and recreated paths. ``lease_workload`` checks that a
 writer lease expires exactly once if its writer dies, and never while it is renewed.
 
+``cluster`` is one Raft group, and ``world`` runs the phases. ``sharding`` runs several groups as shards.
+
 Usage::
 
     python -m tests.simulation --seed 7                  # Replay one seed and print its trace.
     python -m tests.simulation --seeds 200 --from 1000   # Run many seeds on all cores and print the coverage.
     make sim SEEDS=10000 FROM=0
+    make sim SEEDS=300 ARGS=--shards
 
 Not simulated: stale data directories (see ``tests/cluster/raft/test_rollback_detection.py``), the gRPC transport and
 the HTTP server (covered by the tests of real processes), RocksDB's files (see ``tests.robustness.power_loss``), memory

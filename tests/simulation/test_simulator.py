@@ -17,23 +17,24 @@ from durable_streams_cluster.storage.kv import ColumnFamily, WriteBatch, WriteSt
 from tests.simulation import runner
 from tests.simulation.disk import NodeDisk, SimDisk
 from tests.simulation.loop import VirtualLoop, context_of
-from tests.simulation.runner import run
+from tests.simulation.runner import FIRST_SHARDED_SEED, run
 from tests.simulation.world import MIN_FAULTS, SingleShardWorld, simulated_environment
 from tests.support.kv import has_key
 
 
 @pytest.mark.slow
-def test_seed_is_deterministic_across_processes() -> None:
+@pytest.mark.parametrize("number", [11, FIRST_SHARDED_SEED + 1])
+def test_seed_is_deterministic_across_processes(number: int) -> None:
     """The run must not depend on the iteration order of sets."""
     outputs = [
         subprocess.run(
-            [sys.executable, "-m", "tests.simulation", "--seed", "11"],
-            env={**os.environ, "PYTHONHASHSEED": number},
+            [sys.executable, "-m", "tests.simulation", "--seed", str(number)],
+            env={**os.environ, "PYTHONHASHSEED": hash_seed},
             capture_output=True,
             text=True,
             check=False,
         ).stdout
-        for number in ("1", "2")
+        for hash_seed in ("1", "2")
     ]
     assert "digest" in outputs[0]
     assert outputs[0] == outputs[1]
@@ -46,6 +47,10 @@ def test_seed_has_no_violations(number: int) -> None:
     assert result.violations == [], f"python -m tests.simulation --seed {number}"
     assert result.acked >= SingleShardWorld.min_acked
     assert result.faults >= MIN_FAULTS
+
+
+def test_sharded_seed_has_no_violations() -> None:
+    assert run(FIRST_SHARDED_SEED + 1).violations == []
 
 
 @pytest.mark.slow
