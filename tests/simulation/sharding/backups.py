@@ -1,4 +1,4 @@
-"""The operations that the production backup coordinator needs, and the restore of its checkpoints."""
+"""The operations that the production backup coordinator needs, and the restart of shards from checkpoints."""
 
 import asyncio
 from collections.abc import Awaitable, Callable, Sequence
@@ -19,7 +19,8 @@ from durable_streams_cluster.storage.stream_reader import StreamReader
 from durable_streams_cluster.streams.commands import Hold, Release
 from durable_streams_cluster.streams.generations import MAX_LOST_GENERATIONS
 from durable_streams_cluster.streams.recovery import RestorePoint
-from tests.simulation.node import BrokenConnection, NodeProcess
+from tests.simulation.node import BrokenConnection, Node, NodeProcess
+from tests.simulation.observer import Observer
 from tests.simulation.sharding.deployment import Deployment
 
 REQUEST_TIMEOUT_S = 5.0
@@ -103,12 +104,28 @@ def restore(world: Deployment, checkpoints: Sequence[Checkpoint], random: Random
     floor = max(StreamReader(checkpoint.kv).group_state().generation_floor for checkpoint in checkpoints)
     restore_point = RestorePoint("backup", floor)
     for node, checkpoint in zip(restored.nodes, checkpoints, strict=True):
-        member = Member(node.name, random.getrandbits(62) + 1, node.address)
-        applied = StreamReader(checkpoint.kv).applied
-        last = EntryId(Term(applied.term), Index(applied.index))
-        summary = LogSummary(last.term, last, last, Membership(()))
-        batch = force_new_cluster(checkpoint.kv, summary, member, random.randrange(MAX_LOST_GENERATIONS), restore_point)
-        node.disk.batches += (checkpoint.batch, batch)
-        node.identity = StoredIdentity(node.name, member.instance_id, derive_cluster_id((member,)), bootstrapped=True)
+        _install(node, checkpoint, random, restore_point)
     restored.heal()
     return restored
+
+
+def recover(world: Deployment, node: Node, checkpoint: Checkpoint, random: Random) -> None:
+    """Roll a shard with one node back to ``checkpoint``, and restart it after an unsafe recovery."""
+    cache = world.directory_caches[node.load_identity().instance_id]
+    node.cluster.crash(node)
+    node.wipe()
+    node.cluster.observer = Observer()  # The new cluster reuses log indexes.
+    _install(node, checkpoint, random, None)
+    world.directory_caches[node.load_identity().instance_id] = cache
+    node.cluster.start(node)
+
+
+def _install(node: Node, checkpoint: Checkpoint, random: Random, restore_point: RestorePoint | None) -> None:
+    """Fill the node's empty disk with the checkpoint, as the only member of a new cluster."""
+    member = Member(node.name, random.getrandbits(62) + 1, node.address)
+    applied = StreamReader(checkpoint.kv).applied
+    last = EntryId(Term(applied.term), Index(applied.index))
+    summary = LogSummary(last.term, last, last, Membership(()))
+    batch = force_new_cluster(checkpoint.kv, summary, member, random.randrange(MAX_LOST_GENERATIONS), restore_point)
+    node.disk.batches += (checkpoint.batch, batch)
+    node.identity = StoredIdentity(node.name, member.instance_id, derive_cluster_id((member,)), bootstrapped=True)

@@ -18,7 +18,7 @@ from durable_streams_cluster.streams.commands import Create, Delete, Fork
 from durable_streams_cluster.streams.outcomes import Created, ForkSourceMissing, NotFound, SoftDeleted
 from tests.simulation.clients import TEXT, Client
 from tests.simulation.node import Node, NodeProcess
-from tests.simulation.sharding.backups import BackupOperations, Checkpoint, restore
+from tests.simulation.sharding.backups import BackupOperations, Checkpoint, recover, restore
 from tests.simulation.sharding.deployment import Deployment
 from tests.simulation.sharding.pins import ShardState, check_pins, newest_states, wait_for_cleanup
 from tests.simulation.world import simulated_environment
@@ -26,6 +26,8 @@ from tests.simulation.world import simulated_environment
 DATA = b"inherited\n"
 OUTAGE_S = 4.0
 """How long a crashed node stays down. It is long enough for the other members to finish its work."""
+AUDIT_WAIT_S = 2.0
+"""Virtual time within which a new pin is audited."""
 TIMEOUT_S = 120.0
 MEMBERS = [1, pytest.param(3, marks=pytest.mark.nightly(part="sharding"))]
 
@@ -157,6 +159,45 @@ def test_backup_is_consistent_after_crash_after_step(step: int, victim: str, mem
         assert await restored.read(restored.fork) in (DATA, NotFound())
 
     run_scenario(main, (members, members))
+
+
+@pytest.mark.parametrize("shard", [0, 1], ids=["source", "fork"])
+@pytest.mark.parametrize("lost", ["creation", "deletion"])
+def test_unsafe_recovery_repairs_pins(lost: str, shard: int) -> None:
+    async def main(scenario: Scenario) -> None:
+        world = scenario.world
+        await scenario.read(scenario.fork)
+        if lost == "deletion":
+            await scenario.create_fork()
+            await asyncio.sleep(AUDIT_WAIT_S)
+        checkpoint = await BackupOperations(world, Random(0)).checkpoint(shard)
+        await (scenario.create_fork() if lost == "creation" else scenario.delete(scenario.fork))
+        await asyncio.sleep(AUDIT_WAIT_S)
+        recover(world, world.nodes[shard], checkpoint, Random(0))
+        await scenario.create(world.path_on(shard, "other"), b"")  # This waits for the reconciliation.
+        await scenario.delete(scenario.source)
+        await scenario.settle()
+        has_fork = (lost, shard) in (("creation", 0), ("deletion", 1))
+        assert await scenario.read(scenario.fork) == (DATA if has_fork else NotFound())
+        assert await scenario.read(scenario.source) == (SoftDeleted() if has_fork else NotFound())
+
+    run_scenario(main, (1, 1))
+
+
+def test_audit_keeps_pin_of_intent() -> None:
+    async def main(scenario: Scenario) -> None:
+        world = scenario.world
+        await scenario.read(scenario.fork)
+        follower, paused = scenario.fork_follower(), world.pause_after(ForkStep.PIN_ANSWERED)
+        command = Create(scenario.fork, TEXT, None, None, False, b"", Fork(scenario.source, None, 0))
+        creation = follower.request(lambda: follower.router.create(command), 0.0, 0.0)
+        await paused
+        await world.wait_until(lambda: world.coverage[f"fork step {ForkStep.AUDIT_APPLIED}"], 0.0, TIMEOUT_S)
+        world.loop.resume(follower)
+        assert not (await creation).existed, "the leader must not have taken over, because it would pin again"
+        await scenario.settle()
+
+    run_scenario(main, (1, 3))
 
 
 def test_lagging_replica_does_not_deny_fork_in_audit() -> None:
