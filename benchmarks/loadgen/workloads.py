@@ -33,13 +33,13 @@ def run_appends(
 
     The connections are divided among ``urls``, which default to the system's own.
     """
-    bytes_before, syncs_before = _total_stream_bytes(system, prefix, streams), system.fsync_count()
+    bytes_before, syncs_before = total_stream_bytes(system, prefix, streams), system.fsync_count()
     result = wrk(
         urls or [system.server.url], "append.lua", [f"/v1/stream/{prefix}", str(streams)], connections, seconds
     )
     if result["failed"]:
         raise LoadError(f"{system.name}: {result['failed']:.0f} appends failed")
-    added_bytes = _total_stream_bytes(system, prefix, streams) - bytes_before
+    added_bytes = total_stream_bytes(system, prefix, streams) - bytes_before
     if added_bytes < result["succeeded"] * RECORD_BYTES:
         raise LoadError(
             f"{system.name}: {result['succeeded']:.0f} appends were acknowledged, but only {added_bytes} bytes stored"
@@ -53,7 +53,8 @@ def run_appends(
     return result
 
 
-def _total_stream_bytes(system: SystemUnderTest, prefix: str, streams: int) -> int:
+def total_stream_bytes(system: SystemUnderTest, prefix: str, streams: int) -> int:
+    """Return the sum of the tail positions of the streams ``PREFIX0``, ``PREFIX1`` and so on."""
     return sum(system.tail_position(f"{prefix}{index}") for index in range(streams))
 
 
