@@ -9,7 +9,7 @@ from tests.simulation.churn import FAULTS
 from tests.simulation.faults import Fault, FaultInjector, fault
 from tests.simulation.node import BrokenConnection, Node
 
-__all__ = ["FAULTS"]  # All faults of one group, in registration order: ``faults``, ``churn`` and this module.
+__all__ = ["FAULTS"]  # The complete registry, in registration order: ``faults``, ``churn`` and this module.
 
 
 def election_fault(weight: int) -> Callable[[Fault], Fault]:

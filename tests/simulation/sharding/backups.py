@@ -27,7 +27,7 @@ REQUEST_TIMEOUT_S = 5.0
 
 
 class Checkpoint:
-    """A copy of the applied state of one node."""
+    """A copy of a node's applied state."""
 
     def __init__(self, process: NodeProcess) -> None:
         assert process.node.disk.kv is not None

@@ -18,7 +18,7 @@ SINGLE_NODE_FAULTS = {
         *("slow disk", "stalled disk", "write stall", "write rejections", "disk error"),
     )
 }
-"""The faults of one group that also apply if it has only one node."""
+"""The faults that also apply to a group with a single node."""
 SHARD_FAULTS: dict[str, tuple[Fault, int]] = {}
 STEP_TIMEOUT_S = 5.0
 

@@ -28,7 +28,7 @@ CLEANUP_TIMEOUT_S = 30.0
 
 
 class Ledger:
-    """What all clients have observed. A line is unique, so it identifies the content up to its end."""
+    """The observations of all clients. A line is unique, so it identifies the content up to its end."""
 
     def __init__(self, violations: list[str]) -> None:
         self._violations = violations
@@ -125,7 +125,7 @@ class ForkClient(Client):
         source, path = self._pick_path(exists=True), self._pick_path(exists=False)
         offset = self._pick_offset(source) if self.random.random() < 0.5 else None
         command = Create(path, TEXT, None, None, False, b"", Fork(source, offset, 0))
-        op = self.begin_op("create", path, source=source)
+        op = self.begin_op("create", path, source=source, at=str(offset or START))
         outcome = await self.execute(op, lambda streams: streams.create(command))
         if isinstance(outcome, Created) and not outcome.existed:
             self.world.coverage["fork across shards"] += self.world.cluster_of(source) != self.world.cluster_of(path)

@@ -25,7 +25,7 @@ from tests.simulation.world import simulated_environment
 
 DATA = b"inherited\n"
 OUTAGE_S = 4.0
-"""How long a crashed node stays down. It is long enough for the other members to finish its work."""
+"""The downtime of a crashed node. It is long enough for the other members to finish its work."""
 AUDIT_WAIT_S = 2.0
 """Virtual time within which a new pin is audited."""
 TIMEOUT_S = 120.0
