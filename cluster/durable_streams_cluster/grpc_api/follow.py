@@ -48,6 +48,8 @@ IDLE_REREAD_S = 3600.0
 """Interval at which a read of a stream without a TTL reads again, even without a notification."""
 PRESSURE_POLL_S = 1.0
 """Interval between checks for memory pressure while a send is blocked."""
+LANE_STALL_S = 0.1
+"""Timeout after which a new worker takes over a lane whose read is blocked, for example by a shard that is down."""
 READER_MODE = "follow"
 """The key of these reads in ``Metrics.live_readers``."""
 
@@ -173,6 +175,8 @@ class _Lane:
     def __init__(self) -> None:
         self.reads: OrderedDict[_Read, None] = OrderedDict()
         self.has_reads = asyncio.Event()
+        self.worker: asyncio.Task[None] | None = None
+        """The task that serves the queue."""
         self.unsent_bytes = 0
         """The cost of the lane's responses that are queued or being sent."""
         self.sent_bytes = 0
@@ -205,6 +209,8 @@ class FollowCall:
         self._messages: deque[_Message] = deque()
         """The unsent messages. Both lanes share them, so a read's responses stay in order when it changes lanes."""
         self._tasks = asyncio.TaskGroup()
+        self._workers: set[asyncio.Task[None]] = set()
+        """The workers of the lanes, including the replaced ones that still wait for a page."""
         self._state_changed = asyncio.Event()
         """Set when there is something to send or the call may be complete."""
         self._message_sent = asyncio.Event()
@@ -242,8 +248,9 @@ class FollowCall:
         """
         self._registry.calls[self] = self._caller.peer
         async with self._tasks:
-            loops = self._receive_loop(receive), self._read_loop(self._live_lane), self._read_loop(self._catch_up_lane)
-            tasks = [self._tasks.create_task(loop) for loop in loops]
+            receiver = self._tasks.create_task(self._receive_loop(receive))
+            self._start_worker(self._live_lane)
+            self._start_worker(self._catch_up_lane)
             try:
                 await self._send_loop(send)
             except ClusterError as error:
@@ -251,7 +258,7 @@ class FollowCall:
             finally:
                 failure = self._error
                 self.end()
-                for task in tasks:
+                for task in (receiver, *self._workers):
                     task.cancel()
                 self._budget.unsent_bytes -= sum(message.size for message in self._messages)
                 self._messages.clear()
@@ -368,7 +375,15 @@ class FollowCall:
         read.lane.reads[read] = None
         read.lane.has_reads.set()
 
+    def _start_worker(self, lane: _Lane) -> None:
+        if self._error is None:
+            lane.worker = self._tasks.create_task(self._read_loop(lane))
+            self._workers.add(lane.worker)
+            lane.worker.add_done_callback(self._workers.discard)
+
     async def _read_loop(self, lane: _Lane) -> None:
+        """Serve a lane until a read stalls. Another worker then takes over, and this one only finishes that read."""
+        loop, worker = asyncio.get_running_loop(), asyncio.current_task()
         while True:
             await lane.has_reads.wait()
             for _ in range(YIELD_INTERVAL):
@@ -376,7 +391,13 @@ class FollowCall:
                 if not lane.reads:
                     lane.has_reads.clear()
                     break
-                await self._read_next_page(lane.reads.popitem(last=False)[0], lane)
+                takeover = loop.call_later(LANE_STALL_S, self._start_worker, lane)
+                try:
+                    await self._read_next_page(lane.reads.popitem(last=False)[0], lane)
+                finally:
+                    takeover.cancel()
+                if lane.worker is not worker:
+                    return
             else:
                 await asyncio.sleep(0)
 
@@ -391,6 +412,11 @@ class FollowCall:
         read.needs_store_read = False
         page = await self._read_page(read, read.offset, linearizable=False)
         if page is None:
+            return
+        if lane.unsent_bytes > MAX_LANE_BYTES and lane.worker is not asyncio.current_task():
+            # Other reads have filled the lane during the stall. Drop the page, and read it again in turn.
+            read.is_scheduled = False
+            self._schedule(read)
             return
         if page.records or page.closed or page.up_to_date != read.was_up_to_date:
             self._queue_page(read, page, lane)

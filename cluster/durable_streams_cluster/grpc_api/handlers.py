@@ -4,7 +4,7 @@ import asyncio
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
 from functools import partial
-from typing import TYPE_CHECKING, Protocol, TypeVar
+from typing import TYPE_CHECKING, NoReturn, Protocol, TypeVar
 
 from durable_streams_cluster.api.backpressure import ResponseBudget
 from durable_streams_cluster.api.future import WriteFuture
@@ -27,11 +27,11 @@ from durable_streams_cluster.grpc_api.errors import (
 from durable_streams_cluster.grpc_api.follow import FollowCall, FollowRegistry
 from durable_streams_cluster.grpc_api.link import SHARD_KEY, LinkCall
 from durable_streams_cluster.grpc_api.link_guard import LinkGuard
-from durable_streams_cluster.grpc_api.write import WriteCall, WriteOperation, count_append
+from durable_streams_cluster.grpc_api.write import Lookup, WriteCall, WriteOperation, count_append
 from durable_streams_cluster.membership.topology import deployment_of
 from durable_streams_cluster.routing.link_server import LinkServer
 from durable_streams_cluster.routing.router import Router
-from durable_streams_cluster.streams.commands import Append, Command, Create, Delete, RenewLease, ReplaceMetadata
+from durable_streams_cluster.streams.commands import Append, Command, Create, Delete, Fork, RenewLease, ReplaceMetadata
 from durable_streams_cluster.streams.outcomes import StreamClosed, TypeMismatch
 from durable_streams_cluster.telemetry.metrics import LatencySampler, Metrics
 from durable_streams_cluster.transport.broadcast import Broadcaster
@@ -186,7 +186,9 @@ class StreamsHandlers:
         self, principal: Principal, request: WriteOperation, traceparent: str = ""
     ) -> codec.EncodedOutcome:
         """Execute a write. A rejection is raised as ``RpcFailure``, never returned."""
-        response = codec.encode_outcome(await self.submit(await self.decode(principal, request), traceparent))
+        decoded = await self.decode(principal, request)
+        command = await decoded() if callable(decoded) else decoded
+        response = codec.encode_outcome(await self.submit(command, traceparent))
         if isinstance(response, pb.Error):
             raise RpcFailure(response)
         return response
@@ -308,26 +310,22 @@ class StreamsHandlers:
         except BadRequest:  # Which error to report can depend on the stream.
             return None
 
-    async def decode(self, principal: Principal, request: WriteOperation) -> Command:
-        """Validate an authorized request, and return its command. Raises BadRequest, RpcFailure or ClusterError."""
+    async def decode(self, principal: Principal, request: WriteOperation) -> Command | Lookup:
+        """Validate an authorized request without waiting for any shard. Raises BadRequest."""
         path, limits = request.path, self._limits
         match request:
             case pb.AppendRequest():
                 try:
                     return await self._run_decoder(len(request.body), lambda: codec.decode_append(request, limits))
                 except BadRequest as error:
-                    if error.code == INVALID_JSON:
-                        await self._check_json_appendable(path)
-                    raise
+                    if error.code != INVALID_JSON:
+                        raise
+                    return partial(self._reject_invalid_json, path, error)
             case pb.CreateRequest():
-                fork = codec.decode_fork(request, limits)
-                source_type = None
+                fork, owner = codec.decode_fork(request, limits), principal.owner()
                 if fork is not None and (request.body or request.lease.final_message):
-                    source_type = await resolve_fork_content_type(self._joined.streams, path, fork.source)
-                owner = principal.owner()
-                return await self._run_decoder(
-                    len(request.body), lambda: codec.decode_create(request, fork, source_type, owner, limits)
-                )
+                    return partial(self._decode_fork_with_data, request, fork, owner)
+                return await self._decode_create(request, fork, None, owner)
             case pb.DeleteRequest():
                 return Delete(path)
             case pb.ReplaceMetadataRequest():
@@ -335,8 +333,19 @@ class StreamsHandlers:
             case pb.RenewLeaseRequest():
                 return codec.decode_renew_lease(request, limits)
 
-    async def _check_json_appendable(self, path: str) -> None:
-        """Raise any error that has priority over invalid JSON: missing, closed or non-JSON stream (PROTOCOL 5.2)."""
+    async def _decode_create(
+        self, request: pb.CreateRequest, fork: Fork | None, source_type: str | None, owner: str | None
+    ) -> Create:
+        return await self._run_decoder(
+            len(request.body), lambda: codec.decode_create(request, fork, source_type, owner, self._limits)
+        )
+
+    async def _decode_fork_with_data(self, request: pb.CreateRequest, fork: Fork, owner: str | None) -> Create:
+        source_type = await resolve_fork_content_type(self._joined.streams, request.path, fork.source)
+        return await self._decode_create(request, fork, source_type, owner)
+
+    async def _reject_invalid_json(self, path: str, error: BadRequest) -> NoReturn:
+        """Raise ``error``, or one that has priority over it: missing, closed or non-JSON stream (PROTOCOL 5.2)."""
         result = await self._joined.streams.head(path)
         if not isinstance(result, StreamInfo):
             raise RpcFailure(encode_read_rejection(result))
@@ -344,6 +353,7 @@ class StreamsHandlers:
             raise RpcFailure(encode_write_rejection(StreamClosed(result.next_offset)))
         if not result.is_json:
             raise RpcFailure(encode_write_rejection(TypeMismatch(result.content_type)))
+        raise error
 
     def submit(self, command: Command, traceparent: str = "") -> WriteFuture:
         """Submit a command within the given trace and return the future of its outcome. Raises ClusterError."""

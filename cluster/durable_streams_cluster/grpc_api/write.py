@@ -1,4 +1,4 @@
-"""The ``Write`` RPC. It submits a client's requests in arrival order and responds as their outcomes arrive."""
+"""The ``Write`` RPC. It submits each stream's requests in arrival order and responds as their outcomes arrive."""
 
 import asyncio
 import logging
@@ -10,10 +10,12 @@ from durable_streams_cluster.api.future import WriteFuture, WriteResult
 from durable_streams_cluster.api.validation import BadRequest
 from durable_streams_cluster.auth.principal import Principal
 from durable_streams_cluster.common.errors import ClusterError, OutcomeUnknown, Unauthenticated, Unavailable
+from durable_streams_cluster.common.limits import MIB
 from durable_streams_cluster.grpc_api.auth import Caller
 from durable_streams_cluster.grpc_api.codec import encode_write_responses
 from durable_streams_cluster.grpc_api.errors import RpcFailure, encode_bad_request, encode_cluster_error
 from durable_streams_cluster.grpc_api.fields import MAX_FIELD_LENGTH, check_fields
+from durable_streams_cluster.grpc_api.write_order import WriteOrder
 from durable_streams_cluster.streams.commands import Command
 from durable_streams_cluster.streams.outcomes import Appended, Outcome
 from durable_streams_cluster.telemetry.metrics import LatencySampler, Metrics
@@ -28,6 +30,8 @@ It must be shorter than ``server.SHUTDOWN_GRACE_S``, so that the last responses 
 """
 MAX_UNANSWERED = 4096
 """Maximum number of unanswered requests per call. Above it, reading pauses until some are answered."""
+MAX_HELD_BYTES = 8 * MIB
+"""Maximum size of a call's requests that wait for a lookup or behind one. Above it, reading pauses."""
 MAX_BATCH_RESPONSES = 1000
 """Maximum number of responses in one message."""
 YIELD_INTERVAL = 100
@@ -36,6 +40,8 @@ YIELD_INTERVAL = 100
 WriteOperation = (
     pb.CreateRequest | pb.AppendRequest | pb.DeleteRequest | pb.ReplaceMetadataRequest | pb.RenewLeaseRequest
 )
+Lookup = Callable[[], Awaitable[Command]]
+"""The rest of a request's decoding. It needs a stream's metadata, so it waits for seconds if that shard is down."""
 
 
 class CommandHandler(Protocol):
@@ -54,8 +60,8 @@ class CommandHandler(Protocol):
         """Return the result of :meth:`decode` if it is a command that is available without waiting, otherwise None."""
         ...
 
-    async def decode(self, principal: Principal, request: WriteOperation) -> Command:
-        """Validate an authorized request, and return its command. Raises BadRequest, RpcFailure or ClusterError."""
+    async def decode(self, principal: Principal, request: WriteOperation) -> Command | Lookup:
+        """Validate an authorized request without waiting for any shard. Raises BadRequest."""
         ...
 
     def submit(self, command: Command, traceparent: str) -> WriteFuture:
@@ -81,7 +87,10 @@ class WriteCall:
         self._responses: list[tuple[int, Outcome | pb.Error]] = []
         """The request IDs and results that have not been sent yet."""
         self._in_flight = 0
-        """The number of submitted requests that have no outcome yet."""
+        """The number of held or submitted requests that have no outcome yet."""
+        self._tasks = asyncio.TaskGroup()
+        self._order = WriteOrder(self._tasks)
+        self._held_bytes = 0
         self._is_submitting = False
         """Whether a batch of requests is being submitted."""
         self._is_input_closed = False
@@ -117,7 +126,7 @@ class WriteCall:
             BadRequest: A batch is malformed or exceeds the limits. The requests before it have been answered.
         """
         invalid_batch: BadRequest | None = None
-        async with asyncio.TaskGroup() as tasks:
+        async with self._tasks as tasks:
             read_task = tasks.create_task(self._read_loop(read))
             await asyncio.wait({read_task, tasks.create_task(self._send_loop())}, return_when=asyncio.FIRST_COMPLETED)
             if read_task.done():
@@ -145,7 +154,7 @@ class WriteCall:
         return None
 
     async def _submit_batch(self, requests: Sequence[pb.WriteRequest]) -> None:
-        handler, caller, sampler = self._handler, self._caller, self._sampler
+        handler, caller, sampler, order = self._handler, self._caller, self._sampler, self._order
         for count, request in enumerate(requests, 1):
             if self._is_stopped:
                 return
@@ -156,7 +165,10 @@ class WriteCall:
                 caller.charge(principal, 1, body_bytes)
                 handler.authorize(operation, principal)
                 command = handler.decode_nowait(operation, body_bytes) or await handler.decode(principal, operation)
-                future = handler.submit(command, request.traceparent)
+                if callable(command) or (order.last_by_path and order.must_wait(operation.path, _source(operation))):
+                    future = self._hold(request, operation, command)
+                else:
+                    future = handler.submit(command, request.traceparent)
             except (BadRequest, ClusterError, RpcFailure) as error:
                 self._enqueue_response(request.request_id, self._encode_rejection(error))
             else:
@@ -168,9 +180,28 @@ class WriteCall:
                     future.add_done_callback(sampler.start())
             if count % YIELD_INTERVAL == 0:
                 await asyncio.sleep(0)
-            while self._in_flight + len(self._responses) > MAX_UNANSWERED and not self._is_stopped:
+            while not self._is_stopped and (
+                self._in_flight + len(self._responses) > MAX_UNANSWERED or self._held_bytes > MAX_HELD_BYTES
+            ):
                 self._has_capacity.clear()
                 await self._has_capacity.wait()
+
+    def _hold(self, request: pb.WriteRequest, operation: WriteOperation, command: Command | Lookup) -> WriteFuture:
+        """Submit a request outside the read loop, and return the future of its outcome."""
+        future, size, traceparent = WriteFuture(), request.ByteSize(), request.traceparent
+
+        async def submit() -> None:
+            try:
+                decoded = await command() if callable(command) else command
+                self._handler.submit(decoded, traceparent).add_done_callback(future.set_result)
+            except (BadRequest, ClusterError, RpcFailure) as error:
+                future.set_result(error)
+            self._held_bytes -= size
+            self._has_capacity.set()
+
+        self._held_bytes += size
+        self._order.hold(operation.path, _source(operation), submit)
+        return future
 
     def _encode_rejection(self, error: BadRequest | ClusterError | RpcFailure) -> pb.Error:
         """Return the error for a request that was not submitted."""
@@ -229,6 +260,11 @@ def body_size(operation: WriteOperation) -> int:
     if isinstance(operation, pb.CreateRequest):
         size += len(operation.body) + len(operation.lease.final_message)
     return size
+
+
+def _source(operation: WriteOperation) -> str | None:
+    """Return the path that a request forks, if any."""
+    return operation.fork.source if isinstance(operation, pb.CreateRequest) and operation.HasField("fork") else None
 
 
 def count_append(metrics: Metrics, body_bytes: int, result: WriteResult) -> None:

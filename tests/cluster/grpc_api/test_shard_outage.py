@@ -1,0 +1,152 @@
+"""``Write`` and ``Follow`` calls that use several shards while one of them is down, in virtual time."""
+
+import asyncio
+from collections.abc import Awaitable, Callable
+from typing import Any
+from unittest.mock import Mock
+
+import pytest
+from msgspec.structs import replace
+
+from durable_streams_cluster.api.interface import OffsetSentinel, Page
+from durable_streams_cluster.common.write_once import WriteOnce
+from durable_streams_cluster.grpc_api import write
+from durable_streams_cluster.grpc_api.handlers import StreamsBackend
+from durable_streams_cluster.streams.commands import Fork
+from durable_streams_proto.v1 import streams_pb2 as pb
+from tests.cluster.gateway.fake_channel import ANONYMOUS
+from tests.cluster.grpc_api.harness import append_request, handlers_for, start_request
+from tests.support.sharded import Deployment, running_shards
+from tests.support.virtual_time_node import append, create, simulate
+
+BEFORE_TIMEOUT_S, AFTER_TIMEOUT_S = 1, 8
+"""Durations on either side of the five seconds for which a request waits for a shard."""
+
+
+class Call:
+    """The client side of a call to shard 0. The streams ``healthy`` and ``remote`` are on shards 0 and 1."""
+
+    def __init__(self, deployment: Deployment, method: str) -> None:
+        self.deployment, self.router = deployment, deployment.shards[0].router
+        self.healthy, self.remote = deployment.path_on(0), deployment.path_on(1)
+        self.fork = deployment.path_on(0, "fork")
+        backend = WriteOnce[StreamsBackend]()
+        backend.set(StreamsBackend(streams=self.router, topology=Mock(), links=None))
+        serve = getattr(handlers_for(deployment.shards[0].world, backend), method)
+        self.responses: list[Any] = []
+        self.batches: asyncio.Queue[object] = asyncio.Queue()
+        self.task = asyncio.ensure_future(serve(ANONYMOUS, self.batches.get, self._receive))
+
+    async def _receive(self, batch: Any) -> None:
+        self.responses += batch.responses
+
+    async def write(self, *requests: pb.WriteRequest) -> None:
+        self.batches.put_nowait(pb.WriteRequestBatch(requests=requests))
+        await asyncio.sleep(BEFORE_TIMEOUT_S)
+
+    @property
+    def results(self) -> dict[int, str]:
+        """The kind of result or the error code of each answered write."""
+        return {
+            response.request_id: pb.Error.Code.Name(response.error.code)
+            if response.HasField("error")
+            else response.WhichOneof("result")
+            for response in self.responses
+        }
+
+    async def content(self, path: str) -> bytes:
+        page = await self.router.read(path, OffsetSentinel.START)
+        assert isinstance(page, Page)
+        return page.content
+
+
+def run_call(method: str, script: Callable[[Call], Awaitable[None]]) -> None:
+    async def main() -> None:
+        async with running_shards(2) as deployment:
+            call = Call(deployment, method)
+            for path in (call.healthy, call.remote):
+                await call.router.create(create(path))
+                await call.router.append(append(path, b"a"))
+            await script(call)
+            assert not call.task.done()
+            call.task.cancel()
+            await asyncio.wait({call.task})
+
+    simulate(main)
+
+
+def fork_request(request_id: int, path: str, source: str, body: bytes = b"b") -> pb.WriteRequest:
+    return pb.WriteRequest(
+        request_id=request_id, create=pb.CreateRequest(path=path, body=body, fork=pb.Fork(source=source))
+    )
+
+
+def test_lookups_on_down_shard_do_not_delay_other_writes() -> None:
+    async def script(call: Call) -> None:
+        call.deployment.cut(1)
+        invalid_json = pb.AppendRequest(path=call.deployment.path_on(1, "json"), content_type="application/json")
+        invalid_json.body = b"{"
+        await call.write(
+            fork_request(1, call.fork, call.remote),
+            fork_request(2, call.deployment.path_on(0, "sibling"), call.remote),
+            pb.WriteRequest(request_id=3, append=invalid_json),
+            append_request(4, b"b", call.healthy),
+        )
+        assert call.results == {4: "append"}
+        await asyncio.sleep(AFTER_TIMEOUT_S - BEFORE_TIMEOUT_S)
+        assert call.results == {1: "UNAVAILABLE", 2: "UNAVAILABLE", 3: "UNAVAILABLE", 4: "append"}
+
+    run_call("write", script)
+
+
+def test_writes_keep_their_order_behind_a_waiting_fork() -> None:
+    async def script(call: Call) -> None:
+        call.deployment.cut(1)
+        await call.write(fork_request(1, call.fork, call.remote), append_request(2, b"c", call.fork))
+        call.deployment.heal(1)
+        await call.write(append_request(3, b"d", call.fork))
+        await asyncio.sleep(AFTER_TIMEOUT_S)
+        await call.write(append_request(4, b"e", call.fork))
+        assert await call.content(call.fork) == b"abcde"
+
+    run_call("write", script)
+
+
+def test_fork_excludes_later_appends_to_its_source() -> None:
+    async def script(call: Call) -> None:
+        await call.write(fork_request(1, call.fork, call.healthy), append_request(2, b"later", call.healthy))
+        assert (await call.content(call.fork), await call.content(call.healthy)) == (b"ab", b"alater")
+
+    run_call("write", script)
+
+
+def test_reading_pauses_while_too_many_bytes_are_held(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(write, "MAX_HELD_BYTES", 100)
+
+    async def script(call: Call) -> None:
+        call.deployment.cut(1)
+        await call.write(fork_request(1, call.fork, call.remote, 101 * b"x"), append_request(2, b"b", call.healthy))
+        assert not call.results
+        await asyncio.sleep(AFTER_TIMEOUT_S)
+        assert call.results == {1: "UNAVAILABLE", 2: "append"}
+
+    run_call("write", script)
+
+
+@pytest.mark.parametrize("returns", [False, True])
+def test_read_of_data_on_down_shard_does_not_delay_other_reads(returns: bool) -> None:
+    async def script(call: Call) -> None:
+        await call.router.create(replace(create(call.fork), fork=Fork(call.remote, None, 0)))
+        call.deployment.cut(1)
+        call.batches.put_nowait(
+            pb.FollowRequestBatch(requests=[start_request(1, call.fork), start_request(2, call.healthy)])
+        )
+        await asyncio.sleep(BEFORE_TIMEOUT_S)
+        assert [(response.read_id, response.page.bodies) for response in call.responses] == [(2, [b"a"])]
+        if returns:
+            call.deployment.heal(1)
+        await asyncio.sleep(AFTER_TIMEOUT_S)
+        (_, last) = call.responses
+        assert last.page.bodies == [b"a"] if returns else last.error.code == pb.Error.UNAVAILABLE
+
+    run_call("follow", script)
