@@ -18,6 +18,7 @@ from durable_streams_client.errors import (
     ClaimedError,
     DurableStreamError,
     NoWorkError,
+    OutcomeUnknownError,
     RetentionGoneError,
     StreamClosedError,
     StreamNotFoundError,
@@ -35,6 +36,8 @@ from durable_streams_client.types import NOW, CallOptions, Offset, Page
 
 ACK_INTERVAL_S = 1.0
 """The interval between a busy worker's acknowledgements. About this much work is repeated after a crash."""
+ACK_TIMEOUT_S = 2.0
+"""The time limit of an acknowledgement with offsets, which needs the shards of all their streams."""
 HEARTBEATS_PER_LEASE = 3
 POLL_INTERVAL_S = 30.0
 """The interval at which an idle worker checks for work without a wake event."""
@@ -66,6 +69,7 @@ class ActiveLease:
         for path, offset in self._unacked.items():
             self._skip_to(path, offset)
         self._ack_sent_s = self._renewed_s = _now()
+        self._are_offsets_postponed = False
         self.lost = asyncio.Event()
         self._heartbeats = asyncio.create_task(self._send_heartbeats())
 
@@ -121,14 +125,34 @@ class ActiveLease:
 
     async def ack(self, *, done: bool = False, timeout_s: float | None = None) -> bool:
         """Acknowledge progress. With ``done``, end the lease and return whether work is still pending."""
-        sent_offsets = dict(self._unacked)
+        if self._unacked and not self._are_offsets_postponed:
+            limit_s = min(ACK_TIMEOUT_S, self._session.timeout(timeout_s))
+            with contextlib.suppress(UnavailableError, OutcomeUnknownError):
+                return await self._send_ack(dict(self._unacked), done=done, timeout_s=limit_s)
+            # A heartbeat needs only the subscription's shard. If the offsets fail again after it, another one is down.
+            await self._send_ack({}, done=False, timeout_s=timeout_s)
+            try:
+                return await self._send_ack(dict(self._unacked), done=done, timeout_s=limit_s)
+            except (UnavailableError, OutcomeUnknownError) as error:
+                self._postpone_offsets(error)
+        return await self._send_ack({}, done=done, timeout_s=timeout_s)
+
+    def _postpone_offsets(self, error: DurableStreamError) -> None:
+        """End this lease early, and leave its offsets to later claims, which omit the streams of a down shard."""
+        fields = {"subscription": self.claim.subscription, "error": str(error)}
+        log.warning("cannot acknowledge offsets; leaving them to a later claim", extra={"fields": fields})
+        self._are_offsets_postponed = True
+        self.remaining.clear()
+
+    async def _send_ack(self, sent_offsets: dict[str, Offset], *, done: bool, timeout_s: float | None) -> bool:
         sent_s = self._ack_sent_s = _now()
         has_pending = await self.claim.ack(sent_offsets, done=done, timeout_s=timeout_s)
         self._renewed_s = max(self._renewed_s, sent_s)
         self._unacked = {path: offset for path, offset in self._unacked.items() if sent_offsets.get(path) != offset}
         if done:
             for stream in self.claim.streams:
-                self._progress.pop(stream.path, None)
+                if stream.path not in self._unacked:
+                    self._progress.pop(stream.path, None)
         return has_pending
 
     async def _send_heartbeats(self) -> None:
