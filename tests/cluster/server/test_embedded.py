@@ -93,6 +93,7 @@ def test_accepts_configuration_settings_as_keywords() -> None:
             r"EmbeddedNode: http applies only to durable-streams serve; supported settings: node, ",
         ),
         ({"initial_cluster": "n1=a:1"}, r"initial_cluster applies only to durable-streams serve"),
+        ({"shards": 2}, r"EmbeddedNode: shards applies only to durable-streams serve"),
         ({"grpc": "0.0.0.0:4438"}, r"grpc \(argument grpc\): .* can be reached by other machines"),
         ({"public_url": "ftp://x"}, r"public-url \(argument public_url\): 'ftp://x' is not http"),
     ],
