@@ -37,8 +37,9 @@ class _HistoryTooLargeError(Exception):
 class StateView:
     """Handler of ``?view=state`` requests."""
 
-    def __init__(self, streams: StreamService, budget: ResponseBudget) -> None:
+    def __init__(self, streams: StreamService, budget: ResponseBudget, *, has_remote_shards: bool) -> None:
         self._streams = streams
+        self._has_remote_shards = has_remote_shards
         self._budget = budget
         self._queue = WorkQueue(MAX_CONCURRENT_READS)
 
@@ -50,11 +51,13 @@ class StateView:
             ClusterError: The stream could not be read.
         """
         until = request.at if isinstance(request.at, Offset) else None
-        # Wait for an unresponsive shard here, and not in a slot that the streams of the other shards need.
-        probe = await self._streams.read(path, until or OffsetSentinel.START, 1)
-        if not isinstance(probe, Page):
-            return responses.from_read_rejection(probe)
-        del probe
+        # The probe validates the offset. It also waits for an unresponsive shard, which must not happen in a slot that
+        # the streams of the other shards need.
+        if until is not None or self._has_remote_shards:
+            probe = await self._streams.read(path, until or OffsetSentinel.START, 1)
+            if not isinstance(probe, Page):
+                return responses.from_read_rejection(probe)
+            del probe
         for max_bytes in HISTORY_LIMITS:
             with contextlib.suppress(_HistoryTooLargeError):
                 async with self._queue.slot(max_bytes):

@@ -15,9 +15,10 @@ from durable_streams_cluster.streams.commands import Append, Create
 from durable_streams_cluster.streams.metadata import is_json
 
 
-def http_routes(streams: StreamService, host: ExtensionHost) -> HttpRoutes:
+def http_routes(streams: StreamService, host: ExtensionHost, *, has_remote_shards: bool = False) -> HttpRoutes:
     """Build the handler of ``?view=state``."""
-    return HttpRoutes(views={"state": StateView(streams, host.budget).read}, description=openapi.SECTION)
+    view = StateView(streams, host.budget, has_remote_shards=has_remote_shards)
+    return HttpRoutes(views={"state": view.read}, description=openapi.SECTION)
 
 
 def validate_events(command: Create | Append, policy: Policy) -> Iterator[None]:
@@ -36,14 +37,14 @@ def validate_events(command: Create | Append, policy: Policy) -> Iterator[None]:
 def _on_node(context: NodeContext) -> Contribution:
     compactor = StateCompactor(context.group, context.config.policies)
     return Contribution(
-        http=[partial(http_routes, context.streams)],
+        http=[partial(http_routes, context.streams, has_remote_shards=context.shards.slots.shard_count > 1)],
         tasks={"state-compaction": compactor.queue.run},
         leader_tasks={"state-compaction-scan": compactor.scan},
     )
 
 
 def _on_gateway(context: GatewayContext) -> Contribution:
-    return Contribution(http=[partial(http_routes, context.streams)])
+    return Contribution(http=[partial(http_routes, context.streams, has_remote_shards=True)])
 
 
 FEATURE = Feature(on_node=_on_node, on_gateway=_on_gateway, append_validators=[validate_events])
