@@ -1,8 +1,8 @@
 """The carrier of links between nodes: a connection to the peer port, with the peer transport's framing and TLS.
 
 Both ends send their deployment ID and the shard that the link is for. Addresses are reused, so without this check a
-write could reach another deployment or shard. A node that does not know its deployment ID yet dials without one,
-to fetch the directory, but accepts no link.
+write could reach another deployment or shard. A node that does not know its deployment ID yet accepts no link. It
+dials without an ID, but only to register its shard and to fetch the directory.
 """
 
 import asyncio
@@ -36,19 +36,15 @@ CLOSE_TIMEOUT_S = 1.0
 
 
 class PeerChannel:
-    """A ``Channel`` on a peer connection that has completed the link handshake.
+    """A ``Channel`` on a peer connection that has completed the link handshake."""
 
-    Attributes:
-        deployment_id: The deployment ID of the other end. Empty if that process does not know it yet.
-    """
-
-    def __init__(self, connection: Connection, deployment_id: str) -> None:
+    def __init__(self, connection: Connection) -> None:
         self._connection = connection
-        self.deployment_id = deployment_id
         self._early_frames: list[bytes] = []
         self.on_frame: Callable[[bytes], None] = self._early_frames.append
         connection.decoder.max_bytes = MAX_FRAME_BYTES
-        connection.stop_keepalive()  # The link is more patient, because closing it leaves writes without an outcome.
+        # The link's own timeout is longer, because closing a link leaves its writes with unknown outcomes.
+        connection.stop_keepalive()
 
     def start(self, receiver: Receiver) -> None:
         """Deliver the incoming frames to ``receiver``."""
@@ -85,9 +81,9 @@ class PeerLinkAcceptor:
         deployment_id = self._deployment_id()
         if not deployment_id:
             raise HandshakeError(RejectionReason.CLUSTER, NOT_REGISTERED)
-        remote_deployment_id = _check_hello(hello, self._shard, deployment_id)
+        _check_hello(hello, self._shard, deployment_id)
         connection.write([_build_hello(self._shard, deployment_id)])
-        channel = PeerChannel(connection, remote_deployment_id)
+        channel = PeerChannel(connection)
         self._accept(channel)
         return channel.on_frame
 
@@ -114,7 +110,7 @@ class PeerLinkDialer:
             raise ConnectionError(str(error) or "connect timed out") from error
         try:
             connection.write([_build_hello(self._shard, deployment_id)])
-            await connection.is_decided.wait()  # The connection's keepalive bounds the wait.
+            await connection.handshake_ended.wait()  # The connection's keepalive bounds the wait.
         except asyncio.CancelledError:
             connection.close("dial cancelled")
             raise
@@ -131,9 +127,9 @@ class _OutboundConnection(Connection):
         self._shard = shard
         self._deployment_id = deployment_id
         self.channel: PeerChannel | None = None
-        self.is_decided = asyncio.Event()
+        self.handshake_ended = asyncio.Event()
         """Set when the handshake has succeeded or the connection has closed."""
-        self.closed.add_done_callback(lambda _: self.is_decided.set())
+        self.closed.add_done_callback(lambda _: self.handshake_ended.set())
 
     def on_frame(self, kind: int, body: bytes) -> None:
         if kind == PAYLOAD and self.channel is not None:
@@ -142,10 +138,11 @@ class _OutboundConnection(Connection):
             self.close(f"handshake rejected: {body.decode('ascii', 'replace')}")
         elif kind == LINK_HELLO and self.channel is None:
             try:
-                self.channel = PeerChannel(self, _check_hello(body, self._shard, self._deployment_id))
+                _check_hello(body, self._shard, self._deployment_id)
+                self.channel = PeerChannel(self)
             except HandshakeError as error:
                 self.close(f"invalid handshake response: {error}")
-            self.is_decided.set()
+            self.handshake_ended.set()
         else:
             raise ValueError(f"unexpected frame of kind {kind}")
 
@@ -154,8 +151,8 @@ def _build_hello(shard: int, deployment_id: str) -> bytes:
     return encode_frame(LINK_HELLO, encode_hello([(DEPLOYMENT, deployment_id), (SHARD, str(shard))]))
 
 
-def _check_hello(hello: bytes, shard: int, deployment_id: str) -> str:
-    """Return the deployment ID in the other end's handshake. Raises HandshakeError unless the handshake matches."""
+def _check_hello(hello: bytes, shard: int, deployment_id: str) -> None:
+    """Raise HandshakeError unless the other end's handshake matches the shard and the deployment."""
     fields = dict(decode_hello(hello))
     remote_id = fields.get(DEPLOYMENT, "")
     if remote_id and not is_valid_cluster_id(remote_id):
@@ -164,4 +161,3 @@ def _check_hello(hello: bytes, shard: int, deployment_id: str) -> str:
         raise HandshakeError(RejectionReason.CLUSTER, f"this node belongs to deployment {deployment_id}")
     if fields.get(SHARD) != str(shard):
         raise HandshakeError(RejectionReason.TARGET, f"this node serves shard {shard}")
-    return remote_id

@@ -96,14 +96,16 @@ class ShardedNode:
         self.clients: dict[int, ShardClient] = {}
         self.calls = RoutedShardCalls(shard, slots, self.clients.__getitem__)
         self.local = build_local(self.calls)
+        self._seed_client = ShardClient(0, lambda: seeds, self._dial_seed, limits, metrics, cache_bytes=0)
+        """Carries the directory calls until this node knows its deployment. It connects on first use."""
         self.directory = DirectoryClient(
-            shards=self.calls,
+            shards=self.calls if shard == 0 else RoutedShardCalls(shard, slots, self._directory_shard_client),
             cluster=cluster,
             cache=cache,
             is_recovered=self._is_recovered,
             restored_from=lambda: self._group.view.group_state().restored_from,
             members=self._members_to_register,
-            on_change=self._notify,
+            on_change=self._on_directory_change,
             on_refused=on_fatal,
         )
         if shard == 0:
@@ -128,6 +130,7 @@ class ShardedNode:
         self._links = LinkServer(lambda _: self._link_status(), limits, budget, unexported, use_trace_parent)
         self._balancer = LeaderBalancer(driver, self.calls, connected_members)
         self._may_serve = asyncio.Event()
+        self._has_adopted_directory = asyncio.Event()
         self._group.is_awaiting_slots = True
         self._serve_if_entitled()
 
@@ -140,6 +143,7 @@ class ShardedNode:
         await self._driver.supervisor.run_all(
             {
                 "slot-assignment": self._take_slots,
+                "seed-link": self._close_seed_client,
                 "directory-watch": self.directory.follow,
                 "directory-cache": self.directory.keep_cached,
                 "directory-registration": self.directory.keep_registered,
@@ -149,7 +153,7 @@ class ShardedNode:
         )
 
     async def wait_until_assigned(self) -> None:
-        """Wait until this node may serve its shard's slots. It routes to the other shards in the meantime."""
+        """Wait until this node may serve its shard's slots. It may route to other shards before that."""
         await self._may_serve.wait()
 
     def check_assigned(self) -> tuple[bool, str]:
@@ -179,7 +183,20 @@ class ShardedNode:
         await self._links.aclose()
         while any(client.pending_writes for client in self.clients.values()) and loop.time() < deadline_s:  # noqa: ASYNC110
             await asyncio.sleep(DRAIN_POLL_S)
-        await asyncio.gather(*(client.aclose() for client in self.clients.values()))
+        await asyncio.gather(*(client.aclose() for client in (*self.clients.values(), self._seed_client)))
+
+    # ------------------------------------------------------------------------------------------------------- directory
+
+    def _directory_shard_client(self, shard: int) -> ShardClient:
+        return self.clients[shard] if self.directory.deployment_id else self._seed_client
+
+    def _on_directory_change(self) -> None:
+        self._has_adopted_directory.set()
+        self._notify()
+
+    async def _close_seed_client(self) -> None:
+        await self._has_adopted_directory.wait()
+        await self._seed_client.aclose("this node has learned its deployment ID")
 
     # ------------------------------------------------------------------------------------------------------ assignment
 
@@ -274,6 +291,8 @@ class ShardedNode:
             listener()
 
     def _peer_addresses(self, shard: int) -> list[str]:
+        if not self.directory.deployment_id:
+            return []  # The seeds may belong to a deployment that refuses this node's cluster.
         registered = [member.peer_address for member in self.directory.members_of(shard) if member.peer_address]
         return list(dict.fromkeys([*registered, *self._seeds])) if shard == 0 else registered
 

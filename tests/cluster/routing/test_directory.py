@@ -13,6 +13,7 @@ from durable_streams_cluster.routing.directory import Registration, ShardEntry, 
 from durable_streams_cluster.routing.directory_cache import DirectoryFile
 from durable_streams_cluster.storage import codecs, keys
 from durable_streams_cluster.storage.kv import ColumnFamily, WriteBatch
+from durable_streams_cluster.streams.commands import Delete
 from durable_streams_cluster.streams.generations import skip_lost_generations
 from durable_streams_cluster.streams.outcomes import Created
 from durable_streams_proto.slots import DIRECTORY_STREAM
@@ -171,5 +172,18 @@ def test_restored_deployment_gets_a_new_id_and_forgets_the_old_addresses() -> No
             assert first.sharded.directory.members_of(1) == ()
             await start_cluster(deployment, 1, stores[1], MemoryDirectoryCache())
             assert isinstance(await first.router.head(path), StreamInfo)
+
+    simulate(main)
+
+
+def test_refused_cluster_does_not_route_to_the_deployment() -> None:
+    async def main() -> None:
+        async with running_shards(2) as deployment:
+            kv, path = await stop_and_recover(deployment.shards[1]), deployment.path_on(0)
+            await deployment.shards[0].router.create(create(path))
+            node = await start_cluster(deployment, 1, kv, MemoryDirectoryCache())
+            with pytest.raises(Unavailable):
+                await node.router.delete(Delete(path))
+            assert isinstance(await deployment.shards[0].router.head(path), StreamInfo)
 
     simulate(main)

@@ -58,7 +58,6 @@ def test_delivers_frames_in_order_until_the_listener_stops(tmp_path: Path, has_t
             for frame in frames:
                 channel.send(frame)
             assert [await recorder.received.get() for _ in range(4)] == [b"greeting", *frames]
-            assert channel.deployment_id == "d1"
         assert isinstance(await recorder.received.get(), str)
 
     run(main())
