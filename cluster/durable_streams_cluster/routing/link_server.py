@@ -14,7 +14,14 @@ from durable_streams_cluster.api.backpressure import ResponseBudget
 from durable_streams_cluster.api.future import WriteFuture, WriteResult
 from durable_streams_cluster.api.interface import OffsetSentinel, Page, ReadRejected, StreamService
 from durable_streams_cluster.api.validation import BadRequest
-from durable_streams_cluster.common.errors import ClusterError, OutcomeUnknown, Overloaded, ShuttingDown, Unavailable
+from durable_streams_cluster.common.errors import (
+    ClusterError,
+    OutcomeUnknown,
+    Overloaded,
+    ShuttingDown,
+    StorageError,
+    Unavailable,
+)
 from durable_streams_cluster.common.limits import MIB, Limits
 from durable_streams_cluster.routing.channel import Channel
 from durable_streams_cluster.routing.endpoint import MAX_MESSAGE_BYTES, Endpoint
@@ -51,7 +58,10 @@ from durable_streams_cluster.telemetry.metrics import Metrics
 log = logging.getLogger(__name__)
 
 MAX_REQUESTS = 40_000
-"""Maximum number of open reads, live reads and calls per link. The node's admission control bounds the writes."""
+"""Maximum number of live reads per link, and separately of its other open reads and calls.
+
+Live reads stay open, so under a shared limit they could exclude all others. Admission control bounds the writes.
+"""
 MAX_SMALL_REPLY_BYTES = 16 * MIB
 """Limit on the queued small replies of a link. Unlike pages, they do not wait for capacity."""
 DRAIN_TIMEOUT_S = 0.5
@@ -171,9 +181,10 @@ class ServerLink(Endpoint[ClientMessage]):
         self._is_draining = False
         self._accepts_writes = True
         self._tasks: dict[int, asyncio.Task[None]] = {}
+        self._live_read_count = 0
         self._windows: dict[int, _StreamWindow] = {}
-        self._turns = {is_bulk: asyncio.Lock() for is_bulk in (False, True)}
-        """For each class of messages, the queue of the responses that wait for capacity."""
+        self._capacity_locks = {is_bulk: asyncio.Lock() for is_bulk in (False, True)}
+        """For small and for bulk messages, the lock on which responses queue while the link has no capacity."""
         self._backlog_bytes = 0
         """The queued bytes that are charged to the response budget."""
         self._backlog_shrank = asyncio.Event()
@@ -224,7 +235,8 @@ class ServerLink(Endpoint[ClientMessage]):
 
     def on_flushed(self, backlog_bytes: int) -> None:
         """Charge the backlog to the response budget, and wake the responses that wait for capacity."""
-        if backlog_bytes or self._backlog_bytes or self._turns[False].locked() or self._turns[True].locked():
+        locks = self._capacity_locks
+        if backlog_bytes or self._backlog_bytes or locks[False].locked() or locks[True].locked():
             self._budget.unsent_bytes += backlog_bytes - self._backlog_bytes
             self._backlog_bytes = backlog_bytes
             self._backlog_shrank.set()
@@ -252,14 +264,26 @@ class ServerLink(Endpoint[ClientMessage]):
                     window.unconsumed_bytes -= message.cost_bytes
                     window.has_changed.set()
             case Read() | Head() | ListStreams() | Follow() | Call() if self.close_reason is None:
-                if message.id in self._tasks:
-                    self.close(f"protocol error: request {message.id} is still open")
-                elif len(self._tasks) >= MAX_REQUESTS:
-                    error = Overloaded(f"too many requests on one link: the limit is {MAX_REQUESTS}")
-                    self.send_urgent(encode(Reply(message.id, *encode_result(error))))
-                else:
-                    task = self._tasks[message.id] = self._loop.create_task(self._serve(message))
-                    task.add_done_callback(lambda _: self._tasks.pop(message.id))
+                self._start_request(message)
+
+    def _start_request(self, request: Request) -> None:
+        is_live = isinstance(request, Follow)
+        open_count = self._live_read_count if is_live else len(self._tasks) - self._live_read_count
+
+        def on_done(_: object) -> None:
+            del self._tasks[request.id]
+            self._live_read_count -= is_live
+
+        if request.id in self._tasks:
+            self.close(f"protocol error: request {request.id} is still open")
+        elif open_count >= MAX_REQUESTS:
+            kind = "live reads" if is_live else "requests"
+            error = Overloaded(f"too many {kind} on one link: the limit is {MAX_REQUESTS}")
+            self.send_urgent(encode(Reply(request.id, *encode_result(error))))
+        else:
+            task = self._tasks[request.id] = self._loop.create_task(self._serve(request))
+            self._live_read_count += is_live
+            task.add_done_callback(on_done)
 
     def _send_status(self) -> None:
         if self.shard is not None and (status := self._server.status(self.shard)) != self._status:
@@ -356,16 +380,16 @@ class ServerLink(Endpoint[ClientMessage]):
     ) -> Page | ReadRejected:
         """Return the result of ``read``, which the caller must send at once.
 
-        If the link has no capacity for the page, the request waits for its turn and reads again, so that it holds no
-        page in the meantime.
+        If the link has no capacity for the page, the request drops it, waits, and reads again. The waiting requests
+        read one at a time, which bounds their memory. A page that fits does not queue after them: otherwise a busy
+        link would never return to concurrent reads, and one slow read would delay all others.
         """
         result = await read(self._budget.capped_page_bytes(max_bytes or 0))
         if isinstance(result, Page):
             size = result.size
-            turn = self._turns[self.is_bulk(size, request_id)]
-            if turn.locked() or not self.has_capacity(size, request_id):
+            if not self.has_capacity(size, request_id):
                 del result
-                async with turn:
+                async with self._capacity_locks[self.is_bulk(size, request_id)]:
                     await self._wait_for_capacity(size, request_id)
                     result = await read(self._budget.capped_page_bytes(max_bytes or 0))
         if isinstance(result, Page):
@@ -431,9 +455,10 @@ class ServerLink(Endpoint[ClientMessage]):
                 async for response in responses:
                     item = encode(Item(call.id, response))
                     _check_size(item)
-                    async with self._turns[self.is_bulk(len(item), call.id)]:
-                        await self._wait_for_capacity(len(item), call.id)
-                        self.send(item, call.id)
+                    if not self.has_capacity(len(item), call.id):
+                        async with self._capacity_locks[self.is_bulk(len(item), call.id)]:
+                            await self._wait_for_capacity(len(item), call.id)
+                    self.send(item, call.id)
                     window.unconsumed_bytes += len(response) + ITEM_OVERHEAD_BYTES
                     while window.unconsumed_bytes >= STREAM_WINDOW_BYTES:
                         window.has_changed.clear()
@@ -451,7 +476,8 @@ def _check_size(message: bytes) -> None:
 
 def _to_reportable(error: Exception, internal_error: ClusterError) -> ClusterError | BadRequest:
     """Return ``error`` if the client can handle it. Otherwise log it, and return ``internal_error``."""
-    if isinstance(error, ClusterError | BadRequest):
+    # A storage error can follow a commit. It would arrive as Unavailable, which means that nothing was stored.
+    if isinstance(error, ClusterError | BadRequest) and not isinstance(error, StorageError):
         return error
     log.error("link request failed unexpectedly", exc_info=error)
     return internal_error

@@ -13,8 +13,16 @@ from durable_streams_cluster.api.future import WriteFuture
 from durable_streams_cluster.api.interface import OffsetSentinel, Page, Since, StreamInfo, StreamService, Tail
 from durable_streams_cluster.api.shards import Method
 from durable_streams_cluster.api.validation import BadRequest
-from durable_streams_cluster.common.errors import OutcomeUnknown, Overloaded, OverQuota, ShuttingDown, Unavailable
+from durable_streams_cluster.common.errors import (
+    OutcomeUnknown,
+    Overloaded,
+    OverQuota,
+    ShuttingDown,
+    StorageError,
+    Unavailable,
+)
 from durable_streams_cluster.common.limits import KIB, MIB, Limits
+from durable_streams_cluster.routing import link_server
 from durable_streams_cluster.routing.client_link import DEAD_AFTER_S
 from durable_streams_cluster.routing.endpoint import MAX_BACKLOG_BYTES
 from durable_streams_cluster.routing.messages import STREAM_WINDOW_BYTES
@@ -326,7 +334,63 @@ def test_large_pages_on_a_narrow_link_are_bounded_and_delay_nothing_small() -> N
     run_with_link(script)
 
 
+def test_slow_repeated_read_does_not_delay_other_responses_after_the_backlog_has_gone() -> None:
+    async def script(link: LinkFixture) -> None:
+        read, read_paths, may_finish = link.world.streams.read, [], asyncio.Event()
+
+        async def stall_repeated_read(path: str, *args: Any, **kwargs: Any) -> Any:
+            if path in read_paths:
+                await may_finish.wait()
+            read_paths.append(path)
+            return await read(path, *args, **kwargs)
+
+        async def chunks(count: int) -> AsyncIterator[bytes]:
+            yield bytes(count)
+
+        for path in ("first", "stalled", "other"):
+            await link.world.streams.create(create(path))
+            await link.world.streams.append(append(path, bytes(MAX_BACKLOG_BYTES)))
+        link.world.streams.read = stall_repeated_read  # type: ignore[method-assign,assignment]
+        link.handlers.serve_stream(CHUNKS, chunks)
+        first, stalled = (asyncio.create_task(link.client.read(path, START)) for path in ("first", "stalled"))
+        await first
+        async with asyncio.timeout(60):
+            assert isinstance(await link.client.read("other", START), Page)
+            assert [len(chunk) async for chunk in link.client.stream(CHUNKS, 64 * KIB)] == [64 * KIB]
+        assert not stalled.done()
+        may_finish.set()
+        await stalled
+
+    run_with_link(script)
+
+
+def test_live_reads_at_their_limit_leave_capacity_for_other_requests(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(link_server, "MAX_REQUESTS", 1)
+
+    async def script(link: LinkFixture) -> None:
+        await link.client.create(create("t"))
+        with link.client.watch("s"), link.client.watch("t"):
+            await asyncio.sleep(1)
+            assert link.world.metrics.live_readers["follow"] == 1
+            assert isinstance(await link.client.head("s"), StreamInfo)
+
+    run_with_link(script)
+
+
 # --- Calls.
+
+
+def test_storage_error_during_a_call_leaves_its_outcome_unknown() -> None:
+    async def script(link: LinkFixture) -> None:
+        async def store_and_fail(path: str) -> str:
+            await link.world.streams.append(append(path))
+            raise StorageError("failed to read a block")
+
+        link.handlers.serve(ECHO, store_and_fail)
+        with pytest.raises(OutcomeUnknown):
+            await link.calls.call(1, ECHO, "s", timeout_s=5)
+
+    run_with_link(script)
 
 
 def test_call_returns_the_response_or_the_error_and_is_never_repeated() -> None:
