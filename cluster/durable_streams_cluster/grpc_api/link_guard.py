@@ -110,7 +110,8 @@ class LinkGuard:
             self._check_producer(command.holder.producer_id, command.holder.epoch)
         if command.duration_ms is not None:
             validation.validate_lease_duration(command.duration_ms, "duration_ms")
-        if validation.encode_final_message(command.final_message or b"", None, "final_message"):
+        final_message = validation.encode_final_message(command.final_message or b"", None, "final_message")
+        if final_message or command.content_type is not None:
             validation.validate_content_type(command.content_type or "", "content_type", self._limits)
         return self._streams.renew_lease(command)
 

@@ -170,6 +170,7 @@ INVALID_COMMANDS: list[WriteCommand] = [
     replace(create("t"), owner="x" * 2001),
     replace(create("t"), lease=LeaseTerms(0)),
     RenewLease("s", quota=AppendQuota(1, None)),
+    RenewLease("s", content_type="text/" + "x" * 10 * KIB),
     ReplaceMetadata("s", '{"a":\r\n1}'),
     ConditionalDelete("s", 1),
 ]
