@@ -10,6 +10,7 @@ The key stream is on shard 0. Every other shard stores a copy, so that it can si
 import asyncio
 import hashlib
 import json
+import logging
 from collections.abc import Callable, Mapping
 from typing import Any
 
@@ -26,6 +27,8 @@ from durable_streams_cluster.streams.commands import Append, Create
 from durable_streams_cluster.streams.offsets import START
 from durable_streams_proto.slots import SIGNING_KEY_STREAM
 
+log = logging.getLogger(__name__)
+
 JSON = "application/json"
 DAY_MS = 24 * 3_600_000
 ROTATION_MS = 90 * DAY_MS
@@ -35,6 +38,8 @@ ROTATION_RETRY_MS = 60_000
 """Time for which the cached key stays in use after a failed rotation."""
 COPY_INTERVAL_S = 3600.0
 """Interval between updates of a shard's copy. It is far below ``PUBLISH_BEFORE_MS``."""
+COPY_RETRY_S = 1.0
+"""Delay after a failed update of the copy."""
 
 
 class StoredKey(msgspec.Struct, frozen=True):
@@ -140,17 +145,28 @@ class Keyring:
     async def keep_copy(self, path: str) -> None:
         """Load the copy of the keys at ``path``, on this node's shard, and keep it up to date until cancelled."""
         while True:
-            copied = _decode_page(await self._streams.read(path, START))
-            if not self._keys:
-                self._keys = [Key(stored) for stored in dict.fromkeys(copied)]
-            await self.current()
-            async with self._lock:
-                await self._read()
-            # Several nodes may append the same keys. Loading removes the duplicates.
-            if missing := [_encode(key.stored) for key in self._keys if key.stored not in copied]:
-                await self._streams.create(Create(path, JSON, None, None, False, b"", None))
-                await self._streams.append(Append(path, JSON, b",".join(missing), False, None, None))
-            await asyncio.sleep(COPY_INTERVAL_S)
+            try:
+                await self._update_copy(path)
+            except ClusterError as error:
+                if not (error.retryable or error.maybe_applied):
+                    raise
+                # This is expected while either shard starts or is down, which the readiness checks report.
+                log.debug("failed to copy the signing keys; will retry", extra={"fields": {"error": str(error)}})
+                await asyncio.sleep(COPY_RETRY_S)
+            else:
+                await asyncio.sleep(COPY_INTERVAL_S)
+
+    async def _update_copy(self, path: str) -> None:
+        copied = _decode_page(await self._streams.read(path, START))
+        if not self._keys:
+            self._keys = [Key(stored) for stored in dict.fromkeys(copied)]
+        await self.current()
+        async with self._lock:
+            await self._read()
+        # Several nodes may append the same keys. Loading removes the duplicates.
+        if missing := [_encode(key.stored) for key in self._keys if key.stored not in copied]:
+            await self._streams.create(Create(path, JSON, None, None, False, b"", None))
+            await self._streams.append(Append(path, JSON, b",".join(missing), False, None, None))
 
     async def _rotate(self) -> None:
         if not self._is_next_key_due():

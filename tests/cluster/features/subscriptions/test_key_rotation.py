@@ -3,6 +3,7 @@
 import asyncio
 from random import Random
 
+from durable_streams_cluster.api.interface import StreamInfo
 from durable_streams_cluster.features.subscriptions.signing import (
     DAY_MS,
     PUBLISH_AFTER_MS,
@@ -11,6 +12,7 @@ from durable_streams_cluster.features.subscriptions.signing import (
     Keyring,
 )
 from durable_streams_proto.slots import SIGNING_KEY_STREAM
+from tests.support.sharded import running_shards
 from tests.support.virtual_time_node import World, simulate, start_node
 
 START_MS = 1_750_000_000_000
@@ -91,3 +93,19 @@ def test_any_node_verifies_token() -> None:
 
 def test_key_stream_is_reserved() -> None:
     assert SIGNING_KEY_STREAM.startswith("__ds/")
+
+
+def test_copy_waits_for_shard_0_without_failing_its_task() -> None:
+    async def main() -> None:
+        async with running_shards(2) as deployment:
+            router, path = deployment.shards[1].router, deployment.path_on(1)
+            deployment.cut(0)
+            copying = asyncio.create_task(Keyring(router, lambda: START_MS, Random(1).randbytes).keep_copy(path))
+            await asyncio.sleep(30)
+            assert not copying.done()
+            deployment.heal(0)
+            await asyncio.sleep(10)
+            assert isinstance(await router.head(path), StreamInfo)
+            copying.cancel()
+
+    simulate(main)
