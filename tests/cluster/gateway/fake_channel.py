@@ -264,7 +264,7 @@ def make_transport(node: FakeStub) -> GrpcTransport:
             raise ClientClosedError("this client was closed")
         return node
 
-    transport._stub = transport._writers.writer_for("")._stub = transport.follower._stub = stub  # type: ignore[method-assign]
+    transport._stub = transport._writers.writer_for("")._stub = transport._follower._stub = stub  # type: ignore[method-assign]
     return transport
 
 

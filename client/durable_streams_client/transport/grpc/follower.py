@@ -29,11 +29,6 @@ YIELD_INTERVAL = 256
 MAX_READS_KEY = "ds-max-reads"
 """A key of the initial metadata. It is present only if the node has accepted the call."""
 
-OnPage = Callable[[Page], None]
-"""Receives each page of a read. If it raises an exception, the read ends with it."""
-OnEnd = Callable[[Exception | None], None]
-"""Receives the error that ended a read, or None after the last page of a closed stream. It must not raise."""
-
 
 class Follower:
     """The live reads of one client."""
@@ -44,16 +39,33 @@ class Follower:
         """The call for new reads, by routes, target and metadata. A read never starts with an outdated token."""
         self._running: dict[asyncio.Task[None], _Call] = {}
 
-    def start(
-        self, path: str, offset: Offset, max_bytes: int, on_page: OnPage, on_end: OnEnd, bounds: ReadBounds = UNBOUNDED
-    ) -> "LiveRead":
-        """Start a live read on one node. The callbacks run later, in the task that serves all reads of that node.
+    async def follow(
+        self, path: str, offset: Offset, max_bytes: int, bounds: ReadBounds = UNBOUNDED
+    ) -> AsyncGenerator[Page, None]:
+        """Yield the pages of one live read. Between two pages, it moves to the stream's shard if that saves a hop.
 
         Raises:
             BadRequestError: The path or the offset is far too long.
             ClientClosedError: The client is closed.
-            UnavailableError: The token provider failed.
+            UnavailableError: The call has ended, or the token provider failed.
+            DurableStreamError: The node has rejected the read.
         """
+        read = self._start(path, offset, max_bytes, bounds)
+        try:
+            while isinstance(item := await read.items.get(), Page):
+                if read.items.empty():
+                    read.return_credit()
+                    if self._table.slots.shard_count > 1 and self._should_move(read, path, item):
+                        read.cancel()
+                        read = self._start(path, item.next_offset, max_bytes, bounds)
+                yield item
+                del item  # Do not hold the page in memory while waiting for the next one.
+        finally:
+            read.cancel()
+        if item is not None:
+            raise item
+
+    def _start(self, path: str, offset: Offset, max_bytes: int, bounds: ReadBounds) -> "_LiveRead":
         start = pb.FollowStart(
             path=path,
             offset=offset,
@@ -74,34 +86,9 @@ class Follower:
             call = self._calls[key] = _Call(routes, target, self._stub(target).Follow(metadata=metadata))
             self._running[call.task] = call
             call.task.add_done_callback(partial(self._forget, key))
-        return call.start(start, on_page, on_end)
+        return call.start(start)
 
-    async def follow(
-        self, path: str, offset: Offset, max_bytes: int, bounds: ReadBounds = UNBOUNDED
-    ) -> AsyncGenerator[Page, None]:
-        """Yield the pages of one live read. Between two pages, it moves to the stream's shard if that saves a hop."""
-        items: asyncio.Queue[Page | Exception | None] = asyncio.Queue()
-
-        def on_page(page: Page) -> None:
-            read.pause()
-            items.put_nowait(page)
-
-        read = self.start(path, offset, max_bytes, on_page, items.put_nowait, bounds)
-        try:
-            while isinstance(item := await items.get(), Page):
-                if items.empty():
-                    read.resume()
-                    if self._table.slots.shard_count > 1 and self._should_move(read, path, item):
-                        read.cancel()
-                        read = self.start(path, item.next_offset, max_bytes, on_page, items.put_nowait, bounds)
-                yield item
-                del item  # Do not hold the page in memory while waiting for the next one.
-        finally:
-            read.cancel()
-        if item is not None:
-            raise item
-
-    def _should_move(self, read: "LiveRead", path: str, page: Page) -> bool:
+    def _should_move(self, read: "_LiveRead", path: str, page: Page) -> bool:
         return not page.closed and self._table.routes_for(path).has_better_reader(read.target, _now())
 
     def retire_calls(self) -> None:
@@ -120,43 +107,36 @@ class Follower:
             del self._calls[key]
 
 
-class LiveRead:
-    """The handle of one live read. All methods do nothing after the read has ended."""
+class _LiveRead:
+    """The handle of one live read.
 
-    __slots__ = ("_call", "_id", "_is_paused", "_received_bytes", "on_end", "on_page")
+    Attributes:
+        items: The pages that the consumer has not taken. The last item is an error, or None for a closed stream.
+        received_bytes: The cost of the received pages that has not been returned as credit.
+    """
 
-    def __init__(self, call: "_Call", read_id: int, on_page: OnPage, on_end: OnEnd) -> None:
+    __slots__ = ("_call", "_id", "items", "received_bytes")
+
+    def __init__(self, call: "_Call", read_id: int) -> None:
         self._call, self._id = call, read_id
-        self.on_page, self.on_end = on_page, on_end
-        self._is_paused = False
-        self._received_bytes = 0
-        """The cost of the received pages that has not been returned as credit."""
+        self.items: asyncio.Queue[Page | Exception | None] = asyncio.Queue()
+        self.received_bytes = 0
 
     @property
     def target(self) -> str:
         """The node that serves the read."""
         return self._call.target
 
-    def pause(self) -> None:
-        """Stop returning credit. Pages still arrive until the window is used up."""
-        self._is_paused = True
-
-    def resume(self) -> None:
-        """Return credit again, because all pages received so far have been consumed."""
-        self._is_paused = False
-        self.add_received(0)
+    def return_credit(self) -> None:
+        """Return credit in steps of at least half a window. The consumer must have taken all received pages."""
+        if self.received_bytes >= WINDOW_BYTES // 2:
+            self._call.send(pb.FollowRequest(read_id=self._id, credit_bytes=self.received_bytes))
+            self.received_bytes = 0
 
     def cancel(self) -> None:
-        """End the read. No callback runs afterwards."""
+        """End the read, unless it has ended."""
         if self._call.remove(self._id):
             self._call.send(pb.FollowRequest(read_id=self._id, cancel=True))
-
-    def add_received(self, cost_bytes: int) -> None:
-        """Count a received page, and return credit in steps of at least half a window."""
-        self._received_bytes += cost_bytes
-        if self._received_bytes >= WINDOW_BYTES // 2 and not self._is_paused:
-            self._call.send(pb.FollowRequest(read_id=self._id, credit_bytes=self._received_bytes))
-            self._received_bytes = 0
 
 
 class _Call:
@@ -164,16 +144,16 @@ class _Call:
 
     def __init__(self, routes: Routes, target: str, rpc: Any) -> None:
         self._routes, self.target, self._rpc = routes, target, rpc
-        self._reads: dict[int, LiveRead] = {}
+        self._reads: dict[int, _LiveRead] = {}
         self._read_ids = count(1)
         self._requests: deque[pb.FollowRequest] = deque()
         self._has_requests = asyncio.Event()
         self.has_ended = False
         self.task = asyncio.get_running_loop().create_task(self._run(), name="durable-streams-follow")
 
-    def start(self, start: pb.FollowStart, on_page: OnPage, on_end: OnEnd) -> LiveRead:
+    def start(self, start: pb.FollowStart) -> _LiveRead:
         read_id = next(self._read_ids)
-        read = self._reads[read_id] = LiveRead(self, read_id, on_page, on_end)
+        read = self._reads[read_id] = _LiveRead(self, read_id)
         self.send(pb.FollowRequest(read_id=read_id, start=start))
         return read
 
@@ -192,7 +172,7 @@ class _Call:
         """End the call, and fail each read with an exception of its own."""
         self._stop()
         while self._reads:
-            self._reads.popitem()[1].on_end(create_error())
+            self._reads.popitem()[1].items.put_nowait(create_error())
 
     def _stop(self) -> None:
         self.has_ended = True
@@ -253,24 +233,19 @@ class _Call:
             if index % YIELD_INTERVAL == 0:
                 await asyncio.sleep(0)
 
-    def _deliver(self, read_id: int, read: LiveRead, response: pb.FollowResponse) -> None:
+    def _deliver(self, read_id: int, read: _LiveRead, response: pb.FollowResponse) -> None:
         if not response.HasField("page"):
             error = codec.decode_error(response.error)
             self._mark_if_unavailable(error)
             self.remove(read_id)
-            read.on_end(error)
+            read.items.put_nowait(error)
             return
         page = codec.decode_page(response.page)
-        try:
-            read.on_page(page)
-        except Exception as failure:  # The other reads must continue.
-            read.cancel()
-            read.on_end(failure)
-            return
-        if not page.closed:
-            read.add_received(response.cost_bytes)
-        elif self.remove(read_id):
-            read.on_end(None)
+        read.items.put_nowait(page)
+        read.received_bytes += response.cost_bytes
+        if page.closed:
+            self.remove(read_id)
+            read.items.put_nowait(None)
 
     def _mark_if_unavailable(self, error: Exception) -> None:
         if isinstance(error, errors.UnavailableError):

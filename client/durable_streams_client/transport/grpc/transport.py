@@ -105,7 +105,8 @@ class GrpcTransport:
                 while a node is down.
             token: A bearer token, or a function that is called before each call to provide one.
             tls: The CA and client certificate, or None for plaintext.
-            retry_on_overload: Whether to retry under backpressure. If False, ``OverloadedError`` is raised immediately.
+            retry_on_overload: Whether to retry unary calls under backpressure. If False, they raise ``OverloadedError``
+                immediately. Writes on the ``Write`` RPC are always retried.
         """
         self._retry_on_overload = retry_on_overload
         self._metadata = create_metadata_provider(token)
@@ -117,7 +118,7 @@ class GrpcTransport:
         self._retired_channels: list[grpc.aio.Channel] = []
         """Channels from before the last TLS reload. They may still carry calls."""
         self._writers = WriterPool(self._table, self._create_writer)
-        self.follower = Follower(self._table, self._stub, self._metadata)
+        self._follower = Follower(self._table, self._stub, self._metadata)
         self._discovery = NodeDiscovery(targets, self._table, self._stub, self._metadata, RANDOM.random)
         self._closed = asyncio.Event()
         self.subscriptions = GrpcSubscriptions(self._channel, self._invoke)
@@ -129,7 +130,7 @@ class GrpcTransport:
     # ---------------------------------------------------------------------------------------------------------- writes
 
     def _create_writer(self, routes: Routes) -> Writer:
-        return Writer(routes, self._stub, self._metadata, RANDOM.random, retry_on_overload=self._retry_on_overload)
+        return Writer(routes, self._stub, self._metadata, RANDOM.random)
 
     def begin_append(self, request: AppendRequest, timeout_s: float) -> "asyncio.Future[AppendResult]":
         """Queue an append on the ``Write`` RPC."""
@@ -195,7 +196,7 @@ class GrpcTransport:
         self, path: str, offset: Offset, max_bytes: int, bounds: ReadBounds = UNBOUNDED
     ) -> AsyncGenerator[Page, None]:
         """Yield the pages of one read on the ``Follow`` RPC."""
-        return self.follower.follow(path, offset, max_bytes, bounds)
+        return self._follower.follow(path, offset, max_bytes, bounds)
 
     async def broadcast(self, outgoing: AsyncIterator[Broadcasts]) -> AsyncGenerator[Broadcasts, None]:
         """Exchange ephemeral broadcasts with a node until the call ends. Only gateways use this."""
@@ -368,13 +369,13 @@ class GrpcTransport:
         self._tls_files = files
         self._retired_channels += self._channels.values()  # Closing a channel would cancel its calls.
         self._channels = {}
-        self.follower.retire_calls()
+        self._follower.retire_calls()
         return True
 
     async def aclose(self) -> None:
         """Stop the live reads, the writers and discovery, and close all channels."""
         self._closed.set()
-        await self.follower.aclose()
+        await self._follower.aclose()
         await self._writers.aclose()
         await self._discovery.aclose()
         channels, self._channels, self._retired_channels = [*self._retired_channels, *self._channels.values()], {}, []

@@ -186,12 +186,9 @@ class Writer:
         stub: StubFactory,
         metadata: MetadataProvider,
         random: Callable[[], float],
-        *,
-        retry_on_overload: bool = True,
     ) -> None:
         """Initialize the writer. The RPC starts with the first request."""
         self.on_sharded: Callable[[SlotMap, list[_Operation]], None] | None = None
-        self._retry_on_overload = retry_on_overload
         self._routes = routes
         self._stub = stub
         self._metadata = metadata
@@ -347,8 +344,6 @@ class Writer:
             case errors.UnavailableError():
                 self._on_unavailable(operation, outcome)
             case errors.StorageFullError():
-                self._complete(operation, outcome)
-            case errors.OverloadedError() if not self._retry_on_overload:
                 self._complete(operation, outcome)
             case errors.OverloadedError():
                 self._last_error = str(outcome)

@@ -1,13 +1,12 @@
 """The SDK's multiplexed live reads, against an in-process node."""
 
 import asyncio
-from unittest.mock import Mock
 
 import pytest
 
 from durable_streams_client.errors import BadRequestError, ClientClosedError, StreamNotFoundError, UnavailableError
 from durable_streams_client.transport.grpc.follower import WINDOW_BYTES
-from durable_streams_client.types import NOW, Page
+from durable_streams_client.types import NOW
 from tests.cluster.gateway.fake_channel import GatewayFixture
 from tests.cluster.gateway.harness import append, run_with_gateway
 from tests.support.virtual_time_node import settle
@@ -39,12 +38,9 @@ def test_failure_of_one_read_does_not_affect_others() -> None:
         for path, error in (("missing", StreamNotFoundError), ("x" * 3_000_000, BadRequestError)):
             with pytest.raises(error):
                 await anext(gateway.transport.follow(path, NOW, 0))
-        failure, on_end = ValueError("injected failure"), Mock()
-        gateway.transport.follower.start("s", NOW, 0, Mock(side_effect=failure), on_end)
         await append(gateway, b"x")
         assert (await anext(pages)).data == b"x"
         await settle()
-        on_end.assert_called_once_with(failure)
         assert gateway.world.metrics.live_readers["follow"] == 1
 
     run_with_gateway(script)
@@ -52,17 +48,13 @@ def test_failure_of_one_read_does_not_affect_others() -> None:
 
 def test_call_ends_with_its_last_read() -> None:
     async def script(gateway: GatewayFixture) -> None:
-        pages: list[Page] = []
-        on_end = Mock()
-        reads = [gateway.transport.follower.start("s", NOW, 0, pages.append, on_end) for _ in range(2)]
-        await settle()
+        reads = [gateway.transport.follow("s", NOW, 0) for _ in range(2)]
+        await asyncio.gather(*map(anext, reads))
         for read, open_calls in zip(reads, (1, 0), strict=True):
-            read.cancel()
+            await read.aclose()
             await append(gateway, b"x")
             await settle()
             assert sum(call.name == "Follow" for call in gateway.node.open_calls) == open_calls
-        assert [page.data for page in pages] == [b"", b"", b"x"]
-        on_end.assert_not_called()
 
     run_with_gateway(script)
 

@@ -6,7 +6,6 @@ import pytest
 
 from durable_streams_client import errors as e
 from durable_streams_client.transport.grpc.routing import FAILURE_COOLDOWN_S, STALE_GRACE_S
-from durable_streams_client.transport.grpc.writer import Writer
 from durable_streams_proto.v1 import streams_pb2 as pb
 from tests.client.fake_transport import settle
 from tests.client.fake_write_stream import FakeCluster, run_script
@@ -46,19 +45,6 @@ def test_returns_to_leader_after_its_cooldown() -> None:
             await sent
             await asyncio.sleep(FAILURE_COOLDOWN_S)
         assert [(call.node, call.bodies) for call in cluster.calls] == [("a", [b"1"]), ("b", [b"2"])]
-
-    run_script(script)
-
-
-def test_overload_fails_fast_when_retry_is_disabled() -> None:
-    async def script(cluster: FakeCluster) -> None:
-        cluster.writer = Writer(cluster.routes, cluster._stub, tuple, lambda: 0.5, retry_on_overload=False)  # type: ignore[arg-type]
-        future = cluster.send(b"1")
-        await settle()
-        cluster.calls[0].reject(b"1", pb.Error.OVERLOADED, retry_after_ms=2000)
-        with pytest.raises(e.OverloadedError) as raised:
-            await future
-        assert raised.value.retry_after_s == 2.0
 
     run_script(script)
 
