@@ -110,7 +110,7 @@ class ShardConnections:
         slots = decode_slots(report.shards) if report.shards else SlotMap.even(1)
         if slots != self.router.slots:
             for client in self.clients:
-                # Its requests must fail before it connects. A listing of one shard would pass for a complete one.
+                # Fail its requests before it connects. A listing of one shard would look like a complete one.
                 task = asyncio.create_task(client.aclose("the gateway has learned a new shard count"))
                 self._closing.add(task)
                 task.add_done_callback(self._closing.discard)

@@ -67,7 +67,7 @@ class TopologyWatcher:
     async def _keep_watching(self, target: str) -> None:
         for attempt in count():
             await self._read_reports(target)
-            # While no target responds, every known node is a way back into the deployment.
+            # While no target responds, fall back to the advertised addresses of the nodes.
             others = [node for nodes in self._nodes.values() for node in nodes if node not in self.targets]
             if others and not self._reports and target == self.targets[0]:
                 await self._read_reports(others[attempt % len(others)])

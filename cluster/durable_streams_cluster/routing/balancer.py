@@ -21,7 +21,7 @@ INTERVAL_S = 1.0
 REPORT_TIMEOUT_S = 1.0
 TRANSFER_TIMEOUT_S = MAX_ATTEMPTS * ATTEMPT_TIMEOUT_S + 2.0
 MAX_INCOMPLETE_ROUNDS = 10
-"""Rounds in which a missing report suspends balancing. After them, the shard counts as down instead of electing."""
+"""Rounds for which a missing report suspends balancing. After that, the shard is assumed to be down."""
 MAX_IDLE_TICKS = 20
 """Ticks (one second) without a response after which a voter counts as unreachable."""
 
@@ -32,7 +32,7 @@ TRANSFER = Method("balancer.transfer", str, bool)
 
 
 class LeaderBalancer:
-    """One node's part in leader balancing."""
+    """The leader balancer of one node. It reports to shard 0's leader, which chooses the transfers."""
 
     def __init__(
         self, driver: Driver, shards: ShardCalls, connected_members: Callable[[], Mapping[NodeId, ShardMember]]

@@ -49,8 +49,9 @@ def choose_move(reports: Mapping[int, LeaderReport]) -> Move | None:
 class TransfereeTracker:
     """A leader's record of its voters' health during one term. All times are cluster times.
 
-    Leadership that arrived by a transfer is held, because the leader cannot tell whether an operator, a drain, a full
-    disk or the balancer moved it. A voter that restarts or frees disk space ends the hold: the reason is probably gone.
+    After a leadership transfer, the balancer leaves the shard alone for ``TRANSFER_HOLD_MS``, because the leader cannot
+    tell whether an operator, a drain, a full disk or the balancer caused it. That pause ends early if a voter restarts
+    or frees disk space, because the reason for the transfer is then probably gone.
     """
 
     def __init__(self, now_ms: int, *, was_transferred: bool) -> None:

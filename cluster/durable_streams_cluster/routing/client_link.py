@@ -48,7 +48,7 @@ OnFollowEnd = Callable[[Exception | ReadRejected | None], None]
 
 
 class Interrupted(Unavailable):
-    """A read has ended because its link can no longer serve it. Another link may."""
+    """The link can no longer serve a read or a streaming call. The caller may repeat it on another link."""
 
 
 class LinkObserver(Protocol):
@@ -93,7 +93,8 @@ class ClientLink(Endpoint[ServerMessage]):
         self._observer = observer
         self._requests: dict[int, _OpenRequest] = {}
         self._last_request_id = 0
-        self._has_greeted = asyncio.Event()
+        self._handshake_ended = asyncio.Event()
+        """Set when the member's first status has arrived or the link has closed."""
         self.send_urgent(encode(Hello(shard)))
 
     @property
@@ -109,7 +110,7 @@ class ClientLink(Endpoint[ServerMessage]):
     async def start(self) -> None:
         """Wait for the member's first status, or for the link to close."""
         self._channel.start(self)
-        await self._has_greeted.wait()
+        await self._handshake_ended.wait()
 
     # -------------------------------------------------------------------------------------------------------- requests
 
@@ -205,7 +206,7 @@ class ClientLink(Endpoint[ServerMessage]):
                 self.status = message if isinstance(message, ShardStatus) else self.status
                 self.is_draining |= isinstance(message, Draining)
                 self.have_writes_ended |= isinstance(message, WritesEnded)
-                self._has_greeted.set()
+                self._handshake_ended.set()
                 self._observer.on_link_changed(self)
 
     def on_tick(self) -> None:
@@ -216,7 +217,7 @@ class ClientLink(Endpoint[ServerMessage]):
 
     def on_link_closed(self, reason: str) -> None:
         """Fail the open requests."""
-        self._has_greeted.set()
+        self._handshake_ended.set()
         self._observer.on_link_changed(self)
         self.interrupt(reason, streaming_calls=True)
         requests, self._requests = self._requests, {}

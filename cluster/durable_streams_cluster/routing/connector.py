@@ -1,4 +1,4 @@
-"""The choice of the member through which a client reaches a shard: the leader if possible, otherwise any that works.
+"""The choice of the member through which a client reaches a shard: the leader if possible, otherwise a follower.
 
 Attempts run concurrently, starting one tick apart, so that an unreachable member does not delay the others. A link
 replaces the current one only if it is better, so a leader that the client cannot reach costs no availability.
@@ -41,7 +41,7 @@ def _rank(link: ClientLink | None) -> _Rank:
 
 
 class Connector:
-    """The dialer of a shard's members.
+    """The selector of the link to a shard. It dials members until it has a link to the leader.
 
     Attributes:
         link: The best link so far. It may be unusable or closed. The observer must close the links that it replaces.

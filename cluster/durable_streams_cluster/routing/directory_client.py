@@ -25,7 +25,7 @@ CALL_TIMEOUT_S = 5.0
 
 
 class DirectoryClient:
-    """The follower of the directory on one node.
+    """The watcher of the directory on one node, which also registers the node's shard.
 
     Args:
         shards: The calls to shard 0.
@@ -64,7 +64,7 @@ class DirectoryClient:
         self.current: Directory | None = None
         self.problem = "shard 0 has not answered yet"
         self._latest: Directory | None = None
-        """The latest directory that shard 0 has sent, whatever it lists."""
+        """The latest directory that shard 0 has sent, even if it does not list this node's cluster."""
         self._predecessor = ""
         self._has_changed = asyncio.Event()
         self._cached = cache.load()

@@ -6,7 +6,7 @@ has received since its last frame. The payload is empty, a batch of small messag
 Messages are sent in three classes, so that a large page or append does not delay the others:
 
 * *Urgent* messages, such as heartbeats and the results of writes, ignore the window.
-* *Small* messages wait only if the window is exceeded by far.
+* *Small* messages wait only while twice the window is unacknowledged.
 * *Bulk* messages are sent in fragments while the window is open. A small message overtakes them, unless one of them has
   the same ordering key.
 
@@ -74,7 +74,7 @@ class Endpoint(Generic[MessageT]):
         self._urgent: list[bytes] = []
         self._urgent_bytes = 0
         self._queue: deque[tuple[bytes, Hashable]] = deque()
-        """Messages and their ordering keys. A bulk message leaves it for ``_bulk`` after all earlier small messages."""
+        """Messages and their ordering keys. A bulk message moves to ``_bulk`` once it is at the front."""
         self._bulk: deque[tuple[bytes, Hashable]] = deque()
         self._bulk_keys: Counter[Hashable] = Counter()
         self._bulk_position = 0

@@ -45,7 +45,7 @@ from durable_streams_cluster.streams.offsets import Offset
 from durable_streams_cluster.streams.outcomes import Outcome
 
 STREAM_WINDOW_BYTES = MIB
-"""The server pauses a streaming call while the items that the caller has not consumed cost this much."""
+"""The flow control window of a streaming call: the cost of unconsumed items at which the server pauses it."""
 ITEM_OVERHEAD_BYTES = 128
 """The cost of an item of a streaming call, in addition to its size."""
 
@@ -140,7 +140,7 @@ class Credit(_Message, frozen=True, tag=8):
 
 
 class Cancel(_Message, frozen=True, tag=9):
-    """The withdrawal of a request other than a write."""
+    """The cancellation of a request other than a write."""
 
     id: int
 
@@ -161,7 +161,7 @@ class ShardStatus(_Message, frozen=True, tag=32):
     is_available: bool = True
     """Whether the member knows a leader and serves requests."""
     term: int = 0
-    """The Raft term, which tells the newer of two statuses."""
+    """The member's Raft term. Of two statuses, the one with the higher term is newer."""
 
 
 class WriteReply(_Message, frozen=True, tag=33):

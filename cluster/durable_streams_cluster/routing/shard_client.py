@@ -3,8 +3,8 @@
 The client keeps one link to the shard, preferably to its leader (``connector``). When it changes links, reads and live
 reads move at once. Writes and calls that are in flight stay on the old link until they have a result (``write_queue``).
 
-Every read that reaches the shard is linearizable, so a change of members never moves a reader backwards. Other reads
-are served from the stream's tail cache if possible (``tailer``).
+Every read that reaches the shard is linearizable, so a change of members never moves a reader backwards. A read that
+need not be linearizable is served from the stream's tail cache if possible (``tailer``).
 """
 
 import asyncio
@@ -74,7 +74,7 @@ class ShardClient:
         """
         self._shard = shard
         self._on_status_change = on_status_change
-        self._reported: tuple[bool, str, int] | None = None
+        self._reported_status: tuple[bool, str, int] | None = None
         self._writes = WriteQueue(shard, limits, metrics.commit_sampler, self.start)
         self._writes.traceparent = traceparent
         self.on_write_result = self._writes.complete
@@ -272,12 +272,16 @@ class ShardClient:
                 previous.interrupt(previous.close_reason or "the member cannot serve it", streaming_calls=False)
             if self._link is not None:
                 self.tailers.resume()
-        if (status := self.status) is not None and (
-            now := (self.is_connected, status.leader, status.term)
-        ) != self._reported:
-            self._reported = now
-            self._on_status_change()
+        self._report_status_change()
         self._connector.improve()
+
+    def _report_status_change(self) -> None:
+        if (status := self.status) is None:
+            return
+        summary = self.is_connected, status.leader, status.term
+        if summary != self._reported_status:
+            self._reported_status = summary
+            self._on_status_change()
 
     async def _wait_for_link(self, deadline_s: float) -> ClientLink:
         self.start()

@@ -137,12 +137,12 @@ class ShardedNode:
     # ------------------------------------------------------------------------------------------------------- lifecycle
 
     async def run(self) -> None:
-        """Connect to the other shards, take slots, follow the directory and balance leaders, until cancelled."""
+        """Connect to the other shards, commit slots, watch the directory and balance leaders, until cancelled."""
         for client in self.clients.values():
             client.start()
         await self._driver.supervisor.run_all(
             {
-                "slot-assignment": self._take_slots,
+                "slot-assignment": self._commit_slots,
                 "seed-link": self._close_seed_client,
                 "directory-watch": self.directory.follow,
                 "directory-cache": self.directory.keep_cached,
@@ -204,7 +204,7 @@ class ShardedNode:
     def _is_recovered(self) -> bool:
         return self._group.view.group_state().highest_lost_generation > 0
 
-    async def _take_slots(self) -> None:
+    async def _commit_slots(self) -> None:
         """Commit the shard's assignment if it has none.
 
         A shard registers first, so that a cluster that the directory refuses never serves. Shard 0 cannot, because the
@@ -227,7 +227,7 @@ class ShardedNode:
         return self._driver.status().is_active_leader and self._group.view.group_state().shard_count == 1
 
     async def _check_no_other_deployment(self) -> None:
-        """Raise ConfigError if a seed accepts a link. No member of a shard 0 without slots does."""
+        """Raise ConfigError if a seed accepts a link. Members of this cluster accept none before it has slots."""
 
         async def accepts_link(seed: str) -> bool:
             try:

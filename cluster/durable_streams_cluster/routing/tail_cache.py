@@ -13,7 +13,7 @@ from durable_streams_cluster.streams.offsets import START, Offset
 from durable_streams_cluster.streams.view import limit_records
 
 MAX_PAGES = 64
-"""Maximum number of cached pages. A reader that lags further gets one large page from the cluster."""
+"""Maximum number of cached pages. A reader that lags further gets one large page from the shard."""
 
 
 class TailCache:
@@ -62,7 +62,7 @@ class TailCache:
         return previous is None or bool(page.records) or page.closed
 
     def observe(self, page: Page) -> None:
-        """Record the stream ID and tail position from a page that the cluster returned to any reader."""
+        """Record the stream ID and tail position from a page that the shard returned to any reader."""
         position = self._observed_tail[1] if page.stream_id == self._observed_tail[0] else 0
         # Ignore the position of an empty page: a client can request any offset, even one past the tail.
         self._observed_tail = (
@@ -85,8 +85,8 @@ class TailCache:
 
         These cases are also misses:
 
-        - The reader is ahead of the cache, or at its end while the stream is known to have more data. Only a node can
-          determine whether the reader is up to date.
+        - The reader is ahead of the cache, or at its end while the stream is known to have more data. Only the shard
+          can determine whether the reader is up to date.
         - The reader is at the start offset. All streams that ever had this path share that offset, so the reader may be
           reading a different stream.
         """

@@ -1,9 +1,9 @@
 """The writes of a shard client: admission, order across links, and timeouts.
 
 Invariant: all unanswered writes to one path are on one link, or have not been sent. A write therefore waits in the
-queue while an earlier write to its path is queued, or in flight on a link that the client is leaving. Only lease
-heartbeats are exempt. A write is resent only if the server has promised that it was not submitted. The server then
-submits no later write of that link either.
+queue while an earlier write to its path is queued, or in flight on a previous link. Only lease heartbeats are
+exempt. A write is resent only if the server has promised that it was not submitted. The server then submits no later
+write of that link either.
 """
 
 import asyncio

@@ -34,7 +34,7 @@ log = logging.getLogger(__name__)
 LEFTOVER_AGE_MS = 2_000
 """The age at which the leader takes over an intent."""
 MAX_INTENT_WAIT_S = 10.0
-"""How long a request waits for the intent at its path. That is enough for the leader to abort a leftover one."""
+"""Maximum wait of a request for the intent at its path. That is enough for the leader to abort a leftover one."""
 POLL_S = 0.02
 """The interval at which a waiting request checks the intent."""
 PIN_RETRY_DELAY_S = 0.1

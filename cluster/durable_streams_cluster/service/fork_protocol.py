@@ -22,11 +22,11 @@ from durable_streams_cluster.streams.outcomes import (
 T = TypeVar("T")
 
 CALL_TIMEOUT_S = 5.0
-"""How long a node waits for another shard. That is enough for the shard to elect a leader."""
+"""Timeout of a call to another shard. That is enough for the shard to elect a leader."""
 SWEEP_BATCH_SIZE = 200
 """Number of intents, outbox entries or pins that a leader processes concurrently."""
 SWEEP_PAUSE_S = 0.01
-"""The pause between two such batches, which limits the CPU that the backlog of an unavailable shard takes."""
+"""The pause between two batches. It limits the CPU time spent on the backlog of an unavailable shard."""
 
 PinOutcome = Pinned | ForkRefusal
 

@@ -37,9 +37,9 @@ from durable_streams_cluster.streams.seek import CountResult
 from durable_streams_cluster.streams.view import Record, StreamView
 
 QUERY_TIMEOUT_S = 5.0
-"""Time limit of a query, including its wait for a slot."""
+"""Time limit of a query, including its time in the queue."""
 MAX_QUERIES = 4
-"""Maximum number of queries in flight per shard and size class. A shard that is down blocks only its own slots."""
+"""Maximum number of queries in flight per shard and size class. A shard that is down delays no other."""
 CACHE_BYTES = 16 * MIB
 MAX_LOADED_BYTES = 64 * MIB
 """Memory of the fetched records of all unfinished pages, above which further reads are rejected."""
@@ -74,7 +74,7 @@ class InheritedReader:
     def __init__(self, view: StreamView, shards: ShardCalls) -> None:
         self._view = view
         self._shards = shards
-        self._slots: defaultdict[int, WorkQueue] = defaultdict(partial(WorkQueue, MAX_QUERIES))
+        self._queues: defaultdict[int, WorkQueue] = defaultdict(partial(WorkQueue, MAX_QUERIES))
         self._in_flight: dict[Query, asyncio.Task[Answer]] = {}
         self._cache: OrderedDict[Query, tuple[Answer, int]] = OrderedDict()
         self._cache_bytes = 0
@@ -189,7 +189,7 @@ class InheritedReader:
     async def _send(self, query: Query) -> Answer:
         shard = self._shards.slots.shard_of_slot(query.segment.ref.slot)
         try:
-            async with asyncio.timeout(QUERY_TIMEOUT_S), self._slots[shard].slot(query.work_bytes):
+            async with asyncio.timeout(QUERY_TIMEOUT_S), self._queues[shard].slot(query.work_bytes):
                 return await self._shards.call(shard, QUERY_SEGMENT, query, timeout_s=QUERY_TIMEOUT_S)
         except (ClusterError, TimeoutError) as error:  # A query stores nothing, so its outcome is never unknown.
             cause = str(error) or f"no answer within {QUERY_TIMEOUT_S:g} s"

@@ -1,8 +1,8 @@
 """The source's side of forks across shards: the servers of Pin and Unpin, and the audit of new pins.
 
-A Pin that arrives after its intent was aborted, or after its fork was deleted, is followed by no Unpin. The leader
-therefore asks the fork's shard once about each pin. An intent is stored before its Pin is sent and IDs are never
-reused, so a fork that does not exist then never will. Without an answer, the pin stays.
+A Pin that arrives after its intent was aborted, or after its fork was deleted, would never get an Unpin. The leader
+therefore asks the fork's shard once about each pin. An intent is stored before its Pin is sent, and IDs are never
+reused, so a fork that is missing at the audit can never appear. Without an answer, the pin stays.
 """
 
 import asyncio
@@ -35,7 +35,7 @@ from durable_streams_cluster.streams.view import ForkPin
 AUDIT_DELAY_MS = 60_000
 """The age at which a pin is audited. Safety does not depend on it; it saves the audit of short-lived forks."""
 MAX_HOLD_WAIT_S = 4.0
-"""How long a Pin waits for a backup's hold to end. It is below ``CALL_TIMEOUT_S``, so the caller learns the cause."""
+"""Maximum wait of a Pin for a backup's hold. It is below ``CALL_TIMEOUT_S``, so the caller learns the cause."""
 HOLD_POLL_S = 0.05
 
 

@@ -51,7 +51,7 @@ class RestorePins(msgspec.Struct, frozen=True, array_like=True):
 
 
 class ReauditPins(msgspec.Struct, frozen=True, array_like=True):
-    """A request to audit the next pins again whose source or fork is on ``recovered_shard``."""
+    """A request for another audit of one page of pins, if their source or fork is on ``recovered_shard``."""
 
     recovered_shard: int
     after: ForkPin | None

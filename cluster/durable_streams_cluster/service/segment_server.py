@@ -113,7 +113,7 @@ class SegmentServer:
         self._group = group
         self._view = group.view
         self._read_barrier = read_barrier
-        self._slots = WorkQueue(MAX_RUNNING)
+        self._queue = WorkQueue(MAX_RUNNING)
 
     async def answer(self, query: Query) -> Answer:
         """Run a query in slices, between which other tasks run.
@@ -124,7 +124,7 @@ class SegmentServer:
         try:
             if self._find_segment(query) is None:
                 await self._read_barrier()
-            async with self._slots.slot(query.work_bytes):
+            async with self._queue.slot(query.work_bytes):
                 steps = None
                 # Check before every slice: if the fork is deleted, its pin no longer protects the records.
                 while (meta := self._find_segment(query)) is not None:

@@ -13,7 +13,7 @@ from durable_streams_cluster.streams.commands import ConfirmUnpin, Unpin
 from durable_streams_cluster.streams.outcomes import Deleted, UnpinQueued
 
 EAGER_TIMEOUT_S = 1.0
-"""How long a request waits for the delivery of its ``Unpin`` before it leaves that to the leader."""
+"""Maximum wait of a request for the delivery of its ``Unpin``. The leader retries after that."""
 
 
 class UnpinOutbox:
@@ -26,7 +26,7 @@ class UnpinOutbox:
         self._tasks: set[asyncio.Task[None]] = set()
 
     def deliver_after(self, deletion: WriteFuture) -> WriteFuture:
-        """Return the future of a delete that is resolved only after an attempt to deliver its ``Unpin``, if it has one.
+        """Return a future for the result of ``deletion`` that first waits for an attempt to deliver its ``Unpin``.
 
         The client then finds the source as it would on one shard, unless the source's shard is unavailable.
         """

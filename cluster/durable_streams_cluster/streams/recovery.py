@@ -61,7 +61,9 @@ def is_allowed_while_recovering(command: Command) -> bool:
 
 
 def floor_after_recovery(state: GroupState, highest_floor: int) -> int:
-    """Return a floor above the generations that a lost fork can have reached from ``highest_floor`` of another shard.
+    """Return a generation floor above those of all lost forks.
+
+    A lost fork may have raised this shard's floor to ``highest_floor``, the highest one of the other shards.
 
     Raises:
         ValueError: The generations are exhausted.

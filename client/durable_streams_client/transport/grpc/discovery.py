@@ -131,7 +131,7 @@ class NodeDiscovery:
     def _should_reconnect(self, target: str) -> bool:
         if target in self._seeds:
             return True
-        # While no node responds, every known node is a way back into the cluster.
+        # While no node responds, retry every known node, even one that is no longer advertised.
         return self._is_known(target) and (not self._reports or any(target == at for at, _ in self._advertised()))
 
     async def _read_reports(self, target: str, backoff: Backoff) -> None:
