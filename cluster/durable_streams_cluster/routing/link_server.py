@@ -63,7 +63,11 @@ MAX_REQUESTS = 40_000
 Live reads stay open, so under a shared limit they could exclude all others. Admission control bounds the writes.
 """
 MAX_SMALL_REPLY_BYTES = 16 * MIB
-"""Limit on the queued small replies of a link. Unlike pages, they do not wait for capacity."""
+"""Limit on the queued small replies of a link, above which it is closed.
+
+Closing leaves writes with unknown outcomes. From half the limit, ``Head`` and ``ListStreams`` are therefore rejected,
+and the replies of calls, which may have had an effect, wait.
+"""
 DRAIN_TIMEOUT_S = 0.5
 """Time for which a draining link still submits writes, which the client sent before it saw the notice."""
 CLOSE_TIMEOUT_S = 1.0
@@ -348,7 +352,7 @@ class ServerLink(Endpoint[ClientMessage]):
             self.close("the client does not read its replies")
 
     async def _execute(self, request: Request) -> bytes:
-        """Execute a request, and return its reply as soon as the link has the capacity for it."""
+        """Execute a request, and return its reply once the link has capacity for it."""
         streams = self._streams
         result: object
         match request:
@@ -368,6 +372,10 @@ class ServerLink(Endpoint[ClientMessage]):
         if isinstance(request, ListStreams):
             self._budget.check(len(reply))
         _check_size(reply)
+        if self._small_bytes > MAX_SMALL_REPLY_BYTES // 2 and not isinstance(request, Follow):
+            if not isinstance(request, Call):
+                raise Overloaded("too many replies are queued on the link to the shard; retry the request later")
+            await self._wait_for_capacity(len(reply), request.id)
         return reply
 
     async def _wait_for_capacity(self, size: int, request_id: int) -> None:

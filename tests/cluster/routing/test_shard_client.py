@@ -364,6 +364,32 @@ def test_slow_repeated_read_does_not_delay_other_responses_after_the_backlog_has
     run_with_link(script)
 
 
+@pytest.mark.parametrize("kind", ["listing", "call"])
+def test_burst_of_small_replies_does_not_close_the_link(kind: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(link_server, "MAX_SMALL_REPLY_BYTES", 2 * MAX_BACKLOG_BYTES)
+
+    async def script(link: LinkFixture) -> None:
+        async def pad(request: str) -> str:
+            return request.ljust(20 * KIB)
+
+        link.handlers.serve(ECHO, pad)
+        for number in range(20):
+            await link.world.streams.create(create(str(number).ljust(1000, "x")))
+        channel = link.channels["a"]
+        channel.other.delay_s = 0.1
+        requests = [
+            link.client.list_streams("", "", 20) if kind == "listing" else link.client.call(ECHO, "", timeout_s=60)
+            for _ in range(200)
+        ]
+        errors = [
+            each for each in await asyncio.gather(*requests, return_exceptions=True) if isinstance(each, Exception)
+        ]
+        assert {type(error) for error in errors} == ({Overloaded} if kind == "listing" else set())
+        assert not channel.is_closed
+
+    run_with_link(script)
+
+
 def test_live_reads_at_their_limit_leave_capacity_for_other_requests(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(link_server, "MAX_REQUESTS", 1)
 
