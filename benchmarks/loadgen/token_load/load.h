@@ -11,7 +11,7 @@
 #define MAX_APPEND_BYTES (32 * 1024)
 
 struct options {
-    int port, read_port, chats, tokens_per_s, server_pids[8], server_count, writer_pid;
+    int port, read_port, chats, tokens_per_s, server_pids[64], server_count, writer_pid;
     double warm_up_s, seconds;
     bool json, producer_headers, long_poll;
     const char *prefix;
