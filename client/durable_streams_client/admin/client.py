@@ -370,7 +370,10 @@ class Admin:
         return diagnostics
 
     async def wait_for_leader(self, shard: int | None = None) -> StatusResponse:
-        """Wait until ``shard``, or by default every shard, has a confirmed leader.
+        """Wait until the cluster has a confirmed leader.
+
+        Args:
+            shard: The shard to wait for. By default, every shard must have a leader.
 
         Returns:
             The status; see :meth:`status`.

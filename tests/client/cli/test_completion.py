@@ -86,7 +86,7 @@ CREDENTIAL_FLAGS = ["--token", "--ca", "--cert", "--key"]
         ("bench --phase read --phase d", ["deliver"]),
         ("completion ", ["bash", "zsh", "fish"]),
         ("completion --", ["--help"]),
-        ("admin status -", ["-h", "--help", "--target", "-o", "--output", "--timeout", *CREDENTIAL_FLAGS]),
+        ("admin status -", ["-h", "--help", "--target", "--shard", "-o", "--output", "--timeout", *CREDENTIAL_FLAGS]),
     ],
 )
 def test_bash_completions(script: Path, line: str, words: list[str]) -> None:
