@@ -14,6 +14,7 @@ from durable_streams_cluster.auth.jwks import JwksCache
 from durable_streams_cluster.auth.policy import parse
 from durable_streams_cluster.auth.revocation import GRACE_PERIOD_S, AccessRevoked
 from durable_streams_cluster.common.clock import Clock, SystemClock
+from durable_streams_cluster.grpc_api.link import SHARD_KEY
 from durable_streams_cluster.http_api.extensions import ResponseAborted
 from durable_streams_cluster.telemetry.metrics import Metrics
 from durable_streams_cluster.telemetry.supervisor import Supervisor
@@ -111,11 +112,11 @@ async def test_fails_streaming_call_that_is_blocked(method: MethodDescriptor, mo
         grpc_node(authenticator=authenticator, admin=admin) as node,
         grpc.aio.insecure_channel(node.target) as channel,
     ):
-        for handler in ("follow", "write", "broadcast", "watch_topology"):
+        for handler in ("follow", "write", "link", "broadcast", "watch_topology"):
             monkeypatch.setattr(node.handlers, handler, block)
         token = tokens.mint(SIGNING_KEY, allow=["all:*", "all:__ds/", "admin"])
         call: Any = channel.unary_stream(f"/{method.containing_service.full_name}/{method.name}")(
-            b"", metadata=(("authorization", f"Bearer {token}"),), timeout=30
+            b"", metadata=(("authorization", f"Bearer {token}"), (SHARD_KEY, "0")), timeout=30
         )
         await started.wait()
         authenticator.set_policy(parse(REVOKED))
