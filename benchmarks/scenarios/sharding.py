@@ -1,9 +1,9 @@
 """Measure how throughput grows with the number of shards.
 
-Each shard has --nodes members, one gateway worker and 64 writers. The writers send random paths to the gateway, so
-every worker routes to every shard. Each server process gets the same CPU quota and therefore acts as one slow core,
-which lets a small machine model a large cluster. The quotas require root, and their sum must leave CPU time for the
-load generator. The shard counts alternate, and the table shows the medians of all rounds.
+Each shard has --nodes members, one gateway worker and --writers connections or chats. The writers send random paths
+to the gateway, so every worker routes to every shard. Each server process gets the same CPU quota and therefore acts as
+one slow core, which lets a small machine model a large cluster. The quotas require root, and must leave CPU time for
+the load generator. The shard counts alternate, and the table shows the medians of all rounds.
 
 A trial with quotas is discarded unless its busiest processes, one per shard, were throttled in 90 % of the scheduler's
 periods. Otherwise something other than the quota limited it. The results say nothing about latency.
@@ -30,7 +30,7 @@ from tests.support.cluster_process import running_cluster
 from tests.support.gateway_process import GatewayServer
 from tests.support.server_process import cpu_s, running
 
-WRITERS_PER_SHARD = 64
+SETUP_CONNECTIONS = 64
 STREAMS = 1024
 """The number of streams that receive plain appends. It is large, so that the shards get similar shares."""
 PREFIX = "scaling/"
@@ -64,7 +64,7 @@ def running_deployment(directory: Path, nodes: int, shards: int) -> Iterator[Dep
             children = Path(f"/proc/{gateway.pid}/task/{gateway.pid}/children").read_text().split()
             paths = (f"/v1/stream/{PREFIX}{index}" for index in range(STREAMS))
             requests = (pipelined.encode_request("PUT", path, "text/plain", b"") for path in paths)
-            asyncio.run(pipelined.send(gateway.port, requests, WRITERS_PER_SHARD, pipelined.Progress(), 1))
+            asyncio.run(pipelined.send(gateway.port, requests, SETUP_CONNECTIONS, pipelined.Progress(), 1))
             workers = [int(pid) for pid in children] or [gateway.pid]
             yield Deployment(shards, gateway, [*cluster.pids.values(), *workers])
 
@@ -76,16 +76,15 @@ def throttled_fraction(quotas: Sequence[CpuQuota], before: Sequence[Periods], sh
     return statistics.mean(sorted(fractions)[-shards:]) if fractions else None
 
 
-def measure_appends(deployment: Deployment, quotas: Sequence[CpuQuota], seconds: float) -> Result:
+def measure_appends(deployment: Deployment, quotas: Sequence[CpuQuota], writers: int, seconds: float) -> Result:
     """Run closed-loop 100-byte appends, and verify that the acknowledged bytes were stored."""
     gateway = deployment.gateway
     load = [gateway.server.url], "append.lua", [f"/v1/stream/{PREFIX}", str(STREAMS)]
-    connections = WRITERS_PER_SHARD * deployment.shards
     bytes_before = total_stream_bytes(gateway, PREFIX, STREAMS)
-    warm_up = wrk(*load, connections, WARM_UP_S)
+    warm_up = wrk(*load, writers, WARM_UP_S)
     periods = [quota.periods() for quota in quotas]
     started_s, cpu_before_s = time.monotonic(), sum(map(cpu_s, deployment.pids))
-    measured = wrk(*load, connections, seconds)
+    measured = wrk(*load, writers, seconds)
     cores = (sum(map(cpu_s, deployment.pids)) - cpu_before_s) / (time.monotonic() - started_s)
     result = Result(measured["rate"], cores, throttled_fraction(quotas, periods, deployment.shards))
     acknowledged_bytes = (warm_up["succeeded"] + measured["succeeded"]) * RECORD_BYTES
@@ -94,11 +93,11 @@ def measure_appends(deployment: Deployment, quotas: Sequence[CpuQuota], seconds:
     return result
 
 
-def measure_tokens(deployment: Deployment, quotas: Sequence[CpuQuota], seconds: float) -> Result:
+def measure_tokens(deployment: Deployment, quotas: Sequence[CpuQuota], writers: int, seconds: float) -> Result:
     """Run more chats than the deployment sustains, and count the appends that reach their live readers."""
     endpoint = tokens.Endpoint(deployment.gateway.port, deployment.pids)
     periods = [quota.periods() for quota in quotas]
-    measured = tokens.run_chats(endpoint, WRITERS_PER_SHARD * deployment.shards, seconds, warm_up_s=WARM_UP_S)
+    measured = tokens.run_chats(endpoint, writers, seconds, warm_up_s=WARM_UP_S)
     fraction = throttled_fraction(quotas, periods, deployment.shards)
     return Result(measured["appends_per_s"], measured["server_cores"], fraction)
 
@@ -116,7 +115,7 @@ def run_trials(options: argparse.Namespace) -> dict[tuple[str, int], list[Result
             limited_pids = deployment.pids if options.quota else []
             quotas = stack.enter_context(limit_cpu(limited_pids, options.quota, options.period_ms * 1000))
             for workload in options.workloads:
-                result = WORKLOADS[workload](deployment, quotas, options.seconds)
+                result = WORKLOADS[workload](deployment, quotas, options.writers * shards, options.seconds)
                 is_valid = result.throttled_fraction is None or result.throttled_fraction >= MIN_THROTTLED_FRACTION
                 print(f"{workload}, {shards} shards: {result}{'' if is_valid else ' (discarded)'}", file=sys.stderr)
                 if is_valid:
@@ -142,7 +141,8 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--shards", type=int, nargs="+", default=[1, 4], help="shard counts (default: 1 4)")
     parser.add_argument("--nodes", type=int, default=3, help="members of each shard (default: 3)")
-    parser.add_argument("--quota", type=float, default=0.08, help="cores per process; 0 for no limit (default: 0.08)")
+    parser.add_argument("--writers", type=int, default=64, help="writers per shard (default: 64)")
+    parser.add_argument("--quota", type=float, default=0.12, help="cores per process; 0 for no limit (default: 0.12)")
     parser.add_argument("--period-ms", type=int, default=100, help="the period of the quota (default: 100)")
     parser.add_argument("--workloads", nargs="+", choices=WORKLOADS, default=list(WORKLOADS), help="(default: all)")
     parser.add_argument("--seconds", type=float, default=15, help="the duration of a trial (default: 15)")
