@@ -13,7 +13,7 @@ from durable_streams_cluster.api.interface import Page, ReadRejected
 from durable_streams_cluster.api.validation import TOO_LARGE, BadRequest
 from durable_streams_cluster.common.errors import OutcomeUnknown, Unavailable
 from durable_streams_cluster.routing.channel import Channel
-from durable_streams_cluster.routing.endpoint import MAX_MESSAGE_BYTES, TICK_S, Endpoint
+from durable_streams_cluster.routing.endpoint import FRAME_BYTES, MAX_MESSAGE_BYTES, TICK_S, Endpoint
 from durable_streams_cluster.routing.messages import (
     ITEM_OVERHEAD_BYTES,
     STREAM_WINDOW_BYTES,
@@ -93,6 +93,9 @@ class ClientLink(Endpoint[ServerMessage]):
         self._observer = observer
         self._requests: dict[int, _OpenRequest] = {}
         self._last_request_id = 0
+        self._has_queued_appends = False
+        self._awaits_write_result = False
+        """Whether small appends were sent since the last result of a write arrived."""
         self._handshake_ended = asyncio.Event()
         """Set when the member's first status has arrived or the link has closed."""
         self.send_urgent(encode(Hello(shard)))
@@ -113,6 +116,16 @@ class ClientLink(Endpoint[ServerMessage]):
         await self._handshake_ended.wait()
 
     # -------------------------------------------------------------------------------------------------------- requests
+
+    def send_append(self, message: bytes, path: str) -> None:
+        """Queue an append. While a batch of appends is unanswered, it waits for the next result or tick.
+
+        As with Nagle's algorithm (RFC 896), a backlog then forms here, where it shares one frame. Otherwise a busy
+        leader would receive it as many small frames, and turn them into as many small log entries.
+        """
+        self.send(message, path, defer=self._awaits_write_result)
+        if len(message) <= FRAME_BYTES:
+            self._has_queued_appends = True
 
     async def request(self, build: Callable[[int], Request]) -> Any:
         """Send the request that ``build`` returns for a new ID, and return its result or raise its error.
@@ -193,6 +206,9 @@ class ClientLink(Endpoint[ServerMessage]):
             self._observer.on_link_changed(self)
         for message in messages:
             if type(message) is WriteReply:
+                if self._awaits_write_result:
+                    self._awaits_write_result = False
+                    self.flush_soon()
                 self._observer.on_write_result(message.id, decode_result(message.kind, message.body))
             elif type(message) is FollowPage or type(message) is Item:
                 request = self._requests.get(message.id)
@@ -209,8 +225,14 @@ class ClientLink(Endpoint[ServerMessage]):
                 self._handshake_ended.set()
                 self._observer.on_link_changed(self)
 
+    def on_flushed(self, backlog_bytes: int) -> None:
+        """Note that a batch of appends was sent."""
+        if self._has_queued_appends:
+            self._has_queued_appends, self._awaits_write_result = False, True
+
     def on_tick(self) -> None:
-        """Report a member that has become silent."""
+        """Send the appends that wait for a slow result, and report a member that has become silent."""
+        self.flush_soon()
         if not self.is_suspect and self.silent_ticks * TICK_S > SUSPECT_AFTER_S:
             self.is_suspect = True
             self._observer.on_link_changed(self)

@@ -17,7 +17,7 @@ import asyncio
 import logging
 import struct
 from collections import Counter, deque
-from collections.abc import Hashable
+from collections.abc import Callable, Hashable
 from typing import Any, Generic, TypeVar
 
 import msgspec
@@ -29,6 +29,8 @@ log = logging.getLogger(__name__)
 
 TICK_S = 0.25
 """Interval of the timer that sends keepalives. Timeouts count ticks, so a stall of this process does not end a link."""
+KEEPALIVE_TICKS = 2
+"""An endpoint that has sent nothing for this many ticks sends an acknowledgement."""
 FRAME_BYTES = 32 * KIB
 """Size of a fragment, and the size at which a batch is full. The narrowest supported link carries it in 0.5 s."""
 WINDOW_BYTES = 256 * KIB
@@ -48,6 +50,12 @@ _MSGPACK_ARRAY16 = 0xDC
 MessageT = TypeVar("MessageT")
 
 
+def call_at_next_tick(callback: Callable[[], None]) -> asyncio.TimerHandle:
+    """Schedule a call in about ``TICK_S`` seconds. All links share the instant, so the process wakes only once."""
+    loop = asyncio.get_running_loop()
+    return loop.call_at((round(loop.time() / TICK_S) + 1) * TICK_S, callback)
+
+
 class Endpoint(Generic[MessageT]):
     """Base class of both ends of a link. Subclasses handle the messages, and send them already encoded.
 
@@ -65,11 +73,11 @@ class Endpoint(Generic[MessageT]):
         self._decode = decoder.decode
         self._timeout_s = timeout_s
         self._loop = asyncio.get_running_loop()
-        self._timer = self._loop.call_later(TICK_S, self._tick)
+        self._timer = call_at_next_tick(self._tick)
         self.close_reason: str | None = None
         self.silent_ticks = 0
         self._blocked_ticks = 0
-        self._has_sent_since_tick = False
+        self._ticks_since_send = 0
         self._is_flush_scheduled = False
         self._urgent: list[bytes] = []
         self._urgent_bytes = 0
@@ -103,14 +111,25 @@ class Endpoint(Generic[MessageT]):
 
     # --------------------------------------------------------------------------------------------------------- sending
 
-    def send(self, message: bytes, key: Hashable) -> None:
-        """Queue a message. Those with the same ``key`` arrive in order. The caller bounds the backlog."""
+    def send(self, message: bytes, key: Hashable, *, defer: bool = False) -> None:
+        """Queue a message. Those with the same ``key`` arrive in order. The caller bounds the backlog.
+
+        With ``defer``, a small message waits for a full frame, another message, an acknowledgement or ``flush_soon``.
+        """
         self._queue.append((message, key))
         if len(message) > FRAME_BYTES:
             self._bulk_bytes += len(message)
         else:
             self._small_bytes += len(message)
+            if defer and self._small_bytes < FRAME_BYTES:
+                return
         if not self._is_flush_scheduled:
+            self._is_flush_scheduled = True
+            self._loop.call_soon(self._flush)
+
+    def flush_soon(self) -> None:
+        """Send the queued messages in the next iteration of the event loop, as far as the window allows."""
+        if (self._queue or self._bulk) and not self._is_flush_scheduled:
             self._is_flush_scheduled = True
             self._loop.call_soon(self._flush)
 
@@ -196,7 +215,7 @@ class Endpoint(Generic[MessageT]):
         header = _HEADER.pack(kind, self._bytes_to_acknowledge)
         self._bytes_to_acknowledge = 0
         self._unacknowledged_bytes += len(payload)
-        self._has_sent_since_tick = True
+        self._ticks_since_send = 0
         self._channel.send(header + payload)
 
     # ------------------------------------------------------------------------------------------------------- receiving
@@ -211,9 +230,7 @@ class Endpoint(Generic[MessageT]):
             if acknowledged_bytes:
                 self._blocked_ticks = 0
                 self._unacknowledged_bytes -= acknowledged_bytes
-                if (self._queue or self._bulk) and not self._is_flush_scheduled:
-                    self._is_flush_scheduled = True
-                    self._loop.call_soon(self._flush)
+                self.flush_soon()
             if not 0 <= self._unacknowledged_bytes <= MAX_UNACKNOWLEDGED_BYTES:
                 self.close(f"protocol error: {self._unacknowledged_bytes} bytes are unacknowledged")
                 return
@@ -253,13 +270,13 @@ class Endpoint(Generic[MessageT]):
         return messages
 
     def _tick(self) -> None:
-        self._timer = self._loop.call_later(TICK_S, self._tick)
+        self._timer = call_at_next_tick(self._tick)
         self.silent_ticks += 1
         self._blocked_ticks = self._blocked_ticks + 1 if self._queue or self._bulk else 0
         if max(self.silent_ticks, self._blocked_ticks) * TICK_S > self._timeout_s:
             self.close(f"no response for {self._timeout_s:g} s")
             return
-        if not self._has_sent_since_tick:
+        self._ticks_since_send += 1
+        if self._ticks_since_send >= KEEPALIVE_TICKS:
             self._send_frame(_ACKNOWLEDGEMENT, b"")
-        self._has_sent_since_tick = False
         self.on_tick()

@@ -23,7 +23,7 @@ from durable_streams_cluster.common.limits import Limits
 from durable_streams_cluster.routing.channel import Dialer
 from durable_streams_cluster.routing.client_link import ClientLink, Interrupted, OnFollowEnd
 from durable_streams_cluster.routing.connector import Connector
-from durable_streams_cluster.routing.endpoint import TICK_S
+from durable_streams_cluster.routing.endpoint import TICK_S, call_at_next_tick
 from durable_streams_cluster.routing.messages import Call, Head, ListStreams, Read, Request, ShardStatus, encode
 from durable_streams_cluster.routing.read_coalescer import ReadCoalescer, ReadKey
 from durable_streams_cluster.routing.tailer import TailerPool
@@ -96,7 +96,7 @@ class ShardClient:
         if self._close_reason:
             self._writes.fail_queued(self._close_reason)
         elif self._timer is None:
-            self._timer = asyncio.get_running_loop().call_later(TICK_S, self._tick)
+            self._timer = call_at_next_tick(self._tick)
             self._connector.improve()
 
     async def aclose(self, reason: str = "this process is shutting down") -> None:
@@ -297,7 +297,7 @@ class ShardClient:
         return self._link
 
     def _tick(self) -> None:
-        self._timer = asyncio.get_running_loop().call_later(TICK_S, self._tick)
+        self._timer = call_at_next_tick(self._tick)
         self._connector.improve()
         # Fail a write at the last tick before its deadline, so that it never waits longer than promised.
         self._writes.expire(_now_s() + TICK_S, self.problem)

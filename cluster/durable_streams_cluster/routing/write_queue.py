@@ -16,7 +16,7 @@ from durable_streams_cluster.common.errors import OutcomeUnknown, Overloaded, Un
 from durable_streams_cluster.common.limits import MAX_COMMAND_BYTES, MIN_TRANSFER_BYTES_PER_S, URGENT_HEADROOM, Limits
 from durable_streams_cluster.routing.client_link import ClientLink
 from durable_streams_cluster.routing.messages import Write, WriteCommand, encode
-from durable_streams_cluster.streams.commands import RenewLease
+from durable_streams_cluster.streams.commands import Append, RenewLease
 from durable_streams_cluster.telemetry.metrics import LatencySampler
 
 QUEUE_TIMEOUT_S = 5.0
@@ -101,7 +101,10 @@ class WriteQueue:
             link.send_urgent(message)
         elif link is not None and path not in self._leaving and path not in self._queued_paths:
             write.link = link
-            link.send(message, path)
+            if type(command) is Append:
+                link.send_append(message, path)
+            else:
+                link.send(message, path)
         else:
             self._queued[write_id] = write
             self._queued_paths.add(path)

@@ -24,7 +24,7 @@ from durable_streams_cluster.common.errors import (
 from durable_streams_cluster.common.limits import KIB, MIB, Limits
 from durable_streams_cluster.routing import link_server
 from durable_streams_cluster.routing.client_link import DEAD_AFTER_S
-from durable_streams_cluster.routing.endpoint import MAX_BACKLOG_BYTES
+from durable_streams_cluster.routing.endpoint import MAX_BACKLOG_BYTES, TICK_S
 from durable_streams_cluster.routing.messages import STREAM_WINDOW_BYTES
 from durable_streams_cluster.routing.write_queue import QUEUE_TIMEOUT_S
 from durable_streams_cluster.streams.commands import Append, ConditionalDelete, Delete, RenewLease, ReplaceMetadata
@@ -59,6 +59,39 @@ async def follow(streams: StreamService, path: str, received: bytearray) -> None
 
 
 # --- Requests.
+
+
+def test_appends_share_one_frame_while_an_earlier_batch_is_unanswered() -> None:
+    async def script(link: LinkFixture) -> None:
+        channel = link.channels["a"]
+        channel.delay_s = 0.02
+        writes = [link.client.append(append("s", b"0"))]
+        await asyncio.sleep(0.001)
+        sent_frames = channel.sent_frames
+        for number in range(1, 10):
+            writes.append(link.client.append(append("s", b"%d" % number)))
+            await asyncio.sleep(0.001)
+        assert channel.sent_frames == sent_frames
+        for write in writes:
+            assert isinstance(await write, Appended)
+        assert channel.sent_frames == sent_frames + 1
+        assert await content(link.world, "s") == b"0123456789"
+
+    run_with_link(script)
+
+
+def test_deferred_append_is_sent_within_a_tick_if_no_result_arrives() -> None:
+    async def script(link: LinkFixture) -> None:
+        link.channels["a"].other.delay_s = 4 * TICK_S
+        first = link.client.append(append("s", b"0"))
+        await asyncio.sleep(0.001)
+        second = link.client.append(append("s", b"1"))
+        await asyncio.sleep(2 * TICK_S)
+        assert await content(link.world, "s") == b"01"
+        for write in (first, second):
+            assert isinstance(await write, Appended)
+
+    run_with_link(script)
 
 
 def test_results_equal_those_of_the_local_service() -> None:
