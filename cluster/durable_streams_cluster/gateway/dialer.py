@@ -78,5 +78,7 @@ async def _carry(channel: GrpcChannel, target: str) -> None:
 
 def _describe(target: str, error: Exception) -> str:
     if isinstance(error, grpc.aio.AioRpcError):
-        return describe_connection_failure(decode_status(target, error))
+        # The callers name the address, and this was the only node that the call tried.
+        cause = describe_connection_failure(decode_status(target, error))
+        return cause.removeprefix(f"no node responded; last tried {target}: ")
     return str(error)

@@ -99,11 +99,9 @@ class ShardConnections:
             yield from collect_routing_metrics(dict(enumerate(clients)))
 
     def _create_clients(self, count: int) -> list[ShardClient]:
-        members, dial, cache_bytes = self._topology.members, self._dial, self._cache_bytes // count
-        return [
-            self._new_client(shard, partial(members, shard), partial(dial, shard), cache_bytes=cache_bytes)
-            for shard in range(count)
-        ]
+        members, dial = self._topology.members, self._dial
+        new_client = partial(self._new_client, is_only_shard=count == 1, cache_bytes=self._cache_bytes // count)
+        return [new_client(shard, partial(members, shard), partial(dial, shard)) for shard in range(count)]
 
     def _on_report(self, report: TopologyResponse) -> None:
         # The map changes with the first report, or if the targets have been replaced by another deployment.

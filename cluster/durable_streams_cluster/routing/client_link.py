@@ -84,12 +84,13 @@ class ClientLink(Endpoint[ServerMessage]):
         is_suspect: Whether the member has been silent for ``SUSPECT_AFTER_S``.
     """
 
-    def __init__(self, channel: Channel, address: str, shard: int, observer: LinkObserver) -> None:
+    def __init__(self, channel: Channel, address: str, shard: int, name: str, observer: LinkObserver) -> None:
+        """Send the handshake for ``shard``. ``name`` identifies the shard in error messages."""
         super().__init__(channel, _decoder, DEAD_AFTER_S)
         self.address = address
         self.status: ShardStatus | None = None
         self.is_draining = self.have_writes_ended = self.is_suspect = False
-        self._shard = shard
+        self._name = name
         self._observer = observer
         self._requests: dict[int, _OpenRequest] = {}
         self._last_request_id = 0
@@ -173,7 +174,7 @@ class ClientLink(Endpoint[ServerMessage]):
             is_affected = request.call is None or (streaming_calls and request.call.is_streaming)
             if is_affected and request_id in self._requests:
                 self._cancel(request_id)
-                request.on_reply(Interrupted(f"lost the link to shard {self._shard} at {self.address}: {reason}"))
+                request.on_reply(Interrupted(f"lost the link to {self._name} at {self.address}: {reason}"))
 
     def _open(
         self,
@@ -182,7 +183,7 @@ class ClientLink(Endpoint[ServerMessage]):
         on_item: Callable[[Any], object] | None = None,
     ) -> int:
         if self.close_reason is not None:
-            raise Interrupted(f"lost the link to shard {self._shard} at {self.address}: {self.close_reason}")
+            raise Interrupted(f"lost the link to {self._name} at {self.address}: {self.close_reason}")
         self._last_request_id += 1
         request = build(self._last_request_id)
         message = encode(request)
@@ -244,5 +245,5 @@ class ClientLink(Endpoint[ServerMessage]):
         self.interrupt(reason, streaming_calls=True)
         requests, self._requests = self._requests, {}
         for request in requests.values():
-            problem = f"lost the link to shard {self._shard} at {self.address}: {reason}"
+            problem = f"lost the link to {self._name} at {self.address}: {reason}"
             request.on_reply(OutcomeUnknown(f"{problem}; the call may or may not have taken effect"))

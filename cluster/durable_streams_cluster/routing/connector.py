@@ -48,8 +48,11 @@ class Connector:
         last_error: The most recent reason why a member could not be used, for error messages.
     """
 
-    def __init__(self, shard: int, members: Callable[[], Sequence[str]], dial: Dialer, observer: LinkObserver) -> None:
+    def __init__(
+        self, shard: int, name: str, members: Callable[[], Sequence[str]], dial: Dialer, observer: LinkObserver
+    ) -> None:
         self._shard = shard
+        self._name = name
         self._members = members
         self._dial = dial
         self._observer = observer
@@ -105,7 +108,7 @@ class Connector:
         link = None
         try:
             async with asyncio.timeout(CONNECT_TIMEOUT_S):
-                link = ClientLink(await self._dial(address), address, self._shard, self._observer)
+                link = ClientLink(await self._dial(address), address, self._shard, self._name, self._observer)
                 await link.start()
             if not link.is_usable:
                 problem = "is shutting down" if link.is_draining else "has no leader or is not ready"

@@ -345,7 +345,7 @@ class ServerLink(Endpoint[ClientMessage]):
             if isinstance(error, ShuttingDown) and not is_call:
                 self.drain()  # The client repeats the request on its next link.
                 return
-            internal_error = (OutcomeUnknown if is_call else Unavailable)("internal error in the shard's server")
+            internal_error = (OutcomeUnknown if is_call else Unavailable)("internal error in the node")
             reply = encode(Reply(request.id, *encode_result(_to_reportable(error, internal_error))))
         self.send(reply, request.id)
         if self._small_bytes > MAX_SMALL_REPLY_BYTES:
@@ -374,7 +374,7 @@ class ServerLink(Endpoint[ClientMessage]):
         _check_size(reply)
         if self._small_bytes > MAX_SMALL_REPLY_BYTES // 2 and not isinstance(request, Follow):
             if not isinstance(request, Call):
-                raise Overloaded("too many replies are queued on the link to the shard; retry the request later")
+                raise Overloaded("too many replies are queued on the link to the node; retry the request later")
             await self._wait_for_capacity(len(reply), request.id)
         return reply
 

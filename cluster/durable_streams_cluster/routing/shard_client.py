@@ -56,6 +56,7 @@ class ShardClient:
         limits: Limits,
         metrics: Metrics,
         *,
+        is_only_shard: bool = False,
         cache_bytes: int | None = None,
         traceparent: Callable[[], str] | None = None,
         on_status_change: Callable[[], None] = lambda: None,
@@ -68,17 +69,18 @@ class ShardClient:
             dial: The carrier.
             limits: The limits on the writes in flight to this shard, and their timeouts.
             metrics: The metrics of this process.
+            is_only_shard: Whether the cluster has no other shard. Error messages then do not mention shards.
             cache_bytes: The budget of the tail caches. The default is the budget of the whole process.
             traceparent: Returns the W3C ``traceparent`` of the current span, if tracing is enabled.
             on_status_change: Called when ``is_connected``, the leader or the term may have changed.
         """
-        self._shard = shard
+        self._name = "the cluster" if is_only_shard else f"shard {shard}"
         self._on_status_change = on_status_change
         self._reported_status: tuple[bool, str, int] | None = None
-        self._writes = WriteQueue(shard, limits, metrics.commit_sampler, self.start)
+        self._writes = WriteQueue(self._name, limits, metrics.commit_sampler, self.start)
         self._writes.traceparent = traceparent
         self.on_write_result = self._writes.complete
-        self._connector = Connector(shard, members, dial, self)
+        self._connector = Connector(shard, self._name, members, dial, self)
         self._reads = ReadCoalescer(self._read_upstream)
         cache_bytes = limits.memory_budget // TAIL_CACHE_BUDGET_DIVISOR if cache_bytes is None else cache_bytes
         self.tailers = TailerPool(self._follow, cache_bytes, metrics.delivery_sampler)
@@ -124,7 +126,7 @@ class ShardClient:
     @property
     def problem(self) -> str:
         """The reason why the shard is unavailable, if it is."""
-        return f"shard {self._shard} is unavailable: {self._connector.last_error}"
+        return f"{self._name} is unavailable: {self._connector.last_error}"
 
     @property
     def inflight_bytes(self) -> int:
@@ -240,7 +242,7 @@ class ShardClient:
             async with asyncio.timeout_at(now_s + timeout_s):
                 response: bytes = await link.request(lambda new: Call(new, method.name, body, False))
         except TimeoutError:
-            raise OutcomeUnknown(f"shard {self._shard} did not answer {method.name} within {timeout_s:g} s") from None
+            raise OutcomeUnknown(f"{self._name} did not answer {method.name} within {timeout_s:g} s") from None
         return msgspec.msgpack.decode(response, type=method.response_type)
 
     async def stream(self, method: Method[RequestT, ResponseT], request: RequestT) -> AsyncGenerator[ResponseT, None]:

@@ -51,9 +51,13 @@ class WriteQueue:
         traceparent: Returns the W3C ``traceparent`` of the caller's span. None if tracing is disabled.
     """
 
-    def __init__(self, shard: int, limits: Limits, sampler: LatencySampler, on_queued: Callable[[], None]) -> None:
-        """Create an empty queue. ``on_queued`` is called for each write that cannot be sent at once."""
-        self._shard = shard
+    def __init__(self, name: str, limits: Limits, sampler: LatencySampler, on_queued: Callable[[], None]) -> None:
+        """Create an empty queue.
+
+        ``name`` identifies the shard in error messages. ``on_queued`` is called for each write that cannot be sent at
+        once.
+        """
+        self._name = name
         self._limits = limits
         self._sampler = sampler
         self._on_queued = on_queued
@@ -153,7 +157,7 @@ class WriteQueue:
 
     def fail_writes_of(self, link: ClientLink) -> None:
         """Report an unknown outcome for the unanswered writes of a closed link."""
-        problem = f"lost the link to shard {self._shard} at {link.address}: {link.close_reason}"
+        problem = f"lost the link to {self._name} at {link.address}: {link.close_reason}"
         for write in [write for write in self._writes.values() if write.link is link]:
             self.complete(write.id, OutcomeUnknown(f"{problem}; the write may or may not have been stored"))
 
@@ -174,7 +178,7 @@ class WriteQueue:
                 continue
             transfer_s = min(write.transfer_bytes / MIN_TRANSFER_BYTES_PER_S, limits.max_proposal_wait_s)
             if write.is_heartbeat or age_s >= limits.proposal_timeout_s + TIMEOUT_MARGIN_S + transfer_s:
-                cause = f"no response from shard {self._shard} within {age_s:.1f} s"
+                cause = f"no response from {self._name} within {age_s:.1f} s"
                 self.complete(write.id, OutcomeUnknown(f"{cause}; the write may or may not have been stored"))
         self._dispatch()
 
@@ -182,7 +186,7 @@ class WriteQueue:
         """Raise Overloaded for a write that exceeds the limits, unless it is the only one or a heartbeat."""
         allowed_writes = URGENT_HEADROOM * self._limits.max_pending_proposals if is_heartbeat else 1
         if len(self._writes) >= allowed_writes:
-            raise Overloaded(f"too many writes are in flight to shard {self._shard}; nothing was stored")
+            raise Overloaded(f"too many writes are in flight to {self._name}; nothing was stored")
 
     def _count_leaving(self) -> None:
         self._leaving = {}

@@ -143,7 +143,7 @@ async def test_ends_a_link_whose_client_ignores_the_end_of_its_token(cause: str)
     authenticator = make_authenticator()
     token = tokens.mint(SIGNING_KEY, allow=GATEWAY_SCOPES, ttl_s=0.5 if cause == "expiry" else 600)
     async with grpc_node(authenticator=authenticator) as node, dialer_for(node, token) as dial:
-        link = ClientLink(await dial(0, node.target), node.target, 0, IgnoringObserver())
+        link = ClientLink(await dial(0, node.target), node.target, 0, "shard 0", IgnoringObserver())
         await link.start()
         if cause == "revocation":
             # Writes that never finish would delay the graceful end in the same way.

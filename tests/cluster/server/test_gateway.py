@@ -156,7 +156,7 @@ def test_responds_503_and_warns_once_without_cluster(monkeypatch: pytest.MonkeyP
             for path in ("/v1/stream/s", "/v1/stream/s?offset=-1&live=sse", "/v1/stream/s?offset=now&live=long-poll"):
                 response = await fixture.get(path)
                 assert (response.status_code, response.headers["retry-after"]) == (503, "1")
-                assert "no node responded; last tried nowhere:1" in response.json()["error"]["message"]
+                assert response.json()["error"]["message"].startswith("the cluster is unavailable: nowhere:1: ")
             await wait_until(lambda: "not serving requests yet" in caplog.text)
             assert fixture.ready == []
             _, body = await fixture.readiness()
