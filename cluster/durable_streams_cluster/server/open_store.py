@@ -51,7 +51,7 @@ def open_directory(config: Config) -> OpenDataDir:
     """
     path = Path(config.data_dir)
     file = IdentityFile(path)
-    check_shard_count(path, 1)  # One process has one store, whatever the number of shards in the deployment.
+    check_shard_count(path, config.shards, is_one_process=True)
     quarantine.check_not_marked(path)
     config, kv = open_store(config)
     try:

@@ -131,9 +131,9 @@ class IntentCoordinator:
             except ClusterError as error:
                 if not error.maybe_applied or loop.time() + 2 * PIN_RETRY_DELAY_S >= deadline_s:
                     cause = "no response" if error.maybe_applied else str(error).removesuffix("; nothing was stored")
-                    return Unavailable(
-                        f"cannot fork {pin.path!r}: its shard {shard} is unavailable ({cause}); nothing was created"
-                    )
+                    problem = f"shard {shard} is unavailable: "
+                    problem += cause.removeprefix(problem)
+                    return Unavailable(f"cannot fork {pin.path!r}: {problem}; nothing was created")
                 await asyncio.sleep(PIN_RETRY_DELAY_S)
             else:
                 self._steps.report(ForkStep.PIN_ANSWERED)

@@ -153,20 +153,31 @@ def is_shard_directory(path: Path) -> bool:
     return _SHARD_DIR.fullmatch(path.name) is not None
 
 
-def check_shard_count(root: Path, shards: int) -> None:
-    """Raise ConfigError if ``root`` holds the data of a host with another shard count. This creates nothing."""
+def check_shard_count(root: Path, shards: int, *, is_one_process: bool = False) -> None:
+    """Raise ConfigError if ``root`` holds the data of a host with another shard count. This creates nothing.
+
+    With ``is_one_process``, ``root`` is for a single store, so it must not have a subdirectory for each shard.
+    """
     try:
         names = [entry.name for entry in root.iterdir()]
     except OSError:  # The directory is new. If it is unusable instead, opening it reports the cause.
         return
     counts = {int(match[1]) for name in names if (match := _SHARD_DIR.fullmatch(name))}
-    if any(name in METADATA_FILES for name in names):
-        counts.add(1)
     if others := counts - {shards}:
         stored = max(others)
         raise ConfigError(
-            f"{root} holds data that was created with --shards {stored}, not {shards}, and the shard count cannot be "
-            f"changed. Next step: start with --shards {stored}, or use an empty --data-dir"
+            f"the data directory {root} was created with --shards {stored}, not {shards}, and the shard count cannot "
+            f"be changed. Next step: start with --shards {stored}, or use an empty --data-dir"
+        )
+    if shards > 1 and is_one_process and counts:
+        raise ConfigError(
+            f"the data directory {root} has a subdirectory for each shard. Next step: omit --shard, or set --data-dir "
+            "to the subdirectory of this shard"
+        )
+    if shards > 1 and not is_one_process and any(name in METADATA_FILES for name in names):
+        raise ConfigError(
+            f"the data directory {root} holds one shard, not {shards}, and the shard count cannot be changed. Next "
+            "step: start with --shards 1, or use an empty --data-dir. If it was created with --shard, pass that again"
         )
 
 

@@ -31,8 +31,12 @@ def test_command_rejects_other_shard_count_and_creates_nothing(
     assert set(tmp_path.rglob("*")) == before
 
 
-def test_single_process_rejects_directory_of_sharded_host(tmp_path: Path) -> None:
+@pytest.mark.parametrize(
+    ("flags", "message"),
+    [({}, "created with --shards 2, not 1"), ({"shards": "2", "shard": "0"}, "Next step: omit --shard")],
+)
+def test_single_process_rejects_directory_of_sharded_host(flags: dict[str, str], message: str, tmp_path: Path) -> None:
     (tmp_path / "shard-0-of-2").mkdir()
-    with pytest.raises(ConfigError, match="created with --shards 2, not 1"):
-        open_directory(Config.load({"data-dir": str(tmp_path)}, {}, None))
+    with pytest.raises(ConfigError, match=message):
+        open_directory(Config.load({"data-dir": str(tmp_path), **flags}, {}, None))
     assert [entry.name for entry in tmp_path.iterdir()] == ["shard-0-of-2"]

@@ -99,8 +99,13 @@ class CheckpointCoordinator(Generic[C]):
 
 
 def _describe_failures(results: Iterable[object]) -> str:
+    shards_by_error: dict[str, list[str]] = {}
+    for shard, result in enumerate(results):
+        if isinstance(result, AdminError):
+            shards_by_error.setdefault(str(result), []).append(str(shard))
     return "; ".join(
-        f"shard {shard}: {result}" for shard, result in enumerate(results) if isinstance(result, AdminError)
+        f"{'shard' if len(shards) == 1 else 'shards'} {', '.join(shards)}: {error}"
+        for error, shards in shards_by_error.items()
     )
 
 
