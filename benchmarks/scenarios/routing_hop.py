@@ -1,6 +1,6 @@
 """Measure the CPU cost of the routing hop, as the ratio of a routed append to a direct one.
 
-The cluster has two shards of one node each, and all streams are on shard 1. Clients connect to that shard's node
+The cluster has two single-node shards, and all streams are on shard 1. Clients connect to that shard's node
 (direct), to the node of shard 0, or to a gateway. The cost is the CPU time of the shard's node plus that of the router,
 per append. The routes alternate, and the table shows the medians of all rounds.
 """

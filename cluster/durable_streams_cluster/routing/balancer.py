@@ -32,7 +32,7 @@ TRANSFER = Method("balancer.transfer", str, bool)
 
 
 class LeaderBalancer:
-    """The leader balancer of one node. It reports to shard 0's leader, which chooses the transfers."""
+    """Per-node leader balancer. It reports the local Raft status to shard 0's leader, which chooses the transfers."""
 
     def __init__(
         self, driver: Driver, shards: ShardCalls, connected_members: Callable[[], Mapping[NodeId, ShardMember]]
