@@ -9,6 +9,7 @@ import itertools
 import secrets
 from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence
 from contextlib import AsyncExitStack, asynccontextmanager
+from functools import partial
 from typing import TYPE_CHECKING, Any, NamedTuple, TypeVar
 
 import grpc
@@ -238,7 +239,7 @@ class Admin:
 
         The checkpoints are consistent and contain every write acknowledged before this call. Each node gets the
         client's timeout, but at least 60 seconds, to create one. With several shards, the client connects to the
-        advertised gRPC address of a member of each.
+        advertised gRPC address of a member of each, unless the target is a gateway, which relays the checkpoints.
 
         Yields:
             The checkpoints. Their files can be downloaded until the ``async with`` block ends.
@@ -247,51 +248,53 @@ class Admin:
             AdminError: No node of some shard could create a checkpoint.
         """
         async with AsyncExitStack() as stack:
-            channel, topology = await self._fetch_topology(stack)
-            if not topology.shards:
-                checkpoint = await self._first_checkpoint(stack, self._targets)
+            target, channel, topology = await self._fetch_topology(stack)
+            shard_count = len(topology.shards) or topology.shard_count
+            if shard_count <= 1:
+                checkpoint = await self._first_checkpoint(stack, 0, self._targets)
                 if checkpoint.manifest.shard_count > 1:
                     raise AdminError(
                         f"{checkpoint.manifest.node} is one of {checkpoint.manifest.shard_count} shards, but the first "
-                        "target reports none. Next step: pass only nodes of one deployment to --target, and no gateway"
+                        "target reports one. Next step: pass only nodes and gateways of one deployment to --target"
                     )
                 yield Checkpoints(checkpoint.manifest.cluster, [checkpoint])
                 return
             operations = _ShardOperations(
-                AdminStub(channel), self._metadata, topology, lambda targets: self._first_checkpoint(stack, targets)
+                target, AdminStub(channel), self._metadata, topology, partial(self._first_checkpoint, stack)
             )
-            coordinator = CheckpointCoordinator(operations, len(topology.shards), secrets.token_hex(8))
-            yield Checkpoints(topology.deployment, await coordinator.take_checkpoints())
+            coordinator = CheckpointCoordinator(operations, shard_count, secrets.token_hex(8))
+            yield Checkpoints(topology.deployment or topology.cluster, await coordinator.take_checkpoints())
 
-    async def _fetch_topology(self, stack: AsyncExitStack) -> tuple[grpc.aio.Channel, TopologyResponse]:
-        """Return a channel to the first target that responds, which ``stack`` closes, and that target's topology."""
+    async def _fetch_topology(self, stack: AsyncExitStack) -> tuple[str, grpc.aio.Channel, TopologyResponse]:
+        """Return the first target that responds, a channel to it, which ``stack`` closes, and its topology."""
         failures = []
         for target in self._targets:
             try:
                 channel = await stack.enter_async_context(self._connect(target))
                 watch = StreamsStub(channel).WatchTopology
                 async for topology in watch(TopologyRequest(), timeout=STATUS_TIMEOUT_S, metadata=self._metadata()):
-                    return channel, topology
+                    return target, channel, topology
                 failures.append(f"{target}: the node is shutting down")
             except (grpc.aio.AioRpcError, OSError) as error:
                 _raise_if_unauthorized(error)
                 failures.append(f"{target}: {_describe_error(error)}")
         raise _unreachable_error(failures)
 
-    async def _first_checkpoint(self, stack: AsyncExitStack, targets: Sequence[str]) -> Checkpoint:
+    async def _first_checkpoint(self, stack: AsyncExitStack, shard: int, targets: Sequence[str]) -> Checkpoint:
         """Return the checkpoint of the first target that creates one. ``stack`` closes its channel."""
         failures = []
         for target in targets:
             try:
-                return await self._request_checkpoint(target, await stack.enter_async_context(self._connect(target)))
+                channel = await stack.enter_async_context(self._connect(target))
+                return await self._request_checkpoint(target, channel, shard)
             except (grpc.aio.AioRpcError, OSError) as error:
                 _raise_if_unauthorized(error)
                 failures.append(f"{target}: {_describe_error(error)}")
         raise _unreachable_error(failures)
 
-    async def _request_checkpoint(self, target: str, channel: grpc.aio.Channel) -> "Checkpoint":
+    async def _request_checkpoint(self, target: str, channel: grpc.aio.Channel, shard: int) -> "Checkpoint":
         """Request a checkpoint and wait for its manifest. Raises OSError if none arrives."""
-        call = AdminStub(channel).Checkpoint(metadata=self._metadata())
+        call = AdminStub(channel).Checkpoint(metadata=(*self._metadata(), ("ds-shard", str(shard))))
         timeout_s = max(self._timeout_s, CHECKPOINT_TIMEOUT_S)
         try:
             async with asyncio.timeout(timeout_s):
@@ -455,15 +458,17 @@ class Admin:
 
 
 class _ShardOperations:
-    """The ``ShardOperations`` of a backup. One node forwards the holds, and each checkpoint comes from its shard."""
+    """The ``ShardOperations`` of a backup. ``target`` forwards the holds; each checkpoint comes from its shard."""
 
     def __init__(
         self,
+        target: str,
         stub: "AdminAsyncStub",
         metadata: Callable[[], Any],
         topology: TopologyResponse,
-        checkpoint: Callable[[Sequence[str]], Awaitable[Checkpoint]],
+        checkpoint: Callable[[int, Sequence[str]], Awaitable[Checkpoint]],
     ) -> None:
+        self._target = target
         self._stub = stub
         self._metadata = metadata
         self._topology = topology
@@ -482,12 +487,14 @@ class _ShardOperations:
         return response.was_held
 
     async def checkpoint(self, shard: int) -> Checkpoint:
+        if not self._topology.shards:  # A gateway chooses the member, and verifies its cluster.
+            return await self._checkpoint(shard, [self._target])
         expected = self._topology.shards[shard]
         # Backups are incremental per member, so prefer the same one every time.
         members = sorted(expected.nodes, key=lambda node: (node.name != self._topology.node, node.name))
         if not members:
             raise AdminError(f"{self._topology.node} knows no gRPC address of this shard. {_RETRY_BACKUP_HINT}")
-        checkpoint = await self._checkpoint([member.target for member in members])
+        checkpoint = await self._checkpoint(shard, [member.target for member in members])
         if checkpoint.manifest.cluster != expected.cluster:
             checkpoint.discard()
             raise AdminError(

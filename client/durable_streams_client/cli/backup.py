@@ -21,9 +21,9 @@ NICENESS = 10
 
 DESCRIPTION = "Back up a whole cluster to a directory or an S3-compatible bucket."
 CREATE = """\
-Back up a running cluster from any node. The backup contains every write acknowledged before it started. Files that an
-earlier backup of the same node contains are not read or stored again. With several shards, the backup covers all of
-them, and the command connects to a member of each.
+Back up a running cluster through any node or gateway. The backup contains every write acknowledged before it started.
+Files that an earlier backup of the same node contains are not read or stored again. With several shards, the backup
+covers all of them, and the command or the gateway connects to a member of each.
 """
 VERIFY = "Read backups and verify the checksum of each file. Only a restore tests a backup completely."
 EPILOG = """\

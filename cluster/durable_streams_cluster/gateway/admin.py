@@ -1,25 +1,49 @@
-"""The admin operations of a standalone gateway, which calls the ``Admin`` service of a node with its own token."""
+"""The admin operations of a standalone gateway, which calls the ``Admin`` service of a node."""
 
+import asyncio
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
+from typing import Any
+
+import grpc
 
 from durable_streams_client import errors
 from durable_streams_client.transport.grpc.transport import GrpcTransport
+from durable_streams_cluster.admin.checkpoint import ReadFn, SendFn
+from durable_streams_cluster.api.validation import BadRequest
+from durable_streams_cluster.common.errors import Unavailable
 from durable_streams_cluster.gateway.errors import to_exception
-from durable_streams_proto.v1.admin_pb2 import StatusRequest, StatusResponse
+from durable_streams_cluster.gateway.topology import TopologyWatcher
+from durable_streams_cluster.grpc_api.errors import RpcFailure
+from durable_streams_cluster.grpc_api.link import SHARD_KEY
+from durable_streams_cluster.grpc_api.runner import ERROR_TRAILER
+from durable_streams_proto.v1.admin_pb2 import (
+    CheckpointRequest,
+    CheckpointResponse,
+    HoldRequest,
+    HoldResponse,
+    ReleaseHoldRequest,
+    ReleaseHoldResponse,
+    StatusRequest,
+    StatusResponse,
+)
 from durable_streams_proto.v1.peer_pb2 import MemberChangeRequest, MemberChangeResponse
+from durable_streams_proto.v1.streams_pb2 import Error
 
 STATUS_TIMEOUT_S = 9.0
 """Timeout of a status request, including retries. A node responds within 8.5 s even if other shards hang."""
 CHANGE_TIMEOUT_S = 15.0
 """Timeout of a membership change, including retries."""
+HOLD_TIMEOUT_S = 9.0
+"""Timeout of a hold or its release, including retries. A node responds within 8 s, and the client waits for 12 s."""
 
 
 class RemoteAdmin:
-    """The implementation of ``ClusterAdmin`` that forwards to the cluster. The caller must be authorized already."""
+    """The ``ClusterAdmin`` and ``GatewayOperations`` that forward to a node. The caller must be authorized already."""
 
-    def __init__(self, transport: GrpcTransport) -> None:
+    def __init__(self, transport: GrpcTransport, topology: TopologyWatcher) -> None:
         self._transport = transport
+        self._topology = topology
 
     async def status(self, *, members_only: bool, shard: int | None = None) -> StatusResponse:
         """Return the status that any reachable node reports."""
@@ -31,6 +55,66 @@ class RemoteAdmin:
         """Execute a membership change through any reachable node."""
         with _as_cluster_errors():
             return await self._transport.change_membership(request, CHANGE_TIMEOUT_S)
+
+    async def hold(self, request: HoldRequest) -> HoldResponse:
+        """Hold a shard through any reachable node."""
+        with _as_cluster_errors():
+            return await self._transport.hold(request, HOLD_TIMEOUT_S)
+
+    async def release(self, request: ReleaseHoldRequest) -> ReleaseHoldResponse:
+        """End the hold of a shard through any reachable node."""
+        with _as_cluster_errors():
+            return await self._transport.release_hold(request, HOLD_TIMEOUT_S)
+
+    async def relay_checkpoint(self, shard: int, authorization: str | None, read: ReadFn, send: SendFn) -> None:
+        """Relay a ``Checkpoint`` call to the first member of the shard that creates one.
+
+        The member gets the client's token. The gateway's own token may expire during a long transfer, and must not
+        give a client the whole store, with the signing keys, if only the nodes require authentication.
+
+        Raises:
+            BadRequest: The shard does not exist.
+            RpcFailure: The member rejected the client's token or request.
+            Unavailable: No member created a checkpoint, or the transfer broke off.
+        """
+        topology, failures = self._topology, []
+        if shard >= topology.shard_count:
+            raise BadRequest(SHARD_KEY, f"is {shard}, but the shard count is {topology.shard_count}")
+        for address in topology.replicas(shard):
+            with _as_cluster_errors():
+                call = self._transport.checkpoint(address, authorization)
+            try:
+                try:
+                    first = await _receive(call, address)
+                except Unavailable as error:
+                    failures.append(str(error))
+                    continue
+                if first is None or not topology.is_cluster_of(shard, first.manifest.cluster):
+                    failures.append(f"{address}: sent no checkpoint of this shard's cluster")
+                    continue
+                await send(first)
+                if isinstance(request := await read(), CheckpointRequest):
+                    with suppress(grpc.aio.AioRpcError, asyncio.InvalidStateError):  # The next read reports the cause.
+                        await call.write(request)
+                    while (response := await _receive(call, address)) is not None:
+                        await send(response)
+                return
+            finally:
+                call.cancel()
+        raise Unavailable(f"cannot create checkpoint: {'; '.join(failures) or 'no member of the shard is known'}")
+
+
+async def _receive(call: Any, address: str) -> CheckpointResponse | None:
+    """Return the next response, or None at the end. Raises RpcFailure for an error that any member would return."""
+    try:
+        response = await call.read()
+    except grpc.aio.AioRpcError as failure:
+        trailer = dict(failure.trailing_metadata() or ()).get(ERROR_TRAILER)
+        error = Error.FromString(trailer if isinstance(trailer, bytes) else b"")
+        if error.code in (Error.UNAUTHENTICATED, Error.PERMISSION_DENIED, Error.BAD_REQUEST):
+            raise RpcFailure(error) from None
+        raise Unavailable(f"{address}: {failure.details()}") from None
+    return response if isinstance(response, CheckpointResponse) else None
 
 
 @contextmanager

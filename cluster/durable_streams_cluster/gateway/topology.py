@@ -33,6 +33,7 @@ class TopologyWatcher:
         self._watch = watch
         self.deployment = ""
         """The deployment ID. Empty until a target has responded."""
+        self.shard_count = 1
         self.last_error: DurableStreamError | None = None
         """The reason why the last call failed."""
         self.on_report: list[Callable[[pb.TopologyResponse], None]] = []
@@ -50,6 +51,19 @@ class TopologyWatcher:
         """Return the addresses that serve a shard: its own nodes, then the other targets, which forward to it."""
         own_targets = [target for target, report in self._reports.items() if report.shard == shard]
         return list(dict.fromkeys([*own_targets, *map(self.resolve, self._nodes.get(shard, ())), *self.targets]))
+
+    def replicas(self, shard: int) -> list[str]:
+        """Return the addresses of the shard's own nodes, in an order that does not depend on which target is up."""
+        advertised = [self.resolve(address) for address in sorted(self._nodes.get(shard, ()))]
+        return list(dict.fromkeys(advertised))
+
+    def is_cluster_of(self, shard: int, cluster: str) -> bool:
+        """Return whether a connected node reports ``cluster`` as the cluster ID of ``shard``."""
+        return any(
+            (each.number, each.cluster) == (shard, cluster)
+            for report in self._reports.values()
+            for each in report.shards or [pb.Shard(cluster=report.cluster)]
+        )
 
     def resolve(self, address: str) -> str:
         """Return the target that reaches the node with this advertised address, or else the address itself."""
@@ -83,7 +97,7 @@ class TopologyWatcher:
                         return  # From this network, the advertised address reaches another deployment.
                     if deployment != self.deployment:
                         self.deployment, self._nodes = deployment, {}
-                    self._reports[address] = report
+                    self._reports[address], self.shard_count = report, len(report.shards) or 1
                     self._update_nodes()
                     for listener in self.on_report:
                         listener(report)
@@ -110,7 +124,10 @@ class GatewayTopology:
 
     def current(self) -> pb.TopologyResponse:
         """Return the topology."""
-        return pb.TopologyResponse(cluster=self._upstream.deployment, node=GATEWAY_NODE_NAME)
+        upstream = self._upstream
+        return pb.TopologyResponse(
+            cluster=upstream.deployment, node=GATEWAY_NODE_NAME, shard_count=upstream.shard_count
+        )
 
     async def watch(self, send: Callable[[pb.TopologyResponse], Awaitable[None]]) -> None:
         """Send the topology, which never changes. Raises ShuttingDown after :meth:`close`."""

@@ -21,9 +21,9 @@ from durable_streams_cluster.common.write_once import WriteOnce
 from durable_streams_cluster.config.schema import Address
 from durable_streams_cluster.grpc_api.admin_servicer import (
     AdminOperations,
-    StatusSource,
+    GatewayOperations,
     add_admin_service,
-    add_status_method,
+    add_gateway_methods,
 )
 from durable_streams_cluster.grpc_api.auth import CallerFactory
 from durable_streams_cluster.grpc_api.disconnect import DisconnectInterceptor
@@ -172,7 +172,7 @@ class GrpcServer:
         certificates: None disables TLS.
         streams: Handlers of the ``Streams`` service.
         admin: Implementation of the ``Admin`` service. None on a gateway, which does not serve it.
-        cluster_status: Serves ``Admin.Status`` if ``admin`` is None.
+        gateway_admin: Serves a part of that service if ``admin`` is None.
         feature_services: Services contributed by features; see ``extensions``.
         feature_handlers: Their handlers, resolved when the node joins a cluster.
         is_ready: Returns the result of ``/readyz``.
@@ -191,7 +191,7 @@ class GrpcServer:
         certificates: TlsReloader | None,
         streams: StreamsHandlers,
         admin: AdminOperations | None,
-        cluster_status: StatusSource | None = None,
+        gateway_admin: GatewayOperations | None = None,
         feature_services: Sequence[ServiceDescriptor],
         feature_handlers: WriteOnce[RpcHandlers],
         is_ready: Callable[[], bool],
@@ -205,7 +205,7 @@ class GrpcServer:
         self._certificates = certificates
         self.streams = streams
         self._admin = admin
-        self._cluster_status = cluster_status
+        self._gateway_admin = gateway_admin
         self._feature_services = feature_services
         self._feature_handlers = feature_handlers
         self._limits = limits
@@ -254,8 +254,8 @@ class GrpcServer:
         if self._admin is not None:
             add_admin_service(server, self._admin, self._runner)
             service_names.insert(0, ADMIN_SERVICE)
-        elif self._cluster_status is not None:
-            add_status_method(server, self._cluster_status, self._runner)
+        elif self._gateway_admin is not None:
+            add_gateway_methods(server, self._gateway_admin, self._runner)
         add_streams_service(server, self.streams, self._runner)
         for service in features:
             add_feature_service(server, service, self._feature_handlers, self._runner)

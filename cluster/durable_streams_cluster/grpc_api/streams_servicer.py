@@ -100,10 +100,7 @@ class _StreamsServicer(StreamsServicer):
             await context.send_initial_metadata(((DEPLOYMENT_KEY, deployment),))
 
         async def link(caller: Caller) -> None:
-            shard = str(dict(context.invocation_metadata() or ()).get(SHARD_KEY, ""))
-            if not (shard.isdecimal() and len(shard) <= len(str(MAX_SHARDS))):
-                raise BadRequest(SHARD_KEY, "must be a shard number")
-            await self._handlers.link(caller, int(shard), accept, context.read, context.write)
+            await self._handlers.link(caller, requested_shard(context), accept, context.read, context.write)
 
         await self._runner.run_streaming("Link", context, Principal.check_link, link)
 
@@ -151,3 +148,11 @@ class _StreamsServicer(StreamsServicer):
         return self._runner.run(
             method, context, authorize, handler, append_bytes=append_bytes, is_heartbeat=is_heartbeat
         )
+
+
+def requested_shard(context: Context) -> int:
+    """Return the shard number in the metadata of a call. Raises BadRequest."""
+    shard = str(dict(context.invocation_metadata() or ()).get(SHARD_KEY, ""))
+    if not (shard.isdecimal() and len(shard) <= len(str(MAX_SHARDS))):
+        raise BadRequest(SHARD_KEY, "must be a shard number")
+    return int(shard)

@@ -192,7 +192,7 @@ class Gateway:
             )
         )
         broadcaster.subscribe(self, features.deliver)
-        admin = RemoteAdmin(transport)
+        admin = RemoteAdmin(transport, self._topology)
         admin_routes = partial(
             build_admin_routes,
             admin=admin,
@@ -248,7 +248,7 @@ class Gateway:
                 certificates=security.client_certificates,
                 streams=self._grpc_handlers,
                 admin=None,
-                cluster_status=admin,
+                gateway_admin=admin,
                 feature_services=GRPC_SERVICES,
                 feature_handlers=self._grpc_backend.map(lambda _: features.rpc_handlers),
                 is_ready=self._readiness.is_ready,

@@ -109,7 +109,7 @@ class AdminServicer(object):
     def Checkpoint(self, request_iterator, context):
         """Streams a checkpoint of the serving node's store, for backups. The checkpoint is consistent as of one point in time
         after the call started. The server first sends the manifest. The client then sends one request that selects files,
-        and receives their contents.
+        and receives their contents. A gateway relays the call to a member of the shard that the metadata `ds-shard` names.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')

@@ -49,7 +49,7 @@ class AdminStub:
     Checkpoint: _grpc.StreamStreamMultiCallable[_admin_pb2.CheckpointRequest, _admin_pb2.CheckpointResponse]
     """Streams a checkpoint of the serving node's store, for backups. The checkpoint is consistent as of one point in time
     after the call started. The server first sends the manifest. The client then sends one request that selects files,
-    and receives their contents.
+    and receives their contents. A gateway relays the call to a member of the shard that the metadata `ds-shard` names.
     """
     Hold: _grpc.UnaryUnaryMultiCallable[_admin_pb2.HoldRequest, _admin_pb2.HoldResponse]
     """Defers the creation and cleanup of forks across shards on one shard, until ReleaseHold or for 30 seconds. The
@@ -78,7 +78,7 @@ class AdminAsyncStub(AdminStub):
     Checkpoint: _aio.StreamStreamMultiCallable[_admin_pb2.CheckpointRequest, _admin_pb2.CheckpointResponse]  # type: ignore[assignment]
     """Streams a checkpoint of the serving node's store, for backups. The checkpoint is consistent as of one point in time
     after the call started. The server first sends the manifest. The client then sends one request that selects files,
-    and receives their contents.
+    and receives their contents. A gateway relays the call to a member of the shard that the metadata `ds-shard` names.
     """
     Hold: _aio.UnaryUnaryMultiCallable[_admin_pb2.HoldRequest, _admin_pb2.HoldResponse]  # type: ignore[assignment]
     """Defers the creation and cleanup of forks across shards on one shard, until ReleaseHold or for 30 seconds. The
@@ -134,7 +134,7 @@ class AdminServicer(metaclass=_abc_1.ABCMeta):
     ) -> _typing.Union[_abc.Iterator[_admin_pb2.CheckpointResponse], _abc.AsyncIterator[_admin_pb2.CheckpointResponse]]:
         """Streams a checkpoint of the serving node's store, for backups. The checkpoint is consistent as of one point in time
         after the call started. The server first sends the manifest. The client then sends one request that selects files,
-        and receives their contents.
+        and receives their contents. A gateway relays the call to a member of the shard that the metadata `ds-shard` names.
         """
 
     @_abc_1.abstractmethod

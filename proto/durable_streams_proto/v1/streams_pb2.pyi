@@ -126,6 +126,7 @@ class TopologyResponse(_message.Message):
     DEPLOYMENT_FIELD_NUMBER: _builtins.int
     SHARD_FIELD_NUMBER: _builtins.int
     SHARDS_FIELD_NUMBER: _builtins.int
+    SHARD_COUNT_FIELD_NUMBER: _builtins.int
     cluster: _builtins.str
     """The cluster ID, which never changes."""
     node: _builtins.str
@@ -138,6 +139,8 @@ class TopologyResponse(_message.Message):
     """The deployment ID, which is the cluster ID of shard 0. Empty with one shard."""
     shard: _builtins.int
     """The shard of the responding node."""
+    shard_count: _builtins.int
+    """The number of shards. Only a gateway sets it, because it leaves `shards` empty."""
     @_builtins.property
     def nodes(self) -> _containers.RepeatedCompositeFieldContainer[Global___Node]:
         """The nodes that clients can use: the responding node and the members that it is connected to."""
@@ -157,10 +160,11 @@ class TopologyResponse(_message.Message):
         deployment: _builtins.str = ...,
         shard: _builtins.int = ...,
         shards: _abc.Iterable[Global___Shard] | None = ...,
+        shard_count: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["cluster", b"cluster", "deployment", b"deployment", "leader", b"leader", "node", b"node", "nodes", b"nodes", "shard", b"shard", "shards", b"shards", "term", b"term"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["cluster", b"cluster", "deployment", b"deployment", "leader", b"leader", "node", b"node", "nodes", b"nodes", "shard", b"shard", "shard_count", b"shard_count", "shards", b"shards", "term", b"term"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

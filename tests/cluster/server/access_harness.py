@@ -163,7 +163,7 @@ class Tenant:
             response_deserializer=GetMessageClass(method.output_type).FromString,
         )(
             GetMessageClass(method.input_type)(**fields).SerializeToString(),
-            metadata=(("authorization", self.bearer()),),
+            metadata=(("authorization", self.bearer()), *([("ds-shard", "0")] if name == "Admin.Checkpoint" else [])),
             timeout=TIMEOUT_S,
         )
         try:

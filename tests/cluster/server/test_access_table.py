@@ -412,6 +412,7 @@ async def test_every_rpc_enforces_every_check(server: str, tmp_path: Path) -> No
     table = {name: row for name, row in RPCS.items() if server == "node" or not name.startswith("Admin.")}
     async with running_deployment(tmp_path) as deployment:
         assert {name.split()[0] for name in table} == await served_rpcs(deployment, server)
-        table["Admin.Status"] = RPCS["Admin.Status"]  # A gateway serves it without listing the service.
+        # A gateway serves these without listing the service.
+        table |= {name: RPCS[name] for name in ("Admin.Status", "Admin.Hold", "Admin.ReleaseHold", "Admin.Checkpoint")}
         violations = await find_violations(deployment, server, table)
     assert not violations, "\n".join(violations)

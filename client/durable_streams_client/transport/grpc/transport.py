@@ -40,7 +40,16 @@ from durable_streams_client.types import (
     Token,
 )
 from durable_streams_proto.v1 import streams_pb2 as pb
-from durable_streams_proto.v1.admin_pb2 import StatusRequest, StatusResponse
+from durable_streams_proto.v1.admin_pb2 import (
+    CheckpointRequest,
+    CheckpointResponse,
+    HoldRequest,
+    HoldResponse,
+    ReleaseHoldRequest,
+    ReleaseHoldResponse,
+    StatusRequest,
+    StatusResponse,
+)
 from durable_streams_proto.v1.admin_pb2_grpc import AdminStub
 from durable_streams_proto.v1.peer_pb2 import MemberChangeRequest, MemberChangeResponse
 from durable_streams_proto.v1.streams_pb2_grpc import StreamsStub
@@ -258,6 +267,27 @@ class GrpcTransport:
             lambda target: AdminStub(self._channel(target)).ChangeMembership, request, timeout_s, RequestKind.WRITE
         )
         return response
+
+    async def hold(self, request: HoldRequest, timeout_s: float) -> HoldResponse:
+        """Call ``Admin.Hold``. Only gateways use this."""
+        response: HoldResponse = await self._invoke(
+            lambda target: AdminStub(self._channel(target)).Hold, request, timeout_s
+        )
+        return response
+
+    async def release_hold(self, request: ReleaseHoldRequest, timeout_s: float) -> ReleaseHoldResponse:
+        """Call ``Admin.ReleaseHold``. A repeated call may report a lapse, which is safe. Only gateways use this."""
+        response: ReleaseHoldResponse = await self._invoke(
+            lambda target: AdminStub(self._channel(target)).ReleaseHold, request, timeout_s
+        )
+        return response
+
+    def checkpoint(
+        self, target: str, authorization: str | None
+    ) -> "grpc.aio.StreamStreamCall[CheckpointRequest, CheckpointResponse]":
+        """Start an ``Admin.Checkpoint`` call on one node, with another client's credentials. Only gateways use this."""
+        metadata = () if authorization is None else (("authorization", authorization),)
+        return AdminStub(self._channel(target)).Checkpoint(metadata=metadata)
 
     async def _receive(self, target: str, messages: AsyncIterator[T]) -> T | None:
         """Return the next message of a streaming call, or None at its end."""

@@ -1,0 +1,100 @@
+"""Backups through a standalone gateway, with in-process nodes that require authentication."""
+
+import asyncio
+import contextlib
+from collections.abc import AsyncIterator
+from datetime import UTC, datetime
+from pathlib import Path
+
+import jwt
+import pytest
+
+from durable_streams_client.admin.backup.operations import create_backup, verify_backups
+from durable_streams_client.admin.backup.repository import FileRepository
+from durable_streams_client.admin.client import Admin
+from durable_streams_client.errors import AdminError
+from durable_streams_client.transport.grpc.transport import GrpcTransport
+from durable_streams_cluster.common.clock import SystemClock
+from durable_streams_cluster.config.gateway import GatewayConfig
+from durable_streams_cluster.config.node import Addresses, Config
+from durable_streams_cluster.gateway.topology import TopologyWatcher
+from durable_streams_cluster.server.gateway import Gateway
+from durable_streams_cluster.server.node import open_node
+from durable_streams_cluster.server.security import Security
+from durable_streams_cluster.telemetry.metrics import Metrics
+from durable_streams_cluster.telemetry.supervisor import Supervisor
+from tests.cluster.auth.factories import async_test
+from tests.cluster.http_server.harness import wait_until
+from tests.cluster.server.access_harness import GATEWAY_TOKEN, ISSUER_SECRET, TIMEOUT_S, auth_file
+from tests.support.server_process import LOOPBACK, free_ports
+
+pytestmark = pytest.mark.slow
+
+ADMIN_TOKEN = jwt.encode({"iss": "test", "aud": "streams", "sub": "operator", "exp": 1 << 35}, ISSUER_SECRET)
+LISTENERS = dict.fromkeys(("http", "grpc", "ops"), f"{LOOPBACK}:0")
+
+
+def security_of(path: Path | None) -> Security:
+    return Security(path and str(path), None, clock=SystemClock(), supervisor=Supervisor(Metrics()))
+
+
+@contextlib.asynccontextmanager
+async def running_gateway(
+    directory: Path, shard_count: int, *, is_gateway_secured: bool = True
+) -> AsyncIterator[tuple[str, TopologyWatcher]]:
+    """Run one node per shard and a gateway that targets shard 0. Yield the gateway's gRPC address and topology."""
+    path, peers = directory / "auth.toml", [f"{LOOPBACK}:{port}" for port in free_ports(shard_count)]
+    path.write_text(auth_file())
+    async with contextlib.AsyncExitStack() as stack:
+        ready: list[Addresses] = []
+        for shard, peer in enumerate(peers):
+            flags = {**LISTENERS, "peer": peer, "data-dir": str(directory / str(shard)), "auth-file": str(path)}
+            if shard_count > 1:
+                flags |= {"shards": str(shard_count), "shard": str(shard), "directory": peers[0]}
+            node = await open_node(Config.load(flags, {}, None), security_of(path), Metrics())
+            stack.push_async_callback(node.stop)
+            await asyncio.wait_for(node.start(ready.append), TIMEOUT_S)
+        target = str(ready[0].grpc)
+        gateway = Gateway(
+            config=GatewayConfig.load({**LISTENERS, "target": target}, {}, None),
+            security=security_of(path if is_gateway_secured else None),
+            transport=GrpcTransport([target], GATEWAY_TOKEN, retry_on_overload=False),
+            clock=SystemClock(),
+            metrics=Metrics(),
+        )
+        stack.push_async_callback(gateway.stop)
+        await asyncio.wait_for(gateway.start(ready.append), TIMEOUT_S)
+        await wait_until(lambda: all(map(gateway._topology.replicas, range(shard_count))))
+        yield str(ready[-1].grpc), gateway._topology
+
+
+@pytest.mark.parametrize("shard_count", [1, 2])
+@async_test
+async def test_backs_up_every_shard(tmp_path: Path, shard_count: int) -> None:
+    repository = FileRepository(tmp_path / "repository")
+    async with running_gateway(tmp_path, shard_count) as (gateway, topology):
+        async with Admin([gateway], TIMEOUT_S, ADMIN_TOKEN).checkpoints() as source:
+            backup = await create_backup(source.cluster, source.shards, repository, datetime.now(UTC), lambda *_: None)
+        clusters = [checkpoint.manifest.cluster for checkpoint in source.shards]
+        assert len(set(clusters)) == shard_count
+        assert backup.cluster == clusters[0] == topology.deployment
+    assert backup.size
+    assert not verify_backups([backup], repository, lambda *_: None)
+
+
+@async_test
+async def test_gateway_without_authentication_does_not_lend_its_token(tmp_path: Path) -> None:
+    async with running_gateway(tmp_path, 1, is_gateway_secured=False) as (gateway, _):
+        with pytest.raises(AdminError, match="pass an admin token"):
+            async with Admin([gateway], TIMEOUT_S).checkpoints():
+                pass
+
+
+@async_test
+async def test_skips_member_that_is_down_or_of_another_shard(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    async with running_gateway(tmp_path, 2) as (gateway, topology):
+        addresses = [f"{LOOPBACK}:{free_ports(1)[0]}", *topology.replicas(0), *topology.replicas(1)]
+        monkeypatch.setattr(topology, "replicas", lambda _: addresses)
+        async with contextlib.AsyncExitStack() as stack:
+            checkpoint = await Admin([gateway], TIMEOUT_S, ADMIN_TOKEN)._first_checkpoint(stack, 1, [gateway])
+        assert checkpoint.manifest.cluster != topology.deployment
