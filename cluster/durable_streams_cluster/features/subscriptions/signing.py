@@ -20,11 +20,11 @@ from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 from cryptography.hazmat.primitives.serialization import Encoding, PublicFormat
 
 from durable_streams_client.types import SigningKey
-from durable_streams_cluster.api.interface import Page, ReadRejected, StreamService
+from durable_streams_cluster.api.interface import Page, StreamService
 from durable_streams_cluster.common.errors import ClusterError, Unavailable
 from durable_streams_cluster.features.subscriptions.schemas import ALGORITHM, base64url, public_jwk
 from durable_streams_cluster.streams.commands import Append, Create
-from durable_streams_cluster.streams.offsets import START
+from durable_streams_cluster.streams.offsets import START, Offset
 from durable_streams_proto.slots import SIGNING_KEY_STREAM
 
 log = logging.getLogger(__name__)
@@ -34,12 +34,10 @@ DAY_MS = 24 * 3_600_000
 ROTATION_MS = 90 * DAY_MS
 """Period during which one key is used for signing."""
 PUBLISH_BEFORE_MS, PUBLISH_AFTER_MS = DAY_MS, 7 * DAY_MS
-ROTATION_RETRY_MS = 60_000
-"""Time for which the cached key stays in use after a failed rotation."""
-COPY_INTERVAL_S = 3600.0
-"""Interval between updates of a shard's copy. It is far below ``PUBLISH_BEFORE_MS``."""
-COPY_RETRY_S = 1.0
-"""Delay after a failed update of the copy."""
+REFRESH_INTERVAL_S = 3600.0
+"""Interval at which a node reads the key stream and rotates the key if due. It is far below ``PUBLISH_BEFORE_MS``."""
+REFRESH_RETRY_S = 1.0
+"""Delay after a failed refresh."""
 
 
 class StoredKey(msgspec.Struct, frozen=True):
@@ -53,10 +51,6 @@ class StoredKey(msgspec.Struct, frozen=True):
 
 _encode = msgspec.json.Encoder().encode
 _decode = msgspec.json.Decoder(list[StoredKey]).decode
-
-
-def _decode_page(page: Page | ReadRejected) -> list[StoredKey]:
-    return _decode(page.content) if isinstance(page, Page) else []
 
 
 class Key:
@@ -99,24 +93,39 @@ class Key:
 
 
 class Keyring:
-    """One node's view of the cluster's keys. Every method may raise ``ClusterError``."""
+    """One node's view of the cluster's keys. Every method may raise ``ClusterError``.
 
-    def __init__(self, streams: StreamService, now_ms: Callable[[], int], random_bytes: Callable[[int], bytes]) -> None:
-        """Create the keyring. ``now_ms`` returns Unix time, and ``random_bytes`` must be cryptographically secure."""
+    A request waits for shard 0 only if this node's shard has never had a key. Rotation happens in :meth:`run`.
+
+    Args:
+        streams: The streams of all shards.
+        now_ms: Returns Unix time.
+        random_bytes: Must be cryptographically secure.
+        copy_path: The path of the copy on this node's shard. None on shard 0.
+    """
+
+    def __init__(
+        self,
+        streams: StreamService,
+        now_ms: Callable[[], int],
+        random_bytes: Callable[[int], bytes],
+        copy_path: str | None = None,
+    ) -> None:
         self._streams = streams
         self._now_ms = now_ms
         self._random_bytes = random_bytes
+        self._copy_path = copy_path
         self._keys: list[Key] = []
-        """All keys read so far, oldest first."""
-        self._offset = START
-        self._lock = asyncio.Lock()
-        self._next_rotation_attempt_ms = 0
+        """The keys for signing and publishing, oldest first. Each is stored on this node's shard."""
+        self._keys_by_id: dict[str, Key] = {}
+        """Every key that this node has read."""
+        self._has_keys = asyncio.Event()
+        self._load_lock = asyncio.Lock()
 
     async def current(self) -> Key:
-        """Return the current signing key, and generate its successor if rotation is due."""
-        if self._is_next_key_due():
-            async with self._lock:
-                await self._rotate()
+        """Return the current signing key. Generate one if the cluster has none."""
+        if not self._keys:
+            await self._load()
         now_ms = self._now_ms()
         return next((key for key in reversed(self._keys) if self._active_from_ms(key) <= now_ms), self._keys[0])
 
@@ -137,75 +146,66 @@ class Keyring:
             key_id = str(jwt.get_unverified_header(token).get("kid", ""))
         except (jwt.PyJWTError, ValueError):
             return None
-        if key_id and self._cached(key_id) is None:
-            async with self._lock:
-                await self._read()
-        return self._cached(key_id)
+        if key_id and key_id not in self._keys_by_id:
+            # The token was issued on the subscription's shard, which stores a key before it signs with it.
+            await self._read(self._copy_path or SIGNING_KEY_STREAM)
+        return self._keys_by_id.get(key_id)
 
-    async def keep_copy(self, path: str) -> None:
-        """Load the copy of the keys at ``path``, on this node's shard, and keep it up to date until cancelled."""
+    async def run(self) -> None:
+        """Refresh the keys periodically until cancelled. Shard 0 starts only once a request has needed a key."""
+        if self._copy_path is None:
+            await self._has_keys.wait()
         while True:
             try:
-                await self._update_copy(path)
+                await self.refresh()
             except ClusterError as error:
                 if not (error.retryable or error.maybe_applied):
                     raise
                 # This is expected while either shard starts or is down, which the readiness checks report.
-                log.debug("failed to copy the signing keys; will retry", extra={"fields": {"error": str(error)}})
-                await asyncio.sleep(COPY_RETRY_S)
+                log.debug("failed to refresh the signing keys; will retry", extra={"fields": {"error": str(error)}})
+                await asyncio.sleep(REFRESH_RETRY_S)
             else:
-                await asyncio.sleep(COPY_INTERVAL_S)
+                await asyncio.sleep(REFRESH_INTERVAL_S)
 
-    async def _update_copy(self, path: str) -> None:
-        copied = _decode_page(await self._streams.read(path, START))
-        if not self._keys:
-            self._keys = [Key(stored) for stored in dict.fromkeys(copied)]
-        await self.current()
-        async with self._lock:
-            await self._read()
-        # Several nodes may append the same keys. Loading removes the duplicates.
-        if missing := [_encode(key.stored) for key in self._keys if key.stored not in copied]:
-            await self._streams.create(Create(path, JSON, None, None, False, b"", None))
-            await self._streams.append(Append(path, JSON, b",".join(missing), False, None, None))
+    async def refresh(self) -> None:
+        """Read the key stream, append a new key if one is due, and update this shard's copy."""
+        keys, tail = await self._read(SIGNING_KEY_STREAM)
+        if not keys or keys[-1].stored.created_at_ms + ROTATION_MS - PUBLISH_BEFORE_MS <= self._now_ms():
+            # The append is conditional, so only one of several racing nodes succeeds.
+            await self._append(SIGNING_KEY_STREAM, [StoredKey(self._random_bytes(32), self._now_ms())], tail)
+            keys, _ = await self._read(SIGNING_KEY_STREAM)
+            if not keys:
+                raise Unavailable("failed to read the cluster's webhook signing keys")
+        if self._copy_path is not None:
+            copied, _ = await self._read(self._copy_path, linearizable=False)
+            if missing := [key.stored for key in keys if key not in copied]:
+                await self._append(self._copy_path, missing, None)
+        self._keys = keys
+        self._has_keys.set()
 
-    async def _rotate(self) -> None:
-        if not self._is_next_key_due():
-            return  # The previous holder of the lock has done it.
-        try:
-            await self._read()
-            if self._is_next_key_due():
-                await self._generate()
-        except ClusterError:
+    async def _load(self) -> None:
+        """Load the first keys from this node's shard, or else from shard 0."""
+        async with self._load_lock:
+            # Try without a read barrier first, which works while this node's shard has no quorum.
+            for linearizable in (False, True):
+                if not self._keys:
+                    stored, _ = await self._read(self._copy_path or SIGNING_KEY_STREAM, linearizable=linearizable)
+                    self._keys = self._keys or stored
             if not self._keys:
-                raise
-            self._next_rotation_attempt_ms = self._now_ms() + ROTATION_RETRY_MS
-
-    def _cached(self, key_id: str) -> Key | None:
-        return next((key for key in self._keys if key.id == key_id), None)
-
-    def _is_next_key_due(self) -> bool:
-        if not self._keys:
-            return True
-        due_ms = self._keys[-1].stored.created_at_ms + ROTATION_MS - PUBLISH_BEFORE_MS
-        return max(due_ms, self._next_rotation_attempt_ms) <= self._now_ms()
+                await self.refresh()
+        self._has_keys.set()
 
     def _active_from_ms(self, key: Key) -> int:
         return key.stored.created_at_ms + (PUBLISH_BEFORE_MS if key is not self._keys[0] else 0)
 
-    async def _read(self) -> None:
-        page = await self._streams.read(SIGNING_KEY_STREAM, self._offset)
-        if self._offset == START:
-            self._keys = []  # Keys that came from the copy.
-        if isinstance(page, Page):
-            self._keys += map(Key, _decode_page(page))
-            self._offset = page.next
+    async def _read(self, path: str, *, linearizable: bool = True) -> tuple[list[Key], Offset]:
+        """Return the keys in a stream and its tail offset. Omit duplicates: several nodes may copy the same key."""
+        page = await self._streams.read(path, START, linearizable=linearizable)
+        if not isinstance(page, Page):
+            return [], START
+        keys = map(Key, dict.fromkeys(_decode(page.content)))
+        return [self._keys_by_id.setdefault(key.id, key) for key in keys], page.next
 
-    async def _generate(self) -> None:
-        """Append a new key. The append is conditional, so only one of several racing nodes succeeds."""
-        record = _encode(StoredKey(self._random_bytes(32), self._now_ms()))
-        if not self._keys:
-            await self._streams.create(Create(SIGNING_KEY_STREAM, JSON, None, None, False, b"", None))
-        await self._streams.append(Append(SIGNING_KEY_STREAM, JSON, record, False, None, None, self._offset))
-        await self._read()
-        if not self._keys:
-            raise Unavailable("failed to read the cluster's webhook signing keys")
+    async def _append(self, path: str, keys: list[StoredKey], if_match: Offset | None) -> None:
+        await self._streams.create(Create(path, JSON, None, None, False, b"", None))
+        await self._streams.append(Append(path, JSON, b",".join(map(_encode, keys)), False, None, None, if_match))

@@ -86,7 +86,8 @@ class SubscriptionComponents:
             rng=rng,
             public_url=public_url,
         )
-        keys = Keyring(router, clock.wall_ms, rng.randbytes)
+        copy_path = local_path(shards, "signing-key-copies") if shards.shard != 0 else None
+        keys = Keyring(router, clock.wall_ms, rng.randbytes, copy_path)
         authorizer = SubscriptionAuthorizer(authenticator, pacer)
         wake_dispatcher = dispatcher.WakeDispatcher(
             group=group,
@@ -119,6 +120,7 @@ class SubscriptionComponents:
             INDEX_TASK: index.run,
             dispatcher.DISPATCH_TASK: wake_dispatcher.run,
             "subscription-compaction": compactor.queue.run,
+            "signing-key-refresh": keys.run,
         }
         """Background tasks that run from node startup until they are cancelled."""
         if shards.slots.shard_count > 1:
@@ -129,8 +131,6 @@ class SubscriptionComponents:
                 "subscription-watch-server": WatchServer(group, shards, index, pacer).run,
                 AUDIT_TASK: wake_streams.run,
             }
-        if shards.shard != 0:
-            self.tasks["signing-key-copy"] = partial(keys.keep_copy, local_path(shards, "signing-key-copies"))
 
 
 def http_routes(handler: JsonHandler, rng: Random, host: ExtensionHost) -> HttpRoutes:

@@ -27,6 +27,10 @@ class KeyringPair:
             Keyring(world.streams, lambda: self.now_ms, Random(seed).randbytes) for seed in (1, 2)
         )
 
+    async def advance(self, duration_ms: int) -> None:
+        self.now_ms += duration_ms
+        await asyncio.gather(self.first.refresh(), self.second.refresh())
+
     async def published_ids(self) -> list[str]:
         return [key.id for key in await self.first.published()]
 
@@ -49,16 +53,16 @@ def test_key_is_published_before_and_after_its_signing_period() -> None:
     async def main() -> None:
         keyrings = KeyringPair(await start_node())
         first = (await keyrings.first.current()).id
-        keyrings.now_ms += ROTATION_MS - PUBLISH_BEFORE_MS - 1
+        await keyrings.advance(ROTATION_MS - PUBLISH_BEFORE_MS - 1)
         assert await keyrings.published_ids() == [first]
-        keyrings.now_ms += 1
+        await keyrings.advance(1)
         assert (await keyrings.first.current()).id == first
         still_published, second = await keyrings.published_ids()
         assert still_published == first
-        keyrings.now_ms += PUBLISH_BEFORE_MS
+        await keyrings.advance(PUBLISH_BEFORE_MS)
         assert (await keyrings.first.current()).id == (await keyrings.second.current()).id == second
         assert await keyrings.published_ids() == [first, second]
-        keyrings.now_ms += PUBLISH_AFTER_MS
+        await keyrings.advance(PUBLISH_AFTER_MS)
         assert await keyrings.published_ids() == [second]
 
     simulate(main)
@@ -68,11 +72,44 @@ def test_overdue_key_signs_until_successor_is_published_for_a_day() -> None:
     async def main() -> None:
         keyrings = KeyringPair(await start_node())
         first = (await keyrings.first.current()).id
-        keyrings.now_ms += 5 * ROTATION_MS
+        await keyrings.advance(5 * ROTATION_MS)
         assert (await keyrings.first.current()).id == first
         assert first in await keyrings.published_ids(), "the signing key is always published"
-        keyrings.now_ms += DAY_MS
+        await keyrings.advance(DAY_MS)
         assert (await keyrings.first.current()).id == (await keyrings.published_ids())[-1] != first
+
+    simulate(main)
+
+
+def test_rotates_in_the_background_once_a_key_is_in_use() -> None:
+    async def main() -> None:
+        world = await start_node()
+        keyrings = KeyringPair(world)
+        await keyrings.second.current()
+        keyrings.now_ms += ROTATION_MS
+        refreshing = asyncio.create_task(keyrings.first.run())
+        assert len(await keyrings.published_ids()) == 1
+        await asyncio.sleep(1)
+        assert len(await keyrings.published_ids()) == 2
+        refreshing.cancel()
+
+    simulate(main)
+
+
+def test_verifies_token_of_a_newer_key_while_shard_0_is_down() -> None:
+    async def main() -> None:
+        async with running_shards(2) as deployment:
+            router, path, now_ms = deployment.shards[1].router, deployment.path_on(1), START_MS
+            issuer, verifier = (Keyring(router, lambda: now_ms, Random(seed).randbytes, path) for seed in (1, 2))
+            old_key = await verifier.current()
+            now_ms += ROTATION_MS
+            await issuer.refresh()
+            deployment.cut(0)
+            now_ms += PUBLISH_BEFORE_MS
+            key = await issuer.current()
+            found_key = await verifier.find(key.issue_token("sub", 7, now_ms))
+            assert found_key is not None
+            assert found_key.id == key.id != old_key.id
 
     simulate(main)
 
@@ -100,7 +137,7 @@ def test_copy_waits_for_shard_0_without_failing_its_task() -> None:
         async with running_shards(2) as deployment:
             router, path = deployment.shards[1].router, deployment.path_on(1)
             deployment.cut(0)
-            copying = asyncio.create_task(Keyring(router, lambda: START_MS, Random(1).randbytes).keep_copy(path))
+            copying = asyncio.create_task(Keyring(router, lambda: START_MS, Random(1).randbytes, path).run())
             await asyncio.sleep(30)
             assert not copying.done()
             deployment.heal(0)

@@ -13,6 +13,7 @@ from durable_streams_cluster.features.subscriptions import quota, signing, wake_
 from durable_streams_cluster.features.subscriptions.index import LOG_PREFIX, IndexedSubscription
 from durable_streams_cluster.features.subscriptions.model import Change, encode
 from durable_streams_cluster.streams.commands import Append, Create, Delete
+from durable_streams_proto.slots import SIGNING_KEY_STREAM
 from tests.cluster.features.subscriptions.harness import JSON, SubscriptionNode, pull_spec, webhook_spec
 from tests.support.sharded import Deployment, running_shards
 from tests.support.virtual_time_node import simulate
@@ -221,6 +222,30 @@ def test_signs_tokens_after_restart_while_shard_0_is_down() -> None:
         await cluster.write(cluster.paths[2], 1)
         assert await cluster.process() == {cluster.paths[2]: "-1"}
         assert (await cluster.nodes[HOME].request("jwks"))[1] == keys
+
+    run_cluster(main)
+
+
+@pytest.mark.parametrize("cause", ["due rotation", "unknown key ID"])
+def test_claim_does_not_wait_for_the_keys_on_shard_0(cause: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    async def main(cluster: Cluster) -> None:
+        await cluster.subscribe()
+        await cluster.write(cluster.paths[2], 1)
+        await asyncio.sleep(5)
+        router = cluster.deployment.shards[HOME].router
+        read = router.read
+
+        async def hang_on_key_stream(path: str, *args: Any, **options: Any) -> Any:
+            return await (asyncio.Future() if path == SIGNING_KEY_STREAM else read(path, *args, **options))
+
+        monkeypatch.setattr(router, "read", hang_on_key_stream)
+        if cause == "due rotation":
+            cluster.nodes[HOME].world.clock.wall_offset_ms += signing.ROTATION_MS
+        else:
+            token = signing.Key(signing.StoredKey(bytes(32), 0)).issue_token(cluster.name, 1, 1 << 40)
+            _, response = await cluster.ack({"wake_id": "w", "generation": 1, "token": token}, {})
+            assert response["error"]["code"] == "TOKEN_INVALID"
+        assert await cluster.process() == {cluster.paths[2]: "-1"}
 
     run_cluster(main)
 
