@@ -165,7 +165,7 @@ class Deployment:
         source_end, target_end = memory_pipe()
         source.channels.append(source_end)
         target.channels.append(target_end)
-        target.sharded.accept(target_end)
+        target.sharded.accept(target_end, deployment_id())
         return source_end
 
 

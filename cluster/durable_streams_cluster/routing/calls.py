@@ -1,16 +1,20 @@
 """Calls between shards, carried by links."""
 
 import asyncio
-from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable
-from typing import Any
+from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Collection
+from typing import Any, NoReturn
 
 import msgspec
 
 from durable_streams_cluster.api.shards import Method, Request, Response
+from durable_streams_cluster.api.validation import BadRequest
 from durable_streams_cluster.common.errors import OutcomeUnknown, Unavailable
+from durable_streams_cluster.routing.link_server import CallHandlers
 from durable_streams_cluster.routing.messages import encode
 from durable_streams_cluster.routing.shard_client import ShardClient
 from durable_streams_proto.slots import SlotMap
+
+_NOT_ALLOWED = "is not allowed on a link without a deployment ID"
 
 
 class RoutedShardCalls:
@@ -75,3 +79,32 @@ class RoutedShardCalls:
 
     def _unknown_method(self, method: str) -> Unavailable:
         return Unavailable(f"shard {self.shard} has no handler for {method}; it is starting or runs an older version")
+
+
+class RestrictedCalls:
+    """The ``CallHandlers`` of a link without a deployment ID. Any method but the named ones raises ``BadRequest``."""
+
+    def __init__(self, handlers: CallHandlers, methods: Collection[str]) -> None:
+        self._handlers = handlers
+        self._methods = methods
+
+    async def handle_call(self, method: str, request: bytes) -> bytes:
+        """Execute an allowed call and return its response."""
+        self._check(method)
+        return await self._handlers.handle_call(method, request)
+
+    def handle_stream(self, method: str, request: bytes) -> AsyncGenerator[bytes, None]:
+        """Execute an allowed streaming call and yield its responses."""
+        self._check(method)
+        return self._handlers.handle_stream(method, request)
+
+    def _check(self, method: str) -> None:
+        if method not in self._methods:
+            raise BadRequest("method", _NOT_ALLOWED)
+
+
+class NoStreams:
+    """The stand-in for the ``StreamService`` of a link without a deployment ID. Every use raises ``BadRequest``."""
+
+    def __getattr__(self, name: str) -> NoReturn:
+        raise BadRequest(name, _NOT_ALLOWED)

@@ -2,7 +2,7 @@
 
 Both ends send their deployment ID and the shard that the link is for. Addresses are reused, so without this check a
 write could reach another deployment or shard. A node that does not know its deployment ID yet accepts no link. It
-dials without an ID, but only to register its shard and to fetch the directory.
+dials without an ID, and such a link allows only registering its shard and fetching the directory.
 """
 
 import asyncio
@@ -70,8 +70,8 @@ class PeerChannel:
 class PeerLinkAcceptor:
     """The peer listener's handler for link handshakes; see ``transport.listener.OnLink``."""
 
-    def __init__(self, shard: int, deployment_id: Callable[[], str], accept: Callable[[Channel], object]) -> None:
-        """Create the handler for a node of ``shard``. ``accept`` serves each channel."""
+    def __init__(self, shard: int, deployment_id: Callable[[], str], accept: Callable[[Channel, str], object]) -> None:
+        """Create the handler for a node of ``shard``. ``accept`` gets each channel and its dialer's deployment ID."""
         self._shard = shard
         self._deployment_id = deployment_id
         self._accept = accept
@@ -81,10 +81,10 @@ class PeerLinkAcceptor:
         deployment_id = self._deployment_id()
         if not deployment_id:
             raise HandshakeError(RejectionReason.CLUSTER, NOT_REGISTERED)
-        _check_hello(hello, self._shard, deployment_id)
+        remote_id = _check_hello(hello, self._shard, deployment_id)
         connection.write([_build_hello(self._shard, deployment_id)])
         channel = PeerChannel(connection)
-        self._accept(channel)
+        self._accept(channel, remote_id)
         return channel.on_frame
 
 
@@ -151,8 +151,8 @@ def _build_hello(shard: int, deployment_id: str) -> bytes:
     return encode_frame(LINK_HELLO, encode_hello([(DEPLOYMENT, deployment_id), (SHARD, str(shard))]))
 
 
-def _check_hello(hello: bytes, shard: int, deployment_id: str) -> None:
-    """Raise HandshakeError unless the other end's handshake matches the shard and the deployment."""
+def _check_hello(hello: bytes, shard: int, deployment_id: str) -> str:
+    """Return the other end's deployment ID, which may be empty. Raises HandshakeError if it or the shard differs."""
     fields = dict(decode_hello(hello))
     remote_id = fields.get(DEPLOYMENT, "")
     if remote_id and not is_valid_cluster_id(remote_id):
@@ -161,3 +161,4 @@ def _check_hello(hello: bytes, shard: int, deployment_id: str) -> None:
         raise HandshakeError(RejectionReason.CLUSTER, f"this node belongs to deployment {deployment_id}")
     if fields.get(SHARD) != str(shard):
         raise HandshakeError(RejectionReason.TARGET, f"this node serves shard {shard}")
+    return remote_id

@@ -3,6 +3,7 @@
 import asyncio
 from collections.abc import Callable, Mapping, Sequence
 from functools import partial
+from typing import cast
 
 from msgspec.structs import replace
 
@@ -15,12 +16,12 @@ from durable_streams_cluster.common.limits import Limits
 from durable_streams_cluster.driver.driver import Driver
 from durable_streams_cluster.routing.assignment import RETRY_INTERVAL_S, assign_slots, check_assignment
 from durable_streams_cluster.routing.balancer import LeaderBalancer
-from durable_streams_cluster.routing.calls import RoutedShardCalls
+from durable_streams_cluster.routing.calls import NoStreams, RestrictedCalls, RoutedShardCalls
 from durable_streams_cluster.routing.channel import Channel, Dialer
 from durable_streams_cluster.routing.directory import ShardMember
 from durable_streams_cluster.routing.directory_cache import DirectoryCache
 from durable_streams_cluster.routing.directory_client import DirectoryClient
-from durable_streams_cluster.routing.directory_service import DirectoryService
+from durable_streams_cluster.routing.directory_service import REGISTER, WATCH, DirectoryService
 from durable_streams_cluster.routing.link_server import LinkServer, UseTraceParent
 from durable_streams_cluster.routing.link_status import UNAVAILABLE, member_status
 from durable_streams_cluster.routing.messages import ShardStatus
@@ -168,9 +169,13 @@ class ShardedNode:
             "Next step: if this persists, check that shard 0 runs and that --directory lists its peer addresses"
         )
 
-    def accept(self, channel: Channel) -> None:
-        """Serve a link that a node of another shard has opened."""
-        self._links.accept(channel, self.local, self.calls)
+    def accept(self, channel: Channel, deployment_id: str) -> None:
+        """Serve a link that a node of another shard has opened. Without a deployment ID, serve only the directory."""
+        if deployment_id:
+            self._links.accept(channel, self.local, self.calls)
+        else:
+            calls = RestrictedCalls(self.calls, (REGISTER.name, WATCH.name))
+            self._links.accept(channel, cast("StreamService", NoStreams()), calls)
 
     def drain(self) -> None:
         """Ask the nodes of other shards to move their links to another member."""

@@ -1,21 +1,27 @@
 """Registration in the directory, its cached copies, and the replacement of a shard's cluster."""
 
 import asyncio
+from functools import partial
 from pathlib import Path
 
 import pytest
 from msgspec.structs import replace
 
-from durable_streams_cluster.api.interface import StreamInfo
+from durable_streams_cluster.api.interface import OffsetSentinel, StreamInfo
+from durable_streams_cluster.api.shards import Method
 from durable_streams_cluster.api.validation import BadRequest, validate_path
 from durable_streams_cluster.common.errors import ConfigError, Unavailable
 from durable_streams_cluster.routing.directory import Registration, ShardEntry, apply_registration, create_directory
 from durable_streams_cluster.routing.directory_cache import DirectoryFile
+from durable_streams_cluster.routing.directory_service import WATCH
+from durable_streams_cluster.routing.shard_client import ShardClient
+from durable_streams_cluster.service.backup_holds import HOLD
 from durable_streams_cluster.storage import codecs, keys
 from durable_streams_cluster.storage.kv import ColumnFamily, WriteBatch
-from durable_streams_cluster.streams.commands import Delete
+from durable_streams_cluster.streams.commands import Delete, Hold
 from durable_streams_cluster.streams.generations import skip_lost_generations
 from durable_streams_cluster.streams.outcomes import Created
+from durable_streams_cluster.telemetry.metrics import Metrics
 from durable_streams_proto.slots import DIRECTORY_STREAM
 from tests.support.sharded import Deployment, MemoryDirectoryCache, ShardNode, running_shards
 from tests.support.virtual_time_node import StallingKv, create, simulate
@@ -185,5 +191,27 @@ def test_refused_cluster_does_not_route_to_the_deployment() -> None:
             with pytest.raises(Unavailable):
                 await node.router.delete(Delete(path))
             assert isinstance(await deployment.shards[0].router.head(path), StreamInfo)
+
+    simulate(main)
+
+
+def test_link_without_deployment_id_serves_only_the_directory() -> None:
+    async def main() -> None:
+        async with running_shards(2) as deployment:
+            dial, path = partial(deployment.dial, deployment.shards[1], 0, lambda: ""), deployment.path_on(0)
+            client = ShardClient(0, lambda: ["seed:1"], dial, deployment.limits, Metrics(), cache_bytes=0)
+            assert (await anext(client.stream(WATCH, True))).deployment == "c0"
+            for request in (
+                lambda: client.create(create(path)),
+                lambda: client.delete(Delete(DIRECTORY_STREAM)),
+                lambda: client.head(path),
+                lambda: client.read(DIRECTORY_STREAM, OffsetSentinel.START),
+                lambda: client.list_streams("", "", 1),
+                lambda: client.call(HOLD, Hold("h"), timeout_s=5),
+                lambda: anext(client.stream(Method("other.watch", bool, bool), True)),
+            ):
+                with pytest.raises(BadRequest, match="without a deployment ID"):
+                    await request()
+            await client.aclose()
 
     simulate(main)

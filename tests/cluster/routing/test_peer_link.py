@@ -16,7 +16,7 @@ from tests.support.certificates import CertificateAuthority
 class Echo:
     """A receiver that greets, and then returns every frame."""
 
-    def __init__(self, channel: Channel) -> None:
+    def __init__(self, channel: Channel, _deployment_id: str) -> None:
         self.on_frame = channel.send
         channel.send(b"greeting")
         channel.start(self)  # type: ignore[arg-type]
@@ -71,6 +71,18 @@ def test_rejects_other_shard_or_deployment(shard: int, deployment_id: str, probl
         async with started(node := echo_node()):
             with pytest.raises(ConnectionError, match=problem):
                 await PeerLinkDialer(shard, lambda: deployment_id, PeerLimits(), None)(str(node.address))
+
+    run(main())
+
+
+@pytest.mark.parametrize("deployment_id", ["", "d1"])
+def test_reports_the_deployment_id_of_the_dialer(deployment_id: str) -> None:
+    async def main() -> None:
+        node, presented = Node("n1"), list[str]()
+        node.transport.accept_links(PeerLinkAcceptor(2, lambda: "d1", lambda _, remote_id: presented.append(remote_id)))
+        async with started(node):
+            (await PeerLinkDialer(2, lambda: deployment_id, PeerLimits(), None)(str(node.address))).close()
+        assert presented == [deployment_id]
 
     run(main())
 

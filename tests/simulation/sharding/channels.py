@@ -121,5 +121,5 @@ async def dial(process: "ShardProcess", shard: int, deployment_id: Callable[[], 
     random = Random(node.random.getrandbits(62))
     local, remote = SimChannel(process, peer, random), SimChannel(peer, process, random)
     local.other, remote.other = remote, local
-    node.world.loop.call_soon(peer.sharded.accept, remote, context=peer.context)
+    node.world.loop.call_soon(peer.sharded.accept, remote, deployment_id(), context=peer.context)
     return local
