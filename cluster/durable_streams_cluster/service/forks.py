@@ -10,8 +10,8 @@ by the time the fork is applied, the state machine rejects the fork, and the nod
 to the new stream wait in a queue until the fork has its outcome. All other requests proceed.
 
 A search runs in slices, between which other tasks run. Most searches finish in their first slice, so every fork first
-gets a probe of one slice. Only if that is not enough does it queue for a full search, which starts over. A cheap fork
-therefore never waits for a full search.
+gets a probe of one slice. Only if that is not enough does it queue for a full search, which reads the append again. A
+cheap fork therefore never waits for a full search. Searches of the same append continue from each other's progress.
 
 If the source is on another shard, that shard searches when it receives the ``Pin``. Writes to the new stream wait in
 the same queue, also on nodes other than the one that proposed the intent.
@@ -79,6 +79,7 @@ class ForkResolver:
         self._timeout_s = timeout_s
         self._probe_slots = asyncio.Semaphore(MAX_SEARCHES)
         self._search_slots = asyncio.Semaphore(MAX_SEARCHES)
+        self._scans = forks.ScanCache()
         self._owners: dict[str | None, _OwnerForks] = {}
         self._tasks: set[asyncio.Task[None]] = set()
         self.queues: dict[str, deque[QueuedWrite]] = {}
@@ -224,7 +225,7 @@ class ForkResolver:
         assert command.fork is not None
         if self._is_repeated(command):
             return command
-        resolved_fork = yield from forks.resolve_fork_point(self._group.view, command.fork)
+        resolved_fork = yield from forks.resolve_fork_point(self._group.view, command.fork, self._scans)
         return replace(command, resolved_fork=resolved_fork)
 
 

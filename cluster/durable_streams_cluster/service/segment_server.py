@@ -114,6 +114,7 @@ class SegmentServer:
         self._view = group.view
         self._read_barrier = read_barrier
         self._queue = WorkQueue(MAX_RUNNING)
+        self._scans = forks.ScanCache()
 
     async def answer(self, query: Query) -> Answer:
         """Run a query in slices, between which other tasks run.
@@ -169,7 +170,7 @@ class SegmentServer:
                 meta = replace(meta, appended_wall_ms=max(meta.appended_wall_ms, unix_ms))
                 return Answer((yield from seek.find_by_time(view, ref, meta, unix_ms)))
             case FindForkPoint(start=start, sub_offset=sub_offset):
-                point = yield from forks.find_fork_point(view, ref, meta, start, sub_offset)
+                point = yield from forks.find_fork_point(view, ref, meta, start, sub_offset, self._scans)
                 return Answer(point.position)
             case _:
                 assert_never(operation)

@@ -50,6 +50,8 @@ MAX_SCAN_STEPS = 500_000
 That is up to half a second. It is enough to reach every event in a 16 MiB append, because an event of a hundred bytes
 takes three steps.
 """
+MAX_CACHED_SCANS = 64
+"""Number of appends in a ``ScanCache``. Each has at most 250 marks, or about 35 kB."""
 
 PAST_END, SCAN_LIMIT_EXCEEDED, NOT_A_BOUNDARY, NOT_RETAINED = -1, -2, -3, -4
 """Error values of ``ResolvedFork.position``."""
@@ -61,7 +63,21 @@ _REJECTIONS: Mapping[int, ForkRejected] = {
 }
 
 
-def resolve_fork_point(view: StreamView, fork: Fork) -> Generator[None, None, ResolvedFork | None]:
+class ScanCache:
+    """The marks of the JSON appends that a replica searched last, so that many forks of an append scan it once."""
+
+    def __init__(self) -> None:
+        self._marks: dict[tuple[StreamRef, int], list[json_mode.ScanMark]] = {}
+
+    def marks(self, ref: StreamRef, start: int) -> list[json_mode.ScanMark]:
+        """Return the marks of a stream's append at byte position ``start``."""
+        marks = self._marks[ref, start] = self._marks.pop((ref, start), [])
+        if len(self._marks) > MAX_CACHED_SCANS:
+            del self._marks[next(iter(self._marks))]
+        return marks
+
+
+def resolve_fork_point(view: StreamView, fork: Fork, scans: ScanCache) -> Generator[None, None, ResolvedFork | None]:
     """Look up a fork point in the source's records.
 
     Return None if the metadata alone rejects the fork, or if the records are on another shard. The generator yields
@@ -73,7 +89,7 @@ def resolve_fork_point(view: StreamView, fork: Fork) -> Generator[None, None, Re
     ref, source, start = located
     if is_fork_point_remote(source, start, fork.sub_offset):
         return None
-    return (yield from find_fork_point(view, ref, source, start, fork.sub_offset))
+    return (yield from find_fork_point(view, ref, source, start, fork.sub_offset, scans))
 
 
 def locate_fork_offset(view: StreamView, fork: Fork) -> tuple[StreamRef, StreamMeta, int] | None:
@@ -92,7 +108,7 @@ def is_fork_point_remote(source: StreamMeta, start: int, sub_offset: int) -> boo
 
 
 def find_fork_point(
-    view: StreamView, ref: StreamRef, source: StreamMeta, start: int, sub_offset: int
+    view: StreamView, ref: StreamRef, source: StreamMeta, start: int, sub_offset: int, scans: ScanCache
 ) -> Generator[None, None, ResolvedFork]:
     """Return the fork point that is ``sub_offset`` messages or bytes after byte position ``start``."""
     if not read.is_boundary(view, ref, source, start):
@@ -103,7 +119,11 @@ def find_fork_point(
         return ResolvedFork(ref.id, start, end)
     record = next(read.records(view, ref, source, start))
     # Search only the next append, not the others that share its record.
-    size = yield from _find_sub_offset(record.appends[0], sub_offset, is_json=source.is_json)
+    body = record.appends[0]
+    if source.is_json:
+        size = yield from _find_message_end(body, sub_offset, scans.marks(ref, start))
+    else:
+        size = sub_offset if sub_offset <= len(body) else PAST_END
     return ResolvedFork(ref.id, size) if size < 0 else ResolvedFork(ref.id, start + size, record.end)
 
 
@@ -145,12 +165,10 @@ def _check_offset(view: StreamView, ref: StreamRef, source: StreamMeta, fork: Fo
     return start
 
 
-def _find_sub_offset(body: bytes, count: int, *, is_json: bool) -> Generator[None, None, int]:
-    """Return the size in bytes of an append's first ``count`` messages (JSON mode) or bytes, or an error value."""
-    if not is_json:
-        return count if count <= len(body) else PAST_END
+def _find_message_end(body: bytes, count: int, marks: list[json_mode.ScanMark]) -> Generator[None, None, int]:
+    """Return the size in bytes of a JSON append's first ``count`` messages, or an error value."""
     try:
-        inherited_bytes = yield from json_mode.find_message_end(body, count, MAX_SCAN_STEPS)
+        inherited_bytes = yield from json_mode.find_message_end(body, count, MAX_SCAN_STEPS, marks)
     except json_mode.ScanLimitExceeded:
         return SCAN_LIMIT_EXCEEDED
     return PAST_END if inherited_bytes is None else inherited_bytes

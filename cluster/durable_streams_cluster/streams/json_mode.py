@@ -8,8 +8,10 @@ nothing per message, because 16 MiB of small numbers would need eight million ob
 
 import codecs
 import re
+from bisect import bisect_left
 from collections.abc import Generator, Iterator, Sequence
 from itertools import accumulate
+from typing import NamedTuple
 
 import msgspec
 
@@ -84,24 +86,38 @@ class ScanLimitExceeded(ValueError):
     """A scan exceeded its step limit."""
 
 
-def find_message_end(stored: bytes, count: int, max_steps: int) -> Generator[None, None, int | None]:
+class ScanMark(NamedTuple):
+    """The state of a scan after a multiple of ``STEPS_PER_YIELD`` steps. ``seen`` counts the complete messages."""
+
+    seen: int
+    position: int
+    depth: int
+
+
+def find_message_end(
+    stored: bytes, count: int, max_steps: int, marks: list[ScanMark] | None = None
+) -> Generator[None, None, int | None]:
     """Return the size in bytes of a record's first ``count`` messages, or None if it has fewer.
 
     A step is one regular expression match. Each message takes one step, plus about one for each object or array in it
     that contains another object or array. The generator yields every ``STEPS_PER_YIELD`` steps.
+
+    Scans of the same record may share ``marks``, also concurrently. A scan starts at the last mark before its message,
+    and adds marks as it proceeds. The marks do not affect the result, because the skipped steps count too.
 
     Raises:
         ScanLimitExceeded: The scan needs more than ``max_steps`` steps.
     """
     if count == 0:
         return 0
-    depth = seen = position = steps = 0
+    marks = [] if marks is None else marks
+    skipped = bisect_left(marks, count, key=lambda mark: mark.seen)
+    seen, position, depth = marks[skipped - 1] if skipped else (0, 0, 0)
+    steps = skipped * STEPS_PER_YIELD
     while position < len(stored):
-        if steps == max_steps:
+        if steps >= max_steps:
             raise ScanLimitExceeded
         steps += 1
-        if steps % STEPS_PER_YIELD == 0:
-            yield
         if depth:
             match = _NEXT_NESTED.match(stored, position)
             assert match is not None, "the pattern matches any input"
@@ -115,6 +131,10 @@ def find_message_end(stored: bytes, count: int, max_steps: int) -> Generator[Non
                     return match.start(1)
             depth = (0, 0, 1, -1)[match.lastindex or 0]
         position = match.end()
+        if steps % STEPS_PER_YIELD == 0:
+            if steps // STEPS_PER_YIELD > len(marks):
+                marks.append(ScanMark(seen, position, depth))
+            yield
     return len(stored) if stored and seen + 1 == count else None
 
 

@@ -9,6 +9,7 @@ from msgspec.structs import replace
 
 from durable_streams_cluster.api.interface import StreamInfo
 from durable_streams_cluster.common.errors import ClusterError, OverQuota, Unavailable, WrongShard
+from durable_streams_cluster.service import forks as forking
 from durable_streams_cluster.service.backup_holds import HOLD, MAX_HOLD_MS, RELEASE
 from durable_streams_cluster.service.fork_protocol import AUDIT, PIN, AuditRequest, ForkStep
 from durable_streams_cluster.streams.commands import (
@@ -341,5 +342,30 @@ def test_recovers_from_crash_after_each_step(step: ForkStep) -> None:
         assert restarts
         assert await family.streams(0).head(family.source) == NotFound()
         family.assert_idle()
+
+    run(test)
+
+
+def test_concurrent_forks_into_one_append_succeed_on_a_slow_node(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Regression: each fork scanned the append from its start, so most of the pins timed out in the queue."""
+    run_slice = forking._run_slice
+
+    async def run_slice_slowly(search: Any) -> Any:
+        await asyncio.sleep(0.01)
+        return await run_slice(search)
+
+    monkeypatch.setattr(forking, "_run_slice", run_slice_slowly)
+
+    async def test(family: Family) -> None:
+        source, counts = family.deployment.path_on(0, "json"), range(125_000, 45_000, -1_000)
+        await family.streams(0).create(
+            Create(source, "application/json", None, None, False, b"1," * 125_000 + b"1", None)
+        )
+        forks = [
+            Create(family.deployment.path_on(1, f"f{count}"), None, None, None, False, b"", Fork(source, START, count))
+            for count in counts
+        ]
+        results = [family.streams(1).create(fork) for fork in forks]
+        assert [(await result).next_offset.position for result in results] == [2 * count - 1 for count in counts]
 
     run(test)

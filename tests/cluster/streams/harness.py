@@ -76,7 +76,7 @@ class Machine:
         """
         applied = state_machine.apply(self.store, command, self._stamp())
         if isinstance(applied.outcome, ForkUnresolved) and isinstance(command, c.Create) and command.fork is not None:
-            resolved = run_to_completion(forks.resolve_fork_point(self.store, command.fork))
+            resolved = run_to_completion(forks.resolve_fork_point(self.store, command.fork, forks.ScanCache()))
             applied = state_machine.apply(self.store, replace(command, resolved_fork=resolved), self._stamp())
         self._stage(tuple(applied.writes), applied.changed_paths)
         return applied.outcome

@@ -46,7 +46,7 @@ def test_applying_fork_reads_no_record(monkeypatch: pytest.MonkeyPatch, position
     machine.apply(create("s"))
     machine.apply_run([c.Append("s", "text/plain", b"abcd", False, None, None)] * 2)
     fork = c.Fork("s", machine.lookup("s")[1].offset_at(position), sub_offset)
-    resolved = run_to_completion(forks.resolve_fork_point(machine.store, fork))
+    resolved = run_to_completion(forks.resolve_fork_point(machine.store, fork, forks.ScanCache()))
     for method in ("scan", "first_key"):
         monkeypatch.setattr(machine.kv, method, lambda *_, **__: pytest.fail("applying the fork read a record"))
 

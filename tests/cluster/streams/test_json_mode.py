@@ -11,6 +11,7 @@ from hypothesis import strategies as st
 from durable_streams_cluster.streams import json_mode
 from durable_streams_cluster.streams.json_mode import InvalidJson
 from tests.fuzz.json_text import cut_after
+from tests.support.generators import run_to_completion
 
 
 def join(messages: list[bytes]) -> bytes:
@@ -210,3 +211,20 @@ def test_handles_character_or_escape_across_chunks(monkeypatch: pytest.MonkeyPat
 def test_scans_unterminated_string_in_linear_time() -> None:
     """Regression: an unterminated string was rescanned from each quote, so 200 KB took minutes on every replica."""
     assert cut_after(b'"' + b'\\"' * 1_000_000, 1) == 2_000_001
+
+
+def test_shared_marks_do_not_change_the_result_of_a_scan(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(json_mode, "STEPS_PER_YIELD", 3)
+    record = b",".join([b"1", b'{"a":[[1,[2]],{"b":[{}]}]}', b'"x,]"', b"[[[[[[]]]]]]"] * 5)
+
+    def scan(count: int, max_steps: int, marks: list[json_mode.ScanMark]) -> int | str | None:
+        try:
+            return run_to_completion(json_mode.find_message_end(record, count, max_steps, marks))
+        except json_mode.ScanLimitExceeded:
+            return "limit"
+
+    for max_steps in (30, 31, 1000):
+        marks: list[json_mode.ScanMark] = []
+        for count in (*range(0, 23, 5), *range(22, -1, -1)):
+            assert scan(count, max_steps, marks) == scan(count, max_steps, [])
+        assert marks
