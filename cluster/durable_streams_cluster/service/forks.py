@@ -18,7 +18,7 @@ the same queue, also on nodes other than the one that proposed the intent.
 """
 
 import asyncio
-from collections import deque
+from collections import Counter, deque
 from collections.abc import Generator
 from dataclasses import dataclass, field
 from typing import NamedTuple, TypeVar
@@ -35,9 +35,10 @@ from durable_streams_cluster.service.retention import COMMAND_OVERHEAD_BYTES
 from durable_streams_cluster.streams import forks, intents
 from durable_streams_cluster.streams.commands import Append, Create, Delete, Pin, RenewLease, ReplaceMetadata
 from durable_streams_cluster.streams.outcomes import IntentStored, Outcome
+from durable_streams_proto.slots import SlotMap
 
 MAX_PENDING_FORKS = 1_000
-"""Maximum number of forks of one owner that wait to be resolved or applied."""
+"""Maximum number of forks of one owner that wait for the same shard. A shard that hangs thus blocks no other."""
 MAX_QUEUED_WRITES = 1_000
 """Maximum number of writes queued for one pending fork."""
 MAX_SEARCHES = 4
@@ -61,7 +62,8 @@ class QueuedWrite(NamedTuple):
 class _OwnerForks:
     """The pending forks of one owner, which take at most one slot of each kind so that they cannot starve others."""
 
-    count: int = 0
+    counts: Counter[int] = field(default_factory=Counter)
+    """The number of forks that wait for each shard."""
     probe_lock: asyncio.Lock = field(default_factory=asyncio.Lock)
     search_lock: asyncio.Lock = field(default_factory=asyncio.Lock)
 
@@ -70,10 +72,16 @@ class ForkResolver:
     """The resolver of fork points, with a queue of pending writes for each new fork."""
 
     def __init__(
-        self, group: GroupHandle, coordinator: IntentCoordinator, inherited: InheritedReader, timeout_s: float
+        self,
+        group: GroupHandle,
+        slots: SlotMap,
+        coordinator: IntentCoordinator,
+        inherited: InheritedReader,
+        timeout_s: float,
     ) -> None:
         """Create the resolver. A write that waits longer than ``timeout_s`` fails without being proposed."""
         self._group = group
+        self._slots = slots
         self._coordinator = coordinator
         self._inherited = inherited
         self._timeout_s = timeout_s
@@ -103,9 +111,9 @@ class ForkResolver:
             self._group.reserve(command, size)
         elif self._is_slow_fork(command) or self._group.view.intent(command.path) is not None:
             owner = command.owner if isinstance(command, Create) else None
-            self._admit(command, size, owner)
+            shard = self._admit(command, size, owner)
             queue = self.queues[command.path] = deque()
-            task = asyncio.ensure_future(self._drain_queue(command.path, owner))
+            task = asyncio.ensure_future(self._drain_queue(command.path, owner, shard))
             self._tasks.add(task)
             task.add_done_callback(self._tasks.discard)
         else:
@@ -115,12 +123,12 @@ class ForkResolver:
 
     async def propose_pin(self, command: Pin) -> Outcome:
         """Resolve the fork point of a ``Pin`` for a source on this shard, and return the command's final outcome."""
-        self._admit(command, COMMAND_OVERHEAD_BYTES, command.owner)
+        shard = self._admit(command, COMMAND_OVERHEAD_BYTES, command.owner)
         now_s, pending = asyncio.get_running_loop().time(), self._owners[command.owner]
         try:
             return await self._propose_fork(command, COMMAND_OVERHEAD_BYTES, now_s, pending)
         finally:
-            self._finish(command.owner)
+            self._finish(command.owner, shard)
 
     def _is_slow_fork(self, command: WriteCommand) -> bool:
         """Return whether the command creates a fork that may take more than one proposal."""
@@ -128,21 +136,37 @@ class ForkResolver:
             return False
         return command.fork.offset is not None or intents.has_remote_source(self._group.view, command)
 
-    def _admit(self, command: WriteCommand | Pin, size: int, owner: str | None) -> None:
-        """Reserve the command's memory, and count it as a pending fork of its owner until ``_finish``."""
-        pending = self._owners.get(owner) or _OwnerForks()
-        if pending.count >= MAX_PENDING_FORKS:
+    def _awaited_shard(self, command: WriteCommand | Pin) -> int:
+        """Return the shard that must answer before a slow fork, or a write to a path with an intent, can proceed."""
+        view = self._group.view
+        if (intent := view.intent(command.path)) is not None:
+            return self._slots.shard_of(intent.pin.path)
+        assert isinstance(command, Create | Pin)
+        assert command.fork is not None
+        slot = view.slot_of(command.fork.source)
+        if view.group_state().owns(slot) and (located := forks.locate_fork_offset(view, command.fork)) is not None:
+            _, source, start = located
+            if forks.is_fork_point_remote(source, start, command.fork.sub_offset):
+                slot = source.inherited_at(start).ref.slot
+        return self._slots.shard_of_slot(slot)
+
+    def _admit(self, command: WriteCommand | Pin, size: int, owner: str | None) -> int:
+        """Reserve the command's memory, and count it as a pending fork until ``_finish``. Return the awaited shard."""
+        pending, shard = self._owners.get(owner) or _OwnerForks(), self._awaited_shard(command)
+        if pending.counts[shard] >= MAX_PENDING_FORKS:
             raise Overloaded("too many forks are pending; nothing was created")
         self._group.reserve(command, size)
         self._owners[owner] = pending
-        pending.count += 1
+        pending.counts[shard] += 1
+        return shard
 
-    def _finish(self, owner: str | None) -> None:
-        self._owners[owner].count -= 1
-        if not self._owners[owner].count:
+    def _finish(self, owner: str | None, shard: int) -> None:
+        counts = self._owners[owner].counts
+        counts[shard] -= 1
+        if not counts.total():
             del self._owners[owner]
 
-    async def _drain_queue(self, path: str, owner: str | None) -> None:
+    async def _drain_queue(self, path: str, owner: str | None, shard: int) -> None:
         """Propose the writes queued for ``path`` in arrival order, then remove the queue."""
         queue, pending = self.queues[path], self._owners[owner]
         while queue:
@@ -155,7 +179,7 @@ class ForkResolver:
             except Exception as error:
                 write.future.set_result(error)
         del self.queues[path]
-        self._finish(owner)
+        self._finish(owner, shard)
 
     async def _propose(self, write: QueuedWrite, pending: _OwnerForks) -> None:
         """Propose a write. If it is a slow fork, wait for its final outcome."""

@@ -137,7 +137,7 @@ class LocalStreamService:
         self.fork_steps = ForkSteps()
         self._outbox = UnpinOutbox(group, shards, self.fork_steps)
         coordinator = IntentCoordinator(group, shards, self._outbox, self.fork_steps)
-        self._fork_resolver = ForkResolver(group, coordinator, self.inherited, limits.proposal_timeout_s)
+        self._fork_resolver = ForkResolver(group, shards.slots, coordinator, self.inherited, limits.proposal_timeout_s)
         pins = PinManager(group, shards, self._fork_resolver, self._outbox, self.fork_steps)
         self.leader_tasks: dict[str, Task] = {"backup-holds": BackupHolds(group, shards).expire_holds}
         """The tasks of forks across shards, which the active leader must call periodically."""

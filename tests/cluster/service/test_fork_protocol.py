@@ -8,7 +8,7 @@ import pytest
 from msgspec.structs import replace
 
 from durable_streams_cluster.api.interface import StreamInfo
-from durable_streams_cluster.common.errors import ClusterError, OverQuota, Unavailable, WrongShard
+from durable_streams_cluster.common.errors import ClusterError, Overloaded, OverQuota, Unavailable, WrongShard
 from durable_streams_cluster.service import forks as forking
 from durable_streams_cluster.service.backup_holds import HOLD, MAX_HOLD_MS, RELEASE
 from durable_streams_cluster.service.fork_protocol import AUDIT, PIN, AuditRequest, ForkStep
@@ -367,5 +367,32 @@ def test_concurrent_forks_into_one_append_succeed_on_a_slow_node(monkeypatch: py
         ]
         results = [family.streams(1).create(fork) for fork in forks]
         assert [(await result).next_offset.position for result in results] == [2 * count - 1 for count in counts]
+
+    run(test)
+
+
+@pytest.mark.parametrize("is_inherited", [False, True], ids=["source on that shard", "fork point on that shard"])
+def test_forks_that_wait_for_one_shard_do_not_block_others(monkeypatch: pytest.MonkeyPatch, is_inherited: bool) -> None:
+    monkeypatch.setattr(forking, "MAX_PENDING_FORKS", 2)
+
+    async def test(family: Family) -> None:
+        deployment, streams = family.deployment, family.streams(1)
+        await streams.create(family.fork)
+        deployment.cut(0)
+
+        def fork(name: str, source: str) -> Any:
+            return streams.create(create(deployment.path_on(1, name), fork=Fork(source, START, 1)))
+
+        blocked_source = family.path if is_inherited else family.source
+        blocked = [fork(name, blocked_source) for name in "ab"]
+        with pytest.raises(Overloaded, match="too many forks"):
+            fork("c", blocked_source)
+        sources = [deployment.path_on(shard, "healthy") for shard in (1, 2)]
+        for source in sources:
+            await deployment.shards[1].router.create(replace(create(source), body=b"abc"))
+            assert isinstance(await fork(f"fork-of-{source}", source), Created)
+        for result in blocked:
+            with pytest.raises(Unavailable):
+                await result
 
     run(test)
