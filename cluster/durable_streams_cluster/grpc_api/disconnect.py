@@ -3,6 +3,9 @@
 gRPC cancels the handler of such a call, but a send can fail first. This is common at shutdown, when the node sends to
 every open call. gRPC ignores the resulting ``ExecuteBatchError`` only if it has already processed the cancellation, and
 never if a task group has wrapped the error. Otherwise it prints a traceback.
+
+The server also stops as soon as its last client has disconnected, without waiting for the handler to notice. gRPC logs
+a warning for a handler that ends after that, unless it ends as cancelled.
 """
 
 import asyncio
@@ -19,14 +22,18 @@ def is_disconnect(error: Exception) -> bool:
     """Return whether ``error`` is a failed gRPC operation, or a group that contains nothing else."""
     if isinstance(error, ExceptionGroup):
         return all(is_disconnect(member) for member in error.exceptions)
-    return isinstance(error, grpc.aio.InternalError)  # The public base class of ExecuteBatchError.
+    # InternalError is the public base class of ExecuteBatchError. The error of a stopped server has no public name.
+    return isinstance(error, grpc.aio.InternalError) or type(error).__name__ == "_ServerStoppedError"
 
 
 class DisconnectInterceptor(grpc.aio.ServerInterceptor):
-    """Server interceptor that ends a call as cancelled if a send fails.
+    """Server interceptor that ends a call as cancelled if a send fails or the server has stopped.
 
     It must precede ``LimitsInterceptor``, which also sends, and which makes every handler client-streaming.
     """
+
+    def __init__(self) -> None:
+        self.is_server_stopped = False
 
     async def intercept_service(
         self,
@@ -39,12 +46,15 @@ class DisconnectInterceptor(grpc.aio.ServerInterceptor):
 
         async def serve(requests: object, context: object) -> Any:
             try:
-                return await behavior(requests, context)
+                response = await behavior(requests, context)
             except Exception as error:
                 if is_disconnect(error):
                     # After a normal return, gRPC would try to send a status, which would fail too.
                     raise asyncio.CancelledError from error
                 raise
+            if self.is_server_stopped:
+                raise asyncio.CancelledError
+            return response
 
         codecs = handler.request_deserializer, handler.response_serializer
         if handler.response_streaming:

@@ -221,6 +221,7 @@ class GrpcServer:
         self.health = HealthService(is_ready)
         self._health_task: asyncio.Task[None] | None = None
         self._server: grpc.aio.Server | None = None
+        self._disconnects = DisconnectInterceptor()
         self.port = address.port
         """The configured port; after :meth:`start`, the bound port."""
 
@@ -246,7 +247,7 @@ class GrpcServer:
         reuse_port = self._reuse_port and self._relay is None  # The port behind a relay belongs to one process.
         shared_address = self._shared_address if self._relay is None else None
         server = grpc.aio.server(
-            interceptors=[DisconnectInterceptor(), call_limits],
+            interceptors=[self._disconnects, call_limits],
             options=channel_options(limits, reuse_port=reuse_port or shared_address is not None),
             maximum_concurrent_rpcs=GRPC_CALLS,
         )
@@ -284,6 +285,7 @@ class GrpcServer:
             self._relay.close_port()
         if server is not None:
             await server.stop(grace_s)
+            self._disconnects.is_server_stopped = True
         if self._relay is not None:
             await self._relay.stop()
 

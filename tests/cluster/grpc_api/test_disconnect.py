@@ -1,13 +1,14 @@
 """Calls whose client disconnects just before the server sends something."""
 
 import asyncio
+import contextlib
 import logging
 from collections.abc import Awaitable, Callable
 from typing import Any
 
 import grpc
 import pytest
-from grpc_health.v1.health_pb2 import HealthCheckRequest
+from grpc_health.v1.health_pb2 import HealthCheckRequest, HealthCheckResponse
 from grpc_health.v1.health_pb2_grpc import HealthStub
 
 from durable_streams_cluster.grpc_api.auth import Caller
@@ -63,6 +64,33 @@ def test_failed_send_ends_other_calls_quietly(
             await task
             call.cancel()
             assert [record for record in caplog.records if record.levelno >= logging.WARNING] == []
+
+    run(scenario())
+
+
+@pytest.mark.parametrize("does_send", [False, True])
+def test_handler_that_outlives_the_server_ends_quietly(
+    does_send: bool, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    async def scenario() -> None:
+        handler_task, has_stopped = asyncio.Future[Any](), asyncio.Event()
+
+        async def handler(self: object, request: object, context: Any) -> None:
+            handler_task.set_result(asyncio.current_task())
+            with contextlib.suppress(asyncio.CancelledError):  # As if the cancellation had not arrived yet.
+                await has_stopped.wait()
+            await has_stopped.wait()
+            if does_send:
+                await context.write(HealthCheckResponse())
+
+        monkeypatch.setattr(HealthService, "Watch", handler)
+        async with grpc_node() as node, grpc.aio.insecure_channel(node.target) as channel:
+            call = HealthStub(channel).Watch(HealthCheckRequest())
+            task = await handler_task
+            call.cancel()
+        has_stopped.set()
+        await task
+        assert [record for record in caplog.records if record.levelno >= logging.WARNING] == []
 
     run(scenario())
 
