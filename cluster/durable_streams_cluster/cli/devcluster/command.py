@@ -8,14 +8,17 @@ import signal
 import socket
 import sys
 from collections.abc import Mapping
+from dataclasses import replace
 from pathlib import Path
 
+from durable_streams_client.cli.main import build_parser
 from durable_streams_client.cli.parser import CommandParser
 from durable_streams_cluster.cli.child import child_command
 from durable_streams_cluster.cli.devcluster.console import ClusterConsole
 from durable_streams_cluster.cli.devcluster.plan import LOOPBACK, ClusterPlan, plan_cluster
 from durable_streams_cluster.cli.devcluster.supervisor import Supervisor
 from durable_streams_cluster.cli.process import EXIT_FAULT, EXIT_OK, EXIT_USAGE, reports_config_errors
+from durable_streams_cluster.cli.serve import load_node_config
 from durable_streams_cluster.common.errors import ConfigError, StorageError
 from durable_streams_cluster.config.schema import ENV_PREFIX, LISTENERS
 from durable_streams_cluster.storage.data_dir import check_shard_count, is_shard_directory, shard_directory
@@ -57,6 +60,7 @@ def _up(parser: CommandParser, argv: list[str], environ: Mapping[str, str]) -> i
     options = parser.parse_args(argv)
     data_dir = options.data_dir or environ.get(f"{ENV_PREFIX}DATA_DIR") or "./data"
     plan = plan_cluster(options.nodes, data_dir, options.base_port, options.shards)
+    plan = _detect_tls(plan, environ)
     _check_data_dirs(plan)
     _check_ports(plan)
     console = ClusterConsole([node.name for node in plan.nodes], sys.stdout, sys.stderr)
@@ -67,6 +71,15 @@ def _up(parser: CommandParser, argv: list[str], environ: Mapping[str, str]) -> i
         except OSError:  # The reader has closed the pipe. Python's final flush would fail and change the exit code.
             os.dup2(os.open(os.devnull, os.O_WRONLY), stream.fileno())
     return code
+
+
+def _detect_tls(plan: ClusterPlan, environ: Mapping[str, str]) -> ClusterPlan:
+    """Return the plan with ``has_tls`` set if the environment or its configuration file enables TLS."""
+    try:
+        config = load_node_config(*build_parser().resolve(plan.arguments(plan.processes[0])), environ)
+    except ConfigError:
+        return plan  # The nodes report the error.
+    return replace(plan, nodes=tuple(replace(node, has_tls=config.tls is not None) for node in plan.nodes))
 
 
 # --- Preflight checks

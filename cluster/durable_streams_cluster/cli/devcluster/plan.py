@@ -23,6 +23,7 @@ class LocalNode:
     first_port: int
     data_dir: str
     shard: int | None = None
+    has_tls: bool = False
 
     @property
     def label(self) -> str:
@@ -43,7 +44,7 @@ class LocalNode:
     @property
     def url(self) -> str:
         """The base URL of the node's HTTP listener."""
-        return f"http://{self.address('http')}"
+        return f"{'https' if self.has_tls else 'http'}://{self.address('http')}"
 
 
 @dataclass(frozen=True, slots=True)

@@ -10,6 +10,7 @@ The supervisor finds each shard's leader by polling every process's ``/readyz?ve
 import asyncio
 import contextlib
 import re
+import ssl
 from asyncio.subprocess import PIPE, Process
 from collections.abc import AsyncIterator, Callable, Iterable, Sequence
 
@@ -37,9 +38,13 @@ async def find_leader(nodes: Iterable[LocalNode]) -> str | None:
 
 async def _probe_leader(node: LocalNode) -> tuple[int, str] | None:
     """Return the node's term and label if it reports that it is the leader, otherwise None."""
+    tls = None
+    if node.has_tls:  # The probe goes to a child process and sends no secret. The certificate may name another host.
+        tls = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+        tls.check_hostname, tls.verify_mode = False, ssl.CERT_NONE
     try:
         async with asyncio.timeout(PROBE_TIMEOUT_S):
-            reader, writer = await asyncio.open_connection(LOOPBACK, node.port("ops"))
+            reader, writer = await asyncio.open_connection(LOOPBACK, node.port("ops"), ssl=tls)
             try:
                 writer.write(_REQUEST)
                 response = await reader.read(-1)

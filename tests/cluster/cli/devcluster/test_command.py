@@ -275,3 +275,12 @@ def test_runs_on_python_built_for_old_kernels(tmp_path: Path, monkeypatch: pytes
     monkeypatch.setenv("PYTHONPATH", str(tmp_path))
     with running_cluster(folder=tmp_path / "nodes") as cluster:
         assert httpx.put(cluster.stream("one"), headers=TEXT).status_code == 201
+
+
+def test_prints_https_urls_and_finds_the_leader_with_tls(tmp_path: Path) -> None:
+    assert command.main(["secure", str(tmp_path / "secure")]) == 0
+    with running_cluster(1, tmp_path, config=str(tmp_path / "secure" / "node.toml")) as cluster:
+        assert cluster.process is not None
+        banner = "\n".join(cluster.process.stdout_lines)
+    assert "http://" not in banner
+    assert re.search(r"n1  https://127\.0\.0\.1:\d+  pid \d+  leader", banner)
