@@ -167,7 +167,9 @@ def _supervise_shards(config: Config, argv: Sequence[str]) -> int:
         shared = {"http": config.listen.http, "grpc": config.listen.grpc}
         program = child_command("serve", *argv)
         try:
-            workers = WorkerPool(shared, config.shards, program, config.limits.drain_timeout_s, role="shard")
+            workers = WorkerPool(
+                shared, config.shards, program, config.limits.drain_timeout_s, role="shard", log_field="local_shard"
+            )
         except ConfigError as error:
             _raise_with_port_advice(error)
         try:

@@ -38,6 +38,7 @@ class WorkerPool:
         drain_timeout_s: float = 10.0,
         *,
         role: str = "worker",
+        log_field: str = "worker",
     ) -> None:
         """Reserve the ports for the workers.
 
@@ -47,7 +48,8 @@ class WorkerPool:
             program: The command to run. A flag for each bound address, such as ``--http``, and ``--worker`` with the
                 worker's number are appended.
             drain_timeout_s: Each worker's drain timeout, in seconds.
-            role: What a worker's number identifies, for errors and log fields.
+            role: What a worker's number identifies, for errors.
+            log_field: The name of the log field that has a worker's number.
 
         Raises:
             ConfigError: An address is in use or cannot be bound.
@@ -65,6 +67,7 @@ class WorkerPool:
         self._spawning: set[asyncio.Future[Process]] = set()
         self._supervisors: list[asyncio.Task[None]] = []
         self._role = role
+        self._log_field = log_field
         self._count = count
         self._stop_timeout_s = drain_timeout_s + STOP_GRACE_S
 
@@ -113,7 +116,7 @@ class WorkerPool:
             await asyncio.wait(pending, timeout=self._stop_timeout_s)
         for number, process in running.items():
             if process.returncode is None:
-                log.error("worker did not stop in time; killing it", extra={"fields": {self._role: number}})
+                log.error("worker did not stop in time; killing it", extra={"fields": {self._log_field: number}})
                 process.kill()
             await process.wait()
         self._port_reservations.close()
@@ -131,7 +134,7 @@ class WorkerPool:
         while True:
             ready_at_s = loop.time()
             code = await self._processes[number].wait()
-            fields = {self._role: number, "status": _describe_exit(code)}
+            fields = {self._log_field: number, "status": _describe_exit(code)}
             log.error("worker exited; restarting", extra={"fields": fields})
             if loop.time() - ready_at_s > MAX_RESTART_DELAY_S:
                 delays_s = _restart_delays_s()
@@ -143,10 +146,10 @@ class WorkerPool:
             try:
                 line = await self._start(number)
             except (ConfigError, Unavailable, OSError) as error:  # Spawning can fail temporarily, for lack of memory.
-                fields = {self._role: number, "error": str(error)}
+                fields = {self._log_field: number, "error": str(error)}
                 log.error("cannot restart worker", extra={"fields": fields})  # noqa: TRY400
             else:
-                log.info("worker restarted", extra={"fields": {self._role: number, "ready_line": line}})
+                log.info("worker restarted", extra={"fields": {self._log_field: number, "ready_line": line}})
                 return
 
     async def _start(self, number: int) -> str:

@@ -106,7 +106,7 @@ def test_address_survives_loss_of_any_process(tmp_path: Path) -> None:
                 assert [httpx.get(host.stream(other), timeout=60).text for _ in range(10)] == [other] * 10
             finally:
                 os.kill(host.process.pid, signal.SIGCONT)
-            wait_until(lambda: f"worker restarted shard={shard}" in host.log, lambda: host.log)  # noqa: B023
+            wait_until(lambda: f"worker restarted local_shard={shard}" in host.log, lambda: host.log)  # noqa: B023
             assert read_streams(host.field("grpc")) == PATHS
 
 
