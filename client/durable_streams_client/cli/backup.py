@@ -129,7 +129,7 @@ def _format_table(backups: list[Manifest]) -> str:
             backup.id,
             backup.taken_at,
             backup.cluster,
-            backup.shards[0].node if len(backup.shards) == 1 else f"({len(backup.shards)} shards)",
+            ",".join(shard.node for shard in backup.shards),
             str(backup.index),
             _format_size(backup.size),
             backup.shards[0].version,
