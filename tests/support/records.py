@@ -4,6 +4,7 @@ from collections.abc import Iterable
 from itertools import accumulate
 from random import Random
 
+from durable_streams_cluster.api.interface import Page
 from durable_streams_cluster.streams.view import Record
 
 
@@ -30,3 +31,8 @@ def randomly_merged_records(random: Random, bodies: Iterable[bytes], start: int 
             records.append(merged_record(*pending, start=start))
             start, pending = records[-1].end, []
     return [*records, merged_record(*pending, start=start)] if pending else records
+
+
+def end_positions(page: Page) -> list[int]:
+    """Return the end position of each append in a page, in bytes."""
+    return [end for record in page.records for end in record.ends]

@@ -119,11 +119,6 @@ class Page(msgspec.Struct):
         return [body for record in self.records for body in record.appends]
 
     @property
-    def end_positions(self) -> list[int]:
-        """The end position of each append, in bytes."""
-        return [end for record in self.records for end in record.ends]
-
-    @property
     def is_contiguous(self) -> bool:
         """Whether the page is unaffected by compaction, so that each append starts where the previous one ends."""
         return self.start.position >= self.compacted_upto

@@ -27,6 +27,7 @@ from durable_streams_cluster.streams.metadata import InheritedSegment, StreamMet
 from durable_streams_cluster.streams.offsets import Offset
 from durable_streams_cluster.streams.outcomes import Appended, Created, NotFound
 from tests.support.asgi import Exchange, parse
+from tests.support.records import end_positions
 from tests.support.sharded import Deployment, ShardNode, running_shards
 from tests.support.virtual_time_node import append, create, settle, simulate
 
@@ -109,7 +110,7 @@ class History:
     async def fork(self, path: str, page: Page) -> None:
         """Fork at the tail, at an append boundary, inside the append after it, or at an invalid offset."""
         meta = lookup(self.deployment, path)[1]
-        position = self.rng.choice([page.start.position, *page.end_positions, self.rng.randint(0, meta.tail)])
+        position = self.rng.choice([page.start.position, *end_positions(page), self.rng.randint(0, meta.tail)])
         fork = Fork(path, meta.offset_at(position), self.rng.choice([0, 0, 1, 2]))
         if self.rng.random() < 0.4:
             fork = Fork(path, None, 0)
@@ -120,7 +121,7 @@ class History:
             self.paths.append(name)
 
     async def trim(self, path: str, page: Page) -> None:
-        await self.trim_before(path, self.rng.choice(page.end_positions[:3] or [0]))
+        await self.trim_before(path, self.rng.choice(end_positions(page)[:3] or [0]))
 
     async def retain(self, path: str, _page: Page) -> None:
         """Trim as the retention manager does for a size limit."""
@@ -140,14 +141,14 @@ class History:
         ref, meta = lookup(self.deployment, path)
         if self.content_type != JSON or meta.parent is not None or meta.forks:
             return
-        upto = self.rng.choice(page.end_positions or [0])
+        upto = self.rng.choice(end_positions(page) or [0])
         view = node_of(self.deployment, path).group.view
         segments = read.segments(view, ref, meta)
         records = tuple(
             CompactedRecord(
                 end, self.rng.choice([body, b"1"]), seek.find_record_after(view, segments, end - 1)[1].wall_ms
             )
-            for end, body in zip(page.end_positions, page.bodies, strict=True)
+            for end, body in zip(end_positions(page), page.bodies, strict=True)
             if end <= upto and self.rng.random() < 0.6
         )
         command = Compact(path, ref.id, 0, records, upto or -1, base_prefix_id=meta.compacted_prefix_id)
@@ -162,7 +163,7 @@ class History:
         rng, meta = self.rng, lookup(self.deployment, path)[1]
         self.transcript.append((await self.streams(path).list_streams(path, "", 1)).streams[0].size_bytes)
         whole = await read_page(self.streams(path), path)
-        positions = {*whole.end_positions, *(rng.randint(0, meta.tail + 1) for _ in range(4))}
+        positions = {*end_positions(whole), *(rng.randint(0, meta.tail + 1) for _ in range(4))}
         offsets = [meta.offset_at(position) for position in sorted(positions) if meta.generations]
         starts: list[ReadStart] = [START, OffsetSentinel.NOW, *offsets, *map(Since, self.times_ms)]
         starts += [Tail(rng.randint(0, 12), before) for before in (None, None, None, *offsets)]
@@ -186,7 +187,7 @@ def describe(result: object) -> object:
         return "gone", result.first.position
     if not isinstance(result, Page):
         return result
-    extent = result.start.position, result.next.position, result.end_positions, result.lag_bytes
+    extent = result.start.position, result.next.position, end_positions(result), result.lag_bytes
     flags = result.up_to_date, result.at_start, result.after_cr
     return result.bodies, extent, flags, result.compacted_upto, [start.position for start in result.generation_starts]
 

@@ -16,6 +16,7 @@ from durable_streams_cluster.streams import seek
 from durable_streams_cluster.streams.commands import Append, Compact, CompactedRecord, Delete, Fork, Trim
 from durable_streams_cluster.streams.metadata import StreamMeta, StreamRef
 from durable_streams_cluster.streams.outcomes import Appended, Created, NotFound
+from tests.support.records import end_positions
 from tests.support.virtual_time_node import World, append, create, simulate, start_node
 
 JSON = "application/json"
@@ -63,7 +64,7 @@ class History:
 
     async def fork(self, path: str, page: Page) -> None:
         """Fork at any append boundary, or inside the append after it."""
-        position = self.rng.choice([page.start.position, *page.end_positions])
+        position = self.rng.choice([page.start.position, *end_positions(page)])
         sub_offset = self.rng.choice([0, 1, 2] if self.content_type == JSON else [0, 13, 14])
         fork = Fork(path, lookup(self.world, path)[1].offset_at(position), sub_offset)
         name = str(len(self.paths))
@@ -71,16 +72,16 @@ class History:
             self.paths.append(name)
 
     async def trim(self, path: str, page: Page) -> None:
-        before = self.rng.choice(page.end_positions[:4] or [0])
+        before = self.rng.choice(end_positions(page)[:4] or [0])
         await self.world.driver.group.propose(Trim(path, lookup(self.world, path)[0].id, before), 0)
 
     async def compact(self, path: str, page: Page) -> None:
         """Drop some appends of a prefix and shorten others. The state machine ignores this for a forked stream."""
         ref, meta = lookup(self.world, path)
-        upto = self.rng.choice(page.end_positions or [0])
+        upto = self.rng.choice(end_positions(page) or [0])
         records = tuple(
             CompactedRecord(end, self.rng.choice([body, body[:13]]), wall_time(body))
-            for end, body in zip(page.end_positions, page.bodies, strict=True)
+            for end, body in zip(end_positions(page), page.bodies, strict=True)
             if end <= upto and self.rng.random() < 0.6
         )
         command = Compact(path, ref.id, 0, records, upto or -1, base_prefix_id=meta.compacted_prefix_id)
