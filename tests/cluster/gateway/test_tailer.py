@@ -64,13 +64,15 @@ def test_resumes_at_last_offset_after_failure() -> None:
         await append(gateway, b"one")
         await settle()
         for number in range(5):
+            errors = gateway.client.tailers.follow_errors
             gateway.node.abort_calls()
+            await settle()
+            assert gateway.client.tailers.follow_errors == errors + 1  # Each retry without a link adds one more.
             await append(gateway, b"%d" % number)
             await asyncio.sleep(3)
         assert reader.data == b"one01234"
         starts = [f"{1:016d}_{position:016d}" for position in range(3, 8)]
         assert gateway.node.follow_offsets == ["now", *starts]
-        assert gateway.client.tailers.follow_errors >= 5
         await stop_readers(reader)
 
     run_with_gateway(script)
