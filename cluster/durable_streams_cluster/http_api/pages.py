@@ -126,4 +126,6 @@ def _listing_entry(info: ListedStream) -> dict[str, object]:
         entry["forkOffset"] = str(info.fork_offset)
     if info.fork_count:
         entry["forkCount"] = info.fork_count
+    if info.shard is not None:
+        entry["shard"] = info.shard
     return entry

@@ -33,6 +33,7 @@ def describe_stream(view: StreamView, ref: StreamRef, meta: StreamMeta) -> Strea
 
 def describe_listed_stream(view: StreamView, ref: StreamRef, meta: StreamMeta) -> ListedStream:
     """Return a stream's row in a listing. May raise ``StorageError``."""
+    group = view.group_state()
     return ListedStream(
         **asdict(describe_stream(view, ref, meta)),
         created_at_ms=meta.created_wall_ms,
@@ -41,6 +42,7 @@ def describe_listed_stream(view: StreamView, ref: StreamRef, meta: StreamMeta) -
         forked_from=meta.parent.path if meta.parent is not None else None,
         fork_offset=meta.offset_at(meta.parent.fork_position) if meta.parent is not None else None,
         fork_count=meta.forks,
+        shard=group.shard if group.shard_count > 1 else None,
     )
 
 

@@ -204,6 +204,7 @@ LISTED_STREAMS = st.builds(
     forked_from=st.none() | TEXTS,
     fork_offset=st.none() | OFFSETS,
     fork_count=NUMBERS,
+    shard=st.none() | st.integers(0, 255),
 )
 
 

@@ -8,6 +8,7 @@ from msgspec.structs import replace
 from durable_streams_cluster.api.interface import OffsetSentinel, Page, StreamInfo, StreamService
 from durable_streams_cluster.common.errors import Unavailable
 from durable_streams_cluster.common.limits import MAX_LISTING_BYTES
+from durable_streams_cluster.http_api.pages import listing
 from durable_streams_cluster.service.stream_info import estimate_row_bytes
 from tests.support.sharded import running_shards
 from tests.support.virtual_time_node import append, create, simulate
@@ -68,6 +69,18 @@ def test_listing_has_full_pages_in_byte_order_even_if_one_shard_has_most_streams
             pages = await list_pages(router, "", limit)
             assert [path for page in pages for path in page] == sorted(paths, key=str.encode)
             assert {len(page) for page in pages[:-1]} <= {limit}
+
+    simulate(main)
+
+
+def test_http_listing_names_the_shard_of_each_stream() -> None:
+    async def main() -> None:
+        async with running_shards(2) as deployment:
+            router, paths = deployment.shards[0].router, [deployment.path_on(shard) for shard in (0, 1)]
+            for path in paths:
+                await router.create(create(path))
+            rows = json.loads(listing(await router.list_streams("", "", 10)).body)["streams"]
+            assert {row["path"]: row["shard"] for row in rows} == {paths[0]: 0, paths[1]: 1}
 
     simulate(main)
 

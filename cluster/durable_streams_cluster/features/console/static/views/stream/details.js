@@ -64,6 +64,7 @@ function listProperties(stream) {
   const leaseDuration = stream.leaseSeconds && formatDuration(stream.leaseSeconds * 1000);
   return [
     ["Content type", stream.contentType],
+    stream.shard !== undefined && ["Shard", String(stream.shard)],
     isListed && ["Size", formatBytes(stream.sizeBytes)],
     isListed && ["Created", formatTime(stream.createdAt)],
     isListed && ["Last append", stream.lastAppendAt ? formatTime(stream.lastAppendAt) : "Never"],

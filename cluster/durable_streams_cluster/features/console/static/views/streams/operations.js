@@ -24,6 +24,7 @@ import { session } from "../../lib/session.js";
  * @property {string} [forkedFrom]
  * @property {string} [forkOffset]
  * @property {number} [forkCount]
+ * @property {number} [shard]
  */
 
 /**
