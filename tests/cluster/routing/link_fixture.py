@@ -27,6 +27,7 @@ class LinkFixture:
         self.world = world
         self.leader_of = dict.fromkeys(MEMBERS, "a")
         """The leader according to each member. Empty if it knows none."""
+        self.term = 1
         self.unreachable: set[str] = set()
         self.dialed: list[str] = []
         self.channels: dict[str, MemoryChannel] = {}
@@ -45,11 +46,12 @@ class LinkFixture:
 
     def elect(self, leader: str) -> None:
         self.leader_of = dict.fromkeys(MEMBERS, leader)
+        self.term += 1
 
     def _new_server(self, name: str) -> LinkServer:
         def status(_: int) -> ShardStatus:
             leader = self.leader_of[name]
-            return ShardStatus(leader == name, leader, self.world.streams.last_stream_id("s"), bool(leader))
+            return ShardStatus(leader == name, leader, self.world.streams.last_stream_id("s"), bool(leader), self.term)
 
         return LinkServer(status, self.world.limits, self.budget, self.world.metrics)
 

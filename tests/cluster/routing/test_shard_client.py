@@ -23,7 +23,6 @@ from durable_streams_cluster.common.errors import (
 )
 from durable_streams_cluster.common.limits import KIB, MIB, Limits
 from durable_streams_cluster.routing import link_server
-from durable_streams_cluster.routing.client_link import DEAD_AFTER_S
 from durable_streams_cluster.routing.endpoint import MAX_BACKLOG_BYTES, TICK_S
 from durable_streams_cluster.routing.messages import STREAM_WINDOW_BYTES
 from durable_streams_cluster.routing.write_queue import QUEUE_TIMEOUT_S
@@ -244,10 +243,10 @@ def test_leaves_a_frozen_member_as_soon_as_another_one_leads() -> None:
         started_s, stuck = now_s(), link.client.append(append("s"))
         assert isinstance(await link.client.head("s"), StreamInfo)
         assert isinstance(await link.client.append(append("t")), Appended)
-        assert now_s() - started_s < 3
-        with pytest.raises(OutcomeUnknown):
+        with pytest.raises(OutcomeUnknown, match="elected a new leader"):
             await stuck
-        assert now_s() - started_s <= DEAD_AFTER_S + 0.5
+        assert isinstance(await link.client.append(append("s")), Appended)
+        assert now_s() - started_s < 3
 
     run_with_link(script)
 
