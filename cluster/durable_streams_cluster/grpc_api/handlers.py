@@ -18,6 +18,7 @@ from durable_streams_cluster.common.write_once import WriteOnce
 from durable_streams_cluster.grpc_api import codec
 from durable_streams_cluster.grpc_api.auth import Caller
 from durable_streams_cluster.grpc_api.broadcast import BroadcastCall
+from durable_streams_cluster.grpc_api.direct_link import Offer
 from durable_streams_cluster.grpc_api.errors import (
     NOT_JOINED,
     RpcFailure,
@@ -252,6 +253,7 @@ class StreamsHandlers:
         accept: Callable[[str], Awaitable[None]],
         read: Callable[[], Awaitable[object]],
         send: Callable[[pb.LinkFrames], Awaitable[None]],
+        offer: Offer | None = None,
     ) -> None:
         """Serve a gateway's ``Link`` call. ``accept`` sends the deployment ID, which completes the handshake."""
         backend = self._joined
@@ -263,7 +265,8 @@ class StreamsHandlers:
         if shard >= len(shards):
             raise BadRequest(SHARD_KEY, f"is {shard}, but the shard count is {len(shards)}")
         await accept(deployment)
-        call = LinkCall(backend.links, LinkGuard(shards[shard], self._paths, self._limits, self._metrics), read, send)
+        guard = LinkGuard(shards[shard], self._paths, self._limits, self._metrics)
+        call = LinkCall(backend.links, guard, read, send, offer)
         self._link_calls[call] = caller.peer
         if self.draining or caller.authenticate_nowait() is None:  # The call was not registered during ``accept``.
             call.end()

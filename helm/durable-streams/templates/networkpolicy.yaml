@@ -18,6 +18,11 @@ spec:
         - podSelector:
             matchLabels:
               {{- include "ds.nodeSelectorLabels" $ | nindent 14 }}
+    - ports: [{port: direct-link}]
+      from:
+        - podSelector:
+            matchLabels:
+              {{- include "ds.gatewaySelectorLabels" $ | nindent 14 }}
     - ports: [{port: grpc}, {port: http}]
       {{- with .clients }}
       from:

@@ -45,6 +45,7 @@ ports:
   - {name: grpc, containerPort: 4438}
   - {name: peer, containerPort: 4439}
   - {name: ops, containerPort: 4440}
+  - {name: direct-link, containerPort: 4442}
 # Succeeds once the log has been replayed, which can take a while.
 startupProbe:
   httpGet: {path: /livez, port: ops, scheme: {{ $scheme }}}
