@@ -24,6 +24,7 @@ from durable_streams_cluster.common.errors import (
 )
 from durable_streams_cluster.common.limits import MIB, Limits
 from durable_streams_cluster.routing.channel import Channel
+from durable_streams_cluster.routing.client_link import DEAD_AFTER_S
 from durable_streams_cluster.routing.endpoint import MAX_MESSAGE_BYTES, Endpoint
 from durable_streams_cluster.routing.messages import (
     ITEM_OVERHEAD_BYTES,
@@ -72,6 +73,12 @@ DRAIN_TIMEOUT_S = 0.5
 """Time for which a draining link still submits writes, which the client sent before it saw the notice."""
 CLOSE_TIMEOUT_S = 1.0
 """Time that the client of a drained link gets to receive its last results and disconnect."""
+MAX_STALL_S = DEAD_AFTER_S / 2
+"""If this process has not run for this long, its links submit no further writes.
+
+A client may have closed its link meanwhile, and sent newer writes elsewhere. The writes that are still in the socket
+would be applied after those. A client that has kept waiting resends them on a new link instead.
+"""
 IDLE_REREAD_S = 3600.0
 """Interval at which a live read of a stream without a TTL reads again, even without a notification."""
 READER_MODE = "follow"
@@ -184,6 +191,7 @@ class ServerLink(Endpoint[ClientMessage]):
         self._pending_writes = 0
         self._is_draining = False
         self._accepts_writes = True
+        self._last_tick_s = self._loop.time()
         self._tasks: dict[int, asyncio.Task[None]] = {}
         self._live_read_count = 0
         self._windows: dict[int, _StreamWindow] = {}
@@ -211,6 +219,7 @@ class ServerLink(Endpoint[ClientMessage]):
 
     def on_messages(self, messages: list[ClientMessage]) -> None:
         """Submit the writes in order, and start a task for each other request."""
+        self._check_stall()
         for message in messages:
             if type(message) is not Write:
                 self._on_message(message)
@@ -235,6 +244,8 @@ class ServerLink(Endpoint[ClientMessage]):
 
     def on_tick(self) -> None:
         """Report a changed status."""
+        self._check_stall()
+        self._last_tick_s = self._loop.time()
         self._send_status()
 
     def on_flushed(self, backlog_bytes: int) -> None:
@@ -322,6 +333,11 @@ class ServerLink(Endpoint[ClientMessage]):
             self.send_urgent(encode(WriteReply(write_id, *encode_result(result))))
         if not (self._accepts_writes or self._pending_writes):
             self._end_writes()
+
+    def _check_stall(self) -> None:
+        if self._loop.time() - self._last_tick_s > MAX_STALL_S:
+            self.drain()
+            self._stop_accepting_writes()
 
     def _stop_accepting_writes(self) -> None:
         if self._accepts_writes:

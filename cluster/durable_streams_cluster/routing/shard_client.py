@@ -309,15 +309,14 @@ class ShardClient:
             # A streaming call cannot be resumed, so it stays with its member for as long as that member works.
             if not link.is_usable or link.is_suspect:
                 link.interrupt("the member cannot serve it", streaming_calls=True)
-            if self._is_superseded(link):
-                link.close("the member is silent, and the shard has elected a new leader")
-                continue
+            if self._has_missed_election(link):
+                self._writes.fail_producer_appends_of(link)
             is_needed = link is self._connector.link and not link.is_draining
             if not (is_needed or link.has_requests or self._writes.has_writes_on(link)):
                 link.close("the client has moved to another member")
 
-    def _is_superseded(self, link: ClientLink) -> bool:
-        """Return whether a silent member has missed an election. Waiting for it would only block its writers."""
+    def _has_missed_election(self, link: ClientLink) -> bool:
+        """Return whether the link's member is silent, and its last term is older than that of the current link."""
         status = self._link.status if self._link is not None else None
         return link.is_suspect and status is not None and link.status is not None and status.term > link.status.term
 

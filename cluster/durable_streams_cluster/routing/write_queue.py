@@ -36,6 +36,7 @@ class _PendingWrite(WriteFuture, eq=False, kw_only=True):
     path: str
     message: bytes
     is_heartbeat: bool
+    is_producer_append: bool
     submitted_s: float
     link: ClientLink | None = None
     """The link that the write was sent on, or None while it is queued."""
@@ -95,7 +96,12 @@ class WriteQueue:
         if size > MAX_COMMAND_BYTES:
             raise BadRequest("body", f"needs {size} bytes, but the limit is {MAX_COMMAND_BYTES} bytes", TOO_LARGE)
         write = self._writes[write_id] = _PendingWrite(
-            id=write_id, path=path, message=message, is_heartbeat=is_heartbeat, submitted_s=self._now()
+            id=write_id,
+            path=path,
+            message=message,
+            is_heartbeat=is_heartbeat,
+            is_producer_append=type(command) is Append and command.producer is not None,
+            submitted_s=self._now(),
         )
         self.inflight_bytes += size
         write.transfer_bytes = self.inflight_bytes - len(self._writes) * WRITE_OVERHEAD_BYTES
@@ -159,6 +165,15 @@ class WriteQueue:
         """Report an unknown outcome for the unanswered writes of a closed link."""
         problem = f"lost the link to {self._name} at {link.address}: {link.close_reason}"
         for write in [write for write in self._writes.values() if write.link is link]:
+            self.complete(write.id, OutcomeUnknown(f"{problem}; the write may or may not have been stored"))
+
+    def fail_producer_appends_of(self, link: ClientLink) -> None:
+        """Report an unknown outcome for the producer appends on a link, so that they are retried on another one.
+
+        Their sequence numbers make a late copy harmless. Other writes must keep waiting to preserve their order.
+        """
+        problem = f"{link.address} is silent, and {self._name} has elected a new leader"
+        for write in [write for write in self._writes.values() if write.link is link and write.is_producer_append]:
             self.complete(write.id, OutcomeUnknown(f"{problem}; the write may or may not have been stored"))
 
     def fail_queued(self, problem: str) -> None:

@@ -8,6 +8,7 @@ from typing import Any
 from unittest.mock import Mock
 
 import pytest
+from msgspec import structs
 
 from durable_streams_cluster.api.future import WriteFuture
 from durable_streams_cluster.api.interface import OffsetSentinel, Page, Since, StreamInfo, StreamService, Tail
@@ -23,10 +24,19 @@ from durable_streams_cluster.common.errors import (
 )
 from durable_streams_cluster.common.limits import KIB, MIB, Limits
 from durable_streams_cluster.routing import link_server
+from durable_streams_cluster.routing.client_link import DEAD_AFTER_S
 from durable_streams_cluster.routing.endpoint import MAX_BACKLOG_BYTES, TICK_S
-from durable_streams_cluster.routing.messages import STREAM_WINDOW_BYTES
+from durable_streams_cluster.routing.link_server import MAX_STALL_S
+from durable_streams_cluster.routing.messages import STREAM_WINDOW_BYTES, Write
 from durable_streams_cluster.routing.write_queue import QUEUE_TIMEOUT_S
-from durable_streams_cluster.streams.commands import Append, ConditionalDelete, Delete, RenewLease, ReplaceMetadata
+from durable_streams_cluster.streams.commands import (
+    Append,
+    ConditionalDelete,
+    Delete,
+    Producer,
+    RenewLease,
+    ReplaceMetadata,
+)
 from durable_streams_cluster.streams.offsets import Offset
 from durable_streams_cluster.streams.outcomes import Appended, Deleted, LeaseNotHeld, MetadataReplaced, NotFound
 from tests.cluster.routing.link_fixture import MEMBERS, LinkFixture, run_with_link
@@ -243,10 +253,42 @@ def test_leaves_a_frozen_member_as_soon_as_another_one_leads() -> None:
         started_s, stuck = now_s(), link.client.append(append("s"))
         assert isinstance(await link.client.head("s"), StreamInfo)
         assert isinstance(await link.client.append(append("t")), Appended)
-        with pytest.raises(OutcomeUnknown, match="elected a new leader"):
-            await stuck
-        assert isinstance(await link.client.append(append("s")), Appended)
         assert now_s() - started_s < 3
+        with pytest.raises(OutcomeUnknown):
+            await stuck
+        assert DEAD_AFTER_S - 0.5 <= now_s() - started_s <= DEAD_AFTER_S + 0.5
+
+    run_with_link(script)
+
+
+def test_producer_retries_as_soon_as_a_frozen_leader_is_replaced() -> None:
+    async def script(link: LinkFixture) -> None:
+        link.channels["a"].freeze()
+        link.unreachable.add("a")
+        link.elect("b")
+        started_s, command = now_s(), structs.replace(append("s", b"1"), producer=Producer("p", 0, 0))
+        with pytest.raises(OutcomeUnknown, match="elected a new leader"):
+            await link.client.append(command)
+        await link.client.append(command)
+        assert now_s() - started_s < 3
+        link.channels["a"].thaw()
+        await asyncio.sleep(1)
+        assert await content(link.world, "s") == b"1"
+
+    run_with_link(script)
+
+
+@pytest.mark.parametrize("has_client_left", [False, True])
+def test_stalled_member_does_not_submit_the_writes_that_arrived_meanwhile(has_client_left: bool) -> None:
+    async def script(link: LinkFixture) -> None:
+        (server_link,) = link.servers["a"].links
+        server_link._last_tick_s -= 2 * MAX_STALL_S
+        if has_client_left:
+            server_link.on_messages([Write(1, append("s", b"late"))])
+        for write in [link.client.append(append("s", body)) for body in (b"1", b"2")]:
+            assert isinstance(await write, Appended)
+        assert await content(link.world, "s") == b"12"
+        assert server_link._is_draining
 
     run_with_link(script)
 
