@@ -180,6 +180,9 @@ class Keyring:
             copied, _ = await self._read(self._copy_path, linearizable=False)
             if missing := [key.stored for key in keys if key not in copied]:
                 await self._append(self._copy_path, missing, None)
+                copied, _ = await self._read(self._copy_path)
+                if any(key not in copied for key in keys):
+                    raise Unavailable("failed to copy the cluster's webhook signing keys to this shard")
         self._keys = keys
         self._has_keys.set()
 
