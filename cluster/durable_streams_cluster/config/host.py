@@ -95,8 +95,10 @@ def _check_ports(host: Config, values: Values) -> None:
                 values.reject(key, f"{user} would use {address}, which {users[address]} uses; choose another port")
     for shard in range(host.shards):
         address = replace(listen.grpc, port=_direct_link_port(host, shard))
-        if address.port > _MAX_PORT or (address.port and address in users):
-            values.reject("direct-link", f"shard {shard} would use {address}, which is invalid or in use")
+        if address.port > _MAX_PORT:
+            values.reject("direct-link", f"shard {shard} would use port {address.port}, but the maximum is {_MAX_PORT}")
+        if address.port and address in users:
+            values.reject("direct-link", f"shard {shard} would use {address}, which {users[address]} uses")
     for seed in (*(member.peer for member in host.initial_cluster), *host.join):
         if max(shard_ports(seed.port, 0, host.shards - 1).values()) > _MAX_PORT:
             raise ConfigError(f"the peer port of {seed} is too high for {host.shards} shards; check that address")

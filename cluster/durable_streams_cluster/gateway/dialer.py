@@ -23,7 +23,7 @@ from durable_streams_proto.v1.streams_pb2 import LinkFrames
 
 log = logging.getLogger(__name__)
 
-DIRECT_DELAYS_S = (0.0, 1.0, 10.0)
+DIRECT_RETRY_DELAYS_S = (0.0, 1.0, 10.0)
 """The delay before each attempt to open a link's direct connection. Meanwhile, the call carries the link."""
 _CALL_ERRORS = (grpc.aio.AioRpcError, asyncio.InvalidStateError)
 """The errors of a call that has ended. gRPC raises the second one for a write after the end."""
@@ -85,7 +85,7 @@ class GrpcLinkDialer:
 
     async def _move_to_direct(self, channel: GrpcChannel, address: str, ticket: str) -> None:
         fields = {"address": address, "hint": "set the nodes' direct-link to a port that gateways can reach, or to off"}
-        for delay_s in DIRECT_DELAYS_S:
+        for delay_s in DIRECT_RETRY_DELAYS_S:
             await asyncio.sleep(delay_s)
             try:
                 # Loading the files for each connection picks up rotated certificates.

@@ -1,4 +1,4 @@
-"""Direct connections, to which gateways move their links because a gRPC message costs several times a TCP write.
+"""Direct TCP connections between gateways and nodes. They carry links with less CPU time than gRPC does.
 
 The ``Link`` call authenticates the gateway, and the node responds with an address and a single-use ticket. The gateway
 connects to that address, with TLS if the call uses it, and presents the ticket. The connection uses the peer
@@ -32,9 +32,9 @@ from durable_streams_cluster.transport.connection import (
 
 log = logging.getLogger(__name__)
 
-MAX_HANDSHAKES = 128
-"""Maximum number of connections that have not presented a ticket. A further one evicts one of them."""
-MAX_HANDSHAKE_BYTES = 128
+MAX_UNAUTHENTICATED = 128
+"""Maximum number of connections that have not presented a ticket. At the limit, an old one is evicted."""
+MAX_UNAUTHENTICATED_BYTES = 128
 """Maximum input of a connection until its handshake has completed."""
 
 _LIMITS = PeerLimits()
@@ -56,7 +56,7 @@ class DirectLinkListener:
     Args:
         address: The listen address. Port 0 picks a free port.
         advertise_host: The host that gateways dial.
-        certificates: Those of the gRPC listener. None disables TLS.
+        certificates: The certificates of the gRPC listener. None disables TLS.
     """
 
     def __init__(self, address: Address, advertise_host: str, certificates: TlsProvider | None) -> None:
@@ -68,7 +68,7 @@ class DirectLinkListener:
         self._acceptors: list[Acceptor] = []
         self._offers: dict[bytes, Offer] = {}
         self._handshakes: set[_InboundConnection] = set()
-        self._unauthenticated = UnauthenticatedPool(UnauthenticatedLimits(connections=MAX_HANDSHAKES))
+        self._unauthenticated = UnauthenticatedPool(UnauthenticatedLimits(connections=MAX_UNAUTHENTICATED))
         self._is_closed = False
 
     @asynccontextmanager
@@ -98,11 +98,11 @@ class DirectLinkListener:
             await acceptor.wait_for_pending()
 
     def add_handshake(self, connection: "_InboundConnection") -> None:
-        """Count a new connection against ``MAX_HANDSHAKES``."""
+        """Count a new connection against ``MAX_UNAUTHENTICATED``."""
         if self._is_closed:
             connection.close("the listener is closed")
             return
-        if len(self._handshakes) >= MAX_HANDSHAKES:
+        if len(self._handshakes) >= MAX_UNAUTHENTICATED:
             self._unauthenticated.evict()
 
         def evict() -> None:
@@ -143,7 +143,7 @@ class DirectLinkListener:
                     listener,
                     lambda: _InboundConnection(self),
                     tls=self._certificates,
-                    free_slots=lambda: MAX_HANDSHAKES - len(self._handshakes),
+                    free_slots=lambda: MAX_UNAUTHENTICATED - len(self._handshakes),
                     unauthenticated=self._unauthenticated,
                 )
                 self._acceptors.append(acceptor)
@@ -195,7 +195,7 @@ class _DirectConnection(Connection):
         super().__init__(_LIMITS)
         self.channel: _DirectChannel | None = None
         self._early_bytes = 0
-        """The input before the channel was started."""
+        """The number of bytes that arrived before the channel was started."""
 
     def on_hello(self, body: bytes) -> None:
         """Handle the other end's ``LINK_HELLO``, and set ``channel`` to accept it."""
@@ -204,7 +204,7 @@ class _DirectConnection(Connection):
     def data_received(self, data: bytes) -> None:
         if self.channel is None or not self.channel.is_started:
             self._early_bytes += len(data)
-            if self._early_bytes > (MAX_HANDSHAKE_BYTES if self.channel is None else MAX_UNACKNOWLEDGED_BYTES):
+            if self._early_bytes > (MAX_UNAUTHENTICATED_BYTES if self.channel is None else MAX_UNACKNOWLEDGED_BYTES):
                 self.close("protocol error: too much input before the link has moved")
                 return
         super().data_received(data)

@@ -1,8 +1,8 @@
 """The carrier of links between gateways and nodes: one ``Link`` call, which both ends use as a ``Channel``.
 
-If the gateway can open a direct connection (``direct_link``), the link moves there without a pause. Each end, the
-gateway first, sends an empty frame on the call and all later frames on the connection. An end reads the connection only
-after the other end's empty frame, which preserves the order.
+If the gateway can open a direct connection (``direct_link``), the link moves there without a pause. Each side, the
+gateway first, sends an empty frame on the call and all later frames on the connection. A side starts to read the
+connection only when it has received that empty frame, which preserves the order.
 """
 
 import asyncio
@@ -41,8 +41,9 @@ class _DirectReceiver:
 
     def __init__(self, receiver: Receiver) -> None:
         self.on_frame = receiver.on_frame
-        self.close_reason: asyncio.Queue[str] = asyncio.Queue()
-        self.on_closed = self.close_reason.put_nowait
+        self.closure: asyncio.Queue[str] = asyncio.Queue()
+        """Receives the reason when the connection closes."""
+        self.on_closed = self.closure.put_nowait
 
 
 class GrpcChannel:
@@ -127,7 +128,7 @@ class GrpcChannel:
             self._receiver.add_done_callback(lambda started: started.result().on_closed(reason))
 
     async def _receive_all(self) -> str | None:
-        """Deliver frames until the input ends. Return the reason, unless the call has simply ended."""
+        """Deliver frames until the input ends. Return the reason, or None if the call ended normally."""
         await asyncio.wait({self._receiver})
         on_frame = self._receiver.result().on_frame
         while isinstance(message := await self._read(), pb.LinkFrames):
@@ -140,14 +141,19 @@ class GrpcChannel:
         return None
 
     async def _receive_direct(self) -> str:
-        # The call is no longer read. Otherwise its end could overtake the last results on the connection.
+        """Deliver the frames of the direct connection, and return the reason for its closure.
+
+        This stops reading the call, whose final status could arrive before the last results on the connection.
+        """
+        if self._is_closed and self._direct is None:
+            await asyncio.Event().wait()  # ``run`` returns when the last frames have been sent on the call.
         if self._offer is not None and self._offer.channel is not None:
             self.move_to(self._offer.channel)
         if self._direct is None:
             return "protocol error: the link has moved, but there is no direct connection"
         receiver = _DirectReceiver(self._receiver.result())
         self._direct.start(receiver)
-        return await receiver.close_reason.get()
+        return await receiver.closure.get()
 
     async def _send_all(self) -> None:
         frames = self._frames

@@ -182,7 +182,7 @@ class GrpcServer:
         metrics: Receives call counts.
         reuse_port: Whether other worker processes listen on the same address.
         shared_address: A second address, on which other processes listen too. Both count against the same limits.
-        direct_links: The listener for the direct connections of gateways, which this server closes. None offers none.
+        direct_links: The listener for the direct connections of gateways, or None to disable them. ``stop`` closes it.
         sleep: Waits between readiness polls.
     """
 

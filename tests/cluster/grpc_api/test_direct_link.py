@@ -130,11 +130,32 @@ async def test_direct_frames_wait_for_the_earlier_frames_of_the_call() -> None:
 
 
 @async_test
+async def test_channel_that_closes_during_the_move_sends_its_last_frames() -> None:
+    incoming, sent = asyncio.Queue[LinkFrames](), list[bytes]()
+
+    async def write(frames: LinkFrames) -> None:
+        for _ in range(20):  # Let the receiving task run first.
+            await asyncio.sleep(0)
+        sent.extend(frames.payload)
+
+    node = GrpcChannel(incoming.get, write)
+    node.start(Recorder())
+    node.send(b"result")
+    node.close()
+    incoming.put_nowait(LinkFrames(payload=[b""]))
+    await node.run()
+    assert sent == [b"result"]
+
+
+@async_test
 async def test_link_stays_on_its_call_if_the_port_is_unreachable(caplog: pytest.LogCaptureFixture) -> None:
     async def refuse(*_: object) -> Channel:
         raise ConnectionRefusedError("connection refused")
 
-    with patch.object(dialer_module, "dial_direct", refuse), patch.object(dialer_module, "DIRECT_DELAYS_S", (0, 0)):
+    with (
+        patch.object(dialer_module, "dial_direct", refuse),
+        patch.object(dialer_module, "DIRECT_RETRY_DELAYS_S", (0, 0)),
+    ):
         async with grpc_node(direct_links=new_listener()) as node, dialer_for(node) as dialer:
             await append_until(node, dialer, lambda: "failed to open a direct link" in caplog.text)
 
@@ -202,7 +223,7 @@ async def test_does_not_send_the_ticket_to_an_untrusted_listener(tmp_path: Path)
 
 @async_test
 async def test_connections_without_a_ticket_do_not_exclude_a_gateway() -> None:
-    with patch.object(direct_link, "MAX_HANDSHAKES", 1):
+    with patch.object(direct_link, "MAX_UNAUTHENTICATED", 1):
         async with open_listener() as listener, listener.offer() as offer:
             assert offer is not None
             reader, writer = await asyncio.open_connection(LOOPBACK, offer.address.port)
