@@ -294,6 +294,21 @@ def test_recovers_once_wake_stream_is_created() -> None:
     run_scenario(main)
 
 
+def test_follower_that_becomes_leader_delivers_the_pending_wakes(monkeypatch: pytest.MonkeyPatch) -> None:
+    async def main(node: SubscriptionNode) -> None:
+        await node.request("create", body=webhook_spec())
+        with monkeypatch.context() as patch:
+            patch.setattr(type(node.world.driver.group), "is_active_leader", False)
+            await asyncio.sleep(2)
+            await node.write("a/1", 1)
+            await asyncio.sleep(2)
+            assert node.deliveries == []
+        await asyncio.sleep(2)
+        assert node.deliveries
+
+    run_scenario(main)
+
+
 def test_new_leader_resumes_dispatch() -> None:
     async def main(node: SubscriptionNode) -> None:
         await node.write("wake")
