@@ -38,6 +38,7 @@ from tests.simulation.subscription_workload import SubscriptionWorkload
 from tests.simulation.yjs_workload import YjsWorkload
 from tests.support.history.records import Recorder
 
+SETUP_ATTEMPTS = 3
 MIN_FAULTS = 5
 PHASE_TIMEOUT_S = 60.0
 SLOW_PHASE_TIMEOUT_S = 180.0
@@ -210,9 +211,13 @@ class World:
 
     async def _create_all(self) -> None:
         async def create(path: str) -> None:
-            op = client.begin_op("create", path, ttl_s=TTL_PATHS.get(path))
             command = Create(path, TEXT, TTL_PATHS.get(path), None, False, b"", None, owner=path[:1])
-            await client.execute(op, lambda streams: streams.create(command), retry=True)
+            # The workloads assume that these streams exist. On a lossy network, startup can outlast the retry timeout.
+            for _ in range(SETUP_ATTEMPTS):
+                op = client.begin_op("create", path, ttl_s=TTL_PATHS.get(path))
+                if await client.execute(op, lambda streams: streams.create(command), retry=True) is not None:
+                    return
+            self.violations.append(f"failed to create {path} before the first fault")
 
         client = self.clients[0]
         await asyncio.gather(*map(create, (*PLAIN_PATHS, *RECREATED_PATHS, *TTL_PATHS, *CLOSABLE_PATHS)))
