@@ -142,7 +142,7 @@ def main() -> None:
     parser.add_argument("--shards", type=int, nargs="+", default=[1, 4], help="shard counts (default: 1 4)")
     parser.add_argument("--nodes", type=int, default=3, help="members of each shard (default: 3)")
     parser.add_argument("--writers", type=int, default=64, help="writers per shard (default: 64)")
-    parser.add_argument("--quota", type=float, default=0.12, help="cores per process; 0 for no limit (default: 0.12)")
+    parser.add_argument("--quota", type=float, default=0.1, help="cores per process; 0 for no limit (default: 0.1)")
     parser.add_argument("--period-ms", type=int, default=100, help="the period of the quota (default: 100)")
     parser.add_argument("--workloads", nargs="+", choices=WORKLOADS, default=list(WORKLOADS), help="(default: all)")
     parser.add_argument("--seconds", type=float, default=15, help="the duration of a trial (default: 15)")
