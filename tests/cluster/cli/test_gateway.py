@@ -229,7 +229,7 @@ def test_workers_serve_the_sdk_on_one_grpc_port(has_auth: bool, node: Server, tm
     async def write_and_follow(target: str) -> None:
         async with grpc.aio.insecure_channel(target) as channel:
             topology = await StreamsStub(channel).WatchTopology(TopologyRequest()).read()
-        assert [field.name for field, _ in topology.ListFields()] == ["cluster", "node"]
+        assert [field.name for field, _ in topology.ListFields()] == ["cluster", "node", "shard_count"]
         async with Client(target) as client:
             stream = client.stream(f"sdk-{has_auth}")
             await stream.create(content_type="application/json")

@@ -51,3 +51,11 @@ podAntiAffinity:
 {{ include "ds.selectorLabels" . }}
 app.kubernetes.io/component: node
 {{- end -}}
+
+{{- define "ds.nodeContainerPorts" -}}
+- {name: http, containerPort: 4437}
+- {name: grpc, containerPort: 4438}
+- {name: peer, containerPort: 4439}
+- {name: ops, containerPort: 4440}
+- {name: direct-link, containerPort: 4442}
+{{- end -}}

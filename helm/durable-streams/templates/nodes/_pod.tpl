@@ -41,11 +41,7 @@ env:
   {{- toYaml . | nindent 2 }}
   {{- end }}
 ports:
-  - {name: http, containerPort: 4437}
-  - {name: grpc, containerPort: 4438}
-  - {name: peer, containerPort: 4439}
-  - {name: ops, containerPort: 4440}
-  - {name: direct-link, containerPort: 4442}
+  {{- include "ds.nodeContainerPorts" . | nindent 2 }}
 # Succeeds once the log has been replayed, which can take a while.
 startupProbe:
   httpGet: {path: /livez, port: ops, scheme: {{ $scheme }}}
