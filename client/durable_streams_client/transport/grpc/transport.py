@@ -277,7 +277,7 @@ class GrpcTransport:
         return response
 
     async def release_hold(self, request: ReleaseHoldRequest, timeout_s: float) -> ReleaseHoldResponse:
-        """Call ``Admin.ReleaseHold``. A repeated call may report a lapse, which is safe. Only gateways use this."""
+        """Call ``Admin.ReleaseHold``. A retry may report the hold as expired, which is safe. Only gateways use this."""
         response: ReleaseHoldResponse = await self._invoke(
             lambda target: AdminStub(self._channel(target)).ReleaseHold, request, timeout_s
         )
