@@ -219,7 +219,7 @@ def test_schema_exposes_all_settings_except_chart_managed_ones() -> None:
         "node",
     }
     chart_managed |= {"initial-cluster", "join", "drain-timeout", "auth-file", "tls", "shards", "shard", "directory"}
-    chart_managed |= {"machine", "direct-link"}
+    chart_managed |= {"machine"}
     settings = {setting.key.partition(".")[0] for setting in SETTINGS}
     assert set(schema["nodes"]["properties"]["config"]["properties"]) == settings - chart_managed
     gateway_settings = {setting.key.partition(".")[0] for setting in GATEWAY_SETTINGS}

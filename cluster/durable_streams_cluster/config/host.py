@@ -40,8 +40,6 @@ def shard_config(host: Config, shard: int, data_dir: str) -> Config:
     listen, limits = host.listen, host.limits
     ports = shard_ports(listen.peer.port, listen.ops.port, shard)
 
-    direct_link = {"direct-link": port} if (port := _direct_link_port(host, shard)) else {}
-
     def shard_peer(host_peer: Address) -> Address:
         return replace(host_peer, port=shard_ports(host_peer.port, 0, shard)["peer"])
 
@@ -56,7 +54,6 @@ def shard_config(host: Config, shard: int, data_dir: str) -> Config:
             "shard": shard,
             "data-dir": data_dir,
             **{name: replace(getattr(listen, name), port=port) for name, port in ports.items()},
-            **direct_link,
             "initial-cluster": ",".join(f"{member.node}={shard_peer(member.peer)}" for member in host.initial_cluster),
             "join": ",".join(str(shard_peer(seed)) for seed in host.join),
             "directory": ",".join(map(str, directory)) if shard else "",
@@ -74,12 +71,6 @@ def shard_config(host: Config, shard: int, data_dir: str) -> Config:
     )
 
 
-def _direct_link_port(host: Config, shard: int) -> int:
-    """Return the ``direct-link`` port of a shard, or 0 if the host has not set a port."""
-    address = host.listen.direct_link
-    return address.port + SHARD_PORT_STRIDE * shard if address is not None and address.port else 0
-
-
 def _check_ports(host: Config, values: Values) -> None:
     listen = host.listen
     if not listen.peer.port:
@@ -93,12 +84,6 @@ def _check_ports(host: Config, values: Values) -> None:
                 values.reject(key, f"{user} would use port {port}, but the maximum is {_MAX_PORT}; choose a lower port")
             if port and users.setdefault(address, user) != user:
                 values.reject(key, f"{user} would use {address}, which {users[address]} uses; choose another port")
-    for shard in range(host.shards):
-        address = replace(listen.grpc, port=_direct_link_port(host, shard))
-        if address.port > _MAX_PORT:
-            values.reject("direct-link", f"shard {shard} would use port {address.port}, but the maximum is {_MAX_PORT}")
-        if address.port and address in users:
-            values.reject("direct-link", f"shard {shard} would use {address}, which {users[address]} uses")
     for seed in (*(member.peer for member in host.initial_cluster), *host.join):
         if max(shard_ports(seed.port, 0, host.shards - 1).values()) > _MAX_PORT:
             raise ConfigError(f"the peer port of {seed} is too high for {host.shards} shards; check that address")

@@ -63,8 +63,6 @@ class ListenConfig:
     ops: Address
     shared_grpc: Address | None = None
     """A second gRPC address. If it is set, the processes of this host's shards share it and ``http``."""
-    direct_link: Address | None = None
-    """The address for the direct connections of gateways. None disables them."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -190,7 +188,7 @@ def _move_listeners(raw_values: Mapping[str, SettingValue], base_port: int) -> I
 
 def _build(raw_values: dict[str, SettingValue], warnings: tuple[str, ...]) -> Config:
     values = Values(raw_values)
-    listen = _parse_listen(values)
+    listen = ListenConfig(*parse_listeners(values, LISTENERS))
     advertise = _parse_advertise(values, listen)
     if not raw_values["advertise"].text:
         raw_values["advertise"] = SettingValue("advertise", advertise, "default: the host of --peer")
@@ -265,26 +263,6 @@ def parse_log_config(values: Values) -> LogConfig:
         format=values.get("log.format", one_of("text", "json")),
         level=values.get("log.level", one_of("debug", "info", "warning", "error")),
     )
-
-
-def _parse_listen(values: Values) -> ListenConfig:
-    addresses = parse_listeners(values, LISTENERS)
-    listen = ListenConfig(*addresses)
-    port = values.get("direct-link", _parse_direct_link_port)
-    if port is None:
-        return listen
-    direct_link = replace(listen.grpc, port=port)
-    if port and direct_link in addresses:
-        values.reject("direct-link", f"{direct_link} is already used by {LISTENERS[addresses.index(direct_link)]}")
-    return replace(listen, direct_link=direct_link)
-
-
-def _parse_direct_link_port(text: str) -> int | None:
-    if text in ("auto", "off"):
-        return 0 if text == "auto" else None
-    if not (re.fullmatch(r"[0-9]{1,5}", text) and int(text) <= 65535):
-        raise ValueError(f"{text!r} is not a port number, auto or off")
-    return int(text)
 
 
 def parse_listeners(values: Values, keys: Sequence[str]) -> list[Address]:

@@ -97,14 +97,6 @@ SETTINGS: tuple[Setting, ...] = (
     Setting("peer", "127.0.0.1:4439", "HOST:PORT", _LISTEN, "listen address for traffic between nodes"),
     Setting("ops", "127.0.0.1:4440", "HOST:PORT", _LISTEN, "listen address for /livez, /readyz and /metrics"),
     Setting(
-        "direct-link",
-        "auto",
-        "PORT",
-        _LISTEN,
-        "port for the direct connections of gateways, on the host of --grpc; auto picks a free port, off disables them",
-        flag=False,
-    ),
-    Setting(
         "advertise", "", "HOST", _LISTEN, "host that peers and clients dial; required if --peer or --grpc is a wildcard"
     ),
     Setting(

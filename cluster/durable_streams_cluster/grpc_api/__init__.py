@@ -11,7 +11,6 @@ Modules:
     runner: Error mapping and metrics around each call.
     streams_servicer, handlers: The ``Streams`` service. Its streaming RPCs are in write, follow, broadcast and link.
     write_order: The order of a ``Write`` call's requests while some wait for another shard.
-    direct_link: The TCP connections to which gateways move their links.
     link_guard: Validation of the requests on a gateway's link.
     admin_servicer: The ``Admin`` service.
     extensions: Services contributed by features.

@@ -18,7 +18,6 @@ from durable_streams_cluster.common.write_once import WriteOnce
 from durable_streams_cluster.grpc_api import codec
 from durable_streams_cluster.grpc_api.auth import Caller
 from durable_streams_cluster.grpc_api.broadcast import BroadcastCall
-from durable_streams_cluster.grpc_api.direct_link import Offer
 from durable_streams_cluster.grpc_api.errors import (
     NOT_JOINED,
     RpcFailure,
@@ -253,7 +252,6 @@ class StreamsHandlers:
         accept: Callable[[str], Awaitable[None]],
         read: Callable[[], Awaitable[object]],
         send: Callable[[pb.LinkFrames], Awaitable[None]],
-        offer: Offer | None = None,
     ) -> None:
         """Serve a gateway's ``Link`` call. ``accept`` sends the deployment ID, which completes the handshake."""
         backend = self._joined
@@ -265,8 +263,7 @@ class StreamsHandlers:
         if shard >= len(shards):
             raise BadRequest(SHARD_KEY, f"is {shard}, but the shard count is {len(shards)}")
         await accept(deployment)
-        guard = LinkGuard(shards[shard], self._paths, self._limits, self._metrics)
-        call = LinkCall(backend.links, guard, read, send, offer)
+        call = LinkCall(backend.links, LinkGuard(shards[shard], self._paths, self._limits, self._metrics), read, send)
         self._link_calls[call] = caller.peer
         if self.draining or caller.authenticate_nowait() is None:  # The call was not registered during ``accept``.
             call.end()

@@ -8,7 +8,6 @@ import asyncio
 import errno
 import socket
 from collections.abc import Awaitable, Callable, Sequence
-from contextlib import AbstractAsyncContextManager, nullcontext
 from dataclasses import replace
 
 import grpc
@@ -27,7 +26,6 @@ from durable_streams_cluster.grpc_api.admin_servicer import (
     add_gateway_methods,
 )
 from durable_streams_cluster.grpc_api.auth import CallerFactory
-from durable_streams_cluster.grpc_api.direct_link import DirectLinkListener, Offer
 from durable_streams_cluster.grpc_api.disconnect import DisconnectInterceptor
 from durable_streams_cluster.grpc_api.extensions import RpcHandlers, add_feature_service
 from durable_streams_cluster.grpc_api.handlers import StreamsHandlers
@@ -182,7 +180,6 @@ class GrpcServer:
         metrics: Receives call counts.
         reuse_port: Whether other worker processes listen on the same address.
         shared_address: A second address, on which other processes listen too. Both count against the same limits.
-        direct_links: The listener for the direct connections of gateways, or None to disable them. ``stop`` closes it.
         sleep: Waits between readiness polls.
     """
 
@@ -202,7 +199,6 @@ class GrpcServer:
         metrics: Metrics,
         reuse_port: bool = False,
         shared_address: Address | None = None,
-        direct_links: DirectLinkListener | None = None,
         sleep: Callable[[float], Awaitable[object]] = asyncio.sleep,
     ) -> None:
         self._address = address
@@ -215,7 +211,6 @@ class GrpcServer:
         self._limits = limits
         self._reuse_port = reuse_port
         self._shared_address = shared_address
-        self._direct_links = direct_links
         self._sleep = sleep
         self._supervisor = Supervisor(metrics)
         self._callers = CallerFactory(authenticator, SystemClock())
@@ -262,7 +257,7 @@ class GrpcServer:
             service_names.insert(0, ADMIN_SERVICE)
         elif self._gateway_admin is not None:
             add_gateway_methods(server, self._gateway_admin, self._runner)
-        add_streams_service(server, self.streams, self._runner, self._offer_direct_link)
+        add_streams_service(server, self.streams, self._runner)
         for service in features:
             add_feature_service(server, service, self._feature_handlers, self._runner)
         add_standard_services(server, self.health, service_names)
@@ -293,15 +288,6 @@ class GrpcServer:
             self._disconnects.is_server_stopped = True
         if self._relay is not None:
             await self._relay.stop()
-        if self._direct_links is not None:
-            await self._direct_links.aclose()
-
-    def _offer_direct_link(self, dialed_port: str) -> AbstractAsyncContextManager[Offer | None]:
-        # A gateway that has dialed another port uses a tunnel or a proxy, which a direct connection would bypass.
-        own_ports = [self.port] if self._shared_address is None else [self.port, self._shared_address.port]
-        if self._direct_links is None or dialed_port not in map(str, own_ports):
-            return nullcontext()
-        return self._direct_links.offer()
 
     async def _poll_health(self) -> None:
         while True:

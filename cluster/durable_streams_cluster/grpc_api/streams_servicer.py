@@ -1,7 +1,6 @@
 """Servicer of the ``Streams`` service: binds each generated method to its handler."""
 
 from collections.abc import Awaitable, Callable
-from contextlib import AbstractAsyncContextManager
 from functools import partial
 from typing import TypeVar, cast
 
@@ -12,17 +11,10 @@ from durable_streams_cluster.auth.principal import Principal
 from durable_streams_cluster.common.errors import ShuttingDown
 from durable_streams_cluster.grpc_api.auth import Caller, allow_any_principal
 from durable_streams_cluster.grpc_api.codec import EncodedOutcome
-from durable_streams_cluster.grpc_api.direct_link import Offer
 from durable_streams_cluster.grpc_api.errors import encode_cluster_error
 from durable_streams_cluster.grpc_api.follow import MAX_READS_PER_CALL
 from durable_streams_cluster.grpc_api.handlers import StreamRequest, StreamsHandlers
-from durable_streams_cluster.grpc_api.link import (
-    DEPLOYMENT_KEY,
-    DIALED_PORT_KEY,
-    DIRECT_ADDRESS_KEY,
-    DIRECT_TICKET_KEY,
-    SHARD_KEY,
-)
+from durable_streams_cluster.grpc_api.link import DEPLOYMENT_KEY, SHARD_KEY
 from durable_streams_cluster.grpc_api.runner import Context, RpcRunner, abort
 from durable_streams_cluster.grpc_api.write import WriteOperation, body_size
 from durable_streams_proto.slots import MAX_SHARDS
@@ -44,21 +36,16 @@ LARGE_RESPONSE_METHODS = frozenset(
 """Methods whose responses may exceed one packet."""
 
 T = TypeVar("T")
-MakeOffer = Callable[[str], AbstractAsyncContextManager[Offer | None]]
-"""Returns the offer of a direct connection, if any, for a gateway that has dialed the given port."""
 
 
-def add_streams_service(
-    server: grpc.aio.Server, handlers: StreamsHandlers, runner: RpcRunner, make_offer: MakeOffer
-) -> None:
+def add_streams_service(server: grpc.aio.Server, handlers: StreamsHandlers, runner: RpcRunner) -> None:
     """Register the ``Streams`` service with ``server``."""
-    add_StreamsServicer_to_server(_StreamsServicer(handlers, runner, make_offer), server)
+    add_StreamsServicer_to_server(_StreamsServicer(handlers, runner), server)
 
 
 class _StreamsServicer(StreamsServicer):
-    def __init__(self, handlers: StreamsHandlers, runner: RpcRunner, make_offer: MakeOffer) -> None:
+    def __init__(self, handlers: StreamsHandlers, runner: RpcRunner) -> None:
         self._handlers = handlers
-        self._make_offer = make_offer
         self._runner = runner
 
     async def Create(self, request: pb.CreateRequest, context: Context) -> pb.CreateResponse:  # noqa: N802
@@ -109,15 +96,11 @@ class _StreamsServicer(StreamsServicer):
         )
 
     async def Link(self, request_iterator: object, context: Context) -> None:  # type: ignore[override]  # noqa: N802
-        async def accept(offer: Offer | None, deployment: str) -> None:
-            direct = ((DIRECT_ADDRESS_KEY, str(offer.address)), (DIRECT_TICKET_KEY, offer.ticket)) if offer else ()
-            await context.send_initial_metadata(((DEPLOYMENT_KEY, deployment), *direct))
+        async def accept(deployment: str) -> None:
+            await context.send_initial_metadata(((DEPLOYMENT_KEY, deployment),))
 
         async def link(caller: Caller) -> None:
-            shard = requested_shard(context)
-            dialed_port = str(dict(context.invocation_metadata() or ()).get(DIALED_PORT_KEY, ""))
-            async with self._make_offer(dialed_port) as offer:
-                await self._handlers.link(caller, shard, partial(accept, offer), context.read, context.write, offer)
+            await self._handlers.link(caller, requested_shard(context), accept, context.read, context.write)
 
         await self._runner.run_streaming("Link", context, Principal.check_link, link)
 

@@ -170,7 +170,7 @@ class Gateway:
         self._security = security
         self.metrics.register(security.collect_metrics)
         self._topology = TopologyWatcher(config.target, transport.watch_topology)
-        self._dialer = GrpcLinkDialer(transport, self._topology, _upstream_tls(config))
+        self._dialer = GrpcLinkDialer(transport, self._topology)
         traceparent = current_traceparent if config.traces else None
         self._shards = ShardConnections(self._topology, self._dialer, limits, metrics, traceparent)
         streams = self.streams = self._shards.router
@@ -265,7 +265,6 @@ class Gateway:
         )
         self.metrics.register(connection_collector(http, self.ops))
         self.metrics.register(self._shards.collect_metrics)
-        self.metrics.register(self._dialer.collect_metrics)
         self._tasks: list[asyncio.Task[None]] = []
 
     async def start(self, on_ready: Callable[[Addresses], None]) -> None:

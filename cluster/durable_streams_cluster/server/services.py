@@ -29,7 +29,6 @@ from durable_streams_cluster.config.node import Config
 from durable_streams_cluster.driver.driver import Driver
 from durable_streams_cluster.driver.metrics import DriverCollector
 from durable_streams_cluster.features.interface import NodeContext
-from durable_streams_cluster.grpc_api.direct_link import DirectLinkListener
 from durable_streams_cluster.grpc_api.handlers import StreamsBackend, StreamsHandlers
 from durable_streams_cluster.grpc_api.server import GrpcServer
 from durable_streams_cluster.http_api.admin.routes import build_admin_routes
@@ -449,9 +448,6 @@ def build_grpc_server(
     span_factory: "SpanFactory | None",
 ) -> GrpcServer:
     """Build a node's gRPC listener. It can start before ``services`` is resolved."""
-    direct_links = None
-    if config.listen.direct_link is not None:
-        direct_links = DirectLinkListener(config.listen.direct_link, config.advertise, security.client_certificates)
     return GrpcServer(
         config.listen.grpc,
         authenticator=security.authenticator,
@@ -471,7 +467,6 @@ def build_grpc_server(
         limits=GrpcLimits.from_limits(config.limits),
         metrics=metrics,
         shared_address=config.listen.shared_grpc,
-        direct_links=direct_links,
     )
 
 

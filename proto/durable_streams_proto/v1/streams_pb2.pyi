@@ -39,9 +39,7 @@ class LinkFrames(_message.Message):
     PAYLOAD_FIELD_NUMBER: _builtins.int
     @_builtins.property
     def payload(self) -> _containers.RepeatedScalarFieldContainer[_builtins.bytes]:
-        """One or more frames of the link protocol, in order. An empty frame means that the sender continues on the direct
-        connection.
-        """
+        """One or more frames of the link protocol, in order."""
 
     def __init__(
         self,

@@ -221,8 +221,7 @@ class StreamsServicer(object):
         shard; a node of another shard forwards to it.
 
         The server sends its initial metadata immediately. "ds-deployment" is the deployment ID or, with one shard, the
-        cluster ID. If the request metadata "ds-dialed-port" names one of the node's gRPC ports, "ds-direct-address" and
-        "ds-direct-ticket" may offer a TCP connection to which the gateway can move the frames.
+        cluster ID.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')

@@ -106,8 +106,7 @@ class StreamsStub:
     shard; a node of another shard forwards to it.
 
     The server sends its initial metadata immediately. "ds-deployment" is the deployment ID or, with one shard, the
-    cluster ID. If the request metadata "ds-dialed-port" names one of the node's gRPC ports, "ds-direct-address" and
-    "ds-direct-ticket" may offer a TCP connection to which the gateway can move the frames.
+    cluster ID.
     """
 
 @_typing.type_check_only
@@ -176,8 +175,7 @@ class StreamsAsyncStub(StreamsStub):
     shard; a node of another shard forwards to it.
 
     The server sends its initial metadata immediately. "ds-deployment" is the deployment ID or, with one shard, the
-    cluster ID. If the request metadata "ds-dialed-port" names one of the node's gRPC ports, "ds-direct-address" and
-    "ds-direct-ticket" may offer a TCP connection to which the gateway can move the frames.
+    cluster ID.
     """
 
 class StreamsServicer(metaclass=_abc_1.ABCMeta):
@@ -321,8 +319,7 @@ class StreamsServicer(metaclass=_abc_1.ABCMeta):
         shard; a node of another shard forwards to it.
 
         The server sends its initial metadata immediately. "ds-deployment" is the deployment ID or, with one shard, the
-        cluster ID. If the request metadata "ds-dialed-port" names one of the node's gRPC ports, "ds-direct-address" and
-        "ds-direct-ticket" may offer a TCP connection to which the gateway can move the frames.
+        cluster ID.
         """
 
 def add_StreamsServicer_to_server(servicer: StreamsServicer, server: _typing.Union[_grpc.Server, _aio.Server]) -> None: ...

@@ -77,14 +77,3 @@ def test_shards_keep_whole_disk_reserve_free_and_use_their_share() -> None:
 def test_rejects_configuration_that_cannot_be_divided(flags: dict[str, str], message: str) -> None:
     with pytest.raises(ConfigError, match=message):
         derive(0, **flags)
-
-
-@pytest.mark.parametrize(("setting", "port"), [("auto", 0), ("4442", 5042), ("off", None)])
-def test_derives_the_direct_link_port(setting: str, port: int | None) -> None:
-    assert derive(3, direct_link=setting).listen.direct_link == (None if port is None else Address("127.0.0.1", port))
-
-
-@pytest.mark.parametrize("setting", ["4438", "4441", "65500", "70000", "host:4442"])
-def test_rejects_an_unusable_direct_link_port(setting: str) -> None:
-    with pytest.raises(ConfigError, match="direct-link"):
-        derive(0, direct_link=setting)

@@ -10,7 +10,6 @@ from msgspec.structs import replace
 
 from durable_streams_client import tokens
 from durable_streams_client.transport.grpc.transport import GrpcTransport
-from durable_streams_client.transport.tls import Tls
 from durable_streams_client.types import Token
 from durable_streams_cluster.api.interface import OffsetSentinel, Page, Tail
 from durable_streams_cluster.api.validation import BadRequest
@@ -49,13 +48,11 @@ GATEWAY_SCOPES = ["all:*", "all:__ds/"]
 
 
 @asynccontextmanager
-async def dialer_for(
-    node: GrpcNode, token: Token | None = None, cluster: str = "c-1", tls: Tls | None = None
-) -> AsyncIterator[GrpcLinkDialer]:
-    transport = GrpcTransport([node.target], token, tls)
+async def dialer_for(node: GrpcNode, token: Token | None = None, cluster: str = "c-1") -> AsyncIterator[GrpcLinkDialer]:
+    transport = GrpcTransport([node.target], token)
     topology = TopologyWatcher([node.target], transport.watch_topology)
     topology.deployment = cluster
-    dialer = GrpcLinkDialer(transport, topology, tls)
+    dialer = GrpcLinkDialer(transport, topology)
     try:
         yield dialer
     finally:

@@ -241,8 +241,7 @@ class GrpcTransport:
 
     def link(self, target: str, shard: int) -> "grpc.aio.StreamStreamCall[pb.LinkFrames, pb.LinkFrames]":
         """Start a ``Link`` call for a shard on one node. Only gateways use this."""
-        port = target.rpartition(":")[2]
-        return self._stub(target).Link(metadata=(*self._metadata(), ("ds-shard", str(shard)), ("ds-dialed-port", port)))
+        return self._stub(target).Link(metadata=(*self._metadata(), ("ds-shard", str(shard))))
 
     async def watch_topology(self, target: str) -> AsyncGenerator[pb.TopologyResponse, None]:
         """Yield the topology that one node reports, until the call ends. Only gateways use this."""

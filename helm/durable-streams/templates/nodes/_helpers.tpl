@@ -1,6 +1,6 @@
 {{- define "ds.nodeToml" -}}
 {{- $host := .Values.bindHost -}}
-{{- $managed := dict "data-dir" "/data" "direct-link" "4442" "allow-unauthenticated" .Values.auth.allowUnauthenticated -}}
+{{- $managed := dict "data-dir" "/data" "allow-unauthenticated" .Values.auth.allowUnauthenticated -}}
 {{- range $key, $port := dict "http" 4437 "grpc" 4438 "peer" 4439 "ops" 4440 -}}
 {{- $_ := set $managed $key (printf "%s:%d" $host (int $port)) -}}
 {{- end -}}
@@ -57,5 +57,4 @@ app.kubernetes.io/component: node
 - {name: grpc, containerPort: 4438}
 - {name: peer, containerPort: 4439}
 - {name: ops, containerPort: 4440}
-- {name: direct-link, containerPort: 4442}
 {{- end -}}

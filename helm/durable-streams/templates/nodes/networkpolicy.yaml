@@ -18,11 +18,6 @@ spec:
         - podSelector:
             matchLabels:
               {{- include "ds.nodeSelectorLabels" $ | nindent 14 }}
-    - ports: [{port: direct-link}]
-      from:
-        - podSelector:
-            matchLabels:
-              {{- include "ds.gatewaySelectorLabels" $ | nindent 14 }}
     - ports: [{port: grpc}, {port: http}]
       {{- with .clients }}
       from:
