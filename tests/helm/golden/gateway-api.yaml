@@ -29,8 +29,8 @@ metadata:
 ---
 apiVersion: v1
 data:
-  durable-streams.toml: "allow-unauthenticated = true\ndata-dir = \"/data\"\ndirect-link = \"4442\"\ndrain-timeout = \"10s\"\
-    \ngrpc = \"[::]:4438\"\nhttp = \"[::]:4437\"\nops = \"[::]:4440\"\npeer = \"[::]:4439\"\n\n[log]\n  format = \"json\"\n"
+  durable-streams.toml: "allow-unauthenticated = true\ndata-dir = \"/data\"\ndrain-timeout = \"10s\"\ngrpc = \"[::]:4438\"\
+    \nhttp = \"[::]:4437\"\nops = \"[::]:4440\"\npeer = \"[::]:4439\"\n\n[log]\n  format = \"json\"\n"
 kind: ConfigMap
 metadata:
   labels:
@@ -243,14 +243,6 @@ spec:
           app.kubernetes.io/name: durable-streams
     ports:
     - port: peer
-  - from:
-    - podSelector:
-        matchLabels:
-          app.kubernetes.io/component: gateway
-          app.kubernetes.io/instance: rel
-          app.kubernetes.io/name: durable-streams
-    ports:
-    - port: direct-link
   - ports:
     - port: grpc
     - port: http
@@ -493,7 +485,7 @@ spec:
   template:
     metadata:
       annotations:
-        checksum/config: f8dc602acc7b6af9ef6ad3e3868978b960476fa0fb527b839ac009154b6f8043
+        checksum/config: 853ca250a05328e517f7a6039ea95b7686a1145c9317f86d7631a3b08f99f367
       labels:
         app.kubernetes.io/component: node
         app.kubernetes.io/instance: rel
@@ -556,8 +548,6 @@ spec:
           name: peer
         - containerPort: 4440
           name: ops
-        - containerPort: 4442
-          name: direct-link
         readinessProbe:
           failureThreshold: 2
           httpGet:

@@ -68,10 +68,9 @@ metadata:
 ---
 apiVersion: v1
 data:
-  durable-streams.toml: "allow-unauthenticated = true\ndata-dir = \"/data\"\ndirect-link = \"4442\"\ndrain-timeout = \"10s\"\
-    \ngrpc = \"0.0.0.0:4438\"\nhttp = \"0.0.0.0:4437\"\nmemory-budget = \"2GiB\"\nops = \"0.0.0.0:4440\"\npeer = \"0.0.0.0:4439\"\
-    \nsse-lifetime = \"90s\"\n\n[log]\n  format = \"json\"\n  level = \"debug\"\n\n[prefixes]\n  [prefixes.\"logs/\"]\n  \
-    \  ttl = \"7d\"\n"
+  durable-streams.toml: "allow-unauthenticated = true\ndata-dir = \"/data\"\ndrain-timeout = \"10s\"\ngrpc = \"0.0.0.0:4438\"\
+    \nhttp = \"0.0.0.0:4437\"\nmemory-budget = \"2GiB\"\nops = \"0.0.0.0:4440\"\npeer = \"0.0.0.0:4439\"\nsse-lifetime = \"\
+    90s\"\n\n[log]\n  format = \"json\"\n  level = \"debug\"\n\n[prefixes]\n  [prefixes.\"logs/\"]\n    ttl = \"7d\"\n"
 kind: ConfigMap
 metadata:
   labels:
@@ -653,14 +652,6 @@ spec:
   - from:
     - podSelector:
         matchLabels:
-          app.kubernetes.io/component: gateway
-          app.kubernetes.io/instance: rel
-          app.kubernetes.io/name: durable-streams
-    ports:
-    - port: direct-link
-  - from:
-    - podSelector:
-        matchLabels:
           app: backend
     - podSelector:
         matchLabels:
@@ -1059,7 +1050,7 @@ spec:
   template:
     metadata:
       annotations:
-        checksum/config: 4e117a54e7c9054e26d0ad44eb61fdd1a9534630bb58c07876c03dc8c92276bc
+        checksum/config: c198ecebfc3b0e63553c8d987a23515f4be1bac0450272f2143412a4ffe8762f
         example.com/note: 'on'
       labels:
         app.kubernetes.io/component: node
@@ -1124,8 +1115,6 @@ spec:
           name: peer
         - containerPort: 4440
           name: ops
-        - containerPort: 4442
-          name: direct-link
         readinessProbe:
           failureThreshold: 2
           httpGet:

@@ -29,9 +29,8 @@ metadata:
 ---
 apiVersion: v1
 data:
-  durable-streams.toml: "allow-unauthenticated = true\ndata-dir = \"/data\"\ndirect-link = \"4442\"\ndrain-timeout = \"10s\"\
-    \ngrpc = \"0.0.0.0:4438\"\nhttp = \"0.0.0.0:4437\"\nops = \"0.0.0.0:4440\"\npeer = \"0.0.0.0:4439\"\n\n[log]\n  format\
-    \ = \"json\"\n"
+  durable-streams.toml: "allow-unauthenticated = true\ndata-dir = \"/data\"\ndrain-timeout = \"10s\"\ngrpc = \"0.0.0.0:4438\"\
+    \nhttp = \"0.0.0.0:4437\"\nops = \"0.0.0.0:4440\"\npeer = \"0.0.0.0:4439\"\n\n[log]\n  format = \"json\"\n"
 kind: ConfigMap
 metadata:
   labels:
@@ -215,14 +214,6 @@ spec:
           app.kubernetes.io/name: durable-streams
     ports:
     - port: peer
-  - from:
-    - podSelector:
-        matchLabels:
-          app.kubernetes.io/component: gateway
-          app.kubernetes.io/instance: rel
-          app.kubernetes.io/name: durable-streams
-    ports:
-    - port: direct-link
   - ports:
     - port: grpc
     - port: http
@@ -465,7 +456,7 @@ spec:
   template:
     metadata:
       annotations:
-        checksum/config: 1c780bab8fc8733fca8557b0d0552558f97460990f9bb8981f1898c4c4ade4a2
+        checksum/config: ca864d7f8cdf20f8b522b561b4f47d49f9730224dbd27128d9ecd87fba3115ac
       labels:
         app.kubernetes.io/component: node
         app.kubernetes.io/instance: rel
@@ -528,8 +519,6 @@ spec:
           name: peer
         - containerPort: 4440
           name: ops
-        - containerPort: 4442
-          name: direct-link
         readinessProbe:
           failureThreshold: 2
           httpGet:

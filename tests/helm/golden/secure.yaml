@@ -32,10 +32,10 @@ metadata:
 apiVersion: v1
 data:
   durable-streams.toml: "allow-unauthenticated = false\ncors-origins = [\"https://app.example.com\"]\ndata-dir = \"/data\"\
-    \ndirect-link = \"4442\"\ndrain-timeout = \"10s\"\ngrpc = \"0.0.0.0:4438\"\nhttp = \"0.0.0.0:4437\"\nops = \"0.0.0.0:4440\"\
-    \npeer = \"0.0.0.0:4439\"\n\n[log]\n  format = \"json\"\n\n[tls]\n  cert = \"/etc/durable-streams-tls/tls.crt\"\n  key\
-    \ = \"/etc/durable-streams-tls/tls.key\"\n  peer-ca = \"/etc/durable-streams-tls/ca.crt\"\n  peer-cert = \"/etc/durable-streams-tls/tls.crt\"\
-    \n  peer-key = \"/etc/durable-streams-tls/tls.key\"\n"
+    \ndrain-timeout = \"10s\"\ngrpc = \"0.0.0.0:4438\"\nhttp = \"0.0.0.0:4437\"\nops = \"0.0.0.0:4440\"\npeer = \"0.0.0.0:4439\"\
+    \n\n[log]\n  format = \"json\"\n\n[tls]\n  cert = \"/etc/durable-streams-tls/tls.crt\"\n  key = \"/etc/durable-streams-tls/tls.key\"\
+    \n  peer-ca = \"/etc/durable-streams-tls/ca.crt\"\n  peer-cert = \"/etc/durable-streams-tls/tls.crt\"\n  peer-key = \"\
+    /etc/durable-streams-tls/tls.key\"\n"
 kind: ConfigMap
 metadata:
   labels:
@@ -491,14 +491,6 @@ spec:
           app.kubernetes.io/name: durable-streams
     ports:
     - port: peer
-  - from:
-    - podSelector:
-        matchLabels:
-          app.kubernetes.io/component: gateway
-          app.kubernetes.io/instance: rel
-          app.kubernetes.io/name: durable-streams
-    ports:
-    - port: direct-link
   - ports:
     - port: grpc
     - port: http
@@ -863,7 +855,7 @@ spec:
   template:
     metadata:
       annotations:
-        checksum/config: 60ef5a5c14e9a286537babd01521e34bc443f7c2fb1f6a1301ed68909abc60f1
+        checksum/config: d7ebc16291d6595acce675e05b374dbf5c9e984a53e2fcf3ef900d23fa7d5f18
       labels:
         app.kubernetes.io/component: node
         app.kubernetes.io/instance: rel
@@ -930,8 +922,6 @@ spec:
           name: peer
         - containerPort: 4440
           name: ops
-        - containerPort: 4442
-          name: direct-link
         readinessProbe:
           failureThreshold: 2
           httpGet:

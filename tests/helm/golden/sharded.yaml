@@ -33,11 +33,10 @@ metadata:
 ---
 apiVersion: v1
 data:
-  durable-streams.toml: "allow-unauthenticated = false\ndata-dir = \"/data\"\ndirect-link = \"4442\"\ndrain-timeout = \"10s\"\
-    \ngrpc = \"0.0.0.0:4438\"\nhttp = \"0.0.0.0:4437\"\nops = \"0.0.0.0:4440\"\npeer = \"0.0.0.0:4439\"\n\n[log]\n  format\
-    \ = \"json\"\n\n[tls]\n  cert = \"/etc/durable-streams-tls/tls.crt\"\n  key = \"/etc/durable-streams-tls/tls.key\"\n \
-    \ peer-ca = \"/etc/durable-streams-tls/ca.crt\"\n  peer-cert = \"/etc/durable-streams-tls/tls.crt\"\n  peer-key = \"/etc/durable-streams-tls/tls.key\"\
-    \n"
+  durable-streams.toml: "allow-unauthenticated = false\ndata-dir = \"/data\"\ndrain-timeout = \"10s\"\ngrpc = \"0.0.0.0:4438\"\
+    \nhttp = \"0.0.0.0:4437\"\nops = \"0.0.0.0:4440\"\npeer = \"0.0.0.0:4439\"\n\n[log]\n  format = \"json\"\n\n[tls]\n  cert\
+    \ = \"/etc/durable-streams-tls/tls.crt\"\n  key = \"/etc/durable-streams-tls/tls.key\"\n  peer-ca = \"/etc/durable-streams-tls/ca.crt\"\
+    \n  peer-cert = \"/etc/durable-streams-tls/tls.crt\"\n  peer-key = \"/etc/durable-streams-tls/tls.key\"\n"
 kind: ConfigMap
 metadata:
   labels:
@@ -535,14 +534,6 @@ spec:
           app.kubernetes.io/name: durable-streams
     ports:
     - port: peer
-  - from:
-    - podSelector:
-        matchLabels:
-          app.kubernetes.io/component: gateway
-          app.kubernetes.io/instance: rel
-          app.kubernetes.io/name: durable-streams
-    ports:
-    - port: direct-link
   - ports:
     - port: grpc
     - port: http
@@ -884,7 +875,7 @@ spec:
   template:
     metadata:
       annotations:
-        checksum/config: 9e4a442fad4c57fdef344b2637d40f4152a43174903f5927c299369994f70775
+        checksum/config: 053ba80f9794335bd9da5aa6e85b92bbdd854f45f49a5293632e6479efca3d08
       labels:
         app.kubernetes.io/component: node
         app.kubernetes.io/instance: rel
@@ -966,8 +957,6 @@ spec:
           name: peer
         - containerPort: 4440
           name: ops
-        - containerPort: 4442
-          name: direct-link
         readinessProbe:
           failureThreshold: 2
           httpGet:
@@ -1099,7 +1088,7 @@ spec:
   template:
     metadata:
       annotations:
-        checksum/config: 9e4a442fad4c57fdef344b2637d40f4152a43174903f5927c299369994f70775
+        checksum/config: 053ba80f9794335bd9da5aa6e85b92bbdd854f45f49a5293632e6479efca3d08
       labels:
         app.kubernetes.io/component: node
         app.kubernetes.io/instance: rel
@@ -1181,8 +1170,6 @@ spec:
           name: peer
         - containerPort: 4440
           name: ops
-        - containerPort: 4442
-          name: direct-link
         readinessProbe:
           failureThreshold: 2
           httpGet:
