@@ -112,6 +112,7 @@ nav:
       - operations/runbook.md
       - operations/disaster-recovery.md
   - Reference:
+      - reference/glossary.md
       - reference/settings.md
       - reference/cli.md
       - reference/http.md
