@@ -182,6 +182,7 @@ nightly-benchmark: node ## Check that the benchmark runs; too short to be a meas
 
 lint: dev ## Run ruff and import-linter; check that generated code matches proto/
 	$(BIN)/ruff check .
+	$(BIN)/ruff check --preview --select import-private-name cluster
 	$(BIN)/ruff format --check .
 	$(BIN)/lint-imports
 	$(BIN)/python proto/generate.py --check

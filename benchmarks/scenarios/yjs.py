@@ -20,8 +20,8 @@ from collections.abc import Iterator, Sequence
 from pathlib import Path
 
 from durable_streams_client import Client
-from durable_streams_client._internal import lib0
 from durable_streams_cluster.features.yjs.update_codec import TEXT, Item, encode_item
+from durable_streams_proto import lib0
 from tests.support import npm
 from tests.support.cluster_process import running_cluster
 from tests.support.server_process import LOOPBACK, cpu_s, running_server

@@ -9,7 +9,7 @@ The modules and packages are layers, listed here from lowest to highest. Each im
 enforces this.
 
 - ``errors``, ``types``: exceptions and values.
-- ``_internal``, ``_fsync``, ``_log_format``: encoding, parsing and retry helpers, a portable fsync, log formatters.
+- ``_internal``: encoding and retry helpers.
 - ``tokens``: token minting.
 - ``transport``: gRPC, HTTP, and the ``Session`` that a client shares with its handles.
 - ``streams``: stream handles, producers, writer leases and consumers.

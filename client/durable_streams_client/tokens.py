@@ -21,7 +21,7 @@ from datetime import UTC, datetime
 from pathlib import Path
 from urllib.parse import quote
 
-from durable_streams_client._internal.scopes import ADMIN, PROXY, WILDCARD, parse_path_scope
+from durable_streams_proto.scopes import ADMIN, PROXY, WILDCARD, parse_path_scope
 
 ISSUER = "durable-streams"
 """The ``iss`` claim of tokens that are signed with a cluster's own keys."""

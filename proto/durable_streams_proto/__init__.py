@@ -1,4 +1,10 @@
-"""Protobuf messages and gRPC stubs of the Durable Streams services, and the mapping of paths to shards (``slots``).
+"""The wire contract between the server and the SDK.
+
+- ``v1``: the protobuf messages and gRPC stubs.
+- ``lib0``: the framing of Yjs messages.
+- ``proxy_headers``: the names of upstream headers in responses of the durable proxy.
+- ``scopes``: the syntax of token scopes.
+- ``slots``: the mapping of paths to shards.
 
 ``proto/generate.py`` generates the code next to each .proto file, and the result is checked in. The on-disk formats are
 defined separately, in ``durable_streams_cluster.storage.codecs``.

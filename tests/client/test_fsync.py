@@ -7,8 +7,9 @@ from pathlib import Path
 
 import pytest
 
-from durable_streams_client import FileOffsetStore, _fsync
+from durable_streams_client import FileOffsetStore
 from durable_streams_client.ai.httpx_transport import FileResumeStore
+from durable_streams_common import fsync
 
 
 @pytest.mark.parametrize("make_store", [FileResumeStore, lambda directory: FileOffsetStore(directory / "offsets")])
@@ -21,7 +22,7 @@ def test_failed_save_keeps_previous_value(
     store = make_store(tmp_path)
     asyncio.run(store.save("name", "old"))
     files = set(tmp_path.iterdir())
-    monkeypatch.setattr(_fsync, "full_fsync", fail)
+    monkeypatch.setattr(fsync, "full_fsync", fail)
     with pytest.raises(OSError, match="disk full"):
         asyncio.run(store.save("name", "new"))
     assert asyncio.run(store.load("name")) == "old"

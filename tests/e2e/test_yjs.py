@@ -24,8 +24,8 @@ import httpx
 import pytest
 from pycrdt import Array, Doc, Map, Text
 
-from durable_streams_client._internal.lib0 import frame, split
 from durable_streams_client.yjs import YjsDocument, YjsProvider
+from durable_streams_proto.lib0 import frame, split
 from tests.client.yjs.writers import Writer, contents
 from tests.cluster.features.yjs.harness import CompactingServer
 from tests.e2e import chromium

@@ -7,13 +7,13 @@ from collections.abc import Callable
 from typing import Any
 from urllib.parse import quote
 
-from durable_streams_client._internal.parsing import parse_host, parse_size
 from durable_streams_cluster.common.errors import ConfigError
 from durable_streams_cluster.common.limits import Limits
 from durable_streams_cluster.config.node import Config
 from durable_streams_cluster.config.prefix_policies import NO_POLICY, parse_policies
 from durable_streams_cluster.config.schema import Address, is_service_link, parse_address, parse_duration
 from durable_streams_cluster.http_api import paths
+from durable_streams_common.parsing import parse_host, parse_size
 from tests.fuzz.assertions import assert_error_message
 
 LIMITS = Limits()

@@ -13,7 +13,6 @@ from struct import Struct
 import jwt
 import pytest
 
-from durable_streams_client._internal import scopes
 from durable_streams_cluster.api import validation
 from durable_streams_cluster.auth import jwt_verifier, policy
 from durable_streams_cluster.config import node, prefix_policies, sources
@@ -26,6 +25,7 @@ from durable_streams_cluster.storage import codecs, data_dir, identity, keys
 from durable_streams_cluster.storage.rocksdb import wal_recovery
 from durable_streams_cluster.streams import json_mode
 from durable_streams_cluster.transport import rpc_codec
+from durable_streams_proto import scopes
 from tests.fuzz import engine, minimize
 from tests.fuzz.engine import Target, escape, format_regression_test, mutations, unescape
 from tests.fuzz.targets import TARGETS

@@ -3,7 +3,8 @@
 A test fails if a name listed here does not exist, so a rename or a merge cannot silently remove code from the checks.
 """
 
-CLUSTER, CLIENT, PROTO = "durable_streams_cluster", "durable_streams_client", "durable_streams_proto"
+CLUSTER, CLIENT = "durable_streams_cluster", "durable_streams_client"
+COMMON, PROTO = "durable_streams_common", "durable_streams_proto"
 
 PURE_PACKAGES = (
     f"{CLUSTER}.raft",
@@ -29,7 +30,8 @@ _MODULES_BY_PACKAGE = {
     f"{CLUSTER}.routing": "balancing directory tail_cache",
     f"{CLUSTER}.storage": "codecs keys kv memory raft_log snapshot stream_reader stream_store",
     f"{CLUSTER}.transport": "codec handshake send_queue",
-    PROTO: "slots",
+    COMMON: "parsing",
+    PROTO: "lib0 proxy_headers scopes slots",
     CLIENT: "errors types",
     f"{CLIENT}.cli": "admin_output argtypes",
     f"{CLIENT}.transport": "http.codec",

@@ -12,10 +12,10 @@ from collections.abc import Callable, Iterable, Iterator
 from functools import cache, cached_property
 from pathlib import Path
 
-from tests.lint.pure import CLIENT, CLUSTER, DECLARATIONS, PROTO, PURE_DEFINITIONS, PURE_MODULES, PURE_PACKAGES
+from tests.lint.pure import CLIENT, CLUSTER, COMMON, DECLARATIONS, PROTO, PURE_DEFINITIONS, PURE_MODULES, PURE_PACKAGES
 
 ROOT = Path(__file__).resolve().parents[2]
-SOURCE_ROOTS = {"cluster": CLUSTER, "client": CLIENT, "proto": PROTO}
+SOURCE_ROOTS = {CLUSTER: "cluster", CLIENT: "client", COMMON: "proto", PROTO: "proto"}
 
 IMPURE_LIBRARY = re.compile(
     "asyncio|concurrent|grpc|http|logging|multiprocessing|os|random|secrets|select|selectors|shutil|signal|socket"
@@ -51,7 +51,7 @@ class Source:
     def module(self) -> str:
         """The module name, or an empty string if the file is not part of a shipped package."""
         parts = self.path.removesuffix(".py").split("/")
-        if not self.path.endswith(".py") or SOURCE_ROOTS.get(parts[0]) != parts[1]:
+        if not self.path.endswith(".py") or SOURCE_ROOTS.get(parts[1]) != parts[0]:
             return ""
         return ".".join(parts[1:-1] if parts[-1] == "__init__" else parts[1:])
 
@@ -122,7 +122,7 @@ def pure_code_does_no_io(source: Source) -> Iterator[Finding]:
     """Pure code takes time, randomness and bytes as arguments, and returns effects for its caller to perform."""
     for line, name in source.pure_imports():
         root = name.partition(".")[0]
-        if IMPURE_LIBRARY.fullmatch(root) or (root in SOURCE_ROOTS.values() and not is_pure_import(name)):
+        if IMPURE_LIBRARY.fullmatch(root) or (root in SOURCE_ROOTS and not is_pure_import(name)):
             yield line, f"pure code imports {name}"
     for node in source.pure_nodes:
         if isinstance(node, ast.Call) and IMPURE_CALL.fullmatch(ast.unparse(node.func)):

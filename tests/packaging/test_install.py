@@ -27,6 +27,7 @@ DISTRIBUTION = "durable-streams-cluster"
 PACKAGES = (
     "client/durable_streams_client/",
     "cluster/durable_streams_cluster/",
+    "proto/durable_streams_common/",
     "proto/durable_streams_proto/",
 )
 PYTHON_VERSIONS = ("3.11", "3.12", "3.13", "3.14")

@@ -7,7 +7,6 @@ from typing import Any
 
 from pycrdt import Doc, Text, TransactionEvent
 
-from durable_streams_client._internal import lib0 as frames
 from durable_streams_client.yjs.updates import UpdateApplier
 from durable_streams_cluster.api.interface import OffsetSentinel, Page
 from durable_streams_cluster.common.errors import ClusterError
@@ -15,6 +14,7 @@ from durable_streams_cluster.features.yjs.paths import BINARY, LOG_PREFIX
 from durable_streams_cluster.streams.commands import Append, Create
 from durable_streams_cluster.streams.offsets import START, Offset
 from durable_streams_cluster.streams.outcomes import Appended, Created
+from durable_streams_proto import lib0 as frames
 from tests.simulation.clients import BrokenConnection, Client, StreamCall
 
 PATH = f"{LOG_PREFIX}sim/notes"

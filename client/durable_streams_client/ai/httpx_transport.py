@@ -6,8 +6,8 @@ from collections.abc import AsyncIterator
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Protocol, Self
 
-from durable_streams_client._fsync import replace_file
-from durable_streams_client._internal.proxy_headers import restore_headers
+from durable_streams_common.fsync import replace_file
+from durable_streams_proto.proxy_headers import restore_headers
 
 if TYPE_CHECKING:
     import httpx

@@ -7,7 +7,7 @@ from collections.abc import Callable
 from datetime import datetime
 from urllib.parse import unquote
 
-from durable_streams_client._internal.parsing import parse_seconds, parse_size, split_address
+from durable_streams_common.parsing import parse_seconds, parse_size, split_address
 
 
 def targets(text: str) -> list[str]:

@@ -13,13 +13,13 @@ from pathlib import Path
 from urllib.parse import urlsplit
 
 from durable_streams_client import errors, tokens
-from durable_streams_client._internal.parsing import split_address
 from durable_streams_client.cli import argtypes
 from durable_streams_client.cli.output import printable
 from durable_streams_client.cli.parser import CommandParser
 from durable_streams_client.client import Client
 from durable_streams_client.transport.base import DEFAULT_TARGET
 from durable_streams_client.transport.tls import Tls
+from durable_streams_common.parsing import split_address
 
 TARGET_ENV = "DURABLE_STREAMS_TARGET"
 TOKEN_ENV = "DURABLE_STREAMS_TOKEN"  # noqa: S105  # the name of a variable, not a secret

@@ -8,9 +8,9 @@ from itertools import pairwise
 from pathlib import Path
 from typing import Any
 
-from durable_streams_client._internal.parsing import split_address
 from durable_streams_client.cli import argtypes, common
 from durable_streams_client.cli.parser import CommandParser
+from durable_streams_common.parsing import split_address
 
 DSN_ENV = "DURABLE_STREAMS_POSTGRES_DSN"
 

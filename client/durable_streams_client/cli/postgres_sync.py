@@ -10,13 +10,13 @@ from collections.abc import Mapping
 from functools import partial
 from typing import Any
 
-from durable_streams_client._log_format import JsonFormatter, TextFormatter
 from durable_streams_client.cli import common
 from durable_streams_client.cli.output import ProgressBar, printable
 from durable_streams_client.client import Client
 from durable_streams_client.errors import PostgresSyncError, PreflightError
 from durable_streams_client.postgres import PostgresConnector, SyncConfig, SyncStatus, TableConfig
 from durable_streams_client.postgres.tasks import race
+from durable_streams_common.log_format import JsonFormatter, TextFormatter
 
 _REDRAW_INTERVAL_S = 0.2
 _SNAPSHOT_LOG_INTERVAL_S = 5.0

@@ -13,7 +13,6 @@ from datetime import UTC, datetime, timedelta
 from pathlib import Path
 
 from durable_streams_client._internal.encoding import check_json, dump_json, encode_metadata, split_messages
-from durable_streams_client._internal.parsing import parse_seconds
 from durable_streams_client.cli import argtypes, common
 from durable_streams_client.cli.common import read_blocks
 from durable_streams_client.cli.output import format_table_lines, printable
@@ -23,6 +22,7 @@ from durable_streams_client.errors import DurableStreamError, PermissionDeniedEr
 from durable_streams_client.streams.producer import Producer
 from durable_streams_client.streams.stream import Stream
 from durable_streams_client.types import NOW, START, AppendResult, ListedStream, Page, WriterLease, is_json
+from durable_streams_common.parsing import parse_seconds
 
 JSON, TEXT = "application/json", "text/plain"
 _LIST_COLUMNS: tuple[str, ...] = (

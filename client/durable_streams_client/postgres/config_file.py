@@ -5,8 +5,8 @@ import tomllib
 from collections.abc import Callable, Mapping
 from typing import Any
 
-from durable_streams_client._internal.parsing import parse_seconds, parse_size
 from durable_streams_client.postgres.config import TableConfig
+from durable_streams_common.parsing import parse_seconds, parse_size
 
 _Rule = tuple[str, type, Callable[[Any], object]]
 """The name of the dataclass field, the TOML type, and the conversion."""

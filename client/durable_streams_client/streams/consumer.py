@@ -10,11 +10,11 @@ from pathlib import Path
 from types import TracebackType
 from typing import TYPE_CHECKING, Any, Protocol, Self
 
-from durable_streams_client._fsync import replace_file
 from durable_streams_client.streams.cursor import ConsumerProgress, DeliveryCursor
 from durable_streams_client.streams.fetcher import PageFetcher
 from durable_streams_client.transport.session import Session
 from durable_streams_client.types import NOW, START, Offset, Page, ReadBounds
+from durable_streams_common.fsync import replace_file
 
 if TYPE_CHECKING:
     from durable_streams_client.streams.stream import Stream

@@ -9,12 +9,12 @@ from typing import Any
 
 from pycrdt import Awareness
 
-from durable_streams_client._internal import lib0
 from durable_streams_client.errors import DurableStreamError
 from durable_streams_client.transport.http.codec import RequestHeaders
 from durable_streams_client.transport.http.transport import HttpTransport
 from durable_streams_client.transport.tls import Tls
 from durable_streams_client.types import START, AppendRequest, Token
+from durable_streams_proto import lib0
 
 LINGER_S = 0.02
 """Local changes within this time are sent as one update."""

@@ -10,7 +10,6 @@ from typing import Any, Self, TypeVar
 
 from pycrdt import Doc, TransactionEvent
 
-from durable_streams_client._internal import lib0
 from durable_streams_client._internal.retry import to_unknown_outcome
 from durable_streams_client.client import Client
 from durable_streams_client.errors import DurableStreamError
@@ -19,6 +18,7 @@ from durable_streams_client.transport.http.codec import RequestHeaders
 from durable_streams_client.transport.tls import Tls
 from durable_streams_client.types import START, AppendRequest, Page, Token
 from durable_streams_client.yjs.updates import UpdateApplier, merge_all
+from durable_streams_proto import lib0
 
 BINARY_TYPE = "application/octet-stream"
 RETRY_DELAY_S = 0.5

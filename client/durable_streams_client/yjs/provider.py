@@ -11,7 +11,6 @@ from typing import Any, Self
 
 from pycrdt import Awareness, Doc, TransactionEvent
 
-from durable_streams_client._internal import lib0
 from durable_streams_client.client import Client
 from durable_streams_client.errors import ClientClosedError, DurableStreamError, UnavailableError
 from durable_streams_client.transport.http.codec import RequestHeaders
@@ -29,6 +28,7 @@ from durable_streams_client.yjs.document import (
     split_batches,
 )
 from durable_streams_client.yjs.updates import UpdateApplier, diff_update
+from durable_streams_proto import lib0
 
 LINGER_S = 0.005
 """Local updates within this time are sent as one batch."""

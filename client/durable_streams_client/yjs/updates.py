@@ -9,7 +9,7 @@ from typing import Any
 
 from pycrdt import Doc, Transaction, get_update, merge_updates
 
-from durable_streams_client._internal.lib0 import decode_varint
+from durable_streams_proto.lib0 import decode_varint
 
 EMPTY_UPDATE = b"\0\0"
 """An update without insertions or deletions."""

@@ -10,7 +10,6 @@ import shutil
 from collections.abc import Callable, Collection, Iterator, Mapping
 from pathlib import Path
 
-from durable_streams_client._fsync import full_fsync
 from durable_streams_client.admin.backup.manifest import Manifest, StoredFile
 from durable_streams_client.admin.backup.operations import FILES, compute_sha256
 from durable_streams_client.admin.backup.repository import CHUNK_BYTES, Repository
@@ -29,6 +28,7 @@ from durable_streams_cluster.storage.data_dir import (
 )
 from durable_streams_cluster.storage.identity import IdentityFile, StoredIdentity
 from durable_streams_cluster.streams.recovery import RestorePoint
+from durable_streams_common.fsync import full_fsync
 
 _KEY_FILE, _DONE_FILE = "backup", "done"
 """Marker files in the staging directory.

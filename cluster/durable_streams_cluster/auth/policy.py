@@ -38,12 +38,12 @@ from urllib.parse import quote, urlsplit
 import msgspec
 from msgspec import Meta
 
-from durable_streams_client._internal.parsing import parse_size
 from durable_streams_cluster.auth.credential_ref import ANONYMOUS, PROXY_SECRET_CREDENTIAL, CredentialRef, fingerprint
 from durable_streams_cluster.auth.rate_limit import PrincipalLimits
 from durable_streams_cluster.auth.scopes import PROXY, Scopes
 from durable_streams_cluster.common.limits import RESERVED_PREFIX
 from durable_streams_cluster.config.schema import Address
+from durable_streams_common.parsing import parse_size
 
 Key = TypeVar("Key")
 Value = TypeVar("Value")

@@ -16,8 +16,8 @@ no spaces and a token's ``scope`` claim can hold a space-separated list of them 
 from collections.abc import Iterable
 from urllib.parse import quote
 
-from durable_streams_client._internal.scopes import ADMIN, ALL, OPERATIONS, PROXY, WILDCARD, Operation, parse_path_scope
 from durable_streams_cluster.common.limits import RESERVED_PREFIX
+from durable_streams_proto.scopes import ADMIN, ALL, OPERATIONS, PROXY, WILDCARD, Operation, parse_path_scope
 
 __all__ = [
     "ADMIN",

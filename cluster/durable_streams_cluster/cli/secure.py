@@ -8,11 +8,11 @@ from collections.abc import Mapping
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
 
-from durable_streams_client._internal.parsing import parse_host
 from durable_streams_client.cli.parser import CommandParser
 from durable_streams_cluster.cli.process import reports_config_errors
 from durable_streams_cluster.common.errors import ConfigError
 from durable_streams_cluster.net.pki import CertKeyPair, create_ca, issue_certificate, subject_alt_names
+from durable_streams_common.parsing import parse_host
 
 LOCAL_HOSTS = ("localhost", "127.0.0.1", "::1")
 WILDCARD_PREFIX = "*."

@@ -7,6 +7,6 @@
 - ``prefix_policies``: stream policies by path prefix (TTL, size limit, retention, compaction).
 
 The package is pure: ``cli`` reads the arguments, the environment and the file, and passes them in. It may import
-``common``, ``egress`` (to validate URL patterns) and the SDK's value parsers. It must be importable in the base
+``common``, ``egress`` (to validate URL patterns) and ``durable_streams_common``. It must be importable in the base
 install, where ``config check`` works without the ``[cluster]`` extra.
 """

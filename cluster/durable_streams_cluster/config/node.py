@@ -4,7 +4,6 @@ import re
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 
-from durable_streams_client._internal.parsing import parse_host, parse_size
 from durable_streams_cluster.common.errors import ConfigError
 from durable_streams_cluster.common.ids import NodeId
 from durable_streams_cluster.common.limits import (
@@ -43,6 +42,7 @@ from durable_streams_cluster.config.sources import (
     to_toml,
     unknown_env_warnings,
 )
+from durable_streams_common.parsing import parse_host, parse_size
 
 
 @dataclass(frozen=True, slots=True)

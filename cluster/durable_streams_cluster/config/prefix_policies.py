@@ -12,9 +12,9 @@ from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
 from urllib.parse import quote, unquote
 
-from durable_streams_client._internal.parsing import parse_size
 from durable_streams_cluster.common.limits import MAX_TTL_S, RESERVED_PREFIX, Limits
 from durable_streams_cluster.config.schema import parse_duration
+from durable_streams_common.parsing import parse_size
 
 MAX_CACHED_PATHS = 10_000
 CLIENT_DATA_PREFIXES = (f"{RESERVED_PREFIX}yjs/", f"{RESERVED_PREFIX}proxy/")

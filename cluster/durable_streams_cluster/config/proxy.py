@@ -4,9 +4,9 @@ import re
 from dataclasses import dataclass
 from functools import partial
 
-from durable_streams_client._internal.parsing import parse_size
 from durable_streams_cluster.config.schema import parse_duration
 from durable_streams_cluster.config.sources import Values, int_between, parse_url, split_list
+from durable_streams_common.parsing import parse_size
 
 MIN_SECRET_LENGTH = 16
 """Minimum secret length. Anyone who has a signed URL can attack the secret offline."""

@@ -10,8 +10,8 @@ from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, replace
 from typing import Literal, NoReturn
 
-from durable_streams_client._internal.parsing import DAY_S, as_ip, parse_seconds, split_address
 from durable_streams_cluster.common.errors import ConfigError
+from durable_streams_common.parsing import DAY_S, as_ip, parse_seconds, split_address
 
 ENV_PREFIX = "DURABLE_STREAMS_"
 LISTENERS = ("http", "grpc", "peer", "ops")

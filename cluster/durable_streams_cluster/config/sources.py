@@ -14,7 +14,6 @@ from dataclasses import dataclass
 from typing import NoReturn, TypeVar
 from urllib.parse import urlsplit
 
-from durable_streams_client._internal.parsing import parse_host
 from durable_streams_cluster.common.errors import ConfigError
 from durable_streams_cluster.config.prefix_policies import format_policies
 from durable_streams_cluster.config.schema import (
@@ -26,6 +25,7 @@ from durable_streams_cluster.config.schema import (
     is_service_link,
     reject_unknown_key,
 )
+from durable_streams_common.parsing import parse_host
 
 T = TypeVar("T")
 

@@ -7,9 +7,9 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Final, NamedTuple
 
-from durable_streams_client._fsync import full_fsync
 from durable_streams_cluster.common.limits import MIB, DiskPlan
 from durable_streams_cluster.storage.data_dir import annotate_errors, sync_directory
+from durable_streams_common.fsync import full_fsync
 
 _log: Final = logging.getLogger(__name__)
 

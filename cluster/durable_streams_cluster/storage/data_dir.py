@@ -29,10 +29,10 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Final, Self
 
-from durable_streams_client._fsync import full_fsync
 from durable_streams_cluster.common.errors import ConfigError, CorruptData, DataDirLocked, StorageError
 from durable_streams_cluster.raft import FEATURE_LEVEL
 from durable_streams_cluster.storage import io_errors
+from durable_streams_common.fsync import full_fsync
 
 SUPPORTED_FORMATS: Final = range(1, FEATURE_LEVEL + 1)
 """The data formats that this build can read. A directory's format is the highest feature level applied in it."""

@@ -9,7 +9,7 @@ from collections import deque
 from collections.abc import Mapping
 from typing import TextIO
 
-from durable_streams_client._log_format import JsonFormatter, TextFormatter, escape
+from durable_streams_common.log_format import JsonFormatter, TextFormatter, escape
 
 __all__ = ["JsonFormatter", "TextFormatter", "configure", "escape", "recent_lines"]
 

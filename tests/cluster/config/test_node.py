@@ -6,13 +6,13 @@ from dataclasses import replace
 
 import pytest
 
-from durable_streams_client._internal.parsing import parse_size
 from durable_streams_cluster.common.errors import ConfigError
 from durable_streams_cluster.common.ids import NodeId
 from durable_streams_cluster.common.limits import BATCH_SLACK_BYTES, MAX_BATCH_BYTES, MAX_INFLIGHT_BYTES, MIB, Limits
 from durable_streams_cluster.config.node import Config, Member
 from durable_streams_cluster.config.prefix_policies import parse_policies
 from durable_streams_cluster.config.schema import SETTINGS, Address, parse_address, parse_duration
+from durable_streams_common.parsing import parse_size
 
 
 def load(

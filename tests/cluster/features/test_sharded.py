@@ -13,7 +13,6 @@ from typing import cast
 import pytest
 from msgspec.structs import replace
 
-from durable_streams_client._internal import lib0
 from durable_streams_client.state.events import build_change
 from durable_streams_cluster.api.interface import OffsetSentinel, Page
 from durable_streams_cluster.common.errors import WrongShard
@@ -28,6 +27,7 @@ from durable_streams_cluster.server.features import FeatureSet
 from durable_streams_cluster.streams.commands import LeaseTerms, RenewLease
 from durable_streams_cluster.streams.outcomes import LeaseExpired, LeaseRenewed
 from durable_streams_cluster.transport.broadcast import Broadcaster
+from durable_streams_proto import lib0
 from tests.client.yjs.writers import Writer, contents
 from tests.cluster.features.proxy.servers import FakeResponse, ProxyProcess
 from tests.cluster.features.yjs.inline_merger import InlineMerger

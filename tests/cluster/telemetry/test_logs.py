@@ -7,8 +7,8 @@ from collections.abc import Iterator
 
 import pytest
 
-from durable_streams_client._log_format import MAX_FIELD_CHARS
 from durable_streams_cluster.telemetry import logs
+from durable_streams_common.log_format import MAX_FIELD_CHARS
 
 INJECTION = "a\r\n2024-01-01 INFO forged\x1b[2J\x85\u2028\u202e\ud800\x00"
 

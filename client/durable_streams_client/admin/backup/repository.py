@@ -7,8 +7,8 @@ from pathlib import Path
 from typing import IO, Any, Protocol, Self
 from urllib.parse import urlsplit
 
-from durable_streams_client._fsync import fsync_directory, full_fsync
 from durable_streams_client.errors import RepositoryError
+from durable_streams_common.fsync import fsync_directory, full_fsync
 
 CHUNK_BYTES = 1024 * 1024
 MAX_READ_RETRIES = 3

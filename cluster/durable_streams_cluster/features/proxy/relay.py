@@ -1,10 +1,10 @@
 """Relaying of upstream responses to clients, without letting an upstream server act in the proxy's name."""
 
-from durable_streams_client._internal.proxy_headers import PREFIX, is_reserved
 from durable_streams_cluster.egress.client import UpstreamError, UpstreamResponse
 from durable_streams_cluster.egress.headers import RawHeaders
 from durable_streams_cluster.http_api.extensions import ResponseAborted, Send
 from durable_streams_cluster.http_api.responses import Header
+from durable_streams_proto.proxy_headers import PREFIX, is_reserved
 
 
 def rename_reserved(headers: RawHeaders, *, is_passthrough: bool = False) -> list[Header]:

@@ -18,7 +18,6 @@ from collections import deque
 from collections.abc import Iterable, Iterator
 from functools import lru_cache
 
-from durable_streams_client._internal.lib0 import encode_varint
 from durable_streams_cluster.common.limits import KIB
 from durable_streams_cluster.features.yjs.update_codec import (
     DELETED,
@@ -34,6 +33,7 @@ from durable_streams_cluster.features.yjs.update_codec import (
     encode_item,
     parent_id,
 )
+from durable_streams_proto.lib0 import encode_varint
 
 MAX_JOINED_LENGTH = 64 * KIB
 """Length beyond which items are not joined, so that the result can be split into several updates."""

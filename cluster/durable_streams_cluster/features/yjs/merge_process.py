@@ -8,10 +8,10 @@ import contextlib
 import sys
 from asyncio.subprocess import Process
 
-from durable_streams_client._internal import lib0
 from durable_streams_cluster.common.errors import Unavailable
 from durable_streams_cluster.common.work_queue import SIZE_CLASSES, WorkQueue, size_class
 from durable_streams_cluster.features.yjs.merge_worker import MERGE, OK, VALIDATE, encode_message
+from durable_streams_proto import lib0
 
 IDLE_TIMEOUT_S = 10.0
 """Idle time after which the subprocess exits. Starting it again takes about 0.2 seconds."""

@@ -9,10 +9,10 @@ import os
 import sys
 from typing import BinaryIO
 
-from durable_streams_client._internal import lib0
 from durable_streams_cluster.common.limits import KIB
 from durable_streams_cluster.features.yjs import merge
 from durable_streams_cluster.features.yjs.update_codec import validate_updates
+from durable_streams_proto import lib0
 
 NICE = 10
 TARGET_UPDATE_BYTES = 256 * KIB

@@ -10,7 +10,6 @@ from urllib.parse import urlencode
 
 from msgspec.structs import replace
 
-from durable_streams_client._internal import lib0
 from durable_streams_cluster.api.backpressure import ResponseBudget
 from durable_streams_cluster.api.interface import OffsetSentinel, Page, StreamService, parse_numeric_id
 from durable_streams_cluster.api.validation import BadRequest
@@ -44,6 +43,7 @@ from durable_streams_cluster.http_api.responses import Response
 from durable_streams_cluster.streams import offsets
 from durable_streams_cluster.streams.offsets import Offset
 from durable_streams_cluster.telemetry.metrics import Metrics
+from durable_streams_proto import lib0
 
 SNAPSHOT = "snapshot"
 REDIRECT_CACHE_CONTROL = b"private, max-age=5"

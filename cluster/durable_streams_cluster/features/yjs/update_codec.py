@@ -10,7 +10,7 @@ import sys
 from collections.abc import Iterable, Iterator
 from typing import NamedTuple, NoReturn
 
-from durable_streams_client._internal.lib0 import decode_varint, encode_varint
+from durable_streams_proto.lib0 import decode_varint, encode_varint
 
 MAX_SAFE_INTEGER = 2**53 - 1
 """The largest integer that JavaScript represents exactly."""

@@ -22,7 +22,6 @@ from rocksdict import (
     WriteOptions,
 )
 
-from durable_streams_client._fsync import full_fsync
 from durable_streams_cluster.common.errors import CorruptData, StorageError
 from durable_streams_cluster.common.limits import MIB, STORE_OPEN_FILES
 from durable_streams_cluster.storage import io_errors
@@ -47,6 +46,7 @@ from durable_streams_cluster.storage.rocksdb.wal_recovery import (
     read_current,
     seq_key,
 )
+from durable_streams_common.fsync import full_fsync
 
 SEQ_FAMILY: Final = "default"
 """The column family of the batch sequence keys. The default one always exists, and WAL records omit its ID."""

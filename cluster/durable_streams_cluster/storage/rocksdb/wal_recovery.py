@@ -19,10 +19,10 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Final, Self
 
-from durable_streams_client._fsync import full_fsync
 from durable_streams_cluster.common.errors import CorruptData
 from durable_streams_cluster.storage import io_errors
 from durable_streams_cluster.storage.data_dir import annotate_errors, write_file_atomic
+from durable_streams_common.fsync import full_fsync
 
 SEQ_WINDOW: Final = 64
 """Every batch adds the key of its own sequence number and deletes the key from this many batches earlier."""

@@ -9,7 +9,6 @@ from typing import cast
 
 import pytest
 
-from durable_streams_client._internal import lib0 as frames
 from durable_streams_cluster.api.interface import OffsetSentinel, Page
 from durable_streams_cluster.driver.handle import GroupHandle
 from durable_streams_cluster.features.yjs import compactor
@@ -19,6 +18,7 @@ from durable_streams_cluster.features.yjs.paths import BINARY, EMPTY_UPDATE, LOG
 from durable_streams_cluster.service import local
 from durable_streams_cluster.streams.commands import Append, Create, Delete
 from durable_streams_cluster.streams.metadata import StreamMeta
+from durable_streams_proto import lib0 as frames
 from tests.client.yjs.writers import Writer, contents
 from tests.cluster.features.yjs.inline_merger import InlineMerger
 from tests.cluster.service.test_retention import with_policies

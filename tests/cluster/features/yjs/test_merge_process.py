@@ -6,10 +6,10 @@ import signal
 
 import pytest
 
-from durable_streams_client._internal import lib0 as frames
 from durable_streams_cluster.common.errors import Unavailable
 from durable_streams_cluster.features.yjs import merge_process as module
 from durable_streams_cluster.features.yjs.merge_process import MergePool
+from durable_streams_proto import lib0 as frames
 from tests.client.yjs.writers import Writer, contents
 from tests.cluster.auth.factories import async_test
 from tests.support.virtual_time_node import settle

@@ -8,7 +8,7 @@ from random import Random
 
 import pytest
 
-from durable_streams_client._internal import lib0 as frames
+from durable_streams_proto import lib0 as frames
 from tests.client.yjs.writers import Writer, contents
 from tests.cluster.features.yjs.harness import (
     COMPACTION_THRESHOLD_BYTES,

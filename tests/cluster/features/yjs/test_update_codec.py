@@ -2,7 +2,6 @@
 
 import pytest
 
-from durable_streams_client._internal.lib0 import encode_varint as var_uint
 from durable_streams_cluster.features.yjs.update_codec import (
     MAX_DEPTH,
     MAX_SAFE_INTEGER,
@@ -13,6 +12,7 @@ from durable_streams_cluster.features.yjs.update_codec import (
     encode_item,
     validate_updates,
 )
+from durable_streams_proto.lib0 import encode_varint as var_uint
 from tests.client.yjs.writers import generate_updates
 
 ROOT_PARENT = b"\1\1a"

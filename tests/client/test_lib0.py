@@ -2,7 +2,7 @@
 
 import pytest
 
-from durable_streams_client._internal import lib0 as frames
+from durable_streams_proto import lib0 as frames
 
 
 @pytest.mark.parametrize("size", [1, 127, 128, 16_383, 16_384, 3_000_000])
