@@ -11,6 +11,9 @@ Modules:
     calls: Calls between shards.
     metrics: The metrics of the shard clients.
     client_link, link_server: The two ends of a link.
+    link_writes: The server end's submission of writes, and the drain.
+    link_requests, link_calls, link_follow: The server end's execution of reads, calls and live reads.
+    link_replies: The server end's flow control for responses.
     link_status: The status that a node reports on its links.
     endpoint: Batching, flow control and liveness detection, which both ends share.
     messages: The messages of the link protocol.

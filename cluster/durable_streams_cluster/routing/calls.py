@@ -9,7 +9,7 @@ import msgspec
 from durable_streams_cluster.api.shards import Method, Request, Response
 from durable_streams_cluster.api.validation import BadRequest
 from durable_streams_cluster.common.errors import OutcomeUnknown, Unavailable
-from durable_streams_cluster.routing.link_server import CallHandlers
+from durable_streams_cluster.routing.link_calls import CallHandlers
 from durable_streams_cluster.routing.messages import encode
 from durable_streams_cluster.routing.shard_client import ShardClient
 from durable_streams_proto.slots import SlotMap

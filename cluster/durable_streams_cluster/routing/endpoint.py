@@ -144,6 +144,11 @@ class Endpoint(Generic[MessageT]):
             self._is_flush_scheduled = True
             self._loop.call_soon(self._flush)
 
+    @property
+    def small_backlog_bytes(self) -> int:
+        """The total size of the queued small messages."""
+        return self._small_bytes
+
     def is_bulk(self, size: int, key: Hashable) -> bool:
         """Return whether a message of this size and ordering key would queue with the bulk messages."""
         return size > FRAME_BYTES or key in self._bulk_keys

@@ -22,8 +22,9 @@ from durable_streams_cluster.routing.directory import ShardMember
 from durable_streams_cluster.routing.directory_cache import DirectoryCache
 from durable_streams_cluster.routing.directory_client import DirectoryClient
 from durable_streams_cluster.routing.directory_service import REGISTER, WATCH, DirectoryService
-from durable_streams_cluster.routing.link_server import LinkServer, UseTraceParent
+from durable_streams_cluster.routing.link_server import LinkServer
 from durable_streams_cluster.routing.link_status import UNAVAILABLE, member_status
+from durable_streams_cluster.routing.link_writes import UseTraceParent
 from durable_streams_cluster.routing.messages import ShardStatus
 from durable_streams_cluster.routing.metrics import collect_routing_metrics
 from durable_streams_cluster.routing.router import Router

@@ -146,7 +146,7 @@ class FakeLinkCall(FakeCall):
 def _accept_observed(node: "FakeStub", accept: Callable[..., ServerLink], *arguments: Any) -> ServerLink:
     """Accept a link whose requests the stub counts and delays, as it does with calls of the same name."""
     link = accept(*arguments)
-    execute = link._execute
+    execute = link._requests._execute
 
     async def observe(request: Request) -> bytes:
         name = type(request).__name__
@@ -158,7 +158,7 @@ def _accept_observed(node: "FakeStub", accept: Callable[..., ServerLink], *argum
         await asyncio.sleep(node.method_delays.get(f"reply to {name}", 0))
         return reply
 
-    link._execute = observe  # type: ignore[method-assign]
+    link._requests._execute = observe  # type: ignore[method-assign]
     return link
 
 

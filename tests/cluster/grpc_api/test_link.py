@@ -18,7 +18,7 @@ from durable_streams_cluster.auth.policy import parse
 from durable_streams_cluster.common.limits import KIB, Limits
 from durable_streams_cluster.gateway.dialer import GrpcLinkDialer
 from durable_streams_cluster.gateway.topology import TopologyWatcher
-from durable_streams_cluster.routing import link_server
+from durable_streams_cluster.routing import link_writes
 from durable_streams_cluster.routing.client_link import ClientLink
 from durable_streams_cluster.routing.messages import WriteCommand
 from durable_streams_cluster.routing.shard_client import ShardClient
@@ -147,7 +147,7 @@ async def test_ends_a_link_whose_client_ignores_the_end_of_its_token(cause: str)
         await link.start()
         if cause == "revocation":
             # Writes that never finish would delay the graceful end in the same way.
-            with patch.object(revocation, "GRACE_PERIOD_S", 0.1), patch.object(link_server, "DRAIN_TIMEOUT_S", 600):
+            with patch.object(revocation, "GRACE_PERIOD_S", 0.1), patch.object(link_writes, "DRAIN_TIMEOUT_S", 600):
                 authenticator.set_policy(parse(f'[signing]\nkeys = ["{32 * "z"}"]'))
         await wait_until(lambda: link.close_reason is not None)
         assert ("rejected this gateway's token" in str(link.close_reason)) == (cause == "revocation")

@@ -23,10 +23,10 @@ from durable_streams_cluster.common.errors import (
     Unavailable,
 )
 from durable_streams_cluster.common.limits import KIB, MIB, Limits
-from durable_streams_cluster.routing import link_server
+from durable_streams_cluster.routing import link_requests
 from durable_streams_cluster.routing.client_link import DEAD_AFTER_S
 from durable_streams_cluster.routing.endpoint import MAX_BACKLOG_BYTES, TICK_S
-from durable_streams_cluster.routing.link_server import MAX_STALL_S
+from durable_streams_cluster.routing.link_writes import MAX_STALL_S
 from durable_streams_cluster.routing.messages import STREAM_WINDOW_BYTES, Write
 from durable_streams_cluster.routing.write_queue import QUEUE_TIMEOUT_S
 from durable_streams_cluster.streams.commands import (
@@ -282,13 +282,13 @@ def test_producer_retries_as_soon_as_a_frozen_leader_is_replaced() -> None:
 def test_stalled_member_does_not_submit_the_writes_that_arrived_meanwhile(has_client_left: bool) -> None:
     async def script(link: LinkFixture) -> None:
         (server_link,) = link.servers["a"].links
-        server_link._last_tick_s -= 2 * MAX_STALL_S
+        server_link._writes._last_tick_s -= 2 * MAX_STALL_S
         if has_client_left:
             server_link.on_messages([Write(1, append("s", b"late"))])
         for write in [link.client.append(append("s", body)) for body in (b"1", b"2")]:
             assert isinstance(await write, Appended)
         assert await content(link.world, "s") == b"12"
-        assert server_link._is_draining
+        assert server_link._writes._is_draining
 
     run_with_link(script)
 
@@ -440,7 +440,7 @@ def test_slow_repeated_read_does_not_delay_other_responses_after_the_backlog_has
 
 @pytest.mark.parametrize("kind", ["listing", "call"])
 def test_burst_of_small_replies_does_not_close_the_link(kind: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(link_server, "MAX_SMALL_REPLY_BYTES", 2 * MAX_BACKLOG_BYTES)
+    monkeypatch.setattr(link_requests, "MAX_SMALL_REPLY_BYTES", 2 * MAX_BACKLOG_BYTES)
 
     async def script(link: LinkFixture) -> None:
         async def pad(request: str) -> str:
@@ -465,7 +465,7 @@ def test_burst_of_small_replies_does_not_close_the_link(kind: str, monkeypatch: 
 
 
 def test_live_reads_at_their_limit_leave_capacity_for_other_requests(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(link_server, "MAX_REQUESTS", 1)
+    monkeypatch.setattr(link_requests, "MAX_REQUESTS", 1)
 
     async def script(link: LinkFixture) -> None:
         await link.client.create(create("t"))

@@ -1,0 +1,137 @@
+"""Execution of a link's requests other than writes. Each request runs in a task, and ends with one reply."""
+
+import asyncio
+from collections.abc import Callable
+from functools import partial
+from typing import Any
+
+from durable_streams_cluster.api.interface import StreamService
+from durable_streams_cluster.common.errors import OutcomeUnknown, Overloaded, ShuttingDown, Unavailable
+from durable_streams_cluster.common.limits import MIB
+from durable_streams_cluster.routing.endpoint import Endpoint
+from durable_streams_cluster.routing.link_calls import CallExecutor
+from durable_streams_cluster.routing.link_follow import FollowExecutor
+from durable_streams_cluster.routing.link_replies import ReplyThrottle, check_size, to_reportable
+from durable_streams_cluster.routing.messages import (
+    Call,
+    Follow,
+    Head,
+    ListStreams,
+    Read,
+    Reply,
+    Request,
+    encode,
+    encode_result,
+)
+from durable_streams_cluster.telemetry.metrics import Metrics
+
+MAX_REQUESTS = 40_000
+"""Maximum number of open live reads on a link. The same limit applies separately to its other reads and calls.
+
+Live reads stay open, so under a shared limit they could exclude all other requests. Admission control bounds writes.
+"""
+MAX_SMALL_REPLY_BYTES = 16 * MIB
+"""Maximum size of the small replies that are queued on a link. Above it, the node closes the link.
+
+Closing a link leaves its writes with unknown outcomes, so the node applies backpressure from half of this limit. It
+rejects ``Head`` and ``ListStreams``. It delays the reply to a call instead, because the call may have had an effect.
+"""
+
+
+class RequestExecutor:
+    """The owner of one link's open requests."""
+
+    def __init__(
+        self,
+        link: Endpoint[Any],
+        streams: StreamService,
+        calls: CallExecutor,
+        throttle: ReplyThrottle,
+        metrics: Metrics,
+        drain: Callable[[], None],
+    ) -> None:
+        """Create the executor. It calls ``drain`` if a read fails because the node is shutting down."""
+        self._link = link
+        self._streams = streams
+        self._calls = calls
+        self._follows = FollowExecutor(link, streams, throttle, metrics)
+        self._throttle = throttle
+        self._drain = drain
+        self._tasks: dict[int, asyncio.Task[None]] = {}
+        self._live_read_count = 0
+
+    def start(self, request: Request) -> None:
+        """Start a task for the request, or reject it if the link has too many open requests."""
+        is_live = isinstance(request, Follow)
+        open_count = self._live_read_count if is_live else len(self._tasks) - self._live_read_count
+
+        def on_done(_: object) -> None:
+            del self._tasks[request.id]
+            self._live_read_count -= is_live
+
+        if request.id in self._tasks:
+            self._link.close(f"protocol error: request {request.id} is still open")
+        elif open_count >= MAX_REQUESTS:
+            kind = "live reads" if is_live else "requests"
+            error = Overloaded(f"too many {kind} on one link: the limit is {MAX_REQUESTS}")
+            self._link.send_urgent(encode(Reply(request.id, *encode_result(error))))
+        else:
+            task = self._tasks[request.id] = asyncio.create_task(self._serve(request))
+            self._live_read_count += is_live
+            task.add_done_callback(on_done)
+
+    def cancel(self, request_id: int) -> None:
+        """Cancel a request if it is still open. The client receives no reply."""
+        if (task := self._tasks.get(request_id)) is not None:
+            task.cancel()
+
+    def cancel_all(self) -> None:
+        """Cancel all open requests."""
+        for task in self._tasks.values():
+            task.cancel()
+
+    async def wait_ended(self) -> None:
+        """Wait until the open requests have ended."""
+        if self._tasks:
+            await asyncio.wait(self._tasks.values())
+
+    async def _serve(self, request: Request) -> None:
+        try:
+            reply = await self._execute(request)
+        except Exception as error:
+            is_call = isinstance(request, Call)
+            if isinstance(error, ShuttingDown) and not is_call:
+                self._drain()  # The client repeats the request on its next link.
+                return
+            internal_error = (OutcomeUnknown if is_call else Unavailable)("internal error in the node")
+            reply = encode(Reply(request.id, *encode_result(to_reportable(error, internal_error))))
+        self._link.send(reply, request.id)
+        if self._link.small_backlog_bytes > MAX_SMALL_REPLY_BYTES:
+            self._link.close("the client does not read its replies")
+
+    async def _execute(self, request: Request) -> bytes:
+        """Execute a request, and return its reply once the link has capacity for it."""
+        streams = self._streams
+        result: object
+        match request:
+            case Read():
+                read = partial(streams.read, request.path, request.start, limit=request.limit)
+                result = await self._throttle.read_when_sendable(request.id, read, request.max_bytes)
+                return encode(Reply(request.id, *encode_result(result)))
+            case Head():
+                result = await streams.head(request.path)
+            case ListStreams():
+                result = await streams.list_streams(request.prefix, request.after, request.limit)
+            case Follow():
+                result = await self._follows.follow(request)
+            case Call():
+                result = await self._calls.execute(request)
+        reply = encode(Reply(request.id, *encode_result(result)))
+        if isinstance(request, ListStreams):
+            self._throttle.budget.check(len(reply))
+        check_size(reply)
+        if self._link.small_backlog_bytes > MAX_SMALL_REPLY_BYTES // 2 and not isinstance(request, Follow):
+            if not isinstance(request, Call):
+                raise Overloaded("too many replies are queued on the link to the node; retry the request later")
+            await self._throttle.wait_for_capacity(len(reply), request.id)
+        return reply
