@@ -8,16 +8,14 @@ from collections.abc import AsyncIterator, Iterator
 from contextlib import contextmanager
 from pathlib import Path
 from types import TracebackType
-from typing import TYPE_CHECKING, Any, Protocol, Self
+from typing import Any, Protocol, Self
 
 from durable_streams_client.streams.cursor import ConsumerProgress, DeliveryCursor
 from durable_streams_client.streams.fetcher import PageFetcher
+from durable_streams_client.streams.handle import StreamHandle
 from durable_streams_client.transport.session import Session
 from durable_streams_client.types import NOW, START, Offset, Page, ReadBounds
 from durable_streams_common.fsync import replace_file
-
-if TYPE_CHECKING:
-    from durable_streams_client.streams.stream import Stream
 
 
 class OffsetStore(Protocol):
@@ -143,7 +141,7 @@ class Consumer(ConsumerProgress):
     def __init__(
         self,
         session: Session,
-        stream: "Stream",
+        stream: StreamHandle,
         offset: Offset | None,
         max_bytes: int,
         bounds: ReadBounds,

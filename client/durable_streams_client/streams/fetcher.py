@@ -4,15 +4,12 @@ import asyncio
 import contextlib
 from collections.abc import AsyncGenerator, Awaitable, Callable
 from random import SystemRandom
-from typing import TYPE_CHECKING
 
 from durable_streams_client._internal.retry import Backoff
 from durable_streams_client.errors import DurableStreamError, StreamNotFoundError, UnavailableError
+from durable_streams_client.streams.handle import StreamHandle
 from durable_streams_client.transport.session import Session
 from durable_streams_client.types import Offset, Page, ReadBounds
-
-if TYPE_CHECKING:
-    from durable_streams_client.streams.stream import Stream
 
 
 class PageFetcher:
@@ -21,7 +18,7 @@ class PageFetcher:
     def __init__(
         self,
         session: Session,
-        stream: "Stream",
+        stream: StreamHandle,
         resolve_start: Callable[[], Awaitable[Offset]],
         max_bytes: int,
         bounds: ReadBounds,

@@ -9,7 +9,7 @@ import asyncio
 import math
 from collections.abc import Awaitable, Callable
 from functools import partial
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import Any, NamedTuple
 
 from durable_streams_client._internal.encoding import encode_final_message
 from durable_streams_client.errors import (
@@ -20,11 +20,9 @@ from durable_streams_client.errors import (
     OutcomeUnknownError,
     ProducerFencedError,
 )
+from durable_streams_client.streams.handle import StreamHandle
 from durable_streams_client.transport.session import Session
 from durable_streams_client.types import LeaseHolder, RenewLeaseRequest, WriterLease
-
-if TYPE_CHECKING:
-    from durable_streams_client.streams.stream import Stream
 
 HEARTBEATS_PER_DURATION = 3
 ATTEMPTS_PER_DURATION = 5
@@ -55,7 +53,7 @@ class LeaseKeeper:
     def __init__(
         self,
         session: Session,
-        stream: "Stream",
+        stream: StreamHandle,
         on_acquired: Callable[[LeaseHolder], None],
         on_rejected: Callable[[DurableStreamError], None],
     ) -> None:

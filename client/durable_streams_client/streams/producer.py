@@ -13,7 +13,7 @@ from collections.abc import Sequence
 from dataclasses import asdict, dataclass
 from functools import partial
 from types import TracebackType
-from typing import TYPE_CHECKING, Any, Self
+from typing import Any, Self
 
 from durable_streams_client._internal.encoding import encode, encode_record
 from durable_streams_client._internal.retry import to_unknown_outcome
@@ -24,13 +24,11 @@ from durable_streams_client.errors import (
     ProducerFencedError,
     SequenceGapError,
 )
+from durable_streams_client.streams.handle import StreamHandle
 from durable_streams_client.streams.lease import LeaseKeeper, StreamLease
 from durable_streams_client.transport.send_window import SendWindow
 from durable_streams_client.transport.session import Session
 from durable_streams_client.types import AppendRequest, AppendResult, LeaseHolder, ProducerBatch, WriterLease, is_json
-
-if TYPE_CHECKING:
-    from durable_streams_client.streams.stream import Stream
 
 BUFFERED_RECORD_OVERHEAD_BYTES = 128
 """The bookkeeping bytes charged for each unacknowledged record, in addition to its size."""
@@ -152,7 +150,7 @@ class Producer:
     def __init__(
         self,
         session: Session,
-        stream: "Stream",
+        stream: StreamHandle,
         producer_id: str,
         epoch: int,
         *,
