@@ -180,17 +180,18 @@ nightly-benchmark: node ## Check that the benchmark runs; too short to be a meas
 
 ##@ Individual checks
 
-lint: dev ## Run ruff and import-linter; check that generated code matches proto/
+lint: dev ## Run ruff and import-linter; check that generated code is up to date
 	$(BIN)/ruff check .
 	$(BIN)/ruff check --preview --select import-private-name cluster
 	$(BIN)/ruff format --check .
 	$(BIN)/lint-imports
 	$(BIN)/python proto/generate.py --check
+	$(BIN)/python -m tools.generate_sync --check
 
-types: dev ## Run mypy in strict mode on the packages, examples, benchmarks and reference generator
+types: dev ## Run mypy in strict mode on the packages, examples, benchmarks and generators
 	$(BIN)/mypy
 	$(BIN)/mypy examples
-	$(BIN)/mypy benchmarks tools/docs/reference
+	$(BIN)/mypy benchmarks tools/docs/reference tools/generate_sync.py
 
 workflows: ## Check .github/workflows with actionlint; micromamba installs it unless it is on PATH
 	@export PATH="$(CURDIR)/$(ACTIONLINT)/bin:$$PATH"; \

@@ -15,7 +15,7 @@ enforces this.
 - ``streams``: stream handles, producers, writer leases and consumers.
 - ``subscriptions``: subscription handles, workers and webhook verification.
 - ``client``: the asyncio ``Client``.
-- ``sync``: the blocking API.
+- ``_loop_thread``, ``_blocking``, ``sync``: the blocking API, which is generated on top of the first two.
 - ``admin``, ``ai``, ``integrations``, ``state``, ``testing``, ``yjs``: optional APIs, independent of each other.
 - ``cli``: the command line.
 """

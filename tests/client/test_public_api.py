@@ -39,9 +39,6 @@ CONSTRUCTED_BY_USERS = (
     yjs.YjsDocument,
     yjs.YjsProvider,
 )
-BLOCKING_CLASSES = [name for name in sync.__all__ if getattr(sync, name).__module__ == sync.__name__]
-ASYNC_ONLY = (sdk.Worker.run, sdk.Consumer.commit_offset, sdk.Stream.get_content_type)
-"""Methods of the asyncio API that have no blocking counterpart."""
 
 
 def public_methods(cls: type) -> dict[str, Callable[..., Any]]:
@@ -88,29 +85,6 @@ def test_public_function_is_typed_and_documented(function: Callable[..., Any]) -
         assert re.search(r"^(Returns|Yields):$", docstring, re.MULTILINE)
     if "timeout_s" in arguments and function is not admin.Admin.__init__:
         assert docstring_section(function, "Raises"), "a request must document its errors"
-
-
-@pytest.mark.parametrize("class_name", BLOCKING_CLASSES)
-def test_blocking_api_mirrors_asyncio_api(class_name: str) -> None:
-    blocking = public_methods(getattr(sync, class_name))
-    asynchronous = {
-        "close" if name == "aclose" else name: method
-        for name, method in public_methods(getattr(sdk, class_name)).items()
-        if method not in ASYNC_ONLY
-    }
-    assert blocking.keys() == asynchronous.keys()
-    for name, method in blocking.items():
-        assert parameters(method) == parameters(asynchronous[name]), name
-        assert inspect.getdoc(method) == inspect.getdoc(asynchronous[name]), name
-
-
-@pytest.mark.parametrize("class_name", state_sync.__all__)
-def test_blocking_state_api_is_subset_of_asyncio_api(class_name: str) -> None:
-    asynchronous = public_methods(getattr(state, class_name))
-    for name, method in public_methods(getattr(state_sync, class_name)).items():
-        counterpart = asynchronous["aclose" if name == "close" else name]
-        assert list(map(str, parameters(method))) == list(map(str, parameters(counterpart))), name
-        assert inspect.getdoc(method) == inspect.getdoc(counterpart), name
 
 
 def test_every_exception_is_exported() -> None:

@@ -13,7 +13,8 @@ import pytest
 
 from durable_streams_client import ProducerConfig
 from durable_streams_client import errors as e
-from durable_streams_client.sync import Client, _next_or_none
+from durable_streams_client._loop_thread import next_or_none
+from durable_streams_client.sync import Client
 from tests.support.server_process import LOOPBACK, Server
 
 pytestmark = pytest.mark.integration
@@ -70,7 +71,7 @@ def test_interrupt_loses_no_page(server: Server) -> None:
         stream = client.stream(path, content_type="text/plain")
         stream.create()
         consumer = stream.consume()
-        wait, interrupts = consumer._loop.wait, True
+        wait, interrupts = consumer.loop.wait, True
 
         def interrupted(future: "Future[Any]") -> Any:
             result = wait(future)
@@ -78,7 +79,7 @@ def test_interrupt_loses_no_page(server: Server) -> None:
                 raise KeyboardInterrupt
             return result
 
-        consumer._loop.wait = interrupted  # type: ignore[method-assign]
+        consumer.loop.wait = interrupted  # type: ignore[method-assign]
         stream_offset = consumer.offset
         interrupts = False
         stream.append(b"first")
@@ -90,7 +91,7 @@ def test_interrupt_loses_no_page(server: Server) -> None:
         page = next(iter(consumer))
         assert page.data == b"first"
         assert consumer.offset == page.next_offset
-        consumer._fetch = consumer._loop.submit(_next_or_none(consumer._fetcher))  # As left by an interrupt.
+        consumer._fetch = consumer.loop.submit(next_or_none(consumer._fetcher))  # As left by an interrupt.
         consumer.close()
         stream.append(b"second")
         assert next(iter(consumer)).data == b"second"

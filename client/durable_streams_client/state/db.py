@@ -55,7 +55,7 @@ class StreamDB:
         checkpoint: bytes | None = None,
         on_malformed: MalformedHandler = lambda _: None,
     ) -> None:
-        """Configure the database. It reads nothing until it is entered or ``preload`` is called.
+        """Configure the database. It reads nothing yet.
 
         Args:
             stream: A JSON stream of State events.

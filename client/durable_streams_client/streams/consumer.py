@@ -10,7 +10,7 @@ from pathlib import Path
 from types import TracebackType
 from typing import Any, Protocol, Self
 
-from durable_streams_client.streams.cursor import ConsumerProgress, DeliveryCursor
+from durable_streams_client.streams.cursor import DeliveryCursor
 from durable_streams_client.streams.fetcher import PageFetcher
 from durable_streams_client.streams.handle import StreamHandle
 from durable_streams_client.transport.session import Session
@@ -120,7 +120,7 @@ class FileOffsetStore:
             replace_file(self._path, json.dumps({**self._read(), name: offset}, indent=1).encode())
 
 
-class Consumer(ConsumerProgress):
+class Consumer:
     """An iterator over the pages of one stream, in order and without gaps. Created by ``Stream.consume``.
 
     ::
@@ -149,10 +149,30 @@ class Consumer(ConsumerProgress):
         name: str,
         retry_timeout_s: float | None,
     ) -> None:
-        super().__init__(DeliveryCursor(offset))
+        self._cursor = DeliveryCursor(offset)
         self._store = store
         self._name = name
         self._fetcher = PageFetcher(session, stream, self._resolve_start, max_bytes, bounds, retry_timeout_s)
+
+    @property
+    def offset(self) -> Offset | None:
+        """The offset before which all data was yielded, or None until the start offset is resolved."""
+        return self._cursor.offset
+
+    @property
+    def up_to_date(self) -> bool:
+        """Whether all data up to the stream's tail was yielded, as of the last response."""
+        return self._cursor.up_to_date
+
+    @property
+    def lag_bytes(self) -> int | None:
+        """The number of bytes after the last completely yielded page, or None if the server did not report it."""
+        return self._cursor.lag_bytes
+
+    @property
+    def closed(self) -> bool:
+        """Whether the stream is closed and fully consumed."""
+        return self._cursor.closed
 
     def __aiter__(self) -> Self:
         self._fetcher.resume()

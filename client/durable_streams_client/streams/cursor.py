@@ -101,30 +101,3 @@ class DeliveryCursor:
         self.up_to_date, self.lag_bytes, self.closed = page.up_to_date, page.lag_bytes, page.closed
         if not self._partial_character():  # Otherwise a restart would begin in the middle of a character.
             self.offset = page.next_offset
-
-
-class ConsumerProgress:
-    """The read-only view of a ``DeliveryCursor`` that the asyncio and blocking consumers inherit."""
-
-    def __init__(self, cursor: DeliveryCursor) -> None:
-        self._cursor = cursor
-
-    @property
-    def offset(self) -> Offset | None:
-        """The offset before which all data was yielded, or None until the start offset is resolved."""
-        return self._cursor.offset
-
-    @property
-    def up_to_date(self) -> bool:
-        """Whether all data up to the stream's tail was yielded, as of the last response."""
-        return self._cursor.up_to_date
-
-    @property
-    def lag_bytes(self) -> int | None:
-        """The number of bytes after the last completely yielded page, or None if the server did not report it."""
-        return self._cursor.lag_bytes
-
-    @property
-    def closed(self) -> bool:
-        """Whether the stream is closed and fully consumed."""
-        return self._cursor.closed

@@ -4,6 +4,7 @@ import asyncio
 import contextlib
 from collections.abc import AsyncGenerator, Awaitable, Callable
 from random import SystemRandom
+from typing import Self
 
 from durable_streams_client._internal.retry import Backoff
 from durable_streams_client.errors import DurableStreamError, StreamNotFoundError, UnavailableError
@@ -13,7 +14,7 @@ from durable_streams_client.types import Offset, Page, ReadBounds
 
 
 class PageFetcher:
-    """A source of a stream's pages, including empty ones, for ``anext``. Cancelling a fetch loses no page."""
+    """An async iterator of a stream's pages, including empty ones. Cancelling a fetch loses no page."""
 
     def __init__(
         self,
@@ -43,6 +44,9 @@ class PageFetcher:
     def resume(self) -> None:
         """Allow fetching again after ``aclose``. The next fetch reconnects."""
         self._stopped = False
+
+    def __aiter__(self) -> Self:
+        return self
 
     async def __anext__(self) -> Page:
         if self._offset is None:

@@ -168,9 +168,9 @@ class Producer:
             raise ValueError(f"epoch must be from 0 to 2**53 - 1, got {epoch}")
         self._session = session
         self._stream = stream
-        self.id = producer_id
+        self.id: str = producer_id
         """The producer ID, under which the stream deduplicates batches."""
-        self.epoch = epoch
+        self.epoch: int = epoch
         """The current epoch. With ``auto_claim``, it may increase until the first batch is committed."""
         self._is_new_id = is_new_id
         self._auto_claim = auto_claim

@@ -41,9 +41,9 @@ class Stream:
 
     def __init__(self, session: Session, path: str, content_type: str | None = None) -> None:
         self._session = session
-        self.path = path
+        self.path: str = path
         """The stream's path."""
-        self.content_type = content_type
+        self.content_type: str | None = content_type
         """The stream's content type, or None if it has not been specified or fetched yet."""
         self._lease: StreamLease | None = None
         """The stream lease, if this handle has created the stream with one."""

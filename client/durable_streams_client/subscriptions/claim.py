@@ -4,28 +4,25 @@ from collections.abc import Mapping
 from uuid import uuid4
 
 from durable_streams_client.transport.session import Session
-from durable_streams_client.types import CallOptions, LeaseGrant, Offset, StreamAck
+from durable_streams_client.types import CallOptions, LeaseGrant, Offset, PendingStream, StreamAck
 
 
 class Claim:
-    """An exclusive lease on pending work. It lasts as long as the worker keeps calling ``ack``.
-
-    Attributes:
-        subscription: The subscription's name.
-        wake_id: The ID of the wake.
-        generation: Greater than that of every earlier claim, so it can fence writes to other systems.
-        streams: The streams with unacknowledged data.
-        lease_s: The number of seconds after the last ``ack`` at which another worker may claim the work.
-    """
+    """An exclusive lease on pending work. It lasts as long as the worker keeps calling ``ack``."""
 
     def __init__(self, session: Session, grant: LeaseGrant) -> None:
         self._session = session
         self._lease = grant.lease
-        self.subscription = grant.lease.subscription
-        self.wake_id = grant.lease.wake_id
-        self.generation = grant.lease.generation
-        self.streams = grant.streams
-        self.lease_s = grant.lease_s
+        self.subscription: str = grant.lease.subscription
+        """The subscription's name."""
+        self.wake_id: str = grant.lease.wake_id
+        """The ID of the wake."""
+        self.generation: int = grant.lease.generation
+        """Greater than that of every earlier claim, so it can fence writes to other systems."""
+        self.streams: tuple[PendingStream, ...] = grant.streams
+        """The streams with unacknowledged data."""
+        self.lease_s: float = grant.lease_s
+        """The number of seconds after the last ``ack`` at which another worker may claim the work."""
 
     async def ack(self, offsets: Mapping[str, Offset], *, done: bool = False, timeout_s: float | None = None) -> bool:
         """Acknowledge processed data, and renew or end the lease.

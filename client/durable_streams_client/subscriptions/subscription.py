@@ -18,7 +18,7 @@ class Subscription:
 
     def __init__(self, session: Session, name: str) -> None:
         self._session = session
-        self.id = name
+        self.id: str = name
         """The subscription's name."""
 
     def __repr__(self) -> str:

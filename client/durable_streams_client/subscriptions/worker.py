@@ -248,7 +248,7 @@ class Worker:
         self._wake_stream = wake_stream
         self._subscription = subscription
         """The only subscription to serve, or empty to serve every subscription of the wake stream."""
-        self.name = name or f"{socket.gethostname()}-{os.getpid()}-{uuid4().hex[:6]}"
+        self.name: str = name or f"{socket.gethostname()}-{os.getpid()}-{uuid4().hex[:6]}"
         """The name that other workers see as the lease holder."""
         self._max_bytes = max_bytes
         self._idle_s = idle_s

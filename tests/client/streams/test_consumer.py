@@ -11,6 +11,7 @@ import pytest
 
 from durable_streams_client import NOW, Consumer, FileOffsetStore, sync
 from durable_streams_client import errors as e
+from durable_streams_client._loop_thread import LoopThread, next_or_none
 from durable_streams_client.types import Page
 from tests.client.fake_transport import FakeTransport, make_client
 from tests.support.virtual_time_node import simulate
@@ -298,7 +299,7 @@ class MemoryOffsetStore(dict[str, str]):
 class Harness:
     """A consumer of scripted pages, with one blocking interface for the asyncio and the blocking API."""
 
-    def __init__(self, api: str, loop: sync.LoopThread, *pages: Page, offset: str | None = None) -> None:
+    def __init__(self, api: str, loop: LoopThread, *pages: Page, offset: str | None = None) -> None:
         fake, self._store, self._loop = FakeTransport(), MemoryOffsetStore(), loop
         fake.pages = [list(pages)]
         inner = make_consumer(fake, offset, store=self._store)
@@ -309,7 +310,7 @@ class Harness:
         if isinstance(self.consumer, sync.Consumer):
             return partial(next, getattr(self.consumer, method)())
         iterator = getattr(self.consumer, method)()
-        return lambda: self._loop.run(sync._next_or_none(iterator))
+        return lambda: self._loop.run(next_or_none(iterator))
 
     def commit(self) -> str | None:
         """Commit, and return the stored offset."""
@@ -322,7 +323,7 @@ class Harness:
 
 @pytest.fixture(params=["asyncio", "blocking"])
 def consume(request: pytest.FixtureRequest) -> Iterator[Callable[..., Harness]]:
-    loop = sync.LoopThread()
+    loop = LoopThread()
     yield partial(Harness, request.param, loop)
     loop.close()
 

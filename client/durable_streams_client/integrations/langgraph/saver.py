@@ -19,6 +19,7 @@ from langgraph.checkpoint.base import (
 from langgraph.checkpoint.serde.base import SerializerProtocol
 
 from durable_streams_client import sync
+from durable_streams_client._loop_thread import next_or_none
 from durable_streams_client.errors import StreamNotFoundError
 from durable_streams_client.integrations._writes import check_ttl
 from durable_streams_client.integrations.langgraph.threads import StoredCheckpoint, Thread, ThreadStore, Write
@@ -84,9 +85,7 @@ class DurableStreamsSaver(BaseCheckpointSaver[int]):
         limit: int | None = None,
     ) -> Iterator[CheckpointTuple]:
         """Yield the matching checkpoints of each thread, newest first. Without a thread ID, read every thread."""
-        items = self._list(config, filter, before, limit)
-        while item := self._loop.run(_next_or_none(items)):
-            yield item
+        return self._loop.iterate(self._list(config, filter, before, limit))
 
     async def alist(
         self,
@@ -98,7 +97,7 @@ class DurableStreamsSaver(BaseCheckpointSaver[int]):
     ) -> AsyncIterator[CheckpointTuple]:
         """Run ``list`` without blocking."""
         items = self._list(config, filter, before, limit)
-        while item := await self._run(_next_or_none(items)):
+        while item := await self._run(next_or_none(items)):
             yield item
 
     def put(
@@ -349,7 +348,3 @@ def _locate(config: RunnableConfig) -> tuple[str, str]:
 
 def _to_config(thread_id: str, namespace: str, checkpoint_id: str) -> RunnableConfig:
     return {"configurable": {"thread_id": thread_id, "checkpoint_ns": namespace, "checkpoint_id": checkpoint_id}}
-
-
-async def _next_or_none(items: AsyncIterator[T]) -> T | None:
-    return await anext(items, None)

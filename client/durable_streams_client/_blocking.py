@@ -1,0 +1,174 @@
+"""The hand-written base classes of the blocking API.
+
+``tools/generate_sync.py`` derives the classes of ``sync`` from these. It copies the class docstring, and adds a method
+for each public method of the wrapped asyncio class. That method calls ``_NAME`` if the base class defines it, and
+otherwise runs the asyncio method on the loop. A special method that a base class defines is not generated.
+"""
+
+import asyncio
+from collections.abc import Awaitable, Callable, Iterator
+from concurrent.futures import Future
+from typing import Any, Generic, Self, TypeVar
+
+from durable_streams_client import client
+from durable_streams_client._loop_thread import LoopThread, next_or_none
+from durable_streams_client.errors import ClientClosedError
+from durable_streams_client.streams import consumer, producer, stream
+from durable_streams_client.subscriptions import claim, subscription, worker
+from durable_streams_client.types import AppendResult, Page
+
+T = TypeVar("T")
+
+
+class Wrapper(Generic[T]):
+    """An object of the asyncio API, and the loop on which it runs."""
+
+    def __init__(self, loop: LoopThread, inner: T) -> None:
+        self.loop, self.inner = loop, inner
+
+
+class Client(Wrapper[client.Client]):
+    """A blocking, thread-safe client for one cluster, over gRPC or HTTP.
+
+    A client belongs to the process that created it. One client per process is enough.
+
+    In addition to its documented errors, any request may raise ``AuthenticationError``, ``PermissionDeniedError``,
+    ``BadRequestError``, ``OverloadedError`` or ``ClientClosedError``.
+    """
+
+    def _close(self) -> None:
+        try:
+            self.loop.run(self.inner.aclose())
+        except ClientClosedError:
+            return
+        self.loop.close()
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self._close()
+
+
+class Stream(Wrapper[stream.Stream]):
+    """A lightweight, blocking handle to the stream at one path. Created by ``Client.stream``."""
+
+
+class Consumer(Wrapper[consumer.Consumer]):
+    """A blocking iterator over the pages of one stream, in order and without gaps. Created by ``Stream.consume``.
+
+    Each page contains at least one append, and only complete appends. Iteration ends after the last page of a closed
+    stream. After a ``break`` or an interrupt, iterating again continues with the next item.
+
+    The consumer retries transient failures on other nodes. Iteration raises ``StreamNotFoundError`` if the stream is
+    missing or was replaced, ``RetentionGoneError`` if the offset is no longer retained, and ``UnavailableError`` after
+    ``retry_timeout_s`` seconds of failures.
+    """
+
+    def __init__(self, loop: LoopThread, inner: consumer.Consumer) -> None:
+        super().__init__(loop, inner)
+        # Pages are fetched on the loop, but delivered on the caller's thread. The position therefore does not move if
+        # the caller is interrupted while it waits.
+        self._cursor, self._fetcher = inner._cursor, inner._fetcher
+        self._fetch: Future[Page | None] | None = None
+        """The fetch of the next page. It survives an interrupt, so that the next iteration receives its page."""
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __iter__(self) -> Iterator[Page]:
+        while self._fill_cursor():
+            yield from self._cursor.take_page()
+
+    def _iter_bytes(self) -> Iterator[bytes]:
+        for page in self:
+            yield page.data
+
+    def _iter_text(self, encoding: str) -> Iterator[str]:
+        while self._fill_cursor():
+            yield from self._cursor.take_text(encoding)
+
+    def _iter_json(self) -> Iterator[Any]:
+        while self._fill_cursor():
+            yield from self._cursor.take_messages()
+
+    def _commit(self) -> None:
+        self.loop.run(self.inner.commit_offset(self._cursor.offset))  # Read the offset on the thread that moves it.
+
+    def _fill_cursor(self) -> bool:
+        """Fetch a page unless one awaits delivery. Return False at the end of the iteration."""
+        if not self._cursor.has_page and (page := self._next_page()) is not None:
+            self._cursor.add(page)
+        return self._cursor.has_page
+
+    def _next_page(self) -> Page | None:
+        was_interrupted = self._fetch is not None
+        if self._fetch is None:
+            self._fetcher.resume()
+            self._fetch = self.loop.submit(next_or_none(self._fetcher))
+        fetch = self._fetch
+        try:
+            page = self.loop.wait(fetch)
+        except BaseException:
+            if fetch.cancelled() or (fetch.done() and fetch.exception() is not None):
+                self._fetch = None
+            raise
+        self._fetch = None
+        # An interrupted fetch returns None if `close` ended it. Start a new one in that case.
+        return self._next_page() if page is None and was_interrupted else page
+
+
+class Producer(Wrapper[producer.Producer]):
+    """A blocking, idempotent, batching writer for one stream. Created by ``Stream.producer``.
+
+    Leaving a ``with`` block normally flushes all records. Leaving it with an exception drops the records not yet sent.
+
+    Records of a non-JSON stream are concatenated, so include a delimiter such as a newline. After a permanent failure,
+    every unacknowledged record and every later call fails.
+
+    A producer with a writer lease renews it in the background until the producer is closed, aborted or fails. Always
+    end it in one of these ways, or the lease lasts as long as the client.
+
+    Callbacks on the futures from ``append`` run on the client's background thread and must not call blocking methods.
+    """
+
+    def _append(self, record: Any) -> "Future[AppendResult]":
+        return self.loop.run(self._enqueue(self.inner.append, record))
+
+    def _append_batch(self, data: Any) -> "Future[AppendResult]":
+        return self.loop.run(self._enqueue(self.inner.append_batch, data))
+
+    async def _enqueue(
+        self, append: Callable[[Any], Awaitable[producer.Acknowledgement]], data: Any
+    ) -> "Future[AppendResult]":
+        acknowledged: Future[AppendResult] = Future()
+        acknowledged.set_running_or_notify_cancel()  # Make the future uncancellable.
+
+        def on_done(ack: "asyncio.Future[AppendResult]") -> None:
+            if (error := ack.exception()) is not None:
+                acknowledged.set_exception(error)
+            else:
+                acknowledged.set_result(ack.result())
+
+        (await append(data)).add_done_callback(on_done)
+        self.loop.track(acknowledged)
+        return acknowledged
+
+
+class Subscription(Wrapper[subscription.Subscription]):
+    """A blocking handle to a subscription: a durable cursor over many streams that wakes a worker on new data."""
+
+
+class Claim(Wrapper[claim.Claim]):
+    """An exclusive lease on pending work. It lasts as long as the worker keeps calling ``ack``."""
+
+
+class Worker(Wrapper[worker.Worker]):
+    """A blocking iterator of ``WorkItem``. Requesting the next item marks the previous one as processed.
+
+    Iterate inside a ``with`` block. An exception or ``break`` releases the current item and all later ones to another
+    worker. If a worker crashes, its work is released when its lease expires. Delivery is therefore at least once.
+    """
+
+    def __iter__(self) -> Iterator[worker.WorkItem]:
+        return self.loop.iterate(self.inner)
