@@ -11,6 +11,12 @@ def printable(text: str) -> str:
     return "".join(char if char.isprintable() else " " for char in text)
 
 
+def print_lines(text: str) -> None:
+    """Write each line of the text to standard output, without its control characters."""
+    sys.stdout.writelines(f"{printable(line)}\n" for line in text.split("\n"))
+    sys.stdout.flush()
+
+
 def format_table_lines(rows: Sequence[Sequence[str]]) -> list[str]:
     """Return the rows as lines with aligned columns."""
     rows = [[printable(cell) for cell in row] for row in rows]

@@ -15,7 +15,7 @@ from pathlib import Path
 from durable_streams_client._internal.encoding import check_json, dump_json, encode_metadata, split_messages
 from durable_streams_client.cli import argtypes, common
 from durable_streams_client.cli.common import read_blocks
-from durable_streams_client.cli.output import format_table_lines, printable
+from durable_streams_client.cli.output import format_table_lines, print_lines
 from durable_streams_client.cli.parser import CommandParser
 from durable_streams_client.client import Client
 from durable_streams_client.errors import DurableStreamError, PermissionDeniedError
@@ -536,14 +536,14 @@ async def _list(client: Client, options: argparse.Namespace) -> int:
                 "metadata": stream.metadata,
                 "metadataVersion": stream.metadata_version,
             }
-            _print_lines(json.dumps(row))
+            print_lines(json.dumps(row))
         else:
             table.append(_format_listed(stream)[: len(columns)])
         remaining -= 1
         if not remaining:
             break
     if options.output == "table" and table:
-        _print_lines("\n".join(format_table_lines(table)))
+        print_lines("\n".join(format_table_lines(table)))
     if not remaining:
         sys.stderr.write(f"there may be more streams: raise --limit, or continue with --after {stream.path!r}\n")
     elif remaining == options.limit and "*" in options.prefix:
@@ -611,7 +611,7 @@ async def split_lines(source: AsyncIterator[bytes]) -> AsyncIterator[bytes]:
 async def _print_page(page: Page, options: argparse.Namespace) -> None:
     """Write a page to standard output. The write runs in a thread because a slow reader may block it."""
     if page.bodies:
-        await asyncio.to_thread(_write, _format_json(page) if options.output == "json" else _format_text(page))
+        await asyncio.to_thread(_write, _format_json(page) if options.output == "json" else format_page_text(page))
 
 
 def _write(data: bytes) -> None:
@@ -619,7 +619,8 @@ def _write(data: bytes) -> None:
     sys.stdout.buffer.flush()
 
 
-def _format_text(page: Page) -> bytes:
+def format_page_text(page: Page) -> bytes:
+    """Return the data of a page, or for a JSON stream its messages, one per line."""
     if page.is_json:
         return b"".join(message + b"\n" for message in split_messages(page))
     return page.data
@@ -642,14 +643,8 @@ def _print_append_result(options: argparse.Namespace, result: AppendResult) -> i
 
 
 def _print_result(options: argparse.Namespace, text: str, **fields: object) -> int:
-    _print_lines(json.dumps(fields) if options.output == "json" else text)
+    print_lines(json.dumps(fields) if options.output == "json" else text)
     return common.EXIT_OK
-
-
-def _print_lines(text: str) -> None:
-    for line in text.split("\n"):
-        sys.stdout.write(f"{printable(line)}\n")
-    sys.stdout.flush()
 
 
 def _format_listed(stream: ListedStream) -> tuple[str, ...]:

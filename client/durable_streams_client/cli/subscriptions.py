@@ -10,10 +10,10 @@ import sys
 from collections.abc import Mapping, Sequence
 from functools import partial
 
-from durable_streams_client._internal.encoding import split_messages
 from durable_streams_client.cli import argtypes, common
-from durable_streams_client.cli.output import format_table_lines, printable
+from durable_streams_client.cli.output import format_table_lines, print_lines
 from durable_streams_client.cli.parser import CommandParser
+from durable_streams_client.cli.streams import format_page_text
 from durable_streams_client.client import Client
 from durable_streams_client.subscriptions.worker import WorkItem
 from durable_streams_client.types import SubscriptionInfo
@@ -161,7 +161,7 @@ async def _run_worker(client: Client, options: argparse.Namespace, wake_stream: 
     async with client.worker(wake_stream, subscription=subscription_id, idle_s=options.idle) as worker:
         async for work in worker:
             if not options.command:
-                sys.stdout.buffer.write(_format_work_item(work))
+                sys.stdout.buffer.write(format_page_text(work.page))
                 sys.stdout.buffer.flush()
             elif code := await _run_command(options.command, work):
                 message = f"{options.command[0]} exited with code {code} while processing {work.path}"
@@ -174,16 +174,12 @@ async def _run_command(command: Sequence[str], work: WorkItem) -> int:
     environ = os.environ | {f"DURABLE_STREAMS_{name}": value for name, value in variables.items()}
     process = await asyncio.create_subprocess_exec(*command, stdin=asyncio.subprocess.PIPE, env=environ)
     try:
-        await process.communicate(_format_work_item(work))
+        await process.communicate(format_page_text(work.page))
     finally:
         if process.returncode is None:
             process.terminate()
             await process.wait()
     return process.returncode or 0
-
-
-def _format_work_item(work: WorkItem) -> bytes:
-    return b"".join(message + b"\n" for message in split_messages(work.page)) if work.page.is_json else work.data
 
 
 def _print_subscription(info: SubscriptionInfo, options: argparse.Namespace) -> int:
@@ -214,6 +210,5 @@ def _delivery_target(info: SubscriptionInfo) -> str:
 
 
 def _print(text: str) -> int:
-    for line in text.split("\n"):
-        sys.stdout.write(f"{printable(line)}\n")
+    print_lines(text)
     return common.EXIT_OK
